@@ -1,29 +1,20 @@
-//! Signing in to Microsoft Entra ID, by Microsoft's own library.
+//! Gives programs the Entra ID credential of `auth/entra.rs` for use with their own HTTP client.
 //!
-//! What lives here: the library's credential for an identity. What does not: asking for tokens.
-//! Invariant: no request is sent before the first token is needed, and no response is read
-//! beyond 1 MiB.
+//! Invariant: no response is read beyond 1 MiB, whichever client fetches it.
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use azure_core::credentials::{Secret, TokenCredential};
+use azure_core::credentials::TokenCredential;
 use azure_core::error::ErrorKind;
 use azure_core::http::policies::{Policy, PolicyResult};
 use azure_core::http::{AsyncRawResponse, ClientOptions, Context, Request, Transport};
-use azure_identity::{
-    AzureCliCredential, AzureCliCredentialOptions, ClientAssertionCredentialOptions,
-    ClientSecretCredential, ClientSecretCredentialOptions, ManagedIdentityCredential,
-    ManagedIdentityCredentialOptions, UserAssignedId, WorkloadIdentityCredential,
-    WorkloadIdentityCredentialOptions,
-};
 use futures_util::TryStreamExt;
-use postrider_core::{EntraCredential, Error, Result};
+use postrider_core::{EntraCredential, Result};
 
-/// The longest body of a response. One with a token has a few KiB.
-const MAX_BODY_BYTES: usize = 1 << 20;
+use crate::auth::{MAX_BODY_BYTES, build_sdk_credential};
 
-/// Limits the body of each response. The library would read all of it into memory.
+/// Limits the body of each response. Azure's SDK would read the whole body into memory.
 #[derive(Debug)]
 struct BoundedTransport(Transport);
 
@@ -49,6 +40,7 @@ impl Policy for BoundedTransport {
 }
 
 /// Builds the credential that fetches tokens for `identity`, with `http` for its requests.
+/// No request is sent until the first token is needed.
 ///
 /// # Errors
 /// `Permanent` for an invalid id, or a missing or invalid environment variable.
@@ -58,38 +50,7 @@ pub fn build_entra_credential(
 ) -> Result<Arc<dyn TokenCredential>> {
     let transport = BoundedTransport(http.transport.take().unwrap_or_default());
     http.transport = Some(Transport::with_policy(Arc::new(transport)));
-    // The error's sources may hold whole responses, so only its own message is kept.
-    build(identity, http).map_err(|error| Error::permanent(format!("credential: {error}")))
-}
-
-fn build(
-    identity: EntraCredential,
-    client_options: ClientOptions,
-) -> azure_core::Result<Arc<dyn TokenCredential>> {
-    Ok(match identity {
-        EntraCredential::ManagedIdentity { client_id } => {
-            let user_assigned_id = client_id.map(UserAssignedId::ClientId);
-            let options = ManagedIdentityCredentialOptions { user_assigned_id, client_options };
-            ManagedIdentityCredential::new(Some(options))?
-        }
-        EntraCredential::WorkloadIdentity { tenant_id, client_id } => {
-            WorkloadIdentityCredential::new(Some(WorkloadIdentityCredentialOptions {
-                credential_options: ClientAssertionCredentialOptions { client_options },
-                tenant_id,
-                client_id,
-                ..Default::default()
-            }))?
-        }
-        EntraCredential::ClientSecret { tenant_id, client_id, client_secret } => {
-            let secret = Secret::new(client_secret.expose().to_owned());
-            let options = ClientSecretCredentialOptions { client_options };
-            ClientSecretCredential::new(&tenant_id, client_id, secret, Some(options))?
-        }
-        EntraCredential::AzureCli { tenant_id } => {
-            let options = AzureCliCredentialOptions { tenant_id, ..Default::default() };
-            AzureCliCredential::new(Some(options))?
-        }
-    })
+    build_sdk_credential(identity, http)
 }
 
 #[cfg(test)]

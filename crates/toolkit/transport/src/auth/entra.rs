@@ -8,20 +8,25 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use azure_core::cloud::{CloudConfiguration, CustomConfiguration};
-use azure_core::credentials::TokenCredential;
+use azure_core::credentials::{Secret, TokenCredential};
 use azure_core::error::{ErrorKind, ResultExt};
 use azure_core::http::headers::Headers;
 use azure_core::http::{
     AsyncRawResponse, ClientOptions, HttpClient, Request, RetryOptions, Transport,
 };
-use postrider_core::{Error, Result};
+use azure_identity::{
+    AzureCliCredential, AzureCliCredentialOptions, ClientAssertionCredentialOptions,
+    ClientSecretCredential, ClientSecretCredentialOptions, ManagedIdentityCredential,
+    ManagedIdentityCredentialOptions, UserAssignedId, WorkloadIdentityCredential,
+    WorkloadIdentityCredentialOptions,
+};
+use postrider_core::{EntraCredential, Error, Result};
 
 use super::audience::Audience;
 use super::config::AuthConfig;
 use super::error::{outage_error, quote_safely, refusal_error};
 use super::exchange::Exchange;
 use super::token::{AccessToken, from_unix_time};
-use crate::entra::build_entra_credential;
 
 /// The Azure CLI has one exit code for all failures. These words mean that a retry won't help.
 const CLI_REFUSALS: [&str; 4] = ["az login", "AADSTS", "found on PATH", "invalid scope"];
@@ -56,7 +61,48 @@ fn build(config: &AuthConfig, exchange: Exchange) -> Result<Arc<dyn TokenCredent
         cloud,
         ..ClientOptions::default()
     };
-    build_entra_credential(config.to_identity()?, options)
+    build_sdk_credential(config.to_identity()?, options)
+}
+
+/// Builds the SDK's credential for `identity`. The transport in `options` must limit the size of
+/// responses, because the SDK does not.
+pub(crate) fn build_sdk_credential(
+    identity: EntraCredential,
+    options: ClientOptions,
+) -> Result<Arc<dyn TokenCredential>> {
+    // The error's sources may hold whole responses, so only its own message is kept.
+    select_credential(identity, options)
+        .map_err(|error| Error::permanent(format!("credential: {error}")).with_key("credential"))
+}
+
+fn select_credential(
+    identity: EntraCredential,
+    client_options: ClientOptions,
+) -> azure_core::Result<Arc<dyn TokenCredential>> {
+    Ok(match identity {
+        EntraCredential::ManagedIdentity { client_id } => {
+            let user_assigned_id = client_id.map(UserAssignedId::ClientId);
+            let options = ManagedIdentityCredentialOptions { user_assigned_id, client_options };
+            ManagedIdentityCredential::new(Some(options))?
+        }
+        EntraCredential::WorkloadIdentity { tenant_id, client_id } => {
+            WorkloadIdentityCredential::new(Some(WorkloadIdentityCredentialOptions {
+                credential_options: ClientAssertionCredentialOptions { client_options },
+                tenant_id,
+                client_id,
+                ..Default::default()
+            }))?
+        }
+        EntraCredential::ClientSecret { tenant_id, client_id, client_secret } => {
+            let secret = Secret::new(client_secret.expose().to_owned());
+            let options = ClientSecretCredentialOptions { client_options };
+            ClientSecretCredential::new(&tenant_id, client_id, secret, Some(options))?
+        }
+        EntraCredential::AzureCli { tenant_id } => {
+            let options = AzureCliCredentialOptions { tenant_id, ..Default::default() };
+            AzureCliCredential::new(Some(options))?
+        }
+    })
 }
 
 /// Returns the service's scope in the public cloud.

@@ -20,8 +20,8 @@ use crate::error::{find_code, list_causes};
 use crate::plain_text::is_loopback;
 use crate::tls::{self, Verify};
 
-/// The longest body of a response. One with a token has a few KiB.
-const MAX_BODY_BYTES: usize = 1 << 20;
+/// The longest body of a response. A body with a token has a few KiB.
+pub(crate) const MAX_BODY_BYTES: usize = 1 << 20;
 /// A third of a fetch's time, which may need several requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff of Azure's clients for a busy service.
