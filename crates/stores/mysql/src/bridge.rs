@@ -1,8 +1,19 @@
-//! Connects the driver to the server through a socket of this process.
+//! Connects the driver to the server through a local socket, in order to add TLS and size limits.
 //!
-//! `mysql_async` opens its own sockets, and takes no TLS configuration and no filter. So it talks
-//! to this bridge, which has both. The driver sends a password unencrypted over a Unix socket and
-//! encrypts it over TCP, so the inner socket is of the kind that suits the outer connection.
+//! The TLS of `mysql_async` 0.37 cannot replace this bridge:
+//!
+//! - The driver opens its own socket and accepts no stream, so no filter can see the decrypted
+//!   bytes. The driver's own limit, `max_allowed_packet`, applies to each packet. It does not bound
+//!   a whole answer or the login, and the driver reserves memory for any column count that a server
+//!   declares. SECURITY.md promises all three bounds, also without TLS.
+//! - The driver accepts no rustls configuration. To skip the host name check, it looks for
+//!   `NotValidForName` in the error's text, and rustls 0.23 words that error differently. So
+//!   `VERIFY_CA` would refuse the certificate that MySQL generates.
+//! - The driver refuses X.509 v1 certificates. Postrider accepts them for the client, and under
+//!   `REQUIRED` for the server.
+//!
+//! The driver sends a password in clear text over a Unix socket, and encrypts it over TCP. So the
+//! local socket is a Unix socket only if the connection to the server has TLS or is a Unix socket.
 //!
 //! Invariant: no other process can use a connection that has TLS or this process's identity.
 
