@@ -140,7 +140,8 @@ pub(crate) async fn open(
     if found < SCHEMA_VERSION {
         make(connections, names).await?;
     }
-    // What was cut short behind the tables is made up for.
+    // An earlier `init` may have stopped after creating the tables. So the partitions are checked,
+    // and created if they are missing, even when the tables are up to date.
     if let Some(id) = read_identity(connections, names).await? {
         return Ok(id);
     }

@@ -6,7 +6,7 @@ use postrider_adapter::Migration;
 use postrider_core::Result;
 
 use crate::config::SqlServerConfig;
-use crate::migrate::{SCHEMA_VERSION, format_first_partitions, select_scripts};
+use crate::migrate::{SCHEMA_VERSION, format_first_partitions, select_scripts, split_batches};
 use crate::names::SchemaName;
 
 const SAVE_OPTIONS: &str = "declare @options int = @@options;
@@ -68,13 +68,19 @@ pub(crate) fn format_tool_script(
 /// Returns the script that `init --sql --inbox` prints.
 pub(crate) fn format_inbox_script(config: &SqlServerConfig) -> String {
     let heading = "-- Postrider's inbox on SQL Server. A later `postrider init` keeps its rows.\n";
-    let newest = include_str!("../migrations/0004_checks.sql");
-    let [start, end] = ["-- Where each consumer is", "-- The script for the inbox alone"]
-        .map(|comment| newest.find(comment).expect("the migration has this comment"));
-    let parts = [include_str!("inbox_alone.sql"), &newest[start..end], "commit transaction;\ngo"];
-    let scripts = parts.join("\n");
+    let inbox = include_str!("inbox_alone.sql");
+    let scripts = format!("{inbox}{}\n\ncommit transaction;\ngo", select_cursor_batches());
     let scripts = scope_options(&SchemaName::new(&config.schema).fill(&scripts));
     format!("{heading}{SAVE_OPTIONS}{scripts}{RESTORE_OPTIONS}")
+}
+
+/// Returns the migration's batches that create the inbox's cursor table and its two procedures.
+/// They begin a transaction and leave it open.
+fn select_cursor_batches() -> String {
+    split_batches(include_str!("../migrations/0004_checks.sql"))
+        .filter(|batch| batch.contains("inbox_cursor]") && !batch.contains("[reset_for_tests]"))
+        .flat_map(|batch| [batch, "go\n"])
+        .collect()
 }
 
 #[cfg(test)]
@@ -97,5 +103,16 @@ mod tests {
             let count = |text: &str| text.lines().filter(|one| *one == line).count();
             assert_eq!(count(&outside), count(&script), "{line}");
         }
+    }
+
+    #[test]
+    fn the_inbox_script_has_the_cursor_and_nothing_of_the_outbox() {
+        let script = format_inbox_script(&SqlServerConfig::new("").schema("s"));
+        for name in ["[inbox_cursor]", "[read_inbox_cursor]", "[save_inbox_cursor]"] {
+            assert!(script.contains(&format!("[s].{name}")), "{name}");
+        }
+        assert!(!script.contains("[s].[outbox]") && !script.contains("[s].[relay]"));
+        let count = |wanted: &str| script.lines().filter(|line| *line == wanted).count();
+        assert_eq!(count("begin transaction;"), count("commit transaction;"));
     }
 }
