@@ -10,7 +10,7 @@ mod faults;
 mod history;
 mod hostile;
 mod later;
-mod others;
+mod other_clients;
 mod server;
 mod sql;
 mod support;
