@@ -50,7 +50,7 @@ pub struct Address {
     /// In the order in which they are tried.
     pub places: Vec<Place>,
     /// Whether a server that takes no writes is passed over.
-    pub(crate) writable: bool,
+    pub(crate) needs_writable: bool,
     pub(crate) connect_timeout: Option<Duration>,
     pub(crate) files: TlsConfig,
     pub(crate) url: Secret,
@@ -71,7 +71,7 @@ struct AddressParams {
     ports: Vec<u16>,
     tls: Option<TlsMode>,
     files: TlsConfig,
-    writable: bool,
+    needs_writable: bool,
     connect_timeout: Option<Duration>,
     password_file: Option<PathBuf>,
     notes: Vec<Notice>,
@@ -130,18 +130,18 @@ impl Address {
     }
 
     fn parse_in(url: &Secret, tls: &TlsConfig, environment: Environment<'_>) -> Result<Self> {
-        let mut words = AddressParams::new();
-        let pairs = translate(&parse_pairs(url.expose())?, &mut words.notes)?;
-        words.take_all(&pairs)?;
-        let defaults = list_defaults(&pairs, tls, environment, &mut words.notes);
-        translate(&defaults, &mut words.notes)
-            .and_then(|defaults| words.take_all(&defaults))
+        let mut params = AddressParams::new();
+        let pairs = translate(&parse_pairs(url.expose())?, &mut params.notes)?;
+        params.apply_all(&pairs)?;
+        let defaults = list_defaults(&pairs, tls, environment, &mut params.notes);
+        translate(&defaults, &mut params.notes)
+            .and_then(|defaults| params.apply_all(&defaults))
             .map_err(|error| {
                 Error::permanent(format!("{error} (the value is a PG… variable's)"))
             })?;
-        let in_url = std::mem::replace(&mut words.files, tls.clone());
+        let in_url = std::mem::replace(&mut params.files, tls.clone());
         let TlsConfig { ca_file, client_certificate_file: chain, client_key_file, .. } =
-            &mut words.files;
+            &mut params.files;
         for (key, file, parameter, other) in [
             ("ca_file", ca_file, "sslrootcert", in_url.ca_file),
             ("client_certificate_file", chain, "sslcert", in_url.client_certificate_file),
@@ -152,7 +152,7 @@ impl Address {
                 return Err(Error::permanent(text));
             }
         }
-        words.finish(url.clone(), environment)
+        params.finish(url.clone(), environment)
     }
 }
 
@@ -200,14 +200,14 @@ impl AddressParams {
             .keepalives_interval(KEEPALIVE_INTERVAL)
             .keepalives_retries(KEEPALIVE_RETRIES)
             .tcp_user_timeout(TCP_USER_TIMEOUT);
-        Self { config, writable: true, ..Self::default() }
+        Self { config, needs_writable: true, ..Self::default() }
     }
 
-    fn take_all(&mut self, pairs: &Pairs) -> Result<()> {
-        pairs.iter().try_for_each(|(key, value)| self.take(key, value))
+    fn apply_all(&mut self, pairs: &Pairs) -> Result<()> {
+        pairs.iter().try_for_each(|(key, value)| self.apply(key, value))
     }
 
-    fn take(&mut self, key: &str, value: &str) -> Result<()> {
+    fn apply(&mut self, key: &str, value: &str) -> Result<()> {
         match key {
             "host" => self.hosts.extend(value.split(',').map(|host| host.trim().to_owned())),
             "hostaddr" => {
@@ -229,19 +229,19 @@ impl AddressParams {
             "sslcert" => self.files.client_certificate_file = Some(value.into()),
             "sslkey" => self.files.client_key_file = Some(value.into()),
             "target_session_attrs" => {
-                self.writable = match value {
+                self.needs_writable = match value {
                     "read-write" | "primary" => true,
                     "any" => false,
                     _ => return Err(invalid_parameter(key, "read-write, primary or any")),
                 };
             }
             "connect_timeout" => self.connect_timeout = parse_seconds(key, value)?,
-            _ => self.take_for_driver(key, value)?,
+            _ => self.apply_to_driver(key, value)?,
         }
         Ok(())
     }
 
-    fn take_for_driver(&mut self, key: &str, value: &str) -> Result<()> {
+    fn apply_to_driver(&mut self, key: &str, value: &str) -> Result<()> {
         let config = &mut self.config;
         match key {
             "user" => _ = config.user(value),
@@ -315,15 +315,16 @@ impl AddressParams {
         self.config.target_session_attrs(TargetSessionAttrs::Any);
         let places = (0..hosts).map(|number| self.build_endpoint(number)).collect::<Result<_>>()?;
         let in_home = || Some(Path::new(&environment("HOME")?).join(".pgpass"));
-        let named = self.password_file.or_else(|| environment("PGPASSFILE").map(PathBuf::from));
+        let configured_file =
+            self.password_file.or_else(|| environment("PGPASSFILE").map(PathBuf::from));
         Ok(Address {
             places,
-            writable: self.writable,
+            needs_writable: self.needs_writable,
             connect_timeout: self.connect_timeout,
             files: self.files,
             url,
             password: environment("PGPASSWORD").map(Secret::new),
-            password_file: named.or_else(in_home),
+            password_file: configured_file.or_else(in_home),
             auth: AuthConfig::default(),
             notes: self.notes,
         })

@@ -48,7 +48,7 @@ impl Channel {
     /// `Transient` if the host can't be reached; `Permanent` if it offers no TLS or is not trusted.
     pub async fn open(host: &Host) -> Result<Self> {
         let config = &host.place.config;
-        let failed = |error| connect_io_error(&host.place.name, error);
+        let convert_error = |error| connect_io_error(&host.place.name, error);
         let plain = |stream: Stream, is_local| Self {
             stream,
             is_local,
@@ -61,15 +61,16 @@ impl Channel {
             #[cfg(unix)]
             [HostName::Unix(folder)] => {
                 let path = folder.join(format!(".s.PGSQL.{port}"));
-                let socket = tokio::net::UnixStream::connect(path).await.map_err(failed)?;
+                let socket = tokio::net::UnixStream::connect(path).await.map_err(convert_error)?;
                 return Ok(plain(Box::new(socket), true));
             }
             _ => return Err(Error::permanent("url: the host is missing")),
         };
         let address = config.get_hostaddrs().first().map(ToString::to_string);
-        let socket =
-            connect_tcp(address.as_deref().unwrap_or(host_name), port).await.map_err(failed)?;
-        let is_local = set_options(&socket, config).map_err(failed)?.ip().is_loopback();
+        let socket = connect_tcp(address.as_deref().unwrap_or(host_name), port)
+            .await
+            .map_err(convert_error)?;
+        let is_local = set_options(&socket, config).map_err(convert_error)?.ip().is_loopback();
         if host.place.tls == TlsMode::Disable {
             return Ok(plain(Box::new(socket), is_local));
         }
@@ -105,11 +106,11 @@ async fn encrypt(
     mut socket: TcpStream,
 ) -> Result<TlsStream<TcpStream>> {
     let name = host.place.name.as_str();
-    let failed = |error| connect_io_error(name, error);
+    let convert_error = |error| connect_io_error(name, error);
     if host.place.config.get_ssl_negotiation() == SslNegotiation::Postgres {
-        socket.write_all(&TLS_REQUEST).await.map_err(failed)?;
+        socket.write_all(&TLS_REQUEST).await.map_err(convert_error)?;
         // Not a byte more: what follows a refusal in plain text is not the server's to say.
-        if socket.read_u8().await.map_err(failed)? != b'S' {
+        if socket.read_u8().await.map_err(convert_error)? != b'S' {
             return Err(Error::permanent(format!("connect to {name}: {NO_TLS}")));
         }
     }
@@ -117,7 +118,7 @@ async fn encrypt(
         Error::permanent(format!("connect to {name}: TLS needs a host name")).with_source(error)
     })?;
     let connector = TlsConnector::from(std::sync::Arc::clone(&host.login.get().tls));
-    connector.connect(server, socket).await.map_err(failed)
+    connector.connect(server, socket).await.map_err(convert_error)
 }
 
 /// The binding `tls-server-end-point` of RFC 5929: the certificate's hash by its own algorithm, by

@@ -120,14 +120,14 @@ pub(crate) fn translate(given: &Pairs, notes: &mut Vec<Notice>) -> Result<Pairs>
             ignored.push(key.as_str());
         } else if IGNORED.iter().any(|names| is_listed(names, key)) {
             ignored.push(key);
-        } else if !switches.take(key, value)? {
+        } else if !switches.apply(key, value)? {
             return Err(unknown_parameter(key, value, previous));
         }
         previous = name.or(Some(key));
     }
     let mode = switches.choose_mode(find_value(&pairs, "sslmode"))?;
     if mode.as_deref() != Some("require") {
-        ignored.extend(switches.lenient);
+        ignored.extend(switches.accept_any_key);
     }
     pairs.extend(mode.map(|mode| ("sslmode".to_owned(), mode)));
     if !ignored.is_empty() {
@@ -162,7 +162,7 @@ struct TlsSwitches<'a> {
     /// The `sslmode` that `ssl` stands for.
     mode: Option<String>,
     /// The parameter that accepts any certificate.
-    lenient: Option<&'a str>,
+    accept_any_key: Option<&'a str>,
     is_strict: bool,
     /// Whether `ssl` has the name of a mode. In JDBC, `ssl=true` leaves the mode to `sslmode`.
     is_mode_named: bool,
@@ -170,7 +170,7 @@ struct TlsSwitches<'a> {
 
 impl<'a> TlsSwitches<'a> {
     /// Returns whether the parameter is one of them.
-    fn take(&mut self, key: &'a str, value: &str) -> Result<bool> {
+    fn apply(&mut self, key: &'a str, value: &str) -> Result<bool> {
         match (&*normalise(key), &*normalise(value)) {
             ("ssl" | "requiressl", "true" | "1" | "on" | "yes" | "") => {
                 self.mode = Some("verifyfull".into());
@@ -182,7 +182,9 @@ impl<'a> TlsSwitches<'a> {
             }
             ("trustservercertificate", "true" | "yes")
             | ("sslaccept", "acceptinvalidcerts")
-            | ("sslfactory", "org.postgresql.ssl.nonvalidatingfactory") => self.lenient = Some(key),
+            | ("sslfactory", "org.postgresql.ssl.nonvalidatingfactory") => {
+                self.accept_any_key = Some(key)
+            }
             ("trustservercertificate", "false" | "no")
             | ("sslaccept", "strict")
             | ("sslfactory", "org.postgresql.ssl.defaultjavasslfactory") => self.is_strict = true,
@@ -195,10 +197,10 @@ impl<'a> TlsSwitches<'a> {
         Ok(true)
     }
 
-    /// Returns the `sslmode` in force. A switch never weakens the one that is `stated`.
-    fn choose_mode(&self, stated: Option<&str>) -> Result<Option<String>> {
-        let stated = stated.map(normalise);
-        let mode = match (stated.as_deref(), self.mode.as_deref()) {
+    /// Returns the `sslmode` in force. A switch never weakens the one that is `sslmode`.
+    fn choose_mode(&self, sslmode: Option<&str>) -> Result<Option<String>> {
+        let sslmode = sslmode.map(normalise);
+        let mode = match (sslmode.as_deref(), self.mode.as_deref()) {
             (Some("disable"), Some(other)) if other != "disable" => {
                 let text = "url: ssl asks for TLS, but sslmode turns it off; remove one of them";
                 return Err(Error::permanent(text));
@@ -207,7 +209,7 @@ impl<'a> TlsSwitches<'a> {
                 let text = "url: ssl and sslmode name different modes; remove one of them";
                 return Err(Error::permanent(text));
             }
-            (None, Some("verifyfull")) if self.lenient.is_some() => "require",
+            (None, Some("verifyfull")) if self.accept_any_key.is_some() => "require",
             (Some(mode), _) | (None, Some(mode)) => mode,
             (None, None) => return Ok(None),
         };

@@ -22,9 +22,9 @@ pub const NAMES_NOTHING: &str = "PR002";
 /// A position below the retention horizon.
 const BELOW_HORIZON: &str = "PR003";
 /// The outbox's sequence was set back.
-const SET_BACK: &str = "PR006";
+const SEQUENCE_RESET: &str = "PR006";
 /// What has to come before a call was not done.
-const NOT_PREPARED: &str = "PR007";
+const PRECONDITION_FAILED: &str = "PR007";
 /// A table is not safe to read or to delete from, until an operator changes it.
 const UNSAFE_TABLE: &str = "PR010";
 
@@ -118,11 +118,11 @@ fn classify_data_error(code: &str) -> (ErrorKind, &'static str) {
             (Permanent, "the position is not valid for this outbox")
         }
         // Not retried: the sequence could pass the head again, which may hide the skipped rows.
-        SET_BACK => (
+        SEQUENCE_RESET => (
             Corrupt,
             "the outbox's sequence was reset to a lower value; run postrider status for the remedy",
         ),
-        NOT_PREPARED => (Permanent, "a precondition of the SQL function is not met"),
+        PRECONDITION_FAILED => (Permanent, "a precondition of the SQL function is not met"),
         UNSAFE_TABLE => (Transient, "the adopted table is not safe to use"),
         "P0003" => (
             Corrupt,
@@ -166,7 +166,7 @@ fn find_state_code(state: &str, message: &str) -> Option<&'static Code> {
         "3D000" => codes::POSTGRES_DATABASE,
         "42501" => codes::POSTGRES_RIGHTS,
         "3F000" | "42P01" | "42883" | "42703" | "P0002" => codes::SOURCE_SCHEMA,
-        SET_BACK => codes::POSTGRES_NUMBERS,
+        SEQUENCE_RESET => codes::POSTGRES_NUMBERS,
         UNSAFE_TABLE => return find_routine_code(message, |level| level == Level::Problem),
         _ => return None,
     })
@@ -204,8 +204,16 @@ pub fn find_routine_code(text: &str, fits: fn(Level) -> bool) -> Option<&'static
 /// Returns whether the server's message can be shown as it is: Postrider's functions or constraints
 /// wrote it, or it says what is wrong with a value.
 fn has_clear_message(code: &str) -> bool {
-    [BEYOND_HEAD, NAMES_NOTHING, BELOW_HORIZON, SET_BACK, NOT_PREPARED, "P0001", "25000"]
-        .contains(&code)
+    [
+        BEYOND_HEAD,
+        NAMES_NOTHING,
+        BELOW_HORIZON,
+        SEQUENCE_RESET,
+        PRECONDITION_FAILED,
+        "P0001",
+        "25000",
+    ]
+    .contains(&code)
         || code == UNSAFE_TABLE
         || is_refusal(code)
 }
@@ -216,15 +224,15 @@ pub fn is_refusal(code: &str) -> bool {
     code.starts_with("22") || code.starts_with("23")
 }
 
-/// Builds the error for a SQLSTATE, with its kind and remedy; `place` is a verb and an object.
-pub fn compose(place: &str, code: &str, message: &str, constraint: Option<&str>) -> Error {
-    compose_as(classify(code), place, code, message, constraint)
+/// Builds the error for a SQLSTATE, with its kind and remedy; `action` is a verb and an object.
+pub fn compose(action: &str, code: &str, message: &str, constraint: Option<&str>) -> Error {
+    compose_as(classify(code), action, code, message, constraint)
         .with_code(find_state_code(code, message))
 }
 
 fn compose_as(
     (kind, remedy): (ErrorKind, &str),
-    place: &str,
+    action: &str,
     code: &str,
     message: &str,
     constraint: Option<&str>,
@@ -232,37 +240,37 @@ fn compose_as(
     // Our constraints are named by the sentence that a refusal should say.
     let sentence = constraint.filter(|name| code.starts_with("23") && name.contains(' '));
     match sentence {
-        Some(sentence) => Error::new(kind, format!("{place}: {sentence}")),
-        None if has_clear_message(code) => Error::new(kind, format!("{place}: {message}")),
-        None => Error::new(kind, format!("{place}: {remedy}")),
+        Some(sentence) => Error::new(kind, format!("{action}: {sentence}")),
+        None if has_clear_message(code) => Error::new(kind, format!("{action}: {message}")),
+        None => Error::new(kind, format!("{action}: {remedy}")),
     }
 }
 
-/// Converts the driver's error for one of Postrider's statements; `place` is a verb and an object.
-pub fn own_error(place: &str, error: tokio_postgres::Error) -> Error {
+/// Converts the driver's error for one of Postrider's statements; `action` is a verb and an object.
+pub fn own_error(action: &str, error: tokio_postgres::Error) -> Error {
     if error.as_db_error().is_some_and(|cause| cause.routine() == Some(ROW_SECURITY_ROUTINE)) {
         let text = format!(
-            "{place}: row security on one of Postrider's tables can hide rows; run ALTER TABLE … \
+            "{action}: row security on one of Postrider's tables can hide rows; run ALTER TABLE … \
              DISABLE ROW LEVEL SECURITY on the table that the server names. Or give BYPASSRLS to \
              the relay's role, and with FORCE also to the table's owner"
         );
         return Error::transient(text).with_code(codes::POSTGRES_ROW_SECURITY).with_source(error);
     }
     let code = error.as_db_error().and_then(|it| find_state_code(it.code().code(), it.message()));
-    driver_error_as(classify, place, error).with_code(code)
+    driver_error_as(classify, action, error).with_code(code)
 }
 
 /// Converts the driver's error, using `classify` as the table of codes.
 pub fn driver_error_as(
     classify: fn(&str) -> (ErrorKind, &'static str),
-    place: &str,
+    action: &str,
     error: tokio_postgres::Error,
 ) -> Error {
     if let Some(cause) = error.as_db_error() {
         let code = cause.code().code();
         let message = cause.message();
         let constraint = cause.constraint();
-        let composed = compose_as(classify(code), place, code, message, constraint);
+        let composed = compose_as(classify(code), action, code, message, constraint);
         return if is_refusal(code) {
             composed
         } else if code.starts_with("PR") && has_clear_message(code) {
@@ -274,16 +282,16 @@ pub fn driver_error_as(
     let text = error.to_string();
     if text.starts_with("error deserializing") || text.starts_with("invalid column") {
         let context = format!(
-            "{place}: a stored value has an unexpected type or format; check \
+            "{action}: a stored value has an unexpected type or format; check \
              whether Postrider's tables were changed by hand"
         );
         return Error::corrupt(context).with_source(error);
     }
     if text.starts_with("error serializing") || text.starts_with("error encoding") {
-        let context = format!("{place}: a value can't be encoded for PostgreSQL");
+        let context = format!("{action}: a value can't be encoded for PostgreSQL");
         return Error::permanent(context).with_source(error);
     }
-    Error::transient(format!("{place}: the connection failed; try again")).with_source(error)
+    Error::transient(format!("{action}: the connection failed; try again")).with_source(error)
 }
 
 /// An error that one of our functions raised. Shows only what the layer above does not say.
@@ -302,23 +310,23 @@ impl StdError for RaisedError {}
 
 /// Converts the driver's error while connecting; `name` is the host and its port.
 pub fn connect_error(name: &str, error: tokio_postgres::Error) -> Error {
-    let place = format!("connect to {name}");
+    let action = format!("connect to {name}");
     match error.code().map(SqlState::code) {
         // A login needs no privilege but CONNECT.
         Some("42501") => Error::permanent(format!(
-            "{place}: the role may not connect to this database; as the database's owner, run \
+            "{action}: the role may not connect to this database; as the database's owner, run \
              GRANT CONNECT ON DATABASE <database> TO <role>"
         ))
         .with_code(codes::POSTGRES_CONNECT_RIGHT)
         .with_source(error),
-        Some(_) => own_error(&place, error),
-        None => unanswered_error(name, error),
+        Some(_) => own_error(&action, error),
+        None => transport_error(name, error),
     }
 }
 
 /// Converts an I/O error while connecting without the driver, like [`connect_error`].
 pub fn connect_io_error(name: &str, error: io::Error) -> Error {
-    unanswered_error(name, error)
+    transport_error(name, error)
 }
 
 /// An error that the server sent on a connection that does not use the driver.
@@ -348,7 +356,7 @@ impl fmt::Display for ServerError {
 impl StdError for ServerError {}
 
 /// Converts a failure that happens before the server answers.
-fn unanswered_error(name: &str, error: impl StdError + Send + Sync + 'static) -> Error {
+fn transport_error(name: &str, error: impl StdError + Send + Sync + 'static) -> Error {
     use ErrorKind::{Permanent, Transient};
     let mut code = find_code(&error);
     let io = list_causes(&error).find_map(|cause| cause.downcast_ref::<io::Error>());
@@ -460,8 +468,8 @@ pub fn code_of(error: &Error) -> Option<&str> {
 }
 
 /// Returns a closure for `map_err` that calls [`own_error`].
-pub fn failed(place: &'static str) -> impl FnOnce(tokio_postgres::Error) -> Error {
-    move |error| own_error(place, error)
+pub fn failed(action: &'static str) -> impl FnOnce(tokio_postgres::Error) -> Error {
+    move |error| own_error(action, error)
 }
 
 #[cfg(test)]

@@ -64,7 +64,7 @@ pub struct Hosts {
     hosts: Vec<Host>,
     /// The index of the host that accepted last.
     preferred: AtomicUsize,
-    writable: bool,
+    needs_writable: bool,
     connect_timeout: Duration,
 }
 
@@ -93,7 +93,7 @@ impl Hosts {
         Ok(Self {
             hosts: address.places.into_iter().enumerate().map(to_host).collect::<Result<_>>()?,
             preferred: AtomicUsize::new(0),
-            writable: address.writable,
+            needs_writable: address.needs_writable,
             connect_timeout,
         })
     }
@@ -108,7 +108,7 @@ impl Hosts {
 
     /// Returns whether the address asks for a server that accepts writes.
     pub fn needs_writable(&self) -> bool {
-        self.writable
+        self.needs_writable
     }
 
     /// Fails for a read-only server, unless the address allows one.
@@ -116,7 +116,7 @@ impl Hosts {
     /// # Errors
     /// `Transient`, because a failover may promote the server.
     pub fn check_writable(&self, host: &Host, is_writable: bool) -> Result<()> {
-        if is_writable || !self.writable {
+        if is_writable || !self.needs_writable {
             return Ok(());
         }
         Err(Error::transient(format!(
@@ -148,9 +148,9 @@ impl Hosts {
             });
         }
         // If a standby is accepted too, only the URL's order keeps connections on the primary.
-        let head_start = if self.writable { SERVER_HEAD_START } else { Duration::MAX };
+        let head_start = if self.needs_writable { SERVER_HEAD_START } else { Duration::MAX };
         let (at, connection) = race_attempts(attempts, head_start).await.map_err(merge_errors)?;
-        if self.writable {
+        if self.needs_writable {
             self.preferred.store(at, Ordering::Relaxed);
         }
         Ok(connection)
@@ -171,9 +171,9 @@ fn timeout_error(place: &Place) -> Error {
 
 /// Merges the errors of all hosts into one, which is transient if any of them is.
 fn merge_errors(mut errors: Vec<Error>) -> Error {
-    let passing = errors.iter().position(|error| error.kind() == ErrorKind::Transient);
+    let transient = errors.iter().position(|error| error.kind() == ErrorKind::Transient);
     let texts: Vec<_> = errors.iter().map(ToString::to_string).collect();
-    match (errors.len(), passing) {
+    match (errors.len(), transient) {
         (0, _) => Error::permanent("url: the host is missing"),
         (1, _) => errors.remove(0),
         (_, Some(one)) => Error::transient(texts.join("; ")).with_source(errors.remove(one)),

@@ -60,9 +60,9 @@ pub(crate) fn parse_pairs(text: &str) -> Result<Pairs> {
 /// Returns whether semicolons are only parts of values, as in `password=a;b host=db`.
 fn is_libpq(pairs: &Pairs) -> bool {
     let host = find_value(pairs, "host").or_else(|| find_value(pairs, "hostaddr"));
-    let telling = host.or(pairs.first().map(|(_, value)| value.as_str()));
+    let sample = host.or(pairs.first().map(|(_, value)| value.as_str()));
     let is_name = |key: &str| key.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
-    pairs.iter().all(|(key, _)| is_name(key)) && telling.is_some_and(|value| !value.contains(';'))
+    pairs.iter().all(|(key, _)| is_name(key)) && sample.is_some_and(|value| !value.contains(';'))
 }
 
 fn parse_url(rest: &str) -> Result<Pairs> {
@@ -107,7 +107,7 @@ pub(crate) fn split_port(text: &str) -> Result<(&str, &str)> {
 }
 
 fn percent_decode(text: &str) -> Result<String> {
-    let refused = || {
+    let syntax_error = || {
         Error::permanent(
             "url: a % is not followed by two hexadecimal digits; write a literal % as %25",
         )
@@ -122,7 +122,9 @@ fn percent_decode(text: &str) -> Result<String> {
         }
         let code = rest.get(..2).and_then(|two| std::str::from_utf8(two).ok());
         let code = code.filter(|two| two.bytes().all(|byte| byte.is_ascii_hexdigit()));
-        bytes.push(u8::from_str_radix(code.ok_or_else(refused)?, 16).map_err(|_| refused())?);
+        bytes.push(
+            u8::from_str_radix(code.ok_or_else(syntax_error)?, 16).map_err(|_| syntax_error())?,
+        );
         rest = &rest[2..];
     }
     String::from_utf8(bytes).map_err(|_| Error::permanent("url: a value is not UTF-8"))
@@ -130,7 +132,7 @@ fn percent_decode(text: &str) -> Result<String> {
 
 /// libpq's words: `key = value`, quoted by ' where there are spaces, \ before ' and \.
 fn parse_keywords(text: &str) -> Result<Pairs> {
-    let refused = || {
+    let syntax_error = || {
         Error::permanent(
             "url: not a list of key=value pairs; put values with spaces in single quotes",
         )
@@ -138,10 +140,10 @@ fn parse_keywords(text: &str) -> Result<Pairs> {
     let mut found = Vec::new();
     let mut rest = text.trim_start();
     while !rest.is_empty() {
-        let (key, after) = rest.split_once('=').ok_or_else(refused)?;
+        let (key, after) = rest.split_once('=').ok_or_else(syntax_error)?;
         let key = key.trim_end();
         if key.is_empty() || key.contains(char::is_whitespace) {
-            return Err(refused());
+            return Err(syntax_error());
         }
         let after = after.trim_start();
         let quoted = after.starts_with('\'');
@@ -149,11 +151,11 @@ fn parse_keywords(text: &str) -> Result<Pairs> {
         let mut value = String::new();
         let end = loop {
             match letters.next() {
-                Some((_, '\\')) => value.push(letters.next().ok_or_else(refused)?.1),
+                Some((_, '\\')) => value.push(letters.next().ok_or_else(syntax_error)?.1),
                 Some((at, '\'')) if quoted => break at + 2,
                 Some((at, letter)) if !quoted && letter.is_whitespace() => break at,
                 Some((_, letter)) => value.push(letter),
-                None if quoted => return Err(refused()),
+                None if quoted => return Err(syntax_error()),
                 None => break after.len(),
             }
         };

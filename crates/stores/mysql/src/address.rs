@@ -58,9 +58,9 @@ impl Address {
     }
 
     fn apply(&mut self, name: &str, value: String, modes: &mut Vec<String>) -> Result<()> {
-        let is_on = matches!(simplify(&value).as_str(), "true" | "1");
-        let is_off = matches!(simplify(&value).as_str(), "false" | "0");
-        match simplify(name).as_str() {
+        let is_on = matches!(normalise(&value).as_str(), "true" | "1");
+        let is_off = matches!(normalise(&value).as_str(), "false" | "0");
+        match normalise(name).as_str() {
             "host" | "server" if value.starts_with('/') => self.socket = Some(value),
             "host" | "server" | "datasource" => {
                 self.host = value.trim_matches(['[', ']']).to_owned();
@@ -74,7 +74,7 @@ impl Address {
             "user" | "userid" | "username" | "uid" => self.user = value,
             "password" | "pwd" => self.password = Some(value.into()),
             "sslmode" | "ssl" | "tls" | "usessl" | "requiressl" | "sslaccept" => {
-                modes.push(simplify(&value));
+                modes.push(normalise(&value));
             }
             "verifyservercertificate"
             | "sslverifycert"
@@ -89,7 +89,7 @@ impl Address {
             "ssldisabled" if is_on || is_off => modes.extend(is_on.then(|| "disabled".to_owned())),
             // Postrider uses TLS 1.2 or 1.3, and always prefers the newer.
             "enabledtlsprotocols" | "enabledsslprotocolsuites" | "tlsversions" | "tlsversion"
-                if simplify(&value).contains("12") => {}
+                if normalise(&value).contains("12") => {}
             "sslca" => _ = self.tls.ca_file.get_or_insert(value.into()),
             "sslcert" => _ = self.tls.client_certificate_file.get_or_insert(value.into()),
             "sslkey" => _ = self.tls.client_key_file.get_or_insert(value.into()),
@@ -152,7 +152,7 @@ impl Address {
 }
 
 /// Makes `ssl-mode`, `sslMode` and `SSL Mode` equal.
-fn simplify(word: &str) -> String {
+fn normalise(word: &str) -> String {
     word.chars().filter(char::is_ascii_alphanumeric).collect::<String>().to_ascii_lowercase()
 }
 

@@ -7,7 +7,7 @@ use postrider_core::store::Advice;
 use postrider_core::{Code, Level, Result};
 
 use crate::codes;
-use crate::error::find_answer;
+use crate::error::find_server_error;
 use crate::migrate::{Procedures, check_procedures, has_key_locks};
 use crate::store::MySqlStore;
 
@@ -18,7 +18,7 @@ const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('log_bin'
 const OTHER_ENGINES: &str = "SELECT table_name FROM information_schema.tables
     WHERE table_schema = DATABASE() AND table_name LIKE 'postrider%' AND engine <> 'InnoDB'";
 
-fn judge_variable(name: &str, value: &str, all: &[(&str, &str)]) -> Option<&'static Code> {
+fn check_variable(name: &str, value: &str, all: &[(&str, &str)]) -> Option<&'static Code> {
     let has_binlog = all.contains(&("log_bin", "ON"));
     let is_mariadb = all.iter().any(|(_, value)| value.contains("MariaDB"));
     let is_small = value.parse().is_ok_and(|bytes: usize| bytes < MAX_PAYLOAD_BYTES);
@@ -52,7 +52,7 @@ impl MySqlStore {
                 found.push((codes::MYSQL_OUTDATED, "the procedures have version 1".to_owned()));
             }
             Procedures::Failing(error) => {
-                let cause = find_answer(&error).map_or("", |answer| &answer.message);
+                let cause = find_server_error(&error).map_or("", |answer| &answer.message);
                 let text = format!("the procedures cannot be called: {cause:?}");
                 found.push((codes::MYSQL_PROCEDURES, text));
             }
@@ -67,7 +67,7 @@ impl MySqlStore {
         let variables = rows.iter().map(|row| Ok((row.read_text(0)?, row.read_text(1)?)));
         let variables = variables.collect::<Result<Vec<_>>>()?;
         for (name, value) in &variables {
-            let code = judge_variable(name, value, &variables);
+            let code = check_variable(name, value, &variables);
             found.extend(code.map(|code| (code, format!("{name} is {value}"))));
         }
         let mut advice = Advice::default();

@@ -20,7 +20,7 @@ const STATEMENT_BYTES: usize = 1 << 20;
 /// The rows of `postrider_key_locks`.
 const SLOTS: u32 = 65_536;
 /// So many slots have about 800 keys of the largest batch.
-const SLOTS_OF_CALL: u32 = 512;
+const SLOTS_PER_CALL: u32 = 512;
 
 /// Appends events in the caller's transaction. It holds no connection.
 #[derive(Debug, Clone, Default)]
@@ -126,7 +126,7 @@ fn format_keys(events: &[Event]) -> Vec<Argument> {
     let keys = events.iter().filter(|event| event.not_before().is_none()).map(Event::key);
     let mut ranges = BTreeMap::<u32, BTreeSet<&str>>::new();
     for key in keys {
-        ranges.entry(key_hash(key) % SLOTS / SLOTS_OF_CALL).or_default().insert(key.as_str());
+        ranges.entry(key_hash(key) % SLOTS / SLOTS_PER_CALL).or_default().insert(key.as_str());
     }
     let encode = |keys: BTreeSet<&str>| keys.iter().map(|key| json!({ "key": key })).collect();
     ranges.into_values().map(encode).map(|keys: Value| Argument::from_text(keys)).collect()

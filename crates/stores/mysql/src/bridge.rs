@@ -94,9 +94,9 @@ impl Connection {
         };
         let is_private = tls.is_some() || address.socket.is_some();
         let (listener, options) = Listener::bind(is_private, options).await.map_err(convert)?;
-        let carry = async {
+        let forward = async {
             let mut client = listener.accept().await.map_err(convert)?;
-            let server = carry_login(&mut client, server, tls, &address.host).await;
+            let server = forward_login(&mut client, server, tls, &address.host).await;
             Ok::<_, Error>((client, server.map_err(convert)?))
         };
         // The driver panics on a malformed key, and on a plugin that it was built without.
@@ -107,7 +107,7 @@ impl Connection {
             let result = result.map_err(|_| Error::permanent(text).with_code(codes::NET_LOGIN))?;
             result.map_err(|error| mysql_error("log in to MySQL", error))
         };
-        let (driver, (mut client, server)) = tokio::try_join!(login, carry)?;
+        let (driver, (mut client, server)) = tokio::try_join!(login, forward)?;
         let limit = AnswerLimit::default();
         let (stream, filter) = Filter::new(server, PacketScanner::new(limit.clone()));
         filter.finish_login();
@@ -180,7 +180,7 @@ impl Drop for Listener {
 }
 
 /// Passes the login's packets on. The request for TLS is one more, so later numbers differ by one.
-async fn carry_login(
+async fn forward_login(
     client: &mut Stream,
     mut server: Stream,
     tls: Option<Arc<ClientConfig>>,

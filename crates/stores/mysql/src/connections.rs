@@ -20,15 +20,15 @@ use crate::address::Address;
 use crate::bridge::Connection;
 use crate::codes;
 use crate::config::MySqlConfig;
-use crate::error::{find_answer, mysql_error};
+use crate::error::{find_server_error, mysql_error};
 use crate::row::{Row, shape_error};
 
 /// The session's `wait_timeout`, in seconds.
 const IDLE_SECONDS: usize = 600;
 /// The same within a transaction: the server then ends a frozen relay's locks.
-const FROZEN_SECONDS: usize = 5;
-/// A connection that was idle for longer is pinged before it is used.
-const TRUSTED_FOR: Duration = Duration::from_secs(2);
+const TRANSACTION_IDLE_SECONDS: usize = 5;
+/// A connection that was idle for longer is pinged before it is used. Also the ping's timeout.
+const PING_AFTER: Duration = Duration::from_secs(2);
 /// An administrator may write despite `read_only`, which would split a replica from its primary.
 const IS_WRITABLE: &str =
     "SELECT CONCAT(@@read_only) IN ('0', 'OFF') AND CONCAT(@@innodb_read_only) IN ('0', 'OFF')";
@@ -61,10 +61,10 @@ impl Reload for Login {
 }
 
 impl Login {
-    async fn connect(&self, patience: Duration) -> Result<Connection> {
+    async fn connect(&self, connect_timeout: Duration) -> Result<Connection> {
         let Self { address, tls, credential } = self;
         let token = match credential {
-            Some(credential) => Some(credential.token_within(patience).await?),
+            Some(credential) => Some(credential.token_within(connect_timeout).await?),
             None => None,
         };
         let password = address.password.as_ref().map(Secret::expose);
@@ -79,7 +79,8 @@ impl Login {
             .prefer_socket(false)
             .max_allowed_packet(Some(1 << 30))
             .wait_timeout(Some(IDLE_SECONDS));
-        let opened = timeout(patience, Connection::open(address, tls.clone(), options)).await;
+        let opened =
+            timeout(connect_timeout, Connection::open(address, tls.clone(), options)).await;
         let opened = opened.map_err(|_| timeout_error("connect to MySQL", "connect_timeout"))?;
         if let (Err(error), Some(credential), Some(token)) = (&opened, credential, &token)
             && error.code() == Some(codes::NET_LOGIN)
@@ -128,8 +129,8 @@ impl Pool {
         let (mut connection, since) = self.lock_idle().pop()?;
         connection.is_idle.store(false, Ordering::Release);
         let is_alive = !connection.is_closed()
-            && (since.elapsed() < TRUSTED_FOR
-                || matches!(timeout(TRUSTED_FOR, connection.driver.ping()).await, Ok(Ok(()))));
+            && (since.elapsed() < PING_AFTER
+                || matches!(timeout(PING_AFTER, connection.driver.ping()).await, Ok(Ok(()))));
         if !is_alive {
             self.lock_idle().clear();
         }
@@ -146,7 +147,7 @@ impl Pool {
             pool: self,
             action,
             connection: self.take_idle().await,
-            patience: self.statement_timeout,
+            timeout: self.statement_timeout,
             is_clean: true,
             is_reusable: true,
             _permit: permit,
@@ -157,7 +158,7 @@ impl Pool {
             session.connection = Some(login.connect(self.connect_timeout).boxed().await?);
             session.set_up().await?;
         }
-        session.allow(AnswerSize::Bounded);
+        session.set_answer_size(AnswerSize::Bounded);
         Ok(session)
     }
 }
@@ -168,7 +169,7 @@ pub(crate) struct Session<'a> {
     action: &'static str,
     connection: Option<Connection>,
     /// The timeout of each call.
-    pub(crate) patience: Duration,
+    pub(crate) timeout: Duration,
     is_clean: bool,
     is_reusable: bool,
     _permit: SemaphorePermit<'a>,
@@ -183,7 +184,7 @@ impl Session<'_> {
         &mut self.connection().driver
     }
 
-    pub(crate) fn allow(&mut self, size: AnswerSize) {
+    pub(crate) fn set_answer_size(&mut self, size: AnswerSize) {
         self.connection().limit.set(size);
     }
 
@@ -222,7 +223,9 @@ impl Session<'_> {
     /// Begins a transaction that only the store's own statements use.
     pub(crate) async fn begin(&mut self) -> Result<()> {
         self.retire();
-        let sql = format!("START TRANSACTION; SET wait_timeout = {FROZEN_SECONDS}; {IS_WRITABLE}");
+        let sql = format!(
+            "START TRANSACTION; SET wait_timeout = {TRANSACTION_IDLE_SECONDS}; {IS_WRITABLE}"
+        );
         self.require_primary(&sql).await
     }
 
@@ -244,7 +247,7 @@ impl Session<'_> {
     pub(crate) async fn query(&mut self, sql: &str, values: Vec<Value>) -> Result<Vec<Row>> {
         self.is_clean = false;
         let action = self.action;
-        let error = match timeout(self.patience, fetch(self.driver(), sql, values)).await {
+        let error = match timeout(self.timeout, fetch(self.driver(), sql, values)).await {
             Ok(Ok(rows)) => {
                 self.is_clean = true;
                 return Ok(rows.into_iter().map(Row).collect());
@@ -253,7 +256,7 @@ impl Session<'_> {
             Err(_) => timeout_error(action, "statement_timeout"),
         };
         // The other connections lead to the same server.
-        if find_answer(&error).is_none() || error.code() == Some(codes::MYSQL_READ_ONLY) {
+        if find_server_error(&error).is_none() || error.code() == Some(codes::MYSQL_READ_ONLY) {
             self.pool.lock_idle().clear();
         }
         Err(error)

@@ -32,7 +32,7 @@ const PIECE_BYTES: usize = 2 << 20;
 
 /// For each key, the dead letters before its first parked one, up to the checkpoint. Leaves out
 /// malformed ones, and keys that have one up to the given number. It locks nothing.
-const RELEASED: &str = "consumer = ? AND partition_id = ? AND state IN ('waiting', 'requeued')
+const IS_RELEASED: &str = "consumer = ? AND partition_id = ? AND state IN ('waiting', 'requeued')
     AND malformed IS NULL AND number > ?
     AND position <= (SELECT c.position FROM postrider_checkpoints c
         WHERE c.consumer = d.consumer AND c.partition_id = d.partition_id)
@@ -226,10 +226,10 @@ impl DeadLetters for MySqlStore {
         keys: &[Key],
     ) -> Result<Vec<Key>> {
         let mut session = self.connect("look up the blocked keys").await?;
-        let marks = join_list(["?"; CHUNK]);
+        let placeholders = join_list(["?"; CHUNK]);
         let sql = format!(
             "SELECT DISTINCT `key` FROM postrider_dead_letters
-            WHERE {IS_BLOCKING} AND `key` IN ({marks})"
+            WHERE {IS_BLOCKING} AND `key` IN ({placeholders})"
         );
         let mut blocked = HashSet::<Key>::new();
         for chunk in keys.chunks(CHUNK) {
@@ -260,7 +260,7 @@ impl DeadLetters for MySqlStore {
     ) -> Result<Vec<DeadLetter>> {
         let own = values![consumer.as_str(), partition.as_str(), after.get()];
         let values = [own.clone(), own, values![to_i64(limit.records.max(1))]].concat();
-        self.select_letters(RELEASED, values, limit.bytes).await
+        self.select_letters(IS_RELEASED, values, limit.bytes).await
     }
 
     async fn resolve(

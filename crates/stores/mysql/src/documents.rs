@@ -13,13 +13,13 @@ use uuid::Uuid;
 
 use crate::append::Outbox;
 use crate::connections::Session;
-use crate::error::{DUPLICATE_KEY, find_answer, has_number};
+use crate::error::{DUPLICATE_KEY, find_server_error, has_number};
 use crate::row::{NOW, Row, values};
 use crate::store::MySqlStore;
 
 const IS_NAMED: &str = "partition_key = ? AND id = ?";
 
-fn select_alive(condition: &str) -> String {
+fn select_unexpired(condition: &str) -> String {
     format!(
         "SELECT id, partition_key, type, data, ttl, deleted, version, written_ms, number
         FROM postrider_documents WHERE IFNULL(expires_ms > {NOW}, TRUE) AND {condition}"
@@ -92,10 +92,10 @@ async fn apply(
 
 /// A refusal with the code `append.duplicate` names the event's id.
 fn convert_refusal(error: Error, events: &[NewEvent]) -> DocumentError {
-    let said = find_answer(&error).map_or("", |answer| answer.message.as_str());
+    let message = find_server_error(&error).map_or("", |answer| answer.message.as_str());
     let mut ids = events.iter().filter_map(NewEvent::id).map(|id| id.to_string());
     let repeated =
-        ids.find(|id| said.ends_with("[append.duplicate]") && said.contains(id.as_str()));
+        ids.find(|id| message.ends_with("[append.duplicate]") && message.contains(id.as_str()));
     repeated.map_or_else(|| error.into(), |id| DocumentError::Conflict { id })
 }
 
@@ -108,15 +108,16 @@ impl DocumentStore for MySqlStore {
         if_none_match: Option<&ETag>,
     ) -> Result<DocumentRead> {
         let mut session = self.connect("read the document").await?;
-        let rows = session.query(&select_alive(IS_NAMED), values![partition_key, id]).await?;
+        let rows = session.query(&select_unexpired(IS_NAMED), values![partition_key, id]).await?;
         Ok(DocumentRead::new(rows.first().map(read_document).transpose()?, if_none_match))
     }
 
     async fn read_page(&self, request: &PageRequest) -> Result<DocumentPage> {
         let pager = Pager::new(&self.inner.identity, request)?;
         let mut session = self.connect("read a page of documents").await?;
-        session.allow(AnswerSize::Unbounded);
-        let sql = select_alive("type = ? AND deleted = 0 AND number > ? ORDER BY number LIMIT ?");
+        session.set_answer_size(AnswerSize::Unbounded);
+        let sql =
+            select_unexpired("type = ? AND deleted = 0 AND number > ? ORDER BY number LIMIT ?");
         let values = values![request.document_type.as_str(), pager.after, pager.limit];
         let mut documents = Vec::new();
         for row in session.query(&sql, values).await? {

@@ -74,10 +74,10 @@ pub(crate) fn sqlx_error(action: &str, error: sqlx::Error) -> Error {
 }
 
 /// Returns what the server answered, if that caused `error`.
-pub(crate) fn find_answer(error: &Error) -> Option<&mysql_async::ServerError> {
+pub(crate) fn find_server_error(error: &Error) -> Option<&mysql_async::ServerError> {
     list_causes(error).find_map(|cause| cause.downcast_ref())
 }
 
 pub(crate) fn has_number(error: &Error, number: u16) -> bool {
-    find_answer(error).is_some_and(|answer| answer.code == number)
+    find_server_error(error).is_some_and(|answer| answer.code == number)
 }

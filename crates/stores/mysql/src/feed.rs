@@ -28,7 +28,7 @@ const LARGE_BYTES: usize = 1 << 20;
 const HAS_POSITION: &str = "EXISTS (SELECT 1 FROM postrider_feed WHERE position = ?)";
 
 /// What one snapshot shows after a position.
-struct Outline {
+struct PagePlan {
     state: State,
     /// The positions and sizes of the page's events.
     events: Vec<(Ulid, usize)>,
@@ -55,7 +55,12 @@ fn describe_pruned(what: &str, horizon: Ulid) -> String {
 }
 
 impl MySqlStore {
-    async fn outline(&self, id: &PartitionId, after: Ulid, limit: BatchLimit) -> Result<Outline> {
+    async fn plan_page(
+        &self,
+        id: &PartitionId,
+        after: Ulid,
+        limit: BatchLimit,
+    ) -> Result<PagePlan> {
         let (source, number) = select_rows(id)?;
         let sql = format!(
             "SELECT {STATE}, (SELECT MAX(number) FROM postrider_outbox), {HAS_POSITION},
@@ -65,8 +70,9 @@ impl MySqlStore {
         );
         let max_bytes = limit.bytes.min(BATCH_BYTES);
         let most = limit.records.min(max_bytes / Event::OVERHEAD_BYTES).max(1);
-        let seen = self.losses().head.unwrap_or(START);
-        let values = values![after.to_bytes(), seen.to_bytes(), number, after.to_bytes(), most];
+        let last_head = self.losses().head.unwrap_or(START);
+        let values =
+            values![after.to_bytes(), last_head.to_bytes(), number, after.to_bytes(), most];
         let mut summary = None;
         let mut events = Vec::new();
         for row in self.connect("read the feed").await?.query(&sql, values).await? {
@@ -79,12 +85,12 @@ impl MySqlStore {
         events.truncate(count_fitting(&events, max_bytes, |one| one.1 + Event::OVERHEAD_BYTES));
         let summary = summary.ok_or_else(missing_state_error)?;
         let state = State::from_row(&summary)?;
-        let is_lost = seen > state.horizon && !summary.read_flag(5)?;
-        self.losses().record_head(state.head, is_lost.then_some(seen));
+        let is_lost = last_head > state.horizon && !summary.read_flag(5)?;
+        self.losses().record_head(state.head, is_lost.then_some(last_head));
         self.check_position(after, &state, &summary)?;
         let newest = summary.number(3, "number")?;
         let backlog = newest.map(|newest| Backlog { newest, seen_at: Instant::now() });
-        Ok(Outline { state, events, backlog })
+        Ok(PagePlan { state, events, backlog })
     }
 
     fn check_position(&self, after: Ulid, state: &State, summary: &Row) -> Result<()> {
@@ -114,7 +120,7 @@ impl MySqlStore {
     ) -> Result<Vec<Entry>> {
         let Some((last, _)) = events.last() else { return Ok(Vec::new()) };
         let is_large = events.iter().any(|(_, size)| *size > LARGE_BYTES);
-        let _turn = if is_large { Some(self.inner.large_read.lock().await) } else { None };
+        let _large_read = if is_large { Some(self.inner.large_read.lock().await) } else { None };
         let mut session = self.connect("read the feed").await?;
         let columns = if is_large {
             // The driver's buffer never shrinks.
@@ -154,25 +160,26 @@ impl MySqlStore {
             page.filter(|page| is_done || !page.entries.is_empty())
         };
         // Events have just come, so more are likely.
-        let known = self.tail().as_ref().filter(|tail| tail.is_read(&id, after)).map(Tail::head);
-        if let Some(head) = known {
+        let tail_head =
+            self.tail().as_ref().filter(|tail| tail.is_read(&id, after)).map(Tail::head);
+        if let Some(head) = tail_head {
             let all = Backlog { newest: i64::MAX, seen_at: Instant::now() };
             if let Some(page) = read_tail(head, self.move_some(all).await?) {
                 return Ok(page);
             }
         }
-        let mut outline = self.outline(&id, after, limit).await?;
-        let mut backlog = outline.backlog;
-        while let Some(waiting) = backlog.filter(|_| outline.events.is_empty()) {
+        let mut plan = self.plan_page(&id, after, limit).await?;
+        let mut backlog = plan.backlog;
+        while let Some(waiting) = backlog.filter(|_| plan.events.is_empty()) {
             if self.move_some(waiting).await? {
                 backlog = None;
             }
-            if let Some(page) = read_tail(outline.state.head, backlog.is_none()) {
+            if let Some(page) = read_tail(plan.state.head, backlog.is_none()) {
                 return Ok(page);
             }
-            outline = self.outline(&id, after, limit).await?;
+            plan = self.plan_page(&id, after, limit).await?;
         }
-        let Outline { state, events, .. } = outline;
+        let PagePlan { state, events, .. } = plan;
         let ended = if id.as_str() == WHOLE { None } else { state.find_successors(&id)? };
         Ok(FeedPage {
             entries: self.fetch_entries(&id, after, &events).await?,
@@ -182,9 +189,9 @@ impl MySqlStore {
     }
 
     /// Returns the state once all that is committed has a position.
-    async fn settle(&self, id: &PartitionId) -> Result<State> {
+    async fn read_current_state(&self, id: &PartitionId) -> Result<State> {
         self.move_all().await?;
-        let state = self.outline(id, START, BatchLimit { records: 1, bytes: 1 }).await?.state;
+        let state = self.plan_page(id, START, BatchLimit { records: 1, bytes: 1 }).await?.state;
         if id.as_str() != WHOLE {
             state.find_successors(id)?;
         }
@@ -233,11 +240,11 @@ impl Feed for MySqlStore {
     }
 
     async fn head(&self, partition: &PartitionId) -> Result<Position> {
-        Ok(self.settle(partition).await?.head.into())
+        Ok(self.read_current_state(partition).await?.head.into())
     }
 
     async fn position_at(&self, partition: &PartitionId, time: Timestamp) -> Result<Position> {
-        let State { head, horizon, .. } = self.settle(partition).await?;
+        let State { head, horizon, .. } = self.read_current_state(partition).await?;
         let position = Ulid::from_time(time);
         if position < horizon {
             return Err(Error::permanent(describe_pruned("the time", horizon)));
@@ -246,7 +253,7 @@ impl Feed for MySqlStore {
     }
 
     async fn changed(&self) {
-        self.inner.bell.notified().await;
+        self.inner.new_events.notified().await;
     }
 
     fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {

@@ -42,7 +42,7 @@ fn read(row: &Row) -> Result<IdleKey> {
 }
 
 /// Passes over the keys that a writer holds, or has used meanwhile.
-pub(crate) async fn forget(store: &MySqlStore, keys: &[IdleKey]) -> Result<()> {
+pub(crate) async fn delete(store: &MySqlStore, keys: &[IdleKey]) -> Result<()> {
     for keys in keys.chunks(CHUNK) {
         let mut session = store.begin("delete the locks of idle keys").await?;
         let hashes = join_list(keys.iter().map(|key| format!("x'{}'", key.hash)));

@@ -17,7 +17,7 @@ use crate::store::MySqlStore;
 const EXACT_UP_TO: u64 = 10_000;
 /// The rows of a JSON array of ids. Each is reached by its primary key, as a cancellation does it:
 /// through another index, the two could deadlock.
-const CHOSEN: &str =
+const ROWS_BY_ID: &str =
     "JSON_TABLE(?, '$[*]' COLUMNS (n FOR ORDINALITY, item CHAR(32) CHARSET ascii PATH '$')) j
     STRAIGHT_JOIN postrider_later l FORCE INDEX (PRIMARY) ON l.id = UNHEX(j.item)";
 
@@ -49,10 +49,10 @@ async fn lock_due(session: &mut Session<'_>, limit: u32) -> Result<Vec<String>> 
     // No slot is negative, and SQL has no empty list.
     let mut held = BTreeSet::from([-1]);
     loop {
-        let passed = join_list(&held);
+        let held_slots = join_list(&held);
         let sql = format!(
             "SELECT number, slot, size, id FROM postrider_later FORCE INDEX (by_time)
-            WHERE not_before_ms BETWEEN 0 AND {NOW} AND slot NOT IN ({passed})
+            WHERE not_before_ms BETWEEN 0 AND {NOW} AND slot NOT IN ({held_slots})
             ORDER BY not_before_ms, number LIMIT {limit}"
         );
         let mut due = Vec::new();
@@ -108,20 +108,20 @@ async fn move_locked(session: &mut Session<'_>, ids: Vec<String>) -> Result<u64>
         "INSERT INTO postrider_outbox (appended_ms, {EVENT}) VALUES {rows};
         SELECT LAST_INSERT_ID(), @@auto_increment_increment"
     );
-    let drawn = session.query_one(&sql, Vec::new()).await?;
+    let numbering = session.query_one(&sql, Vec::new()).await?;
     let ids = serde_json::Value::from(ids).to_string();
     let sql = format!(
-        "UPDATE {CHOSEN} STRAIGHT_JOIN postrider_outbox o FORCE INDEX (PRIMARY)
+        "UPDATE {ROWS_BY_ID} STRAIGHT_JOIN postrider_outbox o FORCE INDEX (PRIMARY)
             ON o.number = CAST(? + (j.n - 1) * ? AS SIGNED) AND o.id = l.id
         SET o.appended_ms = {NOW}, o.`key` = l.`key`, o.topic = l.topic, o.type = l.type,
             o.content_type = l.content_type, o.headers = l.headers, o.payload = l.payload,
             o.connection_id = l.connection_id"
     );
-    let values = values![ids.as_str(), drawn.read_signed(0)?, drawn.read_signed(1)?];
+    let values = values![ids.as_str(), numbering.read_signed(0)?, numbering.read_signed(1)?];
     if session.execute(&sql, values).await? != count {
         return Err(Error::transient("the server did not give the due events consecutive numbers"));
     }
-    session.execute(&format!("DELETE l FROM {CHOSEN}"), values![ids]).await?;
+    session.execute(&format!("DELETE l FROM {ROWS_BY_ID}"), values![ids]).await?;
     Ok(count)
 }
 

@@ -44,7 +44,11 @@ fn read_lease(row: &Row) -> Result<LeaseInfo> {
 
 /// Returns what the last statement gave to `LAST_INSERT_ID`. If the table has a trigger, its answer
 /// lacks that, and `sql` reads it.
-async fn read_returned(session: &mut Session<'_>, sql: &str, values: Vec<Value>) -> Result<u64> {
+async fn read_last_insert_id(
+    session: &mut Session<'_>,
+    sql: &str,
+    values: Vec<Value>,
+) -> Result<u64> {
     match session.driver().last_insert_id() {
         Some(number) => Ok(number),
         None => session.query_one(sql, values).await?.read_count(0),
@@ -53,7 +57,7 @@ async fn read_returned(session: &mut Session<'_>, sql: &str, values: Vec<Value>)
 
 /// Finds the relays whose expiry shows that the clock was set back, and lets them and their leases
 /// expire after their time to live. It locks rows only if there is such a relay.
-async fn cut_expiries(session: &mut Session<'_>, group: &GroupName) -> Result<()> {
+async fn cap_expiries(session: &mut Session<'_>, group: &GroupName) -> Result<()> {
     let is_ahead = format!("r.group_name = ? AND r.expires_ms > {NOW} + r.ttl_ms");
     let sql = format!("SELECT 1 FROM postrider_relays r WHERE {is_ahead}");
     if session.query(&sql, values![group.as_str()]).await?.is_empty() {
@@ -96,7 +100,7 @@ impl MySqlStore {
             return Err(fenced_error(lease));
         }
         let sql = format!("SELECT writes FROM postrider_leases WHERE {IS_HELD}");
-        read_returned(session, &sql, values).await
+        read_last_insert_id(session, &sql, values).await
     }
 
     /// Returns whether all were renewed.
@@ -122,7 +126,7 @@ impl Leases for MySqlStore {
     ) -> Result<Vec<RelayId>> {
         let mut session = self.connect("join the group").await?;
         let ttl = to_i64(ttl.as_millis());
-        let times = match cut_expiries(&mut session, group).await {
+        let times = match cap_expiries(&mut session, group).await {
             // The tables of version 1 do not record a relay's time to live.
             Err(error) if has_number(&error, NO_COLUMN) => format!("expires_ms = {NOW} + {ttl}"),
             result => result.map(|()| format!("expires_ms = {NOW} + {ttl}, ttl_ms = {ttl}"))?,
@@ -233,7 +237,7 @@ impl Leases for MySqlStore {
         let [cost, ahead] = [cost, max_ahead].map(|time| to_i64(time.as_micros()).min(1 << 60));
         session.execute(&sql, values![consumer.as_str(), cost, ahead, cost]).await?;
         let sql = format!("SELECT until_us - {NOW_US} FROM postrider_rates WHERE consumer = ?");
-        let ahead = read_returned(&mut session, &sql, values![consumer.as_str()]).await?;
+        let ahead = read_last_insert_id(&mut session, &sql, values![consumer.as_str()]).await?;
         Ok(Some(Duration::from_micros(ahead)))
     }
 }

@@ -9,7 +9,7 @@ use postrider_core::ulid::Ulid;
 use postrider_core::{GroupName, HeldLease, PartitionId};
 
 #[derive(Default)]
-pub(crate) struct LossWatch {
+pub(crate) struct LossDetector {
     /// The newest head that a read has seen.
     pub(crate) head: Option<Ulid>,
     /// The newest head that was seen and then gone.
@@ -18,7 +18,7 @@ pub(crate) struct LossWatch {
     leases: HashMap<(GroupName, PartitionId), (u64, u64)>,
 }
 
-impl LossWatch {
+impl LossDetector {
     /// Records a read's head, and the earlier one that it found missing.
     pub(crate) fn record_head(&mut self, head: Ulid, missing: Option<Ulid>) {
         self.lost_head = self.lost_head.max(missing);

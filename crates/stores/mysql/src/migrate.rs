@@ -42,7 +42,7 @@ pub(crate) async fn open(
     if config.on_open == SchemaOnOpen::Migrate && !is_complete(session).await? {
         // Closing the session frees the lock, and forgets what a failed script has set.
         session.retire();
-        session.patience *= 20;
+        session.timeout *= 20;
         // A cluster may refuse the lock, and the scripts also work without it.
         let _ = session.run("DO GET_LOCK(SHA2(CONCAT('postrider ', DATABASE()), 224), 60)").await;
         repairs = repair(session, config, server.contains("MariaDB")).await?;

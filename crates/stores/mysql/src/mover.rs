@@ -21,12 +21,12 @@ use crate::tail::{TAIL_BYTES, Tail};
 /// Half a page of the relay for each of eight partitions.
 const ROUND_EVENTS: usize = 4_096;
 /// At the head, rounds begin at least this far apart, so that events share a commit.
-const PACE: Duration = Duration::from_millis(10);
+const ROUND_INTERVAL: Duration = Duration::from_millis(10);
 const SIZE: &str = "LENGTH(`key`) + LENGTH(topic) + LENGTH(type) + IFNULL(LENGTH(headers), 0)
     + LENGTH(payload)";
 /// Reaches each chosen row by its primary key. A range or an `IN` may scan, and so wait for the
 /// row of an open writer.
-const CHOSEN: &str = "JSON_TABLE(?, '$[*]' COLUMNS (number BIGINT PATH '$[0]',
+const ROWS_BY_NUMBER: &str = "JSON_TABLE(?, '$[*]' COLUMNS (number BIGINT PATH '$[0]',
         position CHAR(32) CHARSET ascii PATH '$[1]')) j
     STRAIGHT_JOIN postrider_outbox o FORCE INDEX (PRIMARY) ON o.number = j.number";
 
@@ -45,31 +45,35 @@ pub(crate) async fn run_detached<T: Send + 'static>(
 ) -> Result<T> {
     let mut task = JoinSet::new();
     task.spawn(work);
-    let ended = task.join_next().await.expect("the set has a task");
-    ended.map_err(|cause| Error::transient("read the feed").with_source(cause))?
+    let result = task.join_next().await.expect("the set has a task");
+    result.map_err(|cause| Error::transient("read the feed").with_source(cause))?
 }
 
 impl MySqlStore {
     /// Waits for a round, which the readers of this process share. Returns whether all of `backlog`
     /// is in the feed.
     pub(crate) async fn move_some(&self, backlog: Backlog) -> Result<bool> {
-        let asked_at = Instant::now();
+        let requested_at = Instant::now();
         let is_done = |round: Round| {
-            round.began > backlog.seen_at
-                && round.left_from.is_none_or(|number| number > backlog.newest)
+            round.started_at > backlog.seen_at
+                && round.first_remaining.is_none_or(|number| number > backlog.newest)
         };
         let mut last = self.inner.last_round.lock().await;
         match *last {
-            Some(round) if is_done(round) || round.ended > asked_at => return Ok(is_done(round)),
-            Some(round) if round.left_from.is_none() => sleep_until(round.began + PACE).await,
+            Some(round) if is_done(round) || round.ended_at > requested_at => {
+                return Ok(is_done(round));
+            }
+            Some(round) if round.first_remaining.is_none() => {
+                sleep_until(round.started_at + ROUND_INTERVAL).await
+            }
             _ => {}
         }
-        let began = Instant::now();
+        let started_at = Instant::now();
         let session = self.connect("number the new events").await?;
         let moved = run_round(self, session, format_scan).await;
-        let left_from = moved.inspect_err(|_| *self.tail() = None)?;
+        let first_remaining = moved.inspect_err(|_| *self.tail() = None)?;
         self.ring();
-        Ok(is_done(*last.insert(Round { began, ended: Instant::now(), left_from })))
+        Ok(is_done(*last.insert(Round { started_at, ended_at: Instant::now(), first_remaining })))
     }
 
     /// Moves everything that is committed now.
@@ -151,7 +155,7 @@ async fn run_round(
     let copy = format!(
         "INSERT INTO postrider_feed (position, partition_number, size, appended_ms, {EVENT})
         SELECT UNHEX(j.position), {open} + {KEY_HASH} % {open}, {SIZE}, appended_ms, {EVENT}
-        FROM {CHOSEN}"
+        FROM {ROWS_BY_NUMBER}"
     );
     apply(&mut session, &copy, &chosen).await?;
     if !drafts.is_empty() {
@@ -162,7 +166,7 @@ async fn run_round(
         );
     }
     chosen.append(&mut drafts);
-    apply(&mut session, &format!("DELETE o FROM {CHOSEN}"), &chosen).await?;
+    apply(&mut session, &format!("DELETE o FROM {ROWS_BY_NUMBER}"), &chosen).await?;
     let bytes: usize = sizes.iter().map(|size| size + Event::OVERHEAD_BYTES).sum();
     // After any other head, a read must first check whether the one that was seen is lost.
     let has_tail = bytes <= TAIL_BYTES && store.losses().head == Some(state.head);

@@ -17,14 +17,18 @@ fn find_name(config: &MySqlConfig) -> Option<&str> {
     config.database.as_deref().filter(is_probe)
 }
 
-/// Returns whether the database exists, and then creates or drops it if the other is `wanted`.
-async fn change(config: &MySqlConfig, name: &str, wanted: Option<bool>) -> Result<bool> {
+/// Returns whether the database exists, and then creates or drops it if the other is `should_exist`.
+async fn create_or_drop(
+    config: &MySqlConfig,
+    name: &str,
+    should_exist: Option<bool>,
+) -> Result<bool> {
     // Every account may log in to this one.
     let pool = Pool::single(&config.clone().database("information_schema"))?;
     let mut session = pool.take("create or drop the probe's database").await?;
     let sql = "SELECT 1 FROM information_schema.schemata WHERE schema_name = ?";
     let exists = !session.query(sql, values![name]).await?.is_empty();
-    if wanted.is_some_and(|wanted| wanted != exists) {
+    if should_exist.is_some_and(|should_exist| should_exist != exists) {
         let verb = if exists { "DROP" } else { "CREATE" };
         session.run(&format!("{verb} DATABASE `{name}`")).await?;
     }
@@ -35,7 +39,7 @@ async fn change(config: &MySqlConfig, name: &str, wanted: Option<bool>) -> Resul
 pub(crate) async fn prepare(config: &MySqlConfig) -> Result<()> {
     let Some(name) = find_name(config) else { return Ok(()) };
     let creates = config.on_open == SchemaOnOpen::Migrate;
-    if !change(config, name, creates.then_some(true)).await? && !creates {
+    if !create_or_drop(config, name, creates.then_some(true)).await? && !creates {
         return Err(Error::permanent("the probe has no database").with_code(codes::SOURCE_SCHEMA));
     }
     Ok(())
@@ -43,5 +47,5 @@ pub(crate) async fn prepare(config: &MySqlConfig) -> Result<()> {
 
 pub(crate) async fn remove(config: &MySqlConfig) -> Result<()> {
     let Some(name) = find_name(config) else { return Ok(()) };
-    change(config, name, Some(false)).await.map(drop)
+    create_or_drop(config, name, Some(false)).await.map(drop)
 }

@@ -74,7 +74,7 @@ async fn check_dependants(session: &mut Session<'_>) -> Result<()> {
     Ok(())
 }
 
-async fn check_unused(session: &mut Session<'_>, mark: Option<i64>) -> Result<()> {
+async fn check_unused(session: &mut Session<'_>, appended: Option<i64>) -> Result<()> {
     if has_rows(session, &format!("postrider_state WHERE version > {SCHEMA_VERSION}")).await? {
         let text = "Postrider's tables have a newer version; install the newer program";
         return Err(Error::permanent(text).with_code(codes::SOURCE_NEWER_SCHEMA));
@@ -90,8 +90,8 @@ async fn check_unused(session: &mut Session<'_>, mark: Option<i64>) -> Result<()
             )));
         }
     }
-    let Some(mark) = mark else { return Ok(()) };
-    if count_appended(session).await? != mark {
+    let Some(appended) = appended else { return Ok(()) };
+    if count_appended(session).await? != appended {
         return Err(Error::permanent(
             "events were appended during the removal; stop the appends, and let a relay deliver \
              the new events",
@@ -126,7 +126,7 @@ impl Remover for MySqlConfig {
         count_appended(&mut store.connect(ACTION).await?).await
     }
 
-    async fn remove(&self, mark: Option<i64>) -> Result<Vec<String>> {
+    async fn remove(&self, appended: Option<i64>) -> Result<Vec<String>> {
         let pool = Pool::single(self)?;
         let mut session = pool.take(ACTION).await?;
         check_dependants(&mut session).await?;
@@ -142,7 +142,7 @@ impl Remover for MySqlConfig {
                 result => result?,
             };
             if tables.contains(&"postrider_state") {
-                check_unused(&mut session, mark).await?;
+                check_unused(&mut session, appended).await?;
             }
             session.run(&format!("DROP TABLE {}; UNLOCK TABLES", join_list(&tables))).await?;
         }

@@ -94,7 +94,7 @@ impl Retention for MySqlStore {
             Some(lease) => self.commit_fenced(session, lease).await?,
             None => session.commit().await?,
         }
-        idle_keys::forget(self, &keys).await?;
+        idle_keys::delete(self, &keys).await?;
         Ok(Pruned { events, horizon: (state.horizon != START).then(|| state.horizon.into()), more })
     }
 }

@@ -10,7 +10,7 @@ use crate::state::{START, format_generations};
 const NEW_TABLES: &str = include_str!("../migrations/0002_tables.sql");
 const TABLES: &str = include_str!("../migrations/0001_outbox.sql");
 const FENCES: &str = include_str!("../migrations/0002_fences.sql");
-const NOTE_GRANTS: &str = include_str!("../migrations/0002_grants.sql");
+const SAVE_GRANTS: &str = include_str!("../migrations/0002_grants.sql");
 const UPGRADE_TABLES: &str = include_str!("../migrations/0002_upgrade.sql");
 const GRANT_AGAIN: &str = include_str!("../routines/grant_again.sql");
 const PROCEDURES: &str = concat!(
@@ -124,7 +124,7 @@ SET SESSION lock_wait_timeout = 1$$\n"
         };
     }
     let grants =
-        if replacement.keeps_grants { NOTE_GRANTS } else { "SET @postrider_grants = NULL;\n" };
+        if replacement.keeps_grants { SAVE_GRANTS } else { "SET @postrider_grants = NULL;\n" };
     let drop = "DROP PROCEDURE IF EXISTS postrider_grant_again;";
     fill_in_names(&format!(
         "{BEGIN}\n{NEW_TABLES}\n{drop}\nDELIMITER $$\n\n{GRANT_AGAIN}\nDELIMITER ;\n\n{grants}

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::config::MySqlConfig;
 use crate::connections::{Pool, Session};
-use crate::losses::LossWatch;
+use crate::losses::LossDetector;
 use crate::migrate;
 use crate::tail::Tail;
 
@@ -31,21 +31,21 @@ pub(crate) struct Inner {
     application_pool: Pool,
     pub(crate) identity: String,
     repairs: Vec<String>,
-    losses: Mutex<LossWatch>,
+    losses: Mutex<LossDetector>,
     pub(crate) last_round: tokio::sync::Mutex<Option<Round>>,
     tail: Mutex<Option<Tail>>,
     /// Keeps the partitions from each fetching a large event at the same moment.
     pub(crate) large_read: tokio::sync::Mutex<()>,
-    pub(crate) bell: Notify,
+    pub(crate) new_events: Notify,
 }
 
 /// One transaction of the mover.
 #[derive(Clone, Copy)]
 pub(crate) struct Round {
-    pub(crate) began: Instant,
-    pub(crate) ended: Instant,
+    pub(crate) started_at: Instant,
+    pub(crate) ended_at: Instant,
     /// The first number that it left in the outbox, if it left any.
-    pub(crate) left_from: Option<i64>,
+    pub(crate) first_remaining: Option<i64>,
 }
 
 impl std::fmt::Debug for MySqlStore {
@@ -77,7 +77,7 @@ impl MySqlStore {
                 last_round: tokio::sync::Mutex::default(),
                 tail: Mutex::default(),
                 large_read: tokio::sync::Mutex::default(),
-                bell: Notify::new(),
+                new_events: Notify::new(),
             };
             Ok(Self { inner: Arc::new(inner) })
         })
@@ -91,7 +91,7 @@ impl MySqlStore {
     /// Wakes this process's readers. Call it after committing an append; otherwise they see the
     /// events at their next poll.
     pub fn ring(&self) {
-        self.inner.bell.notify_waiters();
+        self.inner.new_events.notify_waiters();
     }
 
     /// Runs `work` in one READ COMMITTED transaction. If it succeeds, commits and wakes this
@@ -107,7 +107,7 @@ impl MySqlStore {
         work: impl for<'c> FnOnce(&'c mut Conn) -> BoxFuture<'c, Result<T, E>> + Send,
     ) -> Result<T, E> {
         let mut session = self.inner.application_pool.take("run the transaction").await?;
-        session.allow(AnswerSize::Unbounded);
+        session.set_answer_size(AnswerSize::Unbounded);
         session.retire();
         session.run("START TRANSACTION").await?;
         let result = work(session.driver()).await;
@@ -135,7 +135,7 @@ impl MySqlStore {
         self.inner.tail.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn losses(&self) -> MutexGuard<'_, LossWatch> {
+    pub(crate) fn losses(&self) -> MutexGuard<'_, LossDetector> {
         self.inner.losses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

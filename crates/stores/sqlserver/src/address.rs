@@ -60,7 +60,7 @@ impl Address {
         let mut address = Self { tls: tls.clone(), application, ..Self::default() };
         let mut previous = String::new();
         for (keyword, value) in split(text)? {
-            address.take(&keyword, value, &previous)?;
+            address.apply(&keyword, value, &previous)?;
             previous = fold_keyword(&keyword);
         }
         address.finish()
@@ -71,10 +71,10 @@ impl Address {
         format_address(&self.host, self.port)
     }
 
-    fn take(&mut self, keyword: &str, value: String, previous: &str) -> Result<()> {
+    fn apply(&mut self, keyword: &str, value: String, previous: &str) -> Result<()> {
         match fold_keyword(keyword).as_str() {
             "server" | "servername" | "datasource" | "address" | "addr" | "networkaddress" => {
-                self.take_server(&value)?;
+                self.apply_server(&value)?;
             }
             "port" | "portnumber" => self.port = parse_port(&value)?,
             "instancename" => self.has_instance = true,
@@ -115,7 +115,7 @@ impl Address {
     }
 
     /// Takes `[tcp:]host[\instance][,port]`, where `:` may stand for the comma.
-    fn take_server(&mut self, value: &str) -> Result<()> {
+    fn apply_server(&mut self, value: &str) -> Result<()> {
         let lower = value.to_ascii_lowercase();
         if ["np:", "lpc:", "(localdb)"].iter().any(|start| lower.starts_with(start)) {
             return Err(value_error("Server", "a TCP host, such as host,1433"));

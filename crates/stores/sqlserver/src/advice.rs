@@ -11,7 +11,7 @@ use crate::row::get_number;
 use crate::sql;
 
 /// The first level that has `openjson`: SQL Server 2016's.
-const LEAST_COMPATIBILITY: i64 = 130;
+const MIN_COMPATIBILITY: i64 = 130;
 
 const NO_SNAPSHOTS: &str = "READ_COMMITTED_SNAPSHOT is off, so an open write transaction can \
      block reading for up to statement_timeout; run ALTER DATABASE … SET \
@@ -34,7 +34,7 @@ impl SqlServerStore {
     /// As any statement.
     pub async fn warnings(&self) -> Result<Vec<String>> {
         let level = self.read_settings().await?.map(|settings| settings.compatibility);
-        let low = level.filter(|level| *level < LEAST_COMPATIBILITY);
+        let low = level.filter(|level| *level < MIN_COMPATIBILITY);
         Ok(Vec::from_iter(low.map(describe_low_level)))
     }
 
@@ -69,7 +69,7 @@ impl SqlServerStore {
 fn describe_low_level(level: i64) -> String {
     format!(
         "the database's compatibility level is {level}, but appends and leases need \
-         {LEAST_COMPATIBILITY} (SQL Server 2016) or above; run ALTER DATABASE … SET \
-         COMPATIBILITY_LEVEL = {LEAST_COMPATIBILITY}"
+         {MIN_COMPATIBILITY} (SQL Server 2016) or above; run ALTER DATABASE … SET \
+         COMPATIBILITY_LEVEL = {MIN_COMPATIBILITY}"
     )
 }

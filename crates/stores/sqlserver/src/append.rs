@@ -30,7 +30,7 @@ use crate::sql;
 /// Most bytes of payloads in one statement (32 MiB): the server holds them several times over.
 const MAX_STATEMENT_BYTES: usize = 32 * 1024 * 1024;
 
-pub(crate) const PLACE: &str = "append events";
+pub(crate) const ACTION: &str = "append events";
 
 /// The outbox of a schema, for applications that append and read nothing.
 ///
@@ -143,10 +143,10 @@ impl Outbox {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send,
     {
-        let place = "cancel the event";
+        let action = "cancel the event";
         let answer = self.send(client, sql::CANCEL, &[&id.to_string()]).await;
-        let sets = answer.map_err(|error| sqlserver_error(place, error))?;
-        let row = sets.iter().flatten().next().ok_or_else(|| short_answer_error(place))?;
+        let sets = answer.map_err(|error| sqlserver_error(action, error))?;
+        let row = sets.iter().flatten().next().ok_or_else(|| short_answer_error(action))?;
         Ok(get_text(row, 0, "result")? == "true")
     }
 
@@ -160,8 +160,8 @@ impl Outbox {
         S: AsyncRead + AsyncWrite + Unpin + Send,
     {
         let text = self.names.fill(sql);
-        let asked = Box::pin(async { client.query(&*text, params).await?.into_results().await });
-        asked.with_subscriber(Dispatch::none()).await
+        let request = Box::pin(async { client.query(&*text, params).await?.into_results().await });
+        request.with_subscriber(Dispatch::none()).await
     }
 }
 
@@ -292,15 +292,15 @@ fn assign_ids(
 
 pub(crate) fn append_error(error: DriverError, on_duplicate: OnDuplicate) -> Error {
     if !is_duplicate(&error) {
-        return sqlserver_error(PLACE, error);
+        return sqlserver_error(ACTION, error);
     }
     match on_duplicate {
         OnDuplicate::Fail => Error::permanent(format!(
-            "{PLACE}: an event with this id was appended before; give each event its own id"
+            "{ACTION}: an event with this id was appended before; give each event its own id"
         )),
         // Between the look and the insert.
         OnDuplicate::Ignore => Error::transient(format!(
-            "{PLACE}: another transaction appended an event with this id at the same time; retry \
+            "{ACTION}: another transaction appended an event with this id at the same time; retry \
              the transaction"
         )),
     }

@@ -142,8 +142,8 @@ impl Checkpoints for SqlServerStore {
     }
 
     async fn progress(&self) -> Result<Vec<ConsumerProgress>> {
-        let place = "read the consumers' progress";
-        let sets = self.run(place, sql::CHECKPOINT_PROGRESS, &[]).await?;
+        let action = "read the consumers' progress";
+        let sets = self.run(action, sql::CHECKPOINT_PROGRESS, &[]).await?;
         sets.first().map_or(&[][..], Vec::as_slice).iter().map(decode_progress).collect()
     }
 

@@ -43,9 +43,9 @@ pub(crate) type ResultSets = Vec<Vec<Row>>;
 /// The server times out a lock wait by itself. The client waits this much longer for its answer.
 const GRACE: Duration = Duration::from_secs(1);
 /// How often a statement that lost a deadlock is retried before the caller gets the error.
-const DEADLOCK_TRIES: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 /// How often a gateway may send a connection elsewhere: Azure does so once.
-const MOST_HOPS: u32 = 3;
+const MAX_REDIRECTS: u32 = 3;
 /// A dead peer is noticed after `idle + interval * retries`: half a minute, while nothing is sent.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -58,9 +58,9 @@ pub(crate) struct Connection {
     session: Session,
     limit: AnswerLimit,
     /// A call was given up before its answer came, or failed.
-    unfinished: bool,
+    is_unfinished: bool,
     /// See [`Connector::mark_all_suspect`].
-    era: u64,
+    generation: u64,
 }
 
 /// Opens the pool's connections.
@@ -72,7 +72,7 @@ pub(crate) struct Connector {
     connect_timeout: Duration,
     statement_timeout: Duration,
     /// A connection from an earlier era was opened before another one broke, and is not reused.
-    era: AtomicU64,
+    generation: AtomicU64,
 }
 
 impl Reload for Address {
@@ -102,15 +102,15 @@ impl Connector {
             connect_timeout: address.connect_timeout.unwrap_or(options.connect_timeout),
             statement_timeout: address.command_timeout.unwrap_or(options.statement_timeout),
             tokens: options.build_tokens()?,
-            era: AtomicU64::new(0),
+            generation: AtomicU64::new(0),
             login: Reloading::new(options.clone(), &address.tls)?,
             address,
         })
     }
 
     /// Marks all pooled connections as broken: a server that went away has closed them all.
-    fn mark_all_suspect(&self) {
-        self.era.fetch_add(1, Ordering::Relaxed);
+    fn invalidate_pool(&self) {
+        self.generation.fetch_add(1, Ordering::Relaxed);
     }
 
     async fn build_config(&self, server: &str, host: &str, port: u16) -> Result<Config> {
@@ -182,28 +182,28 @@ impl Connector {
         let deadline = Instant::now() + self.connect_timeout;
         let mut server = self.address.host.clone();
         let mut port = self.address.port;
-        for _ in 0..MOST_HOPS {
+        for _ in 0..MAX_REDIRECTS {
             // A gateway may name `host\instance`. Only the login takes the instance.
             let host = server.split('\\').next().unwrap_or_default();
             self.address.check_plain_text(host)?;
-            let place = format!("connect to {}", format_address(host, port));
-            let late = || {
+            let action = format!("connect to {}", format_address(host, port));
+            let timeout_error = || {
                 let message = "connecting timed out".to_owned();
-                connect_error(&place, DriverError::Io { kind: IoErrorKind::TimedOut, message })
+                connect_error(&action, DriverError::Io { kind: IoErrorKind::TimedOut, message })
             };
             let config = timeout_at(deadline, self.build_config(&server, host, port)).await;
-            let config = config.map_err(|_| late())??;
+            let config = config.map_err(|_| timeout_error())??;
             let stream = Box::pin(self.open_stream(host, port, self.load_tls()?));
-            let stream = timeout_at(deadline, stream).await.map_err(|_| late())?;
-            let stream = stream.map_err(|error| connect_error(&place, error))?;
+            let stream = timeout_at(deadline, stream).await.map_err(|_| timeout_error())?;
+            let stream = stream.map_err(|error| connect_error(&action, error))?;
             let (stream, filter) = Filter::new(stream, ByteCounter::new(limit.clone()));
             let stream: Stream = Box::new(stream);
             // Boxed, for it is large: a caller's thread may have little stack left.
             let login = Box::pin(Client::connect(config, stream.compat_write()));
-            match timeout_at(deadline, login).await.map_err(|_| late())? {
+            match timeout_at(deadline, login).await.map_err(|_| timeout_error())? {
                 Err(DriverError::Routing { host: to, port: at }) => (server, port) = (to, at),
                 Err(error) => {
-                    let error = connect_error(&place, error);
+                    let error = connect_error(&action, error);
                     if let Some(tokens) = &self.tokens
                         && error.code() == Some(codes::NET_LOGIN)
                     {
@@ -213,15 +213,15 @@ impl Connector {
                 }
                 Ok(mut session) => {
                     let setup = set_up(&mut session, self.statement_timeout);
-                    let done = timeout_at(deadline, setup).await.map_err(|_| late())?;
-                    done.map_err(|error| connect_error(&place, error))?;
+                    let result = timeout_at(deadline, setup).await.map_err(|_| timeout_error())?;
+                    result.map_err(|error| connect_error(&action, error))?;
                     filter.finish_login();
                     return Ok(session);
                 }
             }
         }
         Err(Error::transient(format!(
-            "connect to {}: the connection was redirected {MOST_HOPS} times; try again",
+            "connect to {}: the connection was redirected {MAX_REDIRECTS} times; try again",
             self.address.name()
         )))
     }
@@ -239,14 +239,16 @@ impl Manager for Connector {
     type Error = Error;
 
     async fn create(&self) -> Result<Connection> {
-        let era = self.era.load(Ordering::Relaxed);
+        let generation = self.generation.load(Ordering::Relaxed);
         let limit = AnswerLimit::default();
         let session = self.connect(&limit).with_subscriber(Dispatch::none()).await?;
-        Ok(Connection { session, limit, unfinished: false, era })
+        Ok(Connection { session, limit, is_unfinished: false, generation })
     }
 
     async fn recycle(&self, connection: &mut Connection, _: &Metrics) -> RecycleResult<Error> {
-        if connection.unfinished || connection.era != self.era.load(Ordering::Relaxed) {
+        if connection.is_unfinished
+            || connection.generation != self.generation.load(Ordering::Relaxed)
+        {
             return Err(RecycleError::message(
                 "discarding the connection: it has an unfinished request, or the server may have \
                  closed it",
@@ -264,9 +266,9 @@ pub(crate) struct Connections {
 
 impl Connections {
     pub(crate) fn new(options: &SqlServerConfig) -> Result<Self> {
-        let servers = Connector::new(options)?;
-        let timeout = servers.statement_timeout;
-        let pool = Pool::builder(servers)
+        let connector = Connector::new(options)?;
+        let timeout = connector.statement_timeout;
+        let pool = Pool::builder(connector)
             .max_size(options.connections)
             .runtime(Runtime::Tokio1)
             .wait_timeout(Some(timeout))
@@ -281,31 +283,31 @@ impl Connections {
     }
 
     /// Takes a session out of the pool for good. Dropping it closes it, which frees its locks.
-    pub(crate) async fn take_dedicated(&self, place: &'static str) -> Result<DedicatedSession> {
-        let session = Object::take(self.take(place).await?).session;
-        Ok(DedicatedSession { session, place, timeout: self.timeout })
+    pub(crate) async fn take_dedicated(&self, action: &'static str) -> Result<DedicatedSession> {
+        let session = Object::take(self.take(action).await?).session;
+        Ok(DedicatedSession { session, action, timeout: self.timeout })
     }
 
-    async fn take(&self, place: &'static str) -> Result<Object<Connector>> {
+    async fn take(&self, action: &'static str) -> Result<Object<Connector>> {
         let mut connection =
-            self.pool.get().await.map_err(|error| self.convert_pool_error(place, error))?;
+            self.pool.get().await.map_err(|error| self.convert_pool_error(action, error))?;
         // Until the answer has come whole: a call that is dropped leaves the mark.
-        connection.unfinished = true;
+        connection.is_unfinished = true;
         connection.limit.set(AnswerSize::current());
         Ok(connection)
     }
 
-    fn convert_pool_error(&self, place: &'static str, error: PoolError<Error>) -> Error {
+    fn convert_pool_error(&self, action: &'static str, error: PoolError<Error>) -> Error {
         let text = match error {
             PoolError::Backend(error) => return error,
             PoolError::Timeout(TimeoutType::Wait) => format!(
-                "{place}: all {} connections were busy; raise the setting `connections`",
+                "{action}: all {} connections were busy; raise the setting `connections`",
                 self.pool.status().max_size
             ),
             PoolError::Timeout(TimeoutType::Create | TimeoutType::Recycle)
             | PoolError::Closed
             | PoolError::NoRuntimeSpecified
-            | PoolError::PostCreateHook(_) => format!("{place}: no connection"),
+            | PoolError::PostCreateHook(_) => format!("{action}: no connection"),
         };
         Error::transient(text)
     }
@@ -320,21 +322,21 @@ impl Connections {
     /// A dropped call may still be carried out by the server, whole or not at all.
     pub(crate) async fn run(
         &self,
-        place: &'static str,
+        action: &'static str,
         sql: &str,
         params: &[Param<'_>],
     ) -> Result<ResultSets> {
-        let mut tries = 0;
+        let mut attempts = 0;
         loop {
-            tries += 1;
-            let mut connection = self.take(place).await?;
-            let asked = run_query(&mut connection.session, sql, params);
-            let answer = run_with_timeout(asked, self.timeout).await;
+            attempts += 1;
+            let mut connection = self.take(action).await?;
+            let request = run_query(&mut connection.session, sql, params);
+            let answer = run_with_timeout(request, self.timeout).await;
             match self.finish_request(connection, answer) {
                 Ok(sets) => return Ok(sets),
-                Err(error) if is_deadlock(&error) && tries < DEADLOCK_TRIES => {}
-                Err(error) if is_duplicate(&error) && tries < DEADLOCK_TRIES => {}
-                Err(error) => return Err(sqlserver_error(place, error)),
+                Err(error) if is_deadlock(&error) && attempts < MAX_ATTEMPTS => {}
+                Err(error) if is_duplicate(&error) && attempts < MAX_ATTEMPTS => {}
+                Err(error) => return Err(sqlserver_error(action, error)),
             }
         }
     }
@@ -345,12 +347,12 @@ impl Connections {
         answer: tiberius::Result<ResultSets>,
     ) -> tiberius::Result<ResultSets> {
         match &answer {
-            Ok(_) => connection.unfinished = false,
+            Ok(_) => connection.is_unfinished = false,
             Err(error) => {
                 // It may have a transaction open, which goes with it.
                 drop(Object::take(connection));
                 if is_connection_broken(error) {
-                    self.pool.manager().mark_all_suspect();
+                    self.pool.manager().invalidate_pool();
                 }
             }
         }
@@ -372,24 +374,25 @@ impl Connections {
         let mut connection = self.take("begin a transaction").await?;
         connection.limit.set(AnswerSize::Unbounded);
         let session = &mut connection.session;
-        let begun = run_with_timeout(execute_batch(session, crate::sql::BEGIN), self.timeout).await;
-        begun.map_err(map_error("begin a transaction"))?;
+        let result =
+            run_with_timeout(execute_batch(session, crate::sql::BEGIN), self.timeout).await;
+        result.map_err(map_error("begin a transaction"))?;
         // The driver's log stays away in here, too.
         match work(session).with_subscriber(Dispatch::none()).await {
             Ok(value) => {
-                let done =
+                let result =
                     run_with_timeout(execute_batch(session, crate::sql::COMMIT), self.timeout)
                         .await;
-                done.map_err(map_error("commit"))?;
-                connection.unfinished = false;
+                result.map_err(map_error("commit"))?;
+                connection.is_unfinished = false;
                 Ok(value)
             }
             Err(error) => {
-                let undone =
+                let result =
                     run_with_timeout(execute_batch(session, crate::sql::ROLLBACK), self.timeout)
                         .await;
                 // One that does not answer is closed, and that rolls back.
-                connection.unfinished = undone.is_err();
+                connection.is_unfinished = result.is_err();
                 Err(error)
             }
         }
@@ -399,21 +402,21 @@ impl Connections {
 /// A connection for one piece of work.
 pub(crate) struct DedicatedSession {
     session: Session,
-    place: &'static str,
+    action: &'static str,
     timeout: Duration,
 }
 
 impl DedicatedSession {
     /// Runs a batch, and drops its answer.
     pub(crate) async fn execute(&mut self, batch: &str) -> Result<()> {
-        let asked = run_with_timeout(execute_batch(&mut self.session, batch), self.timeout).await;
-        asked.map_err(map_error(self.place))
+        let request = run_with_timeout(execute_batch(&mut self.session, batch), self.timeout).await;
+        request.map_err(map_error(self.action))
     }
 
     /// Runs a statement without values.
     pub(crate) async fn query(&mut self, sql: &str) -> Result<ResultSets> {
-        let asked = run_with_timeout(run_query(&mut self.session, sql, &[]), self.timeout).await;
-        asked.map_err(map_error(self.place))
+        let request = run_with_timeout(run_query(&mut self.session, sql, &[]), self.timeout).await;
+        request.map_err(map_error(self.action))
     }
 }
 
@@ -433,11 +436,11 @@ async fn run_query(
 /// Limits the time for a whole answer, and silences the driver's log. The driver only limits each
 /// part.
 async fn run_with_timeout<T>(
-    asked: impl Future<Output = tiberius::Result<T>>,
-    within: Duration,
+    request: impl Future<Output = tiberius::Result<T>>,
+    timeout: Duration,
 ) -> tiberius::Result<T> {
-    let asked = asked.with_subscriber(Dispatch::none());
-    tokio::time::timeout(within + GRACE, asked).await.unwrap_or_else(|_| {
+    let request = request.with_subscriber(Dispatch::none());
+    tokio::time::timeout(timeout + GRACE, request).await.unwrap_or_else(|_| {
         let message = "the statement timed out".to_owned();
         Err(DriverError::Io { kind: IoErrorKind::TimedOut, message })
     })
@@ -453,10 +456,10 @@ mod tests {
             |user, database| format!("Server=db;Database={database};User ID={user};Password=p");
         let file = tempfile::NamedTempFile::new().expect("a file");
         let secret = Secret::new(url("old_user", "a")).with_file(file.path());
-        let servers = Connector::new(&SqlServerConfig::new(secret)).expect("valid");
+        let connector = Connector::new(&SqlServerConfig::new(secret)).expect("valid");
         for text in [url("new_user", "a"), url("other_user", "b")] {
             std::fs::write(file.path(), text).expect("written");
-            let config = servers.build_config("db", "db", 1_433).await.expect("valid");
+            let config = connector.build_config("db", "db", 1_433).await.expect("valid");
             assert!(format!("{config:?}").contains("new_user"));
         }
     }

@@ -72,12 +72,12 @@ impl<'a> FilterParams<'a> {
 
 impl SqlServerStore {
     async fn change_state(&self, filter: &DeadLetterFilter, change: StateChange) -> Result<u64> {
-        let place = "change the dead letters' state";
+        let action = "change the dead letters' state";
         let wanted = FilterParams::from_filter(filter);
         let [first, second] = change.from.map(DeadLetterState::as_str);
         let to = change.to.as_str();
         let params = wanted.params(&[&first, &second, &to]);
-        let row = self.read_row(place, sql::DEAD_LETTER_TRANSIT, &params).await?;
+        let row = self.read_row(action, sql::DEAD_LETTER_TRANSIT, &params).await?;
         Ok(get_number(&row, 0, "changed")?.unsigned_abs())
     }
 }
@@ -121,7 +121,7 @@ impl DeadLetters for SqlServerStore {
         partition: &PartitionId,
         keys: &[Key],
     ) -> Result<Vec<Key>> {
-        let place = "look up the blocked keys";
+        let action = "look up the blocked keys";
         if keys.is_empty() {
             return Ok(Vec::new());
         }
@@ -129,11 +129,11 @@ impl DeadLetters for SqlServerStore {
         let rows = rows.map(|(n, key)| KeyRow { n, h: key_hash(key), k: key.as_str() });
         let rows = serde_json::to_string(&rows.collect::<Vec<_>>()).expect("texts serialise");
         let params: [Param<'_>; 3] = [&consumer.as_str(), &partition.as_str(), &rows];
-        let sets = self.run(place, sql::DEAD_LETTER_BLOCKED, &params).await?;
+        let sets = self.run(action, sql::DEAD_LETTER_BLOCKED, &params).await?;
         let mut found = Vec::new();
         for row in sets.first().map_or(&[][..], Vec::as_slice) {
             let n = usize::try_from(get_number(row, 0, "n")?).ok();
-            found.push(n.filter(|n| *n < keys.len()).ok_or_else(|| short_answer_error(place))?);
+            found.push(n.filter(|n| *n < keys.len()).ok_or_else(|| short_answer_error(action))?);
         }
         found.sort_unstable();
         Ok(found.into_iter().map(|n| keys[n].clone()).collect())
@@ -144,9 +144,9 @@ impl DeadLetters for SqlServerStore {
         consumer: &ConsumerName,
         partition: &PartitionId,
     ) -> Result<u64> {
-        let place = "count the blocking dead letters";
+        let action = "count the blocking dead letters";
         let params: [Param<'_>; 2] = [&consumer.as_str(), &partition.as_str()];
-        let row = self.read_row(place, sql::DEAD_LETTER_BLOCKING, &params).await?;
+        let row = self.read_row(action, sql::DEAD_LETTER_BLOCKING, &params).await?;
         Ok(get_number(&row, 0, "letters")?.unsigned_abs())
     }
 
@@ -162,8 +162,8 @@ impl DeadLetters for SqlServerStore {
         let after = to_i64(after.get());
         let params: [Param<'_>; 5] =
             [&consumer.as_str(), &partition.as_str(), &most, &bytes, &after];
-        let place = "read the dead letters that are ready to be sent";
-        let read = self.run(place, sql::DEAD_LETTER_RELEASED, &params);
+        let action = "read the dead letters that are ready to be sent";
+        let read = self.run(action, sql::DEAD_LETTER_RELEASED, &params);
         let sets = AnswerSize::for_page(limit.bytes).apply_to(read).await?;
         let mut letters = decode_dead_letters(&sets)?;
         // The server counts bytes less exactly.

@@ -32,7 +32,7 @@ use crate::sql;
 const MAX_NAME_CHARS: usize = 255;
 /// A version that no row ever has.
 const NO_VERSION: [u8; 8] = [0xff; 8];
-const PLACE: &str = "save the documents";
+const ACTION: &str = "save the documents";
 
 fn to_etag(version: &[u8]) -> ETag {
     let hex: String = version.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -49,7 +49,7 @@ fn parse_version(tag: &ETag) -> [u8; 8] {
     number.filter(same).map_or(NO_VERSION, u64::to_be_bytes)
 }
 
-fn from_row(row: &Row) -> Result<(Document, i64)> {
+fn decode_document(row: &Row) -> Result<(Document, i64)> {
     let document = Document {
         id: get_text(row, 0, "id")?.to_owned(),
         partition_key: get_text(row, 1, "partition_key")?.to_owned(),
@@ -101,7 +101,7 @@ struct OperationRow<'a> {
 }
 
 /// Encodes the operations as JSON, with their contents and versions concatenated.
-fn request(operations: &[DocumentOperation]) -> (String, Vec<u8>) {
+fn encode_operations(operations: &[DocumentOperation]) -> (String, Vec<u8>) {
     let mut bytes = Vec::new();
     let rows: Vec<OperationRow<'_>> = operations
         .iter()
@@ -142,31 +142,31 @@ fn decode_outcome(
     operations: &[DocumentOperation],
     sets: &[Vec<Row>],
 ) -> Result<Vec<SavedDocument>, DocumentError> {
-    let [verdict, saved] = sets else { return Err(short_answer_error(PLACE).into()) };
-    let verdict = verdict.first().ok_or_else(|| short_answer_error(PLACE))?;
+    let [outcome_row, saved] = sets else { return Err(short_answer_error(ACTION).into()) };
+    let outcome_row = outcome_row.first().ok_or_else(|| short_answer_error(ACTION))?;
     let at = |number: i64| usize::try_from(number).ok().and_then(|n| operations.get(n));
-    let code = get_number(verdict, 0, "outcome")?;
+    let code = get_number(outcome_row, 0, "outcome")?;
     if code == 4 {
         return Err(Error::transient(format!(
-            "{PLACE}: timed out waiting for another commit with the same partition key; try again"
+            "{ACTION}: timed out waiting for another commit with the same partition key; try again"
         ))
         .into());
     }
     if code != 0 {
         let operation =
-            at(get_number(verdict, 1, "n")?).ok_or_else(|| short_answer_error(PLACE))?;
+            at(get_number(outcome_row, 1, "n")?).ok_or_else(|| short_answer_error(ACTION))?;
         let id = operation.id().to_owned();
         return Err(match code {
             1 => DocumentError::Conflict { id },
             2 => DocumentError::NotFound { id },
             _ => {
-                let current_etag = get_optional_bytes(verdict, 2, "etag")?.map(to_etag);
+                let current_etag = get_optional_bytes(outcome_row, 2, "etag")?.map(to_etag);
                 DocumentError::PreconditionFailed { id, current_etag }
             }
         });
     }
     if saved.len() != operations.len() {
-        return Err(short_answer_error(PLACE).into());
+        return Err(short_answer_error(ACTION).into());
     }
     let saved = saved.iter().zip(operations).map(|(row, operation)| {
         let etag = to_etag(get_bytes(row, 1, "etag")?);
@@ -189,12 +189,12 @@ async fn save(
     let saved = if batch.operations.is_empty() {
         Vec::new()
     } else {
-        let (json, bytes) = request(&batch.operations);
+        let (json, bytes) = encode_operations(&batch.operations);
         let lock = lock_name(&batch.partition_key);
         let params: [Param<'_>; 4] = [&json, &bytes, &batch.partition_key, &lock];
         let sql = outbox.names.fill(sql::DOCUMENT_SAVE);
-        let answer = session.query(&*sql, &params).await.map_err(map_error(PLACE))?;
-        decode_outcome(&batch.operations, &answer.into_results().await.map_err(map_error(PLACE))?)?
+        let answer = session.query(&*sql, &params).await.map_err(map_error(ACTION))?;
+        decode_outcome(&batch.operations, &answer.into_results().await.map_err(map_error(ACTION))?)?
     };
     if !batch.events.is_empty() {
         outbox.append(session, &batch.events).await?;
@@ -244,7 +244,7 @@ impl DocumentStore for SqlServerStore {
         }
         let params: [Param<'_>; 2] = [&partition_key, &id];
         let sets = self.run("read the document", sql::DOCUMENT_READ, &params).await?;
-        let found = sets.first().and_then(|set| set.first()).map(from_row).transpose()?;
+        let found = sets.first().and_then(|set| set.first()).map(decode_document).transpose()?;
         Ok(DocumentRead::new(found.map(|(document, _)| document), if_none_match))
     }
 
@@ -254,7 +254,7 @@ impl DocumentStore for SqlServerStore {
         let read = self.run("read a page of documents", sql::DOCUMENT_PAGE, &params);
         let sets = AnswerSize::Unbounded.apply_to(read).await?;
         let rows = sets.first().map_or(&[][..], Vec::as_slice);
-        Ok(pager.into_page(rows.iter().map(from_row).collect::<Result<_>>()?))
+        Ok(pager.into_page(rows.iter().map(decode_document).collect::<Result<_>>()?))
     }
 
     fn can_delay_events(&self) -> bool {
@@ -314,7 +314,7 @@ mod tests {
             etag: ETag::new(""),
             written_at: to_timestamp(0),
         };
-        let (json, bytes) = request(&[
+        let (json, bytes) = encode_operations(&[
             DocumentOperation::Create(document("a", "{}")),
             DocumentOperation::Replace {
                 document: document("b", "[1]"),

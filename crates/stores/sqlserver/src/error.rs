@@ -18,7 +18,7 @@ const DEADLOCK: u32 = 1205;
 /// What Babelfish says instead of several numbers of SQL Server's.
 const BABELFISH: u32 = 33_557_097;
 /// Error numbers from here on come from `throw`, and have Postrider's own text.
-const OWN: u32 = 50_000;
+const FIRST_THROWN: u32 = 50_000;
 /// Errors of this class and above end the connection.
 const FATAL_CLASS: u8 = 20;
 /// Errors of this class and above say that the server is short of something.
@@ -158,13 +158,13 @@ fn classify_thrown(number: u32) -> ErrorKind {
 
 /// Classifies by the English text, because Babelfish uses one number for many errors.
 fn classify_babelfish(text: &str) -> (ErrorKind, &'static str) {
-    let says = |part: &str| text.contains(part);
+    let has_text = |part: &str| text.contains(part);
     let number = match () {
-        () if says("lock timeout") => 1222,
-        () if says("could not serialize") => 3960,
-        () if says("cache lookup failed") => 2801,
-        () if says("permission denied") => 229,
-        () if says("does not exist") || says("not found") => 208,
+        () if has_text("lock timeout") => 1222,
+        () if has_text("could not serialize") => 3960,
+        () if has_text("cache lookup failed") => 2801,
+        () if has_text("permission denied") => 229,
+        () if has_text("does not exist") || has_text("not found") => 208,
         () => return (ErrorKind::Permanent, "the server refused the statement"),
     };
     classify(number).expect("rows of the tables above")
@@ -226,18 +226,18 @@ impl ServerMessage {
     }
 }
 
-/// Turns the driver's error into an [`Error`]; `place` is a verb and an object.
-pub fn sqlserver_error(place: &str, error: DriverError) -> Error {
+/// Turns the driver's error into an [`Error`]; `action` is a verb and an object.
+pub fn sqlserver_error(action: &str, error: DriverError) -> Error {
     let (kind, remedy) = match &error {
-        DriverError::Server(token) if token.code() >= OWN && token.code() != BABELFISH => {
+        DriverError::Server(token) if token.code() >= FIRST_THROWN && token.code() != BABELFISH => {
             // Our procedures raised it: the text says what is wrong, and what to do.
             let text = token.message().strip_prefix("changefeed: ").unwrap_or(token.message());
-            return Error::new(classify_thrown(token.code()), format!("{place}: {text}"));
+            return Error::new(classify_thrown(token.code()), format!("{action}: {text}"));
         }
         DriverError::Server(token) => {
             let (kind, remedy) =
                 classify_server_error(token.code(), token.class(), token.message());
-            return Error::new(kind, format!("{place}: {remedy}"))
+            return Error::new(kind, format!("{action}: {remedy}"))
                 .with_source(ServerMessage::new(token));
         }
         DriverError::Io { kind, message } => classify_io_error(*kind, message),
@@ -259,7 +259,7 @@ pub fn sqlserver_error(place: &str, error: DriverError) -> Error {
         ),
         _ => (ErrorKind::Permanent, "the SQL Server driver refused the value"),
     };
-    let context = format!("{place}: {remedy}");
+    let context = format!("{action}: {remedy}");
     // Of a value that could not be read the driver repeats what it is.
     match kind {
         ErrorKind::Corrupt => Error::corrupt(context),
@@ -268,7 +268,7 @@ pub fn sqlserver_error(place: &str, error: DriverError) -> Error {
 }
 
 /// Returns [`sqlserver_error`] for a connection that could not be made, with the cause's code.
-pub(crate) fn connect_error(place: &str, error: DriverError) -> Error {
+pub(crate) fn connect_error(action: &str, error: DriverError) -> Error {
     // The driver keeps only the text of what TLS says.
     let of_certificate = |text: &str| match () {
         () if text.contains("not valid for name") => codes::TLS_NAME,
@@ -292,7 +292,7 @@ pub(crate) fn connect_error(place: &str, error: DriverError) -> Error {
         }
         _ => None,
     };
-    sqlserver_error(place, error).with_code(code)
+    sqlserver_error(action, error).with_code(code)
 }
 
 const REFUSED_TLS: &str = "the server's certificate is not trusted; set ca_file to its CA's \
@@ -322,8 +322,8 @@ fn classify_io_error(kind: IoErrorKind, message: &str) -> (ErrorKind, &'static s
 }
 
 /// Returns [`sqlserver_error`] as a closure for `map_err`.
-pub(crate) fn map_error(place: &'static str) -> impl FnOnce(DriverError) -> Error {
-    move |error| sqlserver_error(place, error)
+pub(crate) fn map_error(action: &'static str) -> impl FnOnce(DriverError) -> Error {
+    move |error| sqlserver_error(action, error)
 }
 
 /// Returns whether the error says that a value which must be unique exists already.
@@ -347,8 +347,8 @@ pub(crate) fn is_connection_broken(error: &DriverError) -> bool {
 }
 
 /// Returns the error for an answer that lacks its statement's result sets.
-pub(crate) fn short_answer_error(place: &str) -> Error {
-    Error::corrupt(format!("{place}: the server's answer lacks the expected rows or columns"))
+pub(crate) fn short_answer_error(action: &str) -> Error {
+    Error::corrupt(format!("{action}: the server's answer lacks the expected rows or columns"))
 }
 
 #[cfg(test)]

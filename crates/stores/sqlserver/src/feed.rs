@@ -26,7 +26,7 @@ use crate::sql;
 
 /// An idle partition's time is advanced when it is this old, in milliseconds. Readers return an
 /// idle position about as often.
-const QUIET_MS: i64 = 1_000;
+const IDLE_ADVANCE_MS: i64 = 1_000;
 /// A row above this size (1 MiB) that also exceeds its page is fetched by one reader at a time.
 const LARGE_ROW_BYTES: i64 = 1 << 20;
 /// The last millisecond of `datetime2`.
@@ -78,8 +78,8 @@ impl PartitionStatus {
 
 /// Returns the later of a position and a time.
 fn pick_later(after: &Position, time_ms: Option<i64>) -> Result<Position> {
-    let quiet = time_ms.map_or(Ulid::from_bytes([0; 16]), |ms| Ulid::from_time(to_timestamp(ms)));
-    Ok(if quiet > after.to_ulid()? { quiet.into() } else { after.clone() })
+    let at_time = time_ms.map_or(Ulid::from_bytes([0; 16]), |ms| Ulid::from_time(to_timestamp(ms)));
+    Ok(if at_time > after.to_ulid()? { at_time.into() } else { after.clone() })
 }
 
 /// Decodes a page's entries up to its limit. Also returns how many rows the server found.
@@ -109,8 +109,8 @@ impl SqlServerStore {
     async fn find_successors(&self, id: &PartitionId, generation: i64) -> Result<Vec<Successor>> {
         let (index, count) = to_sql_numbers(id)?;
         let params: [Param<'_>; 3] = [&index, &count, &generation];
-        let place = "find the successor partitions";
-        let sets = self.run(place, sql::PARTITION_SUCCESSORS, &params).await?;
+        let action = "find the successor partitions";
+        let sets = self.run(action, sql::PARTITION_SUCCESSORS, &params).await?;
         let rows = sets.first().map_or(&[][..], Vec::as_slice);
         // Each partition has positions of its own, and a new one begins at its beginning.
         let successor =
@@ -119,20 +119,20 @@ impl SqlServerStore {
     }
 
     /// Returns the position of a reader that found nothing after `after`.
-    async fn find_quiet_position(
+    async fn find_idle_position(
         &self,
         id: &PartitionId,
         after: &Position,
         status: &PartitionStatus,
     ) -> Result<Position> {
-        let known = status.state_ms.filter(|ms| status.now_ms - ms < QUIET_MS);
+        let known = status.state_ms.filter(|ms| status.now_ms - ms < IDLE_ADVANCE_MS);
         if known.is_some() {
             return pick_later(after, known);
         }
         let (index, count) = to_sql_numbers(id)?;
         let params: [Param<'_>; 3] = [&index, &count, &after.as_bytes()];
-        let place = "advance the position of an idle partition";
-        let row = self.read_row(place, sql::FEED_QUIET, &params).await?;
+        let action = "advance the position of an idle partition";
+        let row = self.read_row(action, sql::FEED_QUIET, &params).await?;
         pick_later(after, get_optional_number(&row, 0, "state_ms")?)
     }
 
@@ -169,8 +169,8 @@ impl Feed for SqlServerStore {
     async fn partitions(&self, consumer: &ConsumerName) -> Result<Vec<PartitionId>> {
         check_no_trailing_space("consumer", consumer.as_str())?;
         let params: [Param<'_>; 1] = [&consumer.as_str()];
-        let place = "list the partitions";
-        let sets = self.run(place, sql::PARTITIONS_OF_CONSUMER, &params).await?;
+        let action = "list the partitions";
+        let sets = self.run(action, sql::PARTITIONS_OF_CONSUMER, &params).await?;
         sets.first().map_or(&[][..], Vec::as_slice).iter().map(decode_partition).collect()
     }
 
@@ -184,31 +184,31 @@ impl Feed for SqlServerStore {
         let (index, count) = to_sql_numbers(partition)?;
         let records = self.inner.page_size.choose(limit);
         let bytes = to_i64(limit.bytes);
-        let place = "read the feed";
+        let action = "read the feed";
         let cursor = after.as_bytes();
         let row_bytes = bytes.max(LARGE_ROW_BYTES);
         let params: [Param<'_>; 6] = [&index, &count, &cursor, &records, &bytes, &row_bytes];
         // Declared first, so that it is released after the rows are freed.
-        let mut turn = None;
-        let read = self.run(place, sql::FEED_READ, &params);
+        let mut large_read_guard = None;
+        let read = self.run(action, sql::FEED_READ, &params);
         let mut sets = AnswerSize::for_page(limit.bytes).apply_to(read).await?;
         // Only the first row can exceed the page.
         if let Some(first) = sets.get(1).and_then(|rows| rows.first())
             && get_optional_number(first, 9, "oversize")?.is_some()
         {
-            turn = Some(self.inner.large_read.lock().await);
+            large_read_guard = Some(self.inner.large_read.lock().await);
             let params: [Param<'_>; 6] = [&index, &count, &cursor, &1i32, &bytes, &i64::MAX];
             let found = usize::try_from(get_number(first, 10, "found")?).unwrap_or(usize::MAX);
             self.inner.page_size.adjust(found, 1);
-            sets = self.run(place, sql::FEED_READ, &params).await?;
+            sets = self.run(action, sql::FEED_READ, &params).await?;
         }
-        let [status, rows] = &sets[..] else { return Err(short_answer_error(place)) };
-        let status = status.first().ok_or_else(|| short_answer_error(place))?;
+        let [status, rows] = &sets[..] else { return Err(short_answer_error(action)) };
+        let status = status.first().ok_or_else(|| short_answer_error(action))?;
         let status =
             PartitionStatus::read(status)?.ok_or_else(|| unknown_partition_error(partition))?;
         let (entries, found) = decode_entries(rows, limit)?;
         if let Some(last) = entries.last() {
-            if turn.is_none() {
+            if large_read_guard.is_none() {
                 self.inner.page_size.adjust(found, entries.len());
             }
             let position = last.position().clone();
@@ -218,7 +218,7 @@ impl Feed for SqlServerStore {
             let ended = Some(self.find_successors(partition, status.generation).await?);
             return Ok(FeedPage { entries, position: after.clone(), ended });
         }
-        let position = self.find_quiet_position(partition, after, &status).await?;
+        let position = self.find_idle_position(partition, after, &status).await?;
         Ok(FeedPage { entries, position, ended: None })
     }
 
@@ -247,7 +247,7 @@ impl Feed for SqlServerStore {
     }
 
     async fn changed(&self) {
-        self.inner.bell.notified().await;
+        self.inner.new_events.notified().await;
     }
 }
 

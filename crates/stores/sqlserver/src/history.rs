@@ -25,10 +25,10 @@ fn read_row(found: &Row) -> Result<HistoryRow> {
 #[async_trait]
 impl History for SqlServerStore {
     async fn insert_row(&self, number: u64, text: &str) -> Result<bool> {
-        let place = "write the history";
+        let action = "write the history";
         let expired = to_i64(number.saturating_sub(HISTORY_ENTRIES));
         let params: [Param<'_>; 3] = [&to_i64(number), &text, &expired];
-        let answer = self.read_row(place, sql::HISTORY_INSERT, &params).await?;
+        let answer = self.read_row(action, sql::HISTORY_INSERT, &params).await?;
         Ok(row::get_number(&answer, 0, "inserted")? > 0)
     }
 

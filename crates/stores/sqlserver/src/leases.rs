@@ -67,17 +67,17 @@ impl SqlServerStore {
         let group = leases.first().map_or("", |lease| lease.group().as_str());
         let ttl = to_ttl_ms(ttl);
         let params: [Param<'_>; 3] = [&held, &ttl, &group];
-        let place = "renew the leases";
-        let sets = self.run(place, sql::LEASE_HEARTBEAT, &params).await?;
-        let [renewed, live, news] = &sets[..] else { return Err(short_answer_error(place)) };
+        let action = "renew the leases";
+        let sets = self.run(action, sql::LEASE_HEARTBEAT, &params).await?;
+        let [renewed, live, news] = &sets[..] else { return Err(short_answer_error(action)) };
         let mut renewals = vec![Renewal::Lost; leases.len()];
         for row in renewed {
             let n = usize::try_from(get_number(row, 0, "n")?).ok();
             let renewal =
-                n.and_then(|n| renewals.get_mut(n)).ok_or_else(|| short_answer_error(place))?;
+                n.and_then(|n| renewals.get_mut(n)).ok_or_else(|| short_answer_error(action))?;
             *renewal = Renewal::Renewed;
         }
-        let news = news.first().ok_or_else(|| short_answer_error(place))?;
+        let news = news.first().ok_or_else(|| short_answer_error(action))?;
         let requeued = get_number(news, 0, "requeued")? != 0;
         let history = Some(get_number(news, 1, "history")?.unsigned_abs());
         Ok(Heartbeat {
@@ -121,10 +121,10 @@ impl Leases for SqlServerStore {
         ttl: Duration,
     ) -> Result<Acquired> {
         check(group, partition, relay)?;
-        let place = "acquire the lease";
+        let action = "acquire the lease";
         let ttl = i64::from(to_ttl_ms(ttl));
         let params: [Param<'_>; 4] = [&group.as_str(), &partition.as_str(), &relay.as_str(), &ttl];
-        let row = self.read_row(place, sql::LEASE_ACQUIRE, &params).await?;
+        let row = self.read_row(action, sql::LEASE_ACQUIRE, &params).await?;
         if let Some(epoch) = get_optional_number(&row, 0, "epoch")? {
             let epoch = Epoch::new(epoch.unsigned_abs());
             let group = group.clone();
@@ -133,7 +133,7 @@ impl Leases for SqlServerStore {
             return Ok(Acquired::Held(HeldLease::granted(group, partition, relay, epoch)));
         }
         let holder =
-            get_optional_text(&row, 1, "holder")?.ok_or_else(|| short_answer_error(place))?;
+            get_optional_text(&row, 1, "holder")?.ok_or_else(|| short_answer_error(action))?;
         let remaining = to_duration(get_optional_number(&row, 2, "remaining_ms")?.unwrap_or(0));
         Ok(Acquired::Busy { holder: RelayId::new(holder)?, remaining })
     }

@@ -79,7 +79,7 @@ struct Inner {
     page_size: page_size::PageSize,
     /// Keeps the partitions from each fetching a large event at the same moment.
     large_read: tokio::sync::Mutex<()>,
-    bell: Notify,
+    new_events: Notify,
 }
 
 impl std::fmt::Debug for SqlServerStore {
@@ -110,7 +110,7 @@ impl SqlServerStore {
                 identity,
                 page_size: page_size::PageSize::new(),
                 large_read: tokio::sync::Mutex::new(()),
-                bell: Notify::default(),
+                new_events: Notify::default(),
             };
             Ok(Self { inner: Arc::new(inner) })
         })
@@ -119,7 +119,7 @@ impl SqlServerStore {
     /// Wakes this process's readers. Call it after committing an append; otherwise they see the
     /// events at their next poll.
     pub fn ring(&self) {
-        self.inner.bell.notify_waiters();
+        self.inner.new_events.notify_waiters();
     }
 
     /// Opens a connection to the store's database for the caller. As on the store's own
@@ -150,18 +150,18 @@ impl SqlServerStore {
     }
 
     /// Runs a batch whose last result always has a row, and returns that row.
-    async fn read_row(&self, place: &'static str, sql: &str, params: &[Param<'_>]) -> Result<Row> {
-        let last = self.run(place, sql, params).await?.pop();
-        last.and_then(|set| set.into_iter().next()).ok_or_else(|| error::short_answer_error(place))
+    async fn read_row(&self, action: &'static str, sql: &str, params: &[Param<'_>]) -> Result<Row> {
+        let last = self.run(action, sql, params).await?.pop();
+        last.and_then(|set| set.into_iter().next()).ok_or_else(|| error::short_answer_error(action))
     }
 
     /// Runs one batch in this store's schema.
     async fn run(
         &self,
-        place: &'static str,
+        action: &'static str,
         sql: &str,
         params: &[Param<'_>],
     ) -> Result<ResultSets> {
-        self.inner.connections.run(place, &self.inner.names.fill(sql), params).await
+        self.inner.connections.run(action, &self.inner.names.fill(sql), params).await
     }
 }

@@ -31,7 +31,7 @@ pub const SCHEMA_VERSION: i64 = 8;
 /// The last version whose writers insert into the outbox themselves.
 const LAST_WITH_INSERTS: i64 = 2;
 /// The last version whose scripts need help on Babelfish.
-const LAST_UNPREPARED: i64 = 6;
+const LAST_WITHOUT_BABELFISH: i64 = 6;
 
 /// Returns all SQL that [`SqlServerStore::open`](crate::SqlServerStore::open) runs on a new
 /// database, for review. It suits `sqlcmd`, or any tool that ends a batch at a line `go`.
@@ -47,7 +47,7 @@ pub(crate) fn select_scripts(from: i64) -> String {
         scripts.extend([sql::KEEP_INSERTS, "go"]);
     }
     for (version, text) in SCRIPTS.into_iter().filter(|(version, _)| *version > from) {
-        if version <= LAST_UNPREPARED {
+        if version <= LAST_WITHOUT_BABELFISH {
             scripts.extend([sql::PREPARE_BABELFISH, "go"]);
         }
         scripts.push(text);
@@ -90,7 +90,8 @@ fn split_first_batch(script: &str) -> (&str, &str) {
 
 /// Returns the tables' version. Refuses newer tables that this program may not run on.
 fn decode_version(sets: &ResultSets) -> Result<i64> {
-    let row = sets.last().and_then(|set| set.first()).ok_or_else(|| short_answer_error(LOOK))?;
+    let row =
+        sets.last().and_then(|set| set.first()).ok_or_else(|| short_answer_error(READ_VERSION))?;
     let found = get_number(row, 0, "version")?;
     if found <= SCHEMA_VERSION {
         return Ok(found);
@@ -100,27 +101,27 @@ fn decode_version(sets: &ResultSets) -> Result<i64> {
     Ok(found)
 }
 
-const LOOK: &str = "read the schema version";
-const MAKE: &str = "create Postrider's tables";
-const KNOW: &str = "read the outbox's identity";
+const READ_VERSION: &str = "read the schema version";
+const CREATE_TABLES: &str = "create Postrider's tables";
+const READ_IDENTITY: &str = "read the outbox's identity";
 
 /// Creates the tables, unless another program did so while this one waited for the lock.
-async fn make(connections: &Connections, names: &SchemaName) -> Result<()> {
-    let mut once = connections.take_dedicated(MAKE).await?;
-    once.execute(&names.fill(sql::INIT_LOCK)).await?;
-    let found = decode_version(&once.query(&names.fill(sql::VERSION)).await?)?;
+async fn create_tables(connections: &Connections, names: &SchemaName) -> Result<()> {
+    let mut session = connections.take_dedicated(CREATE_TABLES).await?;
+    session.execute(&names.fill(sql::INIT_LOCK)).await?;
+    let found = decode_version(&session.query(&names.fill(sql::VERSION)).await?)?;
     if found >= SCHEMA_VERSION {
         return Ok(());
     }
     for batch in split_batches(&names.fill(&select_scripts(found))) {
-        once.execute(batch).await?;
+        session.execute(batch).await?;
     }
     Ok(())
 }
 
 /// Returns the store's identity, or `None` if it has no partitions yet.
 async fn read_identity(connections: &Connections, names: &SchemaName) -> Result<Option<Uuid>> {
-    let sets = connections.run(KNOW, &names.fill(sql::IDENTITY), &[]).await?;
+    let sets = connections.run(READ_IDENTITY, &names.fill(sql::IDENTITY), &[]).await?;
     let row = sets.last().and_then(|set| set.first());
     row.map(|row| get_uuid(row, 0, "store_id")).transpose()
 }
@@ -132,20 +133,21 @@ pub(crate) async fn open(
     options: &SqlServerConfig,
     names: &SchemaName,
 ) -> Result<Uuid> {
-    let asked = options.on_open == SchemaOnOpen::Migrate;
-    let found = decode_version(&connections.run(LOOK, &names.fill(sql::VERSION), &[]).await?)?;
-    if !asked {
+    let can_migrate = options.on_open == SchemaOnOpen::Migrate;
+    let found =
+        decode_version(&connections.run(READ_VERSION, &names.fill(sql::VERSION), &[]).await?)?;
+    if !can_migrate {
         check_current(found, SCHEMA_VERSION)?;
     }
     if found < SCHEMA_VERSION {
-        make(connections, names).await?;
+        create_tables(connections, names).await?;
     }
     // An earlier `init` may have stopped after creating the tables. So the partitions are checked,
     // and created if they are missing, even when the tables are up to date.
     if let Some(id) = read_identity(connections, names).await? {
         return Ok(id);
     }
-    if !asked {
+    if !can_migrate {
         return Err(Error::permanent(
             "the outbox has no partitions yet; run `postrider init`, or call the procedure \
              create_partitions once",
@@ -153,8 +155,8 @@ pub(crate) async fn open(
     }
     let partitions = i32::try_from(options.partitions).unwrap_or(i32::MAX);
     let params: [Param<'_>; 1] = [&partitions];
-    connections.run(MAKE, &names.fill(sql::PARTITION_FIRST), &params).await?;
-    read_identity(connections, names).await?.ok_or_else(|| short_answer_error(KNOW))
+    connections.run(CREATE_TABLES, &names.fill(sql::PARTITION_FIRST), &params).await?;
+    read_identity(connections, names).await?.ok_or_else(|| short_answer_error(READ_IDENTITY))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use postrider_core::{Error, Result};
 
 /// The schema name that the SQL files use.
-const WRITTEN: &str = "[changefeed]";
+const PLACEHOLDER: &str = "[changefeed]";
 
 /// The schema's name, quoted.
 #[derive(Debug, Clone)]
@@ -25,10 +25,10 @@ impl SchemaName {
     /// Replaces the schema name in `text`. String literals need no escaping, because a schema name
     /// can't contain a single quote (`config.rs`).
     pub(crate) fn fill<'a>(&self, text: &'a str) -> Cow<'a, str> {
-        if self.schema == WRITTEN {
+        if self.schema == PLACEHOLDER {
             Cow::Borrowed(text)
         } else {
-            Cow::Owned(text.replace(WRITTEN, &self.schema))
+            Cow::Owned(text.replace(PLACEHOLDER, &self.schema))
         }
     }
 }

@@ -1,17 +1,17 @@
 //! How many events the next page of the feed asks for.
 //!
 //! What lives here: adapting that number to the size of payloads. What does not: reading.
-//! Invariant: a page asks for at least one event and at most `MOST_RECORDS`.
+//! Invariant: a page asks for at least one event and at most `MAX_RECORDS`.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use postrider_core::BatchLimit;
 
 /// The most events in one page. The server buffers a page before it sends any of it.
-const MOST_RECORDS: usize = 1_000;
+const MAX_RECORDS: usize = 1_000;
 
 /// Least events in one page that is cut by its bytes.
-const LEAST_RECORDS: usize = 8;
+const MIN_RECORDS: usize = 8;
 
 /// How many events the next page asks for: fewer while payloads are large.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub(crate) struct PageSize(AtomicUsize);
 
 impl PageSize {
     pub(crate) fn new() -> Self {
-        Self(AtomicUsize::new(MOST_RECORDS))
+        Self(AtomicUsize::new(MAX_RECORDS))
     }
 
     pub(crate) fn choose(&self, limit: BatchLimit) -> i32 {
@@ -37,7 +37,7 @@ impl PageSize {
         } else {
             now
         };
-        self.0.store(next.clamp(LEAST_RECORDS, MOST_RECORDS), Ordering::Relaxed);
+        self.0.store(next.clamp(MIN_RECORDS, MAX_RECORDS), Ordering::Relaxed);
     }
 }
 

@@ -29,7 +29,7 @@ impl Retention for SqlServerStore {
         let partition = fence.as_ref().map_or("", |fence| fence.partition);
         let holder = fence.as_ref().map_or("", |fence| fence.holder);
         let epoch = fence.as_ref().map(|fence| fence.epoch);
-        let keep = to_i64(policy.keep.as_millis()).min(KEEP_MS);
+        let keep = to_i64(policy.keep.as_millis()).min(MAX_KEEP_MS);
         let dry_run = i32::from(policy.dry_run);
         let params: [Param<'_>; 7] = [&group, &partition, &holder, &epoch, &keep, &batch, &dry_run];
         let row = self.read_row("prune the outbox", sql::RETENTION_PRUNE, &params).await?;
@@ -46,4 +46,4 @@ impl Retention for SqlServerStore {
 }
 
 /// Fifty years. Longer retention means for ever, and would go below SQL Server's earliest date.
-const KEEP_MS: i64 = 50 * 366 * 86_400_000;
+const MAX_KEEP_MS: i64 = 50 * 366 * 86_400_000;

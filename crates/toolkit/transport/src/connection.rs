@@ -57,14 +57,14 @@ impl<C> SharedConnection<C> {
         is_suitable: fn(&C) -> bool,
         open: impl FnOnce() -> F,
     ) -> Result<Arc<C>> {
-        let asked_at = Instant::now();
+        let requested_at = Instant::now();
         let mut state = self.state.lock().await;
         if self.is_closed.load(Ordering::Acquire) {
             return Err(Error::transient(format!("the {} sink is closed", self.broker)));
         }
         match (&state.current, &state.failure) {
             (Some(one), _) if (self.is_up)(one) && is_suitable(one) => return Ok(Arc::clone(one)),
-            (_, Some((at, error))) if *at >= asked_at => return Err(error.clone()),
+            (_, Some((at, error))) if *at >= requested_at => return Err(error.clone()),
             _ => {}
         }
         // Boxed: connecting is rare, and its large future would be part of every call's.

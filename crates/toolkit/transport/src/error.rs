@@ -45,8 +45,8 @@ fn classify_io(error: &io::Error) -> Option<&'static Code> {
 
 fn classify_tls(error: &rustls::Error) -> Option<&'static Code> {
     use CertificateError::*;
-    let rustls::Error::InvalidCertificate(flaw) = error else { return None };
-    match flaw {
+    let rustls::Error::InvalidCertificate(cause) = error else { return None };
+    match cause {
         UnknownIssuer => Some(codes::TLS_TRUST),
         NotValidForName | NotValidForNameContext { .. } => Some(codes::TLS_NAME),
         Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } => {

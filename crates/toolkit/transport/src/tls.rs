@@ -64,7 +64,8 @@ pub fn load(config: &TlsConfig, verify: Verify) -> Result<ClientConfig> {
     let Some((chain, key)) = read_identity(config)? else {
         return Ok(builder.with_no_client_auth());
     };
-    Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certify(chain, key)?))))
+    Ok(builder
+        .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair_with_key(chain, key)?))))
 }
 
 /// Returns all trusted authorities as PEM, for a library that sets up TLS itself.
@@ -121,7 +122,7 @@ fn read_identity(config: &TlsConfig) -> Result<Option<(Certificates, PrivateKeyD
 
 /// Pairs a certificate with its key. rustls would parse the certificate to compare them, and its
 /// parser refuses X.509 v1. Every version holds the public key in the same encoding.
-fn certify(chain: Certificates, key: PrivateKeyDer<'static>) -> Result<CertifiedKey> {
+fn pair_with_key(chain: Certificates, key: PrivateKeyDer<'static>) -> Result<CertifiedKey> {
     let key = default_provider().key_provider.load_private_key(key).map_err(|cause| {
         Error::permanent(
             "client_key_file: this key is not supported; use an RSA, ECDSA or Ed25519 key",

@@ -42,8 +42,8 @@ fn several_hosts_each_have_a_place() {
     use TlsMode::{Disable, VerifyFull};
     assert_eq!(modes, [VerifyFull, VerifyFull, Disable, Disable]);
     assert!(matches!(address.places[3].config.get_hosts(), [Host::Unix(_)]));
-    assert!(address.writable);
-    assert!(!parse("host=a,b target_session_attrs=any").writable);
+    assert!(address.needs_writable);
+    assert!(!parse("host=a,b target_session_attrs=any").needs_writable);
     assert_eq!(parse("host=a,b port=1,2").places[1].name, "b:2");
     assert_eq!(parse("host=a,b port=7").places[1].name, "b:7");
 }

@@ -55,8 +55,9 @@ pub(super) fn check(config: &AuthConfig, audience: &Audience) -> Result<()> {
 pub(super) async fn fetch(config: &AuthConfig, audience: &Audience) -> Result<AccessToken> {
     let exchange = Exchange::new(config, audience);
     let providers = configure_providers(exchange.clone());
-    let named = config.region.clone().or_else(|| find_region(audience)).map(Region::new);
-    let regions = RegionProviderChain::first_try(named)
+    let configured_region =
+        config.region.clone().or_else(|| find_region(audience)).map(Region::new);
+    let regions = RegionProviderChain::first_try(configured_region)
         .or_else(EnvironmentVariableRegionProvider::new())
         .or_else(ProfileFileRegionProvider::builder().configure(&providers).build())
         .or_else(ImdsRegionProvider::builder().configure(&providers).build());
@@ -64,7 +65,7 @@ pub(super) async fn fetch(config: &AuthConfig, audience: &Audience) -> Result<Ac
     let region = region.ok_or_else(|| refusal_error("the AWS region is unknown; set `region`"))?;
     let chain = DefaultCredentialsChain::builder().configure(providers).region(region.clone());
     let keys = chain.build().await.provide_credentials().await;
-    let keys = keys.map_err(|error| convert(&error, exchange.take_failure()))?;
+    let keys = keys.map_err(|error| convert_error(&error, exchange.take_failure()))?;
     if matches!(audience, Audience::AwsApi) {
         let end = keys.expiry().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
         let parts = [keys.access_key_id(), keys.secret_access_key()].join("\n");
@@ -89,18 +90,18 @@ fn configure_providers(exchange: Exchange) -> ProviderConfig {
     providers.with_retry_config(RetryConfig::disabled())
 }
 
-fn convert(error: &CredentialsError, failure: Option<Error>) -> Error {
+fn convert_error(error: &CredentialsError, failure: Option<Error>) -> Error {
     let none = "no AWS credentials were found; give the process a role, or set AWS_PROFILE";
     let causes = Vec::from_iter(list_causes(error).map(ToString::to_string));
-    let said = format!("AWS: {}", quote_safely(&causes.join(": "), ""));
+    let message = format!("AWS: {}", quote_safely(&causes.join(": "), ""));
     match (error, failure) {
         (CredentialsError::CredentialsNotLoaded(_), None) => refusal_error(none),
         (CredentialsError::CredentialsNotLoaded(_), Some(failure)) => {
             Error::new(failure.kind(), none).with_source(failure)
         }
         (_, Some(failure)) => failure,
-        (CredentialsError::InvalidConfiguration(_), None) => refusal_error(said),
-        (_, None) => outage_error(said),
+        (CredentialsError::InvalidConfiguration(_), None) => refusal_error(message),
+        (_, None) => outage_error(message),
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use postrider_core::{Error, Result};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::audience::Audience;
@@ -20,16 +20,16 @@ use super::source::{Source, build_source};
 use super::token::AccessToken;
 
 /// The shortest time between two fetches, so that a server's refusals cannot flood the service.
-const FETCH_GAP: Duration = Duration::from_secs(1);
+const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long callers wait for a renewal before they take the old token, which may end soon.
 const RENEWAL_WAIT: Duration = Duration::from_secs(1);
 /// When a token without a known expiry is renewed. Also the longest pause after a failed renewal.
-const RECHECK: Duration = Duration::from_secs(60);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// When a token is renewed at the latest: half the life of a managed identity's.
 const MAX_AGE: Duration = Duration::from_secs(12 * 3_600);
 /// How often `next_token` looks at the cache, and how far it backs off while there is no token.
-const POLL: Duration = Duration::from_millis(250);
-const SLOWEST_POLL: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The credentials of the process by their settings, once [`Credential::share_tokens`] was called.
 static SHARED: Mutex<Option<HashMap<String, Credential>>> = Mutex::new(None);
@@ -79,7 +79,8 @@ impl Credential {
             return config.check().map(|()| None);
         }
         // A file is cheap to read, and its writer may revoke the old token at any time.
-        let max_age = if config.auth == AuthMethod::TokenFile { FETCH_GAP } else { MAX_AGE };
+        let max_age =
+            if config.auth == AuthMethod::TokenFile { MIN_FETCH_INTERVAL } else { MAX_AGE };
         let secret = config.client_secret.as_ref().map(|secret| (secret.file(), secret.expose()));
         let settings = format!("{config:?} {audience:?} {secret:?}");
         let new = Self::from_source(build_source(config, audience)?, max_age);
@@ -137,23 +138,23 @@ impl Credential {
         self.read_result("the new token was rejected or lost at once")
     }
 
-    /// Like [`token`](Self::token), but waits no longer than `patience`.
+    /// Like [`token`](Self::token), but waits no longer than `timeout`.
     ///
     /// # Errors
     /// Those of `token`; after the time, that of the last fetch or an outage.
-    pub async fn token_within(&self, patience: Duration) -> Result<AccessToken> {
-        let result = timeout(patience, self.token()).await;
-        result.unwrap_or_else(|_| self.read_result(&format!("no answer within {patience:?}")))
+    pub async fn token_within(&self, timeout: Duration) -> Result<AccessToken> {
+        let result = tokio::time::timeout(timeout, self.token()).await;
+        result.unwrap_or_else(|_| self.read_result(&format!("no answer within {timeout:?}")))
     }
 
     /// Waits for a token other than `current`, through any outage. Cancel-safe.
     pub async fn next_token(&self, current: &AccessToken) -> AccessToken {
-        let mut pause = POLL;
+        let mut pause = POLL_INTERVAL;
         loop {
             pause = match self.token().await {
                 Ok(token) if token != *current => return token,
-                Ok(_) => POLL,
-                Err(_) => (pause * 2).min(SLOWEST_POLL),
+                Ok(_) => POLL_INTERVAL,
+                Err(_) => (pause * 2).min(MAX_POLL_INTERVAL),
             };
             sleep(pause).await;
         }
@@ -180,7 +181,7 @@ impl Credential {
     fn ensure_fetch(&self, state: &mut State) -> Fetch {
         let starts_at = match &state.last_fetch {
             Some(last) if !last.ended.is_cancelled() => return last.clone(),
-            Some(last) => Instant::now().max(last.starts_at + FETCH_GAP),
+            Some(last) => Instant::now().max(last.starts_at + MIN_FETCH_INTERVAL),
             None => Instant::now(),
         };
         let ended = CancellationToken::new();
@@ -210,7 +211,7 @@ impl State {
             Ok(token) => {
                 self.failure = None;
                 self.is_rejected = false;
-                self.token.insert(token).time_left().map_or(RECHECK, |left| left / 2)
+                self.token.insert(token).time_left().map_or(RECHECK_INTERVAL, |left| left / 2)
             }
             Err(error) => {
                 let is_new = self.failure.as_ref().is_none_or(|last| last.code() != error.code());
@@ -224,7 +225,7 @@ impl State {
                 }
                 self.failure = Some(error);
                 let left = self.token.as_ref().and_then(AccessToken::time_left);
-                (left.unwrap_or(RECHECK) / 8).min(RECHECK)
+                (left.unwrap_or(RECHECK_INTERVAL) / 8).min(RECHECK_INTERVAL)
             }
         };
         self.renew_at = Some(Instant::now() + wait.min(max_age));
@@ -274,7 +275,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn callers_share_one_fetch_and_one_renewal() {
-        let credential = count_fetches(POLL, &[]);
+        let credential = count_fetches(POLL_INTERVAL, &[]);
         for expected in ["1", "1", "2"] {
             assert_eq!(join_all((0..50).map(|_| get(&credential))).await, [expected; 50]);
             sleep(LIFE / 3).await;
@@ -310,6 +311,6 @@ mod tests {
             credential.reject(&first);
             assert_eq!(get(&credential).await, "2");
         }
-        assert_eq!(start.elapsed(), FETCH_GAP);
+        assert_eq!(start.elapsed(), MIN_FETCH_INTERVAL);
     }
 }

@@ -33,22 +33,24 @@ const CLI_REFUSALS: [&str; 4] = ["az login", "AADSTS", "found on PATH", "invalid
 
 /// Checks the ids and the environment's variables, without a request.
 pub(super) fn check(config: &AuthConfig, audience: &Audience) -> Result<()> {
-    build(config, Exchange::new(config, audience)).map(drop)
+    build_credential(config, Exchange::new(config, audience)).map(drop)
 }
 
 pub(super) async fn fetch(config: &AuthConfig, audience: &Audience) -> Result<AccessToken> {
     let exchange = Exchange::new(config, audience);
-    let library = build(config, exchange.clone()).map_err(|error| outage_error(error.chain()))?;
+    let credential =
+        build_credential(config, exchange.clone()).map_err(|error| outage_error(error.chain()))?;
     let scope = config.scope.clone().unwrap_or_else(|| find_scope(audience));
-    let issued = library.get_token(&[&scope], None).await;
-    let issued = issued.map_err(|error| exchange.take_failure().unwrap_or(convert(&error)))?;
-    let token = AccessToken::from_line(issued.token.secret())
+    let response = credential.get_token(&[&scope], None).await;
+    let response =
+        response.map_err(|error| exchange.take_failure().unwrap_or(convert_error(&error)))?;
+    let token = AccessToken::from_line(response.token.secret())
         .ok_or_else(|| outage_error("the response of Entra ID has no token"))?;
-    let seconds = issued.expires_on.unix_timestamp().try_into().unwrap_or_default();
+    let seconds = response.expires_on.unix_timestamp().try_into().unwrap_or_default();
     Ok(AccessToken { expires_at: Some(from_unix_time(Duration::from_secs(seconds))), ..token })
 }
 
-fn build(config: &AuthConfig, exchange: Exchange) -> Result<Arc<dyn TokenCredential>> {
+fn build_credential(config: &AuthConfig, exchange: Exchange) -> Result<Arc<dyn TokenCredential>> {
     let cloud = config.authority.as_ref().map(|authority| {
         let mut cloud = CustomConfiguration::default();
         cloud.authority_host.clone_from(authority);
@@ -120,10 +122,10 @@ fn find_scope(audience: &Audience) -> String {
 }
 
 /// Converts a failure that no response explains.
-fn convert(error: &azure_core::Error) -> Error {
-    let said = error.to_string();
-    let is_refusal = CLI_REFUSALS.iter().any(|words| said.contains(words));
-    let text = quote_safely(&said, "");
+fn convert_error(error: &azure_core::Error) -> Error {
+    let message = error.to_string();
+    let is_refusal = CLI_REFUSALS.iter().any(|words| message.contains(words));
+    let text = quote_safely(&message, "");
     if is_refusal { refusal_error(text) } else { outage_error(text) }
 }
 

@@ -50,8 +50,9 @@ pub(super) async fn run_command(words: &[String]) -> Result<AccessToken> {
         .map_err(|cause| refusal_error(format!("token_command: {name}: {cause}")))?;
     let stdout = decode_text(&stdout).unwrap_or_default();
     if !status.success() {
-        let said = quote_safely(&String::from_utf8_lossy(&stderr), stdout.trim());
-        let text = format!("token_command: {name} failed ({status}) {said}").trim_end().to_owned();
+        let message = quote_safely(&String::from_utf8_lossy(&stderr), stdout.trim());
+        let text =
+            format!("token_command: {name} failed ({status}) {message}").trim_end().to_owned();
         let is_temporary = matches!(status.code(), None | Some(TEMPORARY_FAILURE));
         return Err(if is_temporary { outage_error(text) } else { refusal_error(text) });
     }

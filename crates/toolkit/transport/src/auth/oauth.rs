@@ -45,7 +45,10 @@ async fn request_token(
     Ok(AccessToken { expires_at: end.or(token.expires_at), ..token })
 }
 
-fn build_request(config: &AuthConfig, place: Placement) -> http::Result<http::Request<Vec<u8>>> {
+fn build_request(
+    config: &AuthConfig,
+    placement: Placement,
+) -> http::Result<http::Request<Vec<u8>>> {
     let id = config.client_id.as_deref().unwrap_or_default();
     let secret = config.client_secret.as_ref().map_or("", Secret::expose);
     let mut request = http::Request::post(config.token_url.as_deref().unwrap_or_default())
@@ -54,7 +57,7 @@ fn build_request(config: &AuthConfig, place: Placement) -> http::Result<http::Re
     let mut form = Serializer::new(String::new());
     form.append_pair("grant_type", "client_credentials");
     form.extend_pairs(config.scope.iter().map(|scope| ("scope", scope)));
-    match place {
+    match placement {
         Placement::Header => {
             let pair = [id, secret].map(|part| String::from_iter(byte_serialize(part.as_bytes())));
             let proof = STANDARD.encode(pair.join(":"));
