@@ -1,9 +1,7 @@
-//! Whether the suites of a real server are compiled.
+//! Compiles the test suites for a real server only if `POSTRIDER_TEST_SQLSERVER` names one.
 //!
-//! What lives here: one flag for tests, set where `POSTRIDER_TEST_SQLSERVER` names a server. What
-//! does not: anything that the library is built by.
-//! Invariant: where no server is named, one ignored test stands for the suites, so that a report
-//! counts them as not run.
+//! Invariant: without a server, one ignored test stands for those suites, so that a report counts
+//! them as not run.
 
 fn main() {
     println!("cargo::rerun-if-env-changed=POSTRIDER_TEST_SQLSERVER");

@@ -1,15 +1,14 @@
 //! Turns a connection string into the connection settings for each host.
 //!
-//! What lives here: libpq's parameters, their defaults, and refusing what can't work. What does
-//! not: the forms of the text (`syntax.rs`), and other drivers' names (`dialects.rs`).
-//! Invariant: no error repeats any part of the text but names of hosts and of parameters, for
-//! a password that was not encoded may stand anywhere in it.
+//! Invariant: errors repeat only the names of hosts and parameters. Any other part of the string
+//! may belong to a password that was not encoded.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use postrider_core::{Error, Notice, Result, Secret};
+use postrider_transport::connection_string::url_error;
 use postrider_transport::{AuthConfig, TlsConfig, check_plain_text, is_loopback};
 use tokio_postgres::Config;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation, TargetSessionAttrs};
@@ -24,14 +23,15 @@ const PORT: u16 = 5432;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_RETRIES: u32 = 4;
-/// The same while something was sent and nothing came back, not even the peer's kernel.
+/// How long sent data may stay unacknowledged by the peer's kernel before the connection counts as
+/// dead.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The connection settings for one host.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct Place {
-    /// For texts: `host:port`, or the folder of a socket.
+    /// The host's name in messages: `host:port`, or the directory of a Unix socket.
     pub name: String,
     /// The login and socket settings for this host.
     pub config: Config,
@@ -47,16 +47,16 @@ impl Place {
 
 /// A parsed connection string.
 pub struct Address {
-    /// In the order in which they are tried.
+    /// The hosts, in the order in which they are tried.
     pub places: Vec<Place>,
-    /// Whether a server that takes no writes is passed over.
+    /// Whether a read-only server is skipped.
     pub(crate) needs_writable: bool,
     pub(crate) connect_timeout: Option<Duration>,
     pub(crate) files: TlsConfig,
     pub(crate) url: Secret,
-    /// For a URL without a password: the setting, or else `PGPASSWORD`.
+    /// The password to use if the URL has none: the setting `password`, or else `PGPASSWORD`.
     pub(crate) password: Option<Secret>,
-    /// Where to look without either.
+    /// The `.pgpass` file to read if neither `url` nor `password` has a password.
     pub(crate) password_file: Option<PathBuf>,
     pub(crate) auth: AuthConfig,
     notes: Vec<Notice>,
@@ -78,8 +78,8 @@ struct AddressParams {
 }
 
 impl Address {
-    /// Parses a URL, or the pairs of libpq or Npgsql. The `PG…` variables complete a text without a
-    /// host.
+    /// Parses a URL, or the `key=value` pairs of libpq or Npgsql. If the text names no host, the
+    /// `PG…` environment variables supply the missing parameters.
     ///
     /// # Errors
     /// `Permanent`, naming the wrong parameter but never its value.
@@ -91,7 +91,7 @@ impl Address {
     /// and password that the file holds then.
     ///
     /// # Errors
-    /// Those of [`parse`](Self::parse).
+    /// The same as [`parse`](Self::parse).
     pub fn parse_secret(url: &Secret, tls: &TlsConfig) -> Result<Self> {
         Self::parse_in(url, tls, &read_variable)
     }
@@ -104,29 +104,35 @@ impl Address {
         auth.check()?;
         let is_in_url = self.places.iter().any(Place::has_password);
         let has_user = self.places.iter().all(|place| place.config.get_user().is_some());
-        let refusal = if auth.has_token() && (is_in_url || password.is_some()) {
-            "auth: a token replaces the password; remove the password, also from the url"
-        } else if auth.has_token() && !has_user {
-            "url: a login with a token needs a user; write postgres://user@host/database"
-        } else if is_in_url && password.is_some() {
-            "password: the url has a password too; remove one of them"
-        } else {
-            self.password = password.cloned().or(self.password);
-            self.auth = auth.clone();
-            return Ok(self);
-        };
-        Err(Error::permanent(refusal))
+        if auth.has_token() && (is_in_url || password.is_some()) {
+            return Err(Error::permanent("auth: a token replaces the password")
+                .with_remedy("remove the password, also from the url")
+                .with_key("auth"));
+        }
+        if auth.has_token() && !has_user {
+            return Err(url_error("a login with a token needs a user")
+                .with_remedy("write postgres://user@host/database"));
+        }
+        if is_in_url && password.is_some() {
+            return Err(Error::permanent("password: the url has a password too")
+                .with_remedy("remove one of them")
+                .with_key("password"));
+        }
+        self.password = password.cloned().or(self.password);
+        self.auth = auth.clone();
+        Ok(self)
     }
 
-    /// Returns which parameters and variables were ignored. Each text starts with `url: `.
+    /// Returns notices about the parameters and environment variables that were ignored. Each text
+    /// starts with `url: `.
     pub fn notes(&self) -> &[Notice] {
         &self.notes
     }
 
-    /// Returns the file in which logins look for their password, if they have no other.
+    /// Returns the `.pgpass` file that logins read, or `None` if they have a password or a token.
     pub fn password_file(&self) -> Option<&Path> {
         let has_password = self.password.is_some() || self.places.iter().any(Place::has_password);
-        self.password_file.as_deref().filter(|_| !has_password && !self.auth.has_token())
+        if has_password || self.auth.has_token() { None } else { self.password_file.as_deref() }
     }
 
     fn parse_in(url: &Secret, tls: &TlsConfig, environment: Environment<'_>) -> Result<Self> {
@@ -148,8 +154,10 @@ impl Address {
             ("client_key_file", client_key_file, "sslkey", in_url.client_key_file),
         ] {
             if other.is_some_and(|other| *file.get_or_insert_with(|| other.clone()) != other) {
-                let text = format!("{key} and {parameter} in the url differ; set only one of them");
-                return Err(Error::permanent(text));
+                let text = format!("{key} and {parameter} in the url differ");
+                return Err(Error::permanent(text)
+                    .with_remedy("set only one of them")
+                    .with_key(key));
             }
         }
         params.finish(url.clone(), environment)
@@ -159,7 +167,7 @@ impl Address {
 /// Returns a connection string for the same database as another user, without a password.
 ///
 /// # Errors
-/// Those of [`Address::parse`].
+/// The same as [`Address::parse`].
 #[doc(hidden)]
 pub fn replace_user(text: &str, user: &str) -> Result<String> {
     let mut pairs = translate(&parse_pairs(text)?, &mut Vec::new())?;
@@ -176,7 +184,7 @@ pub fn replace_user(text: &str, user: &str) -> Result<String> {
 /// Returns a connection string for another database of the same server.
 ///
 /// # Errors
-/// Those of [`Address::parse`].
+/// The same as [`Address::parse`].
 #[doc(hidden)]
 pub fn replace_database(text: &str, database: &str) -> Result<String> {
     let mut pairs = translate(&parse_pairs(text)?, &mut Vec::new())?;
@@ -277,7 +285,7 @@ impl AddressParams {
                 config.keepalives_retries(count);
             }
             "tcp_user_timeout" => {
-                // In milliseconds, as libpq has it.
+                // libpq takes this parameter in milliseconds, not in seconds.
                 let wait: u64 =
                     value.parse().map_err(|_| invalid_parameter(key, "milliseconds"))?;
                 config.tcp_user_timeout(Duration::from_millis(wait));
@@ -292,9 +300,8 @@ impl AddressParams {
             self.hosts = self.addresses.iter().map(IpAddr::to_string).collect();
         }
         if self.hosts.is_empty() || self.hosts.iter().any(String::is_empty) {
-            let text = "url: the host is missing; write \
-                 postgres://user:password@host:5432/database, or set PGHOST";
-            return Err(Error::permanent(text));
+            return Err(url_error("the host is missing")
+                .with_remedy("write postgres://user:password@host:5432/database, or set PGHOST"));
         }
         let hosts = self.hosts.len();
         if !self.addresses.is_empty() && self.addresses.len() != hosts {
@@ -304,14 +311,15 @@ impl AddressParams {
             return Err(invalid_parameter("port", "one port, or one for each host"));
         }
         if self.files.client_certificate_file.is_some() != self.files.client_key_file.is_some() {
-            let text = "url: sslcert and sslkey belong together; set both or neither; for the \
-                 server's authority, which Prisma calls sslcert, write sslrootcert";
-            return Err(Error::permanent(text));
+            return Err(url_error("sslcert and sslkey belong together").with_remedy(
+                "set both or neither; for the server's authority, which Prisma calls sslcert, \
+                 write sslrootcert",
+            ));
         }
         if self.config.get_password().is_some_and(|password| password.contains(&0)) {
-            return Err(Error::permanent("url: the password contains a zero byte"));
+            return Err(url_error("the password contains a zero byte"));
         }
-        // Which of the servers takes writes is asked once the connection stands.
+        // The caller checks whether a server is writable after connecting, so the driver need not.
         self.config.target_session_attrs(TargetSessionAttrs::Any);
         let places = (0..hosts).map(|number| self.build_endpoint(number)).collect::<Result<_>>()?;
         let in_home = || Some(Path::new(&environment("HOME")?).join(".pgpass"));
@@ -344,7 +352,8 @@ impl AddressParams {
         if let Some(address) = address {
             config.hostaddr(address);
         }
-        // The driver would connect to the address by TCP, and a socket never has TLS.
+        // With `hostaddr`, the connection would use TCP. But TLS is off for a socket directory, so
+        // that connection would be unencrypted.
         if socket && address.is_some() {
             return Err(invalid_parameter(
                 "hostaddr",
@@ -354,7 +363,7 @@ impl AddressParams {
         let target = address.map_or_else(|| host.to_owned(), |address| address.to_string());
         let tls = match self.tls {
             _ if socket => TlsMode::Disable,
-            // Whoever names an authority asks for TLS.
+            // Loopback defaults to plain text, unless a CA file shows that the user wants TLS.
             None if is_loopback(&target) && self.files.ca_file.is_none() => TlsMode::Disable,
             None => TlsMode::VerifyFull,
             Some(TlsMode::Require) if self.files.ca_file.is_some() => TlsMode::VerifyCa,
@@ -383,7 +392,7 @@ fn parse_port(text: &str) -> Result<Option<u16>> {
     port.map_err(|_| invalid_parameter("port", "a number up to 65535"))
 }
 
-/// Zero and below mean none, as in libpq.
+/// Parses a number of seconds. As in libpq, zero or less means that the parameter is not set.
 fn parse_seconds(key: &str, value: &str) -> Result<Option<Duration>> {
     let seconds: i64 = value.parse().map_err(|_| invalid_parameter(key, "whole seconds"))?;
     Ok(u64::try_from(seconds).ok().filter(|seconds| *seconds > 0).map(Duration::from_secs))

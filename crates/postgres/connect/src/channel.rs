@@ -1,13 +1,12 @@
-//! Opens the connection on which a client logs in.
+//! Opens the socket and the TLS session on which a client logs in, for SQL and for replication.
 //!
-//! What lives here: the socket, its options and TLS, for SQL and replication alike. What does not:
-//! the login, and the time limit (`hosts.rs`).
 //! Invariant: if the address asks for TLS, a channel exists only after a successful handshake.
 
 use std::io;
 use std::net::SocketAddr;
 
 use postrider_core::{Error, Result};
+use postrider_transport::connection_string::url_error;
 use postrider_transport::{Stream, connect_tcp};
 use rustls::pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
@@ -33,9 +32,9 @@ const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 pub struct Channel {
     /// Carries the protocol's messages.
     pub stream: Stream,
-    /// Whether it is a Unix socket or leads to a loopback address.
+    /// Whether the connection uses a Unix socket or leads to a loopback address.
     pub is_local: bool,
-    /// Whether it is encrypted.
+    /// Whether the connection is encrypted.
     pub has_tls: bool,
     /// The hash of the server's certificate for channel binding, if RFC 5929 defines one.
     pub certificate_hash: Option<Vec<u8>>,
@@ -64,7 +63,7 @@ impl Channel {
                 let socket = tokio::net::UnixStream::connect(path).await.map_err(convert_error)?;
                 return Ok(plain(Box::new(socket), true));
             }
-            _ => return Err(Error::permanent("url: the host is missing")),
+            _ => return Err(url_error("the host is missing")),
         };
         let address = config.get_hostaddrs().first().map(ToString::to_string);
         let socket = connect_tcp(address.as_deref().unwrap_or(host_name), port)
@@ -109,7 +108,8 @@ async fn encrypt(
     let convert_error = |error| connect_io_error(name, error);
     if host.place.config.get_ssl_negotiation() == SslNegotiation::Postgres {
         socket.write_all(&TLS_REQUEST).await.map_err(convert_error)?;
-        // Not a byte more: what follows a refusal in plain text is not the server's to say.
+        // Read exactly one byte. Anything after it is not yet protected by TLS, so an attacker
+        // could have injected it.
         if socket.read_u8().await.map_err(convert_error)? != b'S' {
             return Err(Error::permanent(format!("connect to {name}: {NO_TLS}")));
         }
@@ -121,8 +121,9 @@ async fn encrypt(
     connector.connect(server, socket).await.map_err(convert_error)
 }
 
-/// The binding `tls-server-end-point` of RFC 5929: the certificate's hash by its own algorithm, by
-/// SHA-256 where that is weaker, and none where it has no hash of its own.
+/// Returns the channel binding `tls-server-end-point` of RFC 5929: the certificate's hash, by the
+/// hash function of its signature. SHA-256 replaces SHA-1. Returns `None` for a signature algorithm
+/// that is not listed here.
 fn hash_certificate(stream: &TlsStream<TcpStream>) -> Option<Vec<u8>> {
     use sha2::Digest;
     let (_, session) = stream.get_ref();

@@ -1,7 +1,5 @@
 //! Logs the driver in over a filtered connection.
 //!
-//! What lives here: putting the filter between TLS and the driver. What does not: the filter's
-//! rules (`rules.rs`), and the socket (`channel.rs`).
 //! Invariant: the driver reads no byte that has not passed the filter.
 
 use std::future::{Ready, ready};
@@ -19,10 +17,11 @@ use tokio_postgres::{Client, Config, Error};
 use crate::channel::Channel;
 use crate::rules::ResponseRules;
 
-/// The driver asks for 8 KiB at a time, which is a system call for every 30 rows of a backlog.
+/// The size of the read buffer. The driver reads 8 KiB at a time, which would cost a system call
+/// for every 30 rows of a backlog.
 const READ_BYTES: usize = 64 << 10;
 
-/// Moves the bytes of one client. Dropping it closes the connection.
+/// The background task that does the I/O of one client. Dropping it closes the connection.
 pub struct ClientTask {
     /// Limits the server's answers to this client.
     pub limit: AnswerLimit,
@@ -39,7 +38,7 @@ impl ClientTask {
 /// Logs in over `channel` for SQL statements. A server that exceeds a limit is disconnected.
 ///
 /// # Errors
-/// The driver's, for [`connect_error`](crate::error::connect_error).
+/// The driver's error, which [`connect_error`](crate::error::connect_error) converts.
 pub async fn log_in(channel: Channel, config: &Config) -> Result<(Client, ClientTask), Error> {
     let limit = AnswerLimit::default();
     let scanner = FrameScanner::new(ResponseRules::new(limit.clone()));
@@ -53,7 +52,8 @@ pub async fn log_in(channel: Channel, config: &Config) -> Result<(Client, Client
     filter.finish_login();
     let mut task = JoinSet::new();
     task.spawn(async move {
-        // Waiting calls learn that the connection is closed, but not why.
+        // The filter's reason is logged here, because waiting calls learn only that the connection
+        // is closed.
         if connection.await.is_err()
             && let Some(error) = filter.error()
         {

@@ -1,9 +1,10 @@
 //! Translates the parameters of other drivers into libpq's.
 //!
-//! Invariant: a parameter that asks for a protection, or for another server, is followed or
-//! refused, never ignored. No error names what may be a piece of a password.
+//! Invariant: a parameter that asks for a security check or for another server is applied or
+//! refused, never ignored. No error shows text that may be part of a password.
 
 use postrider_core::{Error, Notice, Result};
+use postrider_transport::connection_string::url_error;
 
 use crate::codes;
 use crate::syntax::{Pairs, find_value, invalid_parameter};
@@ -13,7 +14,7 @@ const KNOWN: &str = "host hostaddr port dbname user password passfile sslmode ss
     connect_timeout keepalives keepalives_idle keepalives_interval keepalives_count \
     tcp_user_timeout";
 
-/// libpq's names, each with those of other drivers.
+/// Each of libpq's parameter names, with the names that other drivers use for the same parameter.
 const ALIASES: [(&str, &str); 7] = [
     ("host", "Server"),
     ("dbname", "Database DB"),
@@ -24,7 +25,8 @@ const ALIASES: [(&str, &str); 7] = [
     ("sslkey", "ClientCertificateKey"),
 ];
 
-/// What concerns only another driver's pool, statements or session.
+/// The parameters that are ignored, because they concern only another driver's pool, statements or
+/// session.
 const IGNORED: &[&str] = &[
     // libpq
     "client_encoding fallback_application_name sslcompression sslsni krbsrvname gsslib \
@@ -63,7 +65,9 @@ const IGNORED: &[&str] = &[
      ArrayNullabilityMode ServerCompatibilityMode",
 ];
 
-/// What Postrider cannot do: names, the values that ask for nothing, and the remedy.
+/// The parameters that Postrider does not support. Each row has their names, the values that are
+/// accepted because they turn the feature off or change nothing, and the remedy for any other
+/// value.
 const UNSUPPORTED: [(&str, &str, &str); 8] = [
     ("gssencmode GssEncryptionMode", "disable allow prefer", "use sslmode=verify-full"),
     ("IntegratedSecurity authenticationPluginClassName", "false no", "set `password` or `auth`"),
@@ -79,10 +83,10 @@ const UNSUPPORTED: [(&str, &str, &str); 8] = [
     ("socketFactory cloudSqlInstance", "", "set host to the Cloud SQL Auth Proxy or its socket"),
 ];
 
-/// Longer than any driver's name for a parameter.
+/// No driver has a longer parameter name. Errors do not show a longer name, which may be a secret.
 const MAX_NAME_BYTES: usize = 40;
 
-/// Drops what drivers spell differently: letter case and the gaps between words.
+/// Lowers the case and removes spaces, `_` and `-`, so that the spellings of all drivers are equal.
 pub(crate) fn normalise(word: &str) -> String {
     word.replace([' ', '_', '-'], "").to_ascii_lowercase()
 }
@@ -96,7 +100,7 @@ fn find_listed<'a>(list: &'a str, word: &str) -> Option<&'a str> {
     list.split(' ').find(|one| normalise(one) == word)
 }
 
-/// Returns the pairs under libpq's names, and adds a note for those that it ignores.
+/// Returns the pairs under libpq's names. Adds a notice that lists the ignored parameters.
 pub(crate) fn translate(given: &Pairs, notes: &mut Vec<Notice>) -> Result<Pairs> {
     let mut pairs = Pairs::new();
     let mut ignored = Vec::new();
@@ -115,7 +119,7 @@ pub(crate) fn translate(given: &Pairs, notes: &mut Vec<Notice>) -> Result<Pairs>
             UNSUPPORTED.iter().find(|(names, ..)| is_listed(names, key))
         {
             if !is_listed(harmless, value) {
-                return Err(Error::permanent(format!("url: {key} is not supported; {remedy}")));
+                return Err(url_error(format!("{key} is not supported")).with_remedy(remedy));
             }
             ignored.push(key.as_str());
         } else if IGNORED.iter().any(|names| is_listed(names, key)) {
@@ -143,33 +147,33 @@ fn unknown_parameter(key: &str, value: &str, previous: Option<&str>) -> Error {
     let is_name = key.len() <= MAX_NAME_BYTES
         && key.chars().all(|letter| letter.is_ascii_alphanumeric() || " _-.[]".contains(letter));
     let which = match previous {
-        // The whole text may be a secret that has a = in it.
+        // The first key is not shown, because the whole text may be a secret that contains `=`.
         None => "at the start".to_owned(),
         Some("password") => "after the password (not shown, as it may belong to it)".to_owned(),
         Some(_) if is_name && !value.is_empty() => format!("{key:?}"),
         Some(previous) => format!("after {previous}"),
     };
-    Error::permanent(format!(
-        "url: unknown parameter {which}; remove it, or use one of {}; inside a URL's value, write \
-         & as %26",
-        KNOWN.replace(' ', ", ")
+    let known = KNOWN.replace(' ', ", ");
+    url_error(format!("unknown parameter {which}")).with_remedy(format!(
+        "remove it, or use one of {known}; inside a URL's value, write & as %26"
     ))
 }
 
-/// What other drivers say about TLS beside `sslmode`.
+/// Collects the TLS parameters that other drivers use in addition to `sslmode`.
 #[derive(Default)]
 struct TlsSwitches<'a> {
     /// The `sslmode` that `ssl` stands for.
     mode: Option<String>,
-    /// The parameter that accepts any certificate.
+    /// The name of the parameter that asks to accept any certificate, if one was given.
     accept_any_key: Option<&'a str>,
     is_strict: bool,
-    /// Whether `ssl` has the name of a mode. In JDBC, `ssl=true` leaves the mode to `sslmode`.
+    /// Whether the value of `ssl` names a mode, such as `require`. In JDBC, `ssl=true` leaves the
+    /// choice of the mode to `sslmode`.
     is_mode_named: bool,
 }
 
 impl<'a> TlsSwitches<'a> {
-    /// Returns whether the parameter is one of them.
+    /// Records the parameter if it is a TLS switch, and returns whether it is.
     fn apply(&mut self, key: &'a str, value: &str) -> Result<bool> {
         match (&*normalise(key), &*normalise(value)) {
             ("ssl" | "requiressl", "true" | "1" | "on" | "yes" | "") => {
@@ -197,17 +201,18 @@ impl<'a> TlsSwitches<'a> {
         Ok(true)
     }
 
-    /// Returns the `sslmode` in force. A switch never weakens the one that is `sslmode`.
+    /// Returns the mode that results from the URL's `sslmode` and the switches. A switch never
+    /// weakens an explicit `sslmode`.
     fn choose_mode(&self, sslmode: Option<&str>) -> Result<Option<String>> {
         let sslmode = sslmode.map(normalise);
         let mode = match (sslmode.as_deref(), self.mode.as_deref()) {
             (Some("disable"), Some(other)) if other != "disable" => {
-                let text = "url: ssl asks for TLS, but sslmode turns it off; remove one of them";
-                return Err(Error::permanent(text));
+                return Err(url_error("ssl asks for TLS, but sslmode turns it off")
+                    .with_remedy("remove one of them"));
             }
             (Some(mode), Some(other)) if self.is_mode_named && mode != other => {
-                let text = "url: ssl and sslmode name different modes; remove one of them";
-                return Err(Error::permanent(text));
+                return Err(url_error("ssl and sslmode name different modes")
+                    .with_remedy("remove one of them"));
             }
             (None, Some("verifyfull")) if self.accept_any_key.is_some() => "require",
             (Some(mode), _) | (None, Some(mode)) => mode,

@@ -1,7 +1,7 @@
-//! Fills in what a connection string leaves out, from libpq's `PG…` variables.
+//! Fills in what a connection string leaves out, from libpq's `PG…` environment variables.
 //!
-//! Invariant: a string that names a host takes only its password from there. So no variable changes
-//! its server, database, role or TLS.
+//! Invariant: a string that names a host takes only its password from the environment. So no
+//! variable changes that string's server, database, role or TLS.
 
 use postrider_core::Notice;
 use postrider_transport::TlsConfig;
@@ -9,10 +9,11 @@ use postrider_transport::TlsConfig;
 use crate::codes;
 use crate::syntax::{Pairs, find_value};
 
-/// Returns a variable, unless it is unset or empty.
+/// A function that returns an environment variable's value, or `None` if it is unset or empty.
 pub(crate) type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// Each variable with its parameter. The last five are read so that they are refused.
+/// Each variable with the parameter that it sets. Postrider does not support the last five, and
+/// reads them in order to refuse them.
 const VARIABLES: [(&str, &str); 20] = [
     ("PGHOST", "host"),
     ("PGHOSTADDR", "hostaddr"),
@@ -40,8 +41,8 @@ pub(crate) fn read_variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Returns the parameters to add to `pairs`, and notes the variables that psql would use here and
-/// Postrider does not.
+/// Returns the parameters that the environment adds to `pairs`. If `pairs` names a host, returns
+/// none, and adds a notice about the variables that psql would have used.
 pub(crate) fn list_defaults(
     pairs: &Pairs,
     tls: &TlsConfig,

@@ -1,8 +1,7 @@
 //! Maps SQLSTATEs and connection failures to error kinds and messages.
 //!
-//! What lives here: the mapping, with a remedy for each row. What does not: what is refused before
-//! the server is asked. Invariant: matched by code, never by the server's text, which is translated
-//! into its own language. No text holds the URL, and none the row that a constraint refused.
+//! Invariant: an error's kind follows from its SQLSTATE, never from the server's message, which may
+//! be translated. No error shows the URL, or the row that a constraint refused.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -15,29 +14,31 @@ use tokio_postgres::error::SqlState;
 
 use crate::codes;
 
-/// A position beyond the head, raised by the feed's own functions.
+/// The SQLSTATE that the feed's functions raise for a position beyond the head.
 pub const BEYOND_HEAD: &str = "PR001";
-/// A position that names no tick and is no time.
+/// The SQLSTATE for a position that is neither a tick nor a time.
 pub const NAMES_NOTHING: &str = "PR002";
-/// A position below the retention horizon.
+/// The SQLSTATE for a position below the retention horizon.
 const BELOW_HORIZON: &str = "PR003";
-/// The outbox's sequence was set back.
+/// The SQLSTATE for an outbox whose sequence was reset to a lower value.
 const SEQUENCE_RESET: &str = "PR006";
-/// What has to come before a call was not done.
+/// The SQLSTATE for a call of a function whose precondition is not met.
 const PRECONDITION_FAILED: &str = "PR007";
-/// A table is not safe to read or to delete from, until an operator changes it.
+/// The SQLSTATE for a table that is not safe to read or to delete from, until an operator changes
+/// the table.
 const UNSAFE_TABLE: &str = "PR010";
 
-/// The server's function that refuses a query whose rows a policy would hide. Its SQLSTATE is that
-/// of a missing privilege.
+/// The server routine that refuses a query because row security would hide rows. Only this name
+/// tells that error from a missing privilege, which has the same SQLSTATE.
 const ROW_SECURITY_ROUTINE: &str = "check_enable_rls";
 
-/// What a login that can't be done calls for.
+/// The message and remedy for a login that lacks a password, or that requires a feature which the
+/// server lacks.
 pub const LOGIN_AS_ASKED: &str = "authentication failed: the server wants a password and the url \
      has none, or the server lacks a feature that the url requires; add the password (in the url, \
      `password`, PGPASSWORD or .pgpass), or check channel_binding in the url";
 
-/// What a server without TLS calls for.
+/// The message and remedy for a server that offers no TLS.
 pub const NO_TLS: &str = "the server offers no TLS; set ssl = on in the server, or turn TLS off \
      with sslmode=disable and allow_plain = true";
 
@@ -158,7 +159,7 @@ fn classify_class(code: &str) -> (ErrorKind, &'static str) {
     }
 }
 
-/// Returns the code for the SQLSTATE of one of Postrider's statements.
+/// Returns Postrider's error code for the SQLSTATE with which one of its statements failed.
 fn find_state_code(state: &str, message: &str) -> Option<&'static Code> {
     Some(match state {
         "25006" => codes::POSTGRES_READ_ONLY,
@@ -172,7 +173,8 @@ fn find_state_code(state: &str, message: &str) -> Option<&'static Code> {
     })
 }
 
-/// Words of the SQL routines, whose released signatures give only a sentence.
+/// Phrases in the messages of Postrider's SQL routines, each with its code. The released routines
+/// return only a message, so the code has to be found from the words.
 pub const ROUTINE_PHRASES: &[(&str, &Code)] = &[
     ("could run code with the privileges", codes::ADOPTED_OWNER),
     ("row security on one of", codes::POSTGRES_ROW_SECURITY),
@@ -194,15 +196,15 @@ pub const ROUTINE_PHRASES: &[(&str, &Code)] = &[
     ("Postrider deletes no rows from it", codes::ADOPTED_LIMITS),
 ];
 
-/// Returns the first code for a routine's sentence whose level `fits`, so that a table's name
-/// cannot make a problem look harmless.
+/// Returns the code of the first phrase in `text` whose level `fits`. The text may include a
+/// table's name, and the check of the level keeps such a name from making a problem look harmless.
 pub fn find_routine_code(text: &str, fits: fn(Level) -> bool) -> Option<&'static Code> {
     let found = ROUTINE_PHRASES.iter().filter(|(phrase, _)| text.contains(phrase));
     found.map(|(_, code)| *code).find(|code| fits(code.level))
 }
 
 /// Returns whether the server's message can be shown as it is: Postrider's functions or constraints
-/// wrote it, or it says what is wrong with a value.
+/// wrote the message, or the message says what is wrong with a value.
 fn has_clear_message(code: &str) -> bool {
     [
         BEYOND_HEAD,
@@ -237,7 +239,7 @@ fn compose_as(
     message: &str,
     constraint: Option<&str>,
 ) -> Error {
-    // Our constraints are named by the sentence that a refusal should say.
+    // The name of each of Postrider's check constraints is the sentence that the error should show.
     let sentence = constraint.filter(|name| code.starts_with("23") && name.contains(' '));
     match sentence {
         Some(sentence) => Error::new(kind, format!("{action}: {sentence}")),
@@ -249,12 +251,15 @@ fn compose_as(
 /// Converts the driver's error for one of Postrider's statements; `action` is a verb and an object.
 pub fn own_error(action: &str, error: tokio_postgres::Error) -> Error {
     if error.as_db_error().is_some_and(|cause| cause.routine() == Some(ROW_SECURITY_ROUTINE)) {
-        let text = format!(
-            "{action}: row security on one of Postrider's tables can hide rows; run ALTER TABLE … \
-             DISABLE ROW LEVEL SECURITY on the table that the server names. Or give BYPASSRLS to \
-             the relay's role, and with FORCE also to the table's owner"
-        );
-        return Error::transient(text).with_code(codes::POSTGRES_ROW_SECURITY).with_source(error);
+        return Error::transient(format!(
+            "{action}: row security on one of Postrider's tables can hide rows"
+        ))
+        .with_remedy(
+            "run ALTER TABLE … DISABLE ROW LEVEL SECURITY on the table that the server names. Or \
+             give BYPASSRLS to the relay's role, and with FORCE also to the table's owner",
+        )
+        .with_code(codes::POSTGRES_ROW_SECURITY)
+        .with_source(error);
     }
     let code = error.as_db_error().and_then(|it| find_state_code(it.code().code(), it.message()));
     driver_error_as(classify, action, error).with_code(code)
@@ -281,20 +286,23 @@ pub fn driver_error_as(
     }
     let text = error.to_string();
     if text.starts_with("error deserializing") || text.starts_with("invalid column") {
-        let context = format!(
-            "{action}: a stored value has an unexpected type or format; check \
-             whether Postrider's tables were changed by hand"
-        );
-        return Error::corrupt(context).with_source(error);
+        return Error::corrupt(format!(
+            "{action}: a stored value has an unexpected type or format"
+        ))
+        .with_remedy("check whether Postrider's tables were changed by hand")
+        .with_source(error);
     }
     if text.starts_with("error serializing") || text.starts_with("error encoding") {
         let context = format!("{action}: a value can't be encoded for PostgreSQL");
         return Error::permanent(context).with_source(error);
     }
-    Error::transient(format!("{action}: the connection failed; try again")).with_source(error)
+    Error::transient(format!("{action}: the connection failed"))
+        .with_remedy("try again")
+        .with_source(error)
 }
 
-/// An error that one of our functions raised. Shows only what the layer above does not say.
+/// An error that one of Postrider's SQL functions raised. It displays only the SQLSTATE and the
+/// hint, because the outer error already has the message.
 #[derive(Debug)]
 struct RaisedError(tokio_postgres::Error);
 
@@ -312,13 +320,15 @@ impl StdError for RaisedError {}
 pub fn connect_error(name: &str, error: tokio_postgres::Error) -> Error {
     let action = format!("connect to {name}");
     match error.code().map(SqlState::code) {
-        // A login needs no privilege but CONNECT.
-        Some("42501") => Error::permanent(format!(
-            "{action}: the role may not connect to this database; as the database's owner, run \
-             GRANT CONNECT ON DATABASE <database> TO <role>"
-        ))
-        .with_code(codes::POSTGRES_CONNECT_RIGHT)
-        .with_source(error),
+        // CONNECT is the only privilege that a login needs, so it must be the missing one.
+        Some("42501") => {
+            Error::permanent(format!("{action}: the role may not connect to this database"))
+                .with_remedy(
+                    "as the database's owner, run GRANT CONNECT ON DATABASE <database> TO <role>",
+                )
+                .with_code(codes::POSTGRES_CONNECT_RIGHT)
+                .with_source(error)
+        }
         Some(_) => own_error(&action, error),
         None => transport_error(name, error),
     }
@@ -334,9 +344,9 @@ pub fn connect_io_error(name: &str, error: io::Error) -> Error {
 pub struct ServerError {
     /// The SQLSTATE.
     pub code: String,
-    /// In the server's language.
+    /// The primary message, in the server's language.
     pub message: String,
-    /// More about the cause. It may repeat the values of a row.
+    /// The server's details about the cause. They may repeat the values of a row.
     pub detail: Option<String>,
     /// The server's suggestion.
     pub hint: Option<String>,
@@ -355,7 +365,7 @@ impl fmt::Display for ServerError {
 
 impl StdError for ServerError {}
 
-/// Converts a failure that happens before the server answers.
+/// Converts a failure to connect that has no SQLSTATE: an error of the network, TLS or the driver.
 fn transport_error(name: &str, error: impl StdError + Send + Sync + 'static) -> Error {
     use ErrorKind::{Permanent, Transient};
     let mut code = find_code(&error);
@@ -369,7 +379,8 @@ fn transport_error(name: &str, error: impl StdError + Send + Sync + 'static) -> 
             }
             tls.map_or_else(|| classify_io_error(io.kind()), classify_tls_error)
         }
-        // The driver has no code for these; its texts are its own and in English.
+        // The driver has no codes for the next errors. Matching their texts is safe, because the
+        // driver writes them itself, always in English.
         (None, "error performing TLS handshake") => (Permanent, NO_TLS),
         (None, "authentication error" | "invalid configuration") => {
             code = Some(codes::NET_LOGIN);
@@ -483,8 +494,8 @@ mod tests {
         assert_eq!(code("the mapping no longer fits"), Some(codes::ADOPTED_MAPPING));
     }
 
-    /// Every row of the table; the ones that a server can be brought to say are also met for real
-    /// in the store's `tests/it`.
+    /// Covers every row of the table. The store's `tests/it` also provoke these codes on a real
+    /// server where that is possible.
     #[test]
     fn codes_have_their_reactions_and_remedies() {
         use ErrorKind::{Corrupt, Permanent, Transient};
@@ -569,7 +580,8 @@ mod tests {
         compose("append", code, "violates", None).to_string()
     }
 
-    /// Certificates that no test has a server for; the others are in the store's tests.
+    /// Covers the certificate errors that no test server produces. The store's tests cover the
+    /// others.
     #[test]
     fn certificates_are_refused_for_good_and_name_the_file_to_look_at() {
         use CertificateError as C;

@@ -1,14 +1,13 @@
-//! The hosts of one address, tried in turn.
+//! Tries the hosts of one address in turn.
 //!
-//! What lives here: the order of attempts, their time limit, and one error for all hosts. What does
-//! not: making a connection, which the caller does.
-//! Invariant: the error for all hosts is `Transient` if the error of any host is.
+//! Invariant: the combined error of all hosts is `Transient` if the error of any host is.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use postrider_core::{Error, ErrorKind, Result};
+use postrider_transport::connection_string::url_error;
 use postrider_transport::{Reloading, SERVER_HEAD_START, TlsConfig, race_attempts};
 use tokio_postgres::Config;
 
@@ -24,7 +23,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One server to connect to.
 pub struct Host {
-    /// Where it is. To log in, use [`log_in`](Self::log_in).
+    /// The server's address and settings. To log in, use [`log_in`](Self::log_in), which has the
+    /// current password or token.
     pub place: Place,
     pub(crate) login: Reloading<Login>,
     password_file: Option<PathBuf>,
@@ -36,18 +36,20 @@ impl Host {
     pub fn load_config(&self) -> Config {
         let place = &self.login.get().place;
         let mut config = place.config.clone();
-        let file = self.password_file.as_ref().filter(|_| !place.has_password());
-        if let Some(password) = file.and_then(|file| find_password(file, &config)) {
+        if !place.has_password()
+            && let Some(file) = &self.password_file
+            && let Some(password) = find_password(file, &config)
+        {
             config.password(password);
         }
         config
     }
 
     /// Calls `attempt` with the driver's settings, which hold the current password or token. If the
-    /// server refuses a token, it tries a new one.
+    /// server refuses a token, calls `attempt` once more with a new token.
     ///
     /// # Errors
-    /// Those of `attempt`, and of the token's source.
+    /// The errors of `attempt`, and of fetching a token.
     pub async fn log_in<T, F>(&self, attempt: impl Fn(Config) -> F) -> Result<T>
     where
         F: Future<Output = Result<T>>,
@@ -62,14 +64,15 @@ impl Host {
 /// The servers of one address, in the order in which they are tried.
 pub struct Hosts {
     hosts: Vec<Host>,
-    /// The index of the host that accepted last.
+    /// The index of the host that accepted the last connection.
     preferred: AtomicUsize,
     needs_writable: bool,
     connect_timeout: Duration,
 }
 
 impl Hosts {
-    /// Reads the certificate files of `address`. Its own `connect_timeout` overrides the one given.
+    /// Reads the certificate files of `address`. A `connect_timeout` in the URL overrides the
+    /// argument.
     ///
     /// # Errors
     /// `Permanent` if a certificate or key cannot be used.
@@ -119,16 +122,15 @@ impl Hosts {
         if is_writable || !self.needs_writable {
             return Ok(());
         }
-        Err(Error::transient(format!(
-            "connect to {}: the server is read-only (a standby); wait for the failover, or \
-             connect to the primary",
-            host.place.name
-        ))
-        .with_code(codes::POSTGRES_READ_ONLY))
+        let name = &host.place.name;
+        Err(Error::transient(format!("connect to {name}: the server is read-only (a standby)"))
+            .with_remedy("wait for the failover, or connect to the primary")
+            .with_code(codes::POSTGRES_READ_ONLY))
     }
 
-    /// Calls `connect` for each host, within the time limit, and returns the first success.
-    /// It begins with the host that accepted last, and adds the next one after a second of silence.
+    /// Calls `connect` for each host, with the timeout, and returns the first success. If the
+    /// address needs a writable server, begins with the host that accepted the last connection, and
+    /// also starts the next host after a second without an answer.
     ///
     /// # Errors
     /// One error that lists the failure of every host.
@@ -147,7 +149,8 @@ impl Hosts {
                 }
             });
         }
-        // If a standby is accepted too, only the URL's order keeps connections on the primary.
+        // If a standby is acceptable too, the hosts are tried strictly one after the other. Only
+        // the URL's order then keeps connections on the primary.
         let head_start = if self.needs_writable { SERVER_HEAD_START } else { Duration::MAX };
         let (at, connection) = race_attempts(attempts, head_start).await.map_err(merge_errors)?;
         if self.needs_writable {
@@ -162,11 +165,9 @@ fn timeout_error(place: &Place) -> Error {
         TlsMode::Disable => "",
         TlsMode::Require | TlsMode::VerifyCa | TlsMode::VerifyFull => " and TLS",
     };
-    Error::transient(format!(
-        "connect to {}: no answer in time; check the server{tls}, and any firewall in between",
-        place.name
-    ))
-    .with_code(codes::NET_CONNECT)
+    Error::transient(format!("connect to {}: no answer in time", place.name))
+        .with_remedy(format!("check the server{tls}, and any firewall in between"))
+        .with_code(codes::NET_CONNECT)
 }
 
 /// Merges the errors of all hosts into one, which is transient if any of them is.
@@ -174,7 +175,7 @@ fn merge_errors(mut errors: Vec<Error>) -> Error {
     let transient = errors.iter().position(|error| error.kind() == ErrorKind::Transient);
     let texts: Vec<_> = errors.iter().map(ToString::to_string).collect();
     match (errors.len(), transient) {
-        (0, _) => Error::permanent("url: the host is missing"),
+        (0, _) => url_error("the host is missing"),
         (1, _) => errors.remove(0),
         (_, Some(one)) => Error::transient(texts.join("; ")).with_source(errors.remove(one)),
         (_, None) => Error::new(errors[0].kind(), texts.join("; ")).with_source(errors.remove(0)),

@@ -1,7 +1,5 @@
 //! How to reach a PostgreSQL server, and what its errors mean.
 //!
-//! What lives here: URLs, sockets, TLS, several hosts, limits on answers, error codes. What does
-//! not: SQL, a pool (the store), or replication (`postrider-postgres-replication`).
 //! Invariant: SQL connections and replication connections find and trust a server in the same way.
 
 mod address;

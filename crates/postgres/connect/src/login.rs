@@ -1,12 +1,11 @@
-//! The password and the certificates for one host, as their files hold them now.
+//! Builds one host's credentials and TLS settings again when their files change.
 //!
-//! What lives here: building them again after a rotation. What does not: noticing the rotation
-//! (`postrider-transport`).
 //! Invariant: all connections to a host use the same database and the same `sslmode`.
 
 use std::sync::Arc;
 
-use postrider_core::{Error, Result, Secret};
+use postrider_core::{Result, Secret};
+use postrider_transport::connection_string::url_error;
 use postrider_transport::{Reload, TlsConfig};
 use rustls::ClientConfig;
 
@@ -16,7 +15,7 @@ use crate::tls;
 /// The settings from which one host's credentials are loaded.
 pub(crate) struct LoginConfig {
     pub(crate) url: Secret,
-    /// For a URL without a password.
+    /// The password to use if the URL has none.
     pub(crate) password: Option<Secret>,
     pub(crate) files: TlsConfig,
     /// The host's position in the URL.
@@ -40,9 +39,11 @@ impl Reload for Login {
     fn build(config: &LoginConfig) -> Result<Self> {
         let places = Address::parse_secret(&config.url, &config.files)?.places;
         let Some(mut place) = places.into_iter().nth(config.index) else {
-            return Err(Error::permanent("url: a host was removed; restart to use the new list"));
+            return Err(url_error("a host was removed").with_remedy("restart to use the new list"));
         };
-        if let Some(password) = config.password.as_ref().filter(|_| !place.has_password()) {
+        if !place.has_password()
+            && let Some(password) = &config.password
+        {
             place.config.password(password.expose());
         }
         Ok(Self { tls: Arc::new(tls::build_client_config(place.tls, &config.files)?), place })
@@ -58,7 +59,7 @@ impl Reload for Login {
     }
 }
 
-/// Without a name, the server takes the database that is named like the user.
+/// Returns the database of a login. If the URL names none, the server uses the user's name.
 fn get_database(place: &Place) -> Option<&str> {
     place.config.get_dbname().or(place.config.get_user())
 }

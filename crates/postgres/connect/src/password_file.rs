@@ -6,10 +6,12 @@ use postrider_settings::read_text_file;
 use tokio_postgres::Config;
 use tokio_postgres::config::Host;
 
-/// Where builds of libpq expect the socket. The file calls that place `localhost`.
+/// The default socket directories of common builds of libpq. In `.pgpass`, the host `localhost`
+/// matches them.
 const USUAL_SOCKETS: [&str; 3] = ["/tmp", "/run/postgresql", "/var/run/postgresql"];
 
-/// Returns the password of the first line that fits this login. A missing file has none.
+/// Returns the password of the first line that matches this login, or `None` if no line matches or
+/// the file is missing.
 pub(crate) fn find_password(file: &Path, login: &Config) -> Option<String> {
     let text = read_text_file(file).ok()?;
     let host = match login.get_hosts().first()? {
@@ -29,7 +31,10 @@ pub(crate) fn find_password(file: &Path, login: &Config) -> Option<String> {
 fn match_line(mut line: &str, wanted: [&str; 4]) -> Option<String> {
     for value in wanted {
         let (field, rest) = split_field(line);
-        line = rest.filter(|_| field == value || line.starts_with("*:"))?;
+        if field != value && !line.starts_with("*:") {
+            return None;
+        }
+        line = rest?;
     }
     Some(split_field(line).0)
 }

@@ -1,7 +1,6 @@
-//! Limits on what a server may send on an SQL connection.
+//! Limits what a server may send on an SQL connection. Replication connections have their own
+//! decoder.
 //!
-//! What lives here: the checks that the driver lacks. What does not: decoding for use (the driver),
-//! and replication connections, which have their own decoder.
 //! Invariant: a message is judged by its declared length, before the driver buffers its body.
 
 use std::collections::HashSet;
@@ -13,7 +12,8 @@ use tokio_postgres::types::Type;
 
 /// The longest message other than a row, such as an error or a notice.
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
-/// The driver keeps the last value of each reported setting. PostgreSQL 18 reports 15.
+/// The most distinct settings that a server may report, because the driver keeps the last value of
+/// each. PostgreSQL 18 reports 15.
 const MAX_SETTINGS: usize = 64;
 const MAX_SETTING_BYTES: usize = 16 << 10;
 /// What the driver allocates for a row and for each of its columns, besides the values.
@@ -35,7 +35,8 @@ pub(crate) struct ResponseRules {
     limit: AnswerLimit,
     /// The memory that the current answer has cost so far.
     answer_bytes: usize,
-    /// The most columns of any statement. A prepared statement describes its rows only once.
+    /// The highest number of columns that any statement on this connection has had. The current
+    /// statement's number is not known, because a prepared statement describes its rows only once.
     columns: usize,
     settings: HashSet<Vec<u8>>,
 }
@@ -59,8 +60,8 @@ impl ResponseRules {
     }
 }
 
-/// Postrider's statements use built-in types only. The driver would ask the server about any other
-/// type, and recurse for as long as the answers name new ones.
+/// Refuses types that are not built in, which Postrider's statements never use. The driver would
+/// ask the server about such a type, and recurse for as long as the answers name new types.
 fn check_types(oids: &[u8]) -> Result<(), Violation> {
     let is_built_in = |oid: &[u8; 4]| Type::from_oid(u32::from_be_bytes(*oid)).is_some();
     if oids.as_chunks().0.iter().all(is_built_in) { Ok(()) } else { Err("an unknown data type") }

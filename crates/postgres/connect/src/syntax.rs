@@ -1,12 +1,12 @@
-//! Splits a connection string into names and values: a URL, libpq's pairs, or Npgsql's.
+//! Splits a connection string into names and values: a URL, libpq's pairs, or Npgsql's pairs.
 //!
-//! What the names mean is in `dialects.rs`. Invariant: no error repeats any part of the text.
+//! Invariant: no error repeats any part of the string.
 
 use postrider_core::{Error, Result};
 pub(crate) use postrider_transport::connection_string::Pairs;
-use postrider_transport::connection_string::{Dialect, split_pairs};
+use postrider_transport::connection_string::{Dialect, split_pairs, url_error};
 
-/// SQLAlchemy adds `+driver` to a scheme.
+/// The URL schemes that mean PostgreSQL, without the `+driver` that SQLAlchemy appends.
 const SCHEMES: [&str; 6] =
     ["postgres", "postgresql", "jdbc:postgresql", "postgis", "pgsql", "ecto"];
 
@@ -16,7 +16,7 @@ pub(crate) fn find_value<'a>(pairs: &'a Pairs, name: &str) -> Option<&'a str> {
 }
 
 pub(crate) fn invalid_parameter(key: &str, wanted: &str) -> Error {
-    Error::permanent(format!("url: {key}: expected {wanted}"))
+    url_error(format!("{key}: expected {wanted}"))
 }
 
 /// Returns whether a text has the form of a PostgreSQL URL or of `key=value` pairs.
@@ -25,7 +25,8 @@ pub fn has_address_form(text: &str) -> bool {
         .map_or(text.contains('='), |(scheme, _)| SCHEMES.contains(&&*scheme))
 }
 
-/// Removes what is copied along from a console or an `.env` file.
+/// Removes the quotes and the leading `psql` that come along when a string is copied from a cloud's
+/// console or an `.env` file.
 fn unquote(text: &str) -> &str {
     let text = text.trim();
     let text = text.strip_prefix("psql ").map_or(text, str::trim_start);
@@ -40,13 +41,12 @@ fn split_scheme(text: &str) -> Option<(String, &str)> {
 
 pub(crate) fn parse_pairs(text: &str) -> Result<Pairs> {
     if !has_address_form(text) {
-        return Err(Error::permanent(
-            "url: not a PostgreSQL URL; write postgres://user:password@host:5432/database",
-        ));
+        return Err(url_error("not a PostgreSQL URL")
+            .with_remedy("write postgres://user:password@host:5432/database"));
     }
     let text = unquote(text);
     match split_scheme(text) {
-        // JDBC decodes as for an HTML form.
+        // JDBC decodes a URL like an HTML form, in which `+` stands for a space.
         Some((scheme, rest)) if scheme.starts_with("jdbc:") => parse_url(&rest.replace('+', "%20")),
         Some((_, rest)) => parse_url(rest),
         None => match parse_keywords(text) {
@@ -57,7 +57,9 @@ pub(crate) fn parse_pairs(text: &str) -> Result<Pairs> {
     }
 }
 
-/// Returns whether semicolons are only parts of values, as in `password=a;b host=db`.
+/// Returns whether the pairs look like libpq's rather than Npgsql's: all names are in lower case,
+/// and the host (or else the first value) has no semicolon. Other values may contain one, as in
+/// `password=a;b host=db`.
 fn is_libpq(pairs: &Pairs) -> bool {
     let host = find_value(pairs, "host").or_else(|| find_value(pairs, "hostaddr"));
     let sample = host.or(pairs.first().map(|(_, value)| value.as_str()));
@@ -72,23 +74,26 @@ fn parse_url(rest: &str) -> Result<Pairs> {
     let (user, password) = login.split_once(':').map_or((login, None), |(u, p)| (u, Some(p)));
     let query = query.split('&').filter(|one| !one.is_empty());
     let query: Vec<_> = query.map(|one| one.split_once('=').unwrap_or((one, ""))).collect();
-    // Users at Azure have an @. Anywhere else it is a sign of a password that was not encoded.
+    // User names at Azure contain `@`, so the user and the parameter `password` may have one.
+    // Anywhere else, `@` shows that a password was not percent-encoded.
     let others = query.iter().filter(|(key, _)| !matches!(*key, "user" | "password"));
     let mut texts = others.flat_map(|&(key, value)| [key, value]).chain(password).chain([database]);
     if texts.any(|text| text.contains('@')) {
-        return Err(Error::permanent(
-            "url: unexpected @; in the user and the password write @ as %40, : as %3A, / as %2F, \
-             ? as %3F, # as %23, % as %25",
+        return Err(url_error("unexpected @").with_remedy(
+            "in the user and the password write @ as %40, : as %3A, / as %2F, ? as %3F, # as %23, \
+             % as %25",
         ));
     }
     let mut found = Vec::new();
     found.extend((!login.is_empty()).then_some(("user", user)));
     found.extend(password.map(|password| ("password", password)));
     let has_several = hosts.contains(',') || query.iter().any(|(key, _)| *key == "host");
-    for one in hosts.split(',').filter(|_| !hosts.is_empty()) {
-        let (host, port) = split_port(one)?;
-        found.extend((hosts.contains(',') || !host.is_empty()).then_some(("host", host)));
-        found.extend((has_several || !port.is_empty()).then_some(("port", port)));
+    if !hosts.is_empty() {
+        for one in hosts.split(',') {
+            let (host, port) = split_port(one)?;
+            found.extend((hosts.contains(',') || !host.is_empty()).then_some(("host", host)));
+            found.extend((has_several || !port.is_empty()).then_some(("port", port)));
+        }
     }
     found.extend((!database.is_empty()).then_some(("dbname", database)));
     found.extend(query);
@@ -108,9 +113,8 @@ pub(crate) fn split_port(text: &str) -> Result<(&str, &str)> {
 
 fn percent_decode(text: &str) -> Result<String> {
     let syntax_error = || {
-        Error::permanent(
-            "url: a % is not followed by two hexadecimal digits; write a literal % as %25",
-        )
+        url_error("a % is not followed by two hexadecimal digits")
+            .with_remedy("write a literal % as %25")
     };
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -127,15 +131,15 @@ fn percent_decode(text: &str) -> Result<String> {
         );
         rest = &rest[2..];
     }
-    String::from_utf8(bytes).map_err(|_| Error::permanent("url: a value is not UTF-8"))
+    String::from_utf8(bytes).map_err(|_| url_error("a value is not UTF-8"))
 }
 
-/// libpq's words: `key = value`, quoted by ' where there are spaces, \ before ' and \.
+/// Parses libpq's `key = value` pairs. A value with spaces is enclosed in `'`, and a backslash
+/// escapes the next character.
 fn parse_keywords(text: &str) -> Result<Pairs> {
     let syntax_error = || {
-        Error::permanent(
-            "url: not a list of key=value pairs; put values with spaces in single quotes",
-        )
+        url_error("not a list of key=value pairs")
+            .with_remedy("put values with spaces in single quotes")
     };
     let mut found = Vec::new();
     let mut rest = text.trim_start();
@@ -168,9 +172,8 @@ fn parse_keywords(text: &str) -> Result<Pairs> {
 /// Parses Npgsql's `Key Name=value;` pairs. A pair with an empty value counts as not given.
 fn parse_semicolons(text: &str) -> Result<Pairs> {
     let mut pairs = split_pairs(text, Dialect::Npgsql).map_err(|_| {
-        Error::permanent(
-            "url: not a list of Key=value; pairs; put values with ; or = in single quotes",
-        )
+        url_error("not a list of Key=value; pairs")
+            .with_remedy("put values with ; or = in single quotes")
     })?;
     pairs.retain(|(_, value)| !value.is_empty());
     Ok(pairs)

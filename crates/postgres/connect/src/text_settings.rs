@@ -1,9 +1,10 @@
 //! The settings that decide how PostgreSQL turns a value into text.
 //!
-//! What lives here: the one list. What does not: applying it, which each reader does.
-//! Invariant: the feed, the log and a catch-up all use it, so a row is the same event for each.
+//! Invariant: the feed, the log and a catch-up all use these settings, so each turns a row into the
+//! same event.
 
-/// No value needs quoting. `lc_monetary` is left out: it decides what a stored amount means.
+/// The settings' names and values. No value needs quoting. `lc_monetary` is left out, because
+/// changing it would change the meaning of a stored `money` value.
 const TEXT_SETTINGS: [(&str, &str); 5] = [
     ("datestyle", "ISO"),
     ("intervalstyle", "postgres"),

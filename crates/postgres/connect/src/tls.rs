@@ -1,12 +1,11 @@
 //! Builds the rustls configuration for each `sslmode`.
 //!
-//! What lives here: the modes of `sslmode`, and the settings of a connection for each. What does
-//! not: which mode a host gets by default (`address.rs`), and error texts (`error.rs`).
-//! Invariant: no mode falls back to plain text, and only `require`, which must be asked for by
-//! name, takes a certificate unseen.
+//! Invariant: no mode falls back to plain text. Only `require` accepts an unverified certificate,
+//! and it is never the default.
 
-use postrider_core::{Error, Result};
+use postrider_core::Result;
 use postrider_transport::TlsConfig;
+use postrider_transport::connection_string::url_error;
 use postrider_transport::tls::{self, ClientConfig, Verify};
 
 use crate::dialects::normalise;
@@ -16,11 +15,11 @@ use crate::dialects::normalise;
 pub enum TlsMode {
     /// Plain text.
     Disable,
-    /// Encrypted; whoever answers is believed.
+    /// TLS, with any certificate.
     Require,
-    /// From a known authority, for any name.
+    /// TLS, with a certificate that a trusted authority issued for any host.
     VerifyCa,
-    /// From a known authority, for this host.
+    /// TLS, with a certificate that a trusted authority issued for this host.
     VerifyFull,
 }
 
@@ -31,25 +30,24 @@ impl TlsMode {
             "require" | "noverify" => Ok(Self::Require),
             "verifyca" => Ok(Self::VerifyCa),
             "verifyfull" => Ok(Self::VerifyFull),
-            "prefer" | "allow" => Err(Error::permanent(
-                "url: sslmode=prefer and sslmode=allow can silently fall back to plain text; use \
-                 verify-full, verify-ca, require or disable",
-            )),
-            _ => Err(Error::permanent(
-                "url: sslmode: expected verify-full, verify-ca, require or disable",
-            )),
+            "prefer" | "allow" => Err(url_error(
+                "sslmode=prefer and sslmode=allow can silently fall back to plain text",
+            )
+            .with_remedy("use verify-full, verify-ca, require or disable")),
+            _ => Err(url_error("sslmode: expected verify-full, verify-ca, require or disable")),
         }
     }
 }
 
-/// The name of PostgreSQL's protocol. A server that is greeted by TLS at once
-/// (`sslnegotiation=direct`) demands it; others take no notice.
+/// PostgreSQL's ALPN protocol name. A server requires it with `sslnegotiation=direct`, and accepts
+/// it otherwise.
 const PROTOCOL: &[u8] = b"postgresql";
 
-/// The settings of connections of this mode. Reads the files.
+/// Reads the certificate files, and returns the rustls configuration for `mode`.
 pub(crate) fn build_client_config(mode: TlsMode, files: &TlsConfig) -> Result<ClientConfig> {
     let mut config = match mode {
-        // The driver wants settings even where it never starts TLS. These read no file.
+        // Every `Login` holds a configuration, even if it never starts TLS. The default settings
+        // read no file.
         TlsMode::Disable => tls::load(&TlsConfig::default(), Verify::Nothing),
         TlsMode::Require => tls::load(files, Verify::Nothing),
         TlsMode::VerifyCa => tls::load(files, Verify::Authority),

@@ -1,6 +1,7 @@
 //! Logs in with a token in place of a password.
 //!
-//! The server checks a token only at the login, so an open connection outlives it.
+//! The server checks a token only at the login, so an open connection keeps working after the token
+//! expires.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,7 +20,8 @@ pub(crate) struct TokenLogin {
     credential: Credential,
     name: String,
     timeout: Duration,
-    /// The settings are right, so a refusal is likely that of a token which is renewed too late.
+    /// Whether a login has succeeded before. If so, the settings are right, and a refusal counts as
+    /// `Transient`: the token was probably renewed too late.
     has_succeeded: AtomicBool,
 }
 
@@ -40,13 +42,15 @@ impl TokenLogin {
         Ok(credential.map(|credential| Self {
             credential,
             name: place.name.clone(),
-            // Ends before the whole attempt does, whose error would blame the database.
+            // The wait for a token ends before the timeout for connecting, whose error would blame
+            // the database.
             timeout: connect_timeout - connect_timeout / 10,
             has_succeeded: AtomicBool::new(false),
         }))
     }
 
-    /// Calls `attempt` with the current token, and once more with a new one if that is refused.
+    /// Calls `attempt` with the current token. If the server refuses the token, calls `attempt`
+    /// once more with a new token.
     pub(crate) async fn log_in<T, F>(
         &self,
         mut config: Config,
@@ -72,24 +76,22 @@ impl TokenLogin {
 
     async fn fetch_token(&self) -> Result<AccessToken> {
         tokio::time::timeout(self.timeout, self.credential.token()).await.map_err(|_| {
-            Error::transient(format!(
-                "connect to {}: no token came in time; check the token's source, or raise \
-                 connect_timeout",
-                self.name
-            ))
-            .with_code(codes::TOKEN_UNAVAILABLE)
+            Error::transient(format!("connect to {}: no token came in time", self.name))
+                .with_remedy("check the token's source, or raise connect_timeout")
+                .with_code(codes::TOKEN_UNAVAILABLE)
         })?
     }
 
     fn refusal_error(&self, cause: Error) -> Error {
         let has_succeeded = self.has_succeeded.load(Ordering::Relaxed);
         let kind = if has_succeeded { ErrorKind::Transient } else { ErrorKind::Permanent };
-        let text = format!(
-            "connect to {}: the server refused the token; check that it has not expired, and that \
-             its identity may log in as this role (see docs/stores/postgres-connect.md)",
-            self.name
-        );
-        Error::new(kind, text).with_code(codes::NET_LOGIN).with_source(cause)
+        Error::new(kind, format!("connect to {}: the server refused the token", self.name))
+            .with_remedy(
+                "check that it has not expired, and that its identity may log in as this role \
+                 (see docs/stores/postgres-connect.md)",
+            )
+            .with_code(codes::NET_LOGIN)
+            .with_source(cause)
     }
 }
 

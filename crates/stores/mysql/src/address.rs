@@ -1,6 +1,6 @@
-//! Reads `url` in the forms that MySQL's drivers use.
+//! Parses the setting `url` in the forms that MySQL's drivers use.
 //!
-//! Invariant: no error repeats a value in it, and no parameter about TLS is ignored.
+//! Invariant: no error repeats a value from `url`, and no parameter about TLS is ignored.
 
 use percent_encoding::percent_decode_str;
 use postrider_core::{Result, Secret};
@@ -18,15 +18,16 @@ pub(crate) struct Address {
     pub(crate) database: String,
     pub(crate) user: String,
     pub(crate) password: Option<Secret>,
-    /// `None` for plain text.
+    /// How the server's certificate is checked, or `None` for a connection without TLS.
     pub(crate) verify: Option<Verify>,
-    /// The settings, with the files that `url` names.
+    /// The TLS settings, completed with the certificate files that `url` names.
     pub(crate) tls: TlsConfig,
     /// The parameters that only concern other drivers.
     pub(crate) ignored: Vec<String>,
 }
 
-/// Stands among the modes for a parameter that turns off the check of the certificate.
+/// The entry in the list of TLS modes for a parameter such as `verifyServerCertificate=false`. It
+/// weakens `useSSL=true` to `REQUIRED`, and selects no mode by itself.
 const UNVERIFIED: &str = "not verified";
 
 impl Address {
@@ -50,7 +51,8 @@ impl Address {
             address.apply(&name, value, &mut modes)?;
         }
         if address.host.contains(',') {
-            return Err(url_error("has several hosts; name only the primary, or a proxy for it"));
+            return Err(url_error("has several hosts")
+                .with_remedy("name only the primary, or a proxy for it"));
         }
         address.tls.check()?;
         address.verify = address.choose_tls(&modes)?;
@@ -94,10 +96,8 @@ impl Address {
             "sslcert" => _ = self.tls.client_certificate_file.get_or_insert(value.into()),
             "sslkey" => _ = self.tls.client_key_file.get_or_insert(value.into()),
             other if ["ssl", "tls", "cert", "verify"].iter().any(|word| other.contains(word)) => {
-                return Err(url_error(format!(
-                    "Postrider cannot follow the parameter {name:?}; remove it, and use ssl-mode, \
-                     ssl-ca, ssl-cert or ssl-key"
-                )));
+                return Err(url_error(format!("Postrider cannot follow the parameter {name:?}"))
+                    .with_remedy("remove it, and use ssl-mode, ssl-ca, ssl-cert or ssl-key"));
             }
             _ => self.ignored.push(name.escape_debug().to_string()),
         }
@@ -109,7 +109,9 @@ impl Address {
         self.socket.is_some() || is_loopback(&self.host)
     }
 
-    /// The strictest mode wins. `PREFERRED` is the default, which never falls back to plain text.
+    /// Returns the certificate check for the strictest of the given modes, or `None` for plain
+    /// text. `PREFERRED` acts like no mode at all, so it never falls back to plain text for another
+    /// host.
     fn choose_tls(&self, modes: &[String]) -> Result<Option<Verify>> {
         const LEVELS: [Option<Verify>; 4] =
             [None, Some(Verify::Nothing), Some(Verify::Authority), Some(Verify::Full)];
@@ -138,10 +140,13 @@ impl Address {
         }
         let verify = LEVELS[level.unwrap_or(default)];
         if verify.is_none() && has_files(&self.tls) {
-            return Err(url_error("turns TLS off, but a certificate file is set; remove one"));
+            return Err(
+                url_error("turns TLS off, but a certificate file is set").with_remedy("remove one")
+            );
         }
         if verify == Some(Verify::Authority) && self.tls.ca_file.is_none() {
-            return Err(url_error("VERIFY_CA would accept any public certificate; set ca_file"));
+            return Err(url_error("VERIFY_CA would accept any public certificate")
+                .with_remedy("set ca_file"));
         }
         if verify.is_none() && !self.is_local() {
             let remedy = "use ssl-mode=VERIFY_IDENTITY";
@@ -170,14 +175,15 @@ fn join_pairs(values: [String; 5], query: &str) -> Option<Pairs> {
     Some(pairs)
 }
 
-/// `mysql://…`, also as JDBC, Rails and SQLAlchemy write it.
+/// Splits a `mysql://…` URL, also in the variants of JDBC, Rails and SQLAlchemy.
 fn split_url(text: &str) -> Option<Pairs> {
     let text = text.strip_prefix("jdbc:").unwrap_or(text);
-    // The parser takes a login only before a host, which a socket's URL does not have.
+    // The `url` crate accepts a user only before a host. A URL for a Unix socket has no host, so
+    // `localhost` is inserted.
     let url =
         Url::parse(text).or_else(|_| Url::parse(&text.replacen("@/", "@localhost/", 1))).ok()?;
     let family = url.scheme().split('+').next()?;
-    // A late `@` or `#` belongs to a password that was not encoded.
+    // An `@` in the path, or any `#`, belongs to a password that was not percent-encoded.
     if !["mysql", "mysql2", "mariadb", "trilogy"].contains(&family)
         || !url.has_authority()
         || url.path().contains('@')
@@ -195,7 +201,8 @@ fn split_url(text: &str) -> Option<Pairs> {
     join_pairs(values, url.query().unwrap_or_default())
 }
 
-/// Go's `user:password@tcp(host:port)/database`. Its login is encoded only behind `mysql://`.
+/// Splits Go's `user:password@tcp(host:port)/database`. The user and password are percent-decoded
+/// only if the text starts with `mysql://`.
 fn split_dsn(text: &str) -> Option<Pairs> {
     let is_local = !text.contains("://") && !text.contains(")/") && !text.contains(';');
     let text = match text.rsplit_once("@/") {
@@ -207,7 +214,10 @@ fn split_dsn(text: &str) -> Option<Pairs> {
     let (user, password) = login.split_once(':').unwrap_or((&login, ""));
     let (server, rest) = rest.split_once(")/")?;
     let has_port = !server.starts_with('/') && !server.ends_with(']');
-    let (host, port) = server.rsplit_once(':').filter(|_| has_port).unwrap_or((server, ""));
+    let (host, port) = match server.rsplit_once(':') {
+        Some(parts) if has_port => parts,
+        _ => (server, ""),
+    };
     let (database, query) = rest.split_once('?').unwrap_or((rest, ""));
     join_pairs([user, password, host, port, database].map(String::from), query)
 }

@@ -1,6 +1,7 @@
-//! Finds settings of the server, and gaps in a copy, that stop or endanger delivery.
+//! Finds server settings, and objects missing from a restored database, that stop or endanger
+//! delivery.
 //!
-//! Invariant: it changes nothing, and needs only a relay's privileges.
+//! Invariant: the checks change nothing, and need only a relay's privileges.
 
 use postrider_core::limits::MAX_PAYLOAD_BYTES;
 use postrider_core::store::Advice;
@@ -11,7 +12,8 @@ use crate::error::find_server_error;
 use crate::migrate::{Procedures, check_procedures, has_key_locks};
 use crate::store::MySqlStore;
 
-/// Unlike `SELECT @@name`, this leaves out what a server does not have.
+/// Reads the server variables to check. `SHOW` omits a variable that the server does not have,
+/// whereas `SELECT @@name` would fail.
 const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('log_bin', 'binlog_format',
     'innodb_flush_log_at_trx_commit', 'max_allowed_packet', 'wsrep_on', 'sync_binlog', 'version',
     'group_replication_single_primary_mode')";
@@ -25,7 +27,7 @@ fn check_variable(name: &str, value: &str, all: &[(&str, &str)]) -> Option<&'sta
     match (name, value) {
         ("binlog_format", "STATEMENT") if has_binlog => Some(codes::MYSQL_BINLOG_FORMAT),
         ("innodb_flush_log_at_trx_commit", "0" | "2") => Some(codes::MYSQL_DURABILITY),
-        // After a crash, MySQL rolls back what its binlog lacks.
+        // After a crash, MySQL rolls back the transactions that are missing from its binlog.
         ("sync_binlog", _) if value != "1" && has_binlog && !is_mariadb => {
             Some(codes::MYSQL_DURABILITY)
         }
@@ -41,7 +43,7 @@ impl MySqlStore {
     /// Returns the database's problems and weaknesses, each with its remedy.
     ///
     /// # Errors
-    /// As any statement, and so if the account lacks a relay's privileges.
+    /// If a statement fails, for example because the account lacks a relay's privileges.
     pub async fn read_advice(&self) -> Result<Advice> {
         let mut session = self.connect("check the database's settings").await?;
         session.run("SELECT 1 FROM postrider_outbox, postrider_feed LIMIT 0").await?;

@@ -17,9 +17,10 @@ use crate::store::MySqlStore;
 const ACTION: &str = "append the events";
 /// The most bytes of events in one statement, well below any default of `max_allowed_packet`.
 const STATEMENT_BYTES: usize = 1 << 20;
-/// The rows of `postrider_key_locks`.
+/// The number of rows in `postrider_key_locks`. A key's hash selects one row, called its slot.
 const SLOTS: u32 = 65_536;
-/// So many slots have about 800 keys of the largest batch.
+/// The size of the range of slots that one call of `postrider_lock_keys` covers. In the largest
+/// batch, about 800 keys fall into such a range.
 const SLOTS_PER_CALL: u32 = 512;
 
 /// Appends events in the caller's transaction. It holds no connection.
@@ -28,7 +29,7 @@ const SLOTS_PER_CALL: u32 = 512;
 pub struct Outbox;
 
 impl MySqlStore {
-    /// Returns the handle that appends.
+    /// Returns the handle for appending events.
     pub fn outbox(&self) -> Outbox {
         Outbox
     }
@@ -112,7 +113,7 @@ async fn append(
         let (sql, arguments) = build_call(part, on_duplicate);
         let result = tx.call(ACTION, sql, arguments).await;
         if result.is_err() && is_split {
-            // This fails only if the whole transaction is gone.
+            // The rollback to the savepoint fails only if the whole transaction is already gone.
             let _ = tx.call(ACTION, "ROLLBACK TO SAVEPOINT postrider_parts", Vec::new()).await;
         }
         result?;
@@ -120,8 +121,9 @@ async fn append(
     Ok(events.iter().map(Event::id).collect())
 }
 
-/// Returns the arguments that lock all keys. The procedure locks in the order of a hash that begins
-/// with the slot, so each call gets a range of slots, and the calls keep that order.
+/// Returns one argument for each call of `postrider_lock_keys`. To avoid deadlocks, the procedure
+/// locks keys in the order of a hash that begins with the slot. Each call therefore gets one range
+/// of slots, in ascending order.
 fn format_keys(events: &[Event]) -> Vec<Argument> {
     let keys = events.iter().filter(|event| event.not_before().is_none()).map(Event::key);
     let mut ranges = BTreeMap::<u32, BTreeSet<&str>>::new();
@@ -133,12 +135,14 @@ fn format_keys(events: &[Event]) -> Vec<Argument> {
 }
 
 fn format_due_time(event: &Event) -> Option<String> {
-    // A civil time, because jiff's timestamps end a day before the year 9999 does.
+    // This uses a civil date and time, because jiff's `Timestamp` ends a day before the end of the
+    // year 9999.
     let since = std::time::Duration::from_millis(event.not_before()?.as_millis());
     Some(format!("{}Z", jiff::civil::date(1970, 1, 1).at(0, 0, 0, 0).saturating_add(since)))
 }
 
-/// A single event goes as bytes, so a large one needs no room for base64.
+/// Returns the statement that appends the events, and its arguments. A single event's payload is
+/// sent as bytes, so that a large payload does not grow by base64.
 fn build_call(events: &[Event], on_duplicate: OnDuplicate) -> (&'static str, Vec<Argument>) {
     let on_duplicate = Argument::from_text(match on_duplicate {
         OnDuplicate::Fail => "fail",

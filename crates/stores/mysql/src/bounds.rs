@@ -6,10 +6,11 @@ use postrider_transport::{AnswerLimit, AnswerSize, MAX_ANSWER_BYTES, Scanner, Vi
 
 /// A packet of this length continues in the next one.
 const FULL_PACKET: usize = 0xff_ffff;
-/// About what the driver allocates for an empty row.
+/// The memory that the driver allocates for a row besides its values, roughly.
 const ROW_BYTES: usize = 128;
 
-/// Follows the packets of one connection: three bytes of length, a number, and the body.
+/// Checks the packets that one connection receives. A packet has a length of three bytes, a
+/// sequence number, and a body.
 #[derive(Default)]
 pub(crate) struct PacketScanner {
     limit: AnswerLimit,
@@ -31,7 +32,8 @@ impl Scanner for PacketScanner {
         let is_bounded = self.limit.get() == AnswerSize::Bounded;
         while let Some((&first, rest)) = bytes.split_first() {
             if self.missing > 0 {
-                // The driver would reserve memory for a count of columns that has eight bytes.
+                // `0xfe` can start a column count of eight bytes, and the driver would reserve
+                // memory for that many columns.
                 let is_start = self.missing == self.length && !self.is_continuation;
                 if is_bounded && is_start && first == 0xfe && self.length > 8 {
                     return Err("an impossible number of columns");

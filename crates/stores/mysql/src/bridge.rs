@@ -45,9 +45,11 @@ use crate::error::mysql_error;
 const ACTION: &str = "connect to MySQL";
 /// The capability `CLIENT_SSL`, in the second byte of the flags.
 const SSL_FLAG: u8 = 0x08;
-/// A request for TLS is the start of the client's first packet.
+/// The length of the packet `SSLRequest`, which equals the start of the client's handshake
+/// response.
 const SSL_REQUEST_BYTES: usize = 32;
-/// The longest real login has four answers.
+/// The most packets that a server may send after its greeting during the login. The longest real
+/// login has four.
 const MAX_LOGIN_ANSWERS: usize = 8;
 const BUFFER_BYTES: usize = 64 << 10;
 /// The packet `COM_QUIT`.
@@ -58,13 +60,13 @@ pub(crate) struct Connection {
     pub(crate) driver: Conn,
     pub(crate) limit: AnswerLimit,
     pub(crate) filter: FilterHandle,
-    /// Whether no statement is under way.
+    /// Whether no statement is running, so that `COM_QUIT` can be sent when the connection closes.
     pub(crate) is_idle: Arc<AtomicBool>,
     bridge: JoinSet<()>,
 }
 
-/// The socket to the server. It ends an idle session in order even when the runtime shuts down,
-/// because the server would log an aborted connection otherwise.
+/// The socket to the server. When it is dropped, even at the runtime's shutdown, it sends
+/// `COM_QUIT` for an idle session. Otherwise the server would log an aborted connection.
 struct ServerSocket<S: AsyncWrite + Unpin> {
     stream: S,
     is_idle: Arc<AtomicBool>,
@@ -99,12 +101,17 @@ impl Connection {
             let server = forward_login(&mut client, server, tls, &address.host).await;
             Ok::<_, Error>((client, server.map_err(convert)?))
         };
-        // The driver panics on a malformed key, and on a plugin that it was built without.
+        // The driver panics on a malformed public key from the server, and on an authentication
+        // plugin that it was built without.
         let login = async {
             let result = AssertUnwindSafe(Conn::new(options)).catch_unwind().await;
-            let text = "the server's way to log in is not supported; give the account \
-                        caching_sha2_password, mysql_native_password or ed25519";
-            let result = result.map_err(|_| Error::permanent(text).with_code(codes::NET_LOGIN))?;
+            let result = result.map_err(|_| {
+                Error::permanent("the server's way to log in is not supported")
+                    .with_remedy(
+                        "give the account caching_sha2_password, mysql_native_password or ed25519",
+                    )
+                    .with_code(codes::NET_LOGIN)
+            })?;
             result.map_err(|error| mysql_error("log in to MySQL", error))
         };
         let (driver, (mut client, server)) = tokio::try_join!(login, forward)?;
@@ -116,7 +123,8 @@ impl Connection {
         let mut bridge = JoinSet::new();
         bridge.spawn(async move {
             let server = &mut server;
-            // The driver reports a failure, when it finds its socket closed.
+            // An error is ignored here, because the driver reports one when it finds its socket
+            // closed.
             let size = BUFFER_BYTES;
             let _ =
                 copy_bidirectional_with_sizes(&mut client, &mut server.stream, size, size).await;
@@ -124,7 +132,8 @@ impl Connection {
         Ok(Self { driver, limit, filter, is_idle, bridge })
     }
 
-    /// Returns whether the bridge has ended, as it does with the runtime that opened it.
+    /// Returns whether the forwarding task has ended. That also happens when the runtime that
+    /// opened the connection shuts down.
     pub(crate) fn is_closed(&mut self) -> bool {
         self.bridge.try_join_next();
         self.bridge.is_empty()
@@ -144,7 +153,7 @@ impl Listener {
             return Ok((Self::Tcp(listener), options.ip_or_hostname("127.0.0.1").tcp_port(port)));
         }
         let name = format!("postrider-{}", Uuid::new_v4().simple());
-        // An abstract name needs no writable folder.
+        // On Linux the socket has an abstract name, which needs no writable directory.
         let path = if cfg!(target_os = "linux") {
             format!("\0{name}")
         } else {
@@ -173,13 +182,15 @@ impl Listener {
 impl Drop for Listener {
     fn drop(&mut self) {
         if let Self::Unix(_, path) = self {
-            // An abstract name has no file.
+            // The error is ignored, because a socket with an abstract name has no file.
             let _ = std::fs::remove_file(path);
         }
     }
 }
 
-/// Passes the login's packets on. The request for TLS is one more, so later numbers differ by one.
+/// Forwards the login's packets between driver and server, and starts TLS if `tls` is given. The
+/// driver does not know of the extra `SSLRequest` packet, so later sequence numbers are shifted by
+/// one.
 async fn forward_login(
     client: &mut Stream,
     mut server: Stream,
@@ -194,7 +205,8 @@ async fn forward_login(
     let (_, mut response) = read_packet(client).await?;
     let shift = u8::from(tls.is_some());
     if let Some(tls) = tls {
-        // The flags follow the version's NUL, an id of 4 bytes, 8 of the nonce, and a filler.
+        // In the greeting, the capability flags follow the version's NUL, a connection id of 4
+        // bytes, 8 bytes of the nonce, and a filler byte.
         let flags = greeting.iter().skip_while(|byte| **byte != 0).nth(15);
         if flags.is_none_or(|flags| flags & SSL_FLAG == 0) || response.len() < SSL_REQUEST_BYTES {
             return Err(io::Error::other(
@@ -212,7 +224,8 @@ async fn forward_login(
         write_packet(client, number.wrapping_sub(shift), &answer).await?;
         match answer[..] {
             [0x00 | 0xff, ..] => return Ok(server),
-            // The password was in the server's cache, and its verdict follows unasked.
+            // `caching_sha2_password` found the password in its cache. The server's OK packet
+            // follows without a reply from the client.
             [0x01, 0x03] => {}
             _ => {
                 let (number, reply) = read_packet(client).await?;

@@ -20,7 +20,8 @@ use crate::store::MySqlStore;
 
 const IS_OWN: &str = "consumer = ? AND partition_id = ?";
 
-/// Adds to a total. From then on the consumer has a row, which holds retention back.
+/// Adds `count` to the column `total` of a consumer's checkpoint. Creates the checkpoint's row if
+/// it is missing, and that row then holds retention back.
 pub(crate) async fn add_to_total(
     session: &mut Session<'_>,
     (consumer, partition): (&str, &str),
@@ -82,7 +83,8 @@ impl Checkpoints for MySqlStore {
         let row = session.query_one(&sql, values![bytes, bytes, consumer, partition]).await?;
         let stored = row.find_position(0)?;
         if stored > Some(target) {
-            // A former holder is behind too, and must learn that it is fenced.
+            // A former holder of the lease also writes an old position. It must get `Fenced`, not
+            // the error for moving back.
             self.pass_fence(&mut session, lease).await?;
             return Err(moved_back_error(consumer, lease.partition(), to));
         }
@@ -122,7 +124,8 @@ impl Checkpoints for MySqlStore {
             let from = from.to_ulid()?.to_bytes();
             let (index, count) = partition.to_numbers().unwrap_or((0, 1));
             let next = partition.as_str();
-            // A dead letter follows its key. One without a key goes to the first successor.
+            // Each dead letter moves to the successor that takes its key. A dead letter without a
+            // key moves to the first successor.
             let sql = format!(
                 "UPDATE postrider_dead_letters SET partition_id = ?
                 WHERE {IS_OWN} AND (`key` IS NULL OR {KEY_HASH} % ? = ?)"

@@ -7,6 +7,7 @@ use std::time::Duration;
 use postrider_core::{Error, PollInterval, Result, SchemaOnOpen, Secret};
 use postrider_settings::Settings;
 use postrider_settings::units::{HOUR, MINUTE, MS, PARTITIONS};
+use postrider_transport::connection_string::url_error;
 use postrider_transport::tls::Verify;
 use postrider_transport::{Audience, AuthConfig, Credential, TlsConfig};
 
@@ -75,10 +76,8 @@ impl MySqlConfig {
         let user = self.user.clone().unwrap_or(address.user);
         let database = self.database.clone().unwrap_or(address.database);
         if user.is_empty() || database.is_empty() {
-            return Err(Error::permanent(
-                "url: needs a user and a database; write mysql://user@host/database, or set user \
-                 and database",
-            ));
+            return Err(url_error("needs a user and a database")
+                .with_remedy("write mysql://user@host/database, or set user and database"));
         }
         Ok(Address {
             user,
@@ -90,13 +89,15 @@ impl MySqlConfig {
 
     pub(crate) fn build_credential(&self, address: &Address) -> Result<Option<Credential>> {
         if self.login.has_token() && address.password.is_some() {
-            return Err(Error::permanent("auth: a token replaces the password; remove one"));
+            return Err(Error::permanent("auth: a token replaces the password")
+                .with_remedy("remove one")
+                .with_key("auth"));
         }
         let is_verified = matches!(address.verify, Some(Verify::Full | Verify::Authority));
         if self.login.has_token() && !is_verified && !address.is_local() {
-            return Err(Error::permanent(
-                "auth: a token goes only to a verified server; use ssl-mode=VERIFY_IDENTITY",
-            ));
+            return Err(Error::permanent("auth: a token goes only to a verified server")
+                .with_remedy("use ssl-mode=VERIFY_IDENTITY")
+                .with_key("auth"));
         }
         let Address { host, port, user, .. } = address;
         let audience = Audience::Postgres { host: host.clone(), port: *port, user: user.clone() };

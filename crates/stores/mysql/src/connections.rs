@@ -1,7 +1,7 @@
-//! Logins, pools, and statements with a timeout.
+//! Logs in, pools connections, and runs statements with a timeout.
 //!
 //! Invariant: a connection returns to its pool only if its last statement succeeded and no
-//! transaction is open. Any other is closed, so a dropped call is rolled back.
+//! transaction is open. Any other connection is closed, so a dropped call is rolled back.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -25,11 +25,13 @@ use crate::row::{Row, shape_error};
 
 /// The session's `wait_timeout`, in seconds.
 const IDLE_SECONDS: usize = 600;
-/// The same within a transaction: the server then ends a frozen relay's locks.
+/// The `wait_timeout` within a transaction, in seconds. If a relay freezes, the server ends its
+/// session after this time, which frees its locks.
 const TRANSACTION_IDLE_SECONDS: usize = 5;
 /// A connection that was idle for longer is pinged before it is used. Also the ping's timeout.
 const PING_AFTER: Duration = Duration::from_secs(2);
-/// An administrator may write despite `read_only`, which would split a replica from its primary.
+/// Asks whether the server accepts writes. An account with administrator's privileges can write
+/// despite `read_only`, and would make a replica diverge from its primary.
 const IS_WRITABLE: &str =
     "SELECT CONCAT(@@read_only) IN ('0', 'OFF') AND CONCAT(@@innodb_read_only) IN ('0', 'OFF')";
 
@@ -69,7 +71,8 @@ impl Login {
         };
         let password = address.password.as_ref().map(Secret::expose);
         let is_verified = address.verify.is_some_and(|verify| verify != Verify::Nothing);
-        // With the last three, the driver asks the server nothing and opens no other socket.
+        // The last three options keep the driver from querying the server's settings, and from
+        // reconnecting through the server's Unix socket.
         let options = OptsBuilder::default()
             .user(Some(&address.user))
             .pass(token.as_ref().map(|token| token.secret().expose()).or(password))
@@ -141,7 +144,8 @@ impl Pool {
     pub(crate) async fn take(&self, action: &'static str) -> Result<Session<'_>> {
         let permit = timeout(self.statement_timeout, self.permits.acquire()).await;
         let permit = permit.ok().and_then(|permit| permit.ok()).ok_or_else(|| {
-            Error::transient(format!("{action}: all connections are busy; raise `connections`"))
+            Error::transient(format!("{action}: all connections are busy"))
+                .with_remedy("raise `connections`")
         })?;
         let mut session = Session {
             pool: self,
@@ -153,7 +157,8 @@ impl Pool {
             _permit: permit,
         };
         if session.connection.is_none() {
-            // Boxed, or every caller's future would hold a TLS handshake.
+            // The future is boxed. Otherwise the state of a TLS handshake would enlarge every
+            // caller's future.
             let login = self.login.get();
             session.connection = Some(login.connect(self.connect_timeout).boxed().await?);
             session.set_up().await?;
@@ -188,13 +193,14 @@ impl Session<'_> {
         self.connection().limit.set(size);
     }
 
-    /// Closes the connection after this session, unless a transaction's end follows.
+    /// Marks the connection to be closed instead of pooled when the session is dropped. A
+    /// successful `commit` or `end` removes that mark.
     pub(crate) fn retire(&mut self) {
         self.is_reusable = false;
     }
 
-    /// Overrides every default of the server that our statements depend on. Under READ COMMITTED
-    /// they lock no gaps, so inserts never wait for them.
+    /// Sets every session variable that the store's statements depend on. Under READ COMMITTED
+    /// those statements lock no gaps, so the application's inserts never wait for them.
     async fn set_up(&mut self) -> Result<()> {
         self.retire();
         let seconds = self.pool.statement_timeout.as_secs().max(1);
@@ -216,8 +222,9 @@ impl Session<'_> {
             return Ok(());
         }
         self.pool.lock_idle().clear();
-        let text = "the server is read-only; point url at the primary";
-        Err(Error::transient(text).with_code(codes::MYSQL_READ_ONLY))
+        Err(Error::transient("the server is read-only")
+            .with_remedy("point url at the primary")
+            .with_code(codes::MYSQL_READ_ONLY))
     }
 
     /// Begins a transaction that only the store's own statements use.
@@ -239,7 +246,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Runs statements without parameters, and returns the rows of all.
+    /// Runs one or more statements without parameters, and returns the rows of all result sets.
     pub(crate) async fn run(&mut self, sql: &str) -> Result<Vec<Row>> {
         self.query(sql, Vec::new()).await
     }
@@ -255,7 +262,8 @@ impl Session<'_> {
             Ok(Err(error)) => self.connection().filter.explain(mysql_error(action, error)),
             Err(_) => timeout_error(action, "statement_timeout"),
         };
-        // The other connections lead to the same server.
+        // The server is unreachable or read-only. The idle connections lead to the same server, so
+        // they are closed too.
         if find_server_error(&error).is_none() || error.code() == Some(codes::MYSQL_READ_ONLY) {
             self.pool.lock_idle().clear();
         }
@@ -286,7 +294,8 @@ impl Drop for Session<'_> {
     }
 }
 
-/// Only a statement with parameters is prepared.
+/// Runs `sql` and returns its rows. With parameters, it is a prepared statement. Without, it is
+/// sent as text and may hold several statements.
 pub(crate) async fn fetch(
     driver: &mut impl Queryable,
     sql: &str,

@@ -25,13 +25,16 @@ const COLUMNS: &str = "consumer, partition_id, position, state, reason, attempts
     updated_ms, appended_ms, malformed";
 const IS_BLOCKING: &str =
     "consumer = ? AND partition_id = ? AND state IN ('parked', 'waiting', 'requeued')";
-/// The most dead letters or keys in one statement. With their logs they stay below 4 MiB.
+/// The most dead letters or keys in one statement. So many dead letters stay below 4 MiB, including
+/// their attempt logs.
 const CHUNK: usize = 64;
-/// A larger payload is sent in pieces. Its dead letter is always alone in its statement.
+/// A payload above this size is sent in pieces of this size. Such a dead letter is always alone in
+/// its `INSERT`.
 const PIECE_BYTES: usize = 2 << 20;
 
-/// For each key, the dead letters before its first parked one, up to the checkpoint. Leaves out
-/// malformed ones, and keys that have one up to the given number. It locks nothing.
+/// The condition for dead letters that can be sent again: they precede their key's first parked
+/// dead letter, and the checkpoint has passed them. It leaves out malformed dead letters, and keys
+/// that still have a waiting or requeued dead letter up to the given number. It locks nothing.
 const IS_RELEASED: &str = "consumer = ? AND partition_id = ? AND state IN ('waiting', 'requeued')
     AND malformed IS NULL AND number > ?
     AND position <= (SELECT c.position FROM postrider_checkpoints c
@@ -44,7 +47,7 @@ const IS_RELEASED: &str = "consumer = ? AND partition_id = ? AND state IN ('wait
         AND number <= ?) e WHERE e.`key` = d.`key`) IS NULL
     ORDER BY number LIMIT ?";
 
-/// Returns a filter as a condition, and its parameters.
+/// Converts a filter into a `WHERE` condition and that condition's parameters.
 fn build_condition(filter: &DeadLetterFilter, after: Option<DeadLetterId>) -> (String, Vec<Value>) {
     let mut sql = "number > ?".to_owned();
     let mut values = values![after.map_or(0, DeadLetterId::get)];
@@ -86,8 +89,8 @@ fn to_values(letter: &NewDeadLetter, log: Option<&AttemptLog>) -> Vec<Value> {
     ]
 }
 
-/// Puts a payload into `@postrider_payload`. It may be as large as a packet, and then no statement
-/// has room for it.
+/// Puts a payload into the session variable `@postrider_payload`, piece by piece. A payload may be
+/// as large as `max_allowed_packet`, and then does not fit into one statement.
 async fn send_in_pieces(session: &mut Session<'_>, payload: &[u8]) -> Result<()> {
     session.run("SET @postrider_payload = x''").await?;
     for piece in payload.chunks(PIECE_BYTES) {
@@ -95,13 +98,16 @@ async fn send_in_pieces(session: &mut Session<'_>, payload: &[u8]) -> Result<()>
         session.execute(sql, values![piece]).await?;
     }
     if session.query_one("SELECT @postrider_payload IS NULL", Vec::new()).await?.read_flag(0)? {
-        let text = format!("park a large event; {}", codes::MYSQL_PACKET.remedy);
-        return Err(Error::transient(text).with_code(codes::MYSQL_PACKET));
+        let code = codes::MYSQL_PACKET;
+        return Err(Error::transient("park a large event")
+            .with_remedy(code.remedy)
+            .with_code(code));
     }
     Ok(())
 }
 
-/// Deletes dead letters of one consumer and partition, and adds them to a total of its checkpoint.
+/// Deletes dead letters of one consumer and partition, and adds their count to the column `total`
+/// of the checkpoint.
 async fn remove(
     session: &mut Session<'_>,
     owner: (&str, &str),
@@ -118,7 +124,8 @@ async fn remove(
 }
 
 impl MySqlStore {
-    /// Reads what `condition` selects, up to `max_bytes` but at least one. Sizes are read first.
+    /// Reads the dead letters that `condition` selects, up to `max_bytes` but at least one. A first
+    /// query reads only their sizes.
     async fn select_letters(
         &self,
         condition: &str,
@@ -234,7 +241,8 @@ impl DeadLetters for MySqlStore {
         let mut blocked = HashSet::<Key>::new();
         for chunk in keys.chunks(CHUNK) {
             let mut values = values![consumer.as_str(), partition.as_str()];
-            // Repeats fill the last chunk, so that one prepared statement serves all.
+            // The last chunk is padded with repeated keys, so that one prepared statement serves
+            // all chunks.
             values.extend(chunk.iter().cycle().take(CHUNK).map(|key| Value::from(key.as_str())));
             for row in session.query(&sql, values).await? {
                 blocked.insert(row.read_name(0)?);
@@ -298,7 +306,7 @@ impl DeadLetters for MySqlStore {
     ) -> Result<()> {
         state.check_refused()?;
         let mut session = self.begin("park the dead letter again").await?;
-        // An operator who skipped it meanwhile has the last word.
+        // If an operator has skipped the dead letter in the meantime, it stays skipped.
         let sql = format!(
             "UPDATE postrider_dead_letters SET state = IF(state = 'skipped', state, ?), reason = ?,
                 attempts = attempts + ?, attempt_log = COALESCE(?, attempt_log), updated_ms = {NOW}
@@ -359,7 +367,8 @@ impl DeadLetters for MySqlStore {
     }
 
     async fn discard(&self, filter: &DeadLetterFilter) -> Result<u64> {
-        // One transaction: a relay must not send what waited behind the first that are dropped.
+        // All pages are deleted in one transaction. Otherwise a relay could send a dead letter of a
+        // later page, as soon as the dead letter that blocked its key is gone.
         let mut session = self.begin("drop the dead letters").await?;
         let mut after = None;
         let mut dropped = 0;

@@ -1,6 +1,7 @@
-//! Documents with ETags beside the outbox, and their events in the same transaction.
+//! Stores documents with ETags beside the outbox, and appends their events in the same transaction.
 //!
-//! Invariant: versions are random, so an ETag returns neither after a deletion nor after a restore.
+//! Invariant: versions are random, so an old ETag does not match again after a deletion or a
+//! restore.
 
 use async_trait::async_trait;
 use postrider_core::store::{Cells, Pager, check_version, format_etag};
@@ -90,7 +91,8 @@ async fn apply(
     }
 }
 
-/// A refusal with the code `append.duplicate` names the event's id.
+/// Turns the error for a duplicate event id into a conflict. The procedure's message for that error
+/// names the id and ends with `[append.duplicate]`.
 fn convert_refusal(error: Error, events: &[NewEvent]) -> DocumentError {
     let message = find_server_error(&error).map_or("", |answer| answer.message.as_str());
     let mut ids = events.iter().filter_map(NewEvent::id).map(|id| id.to_string());
@@ -142,7 +144,8 @@ impl DocumentStore for MySqlStore {
             appended.map_err(|error| convert_refusal(error, &batch.events))
         };
         if let Err(error) = work.await {
-            // A conflict is ordinary, and need not cost the connection.
+            // A conflict is an ordinary result. An explicit rollback lets the connection return to
+            // the pool instead of being closed.
             if !matches!(error, DocumentError::Store(_)) {
                 session.end("ROLLBACK").await?;
             }

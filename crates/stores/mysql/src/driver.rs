@@ -1,4 +1,4 @@
-//! Runs a statement in the application's transaction, with either driver.
+//! Runs a statement in the application's transaction, with `mysql_async` or `sqlx`.
 
 use async_trait::async_trait;
 use mysql_async::prelude::Queryable;

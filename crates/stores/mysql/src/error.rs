@@ -18,7 +18,8 @@ pub(crate) const LOCK_TIMEOUT: u16 = 1205;
 fn classify(number: u16) -> (ErrorKind, Option<&'static Code>) {
     use ErrorKind::{Permanent, Transient};
     match number {
-        // Refused: password, host, plugin, expired password, locked account, plain text.
+        // The login was refused: wrong password, host or plugin, expired password, locked account,
+        // or no TLS.
         1045 | 1698 | 1130 | 1251 | 1820 | 1862 | 3118 | 4151 | 3159 => {
             (Permanent, Some(codes::NET_LOGIN))
         }
@@ -28,7 +29,7 @@ fn classify(number: u16) -> (ErrorKind, Option<&'static Code>) {
         1305 | 1449 => (Permanent, Some(codes::MYSQL_PROCEDURES)),
         1153 | 1301 => (Permanent, Some(codes::MYSQL_PACKET)),
         1665 => (Permanent, Some(codes::MYSQL_BINLOG_FORMAT)),
-        // A failover passes through these.
+        // The server is read-only. These errors also occur during a failover, so they are retried.
         1290 | 1792 | 1836 => (Transient, Some(codes::MYSQL_READ_ONLY)),
         // A wrong statement or value, a constraint, or a procedure's refusal.
         1048 | 1054 | DUPLICATE_KEY | 1064 | 1264 | 1366 | 1406 | 1451 | 1452 | 1644 => {
@@ -50,15 +51,15 @@ pub fn mysql_error(action: &str, error: mysql_async::Error) -> Error {
     match error {
         Server(cause) => server_error(action, cause.code, cause),
         Io(mysql_async::IoError::Io(cause)) => network_error(action, cause),
-        Driver(DriverError::CleartextPluginDisabled) => Error::permanent(format!(
-            "{action}: the server asks for the password in clear text; use TLS with a verified \
-             certificate"
-        ))
-        .with_code(codes::NET_LOGIN),
+        Driver(DriverError::CleartextPluginDisabled) => {
+            Error::permanent(format!("{action}: the server asks for the password in clear text"))
+                .with_remedy("use TLS with a verified certificate")
+                .with_code(codes::NET_LOGIN)
+        }
         Driver(cause @ DriverError::UnknownAuthPlugin { .. }) => {
             Error::permanent(action.to_owned()).with_code(codes::NET_LOGIN).with_source(cause)
         }
-        // As text, because its `Debug` shows rows and packets.
+        // Only the error's text is kept, because its `Debug` output shows rows and packets.
         other => Error::transient(action.to_owned()).with_source(other.to_string()),
     }
 }
@@ -73,7 +74,7 @@ pub(crate) fn sqlx_error(action: &str, error: sqlx::Error) -> Error {
     }
 }
 
-/// Returns what the server answered, if that caused `error`.
+/// Returns the server's error packet, if one is among the causes of `error`.
 pub(crate) fn find_server_error(error: &Error) -> Option<&mysql_async::ServerError> {
     list_causes(error).find_map(|cause| cause.downcast_ref())
 }

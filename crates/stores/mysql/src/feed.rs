@@ -1,8 +1,9 @@
-//! Reads the feed. A reader that finds nothing there has the mover look into the outbox.
+//! Reads the feed. A reader that finds no events in the feed runs the mover (`mover.rs`), which
+//! moves committed events there from the outbox.
 //!
-//! Invariant: one statement checks a position, finds the head and chooses the page. So neither
-//! retention nor a change of the server can come between them. A reader at the head gets the same
-//! from the mover's transaction (`tail.rs`).
+//! Invariant: one statement checks the reader's position, finds the head and chooses the page. So
+//! neither retention nor a failover can come between those steps. A reader at the head may get its
+//! page from the mover's transaction instead, with the same guarantee (`tail.rs`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,7 +28,7 @@ use crate::tail::Tail;
 const LARGE_BYTES: usize = 1 << 20;
 const HAS_POSITION: &str = "EXISTS (SELECT 1 FROM postrider_feed WHERE position = ?)";
 
-/// What one snapshot shows after a position.
+/// The feed's state and the next page's events, without their contents, as one snapshot shows them.
 struct PagePlan {
     state: State,
     /// The positions and sizes of the page's events.
@@ -35,7 +36,8 @@ struct PagePlan {
     backlog: Option<Backlog>,
 }
 
-/// Returns the rows of a partition after a position, as SQL and its first parameter.
+/// Returns the `FROM … WHERE` text for a partition's rows after a position, and the value of its
+/// first parameter. The second parameter is the position.
 fn select_rows(partition: &PartitionId) -> Result<(&'static str, u32)> {
     if partition.as_str() == WHOLE {
         let sql = "postrider_feed FORCE INDEX (PRIMARY)
@@ -154,12 +156,14 @@ impl MySqlStore {
     }
 
     async fn read_after(self, id: PartitionId, after: Ulid, limit: BatchLimit) -> Result<FeedPage> {
-        // An empty page says that nothing was committed before the read, which takes a whole round.
+        // An empty page promises that no event was committed before the read. So the tail may give
+        // an empty page only if the mover has moved the whole backlog (`is_done`).
         let read_tail = |head, is_done: bool| {
             let page = self.tail().as_ref()?.find_page(&id, [after, head], limit);
             page.filter(|page| is_done || !page.entries.is_empty())
         };
-        // Events have just come, so more are likely.
+        // If the reader has just read the last round's events, more are probably waiting. So the
+        // mover runs at once, without a query for the backlog.
         let tail_head =
             self.tail().as_ref().filter(|tail| tail.is_read(&id, after)).map(Tail::head);
         if let Some(head) = tail_head {
@@ -170,7 +174,9 @@ impl MySqlStore {
         }
         let mut plan = self.plan_page(&id, after, limit).await?;
         let mut backlog = plan.backlog;
-        while let Some(waiting) = backlog.filter(|_| plan.events.is_empty()) {
+        while plan.events.is_empty()
+            && let Some(waiting) = backlog
+        {
             if self.move_some(waiting).await? {
                 backlog = None;
             }
@@ -184,11 +190,11 @@ impl MySqlStore {
         Ok(FeedPage {
             entries: self.fetch_entries(&id, after, &events).await?,
             position: events.last().map_or(state.head.max(after), |(last, _)| *last).into(),
-            ended: ended.filter(|_| events.is_empty()),
+            ended: if events.is_empty() { ended } else { None },
         })
     }
 
-    /// Returns the state once all that is committed has a position.
+    /// Gives every committed event a position, and then returns the feed's state.
     async fn read_current_state(&self, id: &PartitionId) -> Result<State> {
         self.move_all().await?;
         let state = self.plan_page(id, START, BatchLimit { records: 1, bytes: 1 }).await?.state;

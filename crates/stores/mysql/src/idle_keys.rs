@@ -1,6 +1,10 @@
-//! Deletes a key's lock row and its spacer, once retention has deleted the key's last event.
+//! Deletes a key's rows in `postrider_keys`, once retention has deleted the key's last event.
 //!
-//! Invariant: it waits for no writer, and holds a key only for a transaction of a few statements.
+//! A key has two rows: its lock row, and a spacer row that keeps gap locks away from other keys
+//! (see `routines/key_locks.sql`).
+//!
+//! Invariant: the deletion waits for no writer, and locks a key only for a transaction of a few
+//! statements.
 
 use postrider_core::Result;
 use postrider_core::ulid::Ulid;
@@ -9,14 +13,15 @@ use crate::connections::Session;
 use crate::row::{Row, join_list, values};
 use crate::store::MySqlStore;
 
-/// The most keys of one transaction.
+/// The most keys that one transaction deletes.
 const CHUNK: usize = 500;
-/// A spacer has the first seven bytes of its key's hash.
+/// The length of a spacer row's hash in hexadecimal digits: the first seven bytes of its key's
+/// hash.
 const SPACER_DIGITS: usize = 14;
 
 #[derive(PartialEq)]
 pub(crate) struct IdleKey {
-    /// In hexadecimal.
+    /// The key's hash in `postrider_keys`, in hexadecimal.
     hash: String,
     used_ms: i64,
 }
@@ -41,7 +46,8 @@ fn read(row: &Row) -> Result<IdleKey> {
     Ok(IdleKey { hash: row.read_text(0)?.to_owned(), used_ms: row.read_signed(1)? })
 }
 
-/// Passes over the keys that a writer holds, or has used meanwhile.
+/// Deletes the keys' rows. Skips each key that a writer has locked, or has used since `list`
+/// returned it.
 pub(crate) async fn delete(store: &MySqlStore, keys: &[IdleKey]) -> Result<()> {
     for keys in keys.chunks(CHUNK) {
         let mut session = store.begin("delete the locks of idle keys").await?;

@@ -1,4 +1,4 @@
-//! `kind = "mysql"`.
+//! The adapter for `kind = "mysql"` in the configuration file.
 //!
 //! Invariant: `url` is never shown, because it may hold a password.
 
@@ -129,7 +129,7 @@ impl SourceAdapter for MySqlKind {
         _: &GroupName,
         list: &mut Checklist,
     ) -> Result<()> {
-        // Opening has connected and logged in.
+        // The source is open, so connecting and logging in have succeeded.
         list.finish(Step::Connect, &Outcome::Passed);
         Ok(())
     }

@@ -1,7 +1,7 @@
-//! Moves due events into the outbox.
+//! Moves events for later into the outbox when they are due.
 //!
-//! Invariant: an event moves only under the locks of its row and its key, and only together with or
-//! after those of its key that are due before it. No lock is waited for.
+//! Invariant: an event moves only while its row and its key are locked, and never before an event
+//! of its key that is due earlier. The move waits for no lock.
 
 use std::collections::BTreeSet;
 
@@ -13,18 +13,19 @@ use crate::connections::Session;
 use crate::row::{BATCH_BYTES, EVENT, NOW, join_list, shape_error, values};
 use crate::store::MySqlStore;
 
-/// Beyond so many events, their number is InnoDB's estimate.
+/// Waiting events are counted exactly up to this number. Above it, the count is InnoDB's estimate.
 const EXACT_UP_TO: u64 = 10_000;
-/// The rows of a JSON array of ids. Each is reached by its primary key, as a cancellation does it:
-/// through another index, the two could deadlock.
+/// Joins a JSON array of ids with their rows in `postrider_later`. Each row is locked through its
+/// primary key, as `postrider_cancel` does. Through another index, the move and a cancellation
+/// could deadlock.
 const ROWS_BY_ID: &str =
     "JSON_TABLE(?, '$[*]' COLUMNS (n FOR ORDINALITY, item CHAR(32) CHARSET ascii PATH '$')) j
     STRAIGHT_JOIN postrider_later l FORCE INDEX (PRIMARY) ON l.id = UNHEX(j.item)";
 
 struct DueEvent {
-    /// In hexadecimal.
+    /// The event's id, in hexadecimal.
     id: String,
-    /// It changes if the event is cancelled and appended again.
+    /// The row's number. It changes if the event is cancelled and appended again with the same id.
     number: i64,
     slot: i64,
     size: usize,
@@ -34,7 +35,7 @@ async fn read_set(session: &mut Session<'_>, sql: &str) -> Result<BTreeSet<i64>>
     session.run(sql).await?.iter().map(|row| row.read_signed(0)).collect()
 }
 
-/// Returns the earliest time, and the milliseconds until then.
+/// Returns when the next event is due, and the milliseconds until then.
 async fn find_next(session: &mut Session<'_>) -> Result<Option<(i64, i64)>> {
     let sql = format!(
         "SELECT not_before_ms, not_before_ms - {NOW} FROM postrider_later
@@ -44,9 +45,10 @@ async fn find_next(session: &mut Session<'_>) -> Result<Option<(i64, i64)>> {
     rows.first().map(|row| Ok((row.read_signed(0)?, row.read_signed(1)?))).transpose()
 }
 
-/// Locks due events and returns their ids in order. Looks further while keys are held.
+/// Locks due events, and returns their ids in order. Skips the events of keys that another
+/// transaction has locked, and tries later events if none are left.
 async fn lock_due(session: &mut Session<'_>, limit: u32) -> Result<Vec<String>> {
-    // No slot is negative, and SQL has no empty list.
+    // The set starts with -1, which matches no slot, because SQL does not allow an empty `IN` list.
     let mut held = BTreeSet::from([-1]);
     loop {
         let held_slots = join_list(&held);
@@ -70,7 +72,8 @@ async fn lock_due(session: &mut Session<'_>, limit: u32) -> Result<Vec<String>> 
         }
         let slots = join_list(due.iter().map(|event| event.slot));
         let sql = format!("SELECT slot FROM postrider_key_locks WHERE slot IN ({slots})");
-        // A slot whose row is missing must not count as held for ever.
+        // `SKIP LOCKED` omits locked and missing rows alike. Reading without a lock first keeps a
+        // slot whose row is missing from counting as locked for ever.
         let present = read_set(session, &sql).await?;
         let locked = read_set(session, &(sql + " FOR UPDATE SKIP LOCKED")).await?;
         held.extend(present.difference(&locked));
@@ -94,16 +97,17 @@ async fn lock_due(session: &mut Session<'_>, limit: u32) -> Result<Vec<String>> 
     }
 }
 
-/// Inserts empty rows and then fills them, each by its primary key. `INSERT … SELECT` would hold
-/// the table's AUTO-INC lock against all appends, under MariaDB's default lock mode. A draft moves
-/// too, and the mover knows it by its `connection_id`.
+/// Moves the locked events into the outbox: inserts empty rows, and then fills each row by its
+/// primary key. Under MariaDB's default lock mode, `INSERT … SELECT` would hold the table's
+/// AUTO-INC lock and block all appends. A draft (a row left by a cancelled append) moves too, and
+/// the mover recognises it by its `connection_id`.
 async fn move_locked(session: &mut Session<'_>, ids: Vec<String>) -> Result<u64> {
     if ids.is_empty() {
         return Ok(0);
     }
     let count = ids.len() as u64;
     let rows = join_list(ids.iter().map(|id| format!("(0, x'{id}', '', '', '', '', NULL, '')")));
-    // An insert with a known number of rows draws their numbers in one piece.
+    // An insert with a known number of rows gets consecutive auto-increment numbers.
     let sql = format!(
         "INSERT INTO postrider_outbox (appended_ms, {EVENT}) VALUES {rows};
         SELECT LAST_INSERT_ID(), @@auto_increment_increment"
@@ -150,7 +154,8 @@ impl LaterEvents for MySqlStore {
         let sql = "SELECT COUNT(*) FROM (SELECT 1 FROM postrider_later LIMIT ?) l";
         let mut waiting = session.query_one(sql, values![EXACT_UP_TO + 1]).await?.read_count(0)?;
         if waiting > EXACT_UP_TO {
-            // MySQL's information_schema keeps its estimate for a day.
+            // `EXPLAIN` gives a current estimate. MySQL caches the estimate in `information_schema`
+            // for a day.
             let sql = "EXPLAIN FORMAT = TRADITIONAL SELECT number FROM postrider_later";
             let plan = session.query_one(sql, Vec::new()).await?;
             let at = plan.0.columns_ref().iter().position(|column| column.name_ref() == b"rows");

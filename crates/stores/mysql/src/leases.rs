@@ -1,7 +1,7 @@
-//! Leases, the live relays, shared rates, and the fence of every write under a lease.
+//! Stores leases, the live relays and shared rates, and fences every write under a lease.
 //!
-//! Invariant: a write commits only while it has locked its lease's row, with its own epoch and with
-//! every write that the database has acknowledged under that epoch.
+//! Invariant: a write commits only while it locks its lease's row. That row must have the writer's
+//! epoch, and must count every write that the database has acknowledged under that epoch.
 
 use std::time::Duration;
 
@@ -42,8 +42,8 @@ fn read_lease(row: &Row) -> Result<LeaseInfo> {
     })
 }
 
-/// Returns what the last statement gave to `LAST_INSERT_ID`. If the table has a trigger, its answer
-/// lacks that, and `sql` reads it.
+/// Returns the value that the last statement passed to `LAST_INSERT_ID(…)`. If the table has a
+/// trigger, the server's answer lacks that value, and `sql` reads it from the table instead.
 async fn read_last_insert_id(
     session: &mut Session<'_>,
     sql: &str,
@@ -55,8 +55,9 @@ async fn read_last_insert_id(
     }
 }
 
-/// Finds the relays whose expiry shows that the clock was set back, and lets them and their leases
-/// expire after their time to live. It locks rows only if there is such a relay.
+/// Limits the expiry of relays, and of their leases, to one time to live from now. An expiry
+/// further ahead shows that the database's clock was set back. Locks rows only if a relay has such
+/// an expiry.
 async fn cap_expiries(session: &mut Session<'_>, group: &GroupName) -> Result<()> {
     let is_ahead = format!("r.group_name = ? AND r.expires_ms > {NOW} + r.ttl_ms");
     let sql = format!("SELECT 1 FROM postrider_relays r WHERE {is_ahead}");
@@ -73,8 +74,9 @@ async fn cap_expiries(session: &mut Session<'_>, group: &GroupName) -> Result<()
 }
 
 impl MySqlStore {
-    /// Commits if the lease is still held. The fence comes last, so that a long write does not keep
-    /// a renewal waiting; a new holder sees none of the write before it commits.
+    /// Commits if the lease is still held. The lease's row is locked last, so that a long write
+    /// does not keep a renewal waiting. That is safe, because a new holder sees none of the write
+    /// before the commit.
     pub(crate) async fn commit_fenced(
         &self,
         mut session: Session<'_>,
@@ -86,7 +88,7 @@ impl MySqlStore {
         Ok(())
     }
 
-    /// Locks the lease's row, and returns the new count of its writes.
+    /// Checks that the lease is still held, locks its row, and returns the new count of its writes.
     pub(crate) async fn pass_fence(
         &self,
         session: &mut Session<'_>,
@@ -103,7 +105,7 @@ impl MySqlStore {
         read_last_insert_id(session, &sql, values).await
     }
 
-    /// Returns whether all were renewed.
+    /// Renews the leases in one statement, and returns whether all were renewed.
     async fn renew_all(&self, leases: &[&HeldLease], ttl: Duration) -> Result<bool> {
         let any = vec![IS_HELD; leases.len()].join(" OR ");
         let sql = format!("UPDATE postrider_leases SET expires_ms = {NOW} + ? WHERE {any}");
@@ -135,7 +137,8 @@ impl Leases for MySqlStore {
             "INSERT INTO postrider_relays SET group_name = ?, relay_id = ?, {times}
             ON DUPLICATE KEY UPDATE {times}"
         );
-        // An update counts as two rows. Each newcomer clears away those who have crashed.
+        // MySQL counts an insert as one affected row, and an update as two. A relay that joins for
+        // the first time deletes the expired rows of relays that have crashed.
         if session.execute(&sql, values![group.as_str(), relay.as_str()]).await? == 1 {
             session.run(&format!("DELETE FROM postrider_relays WHERE expires_ms < {NOW}")).await?;
         }
@@ -172,7 +175,7 @@ impl Leases for MySqlStore {
     ) -> Result<Acquired> {
         let mut session = self.begin("acquire the lease").await?;
         let key = values![group.as_str(), partition.as_str()];
-        // Locks the row, whether it exists or not.
+        // This statement creates the row if it is missing, and locks it in either case.
         let sql = "INSERT INTO postrider_leases
             (group_name, partition_id, holder, epoch, writes, expires_ms) VALUES (?, ?, ?, 0, 0, 0)
             ON DUPLICATE KEY UPDATE epoch = epoch";
@@ -183,7 +186,8 @@ impl Leases for MySqlStore {
             session.commit().await?;
             return Ok(Acquired::Busy { holder: last.holder, remaining: last.remaining });
         }
-        // A failover may have lost this process's last epoch.
+        // The new epoch must also exceed the last epoch that this process held, which a failover
+        // may have lost.
         let epoch = last.epoch.get().max(self.losses().find_lease(group, partition).0) + 1;
         let sql = format!(
             "UPDATE postrider_leases SET holder = ?, epoch = ?, writes = 0, expires_ms = {NOW} + ?

@@ -1,8 +1,7 @@
-//! Outbox, feed and everything a relay keeps, in MySQL and MariaDB.
+//! Outbox, feed and everything a relay keeps, in MySQL and MariaDB. It never reads the binlog.
 //!
-//! What lives here: the relay's statements, and calls of the procedures in `routines/`. What does
-//! not: sinks, the relay, and the binlog, which it never reads.
-//! Invariant: an event gets its position after its commit, from one mover at a time (`mover.rs`).
+//! Invariant: an event gets its position after its commit, when a reader moves it from the outbox
+//! to the feed. Only one such move runs at a time (`mover.rs`).
 
 mod address;
 mod advice;

@@ -1,7 +1,9 @@
-//! Remembers what the database has acknowledged, to notice when a failover or restore has lost it.
+//! Remembers what the database has acknowledged, in order to notice when a failover or restore has
+//! lost those writes.
 //!
-//! Invariant: after such a loss, no lease writes on, and no reader continues at a lost position.
-//! Both are `Fenced`, so the relay starts again at the checkpoints that the database has now.
+//! Invariant: after such a loss, no write under an affected lease succeeds, and no reader continues
+//! at a lost position. Both get `Fenced`, so the relay starts again at the checkpoints that the
+//! database still has.
 
 use std::collections::HashMap;
 
@@ -12,14 +14,15 @@ use postrider_core::{GroupName, HeldLease, PartitionId};
 pub(crate) struct LossDetector {
     /// The newest head that a read has seen.
     pub(crate) head: Option<Ulid>,
-    /// The newest head that was seen and then gone.
+    /// The newest head that a read had seen and a later read found missing from the feed.
     pub(crate) lost_head: Option<Ulid>,
     /// The newest epoch of each lease, and its count of writes.
     leases: HashMap<(GroupName, PartitionId), (u64, u64)>,
 }
 
 impl LossDetector {
-    /// Records a read's head, and the earlier one that it found missing.
+    /// Records the head that a read found. `missing` is an earlier head that the same read no
+    /// longer found in the feed.
     pub(crate) fn record_head(&mut self, head: Ulid, missing: Option<Ulid>) {
         self.lost_head = self.lost_head.max(missing);
         if missing.is_some() && missing == self.head {
@@ -37,7 +40,8 @@ impl LossDetector {
         self.leases.get(&(group.clone(), partition.clone())).copied().unwrap_or_default()
     }
 
-    /// Returns the fewest writes that the database must know of this lease.
+    /// Returns how many writes under this lease the database has acknowledged to this process. A
+    /// lower count in the lease's row shows a loss.
     pub(crate) fn count_writes(&self, lease: &HeldLease) -> u64 {
         let (epoch, writes) = self.find_lease(lease.group(), lease.partition());
         if epoch == lease.epoch().get() { writes } else { 0 }

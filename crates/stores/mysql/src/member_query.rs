@@ -24,23 +24,25 @@ pub(crate) async fn query_members(config: &MySqlConfig, sql: &str) -> Result<Mem
     );
     session.run(&bounds).await?;
     let rows = tokio::time::timeout(limit, read_rows(session.driver(), sql)).await;
-    let rows = rows.map_err(|_| timeout_error(ACTION, "statement_timeout"))??;
-    Ok(rows)
+    rows.map_err(|_| timeout_error(ACTION, "statement_timeout"))?
 }
 
-/// The usual remedies are about Postrider's own statements.
+/// Converts an error of the operator's query. `mysql_error` alone would suggest remedies that fit
+/// only Postrider's own statements.
 fn convert_error(error: mysql_async::Error) -> Error {
     match error {
         mysql_async::Error::Server(cause) if matches!(cause.state.get(..2), Some("25" | "42")) => {
-            let text = format!("{ACTION}: the server refused it; write one SELECT that only reads");
-            Error::permanent(text).with_source(cause)
+            Error::permanent(format!("{ACTION}: the server refused it"))
+                .with_remedy("write one SELECT that only reads")
+                .with_source(cause)
         }
         other => mysql_error(ACTION, other),
     }
 }
 
 async fn read_rows(driver: &mut Conn, sql: &str) -> Result<MemberRows> {
-    // Preparing refuses several statements. Running it unprepared gives every value as text.
+    // The query is prepared first, because the server refuses to prepare several statements. It
+    // then runs unprepared, so that every value arrives as text.
     let statement = driver.prep(sql).await.map_err(convert_error)?;
     let columns = statement.columns().iter().map(|column| column.name_str().into()).collect();
     let mut members = MemberRows::new(columns)?;

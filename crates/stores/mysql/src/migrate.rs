@@ -1,7 +1,8 @@
-//! Decides which script a database needs, and runs it.
+//! Decides which installation or upgrade script a database needs, and runs it.
 //!
-//! Invariant: an account that cannot keep the grants never replaces procedures that work. Relays
-//! deliver from the tables of either version, so the upgrade can wait for an administrator.
+//! Invariant: an account that cannot restore the procedures' grants never replaces procedures that
+//! work. Relays deliver from the tables of either version, so the upgrade can wait for an
+//! administrator.
 
 use std::time::Duration;
 
@@ -18,14 +19,15 @@ use crate::state::missing_state_error;
 /// The version of the tables that this program creates.
 pub const SCHEMA_VERSION: i64 = 2;
 
-/// How often a script may give way to an open transaction. Appends go on during the pause.
+/// How often a script is tried while an open transaction blocks it. Appends continue during the
+/// pause between attempts.
 const ATTEMPTS: u32 = 10;
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// What a call of `postrider_check` shows.
+/// The state of the installed procedures, as a call of `postrider_check` shows it.
 pub(crate) enum Procedures {
     Current,
-    /// They work, but are those of an older version.
+    /// The procedures work, but belong to an older version.
     Outdated,
     Failing(Error),
 }
@@ -35,15 +37,17 @@ pub(crate) async fn open(
     session: &mut Session<'_>,
     config: &MySqlConfig,
 ) -> Result<(String, Vec<String>)> {
-    // A proxy greets with a version of its own, so the server is asked.
+    // A proxy puts its own version into the handshake, so a query asks for the server's version.
     let server = session.query_one("SELECT VERSION()", Vec::new()).await?.read_text(0)?.to_owned();
     check_server(&server)?;
     let mut repairs = Vec::new();
     if config.on_open == SchemaOnOpen::Migrate && !is_complete(session).await? {
-        // Closing the session frees the lock, and forgets what a failed script has set.
+        // The connection is closed afterwards. That frees the lock below, and discards any session
+        // settings that a failed script has left.
         session.retire();
         session.timeout *= 20;
-        // A cluster may refuse the lock, and the scripts also work without it.
+        // The lock makes concurrent installations take turns. Its error is ignored, because a
+        // cluster may refuse `GET_LOCK`, and the scripts also work without it.
         let _ = session.run("DO GET_LOCK(SHA2(CONCAT('postrider ', DATABASE()), 224), 60)").await;
         repairs = repair(session, config, server.contains("MariaDB")).await?;
     }
@@ -118,21 +122,22 @@ async fn run_script(session: &mut Session<'_>, script: &str) -> Result<()> {
         }
     }
     Err(Error::transient(
-        "an open transaction uses the outbox, and appends would have to wait for it; let it end, \
-         then run postrider init again",
-    ))
+        "an open transaction uses the outbox, and appends would have to wait for it",
+    )
+    .with_remedy("let it end, then run postrider init again"))
 }
 
 fn check_server(version: &str) -> Result<()> {
     let numbers = version.split(['.', '-']).take(3).map(|part| part.parse().unwrap_or(0));
     let oldest: [u32; 3] = if version.contains("MariaDB") { [10, 11, 0] } else { [8, 0, 29] };
     let numbers: Vec<u32> = numbers.collect();
-    // The procedures set innodb_snapshot_isolation from 10.11.8 on, but most of these lack it.
+    // From MariaDB 10.11.8 on, the procedures set `innodb_snapshot_isolation`. Most versions from
+    // 11.0 to 11.4.1 lack that variable.
     let is_early_11 =
         version.contains("MariaDB") && (vec![11, 0, 0]..vec![11, 4, 2]).contains(&numbers);
     if is_early_11 || numbers.into_iter().lt(oldest) {
-        let text = format!("the server has version {version:?}; {}", codes::MYSQL_VERSION.remedy);
-        return Err(Error::permanent(text).with_code(codes::MYSQL_VERSION));
+        let error = Error::permanent(format!("the server has version {version:?}"));
+        return Err(error.with_remedy(codes::MYSQL_VERSION.remedy).with_code(codes::MYSQL_VERSION));
     }
     Ok(())
 }
@@ -148,7 +153,8 @@ async fn find_identity(session: &mut Session<'_>) -> Result<Option<String>> {
     Ok(Some(format!("mysql:{}", row.read_text(0)?)))
 }
 
-/// Fails only for a cause that may pass.
+/// Checks the installed procedures. Returns an error only if it is retryable; any other error
+/// becomes `Procedures::Failing`.
 pub(crate) async fn check_procedures(session: &mut Session<'_>) -> Result<Procedures> {
     let sql = "SET @postrider_version = 1; CALL postrider_check(); SELECT @postrider_version";
     match session.query_one(sql, Vec::new()).await {
@@ -159,7 +165,8 @@ pub(crate) async fn check_procedures(session: &mut Session<'_>) -> Result<Proced
     }
 }
 
-/// The table is filled by one statement, so its last rows stand for all.
+/// Returns whether `postrider_key_locks` has all its rows. One statement fills the table, so
+/// checking its last rows is enough.
 pub(crate) async fn has_key_locks(session: &mut Session<'_>) -> Result<bool> {
     let sql = "SELECT COUNT(*) = 256 FROM postrider_key_locks WHERE slot >= 65280";
     session.query_one(sql, Vec::new()).await?.read_flag(0)

@@ -1,8 +1,9 @@
-//! Gives committed events their positions, by moving them from the outbox to the feed.
+//! The mover gives committed events their positions, by moving them from the outbox to the feed.
+//! Each of its transactions is called a round.
 //!
-//! Invariant: the events of a round come from one snapshot, which has a key's earlier event if it
-//! has a later one. A locking read has no snapshot: with `SKIP LOCKED` it can pass an open event
-//! and then find the next one of that key.
+//! Invariant: the events of a round come from one snapshot, and a snapshot that has a key's later
+//! event also has the earlier events. A locking read has no snapshot: with `SKIP LOCKED` it can
+//! skip an uncommitted event, and then find the next event of that key.
 
 use std::time::Duration;
 
@@ -18,28 +19,30 @@ use crate::state::{KEY_HASH, State, build_next, format_generations};
 use crate::store::{MySqlStore, Round};
 use crate::tail::{TAIL_BYTES, Tail};
 
-/// Half a page of the relay for each of eight partitions.
+/// The most events in one round: half of the relay's page size for each of eight partitions.
 const ROUND_EVENTS: usize = 4_096;
-/// At the head, rounds begin at least this far apart, so that events share a commit.
+/// While there is no backlog, rounds start at least this far apart, so that several events share
+/// one commit.
 const ROUND_INTERVAL: Duration = Duration::from_millis(10);
 const SIZE: &str = "LENGTH(`key`) + LENGTH(topic) + LENGTH(type) + IFNULL(LENGTH(headers), 0)
     + LENGTH(payload)";
-/// Reaches each chosen row by its primary key. A range or an `IN` may scan, and so wait for the
-/// row of an open writer.
+/// Joins a JSON array of row numbers and positions with the outbox, by primary key. A range or an
+/// `IN` list may scan, and then wait for the row of an uncommitted append.
 const ROWS_BY_NUMBER: &str = "JSON_TABLE(?, '$[*]' COLUMNS (number BIGINT PATH '$[0]',
         position CHAR(32) CHARSET ascii PATH '$[1]')) j
     STRAIGHT_JOIN postrider_outbox o FORCE INDEX (PRIMARY) ON o.number = j.number";
 
-/// What was in the outbox at one moment.
+/// The events that were waiting in the outbox when a reader checked.
 #[derive(Clone, Copy)]
 pub(crate) struct Backlog {
+    /// The highest row number in the outbox.
     pub(crate) newest: i64,
-    /// A time after that moment.
+    /// A time just after the reader's check. A round that starts later sees all those events.
     pub(crate) seen_at: Instant,
 }
 
-/// Runs a task to its end even while the caller's future is not polled, so that it never sits on a
-/// lock or a connection. Dropping the future cancels it.
+/// Runs `work` as a task of its own. It then continues while the caller's future is not polled, and
+/// so never holds a lock or a connection idly. Dropping the returned future cancels the task.
 pub(crate) async fn run_detached<T: Send + 'static>(
     work: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
@@ -50,8 +53,8 @@ pub(crate) async fn run_detached<T: Send + 'static>(
 }
 
 impl MySqlStore {
-    /// Waits for a round, which the readers of this process share. Returns whether all of `backlog`
-    /// is in the feed.
+    /// Runs a round, or waits for the round that another reader of this process is running. Returns
+    /// whether all of `backlog` is now in the feed.
     pub(crate) async fn move_some(&self, backlog: Backlog) -> Result<bool> {
         let requested_at = Instant::now();
         let is_done = |round: Round| {
@@ -76,7 +79,7 @@ impl MySqlStore {
         Ok(is_done(*last.insert(Round { started_at, ended_at: Instant::now(), first_remaining })))
     }
 
-    /// Moves everything that is committed now.
+    /// Moves all events that are committed now into the feed.
     pub(crate) async fn move_all(&self) -> Result<()> {
         let sql = "SELECT MAX(number) FROM postrider_outbox";
         let row = self.connect("look for new events").await?.query_one(sql, Vec::new()).await?;
@@ -103,8 +106,9 @@ impl MySqlStore {
     }
 }
 
-/// The snapshot read. It bounds a time from a wrong clock, which all later positions would keep.
-/// Its last column tells whether a row is the draft of a call that was cancelled.
+/// Returns the query that lists the outbox's oldest rows from one snapshot. It limits each row's
+/// time to a minute from now, because all later positions would inherit a time from a wrong clock.
+/// The last column tells whether the row is a draft, which a cancelled append has left behind.
 fn format_scan(version: i64) -> String {
     let is_draft = if version < 2 {
         "FALSE"
@@ -118,7 +122,8 @@ fn format_scan(version: i64) -> String {
     )
 }
 
-/// Runs a statement on the chosen rows, which must all be there.
+/// Runs `sql` with `chosen` as a JSON array. Fails unless the statement affects one row for each
+/// element.
 async fn apply(session: &mut Session<'_>, sql: &str, chosen: &[String]) -> Result<()> {
     let list = format!("[{}]", join_list(chosen));
     if !chosen.is_empty() && session.execute(sql, values![list]).await? != chosen.len() as u64 {
@@ -127,7 +132,8 @@ async fn apply(session: &mut Session<'_>, sql: &str, chosen: &[String]) -> Resul
     Ok(())
 }
 
-/// Returns the first number that it had to leave.
+/// Moves one batch of events into the feed, in one transaction. Returns the number of the first row
+/// that did not fit into the batch, if there is one.
 async fn run_round(
     store: &MySqlStore,
     mut session: Session<'_>,
@@ -168,7 +174,8 @@ async fn run_round(
     chosen.append(&mut drafts);
     apply(&mut session, &format!("DELETE o FROM {ROWS_BY_NUMBER}"), &chosen).await?;
     let bytes: usize = sizes.iter().map(|size| size + Event::OVERHEAD_BYTES).sum();
-    // After any other head, a read must first check whether the one that was seen is lost.
+    // A tail is kept only if the round began at the head that this process saw last. Otherwise the
+    // next read must query the feed, to check whether a failover has lost that head.
     let has_tail = bytes <= TAIL_BYTES && store.losses().head == Some(state.head);
     let tail = if has_tail { Some(Tail::read(&mut session, state).await?) } else { None };
     session.commit().await?;
@@ -186,8 +193,8 @@ mod tests {
     use super::*;
     use crate::MySqlConfig;
 
-    /// The scan passes a key's open event and halts. That event and the next commit, and the scan
-    /// goes on. Returns their order in the feed.
+    /// Pauses the scan after it has passed a key's uncommitted event. Commits that event and the
+    /// key's next event, and lets the scan continue. Returns the order of both events in the feed.
     async fn race_slowed_scan(version: Version, locking: &str) -> String {
         let database = shared(version).unwrap();
         let store = MySqlStore::open(MySqlConfig::new(database.url())).await.unwrap();

@@ -1,4 +1,5 @@
-//! The probe's outbox. Postrider's tables have fixed names, so it gets a database of its own.
+//! Creates and drops the probe's database. Postrider's tables have fixed names in MySQL, so the
+//! probe's outbox needs a database of its own.
 
 use postrider_adapter::{DEMO_PREFIX, PROBE_PREFIX};
 use postrider_core::{Error, Result, SchemaOnOpen};
@@ -17,13 +18,15 @@ fn find_name(config: &MySqlConfig) -> Option<&str> {
     config.database.as_deref().filter(is_probe)
 }
 
-/// Returns whether the database exists, and then creates or drops it if the other is `should_exist`.
+/// Creates or drops the database as `should_exist` says; `None` changes nothing. Returns whether
+/// the database existed before.
 async fn create_or_drop(
     config: &MySqlConfig,
     name: &str,
     should_exist: Option<bool>,
 ) -> Result<bool> {
-    // Every account may log in to this one.
+    // Every account may connect to `information_schema`, whereas the probe's database may not
+    // exist.
     let pool = Pool::single(&config.clone().database("information_schema"))?;
     let mut session = pool.take("create or drop the probe's database").await?;
     let sql = "SELECT 1 FROM information_schema.schemata WHERE schema_name = ?";
@@ -35,7 +38,8 @@ async fn create_or_drop(
     Ok(exists)
 }
 
-/// Treats a probe's missing database as opening treats missing tables.
+/// Creates the database of a probe or demo if `on_open` allows creating tables. Otherwise a missing
+/// database gives the same code as missing tables.
 pub(crate) async fn prepare(config: &MySqlConfig) -> Result<()> {
     let Some(name) = find_name(config) else { return Ok(()) };
     let creates = config.on_open == SchemaOnOpen::Migrate;

@@ -1,6 +1,7 @@
-//! Counts what each consumer has left, in the feed and in the outbox.
+//! Counts each consumer's pending events, in the feed and in the outbox.
 //!
-//! Invariant: it writes nothing, and reads one snapshot, so a moving event is counted once.
+//! Invariant: the count writes nothing and reads one snapshot, so an event that the mover is moving
+//! is counted once.
 
 use std::collections::HashMap;
 
@@ -11,7 +12,7 @@ use crate::connections::Session;
 use crate::row::{Row, values};
 use crate::state::{KEY_HASH, State, count_events, to_number};
 
-/// Beyond so many rows, a count is estimated from them.
+/// Pending events are counted exactly up to this number. Above it, the count is extrapolated.
 const EXACT_UP_TO: u64 = 100_000;
 
 /// A number of events, and the time of the oldest.
@@ -62,7 +63,7 @@ pub(crate) async fn read_progress(mut session: Session<'_>) -> Result<Vec<Consum
     Ok(all)
 }
 
-/// Scales a count of the numbers from `first` to `last` to those up to `newest`.
+/// Estimates the count for the range `first..=newest`, given the exact `count` for `first..=last`.
 fn extrapolate(count: u64, [first, last, newest]: [u64; 3]) -> u64 {
     count.saturating_mul(newest.saturating_sub(first) + 1) / (last.saturating_sub(first) + 1)
 }
@@ -88,7 +89,8 @@ async fn count_in_feed(
     Ok((count, Some(row.read_time(3)?)))
 }
 
-/// Counts by the `partition_number` that the events will get.
+/// Counts the events that are still in the outbox, by the `partition_number` that they will get in
+/// the feed. `open` is the current number of partitions.
 async fn count_in_outbox(session: &mut Session<'_>, open: u32) -> Result<HashMap<u64, Pending>> {
     let sql = format!(
         "SELECT part, COUNT(*), MIN(appended_ms), MIN(MIN(number)) OVER (),

@@ -1,7 +1,7 @@
 //! Drops Postrider's tables and procedures, for `postrider init --remove`.
 //!
-//! Invariant: one statement drops all tables, under locks that the checks have held. The procedures
-//! follow, and a repeated removal drops any that are left.
+//! Invariant: the tables stay locked from the checks until one statement drops them all. The
+//! procedures are dropped afterwards, and a repeated removal drops any that are left.
 
 use async_trait::async_trait;
 use postrider_adapter::Remover;
@@ -18,7 +18,8 @@ use crate::state::{State, count_events};
 use crate::store::MySqlStore;
 
 const ACTION: &str = "remove Postrider's tables";
-/// The kind, name and text of the application's stored programs and views.
+/// Lists the database's triggers, routines, views and events. Each row has the kind, the name, the
+/// definition, and the object that it belongs to.
 const PROGRAMS: &str = "SELECT 'trigger', trigger_name, action_statement, event_object_table
     FROM information_schema.triggers WHERE trigger_schema = DATABASE();
     SELECT 'routine', routine_name, IFNULL(routine_definition, ''), routine_name
@@ -32,7 +33,7 @@ fn format_drop_procedures() -> String {
     list_procedures().map(|name| format!("DROP PROCEDURE IF EXISTS {name};\n")).collect()
 }
 
-/// Returns the tables that exist. Version 1 has fewer.
+/// Returns those of Postrider's tables that exist. Version 1 of the schema has fewer tables.
 async fn find_tables(session: &mut Session<'_>) -> Result<Vec<&'static str>> {
     let mut found = Vec::new();
     for table in list_tables() {
@@ -48,14 +49,16 @@ async fn has_rows(session: &mut Session<'_>, source: &str) -> Result<bool> {
     Ok(!session.run(&format!("SELECT 1 FROM {source} LIMIT 1")).await?.is_empty())
 }
 
-/// Counts all events so far. Moving one to the feed does not change that.
+/// Counts all events that were ever appended. Moving an event from the outbox to the feed does not
+/// change the count.
 async fn count_appended(session: &mut Session<'_>) -> Result<i64> {
     let numbered = count_events(State::read(session).await?.head).cast_signed();
     let waiting = session.query_one("SELECT COUNT(*) FROM postrider_outbox", Vec::new()).await?;
     Ok(numbered + waiting.read_signed(0)?)
 }
 
-/// The server would drop our objects without a word, and the application's would fail later.
+/// Refuses the removal if a trigger, routine, view or event of the application uses Postrider's
+/// objects. MySQL would drop those objects without a warning, and the application would fail later.
 async fn check_dependants(session: &mut Session<'_>) -> Result<()> {
     let ours = Vec::from_iter(list_procedures().chain(list_tables()));
     let is_ours = |word: &str| ours.iter().any(|name| name.eq_ignore_ascii_case(word));
@@ -64,11 +67,8 @@ async fn check_dependants(session: &mut Session<'_>) -> Result<()> {
         if let Some(used) = words.find(|word| is_ours(word))
             && !is_ours(row.read_text(3)?)
         {
-            return Err(Error::permanent(format!(
-                "{} {:?} depends on {used}; drop or change that object first",
-                row.read_text(0)?,
-                row.read_text(1)?
-            )));
+            let text = format!("{} {:?} depends on {used}", row.read_text(0)?, row.read_text(1)?);
+            return Err(Error::permanent(text).with_remedy("drop or change that object first"));
         }
     }
     Ok(())
@@ -76,32 +76,27 @@ async fn check_dependants(session: &mut Session<'_>) -> Result<()> {
 
 async fn check_unused(session: &mut Session<'_>, appended: Option<i64>) -> Result<()> {
     if has_rows(session, &format!("postrider_state WHERE version > {SCHEMA_VERSION}")).await? {
-        let text = "Postrider's tables have a newer version; install the newer program";
-        return Err(Error::permanent(text).with_code(codes::SOURCE_NEWER_SCHEMA));
+        return Err(Error::permanent("Postrider's tables have a newer version")
+            .with_remedy("install the newer program")
+            .with_code(codes::SOURCE_NEWER_SCHEMA));
     }
     if has_rows(session, &format!("postrider_relays WHERE expires_ms > {NOW}")).await? {
-        return Err(Error::permanent("relays are running; stop them first"));
+        return Err(Error::permanent("relays are running").with_remedy("stop them first"));
     }
     for table in ["postrider_documents", "postrider_inbox"] {
         if has_rows(session, table).await? {
-            return Err(Error::permanent(format!(
-                "table {table} holds application data; save what you need, then run DELETE FROM \
-                 {table}"
-            )));
+            return Err(Error::permanent(format!("table {table} holds application data"))
+                .with_remedy(format!("save what you need, then run DELETE FROM {table}")));
         }
     }
     let Some(appended) = appended else { return Ok(()) };
     if count_appended(session).await? != appended {
-        return Err(Error::permanent(
-            "events were appended during the removal; stop the appends, and let a relay deliver \
-             the new events",
-        ));
+        return Err(Error::permanent("events were appended during the removal")
+            .with_remedy("stop the appends, and let a relay deliver the new events"));
     }
     if has_rows(session, "postrider_later").await? {
-        return Err(Error::permanent(
-            "events for later still wait in postrider_later; let a relay deliver them, or cancel \
-             them",
-        ));
+        return Err(Error::permanent("events for later still wait in postrider_later")
+            .with_remedy("let a relay deliver them, or cancel them"));
     }
     Ok(())
 }
@@ -121,7 +116,8 @@ impl Remover for MySqlConfig {
 
     async fn read_mark(&self) -> Result<i64> {
         let store = MySqlStore::open(self.clone()).await?;
-        // This deletes the drafts, which would otherwise count now but not later.
+        // Moving also deletes the rows that cancelled appends have left. Otherwise those rows would
+        // be counted here, but perhaps not when `remove` counts again.
         store.move_all().await?;
         count_appended(&mut store.connect(ACTION).await?).await
     }
@@ -135,9 +131,8 @@ impl Remover for MySqlConfig {
             let locks = join_list(tables.iter().map(|table| format!("{table} WRITE")));
             match session.run(&format!("SET lock_wait_timeout = 1; LOCK TABLES {locks}")).await {
                 Err(error) if has_number(&error, LOCK_TIMEOUT) => {
-                    return Err(Error::permanent(
-                        "an open transaction uses the outbox; end it first",
-                    ));
+                    return Err(Error::permanent("an open transaction uses the outbox")
+                        .with_remedy("end it first"));
                 }
                 result => result?,
             };

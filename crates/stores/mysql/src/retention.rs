@@ -1,6 +1,7 @@
-//! Deletes the feed's oldest events, frees their ids, and forgets the locks of their keys.
+//! Deletes the feed's oldest events, frees their ids, and deletes the lock rows of their keys.
 //!
-//! Invariant: the horizon passes a position only when every consumer has, in every partition.
+//! Invariant: the horizon passes a position only when every consumer has passed that position in
+//! every partition.
 
 use std::collections::HashMap;
 
@@ -15,7 +16,8 @@ use crate::row::{BATCH_BYTES, NOW, Row, values};
 use crate::state::{START, State};
 use crate::store::MySqlStore;
 
-/// The most events of one transaction, whatever the policy says. The binlog gets them all.
+/// The most events that one transaction deletes, whatever the policy says. The binlog records every
+/// deleted row.
 const MAX_BATCH: u32 = 50_000;
 
 /// Returns the newest position that every consumer has passed.
@@ -38,7 +40,7 @@ fn find_bound(state: &State, checkpoints: &[Row]) -> Result<Ulid> {
     Ok(bound)
 }
 
-/// Returns the positions and sizes of the oldest events that may go.
+/// Returns the positions and sizes of the oldest events that may be deleted.
 async fn list_expired(
     session: &mut Session<'_>,
     state: &State,
@@ -99,7 +101,9 @@ impl Retention for MySqlStore {
     }
 }
 
-/// Locks old rows, and their ids one by one. It takes the mover's lock last, and so only briefly.
+/// Deletes the events after `after` up to `last`, with their ids, and moves the horizon. It locks
+/// only those rows, and at the very end the row of `postrider_state`, so that the mover waits only
+/// briefly.
 async fn delete_between(session: &mut Session<'_>, after: Ulid, last: Ulid) -> Result<u64> {
     let range = values![after.to_bytes(), last.to_bytes()];
     let sql = "DELETE i FROM postrider_feed f FORCE INDEX (PRIMARY)

@@ -1,6 +1,6 @@
-//! Reads the server's rows, and names what many statements share.
+//! Reads the cells of the server's rows, and defines SQL fragments that many statements share.
 //!
-//! Invariant: a cell of another type is an error, never a panic.
+//! Invariant: a cell of an unexpected type is an error, never a panic.
 
 use std::str::FromStr;
 
@@ -10,10 +10,12 @@ use postrider_core::ulid::Ulid;
 use postrider_core::{Error, Result, Timestamp};
 use uuid::Uuid;
 
-/// The database's time. `UNIX_TIMESTAMP(NOW())` is ambiguous for an hour when clocks go back.
+/// The database's time in microseconds since 1970. `UNIX_TIMESTAMP(NOW())` would be ambiguous for
+/// an hour when daylight saving time ends.
 pub(crate) const NOW_US: &str = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6))";
+/// The database's time in milliseconds since 1970.
 pub(crate) const NOW: &str = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) DIV 1000";
-/// An event's columns, in the order of the decoder.
+/// An event's columns, in the order that `RowDecoder` expects.
 pub(crate) const EVENT: &str = "id, `key`, topic, type, content_type, headers, payload";
 /// The most bytes of events that one statement reads or moves, unless a single event has more.
 pub(crate) const BATCH_BYTES: usize = 8 << 20;
@@ -32,7 +34,8 @@ pub(crate) fn join_list(items: impl IntoIterator<Item = impl ToString>) -> Strin
 pub(crate) struct Row(pub(crate) mysql_async::Row);
 
 pub(crate) fn shape_error(name: &str) -> Error {
-    Error::corrupt(format!("the server's answer has no valid {name}; check Postrider's tables"))
+    Error::corrupt(format!("the server's answer has no valid {name}"))
+        .with_remedy("check Postrider's tables")
 }
 
 impl Row {
@@ -40,7 +43,7 @@ impl Row {
         self.number(at, "number")?.ok_or_else(|| shape_error("number"))
     }
 
-    /// A negative number becomes zero.
+    /// Reads a number that is not null, and turns a negative number into zero.
     pub(crate) fn read_count(&self, at: usize) -> Result<u64> {
         Ok(self.read_signed(at)?.max(0).unsigned_abs())
     }
@@ -90,7 +93,7 @@ impl Cells for Row {
     fn number(&self, at: usize, name: &'static str) -> Result<Option<i64>> {
         match self.0.as_ref(at) {
             Some(Value::Int(number)) => Ok(Some(*number)),
-            // Decimals, and all numbers of a statement that is not prepared.
+            // Decimals arrive as text, and so do all numbers from a statement that is not prepared.
             _ => self.text(at, name)?.map(str::parse).transpose().map_err(|_| shape_error(name)),
         }
     }

@@ -1,7 +1,8 @@
-//! The SQL that creates the tables and procedures, or replaces the procedures.
+//! Builds the SQL scripts that create the tables and procedures, or replace the procedures.
 //!
-//! Invariant: MySQL commits each definition by itself, so every script may run again. It does not
-//! depend on its session's settings, and restores those that it changes.
+//! Invariant: every script can be run again, because MySQL commits each definition separately and a
+//! script may stop halfway. A script does not depend on its session's settings, and restores the
+//! settings that it changes.
 
 use crate::config::MySqlConfig;
 use crate::row::join_list;
@@ -28,13 +29,15 @@ const PROCEDURES: &str = concat!(
     "\n",
     include_str!("../routines/rights.sql"),
 );
-/// An upgrade leaves these of version 1, because a call that is under way may still need them.
+/// Procedures that only version 1 uses. An upgrade leaves them installed, because a running call
+/// may still need them.
 #[cfg(feature = "kind")]
 const FORMER_PROCEDURES: [&str; 3] =
     ["postrider_insert", "postrider_undo", "postrider_delete_inserted"];
 const CREATE_PROCEDURE: &str = "CREATE PROCEDURE IF NOT EXISTS ";
 
-/// A procedure keeps the mode and the collation under which it was created.
+/// The start of every script. It sets `sql_mode` and the collation, because a procedure keeps the
+/// values under which it was created.
 const BEGIN: &str = "\
 SET @postrider_sql_mode = @@SESSION.sql_mode, @postrider_collation = @@SESSION.collation_connection,
     @postrider_timeout = @@SESSION.lock_wait_timeout;
@@ -55,13 +58,13 @@ SET @postrider_has_writer = EXISTS (SELECT 1 FROM information_schema.columns
 /// How a script replaces the procedures.
 #[derive(Clone, Copy)]
 pub(crate) struct Replacement {
-    /// Whether it keeps the grants, which takes an administrator.
+    /// Whether the script restores the procedures' grants. Only an administrator can do that.
     pub(crate) keeps_grants: bool,
     /// Whether each procedure is replaced in one step, as only MariaDB can.
     pub(crate) is_atomic: bool,
 }
 
-/// Returns the name in each definition that begins with these words.
+/// Returns the name that follows each occurrence of `words` in `sql`.
 fn list_names(sql: &'static str, words: &'static str) -> impl Iterator<Item = &'static str> {
     sql.split(words).skip(1).filter_map(|text| text.split(['(', ' ']).next())
 }
@@ -88,7 +91,8 @@ fn fill_in_names(sql: &str) -> String {
 /// Returns the script that creates what is missing, for the `mysql` client.
 pub(crate) fn format_install(config: &MySqlConfig) -> String {
     let generations = format_generations(&[(config.partitions, START)]);
-    // Under any other isolation, filling the slots would lock those that exist.
+    // The insert that fills `postrider_key_locks` runs under READ COMMITTED. Under any other
+    // isolation level it would lock the rows that already exist.
     let isolation = "\nSET TRANSACTION ISOLATION LEVEL READ COMMITTED;\nINSERT IGNORE";
     let tables = TABLES.replace("\nINSERT IGNORE", isolation);
     fill_in_names(&format!(
@@ -102,7 +106,8 @@ COMMIT;\n\n{END}"
     ))
 }
 
-/// Returns the script that upgrades the tables and replaces every procedure, for the same client.
+/// Returns the script that upgrades the tables and replaces every procedure, for the `mysql`
+/// client.
 pub(crate) fn format_upgrade(replacement: Replacement) -> String {
     let mut procedures = String::new();
     for (name, definition) in
@@ -111,7 +116,9 @@ pub(crate) fn format_upgrade(replacement: Replacement) -> String {
         procedures += &if replacement.is_atomic {
             definition.replace(CREATE_PROCEDURE, "CREATE OR REPLACE PROCEDURE ")
         } else {
-            // A caller that misses the procedure locks its name, and giving up would leave it gone.
+            // After the `DROP`, a caller that finds the procedure missing holds a lock on its name.
+            // The `CREATE` gets a long timeout, because giving up would leave the procedure
+            // missing.
             let drop = format!(
                 "DROP PROCEDURE IF EXISTS {name}$$
 SET SESSION lock_wait_timeout = 300$$\n{CREATE_PROCEDURE}"
@@ -133,7 +140,8 @@ SET @postrider_grants = NULL;\n{END}"
     ))
 }
 
-/// Makes a script fit for a driver, which sends it whole to a server that knows no `DELIMITER`.
+/// Removes the `DELIMITER` lines, so that a driver can send the whole script. Only the `mysql`
+/// client understands those lines; the server does not.
 pub(crate) fn remove_delimiters(script: &str) -> String {
     script.replace("DELIMITER $$\n\n", "").replace("DELIMITER ;\n\n", "").replace("$$\n", ";\n")
 }
@@ -162,7 +170,8 @@ pub(crate) fn format_inbox_script() -> String {
 }
 
 /// Like [`remove_delimiters`], and marks where a driver that takes one statement at a time must
-/// split the script. The mark is Drizzle's, behind the sign that makes it a comment.
+/// split the script. The marker is Drizzle's `--> statement-breakpoint`, after a `#` that makes it
+/// a comment for MySQL.
 #[cfg(feature = "kind")]
 pub(crate) fn mark_statements(script: &str) -> String {
     let mut delimiter = ";";

@@ -1,8 +1,11 @@
-//! The feed's bounds and partitions, and the form of its positions.
+//! Reads the feed's head, horizon and partitions, and defines the form of its positions.
 //!
-//! A position is a time (48 bits), a count of events (48) and a random tag of the mover's round
-//! (32). After a lost tail the counts repeat, but the tags do not.
-//! Invariant: if a position is in the feed, all that preceded it when it was read still does.
+//! A position has a time (48 bits), a count of events (48 bits) and a random tag of the mover's
+//! transaction (32 bits). After a failover has lost the newest events, the counts repeat, but the
+//! tags do not.
+//!
+//! Invariant: if a position is still in the feed, the events before it are the same as when it was
+//! first read.
 
 use postrider_core::limits::MAX_PARTITIONS;
 use postrider_core::store::unknown_partition_error;
@@ -14,11 +17,12 @@ use crate::connections::Session;
 use crate::row::{Row, shape_error};
 
 pub(crate) const START: Ulid = Ulid::from_bytes([0; 16]);
-/// The name of all partitions as one.
+/// The partition name that selects the events of all partitions.
 pub(crate) const WHOLE: &str = "*";
-/// What [`State::from_row`] reads of `postrider_state`. It locks nothing.
+/// The columns that [`State::from_row`] expects from a query of `postrider_state`. They lock
+/// nothing.
 pub(crate) const STATE: &str = "(SELECT MAX(position) FROM postrider_feed), horizon, generations";
-/// `key_hash` of the column `key`.
+/// The SQL expression that computes core's `key_hash` for the column `key`.
 pub(crate) const KEY_HASH: &str = "CAST(CONV(LEFT(SHA2(`key`, 256), 8), 16, 10) AS SIGNED)";
 
 /// Returns how many events were numbered up to this position.
@@ -33,21 +37,24 @@ pub(crate) fn build_next(head: Ulid, appended_at: Timestamp, tag: u32) -> Ulid {
     Ulid::from_parts(head.time().max(appended_at), (count >> 32) as u16, low)
 }
 
-/// Returns a partition's `partition_number`. Counts at least double, so no two are equal.
+/// Returns a partition's `partition_number`: the number of partitions plus its index. Each raise at
+/// least doubles the number of partitions, so no two partitions get the same value.
 pub(crate) fn to_number(id: &PartitionId) -> Result<u32> {
     let (index, count) = id.to_numbers().ok_or_else(|| unknown_partition_error(id))?;
     Ok(count.saturating_add(index))
 }
 
 pub(crate) fn missing_state_error() -> Error {
-    Error::permanent("Postrider's tables are missing or were emptied; run `postrider init`")
+    Error::permanent("Postrider's tables are missing or were emptied")
+        .with_remedy("run `postrider init`")
         .with_code(codes::SOURCE_SCHEMA)
 }
 
 pub(crate) struct State {
     pub(crate) head: Ulid,
     pub(crate) horizon: Ulid,
-    /// Each number of partitions, and the position after which it applies. It is never empty.
+    /// Each number of partitions that the outbox has had, with the position after which that number
+    /// applies. The list is never empty.
     pub(crate) generations: Vec<(u32, Ulid)>,
 }
 
@@ -62,9 +69,10 @@ impl State {
         Self::from_row(rows.first().ok_or_else(missing_state_error)?)
     }
 
-    /// Begins a transaction as the only mover. No writer takes this lock. The head is read by a
-    /// second statement, whose snapshot has all that the mover before has committed.
-    /// Also returns the version of the tables, which cannot change under this lock.
+    /// Begins a transaction and locks the row of `postrider_state`, so that no other mover runs.
+    /// Appends never take this lock. A second statement reads the head, so that its snapshot has
+    /// everything that the previous mover committed. Also returns the version of the tables, which
+    /// cannot change under this lock.
     pub(crate) async fn lock(session: &mut Session<'_>) -> Result<(Self, i64)> {
         session.begin().await?;
         let sql = format!(

@@ -25,16 +25,18 @@ pub struct MySqlStore {
 
 pub(crate) struct Inner {
     pool: Pool,
-    /// Renewals have their own thread, and must not wait for other work.
+    /// The pool for lease renewals, which run on their own thread and must not wait for other work.
     pub(crate) lease_pool: Pool,
-    /// An application may change its session, so the store's statements never follow it.
+    /// The pool for the application's transactions. The application may change a session's
+    /// settings, so the store's own statements never use these connections.
     application_pool: Pool,
     pub(crate) identity: String,
     repairs: Vec<String>,
     losses: Mutex<LossDetector>,
     pub(crate) last_round: tokio::sync::Mutex<Option<Round>>,
     tail: Mutex<Option<Tail>>,
-    /// Keeps the partitions from each fetching a large event at the same moment.
+    /// Held while a large event is fetched, so that the partitions do not all fetch one at the same
+    /// moment.
     pub(crate) large_read: tokio::sync::Mutex<()>,
     pub(crate) new_events: Notify,
 }
@@ -44,7 +46,7 @@ pub(crate) struct Inner {
 pub(crate) struct Round {
     pub(crate) started_at: Instant,
     pub(crate) ended_at: Instant,
-    /// The first number that it left in the outbox, if it left any.
+    /// The number of the first outbox row that did not fit into the round, if there is one.
     pub(crate) first_remaining: Option<i64>,
 }
 
@@ -98,7 +100,7 @@ impl MySqlStore {
     /// process's readers.
     ///
     /// # Errors
-    /// Those of `work`, and the store's own.
+    /// The errors of `work`, and the store's own.
     ///
     /// # Cancellation
     /// A dropped call is rolled back, unless the commit was under way.
@@ -115,7 +117,7 @@ impl MySqlStore {
             session.commit().await?;
             self.ring();
         } else {
-            // If this fails, closing the connection rolls back.
+            // If the `ROLLBACK` fails, the connection is closed, which also rolls back.
             let _ = session.end("ROLLBACK").await;
         }
         result

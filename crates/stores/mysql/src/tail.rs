@@ -1,7 +1,9 @@
-//! The events of the mover's last round, which readers at the head take without a query each.
+//! Keeps the events of the mover's last round in memory, so that readers at the head need no query
+//! each.
 //!
-//! Invariant: a tail has all events between two heads, and is shown only after their commit. Heads
-//! have random tags, so a tail never continues another copy of the database.
+//! Invariant: a tail has all events between two heads, and readers see it only after the round has
+//! committed. A head includes a random tag, so a tail never matches a position from another copy of
+//! the database.
 
 use postrider_core::store::{RowDecoder, count_fitting};
 use postrider_core::ulid::Ulid;
@@ -11,7 +13,8 @@ use crate::connections::Session;
 use crate::row::{EVENT, values};
 use crate::state::{State, WHOLE};
 
-/// A round with more bytes than this leaves no tail. Its queries cost little beside its events.
+/// A round with more bytes than this leaves no tail. For so large a round, the readers' queries
+/// cost little compared with transferring the events.
 pub(crate) const TAIL_BYTES: usize = 256 << 10;
 
 struct MovedEvent {
@@ -26,7 +29,8 @@ pub(crate) struct Tail {
 }
 
 impl Tail {
-    /// Reads what the session has added to the feed since it locked `before`.
+    /// Reads the events that the session's transaction has added to the feed after the head of
+    /// `before`.
     pub(crate) async fn read(session: &mut Session<'_>, before: State) -> Result<Self> {
         let sql = format!(
             "SELECT position, partition_number, appended_ms, {EVENT}, NULL
@@ -46,7 +50,8 @@ impl Tail {
         self.events.last().map_or(self.before.head, |last| last.position)
     }
 
-    /// Returns a partition's events, if it is an open one.
+    /// Returns the tail's events for a partition, or `None` if the partition has ended or is
+    /// unknown.
     fn select(&self, id: &PartitionId) -> Option<Vec<&MovedEvent>> {
         if id.as_str() == WHOLE {
             return Some(self.events.iter().collect());
@@ -56,12 +61,13 @@ impl Tail {
         Some(self.events.iter().filter(|one| one.partition_number == number).collect())
     }
 
-    /// Returns whether `after` is the partition's last event here.
+    /// Returns whether `after` is the position of the partition's last event in this tail.
     pub(crate) fn is_read(&self, id: &PartitionId, after: Ulid) -> bool {
         self.select(id).is_some_and(|own| own.last().is_some_and(|last| last.position == after))
     }
 
-    /// Returns the page of a reader that has no events from `after` to `head`, if it is here.
+    /// Returns the next page for a reader at `after`, or `None` if this tail cannot provide it. The
+    /// caller must know that the partition has no events between `after` and `head`.
     pub(crate) fn find_page(
         &self,
         id: &PartitionId,

@@ -1,13 +1,13 @@
-//! The server's address and the login, from the keywords of a connection string.
+//! Interprets the keywords of a connection string as the server's address and the login.
 //!
-//! What lives here: their meaning and defaults. What does not: syntax (`connection_string.rs`).
-//! Invariant: no error repeats a value but the server's name, for a password that was not quoted
-//! may stand anywhere in the text; TLS is asked for unless the text says no.
+//! Invariant: errors repeat no value except the server's name, because any other value may be part
+//! of an unquoted password. TLS is on unless the string turns it off.
 
 use std::time::Duration;
 
 use postrider_core::{Error, Result, Secret};
 use postrider_settings::parse_switch;
+use postrider_transport::connection_string::url_error;
 use postrider_transport::{TlsConfig, check_plain_text};
 
 use crate::connection_string::{fold_keyword, split};
@@ -20,12 +20,12 @@ const PACKET_BYTES: std::ops::RangeInclusive<u32> = 512..=32_767;
 /// How much of a connection is encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Encryption {
-    /// All of it, or no connection.
+    /// Everything is encrypted, and a server without TLS is refused.
     #[default]
     All,
-    /// The login alone.
+    /// Only the login is encrypted.
     Login,
-    /// Nothing, not even the password.
+    /// Nothing is encrypted, not even the password.
     Nothing,
 }
 
@@ -114,7 +114,7 @@ impl Address {
         Ok(())
     }
 
-    /// Takes `[tcp:]host[\instance][,port]`, where `:` may stand for the comma.
+    /// Parses `[tcp:]host[\instance][,port]`, where `:` may stand for the comma.
     fn apply_server(&mut self, value: &str) -> Result<()> {
         let lower = value.to_ascii_lowercase();
         if ["np:", "lpc:", "(localdb)"].iter().any(|start| lower.starts_with(start)) {
@@ -125,7 +125,8 @@ impl Address {
             rest.rsplit_once(':').filter(|(host, _)| !host.contains(':') || host.ends_with(']'));
         let (host, port) = match rest.rsplit_once(',').or(at_colon) {
             Some((host, port)) => (host, parse_port(port)?),
-            // An earlier Port stays, but not the port of an earlier Server.
+            // Without a port in this value, keep the port of an earlier `Port` keyword, but drop
+            // the port of an earlier `Server`.
             None => (rest, if self.host.is_empty() { self.port } else { 0 }),
         };
         let (host, instance) = host.split_once('\\').unwrap_or((host, ""));
@@ -140,10 +141,8 @@ impl Address {
 
     fn finish(mut self) -> Result<Self> {
         if self.host.is_empty() {
-            return Err(Error::permanent(
-                "url: the server is missing; write Server=host,1433;Database=name;User \
-                 ID=…;Password=…",
-            ));
+            return Err(url_error("the server is missing")
+                .with_remedy("write Server=host,1433;Database=name;User ID=…;Password=…"));
         }
         if self.port == 0 {
             if self.has_instance {
@@ -152,7 +151,9 @@ impl Address {
             }
             self.port = PORT;
         }
-        // The Azure portal writes a pattern for JDBC. The host's own name is the stricter check.
+        // The Azure portal's JDBC string has a wildcard such as `*.database.windows.net`. If the
+        // host matches the wildcard, the certificate is checked against the host's own name, which
+        // is stricter.
         if let Some(pattern) = self.name_in_certificate.take_if(|name| name.starts_with("*."))
             && !self.host.to_lowercase().ends_with(&pattern[1..].to_lowercase())
             && !self.any_certificate
@@ -161,16 +162,17 @@ impl Address {
             return Err(value_error("HostNameInCertificate", "the server's full name, without *"));
         }
         if self.any_certificate && self.tls.ca_file.is_some() {
-            return Err(Error::permanent(
-                "url: TrustServerCertificate accepts any certificate, so ca_file or \
-                 ServerCertificate has no effect; leave one of them out",
-            ));
+            return Err(url_error(
+                "TrustServerCertificate accepts any certificate, so ca_file or ServerCertificate \
+                 has no effect",
+            )
+            .with_remedy("leave one of them out"));
         }
         self.check_plain_text(&self.host)?;
         Ok(self)
     }
 
-    /// Checks that whatever stays unencrypted may go to `host`.
+    /// Checks that unencrypted traffic may go to `host`, unless the whole connection is encrypted.
     pub(crate) fn check_plain_text(&self, host: &str) -> Result<()> {
         if self.encryption == Encryption::All {
             return Ok(());
@@ -209,7 +211,7 @@ fn parse_seconds(word: &str, value: &str) -> Result<Option<Duration>> {
 }
 
 fn value_error(word: &str, wanted: &str) -> Error {
-    Error::permanent(format!("url: {word}: use {wanted}"))
+    url_error(format!("{word}: use {wanted}"))
 }
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
-//! Warnings about the database's settings.
+//! Finds database settings that stop or endanger delivery.
 //!
-//! What lives here: the settings that make a difference, and their remedies. What does not: what a
-//! status tells of consumers.
-//! Invariant: nothing here is an error; what can't work at all is refused by what needs it.
+//! Invariant: a bad setting gives a warning here, never an error. The statement that depends on the
+//! setting fails by itself.
 
 use postrider_core::Result;
 
@@ -10,7 +9,7 @@ use crate::SqlServerStore;
 use crate::row::get_number;
 use crate::sql;
 
-/// The first level that has `openjson`: SQL Server 2016's.
+/// The lowest compatibility level that has `openjson`, which is that of SQL Server 2016.
 const MIN_COMPATIBILITY: i64 = 130;
 
 const NO_SNAPSHOTS: &str = "READ_COMMITTED_SNAPSHOT is off, so an open write transaction can \
@@ -31,7 +30,7 @@ impl SqlServerStore {
     /// the remedy.
     ///
     /// # Errors
-    /// As any statement.
+    /// If the query fails.
     pub async fn warnings(&self) -> Result<Vec<String>> {
         let level = self.read_settings().await?.map(|settings| settings.compatibility);
         let low = level.filter(|level| *level < MIN_COMPATIBILITY);
@@ -42,7 +41,7 @@ impl SqlServerStore {
     /// remedy.
     ///
     /// # Errors
-    /// As any statement.
+    /// If the query fails.
     pub async fn weaker(&self) -> Result<Vec<String>> {
         let Some(settings) = self.read_settings().await? else { return Ok(Vec::new()) };
         let mut findings = Vec::new();

@@ -1,9 +1,7 @@
-//! Appending events inside the caller's own transaction.
+//! Appends events inside the caller's own transaction.
 //!
-//! What lives here: `Outbox`, the handle that needs no store, and what one call sends. What does
-//! not: the order of locks and inserts (`append_batch` in `migrations/`), reading.
-//! Invariant: a call takes all its key locks, in one order for all writers, before it inserts the
-//! first event; what needs no server to be refused is refused before any I/O.
+//! Invariant: a call takes all its key locks before it inserts the first event, in the same order
+//! as every other writer. Input that can be refused without the server is refused before any I/O.
 
 use std::cmp::Ordering;
 use std::collections::HashSet;
@@ -27,14 +25,15 @@ use crate::names::SchemaName;
 use crate::row::get_text;
 use crate::sql;
 
-/// Most bytes of payloads in one statement (32 MiB): the server holds them several times over.
-const MAX_STATEMENT_BYTES: usize = 32 * 1024 * 1024;
+/// The most payload bytes in one statement (32 MiB), because the server keeps several copies of
+/// them in memory.
+pub(crate) const MAX_STATEMENT_BYTES: usize = 32 * 1024 * 1024;
 
-pub(crate) const ACTION: &str = "append events";
+const ACTION: &str = "append events";
 
-/// The outbox of a schema, for applications that append and read nothing.
+/// The outbox of a schema, for applications that only append.
 ///
-/// It holds no connection and does no check: the first append reports what is missing.
+/// It holds no connection and does not check the tables. The first append reports missing tables.
 ///
 /// ```no_run
 /// # async fn f(
@@ -64,20 +63,20 @@ impl Outbox {
     /// Creates the outbox of a schema. The name is always quoted.
     ///
     /// # Errors
-    /// `Permanent` for a name that no such schema can have.
+    /// `Permanent` for a name that is not valid for Postrider's schema.
     pub fn new(schema: &str) -> Result<Self> {
         check_schema(schema)?;
         Ok(Self { names: SchemaName::new(schema) })
     }
 
     /// Appends events in the given order, in the transaction that `client` has open, and returns
-    /// their ids; they appear in the feed when it commits and never if it does not. One round trip,
-    /// unless the payloads have more than 32 MiB.
+    /// their ids. The events appear in the feed only if the transaction commits. The call takes one
+    /// round trip, unless the payloads have more than 32 MiB.
     ///
-    /// Until the transaction ends the events' keys are locked: another one that appends under one
-    /// of them waits, so that a key's order in the feed is the order of its commits. Two
-    /// transactions that each append twice, under the same keys in opposite order, can wait for
-    /// each other; the server then ends one of them, with `Transient`.
+    /// The events' keys stay locked until the transaction ends. Another transaction that appends
+    /// under one of those keys waits, so a key's order in the feed is the order of the commits. Two
+    /// transactions can deadlock if each appends twice, under the same keys in opposite order. The
+    /// server then rolls one of them back, and its call fails with `Transient`.
     ///
     /// # Errors
     /// `Permanent` for an id that was appended before, too many events, or when no transaction is
@@ -85,7 +84,8 @@ impl Outbox {
     /// The server has rolled the whole transaction back then, and nothing of it stays.
     ///
     /// # Cancellation
-    /// After a dropped future the connection is of no more use: drop it, which rolls back.
+    /// If the future is dropped, the connection can no longer be used. Drop the connection, which
+    /// rolls the transaction back.
     pub async fn append<S>(
         &self,
         client: &mut Client<S>,
@@ -114,7 +114,8 @@ impl Outbox {
         let (ids, events) = assign_ids(events, on_duplicate);
         if events.iter().any(|(event, _)| event.not_before().is_some()) {
             let choice = if on_duplicate == OnDuplicate::Ignore { "ignore" } else { "fail" };
-            // Base 64 in UTF-16 has nearly three bytes for each.
+            // The payloads are sent as base64 in UTF-16, which takes nearly three bytes for each
+            // payload byte.
             let size = |(event, _): &(Event, bool)| 3 * event.payload().len();
             for part in split_by_bytes(&events, MAX_STATEMENT_BYTES, size) {
                 let answer =
@@ -178,7 +179,7 @@ struct EventRow<'a> {
     n: usize,
     i: Uuid,
     g: u8,
-    /// The number of its key.
+    /// The index of the event's key in the sorted list of keys to lock.
     k: usize,
     t: &'a str,
     e: &'a str,
@@ -195,7 +196,7 @@ struct KeyRow<'a> {
     k: &'a str,
 }
 
-/// What goes in one statement: the events as JSON, and their payloads.
+/// The parameters of one statement: the events as JSON, and their concatenated payloads.
 struct AppendStatement {
     json: String,
     payloads: Vec<u8>,
@@ -235,7 +236,8 @@ fn build_statement(events: &[(Event, bool)], keys: &[&str]) -> AppendStatement {
     }
 }
 
-/// Returns the events as `append_many` reads them. `append_batch` would ignore a time.
+/// Encodes the events for the procedure `append_many`. Events for later need that procedure,
+/// because `append_batch` would ignore `not_before`.
 fn encode_with_times(events: &[(Event, bool)]) -> String {
     let rows = events.iter().map(|(event, _)| {
         serde_json::json!({
@@ -252,7 +254,7 @@ fn encode_with_times(events: &[(Event, bool)]) -> String {
     rows.collect::<serde_json::Value>().to_string()
 }
 
-/// Compares as SQL Server sorts texts bytewise: by UTF-16.
+/// Compares keys by their UTF-16 code units, as SQL Server's binary collation does.
 fn compare_keys(a: &str, b: &str) -> Ordering {
     a.encode_utf16().cmp(b.encode_utf16())
 }
@@ -270,8 +272,8 @@ fn encode_keys(keys: &[&str]) -> String {
     serde_json::to_string(&rows).expect("texts always serialise")
 }
 
-/// Returns the events with their ids, and whether the caller gave them. With `Ignore`, only the
-/// first event with each id is kept.
+/// Returns the ids of all events, and the events to send, each with whether the caller gave its id.
+/// With `Ignore`, only the first event with each id is sent.
 fn assign_ids(
     events: &[NewEvent],
     on_duplicate: OnDuplicate,
@@ -290,15 +292,16 @@ fn assign_ids(
     (ids, all)
 }
 
-pub(crate) fn append_error(error: DriverError, on_duplicate: OnDuplicate) -> Error {
+fn append_error(error: DriverError, on_duplicate: OnDuplicate) -> Error {
     if !is_duplicate(&error) {
         return sqlserver_error(ACTION, error);
     }
     match on_duplicate {
-        OnDuplicate::Fail => Error::permanent(format!(
-            "{ACTION}: an event with this id was appended before; give each event its own id"
-        )),
-        // Between the look and the insert.
+        OnDuplicate::Fail => {
+            Error::permanent(format!("{ACTION}: an event with this id was appended before"))
+                .with_remedy("give each event its own id")
+        }
+        // The other transaction inserted the id after the procedure had checked for known ids.
         OnDuplicate::Ignore => Error::transient(format!(
             "{ACTION}: another transaction appended an event with this id at the same time; retry \
              the transaction"
@@ -323,7 +326,7 @@ mod tests {
 
     #[test]
     fn keys_are_locked_once_each_and_in_one_order() {
-        // In UTF-16 the astral one comes before U+FF5E, in UTF-8 after it.
+        // U+1F600 sorts before U+FF5E in UTF-16, but after it in UTF-8.
         let events: Vec<NewEvent> =
             ["b", "\u{ff5e}", "a", "b", "\u{1f600}"].map(|key| event(key, 0)).to_vec();
         let (_, events) = assign_ids(&events, OnDuplicate::Fail);

@@ -1,8 +1,7 @@
-//! Limits on what a server may send in one answer.
+//! Limits the bytes and the number of values that a server may send in one answer.
 //!
-//! What lives here: counting its bytes, and the memory of its rows. What does not: decoding, which
-//! the driver does without recursion and in packets of at most 64 KiB.
-//! Invariant: bytes are only counted, never read, so the count also works below the driver's TLS.
+//! Invariant: bytes are only counted, never decoded, so the count also works on the encrypted bytes
+//! below the driver's TLS.
 
 use futures_util::TryStreamExt;
 use postrider_transport::{AnswerLimit, AnswerSize, MAX_ANSWER_BYTES, Scanner, Violation};

@@ -1,9 +1,7 @@
-//! Checkpoints and the totals that prove that nothing was lost.
+//! Stores checkpoints, with the totals that prove that no event was lost.
 //!
-//! What lives here: the store's methods on `[checkpoint]`. What does not: dead letters, whose
-//! number is counted where they stand.
-//! Invariant: a checkpoint never moves back; it moves in the transaction whose fence holds the
-//! lease's row; published + filtered + parked + dropped + pending = appended.
+//! Invariant: a checkpoint never moves back, and moves only in a transaction that locks the lease's
+//! row. Also, published + filtered + parked + dropped + pending = appended.
 
 use std::collections::BTreeMap;
 

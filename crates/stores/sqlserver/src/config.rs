@@ -1,7 +1,5 @@
 //! How to open the store.
 //!
-//! What lives here: the options, their defaults and their checks. What does not: connecting, and
-//! reading the connection string (`address.rs`).
 //! Invariant: every default is safe; impossible values are refused before any connection.
 
 use std::sync::Arc;
@@ -11,6 +9,7 @@ use postrider_core::{Error, PollInterval, Result, SchemaOnOpen, Secret};
 use postrider_settings::units::{HOUR, MINUTE, MS, PARTITIONS};
 use postrider_settings::{EntraConfig, Settings, choices};
 use postrider_transport::TlsConfig;
+use postrider_transport::connection_string::url_error;
 
 use crate::address::Address;
 use crate::tokens::AccessTokens;
@@ -118,9 +117,9 @@ impl SqlServerConfig {
         #[cfg(feature = "entra")]
         return crate::entra::entra_tokens(&self.entra.to_credential()?).map(Some);
         #[cfg(not(feature = "entra"))]
-        Err(Error::permanent(
-            "auth: this build does not support Entra ID; build with the cargo feature entra",
-        ))
+        Err(Error::permanent("auth: this build does not support Entra ID")
+            .with_remedy("build with the cargo feature entra")
+            .with_key("auth"))
     }
 
     pub(crate) fn parse_address(&self) -> Result<Address> {
@@ -128,24 +127,22 @@ impl SqlServerConfig {
         let has_login = address.user.is_some() || address.password.is_some();
         let has_tokens = self.access_tokens.is_some() || self.auth == Auth::Entra;
         if has_tokens && self.password.is_some() {
-            return Err(Error::permanent("password: is not used with auth = \"entra\"; remove it"));
+            return Err(Error::permanent("password: is not used with auth = \"entra\"")
+                .with_remedy("remove it")
+                .with_key("password"));
         }
         address.password = self.password.clone().or(address.password);
         if address.wants_token && !has_tokens {
-            return Err(Error::permanent(
-                "url: Authentication does not choose the identity here; use the settings `auth` \
-                 and `credential`",
-            ));
+            return Err(url_error("Authentication does not choose the identity here")
+                .with_remedy("use the settings `auth` and `credential`"));
         }
         if has_tokens && has_login {
-            return Err(Error::permanent(
-                "url: User ID and Password are not used with auth = \"entra\"; remove them",
-            ));
+            return Err(url_error("User ID and Password are not used with auth = \"entra\"")
+                .with_remedy("remove them"));
         }
         if !has_tokens && address.user.is_none() {
-            return Err(Error::permanent(
-                "url: the login is missing; add User ID=…;Password=…, or set auth = \"entra\"",
-            ));
+            return Err(url_error("the login is missing")
+                .with_remedy("add User ID=…;Password=…, or set auth = \"entra\""));
         }
         Ok(address)
     }
@@ -154,25 +151,29 @@ impl SqlServerConfig {
 pub(crate) fn check_schema(name: &str) -> Result<()> {
     let chars = name.encode_utf16().count();
     if chars == 0 || chars > MAX_SCHEMA_NAME_CHARS {
-        return Err(Error::permanent(format!(
-            "schema: the name has {chars} characters; 1 to {MAX_SCHEMA_NAME_CHARS} are allowed"
+        return Err(schema_error(format!(
+            "the name has {chars} characters; 1 to {MAX_SCHEMA_NAME_CHARS} are allowed"
         )));
     }
     if name.chars().any(char::is_control) {
-        return Err(Error::permanent("schema: the name has a control character; remove it"));
+        return Err(schema_error("the name has a control character").with_remedy("remove it"));
     }
     if name.contains('\'') {
-        return Err(Error::permanent("schema: the name has a quotation mark ('); remove it"));
+        return Err(schema_error("the name has a quotation mark (')").with_remedy("remove it"));
     }
-    // The name stands in templates, where braces mark the placeholders.
+    // The name is inserted into SQL templates, in which braces mark the placeholders.
     if name.contains(['{', '}']) {
-        return Err(Error::permanent("schema: the name has a brace; remove it"));
+        return Err(schema_error("the name has a brace").with_remedy("remove it"));
     }
     let reserved = ["sys", "information_schema", "guest"];
     if reserved.iter().any(|taken| name.eq_ignore_ascii_case(taken)) {
-        return Err(Error::permanent("schema: SQL Server reserves this name; choose another one"));
+        return Err(schema_error("SQL Server reserves this name").with_remedy("choose another one"));
     }
     Ok(())
+}
+
+fn schema_error(problem: impl AsRef<str>) -> Error {
+    Error::permanent(format!("schema: {}", problem.as_ref())).with_key("schema")
 }
 
 #[cfg(test)]

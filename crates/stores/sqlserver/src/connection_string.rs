@@ -1,10 +1,11 @@
-//! Splits the connection strings of ADO.NET, ODBC, JDBC, Prisma, SQLAlchemy and go-mssqldb.
+//! Recognises the connection strings of ADO.NET, ODBC, JDBC, Prisma, SQLAlchemy and go-mssqldb, and
+//! turns them into keywords and values.
 //!
-//! What the keywords mean is in `address.rs`. Invariant: no error repeats any part of the text.
+//! Invariant: no error repeats any part of the string.
 
 use percent_encoding::percent_decode_str;
-use postrider_core::{Error, Result};
-use postrider_transport::connection_string::{self as lexer, Dialect, Pairs};
+use postrider_core::Result;
+use postrider_transport::connection_string::{self as lexer, Dialect, Pairs, url_error};
 
 /// Returns a keyword in lower case, without spaces and underscores.
 pub(crate) fn fold_keyword(keyword: &str) -> String {
@@ -20,7 +21,8 @@ pub(crate) fn split(text: &str) -> Result<Pairs> {
         return split_keywords(text);
     };
     let (server, pairs) = rest.split_once(';').unwrap_or((rest, ""));
-    // A URL's password may hold a `;` too, but then no port stands before it.
+    // Pairs follow the first `;` only if the text before it looks like `host:port`. Otherwise the
+    // text is a URL, and the `;` may be part of its password.
     let port = server.rsplit_once(':').map_or("0", |(_, port)| port);
     let is_server =
         !server.contains(['@', '?', '/']) && (port.parse::<u16>().is_ok() || server.ends_with(']'));
@@ -30,17 +32,16 @@ pub(crate) fn split(text: &str) -> Result<Pairs> {
         Some("sqlserver") => return split_url(rest, "instanceName"),
         Some("mssql") => return split_url(rest, "Database"),
         _ => {
-            return Err(Error::permanent(
-                "url: not a connection string of SQL Server; write Server=host,1433;Database=name;\
-                 User ID=…;Password=…",
-            ));
+            return Err(url_error("not a connection string of SQL Server")
+                .with_remedy("write Server=host,1433;Database=name;User ID=…;Password=…"));
         }
     };
     lexer::check_unquoted("Server", server, dialect).map_err(|error| error.to_error(dialect))?;
     Ok([vec![("Server".to_owned(), server.to_owned())], split_pairs(pairs, dialect)?].concat())
 }
 
-/// Splits a string of ADO.NET, or one of ODBC, which names its driver.
+/// Splits a string of ADO.NET or ODBC. A string counts as ODBC if it starts with `odbc:` or has the
+/// keyword `Driver`.
 fn split_keywords(text: &str) -> Result<Pairs> {
     if let Some(rest) = text.strip_prefix("odbc:") {
         return split_pairs(rest, Dialect::Odbc);
@@ -53,7 +54,7 @@ fn split_keywords(text: &str) -> Result<Pairs> {
     }
 }
 
-/// In ODBC the first of two equal keywords counts.
+/// Splits an ODBC string. If a keyword is repeated, only its first value counts.
 fn split_odbc(text: &str) -> Result<Pairs> {
     let mut pairs = split_pairs(text, Dialect::Odbc)?;
     let mut seen = std::collections::BTreeSet::new();
@@ -61,18 +62,19 @@ fn split_odbc(text: &str) -> Result<Pairs> {
     Ok(pairs)
 }
 
-/// Splits `user:password@host:port/path?query`. The drivers disagree on what the path is.
+/// Splits `user:password@host:port/path?query`. The path is a database for some drivers and an
+/// instance for others, so `path_key` names the keyword that gets it.
 fn split_url(text: &str, path_key: &str) -> Result<Pairs> {
     let (text, query) = text.split_once('?').unwrap_or((text, ""));
-    // The `?` may be part of a password, whose rest an error would show as a keyword.
+    // An `@` after the `?` suggests that the `?` belongs to a password. A later error would show
+    // the rest of that password as an unknown keyword.
     let is_login = |part: &str| {
         ["user", "uid", "password", "pwd", "odbc"]
             .iter()
             .any(|key| fold_keyword(part).starts_with(key))
     };
     if query.split('&').any(|part| part.contains('@') && !is_login(part)) {
-        let text = format!("url: the ? before the @ may be part of a password; {ENCODE}");
-        return Err(Error::permanent(text));
+        return Err(url_error("the ? before the @ may be part of a password").with_remedy(ENCODE));
     }
     let (login, text) = text.rsplit_once('@').unwrap_or(("", text));
     let (user, password) = login.split_once(':').unwrap_or((login, ""));
@@ -86,14 +88,14 @@ fn split_url(text: &str, path_key: &str) -> Result<Pairs> {
         match parameter.split_once('=') {
             Some(("odbc_connect", value)) => pairs.extend(split_odbc(&decode(value)?)?),
             Some((key, value)) => pairs.push((decode(key)?, decode(value)?)),
-            None => return Err(Error::permanent(format!("url: a parameter has no =; {ENCODE}"))),
+            None => return Err(url_error("a parameter has no =").with_remedy(ENCODE)),
         }
     }
     if !path.is_empty() && !pairs.iter().any(|(key, _)| fold_keyword(key) == "database") {
-        return Err(Error::permanent(
-            "url: the path of a sqlserver:// URL could name an instance or a database; write \
-             sqlserver://host:1433?database=name",
-        ));
+        return Err(url_error(
+            "the path of a sqlserver:// URL could name an instance or a database",
+        )
+        .with_remedy("write sqlserver://host:1433?database=name"));
     }
     Ok(pairs)
 }
@@ -102,7 +104,7 @@ const ENCODE: &str = "percent-encode special characters, or use the setting `pas
 
 fn decode(text: &str) -> Result<String> {
     let decoded = percent_decode_str(text).decode_utf8().map(String::from);
-    decoded.map_err(|_| Error::permanent(format!("url: a % sequence is not UTF-8; {ENCODE}")))
+    decoded.map_err(|_| url_error("a % sequence is not UTF-8").with_remedy(ENCODE))
 }
 
 fn split_pairs(text: &str, dialect: Dialect) -> Result<Pairs> {

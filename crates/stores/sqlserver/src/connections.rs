@@ -1,9 +1,8 @@
-//! Connections: pooled, bounded in number, and every call bounded in time.
+//! Opens and pools connections, and runs statements with a timeout.
 //!
-//! What lives here: making a connection, the pool, and one statement on it. What does not: any SQL
-//! but what a session starts with.
-//! Invariant: a connection whose call was cut short, or may have left a transaction open, is never
-//! used again; the driver's own log lines, which repeat values of rows, reach nobody.
+//! Invariant: a connection is never reused after a call that was dropped or may have left a
+//! transaction open. The driver's own log lines are suppressed, because they repeat the values of
+//! rows.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,43 +34,46 @@ use crate::error::{
 };
 use crate::tokens::AccessTokens;
 
-/// A value of a statement.
+/// A parameter of a statement.
 pub(crate) type Param<'a> = &'a dyn ToSql;
 /// All result sets of a statement.
 pub(crate) type ResultSets = Vec<Vec<Row>>;
 
 /// The server times out a lock wait by itself. The client waits this much longer for its answer.
 const GRACE: Duration = Duration::from_secs(1);
-/// How often a statement that lost a deadlock is retried before the caller gets the error.
+/// How often a statement is tried if it loses a deadlock or hits a duplicate key.
 const MAX_ATTEMPTS: u32 = 3;
-/// How often a gateway may send a connection elsewhere: Azure does so once.
+/// The most servers that one attempt to connect tries while gateways redirect it. Azure redirects
+/// once.
 const MAX_REDIRECTS: u32 = 3;
 /// A dead peer is noticed after `idle + interval * retries`: half a minute, while nothing is sent.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What the driver calls a connection.
+/// The driver's client for one connection.
 pub(crate) type Session = Client<Compat<Stream>>;
 
-/// One connection, and what is known of it.
+/// A connection in the pool.
 pub(crate) struct Connection {
     session: Session,
     limit: AnswerLimit,
-    /// A call was given up before its answer came, or failed.
+    /// Whether the last call failed, or was dropped before its answer came. Such a connection is
+    /// not reused.
     is_unfinished: bool,
-    /// See [`Connector::mark_all_suspect`].
+    /// The value of `Connector::generation` when this connection was opened.
     generation: u64,
 }
 
 /// Opens the pool's connections.
 pub(crate) struct Connector {
     address: Address,
-    /// The same with the current user and password.
+    /// The address as its files hold it now, for the current user and password.
     login: Reloading<Address>,
     tokens: Option<Arc<dyn AccessTokens>>,
     connect_timeout: Duration,
     statement_timeout: Duration,
-    /// A connection from an earlier era was opened before another one broke, and is not reused.
+    /// Grows each time a connection breaks. The pool discards the connections of earlier
+    /// generations.
     generation: AtomicU64,
 }
 
@@ -108,7 +110,8 @@ impl Connector {
         })
     }
 
-    /// Marks all pooled connections as broken: a server that went away has closed them all.
+    /// Makes the pool discard all existing connections. If the server has gone away, they are all
+    /// closed.
     fn invalidate_pool(&self) {
         self.generation.fetch_add(1, Ordering::Relaxed);
     }
@@ -120,7 +123,8 @@ impl Connector {
         config.port(port);
         config.application_name(&address.application);
         config.encryption(match address.encryption {
-            // `open_stream` encrypts below the driver.
+            // With certificate files, `open_stream` does the TLS, so the driver must not encrypt
+            // again.
             _ if tls::has_files(&address.tls) => EncryptionLevel::NotSupported,
             Encryption::All => EncryptionLevel::Required,
             Encryption::Login => EncryptionLevel::Off,
@@ -139,7 +143,8 @@ impl Connector {
         if let Some(bytes) = address.packet_bytes {
             config.packet_size(bytes);
         }
-        // An event that was inserted by hand may hold half of a pair, and must stop no reader.
+        // An event that was inserted by hand may contain an unpaired UTF-16 surrogate, which must
+        // not stop the reader.
         config.lossy_utf16_decoding(true);
         config.handshake_timeout(Some(self.connect_timeout));
         config.command_timeout(Some(self.statement_timeout + GRACE));
@@ -177,13 +182,14 @@ impl Connector {
         crate::tls::encrypt(socket, tls, name, self.tokens.is_some()).await
     }
 
-    /// Connects, following a gateway that sends the connection elsewhere, and sets the session up.
+    /// Connects, follows a gateway's redirects, and sets the session up.
     async fn connect(&self, limit: &AnswerLimit) -> Result<Session> {
         let deadline = Instant::now() + self.connect_timeout;
         let mut server = self.address.host.clone();
         let mut port = self.address.port;
         for _ in 0..MAX_REDIRECTS {
-            // A gateway may name `host\instance`. Only the login takes the instance.
+            // A gateway may redirect to `host\instance`. The login needs the whole name, but the
+            // socket and TLS need only the host.
             let host = server.split('\\').next().unwrap_or_default();
             self.address.check_plain_text(host)?;
             let action = format!("connect to {}", format_address(host, port));
@@ -198,7 +204,8 @@ impl Connector {
             let stream = stream.map_err(|error| connect_error(&action, error))?;
             let (stream, filter) = Filter::new(stream, ByteCounter::new(limit.clone()));
             let stream: Stream = Box::new(stream);
-            // Boxed, for it is large: a caller's thread may have little stack left.
+            // The future is boxed because it is large, and the caller's thread may have little
+            // stack left.
             let login = Box::pin(Client::connect(config, stream.compat_write()));
             match timeout_at(deadline, login).await.map_err(|_| timeout_error())? {
                 Err(DriverError::Routing { host: to, port: at }) => (server, port) = (to, at),
@@ -220,10 +227,11 @@ impl Connector {
                 }
             }
         }
+        let name = self.address.name();
         Err(Error::transient(format!(
-            "connect to {}: the connection was redirected {MAX_REDIRECTS} times; try again",
-            self.address.name()
-        )))
+            "connect to {name}: the connection was redirected {MAX_REDIRECTS} times"
+        ))
+        .with_remedy("try again"))
     }
 }
 
@@ -291,25 +299,26 @@ impl Connections {
     async fn take(&self, action: &'static str) -> Result<Object<Connector>> {
         let mut connection =
             self.pool.get().await.map_err(|error| self.convert_pool_error(action, error))?;
-        // Until the answer has come whole: a call that is dropped leaves the mark.
+        // The flag is cleared only after the whole answer has arrived, so it stays set if the call
+        // is dropped.
         connection.is_unfinished = true;
         connection.limit.set(AnswerSize::current());
         Ok(connection)
     }
 
     fn convert_pool_error(&self, action: &'static str, error: PoolError<Error>) -> Error {
-        let text = match error {
-            PoolError::Backend(error) => return error,
-            PoolError::Timeout(TimeoutType::Wait) => format!(
-                "{action}: all {} connections were busy; raise the setting `connections`",
-                self.pool.status().max_size
-            ),
+        match error {
+            PoolError::Backend(error) => error,
+            PoolError::Timeout(TimeoutType::Wait) => {
+                let size = self.pool.status().max_size;
+                Error::transient(format!("{action}: all {size} connections were busy"))
+                    .with_remedy("raise the setting `connections`")
+            }
             PoolError::Timeout(TimeoutType::Create | TimeoutType::Recycle)
             | PoolError::Closed
             | PoolError::NoRuntimeSpecified
-            | PoolError::PostCreateHook(_) => format!("{action}: no connection"),
-        };
-        Error::transient(text)
+            | PoolError::PostCreateHook(_) => Error::transient(format!("{action}: no connection")),
+        }
     }
 
     /// Runs one batch and returns its result sets. The batch manages its own transaction. After a
@@ -349,7 +358,8 @@ impl Connections {
         match &answer {
             Ok(_) => connection.is_unfinished = false,
             Err(error) => {
-                // It may have a transaction open, which goes with it.
+                // The connection may have a transaction open. Closing the connection rolls that
+                // transaction back.
                 drop(Object::take(connection));
                 if is_connection_broken(error) {
                     self.pool.manager().invalidate_pool();
@@ -377,7 +387,7 @@ impl Connections {
         let result =
             run_with_timeout(execute_batch(session, crate::sql::BEGIN), self.timeout).await;
         result.map_err(map_error("begin a transaction"))?;
-        // The driver's log stays away in here, too.
+        // The driver's log lines repeat the values of rows, so logging is off during `work` too.
         match work(session).with_subscriber(Dispatch::none()).await {
             Ok(value) => {
                 let result =
@@ -391,7 +401,8 @@ impl Connections {
                 let result =
                     run_with_timeout(execute_batch(session, crate::sql::ROLLBACK), self.timeout)
                         .await;
-                // One that does not answer is closed, and that rolls back.
+                // If the rollback fails, the connection is not reused. Closing it rolls the
+                // transaction back.
                 connection.is_unfinished = result.is_err();
                 Err(error)
             }
@@ -399,7 +410,7 @@ impl Connections {
     }
 }
 
-/// A connection for one piece of work.
+/// A connection that was taken out of the pool for one task, and is closed afterwards.
 pub(crate) struct DedicatedSession {
     session: Session,
     action: &'static str,
@@ -413,7 +424,7 @@ impl DedicatedSession {
         request.map_err(map_error(self.action))
     }
 
-    /// Runs a statement without values.
+    /// Runs a statement without parameters.
     pub(crate) async fn query(&mut self, sql: &str) -> Result<ResultSets> {
         let request = run_with_timeout(run_query(&mut self.session, sql, &[]), self.timeout).await;
         request.map_err(map_error(self.action))
@@ -433,8 +444,8 @@ async fn run_query(
     Box::pin(async { collect_sets(session.query(sql, params).await?).await }).await
 }
 
-/// Limits the time for a whole answer, and silences the driver's log. The driver only limits each
-/// part.
+/// Limits the time for a whole answer, and silences the driver's log. The driver's own timeout
+/// applies only to each part of an answer.
 async fn run_with_timeout<T>(
     request: impl Future<Output = tiberius::Result<T>>,
     timeout: Duration,

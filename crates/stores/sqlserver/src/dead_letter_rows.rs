@@ -1,8 +1,7 @@
-//! What a dead letter looks like in a row, and in a request that writes some.
+//! Encodes dead letters for the statement that parks them, and decodes them from rows.
 //!
-//! What lives here: both forms. What does not: any statement.
-//! Invariant: a dead letter reads back as it was written, an unreadable one with its bytes as
-//! found.
+//! Invariant: a dead letter reads back as it was written. A malformed entry keeps the bytes that
+//! were found in the outbox.
 
 use postrider_core::store::{RowDecoder, encode_headers, split_by_bytes};
 use postrider_core::{AttemptLog, DeadLetter, Key, NewDeadLetter, Result, key_hash};
@@ -10,10 +9,8 @@ use serde::Serialize;
 use tiberius::Row;
 use uuid::Uuid;
 
+use crate::append::MAX_STATEMENT_BYTES;
 use crate::row::{RowCells, to_ms};
-
-/// Most bytes of payloads in one statement (32 MiB), as for appends.
-const MAX_STATEMENT_BYTES: usize = 32 * 1024 * 1024;
 
 /// A dead letter as `dead_letter_park.sql` reads it.
 #[derive(Serialize)]
@@ -37,7 +34,7 @@ struct DeadLetterRow<'a> {
     g: Option<String>,
 }
 
-/// Dead letters of one statement.
+/// The parameters of one statement that parks dead letters.
 pub(crate) struct ParkStatement {
     pub(crate) json: String,
     pub(crate) payloads: Vec<u8>,
@@ -45,8 +42,8 @@ pub(crate) struct ParkStatement {
 }
 
 impl ParkStatement {
-    /// Splits the dead letters into as few statements as their payloads allow, in order. Returns at
-    /// least one.
+    /// Splits the dead letters into as few statements as their payloads allow, in order. Returns
+    /// one statement even for no dead letters.
     pub(crate) fn build_all(letters: &[NewDeadLetter], logs: &[AttemptLog]) -> Result<Vec<Self>> {
         let mut logs = logs.iter();
         if letters.is_empty() {
@@ -65,12 +62,8 @@ impl ParkStatement {
         let mut rows = Vec::with_capacity(letters.len());
         for (n, letter) in letters.iter().enumerate() {
             positions.extend(letter.entry.position().to_ulid()?.to_bytes());
-            rows.push(build_row(
-                n,
-                letter,
-                payloads.len(),
-                logs.next().and_then(AttemptLog::encode),
-            ));
+            let log = logs.next().and_then(AttemptLog::encode);
+            rows.push(build_row(n, letter, payloads.len(), log));
             payloads.extend_from_slice(letter.entry.payload());
         }
         let json = serde_json::to_string(&rows).expect("texts always serialise");

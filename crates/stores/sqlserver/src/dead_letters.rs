@@ -1,8 +1,7 @@
-//! Dead letters, each with its whole event, so that retention may forget the original.
+//! Stores dead letters, each with its whole event, so that retention may delete the original.
 //!
-//! What lives here: the store's methods on `[dead_letter]`. What does not: what a dead letter looks
-//! like in a row and in a request (`dead_letter_rows.rs`), the decision to park.
-//! Invariant: numbers only grow, and within a key dead letters leave in the order of their numbers.
+//! Invariant: the numbers of dead letters only grow, and a key's dead letters leave in the order of
+//! their numbers.
 
 use async_trait::async_trait;
 use postrider_core::store::{LeaseKey, RowDecoder, StateChange, count_fitting, to_i64};
@@ -41,8 +40,9 @@ fn encode_ids(ids: &[DeadLetterId]) -> String {
     serde_json::to_string(&rows).expect("numbers always serialise")
 }
 
-/// A filter as the statements' first five parameters. Empty means any, because the driver sends a
-/// null string without a type, which some engines refuse.
+/// A filter as the first five parameters of a statement. An empty string matches everything. Null
+/// cannot serve for that, because the driver sends a null string without a type, which some engines
+/// refuse.
 struct FilterParams<'a> {
     ids: String,
     consumer: &'a str,
@@ -62,7 +62,7 @@ impl<'a> FilterParams<'a> {
         }
     }
 
-    /// Returns the filter's values, followed by a statement's own.
+    /// Returns the filter's parameters, followed by the statement's own parameters.
     fn params<'b>(&'b self, own: &[Param<'b>]) -> Vec<Param<'b>> {
         let filter: [Param<'b>; 5] =
             [&self.ids, &self.consumer, &self.hash, &self.key, &self.state];
@@ -104,7 +104,7 @@ impl DeadLetters for SqlServerStore {
         let LeaseKey { group, partition, holder, epoch } = LeaseKey::from_lease(lease);
         let consumer = consumer.as_str();
         let mut added = 0;
-        // All in one statement where they fit, as they always do after one batch.
+        // The dead letters of one batch of the relay always fit into one statement.
         for ParkStatement { json, payloads, positions } in ParkStatement::build_all(letters, logs)?
         {
             let params: [Param<'_>; 8] =
@@ -166,7 +166,7 @@ impl DeadLetters for SqlServerStore {
         let read = self.run(action, sql::DEAD_LETTER_RELEASED, &params);
         let sets = AnswerSize::for_page(limit.bytes).apply_to(read).await?;
         let mut letters = decode_dead_letters(&sets)?;
-        // The server counts bytes less exactly.
+        // The server only estimates the sizes, so the limit is applied again with exact sizes.
         letters.truncate(count_fitting(&letters, limit.bytes, |letter| letter.entry.cost_bytes()));
         Ok(letters)
     }

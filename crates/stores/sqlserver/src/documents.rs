@@ -1,9 +1,7 @@
-//! Documents with ETags beside the outbox, and their events in the same transaction.
+//! Stores documents with ETags beside the outbox, and appends their events in the same transaction.
 //!
-//! What lives here: the store's methods on `[document]`. What does not: entities; applying
-//! operations, which the server does (`sql/document_save.sql`).
-//! Invariant: an ETag is the row's `rowversion`, which a database gives once in its life, so that
-//! none ever returns, not even after a document was deleted and created again.
+//! Invariant: an ETag is the row's `rowversion`, which a database never repeats. So an old ETag
+//! does not match again, even after a document was deleted and created anew.
 
 use std::sync::Arc;
 
@@ -28,7 +26,8 @@ use crate::names::check_no_trailing_space;
 use crate::row::{get_bytes, get_number, get_optional_bytes, get_text, get_uuid};
 use crate::sql;
 
-/// Longest id, partition key or type of a document, in UTF-16, so that they fit an index.
+/// The most UTF-16 code units in a document's id, partition key or type, so that they fit into an
+/// index.
 const MAX_NAME_CHARS: usize = 255;
 /// A version that no row ever has.
 const NO_VERSION: [u8; 8] = [0xff; 8];
@@ -44,7 +43,8 @@ fn parse_version(tag: &ETag) -> [u8; 8] {
     let hex = tag.as_str().strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
     let hex = hex.filter(|hex| hex.len() == 16 && hex.bytes().all(|b| b.is_ascii_hexdigit()));
     let number = hex.and_then(|hex| u64::from_str_radix(hex, 16).ok());
-    // Only as this store writes it.
+    // Only the exact form that this store writes counts. A tag in upper case, for example, matches
+    // no version.
     let same = |number: &u64| to_etag(&number.to_be_bytes()) == *tag;
     number.filter(same).map_or(NO_VERSION, u64::to_be_bytes)
 }
@@ -235,7 +235,8 @@ impl DocumentStore for SqlServerStore {
         id: &str,
         if_none_match: Option<&ETag>,
     ) -> Result<DocumentRead, Error> {
-        // There is none of such a name, and SQL Server would show the one without the space.
+        // No document has a name that ends in a space. SQL Server ignores trailing spaces, and
+        // would return the document whose name has none.
         if check_no_trailing_space("document id", id)
             .and(check_no_trailing_space("partition key", partition_key))
             .is_err()

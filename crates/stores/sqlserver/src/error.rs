@@ -1,9 +1,8 @@
-//! Maps SQL Server's error numbers and connection failures to error kinds. No other file of this
-//! crate does.
+//! Maps SQL Server's error numbers and connection failures to error kinds.
 //!
-//! What lives here: the mapping, with a remedy for each row. What does not: what is refused before
-//! the server is asked. Invariant: matched by number, never by the server's text, which is in its
-//! own language; no error holds the connection string, nor the values that a constraint refused.
+//! Invariant: a server's error is matched by its number, because its text may be translated. Only
+//! Babelfish needs the text. No error shows the connection string, or the values that a constraint
+//! refused.
 
 use std::fmt;
 
@@ -11,11 +10,11 @@ use postrider_core::{Error, ErrorKind, codes};
 use postrider_transport::find_code;
 use tiberius::error::{Error as DriverError, IoErrorKind, TokenError};
 
-/// A key is there already: in a primary key or constraint, or in a unique index.
+/// The errors for a duplicate key: in a primary key or constraint, and in a unique index.
 const DUPLICATE: [u32; 2] = [2627, 2601];
-/// Two transactions waited for each other, and this one was rolled back.
+/// The error for a transaction that was rolled back to end a deadlock.
 const DEADLOCK: u32 = 1205;
-/// What Babelfish says instead of several numbers of SQL Server's.
+/// The one error number that Babelfish uses in place of several of SQL Server's.
 const BABELFISH: u32 = 33_557_097;
 /// Error numbers from here on come from `throw`, and have Postrider's own text.
 const FIRST_THROWN: u32 = 50_000;
@@ -61,7 +60,7 @@ fn classify_transient(number: u32) -> Option<(ErrorKind, &'static str)> {
         921 | 922 | 926 | 927 | 942 | 952 => {
             (Transient, "the database is being recovered, restored or taken offline; try again")
         }
-        // Also what a failover of Azure SQL answers to a login.
+        // Azure SQL also answers a login with this error during a failover, so it is retried.
         4060 => (
             Transient,
             "the database can't be opened; if no failover is in progress, check the database name \
@@ -149,7 +148,7 @@ fn classify_permanent(number: u32) -> Option<(ErrorKind, &'static str)> {
 /// docs/stores/sqlserver-operate.md has the whole table.
 fn classify_thrown(number: u32) -> ErrorKind {
     match number {
-        // A lock that was not free, a deadlock over one, rows that somebody else changed.
+        // A lock timed out, waiting for a lock deadlocked, or another transaction changed the rows.
         77_103 | 77_104 | 77_110 => ErrorKind::Transient,
         77_200 => ErrorKind::Fenced,
         _ => ErrorKind::Permanent,
@@ -260,7 +259,8 @@ pub fn sqlserver_error(action: &str, error: DriverError) -> Error {
         _ => (ErrorKind::Permanent, "the SQL Server driver refused the value"),
     };
     let context = format!("{action}: {remedy}");
-    // Of a value that could not be read the driver repeats what it is.
+    // For a value that cannot be decoded, the driver's error repeats that value. So it is not kept
+    // as the cause.
     match kind {
         ErrorKind::Corrupt => Error::corrupt(context),
         _ => Error::new(kind, context).with_source(error),
@@ -269,7 +269,7 @@ pub fn sqlserver_error(action: &str, error: DriverError) -> Error {
 
 /// Returns [`sqlserver_error`] for a connection that could not be made, with the cause's code.
 pub(crate) fn connect_error(action: &str, error: DriverError) -> Error {
-    // The driver keeps only the text of what TLS says.
+    // The driver turns TLS errors into text, so the code has to be chosen by their words.
     let of_certificate = |text: &str| match () {
         () if text.contains("not valid for name") => codes::TLS_NAME,
         () if text.contains("expired") || text.contains("not valid yet") => codes::TLS_EXPIRED,
@@ -284,7 +284,8 @@ pub(crate) fn connect_error(action: &str, error: DriverError) -> Error {
         DriverError::Tls(message) | DriverError::Io { message, .. }
             if message.contains("certificate") =>
         {
-            // Its advice, which follows, names other causes too.
+            // The driver appends advice that names other causes too, so only the text before the
+            // advice is searched.
             Some(of_certificate(message.split(". To connect").next().unwrap_or_default()))
         }
         DriverError::Io { kind, message } => {
@@ -315,7 +316,7 @@ fn classify_io_error(kind: IoErrorKind, message: &str) -> (ErrorKind, &'static s
         IoErrorKind::PermissionDenied => {
             (Transient, "the operating system denied the connection; check the local firewall")
         }
-        // The driver makes a text of what TLS says, in English.
+        // The driver turns TLS errors into text, which is always in English.
         IoErrorKind::InvalidData if message.contains("certificate") => (Permanent, REFUSED_TLS),
         _ => (Transient, "the connection failed; try again"),
     }

@@ -1,9 +1,9 @@
-//! The feed: the outbox's read side.
+//! Reads the feed. The procedures in `migrations/0001_changefeed.sql` give the events their
+//! positions.
 //!
-//! What lives here: `Feed` for the store. What does not: giving events
-//! their places (`migrations/0001_changefeed.sql`), waiting beyond this process's own appends.
-//! Invariant: an empty page's position comes from what was read before it (`sql/feed_read.sql`), so
-//! that neither an end nor a quiet partition's position ever passes an event by.
+//! Invariant: the position of an empty page comes from the partition's state as it was read before
+//! the page (`sql/feed_read.sql`). So a reader skips no event when a partition ends or an idle
+//! partition's position advances.
 
 use std::sync::Arc;
 
@@ -27,9 +27,10 @@ use crate::sql;
 /// An idle partition's time is advanced when it is this old, in milliseconds. Readers return an
 /// idle position about as often.
 const IDLE_ADVANCE_MS: i64 = 1_000;
-/// A row above this size (1 MiB) that also exceeds its page is fetched by one reader at a time.
+/// A row that exceeds both this size (1 MiB) and the page's limit is fetched by one reader at a
+/// time.
 const LARGE_ROW_BYTES: i64 = 1 << 20;
-/// The last millisecond of `datetime2`.
+/// The latest time that `datetime2` can hold, in milliseconds since 1970.
 const LAST_MS: i64 = 253_402_300_799_999;
 
 /// Returns a partition's index and count as SQL integers.
@@ -53,7 +54,7 @@ fn decode_partition(row: &Row) -> Result<PartitionId> {
     }
 }
 
-/// What a page's first result set says of its partition.
+/// The state of a partition, from the first result set of `feed_read.sql`.
 struct PartitionStatus {
     generation: i64,
     ended: bool,
@@ -102,7 +103,7 @@ fn decode_entries(rows: &[Row], limit: BatchLimit) -> Result<(Vec<Entry>, usize)
     Ok((page, found))
 }
 
-/// The size of the pages that `feed_position.sql` moves.
+/// The most events that `feed_position.sql` moves into the feed in one step.
 const POSITION_PAGE: i64 = 1_000;
 
 impl SqlServerStore {
@@ -112,7 +113,7 @@ impl SqlServerStore {
         let action = "find the successor partitions";
         let sets = self.run(action, sql::PARTITION_SUCCESSORS, &params).await?;
         let rows = sets.first().map_or(&[][..], Vec::as_slice);
-        // Each partition has positions of its own, and a new one begins at its beginning.
+        // Each partition has its own positions, so a successor is read from its start.
         let successor =
             |row| Ok(Successor { partition: decode_partition(row)?, from: Position::START });
         rows.iter().map(successor).collect()
@@ -144,11 +145,11 @@ impl SqlServerStore {
         get_position(&row, 1, "position")
     }
 
-    /// Raises the number of partitions to a multiple of the present one. Events appended from now
-    /// on go to the new ones, which consumers read after they have finished the old.
+    /// Raises the number of partitions to a multiple of the present number. Events appended from
+    /// now on go to the new partitions, which consumers read after they have finished the old ones.
     ///
     /// # Errors
-    /// `Permanent` for a number that is no such multiple or too large.
+    /// `Permanent` if `count` is too large, or is not a multiple of the present number.
     pub async fn raise_partitions(&self, count: u32) -> Result<()> {
         let count = i32::try_from(count).unwrap_or(i32::MAX);
         let params: [Param<'_>; 1] = [&count];
@@ -188,11 +189,13 @@ impl Feed for SqlServerStore {
         let cursor = after.as_bytes();
         let row_bytes = bytes.max(LARGE_ROW_BYTES);
         let params: [Param<'_>; 6] = [&index, &count, &cursor, &records, &bytes, &row_bytes];
-        // Declared first, so that it is released after the rows are freed.
+        // The guard is declared before the rows, so that it is released only after the rows are
+        // freed.
         let mut large_read_guard = None;
         let read = self.run(action, sql::FEED_READ, &params);
         let mut sets = AnswerSize::for_page(limit.bytes).apply_to(read).await?;
-        // Only the first row can exceed the page.
+        // Only the first row can exceed the page's limit. The server has then sent only the start
+        // of that row, and a second read fetches it whole.
         if let Some(first) = sets.get(1).and_then(|rows| rows.first())
             && get_optional_number(first, 9, "oversize")?.is_some()
         {
@@ -226,7 +229,8 @@ impl Feed for SqlServerStore {
         self.find_position(partition, None).await
     }
 
-    /// One call moves a bounded number of pages. After a full last page, older events may be left.
+    /// Moves all committed events into the feed, and returns the head. One statement moves a
+    /// limited number of pages, so it is repeated while its last page is full.
     async fn mark(&self, partition: &PartitionId) -> Result<Position> {
         let (index, count) = to_sql_numbers(partition)?;
         let params: [Param<'_>; 3] = [&index, &count, &None::<i64>];

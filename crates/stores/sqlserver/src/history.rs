@@ -1,7 +1,7 @@
-//! The history of operators' actions.
+//! Stores the history of operators' actions.
 //!
-//! What lives here: the store's methods on `[history]`. What does not: what an entry means.
-//! Invariant: a number is written once; the primary key decides between two writers.
+//! Invariant: each entry number is written once. If two writers use the same number, the primary
+//! key lets only the first succeed.
 
 use async_trait::async_trait;
 use postrider_core::limits::HISTORY_ENTRIES;
@@ -11,14 +11,14 @@ use tiberius::Row;
 
 use crate::SqlServerStore;
 use crate::connections::Param;
-use crate::row::{self};
+use crate::row::{get_number, get_text};
 use crate::sql;
 
-fn read_row(found: &Row) -> Result<HistoryRow> {
+fn read_row(row: &Row) -> Result<HistoryRow> {
     Ok(HistoryRow {
-        number: row::get_number(found, 0, "number")?.unsigned_abs(),
-        at: to_timestamp(row::get_number(found, 1, "at_ms")?),
-        text: row::get_text(found, 2, "entry")?.to_owned(),
+        number: get_number(row, 0, "number")?.unsigned_abs(),
+        at: to_timestamp(get_number(row, 1, "at_ms")?),
+        text: get_text(row, 2, "entry")?.to_owned(),
     })
 }
 
@@ -29,7 +29,7 @@ impl History for SqlServerStore {
         let expired = to_i64(number.saturating_sub(HISTORY_ENTRIES));
         let params: [Param<'_>; 3] = [&to_i64(number), &text, &expired];
         let answer = self.read_row(action, sql::HISTORY_INSERT, &params).await?;
-        Ok(row::get_number(&answer, 0, "inserted")? > 0)
+        Ok(get_number(&answer, 0, "inserted")? > 0)
     }
 
     async fn read_rows(&self, before: Option<u64>, limit: usize) -> Result<Vec<HistoryRow>> {

@@ -1,9 +1,10 @@
-//! The keywords of other drivers: which are ignored, and which are refused.
+//! Decides which keywords of other drivers are ignored, and which are refused.
 //!
-//! Invariant: no keyword is ignored that would make TLS stricter or choose another server.
+//! Invariant: a keyword that would make TLS stricter or choose another server is never ignored.
 
 use postrider_core::{Error, Result};
 use postrider_settings::{parse_switch, suggest};
+use postrider_transport::connection_string::url_error;
 
 use crate::connection_string::fold_keyword;
 
@@ -11,7 +12,8 @@ const KNOWN: &str = "Server, Database, User ID, Password, Encrypt, TrustServerCe
     HostNameInCertificate, Connect Timeout, Command Timeout, Application Name, Workstation ID, \
     Packet Size";
 
-/// Folded keywords that have no effect here, separated by spaces.
+/// The keywords that have no effect here, separated by spaces, in the form that `fold_keyword`
+/// returns.
 const WITHOUT_EFFECT: [&str; 5] = [
     // ADO.NET
     "asynchronousprocessing columnencryptionsetting connectionlifetime connectionreset \
@@ -36,7 +38,8 @@ const WITHOUT_EFFECT: [&str; 5] = [
     "dialtimeout disableretry guidconversion log timezone vectortypesupport",
 ];
 
-/// Checks that a keyword can be ignored. `previous` is the folded keyword before it.
+/// Checks that a keyword can be ignored. `previous` is the keyword before it, in the form that
+/// `fold_keyword` returns.
 pub(crate) fn check_ignorable(keyword: &str, value: &str, previous: &str) -> Result<()> {
     let key = fold_keyword(keyword);
     if WITHOUT_EFFECT.iter().flat_map(|words| words.split(' ')).any(|word| word == key) {
@@ -70,7 +73,7 @@ pub(crate) fn check_ignorable(keyword: &str, value: &str, previous: &str) -> Res
         ("dsn" | "filedsn", _) => "names a data source of ODBC; write its Server and Database here",
         _ => return Err(refuse_unknown(keyword, previous)),
     };
-    Err(Error::permanent(format!("url: {keyword} {text}")))
+    Err(url_error(format!("{keyword} {text}")))
 }
 
 fn refuse_unknown(keyword: &str, previous: &str) -> Error {
@@ -81,8 +84,6 @@ fn refuse_unknown(keyword: &str, previous: &str) -> Error {
         _ => "that may be part of a password (use the setting `password`)",
     };
     let hint = suggest(keyword, KNOWN.split(", "));
-    Error::permanent(format!(
-        "url: the connection string has an unknown keyword {which}; remove it, or use one of \
-         {KNOWN}{hint}"
-    ))
+    url_error(format!("the connection string has an unknown keyword {which}"))
+        .with_remedy(format!("remove it, or use one of {KNOWN}{hint}"))
 }

@@ -1,4 +1,4 @@
-//! `kind = "sqlserver"`.
+//! The adapter for `kind = "sqlserver"` in the configuration file.
 //!
 //! Invariant: the connection string is never shown, because it may hold a password.
 
@@ -98,9 +98,9 @@ impl SourceAdapter for SqlServerKind {
     }
 
     fn prepare_removal(&self, _section: &Section) -> Result<Box<dyn Remover>> {
-        Err(Error::unsupported(
-            "Postrider can't remove its schema from SQL Server; stop the relays and drop the \
-             schema yourself (see Remove Postrider in docs/upgrade.md)",
+        Err(Error::unsupported("Postrider can't remove its schema from SQL Server").with_remedy(
+            "stop the relays and drop the schema yourself (see Remove Postrider in \
+             docs/upgrade.md)",
         ))
     }
 
@@ -115,7 +115,7 @@ impl SourceAdapter for SqlServerKind {
     }
 
     fn list_member_defaults(&self) -> &'static [(&'static str, i64)] {
-        // With one, a large read would hold up the renewal of leases.
+        // With a single connection, a large read would delay the renewal of leases.
         &[("connections", 2)]
     }
 
@@ -139,7 +139,7 @@ impl SourceAdapter for SqlServerKind {
         _: &GroupName,
         list: &mut Checklist,
     ) -> Result<()> {
-        // Opening has connected and logged in.
+        // The source is open, so connecting and logging in have succeeded.
         list.finish(Step::Connect, &Outcome::Passed);
         Ok(())
     }

@@ -1,7 +1,4 @@
-//! Moving, counting and finding the events that wait for their time.
-//!
-//! What lives here: the relay's calls. What does not: their order and locks (`move_due` in
-//! `migrations/`), appending and cancelling (`append.rs`).
+//! Moves, counts and finds the events that wait for a later time.
 
 use async_trait::async_trait;
 use postrider_core::store::{RowDecoder, to_duration, to_timestamp};

@@ -1,8 +1,7 @@
-//! Leases and the list of live relays, in the database's time.
+//! Stores leases and the list of live relays, using the database's clock.
 //!
-//! What lives here: the store's methods on `[lease]` and `[relay]`. What does not: granting and the
-//! fence, which are procedures (`migrations/0002_relay.sql`); when to renew.
-//! Invariant: each acquisition raises the epoch; only the newest epoch, unreleased, may write.
+//! Invariant: each acquisition raises the epoch. Only the holder of the newest epoch may write,
+//! until it releases the lease.
 
 use std::time::Duration;
 
@@ -127,10 +126,8 @@ impl Leases for SqlServerStore {
         let row = self.read_row(action, sql::LEASE_ACQUIRE, &params).await?;
         if let Some(epoch) = get_optional_number(&row, 0, "epoch")? {
             let epoch = Epoch::new(epoch.unsigned_abs());
-            let group = group.clone();
-            let partition = partition.clone();
-            let relay = relay.clone();
-            return Ok(Acquired::Held(HeldLease::granted(group, partition, relay, epoch)));
+            let lease = HeldLease::granted(group.clone(), partition.clone(), relay.clone(), epoch);
+            return Ok(Acquired::Held(lease));
         }
         let holder =
             get_optional_text(&row, 1, "holder")?.ok_or_else(|| short_answer_error(action))?;

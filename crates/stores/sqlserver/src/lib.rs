@@ -1,9 +1,8 @@
-//! Outbox, feed and everything a relay keeps, in Microsoft SQL Server and Azure SQL.
+//! Outbox, feed and everything a relay keeps, in Microsoft SQL Server and Azure SQL. This crate
+//! calls the procedures in `migrations/`, which docs/design/sqlserver.md describes.
 //!
-//! What lives here: the client's half of the store, on top of the procedures in `migrations/`. What
-//! does not: sinks and the relay, and what the procedures promise (docs/design/sqlserver.md).
-//! Invariant: an event gets its place in the feed when it is first read, after its transaction has
-//! committed and under the lock of its partition: nothing committed is skipped.
+//! Invariant: an event gets its position when it is first read, after its transaction has committed
+//! and under the lock of its partition. So no committed event is skipped.
 
 mod address;
 mod advice;
@@ -63,7 +62,7 @@ pub use tokens::AccessTokens;
 use connections::{Connections, Param, ResultSets};
 use names::SchemaName;
 
-/// The driver's client, as the store connects it: over TCP, on Tokio.
+/// The driver's client type for the store's connections, which use TCP on Tokio.
 pub type SqlServerClient = connections::Session;
 
 /// The outbox of one schema. Cloning shares its connections.
@@ -77,7 +76,8 @@ struct Inner {
     names: SchemaName,
     identity: String,
     page_size: page_size::PageSize,
-    /// Keeps the partitions from each fetching a large event at the same moment.
+    /// Held while a large event is fetched, so that the partitions do not all fetch one at the same
+    /// moment.
     large_read: tokio::sync::Mutex<()>,
     new_events: Notify,
 }
@@ -97,7 +97,7 @@ impl SqlServerStore {
     /// or a refused login; `Transient` when the server can't be reached.
     #[inline(never)]
     pub fn open(options: SqlServerConfig) -> BoxFuture<'static, Result<Self>> {
-        // Boxed, so that it is compiled here and not in each caller.
+        // The future is boxed, so that its code is compiled in this crate and not in each caller.
         Box::pin(async move {
             options.check()?;
             let connections = Connections::new(&options)?;
@@ -135,8 +135,8 @@ impl SqlServerStore {
     /// this process's readers. Use it to save a business row with its event.
     ///
     /// # Errors
-    /// Those of `work`, and the store's own. An error of the server rolls the transaction back. If
-    /// `work` ignores it, nothing is saved, and the result is `Permanent`.
+    /// The errors of `work`, and the store's own. An error of the server rolls the transaction
+    /// back. If `work` ignores such an error, nothing is saved, and the result is `Permanent`.
     ///
     /// # Cancellation
     /// A dropped call is rolled back, unless the commit was under way.

@@ -1,9 +1,7 @@
-//! Creating and upgrading the tables.
+//! Creates and upgrades the tables with the scripts in `migrations/`.
 //!
-//! What lives here: the embedded scripts, cut into batches, and when they run. What does not: the
-//! SQL itself, which stands in `migrations/`.
-//! Invariant: the scripts can be run again at any time; several processes that do so at once wait
-//! for each other; tables of a newer version are never migrated.
+//! Invariant: the scripts can be run again at any time, and processes that run them at once wait
+//! for each other. Tables of a newer version are never migrated.
 
 use postrider_core::store::{check_compatible, check_current};
 use postrider_core::{Error, Result, SchemaOnOpen};
@@ -16,8 +14,9 @@ use crate::names::SchemaName;
 use crate::row::{get_number, get_uuid};
 use crate::sql;
 
-/// In order: feeds on any table, what a relay needs, what applications call, readers' cursors,
-/// and today's appends. Each has the version that last changed it.
+/// The scripts in the order in which they run, each with the schema version that last changed it.
+/// They create feeds on any table, the relay's tables, the procedures for applications, readers'
+/// cursors, and the current procedures for appending.
 const SCRIPTS: [(i64, &str); 5] = [
     (5, include_str!("../migrations/0001_changefeed.sql")),
     (5, include_str!("../migrations/0002_relay.sql")),
@@ -30,7 +29,7 @@ const SCRIPTS: [(i64, &str); 5] = [
 pub const SCHEMA_VERSION: i64 = 8;
 /// The last version whose writers insert into the outbox themselves.
 const LAST_WITH_INSERTS: i64 = 2;
-/// The last version whose scripts need help on Babelfish.
+/// Scripts up to this version run on Babelfish only after `sql/prepare_babelfish.sql`.
 const LAST_WITHOUT_BABELFISH: i64 = 6;
 
 /// Returns all SQL that [`SqlServerStore::open`](crate::SqlServerStore::open) runs on a new
@@ -93,11 +92,9 @@ fn decode_version(sets: &ResultSets) -> Result<i64> {
     let row =
         sets.last().and_then(|set| set.first()).ok_or_else(|| short_answer_error(READ_VERSION))?;
     let found = get_number(row, 0, "version")?;
-    if found <= SCHEMA_VERSION {
-        return Ok(found);
+    if found > SCHEMA_VERSION {
+        check_compatible(found, get_number(row, 1, "compatible_from")?, SCHEMA_VERSION)?;
     }
-    let oldest = get_number(row, 1, "compatible_from")?;
-    check_compatible(found, oldest, SCHEMA_VERSION)?;
     Ok(found)
 }
 
@@ -148,10 +145,8 @@ pub(crate) async fn open(
         return Ok(id);
     }
     if !can_migrate {
-        return Err(Error::permanent(
-            "the outbox has no partitions yet; run `postrider init`, or call the procedure \
-             create_partitions once",
-        ));
+        return Err(Error::permanent("the outbox has no partitions yet")
+            .with_remedy("run `postrider init`, or call the procedure create_partitions once"));
     }
     let partitions = i32::try_from(options.partitions).unwrap_or(i32::MAX);
     let params: [Param<'_>; 1] = [&partitions];

@@ -1,8 +1,8 @@
 //! Puts the configured schema name into SQL texts.
 //!
-//! What lives here: putting the schema's name into a text. What does not: the texts (`sql.rs`).
-//! Invariant: every text names the schema as `[changefeed]`, with its brackets, so that a person
-//! who reads or runs it needs a search and replace alone; it is quoted as SQL Server does.
+//! Invariant: every SQL file names the schema as `[changefeed]`, with the brackets, so that a
+//! person can adapt the file with one search and replace. The configured name is quoted by SQL
+//! Server's rules.
 
 use std::borrow::Cow;
 
@@ -37,9 +37,9 @@ impl SchemaName {
 pub(crate) fn check_no_trailing_space(what: &str, name: &str) -> Result<()> {
     if name.ends_with(' ') {
         Err(Error::permanent(format!(
-            "{what} {name:?} ends with a space, which SQL Server ignores in comparisons; remove \
-             the space"
-        )))
+            "{what} {name:?} ends with a space, which SQL Server ignores in comparisons"
+        ))
+        .with_remedy("remove the space"))
     } else {
         Ok(())
     }

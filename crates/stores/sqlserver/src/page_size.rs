@@ -1,6 +1,5 @@
-//! How many events the next page of the feed asks for.
+//! Adapts the number of events in a page of the feed to the size of their payloads.
 //!
-//! What lives here: adapting that number to the size of payloads. What does not: reading.
 //! Invariant: a page asks for at least one event and at most `MAX_RECORDS`.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,7 +9,7 @@ use postrider_core::BatchLimit;
 /// The most events in one page. The server buffers a page before it sends any of it.
 const MAX_RECORDS: usize = 1_000;
 
-/// Least events in one page that is cut by its bytes.
+/// The page size never shrinks below this number of events, however large the payloads are.
 const MIN_RECORDS: usize = 8;
 
 /// How many events the next page asks for: fewer while payloads are large.

@@ -1,9 +1,7 @@
-//! Retention: deleting events that every consumer has passed, and expired documents.
+//! Deletes the events that every consumer has passed, and expired documents.
 //!
-//! What lives here: one batch of pruning. What does not: when to prune; the statements, which say
-//! what pins what (`sql/retention_prune.sql`).
-//! Invariant: the slowest consumer's checkpoint bounds everything, judged in the transaction that
-//! deletes; one that has none in a partition yet pins all of it.
+//! Invariant: no event beyond the slowest consumer's checkpoint is deleted, as checked in the
+//! deleting transaction. A consumer without a checkpoint in a partition keeps that whole partition.
 
 use async_trait::async_trait;
 use postrider_core::store::{LeaseKey, to_i64};
@@ -24,7 +22,8 @@ impl Retention for SqlServerStore {
             self.run("remove expired documents", sql::DOCUMENT_EXPIRE, &params).await?;
         }
         let fence = lease.map(LeaseKey::from_lease);
-        // The driver sends a null text as one of no type, which not every engine takes.
+        // Empty strings stand for "no lease". The driver sends a null string without a type, which
+        // some engines refuse.
         let group = fence.as_ref().map_or("", |fence| fence.group);
         let partition = fence.as_ref().map_or("", |fence| fence.partition);
         let holder = fence.as_ref().map_or("", |fence| fence.holder);
@@ -45,5 +44,6 @@ impl Retention for SqlServerStore {
     }
 }
 
-/// Fifty years. Longer retention means for ever, and would go below SQL Server's earliest date.
+/// The longest retention that is sent to the server: fifty years. A much longer time would reach
+/// before SQL Server's earliest date.
 const MAX_KEEP_MS: i64 = 50 * 366 * 86_400_000;

@@ -1,8 +1,6 @@
-//! The columns of an answer.
+//! Reads the columns of a row as the types that they should have.
 //!
-//! What lives here: reading a value as the type that its column should have. What does not: the
-//! decoder of events, which all SQL stores share.
-//! Invariant: a value of another type is `Corrupt`, never a panic.
+//! Invariant: a value of another type gives `Corrupt`, never a panic.
 
 use postrider_core::store::{Cells, to_i64};
 use postrider_core::{Error, Position, Result, Timestamp};
@@ -15,9 +13,8 @@ pub(crate) fn to_ms(time: Timestamp) -> i64 {
 }
 
 fn column_error(what: &'static str, wanted: &str) -> Error {
-    Error::corrupt(format!(
-        "the column {what} does not hold a valid {wanted}; check which program wrote the row"
-    ))
+    Error::corrupt(format!("the column {what} does not hold a valid {wanted}"))
+        .with_remedy("check which program wrote the row")
 }
 
 fn get_cell<'a>(row: &'a Row, at: usize, what: &'static str) -> Result<&'a ColumnData<'static>> {
@@ -35,13 +32,11 @@ pub(crate) fn get_optional_number(row: &Row, at: usize, what: &'static str) -> R
         ColumnData::I16(number) => number.map(i64::from),
         ColumnData::U8(number) => number.map(i64::from),
         ColumnData::Bit(on) => on.map(i64::from),
-        // A sum of whole numbers is one on some engines.
-        ColumnData::Numeric(number) => match number {
-            Some(number) => {
-                Some(i64::try_from(number.int_part()).map_err(|_| column_error(what, "count"))?)
-            }
-            None => None,
-        },
+        // Some engines return the sum of integers as `numeric`.
+        ColumnData::Numeric(number) => {
+            let whole = number.map(|number| i64::try_from(number.int_part()));
+            whole.transpose().map_err(|_| column_error(what, "count"))?
+        }
         _ => return Err(column_error(what, "whole number")),
     })
 }
@@ -102,7 +97,7 @@ pub(crate) fn get_uuid(row: &Row, at: usize, what: &'static str) -> Result<Uuid>
     }
 }
 
-/// A row as the shared decoder reads it.
+/// Lets the `RowDecoder` that all SQL stores share read a row of this driver.
 pub(crate) struct RowCells<'a>(pub(crate) &'a Row);
 
 impl Cells for RowCells<'_> {

@@ -1,15 +1,14 @@
-//! Every text that the client sends, one file each in `sql/`.
+//! Embeds the statements that the store sends, one file each in `sql/`.
 //!
-//! What lives here: the list. What does not: the tables and procedures, which stand in
-//! `migrations/`.
-//! Invariant: nothing else in this crate is SQL, so that a check of these files is one of all that
-//! is sent; the files name the schema as `[changefeed]` (`names.rs`).
+//! Invariant: all other SQL is for installing or removing a schema, so tests that check these files
+//! cover everything that a relay or an append sends. The files name the schema as `[changefeed]`
+//! (`names.rs`).
 
 macro_rules! texts {
     ($($name:ident = $file:literal;)*) => {
         $(pub(crate) const $name: &str = include_str!(concat!("sql/", $file, ".sql"));)*
 
-        /// All of them, with their names.
+        /// Every statement with its file's name.
         #[cfg(test)]
         pub(crate) const ALL: &[(&str, &str)] = &[$(($file, $name)),*];
     };
@@ -82,7 +81,8 @@ texts! {
 mod tests {
     use super::*;
 
-    /// The files of a folder are what the parser checks; the list is what is sent.
+    /// The parser's tests check the files in the folder, whereas the store sends the files in the
+    /// list. So both must be the same.
     #[test]
     fn every_file_is_in_the_list_and_says_what_it_locks() {
         let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/src/sql");

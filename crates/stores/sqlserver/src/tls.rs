@@ -65,7 +65,8 @@ pub(crate) async fn encrypt(
     let config = Arc::new(config);
     let mut session = ClientConnection::new(Arc::clone(&config), name.clone())?;
     run_handshake(&mut socket, &mut session).await?;
-    // From here on TLS records travel bare. The connector takes over the finished session.
+    // After the handshake, TLS records are no longer wrapped in TDS packets. The connector takes
+    // over the finished session.
     let stream =
         TlsConnector::from(config).connect_with(name, socket, |new| *new = session).await?;
     Ok(Box::new(ReplayPrelogin { answer, stream }))
@@ -131,7 +132,7 @@ async fn write_message(socket: &mut TcpStream, message: &[u8]) -> io::Result<()>
     Ok(())
 }
 
-/// Returns a packet with its header, so at least `HEADER_BYTES`.
+/// Reads one packet. The result includes the header, so it has at least `HEADER_BYTES` bytes.
 async fn read_packet(socket: &mut TcpStream) -> io::Result<Vec<u8>> {
     let mut packet = vec![0; HEADER_BYTES];
     socket.read_exact(&mut packet).await?;
@@ -144,7 +145,8 @@ fn encode_length(bytes: usize) -> [u8; 2] {
     u16::try_from(bytes).expect("nothing is longer than a packet").to_be_bytes()
 }
 
-/// Drops the driver's own prelogin and gives it the answer to ours. Passes on everything after.
+/// A stream that discards the driver's prelogin message, and replays the server's answer to the
+/// prelogin that `encrypt` sent. All later bytes pass through unchanged.
 #[derive(Debug)]
 struct ReplayPrelogin {
     /// The part of the answer that the driver has not read yet.

@@ -1,6 +1,5 @@
-//! Access tokens in place of a password.
+//! The trait that supplies access tokens in place of a password.
 //!
-//! What lives here: the trait that supplies them. What does not: fetching them (`entra.rs`).
 //! Invariant: a token is only ever held as a `Secret`.
 
 use async_trait::async_trait;
@@ -12,7 +11,7 @@ pub trait AccessTokens: Send + Sync + std::fmt::Debug {
     /// Returns a token for `https://database.windows.net/`.
     ///
     /// # Errors
-    /// `Transient` if the directory can't be reached, `Permanent` if it refuses.
+    /// `Transient` if Entra ID can't be reached, `Permanent` if it refuses to issue a token.
     async fn token(&self) -> Result<Secret>;
 
     /// Is called when the server has refused a login, so that a cache can drop its token.

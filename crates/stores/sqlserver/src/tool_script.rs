@@ -1,6 +1,7 @@
-//! The scripts for the application's own migration tool.
+//! Builds the scripts that an application runs with its own migration tool.
 //!
-//! Invariant: their transactions nest in the tool's, so they commit nothing of it.
+//! Invariant: the scripts' transactions nest inside the tool's transaction, so they never commit
+//! the tool's work.
 
 use postrider_adapter::Migration;
 use postrider_core::Result;
@@ -24,16 +25,18 @@ if @options & 16384 = 0
 go
 ";
 
-/// These cannot be restored: `rowcount` cannot be read, and the parser applies `quoted_identifier`
-/// whatever the condition is. In dynamic SQL they end with the call.
+/// The session options that a script cannot restore: `rowcount` cannot be read, and the parser
+/// applies `set quoted_identifier` even inside an `if`. So they are set only in dynamic SQL, where
+/// they end with the call.
 const SCOPED_OPTIONS: [&str; 2] = ["set quoted_identifier on;", "set rowcount 0;"];
 
 /// The lines that must act on the session itself.
 const SESSION_LINES: [&str; 5] =
     ["go", "set ansi_nulls on;", "set xact_abort on;", "begin transaction;", "commit transaction;"];
 
-/// Turns all other statements into dynamic SQL under [`SCOPED_OPTIONS`]. There are two levels,
-/// because `create procedure` must begin its batch.
+/// Wraps all statements except [`SESSION_LINES`] in dynamic SQL that runs under [`SCOPED_OPTIONS`].
+/// The dynamic SQL has two levels, because `create procedure` must be the first statement of its
+/// batch.
 fn scope_options(script: &str) -> String {
     let options = SCOPED_OPTIONS.join(" ");
     let lines = Vec::from_iter(script.lines().filter(|line| !SCOPED_OPTIONS.contains(line)));

@@ -1,16 +1,16 @@
-//! How much a server may send in return for the client's requests.
+//! Limits how much a server may send in return for the client's requests.
 //!
-//! What lives here: the count. What does not: what each frame costs, which its protocol decides.
-//! Invariant: a flood of well-formed frames ends the connection, so it can neither fill a client
-//! library's queues nor keep a processor busy.
+//! Invariant: a flood of well-formed frames ends the connection, so the flood can neither fill a
+//! client library's queues nor keep a processor busy.
 
 use crate::scanner::Violation;
 
 /// What a server may send without any request, in bytes.
 const INITIAL_BYTES: usize = 256 << 10;
-/// Bytes of answers for each byte of requests. An error's text can be longer than a small event.
+/// The bytes that a server may send for each byte of requests. An error's text can be longer than
+/// the small event that it refuses.
 const ANSWER_RATIO: usize = 8;
-/// The most that a server can save up, in bytes: more than the answers to all events in flight.
+/// The upper limit of the allowance, in bytes. It exceeds the answers to all events in flight.
 const MAX_BYTES: usize = 16 << 20;
 
 /// The bytes that a server may still send: 256 KiB at first, and never more than 16 MiB.
@@ -24,7 +24,7 @@ impl Default for Allowance {
 }
 
 impl Allowance {
-    /// Allows eight bytes more for each of the `bytes` that the client sent.
+    /// Adds eight bytes to the allowance for each of the `bytes` that the client sent.
     pub fn record_sent(&mut self, bytes: usize) {
         self.0 = self.0.saturating_add(bytes.saturating_mul(ANSWER_RATIO)).min(MAX_BYTES);
     }
@@ -32,7 +32,7 @@ impl Allowance {
     /// Counts `bytes` that the server sent.
     ///
     /// # Errors
-    /// If fewer are left.
+    /// If the allowance is smaller than `bytes`.
     pub fn spend(&mut self, bytes: usize) -> Result<(), Violation> {
         self.0 = self.0.checked_sub(bytes).ok_or("far more data than the client asked for")?;
         Ok(())

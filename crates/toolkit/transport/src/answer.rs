@@ -1,8 +1,6 @@
-//! How much a database may send in answer to one statement.
+//! Limits how much a database may send in answer to one statement.
 //!
-//! What lives here: the limit, and how a call lifts it. What does not: counting, which each
-//! database's scanner does.
-//! Invariant: a call is bounded unless its caller says otherwise.
+//! Invariant: the answers to a call are bounded unless its caller lifts the limit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -18,19 +16,20 @@ tokio::task_local! {
     static CURRENT: AnswerSize;
 }
 
-/// What a call expects from the database.
+/// How large an answer a call expects from the database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AnswerSize {
     /// At most [`MAX_ANSWER_BYTES`] in all.
     Bounded,
-    /// Any number of rows of at most that size. The caller does not collect them.
+    /// Any number of rows, each of at most [`MAX_ANSWER_BYTES`]. The caller does not collect the
+    /// rows.
     Streamed,
-    /// Anything: the application chose the statement or the size of the page.
+    /// No limit, because the application chose the statement or the size of the page.
     Unbounded,
 }
 
 impl AnswerSize {
-    /// Returns the size for a page that is cut after `bytes`.
+    /// Returns the size of the answer for a page that holds about `bytes` of events.
     pub fn for_page(bytes: usize) -> Self {
         if bytes <= MAX_PAGE_BYTES { Self::Bounded } else { Self::Unbounded }
     }

@@ -1,6 +1,5 @@
 //! The TLS settings that all network adapters share.
 //!
-//! What lives here: the keys and their check. What does not: reading the files (`tls.rs`).
 //! Invariant: by default only the system's authorities are trusted, and plain text stays on this
 //! host.
 
@@ -35,9 +34,10 @@ impl TlsConfig {
     pub fn check(&self) -> Result<()> {
         if self.client_certificate_file.is_some() != self.client_key_file.is_some() {
             return Err(Error::permanent(
-                "client_certificate_file and client_key_file must be used together; set both or \
-                 neither",
-            ));
+                "client_certificate_file and client_key_file must be used together",
+            )
+            .with_remedy("set both or neither")
+            .with_key("client_certificate_file"));
         }
         Ok(())
     }

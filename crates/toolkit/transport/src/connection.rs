@@ -1,9 +1,7 @@
-//! One connection that many calls share, opened again when it is lost.
+//! Shares one connection among many calls, and opens it again when it is lost.
 //!
-//! What lives here: who opens it, and what the others get meanwhile. What does not: how it is
-//! opened, and backoff, which is the relay's.
-//! Invariant: one caller connects at a time. All who waited for a failed attempt get its error, so
-//! a dead server costs them one timeout together.
+//! Invariant: one caller connects at a time. All callers who waited for a failed attempt get its
+//! error, so a dead server costs them one timeout together.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,11 +45,11 @@ impl<C> SharedConnection<C> {
         self.get_if(|_| true, open).await
     }
 
-    /// Like [`get`](Self::get), but also replaces a connection that `is_suitable` refuses. If that
-    /// fails, other callers keep the old one.
+    /// Like [`get`](Self::get), but also replaces a connection that `is_suitable` refuses. If
+    /// connecting fails, other callers keep using the old connection.
     ///
     /// # Errors
-    /// Those of [`get`](Self::get).
+    /// The same as [`get`](Self::get).
     pub async fn get_if<F: Future<Output = Result<C>>>(
         &self,
         is_suitable: fn(&C) -> bool,
@@ -67,7 +65,8 @@ impl<C> SharedConnection<C> {
             (_, Some((at, error))) if *at >= requested_at => return Err(error.clone()),
             _ => {}
         }
-        // Boxed: connecting is rare, and its large future would be part of every call's.
+        // The future is boxed because it is large. Otherwise it would enlarge the future of every
+        // call, although few calls connect.
         let opened = Box::pin(open()).await.map(Arc::new);
         *state = match &opened {
             Ok(new) => State { current: Some(Arc::clone(new)), failure: None },

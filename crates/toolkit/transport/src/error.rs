@@ -1,4 +1,4 @@
-//! Names the causes that every connection shares: its host's name, the network, and TLS.
+//! Gives codes to the failures that every connection shares: name resolution, network and TLS.
 
 use std::error::Error as StdError;
 use std::io::{self, ErrorKind};
@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use postrider_core::{Code, Error, codes};
 use rustls::CertificateError;
 
-/// Returns the code of the first cause in a driver's error that has one.
+/// Walks through a driver's error and its causes, and returns the first code that fits.
 pub fn find_code(error: &(dyn StdError + 'static)) -> Option<&'static Code> {
     list_causes(error).find_map(|layer| {
         let own = layer.downcast_ref().and_then(Error::code);
@@ -20,7 +20,8 @@ pub fn network_error(action: &str, cause: impl StdError + Send + Sync + 'static)
     Error::transient(action.to_owned()).with_code(find_code(&cause)).with_source(cause)
 }
 
-/// Returns an error and its causes, also those that an `io::Error` leaves out of `source`.
+/// Iterates over an error and its causes. This includes the error inside an `io::Error`, which
+/// `source` skips.
 pub fn list_causes<'a>(
     error: &'a (dyn StdError + 'static),
 ) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {

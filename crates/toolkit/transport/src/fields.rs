@@ -1,11 +1,10 @@
 //! Takes fields from the front of a frame, for scanners of binary protocols.
 //!
-//! What lives here: bytes, big-endian numbers, and bytes behind a length. What does not: types.
 //! Invariant: nothing is allocated, and nothing is read beyond the input's end.
 
 use crate::scanner::Violation;
 
-/// Takes `bytes` bytes.
+/// Removes the first `bytes` bytes from `input`, and returns them.
 ///
 /// # Errors
 /// If the input is shorter.

@@ -1,7 +1,5 @@
 //! A stream that checks incoming bytes before a client library reads them.
 //!
-//! What lives here: calling a protocol's scanner, and the limit of bytes before login. What does
-//! not: the scanners, which live beside their adapters, and timeouts.
 //! Invariant: the library gets no byte of a refused read, and every later read fails too.
 
 use std::pin::Pin;
@@ -18,7 +16,8 @@ use crate::scanner::{Scanner, Violation};
 /// The most bytes that a server may send until the login is complete. Real logins take a few KiB.
 pub const MAX_LOGIN_BYTES: usize = 256 << 10;
 
-/// Wraps a connection, above TLS if there is any. A refused read fails with `ErrorKind::Other`.
+/// Checks the bytes that a connection receives, after TLS has decrypted them. A refused read fails
+/// with `ErrorKind::Other`.
 pub struct Filter<Io> {
     stream: Io,
     scanner: Box<dyn Scanner>,
@@ -26,7 +25,7 @@ pub struct Filter<Io> {
     handle: FilterHandle,
 }
 
-/// Reaches a [`Filter`] that a client library owns.
+/// Gives access to a [`Filter`] after a client library has taken ownership of the filter.
 #[derive(Debug, Clone)]
 pub struct FilterHandle(Arc<State>);
 

@@ -1,8 +1,5 @@
 //! How stores and sinks reach a server: TLS, tokens, sockets and shared connections.
 //!
-//! What lives here: the TLS settings and their meaning, the rule for plain text, a socket that can
-//! be cut, a filter for incoming bytes, a connection that many calls share, and the outcomes of
-//! such a call. What does not: any broker's or database's protocol.
 //! Invariant: a TLS setting means the same in every adapter, because only this crate interprets it.
 
 mod allowance;

@@ -1,8 +1,6 @@
-//! What is known about a connection that a background task drives.
+//! Tracks the state of a connection that a background task drives: up, retired or down.
 //!
-//! What lives here: whether it is up, retired or down, and when the server last answered. What
-//! does not: how that task learns that.
-//! Invariant: the state only gets worse; a connection that is not up never is again.
+//! Invariant: a connection that is retired or down never comes up again.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -32,12 +30,12 @@ impl Liveness {
         !self.retired.is_cancelled()
     }
 
-    /// Stops new events. Those in flight may still be answered.
+    /// Marks the connection as closed to new events. Events in flight may still be answered.
     pub fn retire(&self) {
         self.retired.cancel();
     }
 
-    /// Records that the connection is gone, and wakes all who wait for that.
+    /// Records that the connection is gone, and wakes the callers of `wait_until_down`.
     pub fn mark_down(&self) {
         self.down.cancel();
     }

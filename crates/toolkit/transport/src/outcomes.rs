@@ -1,7 +1,5 @@
 //! Builds the result of `Sink::publish`: an outcome for each record.
 //!
-//! What lives here: the steps that all brokers' sinks take alike. What does not: what a broker's
-//! answer means.
 //! Invariant: after a record that was not delivered, the later records of its key are held back.
 
 use std::collections::HashSet;
@@ -21,7 +19,8 @@ pub fn fail_call(records: &[Record], error: &Error) -> Vec<Outcome> {
         .collect()
 }
 
-/// Splits the records' indexes: those whose key occurs once, and a list for each other key.
+/// Groups the records' indexes by key. Returns the indexes of all keys that occur once, and a list
+/// of indexes for each key that occurs more often.
 pub fn split_singles(records: &[Record]) -> (Vec<usize>, Vec<Vec<usize>>) {
     let mut keys = HashSet::with_capacity_and_hasher(records.len(), ahash::RandomState::new());
     if records.iter().all(|record| keys.insert(record.event.key())) {
@@ -40,7 +39,8 @@ pub fn sort_outcomes(mut settled: Vec<Settled>) -> Vec<Outcome> {
 
 /// Sends one key's records one after the other, until one is not delivered or `until` has passed.
 ///
-/// `send` gets a record's index and whether it is the key's first. The first is always tried.
+/// `send` gets a record's index, and whether that record is the key's first. The first record is
+/// sent even after `until`.
 pub async fn send_in_turn<F: Future<Output = Outcome>>(
     indexes: Vec<usize>,
     until: Instant,

@@ -1,7 +1,5 @@
-//! The rule for connections without TLS.
+//! Decides which hosts may be reached without TLS.
 //!
-//! What lives here: which hosts count as loopback, and the one check. What does not: how an
-//! adapter's address asks for TLS.
 //! Invariant: plain text leaves this host only with `allow_plain = true`.
 
 use std::net::IpAddr;
@@ -11,7 +9,7 @@ use postrider_core::{Error, Result, codes};
 /// Checks that a connection without TLS may go to `host`.
 ///
 /// `subject` names the setting that holds the host, and `remedy` says how to turn TLS on. The error
-/// leaves the host out, because it may be part of a badly quoted password.
+/// leaves the host out, because the host may be part of a badly quoted password.
 ///
 /// # Errors
 /// `Permanent` unless the host [is loopback](is_loopback) or `allow_plain` is set.
@@ -19,11 +17,9 @@ pub fn check_plain_text(subject: &str, host: &str, allow_plain: bool, remedy: &s
     if allow_plain || is_loopback(host) {
         return Ok(());
     }
-    Err(Error::permanent(format!(
-        "{subject}: plain text (no TLS) to another host is not allowed; {remedy}, or set \
-         allow_plain = true"
-    ))
-    .with_code(codes::CONFIG_PLAIN_TEXT))
+    Err(Error::permanent(format!("{subject}: plain text (no TLS) to another host is not allowed"))
+        .with_remedy(format!("{remedy}, or set allow_plain = true"))
+        .with_code(codes::CONFIG_PLAIN_TEXT))
 }
 
 /// Returns whether `host` is `localhost` or a loopback address, with or without brackets.

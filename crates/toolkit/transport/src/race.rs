@@ -1,8 +1,7 @@
 //! Tries several servers or addresses, each with a head start on the next.
 //!
-//! What lives here: when each attempt starts. What does not: their order and their time limits.
-//! Invariant: a silent server delays the next one by the head start at most, and a slow one keeps
-//! its whole time limit.
+//! Invariant: a silent server delays the next attempt by the head start at most, and a slow server
+//! keeps its whole timeout.
 
 use std::time::Duration;
 
@@ -10,14 +9,15 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
 
-/// How long a server of a list is tried alone. A healthy one completes TLS and the login sooner.
+/// How long one server of a list is tried before the next attempt starts beside it. A healthy
+/// server completes TLS and the login in less time.
 pub const SERVER_HEAD_START: Duration = Duration::from_secs(1);
 
-/// Returns the first success, and drops the other attempts. The next attempt starts when one
-/// fails, or after `head_start`.
+/// Returns the first success, and drops the other attempts. The next attempt starts when an earlier
+/// attempt fails, or after `head_start`.
 ///
 /// # Errors
-/// Those of all attempts, in the order of `attempts`.
+/// If all attempts fail, their errors in the order of `attempts`.
 pub async fn race_attempts<T, E, F>(attempts: Vec<F>, head_start: Duration) -> Result<T, Vec<E>>
 where
     F: Future<Output = Result<T, E>>,

@@ -1,9 +1,8 @@
-//! Follows `file:` secrets and certificate files that are replaced while the process runs.
+//! Reloads `file:` secrets and certificate files that are replaced while the process runs. Open
+//! connections keep the login that they were made with.
 //!
-//! What lives here: noticing a change, and building the adapter's login again. What does not:
-//! reconnecting; open connections keep their login.
-//! Invariant: a new login passes the same checks as the first and names the same server.
-//! Otherwise the last good one stays in use.
+//! Invariant: a new login must pass the same checks as the first login and name the same server.
+//! Otherwise the last good login stays in use.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::PathBuf;
@@ -20,7 +19,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A login: what an adapter builds from secrets and certificate files in order to connect.
 pub trait Reload: Sized {
-    /// The settings that it is built from.
+    /// The settings that the login is built from.
     type Config;
     /// The adapter's name in the log.
     const ADAPTER: &'static str;
@@ -34,8 +33,9 @@ pub trait Reload: Sized {
     /// If a secret or a certificate cannot be used.
     fn build(config: &Self::Config) -> Result<Self>;
 
-    /// Returns whether both lead to the same server and database. A secret may be a whole URL,
-    /// and old and new connections are used side by side.
+    /// Returns whether both logins lead to the same server and database. A reloaded secret may be a
+    /// whole URL, and must not change the server, because old and new connections are used side by
+    /// side.
     fn has_same_address(&self, other: &Self) -> bool;
 }
 
@@ -53,7 +53,7 @@ struct State<T: Reload> {
     checked_at: Instant,
     /// A file has changed since `login` was built.
     is_stale: bool,
-    /// The problem that was logged last, while it lasts.
+    /// Why the last reload failed, if it did. The same problem is not logged twice in a row.
     problem: Option<Notice>,
 }
 
@@ -61,12 +61,13 @@ impl<T: Reload> Reloading<T> {
     /// Builds the first login. `tls` names the certificate files to follow.
     ///
     /// # Errors
-    /// Those of [`Reload::build`].
+    /// The errors of [`Reload::build`].
     pub fn new(config: T::Config, tls: &TlsConfig) -> Result<Self> {
         let files = [&tls.ca_file, &tls.client_certificate_file, &tls.client_key_file];
         let certificates: Vec<PathBuf> = files.into_iter().flatten().cloned().collect();
         let state = State {
-            // Before the build, so that a change during it is noticed later.
+            // The files are hashed before the build, so that a change during the build causes a
+            // reload later.
             certificates_hash: hash_files(&certificates),
             login: Arc::new(T::build(&config)?),
             config,
@@ -77,13 +78,14 @@ impl<T: Reload> Reloading<T> {
         Ok(Self { certificates, state: Box::new(Mutex::new(state)) })
     }
 
-    /// Reads the files and returns the login for a new connection: the same `Arc` until they
-    /// change.
+    /// Reads the files and returns the login for a new connection. The result is the same `Arc`
+    /// until a file changes.
     pub fn get(&self) -> Arc<T> {
         self.get_within(Duration::ZERO)
     }
 
-    /// Like [`get`](Self::get), but reads the files at most once a second. For each request.
+    /// Like [`get`](Self::get), but reads the files at most once a second, so it is cheap enough to
+    /// call for each request.
     pub fn get_recent(&self) -> Arc<T> {
         self.get_within(CHECK_INTERVAL)
     }
@@ -92,7 +94,9 @@ impl<T: Reload> Reloading<T> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.checked_at.elapsed() >= max_age {
             let problem = state.reload(&self.certificates).err().map(|error| error.to_notice());
-            if let Some(error) = problem.as_ref().filter(|_| problem != state.problem) {
+            if let Some(error) = &problem
+                && problem != state.problem
+            {
                 tracing::warn!(
                     event = "secret_reload_failed",
                     adapter = T::ADAPTER,
@@ -124,9 +128,8 @@ impl<T: Reload> State<T> {
         if self.is_stale {
             let login = T::build(&self.config)?;
             if !login.has_same_address(&self.login) {
-                return Err(Error::permanent(
-                    "the server's address has changed; restart the process to use the new address",
-                ));
+                return Err(Error::permanent("the server's address has changed")
+                    .with_remedy("restart the process to use the new address"));
             }
             self.login = Arc::new(login);
             self.is_stale = false;
@@ -140,8 +143,8 @@ impl<T: Reload> State<T> {
     }
 }
 
-/// Hashes the contents, because a copy may keep a file's time and size. Skips pipes, which can be
-/// read only once.
+/// Hashes the files' contents, because a replaced file may keep its modification time and size.
+/// Skips pipes, which can be read only once.
 fn hash_files(files: &[PathBuf]) -> u64 {
     let mut hasher = DefaultHasher::new();
     for file in files.iter().filter(|file| file.is_file()) {

@@ -1,15 +1,13 @@
-//! Checks of a server's bytes that run before a client library decodes them.
+//! Checks a server's bytes before a client library decodes them.
 //!
-//! What lives here: what a protocol's check must offer, and splitting bytes into frames. What does
-//! not: any protocol's rules, and I/O (`filter.rs`).
-//! Invariant: the verdict does not depend on how the bytes are split into reads.
+//! Invariant: the result does not depend on how the bytes are split into reads.
 
-/// What the server sent that is refused, as the end of the sentence "the server sent …".
+/// The reason for refusing a server's bytes. It completes the sentence "the server sent …".
 pub type Violation = &'static str;
 
-/// Follows the bytes that one connection receives.
+/// Checks the bytes that one connection receives, in their order.
 pub trait Scanner: Send + Sync + 'static {
-    /// Checks the next bytes. It is not called again after an error.
+    /// Checks the next bytes. After an error, this method is not called again.
     ///
     /// # Errors
     /// The limit or rule that the bytes break.
@@ -22,7 +20,7 @@ pub trait Scanner: Send + Sync + 'static {
 /// What to do with the bytes between a frame's head and the next frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrameBody {
-    /// Let this many bytes pass unseen.
+    /// Let this many bytes pass without a check.
     Skip(usize),
     /// Collect this many bytes for [`FrameRules::check_body`]. The rules must limit the number.
     Inspect(usize),
@@ -39,7 +37,8 @@ pub trait FrameRules: Send + Sync + 'static {
     /// The limit or rule that the frame breaks.
     fn check_head(&mut self, head: &[u8]) -> Result<FrameBody, Violation>;
 
-    /// Checks an inspected body. The library may have its start, but not yet its last byte.
+    /// Checks a body for which `check_head` returned `Inspect`. The client library may already have
+    /// the start of the body, but not its last byte.
     ///
     /// # Errors
     /// The limit or rule that the frame breaks.
@@ -56,14 +55,14 @@ pub struct FrameScanner<R> {
     rules: R,
     /// The current frame's head and inspected body, as far as they have arrived.
     frame: Vec<u8>,
-    /// `None` while the head is incomplete.
+    /// What to do with the current frame's body, or `None` while its head is incomplete.
     body: Option<FrameBody>,
     /// Bytes until the end of the head or body.
     missing: usize,
 }
 
 impl<R: FrameRules> FrameScanner<R> {
-    /// Starts before the first frame.
+    /// Creates a scanner that expects the start of a frame.
     pub fn new(rules: R) -> Self {
         const { assert!(R::HEAD_BYTES > 0) };
         Self { rules, frame: Vec::new(), body: None, missing: R::HEAD_BYTES }

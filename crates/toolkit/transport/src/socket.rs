@@ -1,9 +1,8 @@
-//! A socket that can be cut while a client library still uses it.
+//! A socket that can be cut (reset) while a client library still uses it.
 //!
-//! What lives here: the socket, TLS over it, and cutting it. What does not: why it is cut.
-//! Invariant: once `cut` has returned, nothing more of this connection leaves this host: neither
-//! what the library has queued nor what the kernel has not sent. Otherwise an abandoned event could
-//! arrive after newer events of its key.
+//! Invariant: once `cut` has returned, no more bytes of this connection leave this host, even if
+//! the library or the kernel has queued them. Otherwise an abandoned event could arrive after newer
+//! events of its key.
 
 use std::ops::Deref;
 use std::pin::Pin;
@@ -60,7 +59,8 @@ impl Shared {
         context: &mut Context<'_>,
         poll: impl FnOnce(Pin<&mut TcpStream>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        // Register first, so that a cut in between is not missed.
+        // Register the waker before polling, so that a cut right after the poll still wakes this
+        // task.
         waker.register(context.waker());
         let polled = match self.lock().as_mut() {
             Some(stream) => poll(Pin::new(stream), context),
@@ -93,7 +93,8 @@ impl Socket {
     /// drops what TLS has buffered.
     ///
     /// # Errors
-    /// The socket's, or `InvalidData` if the handshake fails or `host` is not a valid name.
+    /// The socket's I/O error, or `InvalidData` if the handshake fails or `host` is not a valid
+    /// name.
     pub async fn into_stream(
         self,
         tls: Option<Arc<ClientConfig>>,
@@ -107,9 +108,10 @@ impl Socket {
 }
 
 impl Cutter {
-    /// Resets the connection at once. Harmless if it has ended already.
+    /// Resets the connection at once. Does no harm if the connection has already ended.
     pub fn cut(&self) {
-        // First, so that whoever gets an error from the socket can see why.
+        // The token is cancelled before the socket is closed, so that a task that gets an error
+        // from the socket can see that the cut caused it.
         self.0.cut.cancel();
         if let Some(stream) = self.0.lock().take() {
             // This fails only on a socket that has ended, and then nothing is left to send.

@@ -1,8 +1,6 @@
-//! Opens a TCP connection to a host.
+//! Opens a TCP connection to a host. The caller sets the timeout.
 //!
-//! What lives here: the choice among a host's addresses, and words for the usual failures. What
-//! does not: timeouts, which the caller sets.
-//! Invariant: an address that never answers does not use up the time of the others.
+//! Invariant: an address that never answers does not use up the time of the other addresses.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -18,7 +16,7 @@ const HEAD_START: Duration = Duration::from_millis(250);
 /// Connects to the first address of `host` that answers, and turns Nagle's algorithm off.
 ///
 /// # Errors
-/// The resolver's, or that of the last address.
+/// The resolver's error or, if no address answers, the error of the last address.
 pub async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
     let stream = connect_to_any(lookup_host((host, port)).await?.collect()).await?;
     stream.set_nodelay(true)?;
@@ -28,7 +26,7 @@ pub async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
 /// Connects to the first of `addresses` that answers.
 ///
 /// # Errors
-/// That of the last address.
+/// If no address answers, the error of the last address.
 pub async fn connect_to_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let attempts: Vec<_> = addresses.into_iter().map(TcpStream::connect).collect();
     race_attempts(attempts, HEAD_START).await.map_err(|mut errors: Vec<io::Error>| {

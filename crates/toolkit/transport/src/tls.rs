@@ -1,7 +1,5 @@
 //! Turns a [`TlsConfig`] into what TLS libraries take.
 //!
-//! What lives here: the trusted authorities and the client's certificate. What does not: when the
-//! files are read (`reload.rs`).
 //! Invariant: with `ca_file`, the system's authorities count only if `system_roots` is set. No
 //! error repeats the content of a file.
 
@@ -29,15 +27,16 @@ const PEM_LINE_BYTES: usize = 48;
 /// What a client checks in the server's certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verify {
-    /// A trusted authority issued it for this host.
+    /// A trusted authority issued the certificate for this host.
     Full,
-    /// A trusted authority issued it for any host.
+    /// A trusted authority issued the certificate, for any host.
     Authority,
-    /// Nothing: anybody on the network can take the server's place.
+    /// No check: anybody on the network can impersonate the server.
     Nothing,
 }
 
-/// Returns whether the settings name a file. If not, a library's default TLS setup is right.
+/// Returns whether the settings name a certificate or key file. If they name none, a client
+/// library's default TLS setup can be used.
 pub fn has_files(config: &TlsConfig) -> bool {
     config.ca_file.is_some()
         || config.client_certificate_file.is_some()
@@ -92,17 +91,16 @@ fn load_roots(config: &TlsConfig) -> Result<Certificates> {
         roots = read_certificates("ca_file", file)?;
         if !roots.iter().all(is_valid) {
             let text = format!("ca_file: {} has a malformed certificate", file.display());
-            return Err(Error::permanent(text));
+            return Err(Error::permanent(text).with_key("ca_file"));
         }
     }
     if config.ca_file.is_none() || config.system_roots {
         roots.extend(rustls_native_certs::load_native_certs().certs.into_iter().filter(is_valid));
     }
     if roots.is_empty() {
-        return Err(Error::permanent(
-            "TLS: this system has no certificate authorities; install the package \
-             ca-certificates, or set ca_file",
-        ));
+        return Err(Error::permanent("TLS: this system has no certificate authorities")
+            .with_remedy("install the package ca-certificates, or set ca_file")
+            .with_key("ca_file"));
     }
     Ok(roots)
 }
@@ -120,14 +118,15 @@ fn read_identity(config: &TlsConfig) -> Result<Option<(Certificates, PrivateKeyD
     Ok(Some((chain, key)))
 }
 
-/// Pairs a certificate with its key. rustls would parse the certificate to compare them, and its
-/// parser refuses X.509 v1. Every version holds the public key in the same encoding.
+/// Pairs a certificate with its private key, and checks that they belong together. rustls's own
+/// check parses the certificate and refuses X.509 v1. So this function searches the certificate's
+/// bytes for the public key, which every version encodes in the same way.
 fn pair_with_key(chain: Certificates, key: PrivateKeyDer<'static>) -> Result<CertifiedKey> {
     let key = default_provider().key_provider.load_private_key(key).map_err(|cause| {
-        Error::permanent(
-            "client_key_file: this key is not supported; use an RSA, ECDSA or Ed25519 key",
-        )
-        .with_source(cause)
+        Error::permanent("client_key_file: this key is not supported")
+            .with_remedy("use an RSA, ECDSA or Ed25519 key")
+            .with_key("client_key_file")
+            .with_source(cause)
     })?;
     if let (Some(leaf), Some(public)) = (chain.first(), key.public_key())
         && !leaf.windows(public.len()).any(|part| part == public.as_ref())
@@ -135,12 +134,13 @@ fn pair_with_key(chain: Certificates, key: PrivateKeyDer<'static>) -> Result<Cer
         return Err(Error::permanent(
             "client_key_file: the key does not belong to the first certificate in \
              client_certificate_file",
-        ));
+        )
+        .with_key("client_key_file"));
     }
     Ok(CertifiedKey::new(chain, key))
 }
 
-fn read_certificates(key: &str, file: &Path) -> Result<Certificates> {
+fn read_certificates(key: &'static str, file: &Path) -> Result<Certificates> {
     let refuse = |cause| file_error(key, file, "a certificate", cause);
     let text = read_pem_file(file).map_err(pem::Error::Io).map_err(refuse)?;
     let found: Certificates =
@@ -151,12 +151,13 @@ fn read_certificates(key: &str, file: &Path) -> Result<Certificates> {
     Ok(found)
 }
 
-fn file_error(key: &str, file: &Path, wanted: &str, cause: pem::Error) -> Error {
+fn file_error(key: &'static str, file: &Path, wanted: &str, cause: pem::Error) -> Error {
     let text = format!("{key}: cannot read {wanted} in PEM format from {}", file.display());
+    let error = Error::permanent(text).with_key(key);
     match cause {
-        pem::Error::Io(cause) => Error::permanent(text).with_source(cause),
+        pem::Error::Io(cause) => error.with_source(cause),
         // The parser's errors quote lines of the file, which may hold a key.
-        _ => Error::permanent(text),
+        _ => error,
     }
 }
 

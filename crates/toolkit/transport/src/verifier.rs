@@ -1,8 +1,6 @@
-//! The weaker checks of a server's certificate that database addresses can ask for.
+//! The weaker checks of a server's certificate that a database URL can ask for.
 //!
-//! What lives here: a verifier that ignores the host name. What does not: the full check, which is
-//! rustls's own.
-//! Invariant: the server always has to prove that it holds the certificate's key.
+//! Invariant: the server always has to prove that it holds the certificate's private key.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor as verify_chain;
@@ -18,7 +16,7 @@ use webpki::{EndEntityCert, RawPublicKeyEntity};
 /// Accepts a certificate for any host.
 #[derive(Debug)]
 pub(crate) struct AnyHostVerifier {
-    /// The authorities that may have issued it; `None` accepts any issuer.
+    /// The authorities that may have issued the certificate. `None` accepts any issuer.
     pub(crate) roots: Option<RootCertStore>,
     pub(crate) algorithms: WebPkiSupportedAlgorithms,
 }
@@ -49,7 +47,7 @@ impl ServerCertVerifier for AnyHostVerifier {
             return verify_tls12_signature(message, certificate, signed, &self.algorithms);
         };
         let key = RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
-        // In TLS 1.2 a scheme names no curve, so it has several algorithms.
+        // In TLS 1.2 a signature scheme names no curve, so each algorithm of the scheme is tried.
         let schemes = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
         schemes
             .flat_map(|(_, algorithms)| algorithms.iter())
@@ -77,8 +75,8 @@ impl ServerCertVerifier for AnyHostVerifier {
     }
 }
 
-/// Returns the key of an X.509 v1 certificate. Only webpki's parser for authorities reads those;
-/// using it trusts nothing.
+/// Returns the public key if the certificate is X.509 v1. In webpki, only the parser for trust
+/// anchors reads that version. Parsing the certificate as an anchor does not make it trusted.
 fn read_version_1_key(leaf: &CertificateDer<'_>) -> Option<SubjectPublicKeyInfoDer<'static>> {
     let Err(webpki::Error::UnsupportedCertVersion) = EndEntityCert::try_from(leaf) else {
         return None;

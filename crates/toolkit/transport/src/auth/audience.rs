@@ -8,7 +8,8 @@ use crate::config::TlsConfig;
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Audience {
-    /// PostgreSQL or MySQL, which take the same tokens. One of AWS is for one host, port and user.
+    /// PostgreSQL or MySQL, which take the same tokens. An AWS token is valid for only one host,
+    /// port and user.
     Postgres {
         /// The server's host.
         host: String,
@@ -35,13 +36,14 @@ pub enum Audience {
     Cosmos,
     /// Azure SQL.
     SqlServer,
-    /// An API of AWS. The token is the key's id, its secret and its session token, a line each.
+    /// An API of AWS. The token has three lines: the access key's id, its secret, and the session
+    /// token.
     AwsApi,
 }
 
 impl Audience {
-    /// Gives a failed fetch the kind that this adapter's callers need. A sink's permanent error
-    /// would park an event that is not to blame.
+    /// Gives a failed fetch the error kind that the adapter's callers need. For a sink the kind is
+    /// never `Permanent`, because the relay would then park an event that is not at fault.
     pub(super) fn convert_error(&self, error: &Error) -> Error {
         let kind = match (self, error.kind()) {
             (Self::Postgres { .. } | Self::Cosmos | Self::SqlServer, ErrorKind::Permanent)

@@ -1,4 +1,5 @@
-//! Tokens of AWS IAM: requests that are signed and never sent. The server has AWS verify them.
+//! Tokens of AWS IAM. A token is a signed request that this client never sends. The database or
+//! broker passes the request to AWS for verification.
 //!
 //! Invariant: a token expires no later than the credentials that signed it.
 
@@ -39,7 +40,7 @@ use crate::error::list_causes;
 
 type Cause = Box<dyn StdError + Send + Sync>;
 
-/// The longest that RDS, MSK and ElastiCache allow.
+/// The longest lifetime of a token that RDS, MSK and ElastiCache allow.
 const LIFETIME: Duration = Duration::from_secs(900);
 const MSK: &str = "kafka-cluster";
 
@@ -47,7 +48,9 @@ const MSK: &str = "kafka-cluster";
 pub(super) fn check(config: &AuthConfig, audience: &Audience) -> Result<()> {
     let is_legal = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     if config.region.as_ref().is_some_and(|region| !region.chars().all(is_legal)) {
-        return Err(Error::permanent("region: is not valid; use a name such as eu-west-1"));
+        return Err(Error::permanent("region: is not valid")
+            .with_remedy("use a name such as eu-west-1")
+            .with_key("region"));
     }
     describe_request(config, audience, "").map(drop)
 }
@@ -80,7 +83,8 @@ pub(super) async fn fetch(config: &AuthConfig, audience: &Audience) -> Result<Ac
 fn configure_providers(exchange: Exchange) -> ProviderConfig {
     let client = http_client_fn(move |settings, _| {
         let mut exchange = exchange.clone();
-        // Outside AWS nobody answers at the metadata address, so its client waits only briefly.
+        // The SDK sets short timeouts for the instance metadata service, which does not answer
+        // outside AWS. Those timeouts replace ours.
         if let (Some(connect), Some(read)) = (settings.connect_timeout(), settings.read_timeout()) {
             exchange.timeout = connect + read;
         }
@@ -114,7 +118,8 @@ fn find_region(audience: &Audience) -> Option<String> {
     labels.take(2).find(|label| label.matches('-').count() >= 2).map(str::to_owned)
 }
 
-/// Finds the name in `NAME-ID.serverless.…`, `master.NAME.…` or `clustercfg.NAME.…`.
+/// Finds the ElastiCache cache's name in a host such as `NAME-ID.serverless.…`, `master.NAME.…` or
+/// `clustercfg.NAME.…`.
 fn find_cache_name(host: &str) -> Option<&str> {
     let mut labels = host.split_once(".cache.amazonaws.")?.0.split('.');
     match (labels.next()?, labels.next()?) {
@@ -124,20 +129,26 @@ fn find_cache_name(host: &str) -> Option<&str> {
     }
 }
 
-/// Returns the name of the service, and the address to sign without its scheme.
+/// Returns the AWS service's name, and the URL to sign without its scheme.
 fn describe_request(
     config: &AuthConfig,
     audience: &Audience,
     region: &str,
 ) -> Result<(&'static str, String)> {
-    let refuse = |text: &'static str| Err(Error::permanent(text));
+    let refuse = |key: &'static str, problem: &str, remedy: &str| {
+        Err(Error::permanent(format!("{key}: {problem}")).with_remedy(remedy).with_key(key))
+    };
     match audience {
         Audience::Redis { user, .. } if user.is_empty() => {
-            refuse("user: is missing; auth = \"aws-iam\" needs it")
+            refuse("user", "is missing", "auth = \"aws-iam\" needs it")
         }
         Audience::Redis { host, user } => {
             let Some(name) = config.scope.as_deref().or(find_cache_name(host)) else {
-                return refuse("scope: is missing; set it to the name of the ElastiCache cache");
+                return refuse(
+                    "scope",
+                    "is missing",
+                    "set it to the name of the ElastiCache cache",
+                );
             };
             let mut address = format!("{}/?Action=connect&User=", name.to_ascii_lowercase());
             address += &encode(user);
@@ -147,7 +158,7 @@ fn describe_request(
             Ok(("elasticache", address))
         }
         _ if config.scope.is_some() => {
-            refuse("scope: with auth = \"aws-iam\", only Redis uses it; remove it")
+            refuse("scope", "with auth = \"aws-iam\", only Redis uses it", "remove it")
         }
         Audience::Postgres { host, port, user } => {
             Ok(("rds-db", format!("{host}:{port}/?Action=connect&DBUser={}", encode(user))))
@@ -156,7 +167,7 @@ fn describe_request(
             Ok((MSK, format!("kafka.{region}.amazonaws.com/?Action=kafka-cluster%3AConnect")))
         }
         Audience::AwsApi => Ok(Default::default()),
-        _ => refuse("auth: Azure's services do not accept \"aws-iam\"; use \"entra\""),
+        _ => refuse("auth", "Azure's services do not accept \"aws-iam\"", "use \"entra\""),
     }
 }
 

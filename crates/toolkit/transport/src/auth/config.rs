@@ -57,11 +57,11 @@ impl AuthMethod {
             Self::OAuth if cfg!(not(feature = "oauth")) => "oauth",
             _ => return Ok(()),
         };
-        Err(Error::permanent(format!(
-            "auth: this build does not support {:?}; build with the cargo feature {feature} (for \
-             the library: auth-{feature})",
-            self.name()
-        )))
+        Err(Error::permanent(format!("auth: this build does not support {:?}", self.name()))
+            .with_remedy(format!(
+                "build with the cargo feature {feature} (for the library: auth-{feature})"
+            ))
+            .with_key("auth"))
     }
 }
 
@@ -106,11 +106,12 @@ impl AuthConfig {
     /// Checks that the keys fit together, and that this build supports them. Reads no file.
     ///
     /// # Errors
-    /// `Permanent`, starting with the key.
+    /// `Permanent`, with a message that starts with the setting's name.
     pub fn check(&self) -> Result<()> {
         use AuthMethod::{AwsIam, Entra, OAuth, TokenCommand, TokenFile};
 
-        // Each key, whether it is set, the methods that use it, and the one that needs it.
+        // Each row has a key, whether the key is set, the methods that use the key, and the method
+        // that requires it.
         let keys: [(_, _, &[AuthMethod], _); 11] = [
             ("credential", self.credential.is_some(), &[Entra], None),
             ("tenant_id", self.tenant_id.is_some(), &[Entra], None),
@@ -128,11 +129,11 @@ impl AuthConfig {
             if is_set && !used_by.contains(&self.auth) {
                 let names = Vec::from_iter(used_by.iter().map(|one| format!("{:?}", one.name())));
                 let text = format!("{key}: is only used with auth = {}", names.join(" or "));
-                return Err(Error::permanent(text));
+                return Err(Error::permanent(text).with_key(key));
             }
             if !is_set && needed_by == Some(self.auth) {
                 let text = format!("{key}: is missing; auth = {:?} needs it", self.auth.name());
-                return Err(Error::permanent(text));
+                return Err(Error::permanent(text).with_key(key));
             }
         }
         if self.auth == Entra {
@@ -161,12 +162,14 @@ fn check_token_url(text: &str) -> Result<()> {
     match url.as_ref().map(|url| (url.scheme(), url.host_str().is_some_and(is_loopback))) {
         Some(("https", _) | ("http", true)) => Ok(()),
         Some(("http", false)) => Err(Error::permanent(
-            "token_url: the client secret must not go to another host without TLS; use https://",
+            "token_url: the client secret must not go to another host without TLS",
         )
+        .with_remedy("use https://")
+        .with_key("token_url")
         .with_code(codes::CONFIG_PLAIN_TEXT)),
-        _ => Err(Error::permanent(
-            "token_url: is not valid; use the form https://host/path, without a user or password",
-        )),
+        _ => Err(Error::permanent("token_url: is not valid")
+            .with_remedy("use the form https://host/path, without a user or password")
+            .with_key("token_url")),
     }
 }
 

@@ -1,7 +1,7 @@
-//! Keeps a token, and renews it before it expires.
+//! Caches a token, and renews it before it expires.
 //!
-//! Invariant: one fetch runs at a time, and at most one starts in a second. A failed fetch never
-//! takes a valid token away.
+//! Invariant: one fetch runs at a time, and at most one fetch starts each second. A failed fetch
+//! never removes a valid token from the cache.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -19,26 +19,31 @@ use super::error::outage_error;
 use super::source::{Source, build_source};
 use super::token::AccessToken;
 
-/// The shortest time between two fetches, so that a server's refusals cannot flood the service.
+/// The shortest time between two fetches. Otherwise a server that rejects every token would make
+/// this client flood the token service.
 const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(1);
-/// How long callers wait for a renewal before they take the old token, which may end soon.
+/// How long callers wait for a renewal before they use the old token, which may expire soon.
 const RENEWAL_WAIT: Duration = Duration::from_secs(1);
-/// When a token without a known expiry is renewed. Also the longest pause after a failed renewal.
+/// The age at which a token without a known expiry is renewed. Also the longest pause after a
+/// failed renewal.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// When a token is renewed at the latest: half the life of a managed identity's.
+/// The age at which every token is renewed: half the lifetime of an Azure managed identity's token.
 const MAX_AGE: Duration = Duration::from_secs(12 * 3_600);
-/// How often `next_token` looks at the cache, and how far it backs off while there is no token.
+/// How often `next_token` polls the cache.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How far `next_token` backs off while there is no valid token.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The credentials of the process by their settings, once [`Credential::share_tokens`] was called.
+/// All credentials of the process, keyed by their settings. This is `None` until
+/// [`Credential::share_tokens`] is called.
 static SHARED: Mutex<Option<HashMap<String, Credential>>> = Mutex::new(None);
 
 /// The source of a login's tokens. Clones share one cache.
 #[derive(Clone)]
 pub struct Credential {
     cache: Arc<Cache>,
-    /// Outside the cache, which the task holds: the last clone ends the task.
+    /// The task that fetches a token. It is kept outside `cache`, which the task itself holds, so
+    /// that dropping the last clone aborts the task.
     task: Arc<Mutex<JoinSet<()>>>,
 }
 
@@ -48,8 +53,8 @@ struct Cache {
     state: Mutex<State>,
 }
 
-// Released types hold a credential, and must stay unwind safe. Only the fetching task calls the
-// source, so a caller that panics cannot leave it half changed.
+// Public types that hold a credential were released as unwind safe, and must stay so. Only the
+// fetching task calls the source, so a caller that panics cannot leave the source half changed.
 impl std::panic::RefUnwindSafe for Cache {}
 
 #[derive(Default)]
@@ -65,20 +70,23 @@ struct State {
 #[derive(Clone)]
 struct Fetch {
     starts_at: Instant,
-    /// Fires however the task ends, also with its runtime.
+    /// Is cancelled when the fetching task ends for any reason, including the shutdown of its
+    /// runtime.
     ended: CancellationToken,
 }
 
 impl Credential {
-    /// Returns the credential that the settings describe, or `None` for a password. Asks nobody.
+    /// Returns the credential that the settings describe, or `None` for a login with a password.
+    /// Fetches no token yet.
     ///
     /// # Errors
-    /// `Permanent`, starting with the key.
+    /// `Permanent`, with a message that starts with the setting's name.
     pub fn new(config: &AuthConfig, audience: Audience) -> Result<Option<Self>> {
         if !config.has_token() {
             return config.check().map(|()| None);
         }
-        // A file is cheap to read, and its writer may revoke the old token at any time.
+        // A token file is read again every second: that is cheap, and the program that writes the
+        // file may revoke the old token at any time.
         let max_age =
             if config.auth == AuthMethod::TokenFile { MIN_FETCH_INTERVAL } else { MAX_AGE };
         let secret = config.client_secret.as_ref().map(|secret| (secret.file(), secret.expose()));
@@ -92,13 +100,15 @@ impl Credential {
         Ok(Some(shared.entry(settings).or_insert(new).clone()))
     }
 
-    /// From now on, credentials with equal settings share their token, which outlives them.
+    /// Makes all credentials that are created later with equal settings share one cached token. The
+    /// token stays cached after those credentials are dropped.
     #[doc(hidden)]
     pub fn share_tokens() {
         lock(&SHARED).get_or_insert_default();
     }
 
-    /// Returns whether a clone is in use, or its token need not be renewed yet.
+    /// Returns whether this entry of `SHARED` must be kept: a clone is still in use, or its token
+    /// is not yet due for renewal.
     fn is_needed(&self) -> bool {
         Arc::strong_count(&self.task) > 1 || lock(&self.cache.state).renew_at > Some(Instant::now())
     }
@@ -141,13 +151,14 @@ impl Credential {
     /// Like [`token`](Self::token), but waits no longer than `timeout`.
     ///
     /// # Errors
-    /// Those of `token`; after the time, that of the last fetch or an outage.
+    /// The errors of `token`. After the timeout, the error of the last fetch, or
+    /// `token.unavailable` if no fetch has failed.
     pub async fn token_within(&self, timeout: Duration) -> Result<AccessToken> {
         let result = tokio::time::timeout(timeout, self.token()).await;
         result.unwrap_or_else(|_| self.read_result(&format!("no answer within {timeout:?}")))
     }
 
-    /// Waits for a token other than `current`, through any outage. Cancel-safe.
+    /// Waits for a token other than `current`, however long an outage lasts. Cancel-safe.
     pub async fn next_token(&self, current: &AccessToken) -> AccessToken {
         let mut pause = POLL_INTERVAL;
         loop {
@@ -165,7 +176,8 @@ impl Credential {
         lock(&self.cache.state).token.clone()
     }
 
-    /// Records that the server refused `token`. If it is the newest, the next call fetches another.
+    /// Records that the server refused `token`. If that token is the cached one, the next call
+    /// fetches a new token.
     pub fn reject(&self, token: &AccessToken) {
         let mut state = lock(&self.cache.state);
         state.is_rejected |= state.token.as_ref() == Some(token);
@@ -202,8 +214,8 @@ impl Credential {
 
 impl State {
     fn find_valid(&self) -> Option<AccessToken> {
-        let token = self.token.as_ref().filter(|token| token.time_left() != Some(Duration::ZERO));
-        token.filter(|_| !self.is_rejected).cloned()
+        let token = self.token.as_ref()?;
+        (token.time_left() != Some(Duration::ZERO) && !self.is_rejected).then(|| token.clone())
     }
 
     fn record(&mut self, result: Result<AccessToken>, max_age: Duration) {

@@ -1,6 +1,6 @@
-//! Tokens of Microsoft Entra ID, by Microsoft's own library.
+//! Fetches tokens of Microsoft Entra ID with Azure's SDK.
 //!
-//! Invariant: each fetch has a new credential of the library, whose cache would otherwise return a
+//! Invariant: each fetch builds a new SDK credential. The SDK's own cache would otherwise return a
 //! token that a server has rejected.
 
 use std::sync::Arc;
@@ -57,7 +57,7 @@ fn build_credential(config: &AuthConfig, exchange: Exchange) -> Result<Arc<dyn T
         Arc::new(CloudConfiguration::Custom(cloud))
     });
     let options = ClientOptions {
-        // The library would try again for longer than a connection may take.
+        // The SDK's retries would take longer than the timeout for connecting.
         retry: RetryOptions::none(),
         transport: Some(Transport::new(Arc::new(exchange))),
         cloud,
@@ -107,7 +107,7 @@ fn select_credential(
     })
 }
 
-/// Returns the service's scope in the public cloud.
+/// Returns the default OAuth scope for the audience in Azure's public cloud.
 fn find_scope(audience: &Audience) -> String {
     let resource = match audience {
         Audience::Postgres { .. } => "ossrdbms-aad.database.windows.net",
@@ -121,7 +121,7 @@ fn find_scope(audience: &Audience) -> String {
     format!("https://{resource}/.default")
 }
 
-/// Converts a failure that no response explains.
+/// Converts an SDK error that no failed HTTP request explains, such as a failure of the Azure CLI.
 fn convert_error(error: &azure_core::Error) -> Error {
     let message = error.to_string();
     let is_refusal = CLI_REFUSALS.iter().any(|words| message.contains(words));

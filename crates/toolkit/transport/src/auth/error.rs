@@ -1,10 +1,10 @@
-//! The two ways in which getting a token fails, and quoting what others say about it.
+//! Builds the two errors of a failed token fetch, and quotes other programs without their secrets.
 
 use postrider_core::{Error, codes};
 
-/// The longest quotation. Entra ID's sentences have about 300 characters with their trace ids.
+/// The most characters that are quoted. Entra ID's messages have about 300, with their trace ids.
 const MAX_QUOTED_CHARS: usize = 500;
-/// A longer word is more likely a token than a name.
+/// The longest word that is quoted. A longer word is more likely a token than a name.
 const MAX_WORD_BYTES: usize = 160;
 
 /// Returns the error for a failure that lasts until somebody corrects it.
@@ -17,7 +17,8 @@ pub(super) fn outage_error(text: impl Into<String>) -> Error {
     Error::transient(text.into()).with_code(codes::TOKEN_UNAVAILABLE)
 }
 
-/// Returns another program's words as one short line, without `secret` and what looks like a token.
+/// Returns another program's message as one short line. Replaces `secret`, and every word that
+/// looks like a token, with `<secret>`.
 pub(super) fn quote_safely(text: &str, secret: &str) -> String {
     let text = if secret.is_empty() { text.to_owned() } else { text.replace(secret, "<secret>") };
     let words = text.split(|c: char| c.is_whitespace() || c.is_control());

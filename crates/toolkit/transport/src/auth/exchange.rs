@@ -1,7 +1,8 @@
-//! The HTTP requests of one fetch, and what their failure means.
+//! Sends the HTTP requests of one token fetch, and classifies their failures.
 //!
-//! The vendors' libraries send through this, because their own errors hide the status or hold
-//! whole responses.
+//! The SDKs of Azure and AWS send their requests through this module too, because their own errors
+//! hide the status or hold whole responses.
+//!
 //! Invariant: no redirect is followed, no body is read beyond 1 MiB, and plain HTTP (a cloud's
 //! local identity endpoint) never goes through a proxy.
 
@@ -22,11 +23,11 @@ use crate::tls::{self, Verify};
 
 /// The longest body of a response. A body with a token has a few KiB.
 pub(crate) const MAX_BODY_BYTES: usize = 1 << 20;
-/// A third of a fetch's time, which may need several requests.
+/// The timeout of one request: a third of the timeout of a fetch, which may need several requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The backoff of Azure's clients for a busy service.
+/// The wait after status 429 or 503. Azure's clients back off as long when a service is busy.
 const BUSY_WAIT: Duration = Duration::from_secs(10);
-/// The names with which OAuth and STS report an outage under the status 400.
+/// The error names with which OAuth services and AWS STS report an outage despite the status 400.
 const TEMPORARY: [&str; 4] =
     ["temporarily_unavailable", "server_error", "Throttling", "IDPCommunicationError"];
 
@@ -36,9 +37,10 @@ pub(super) struct Exchange {
     pub(super) timeout: Duration,
     tls: TlsConfig,
     can_use_proxy: bool,
-    /// The name of the setting behind `tls.ca_file`.
+    /// The setting or variable with which the user names a CA file, for error messages.
     ca_key: &'static str,
-    /// A service may repeat it in its refusal.
+    /// The client secret. It is removed from error messages, because a token service may repeat it
+    /// in a refusal.
     secret: Option<Secret>,
     failure: Arc<Mutex<Option<Error>>>,
 }
@@ -61,7 +63,8 @@ impl Exchange {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// Returns the response, whatever its status.
+    /// Sends the request and returns the response, whatever its status. Records any failure,
+    /// including an error status, for `take_failure`.
     pub(super) async fn send(&self, request: Request<Vec<u8>>) -> Result<Response<Vec<u8>>> {
         let host = request.uri().host().unwrap_or_default().to_owned();
         let result = self.transfer(&host, request).await;
@@ -77,7 +80,7 @@ impl Exchange {
         let failed = |cause: reqwest::Error| self.network_error(host, &cause.without_url());
         let request = reqwest::Request::try_from(request).map_err(failed)?;
         let is_plain = request.url().scheme() == "http";
-        // Plain HTTP must work on a system that has no authorities.
+        // Plain HTTP needs no CA certificates, and must work on a system that has none.
         let tls = tls::load(&self.tls, if is_plain { Verify::Nothing } else { Verify::Full });
         let tls = tls.map_err(|cause| {
             let text = format!("cannot load the certificates for {host} (see {})", self.ca_key);

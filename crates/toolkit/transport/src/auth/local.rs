@@ -21,7 +21,8 @@ const MAX_OUTPUT_BYTES: usize = 64 << 10;
 const TEMPORARY_FAILURE: i32 = 75;
 const FORMS: &str = "it must be one line with the token, or JSON with access_token";
 
-/// Every failure is an outage: the file's writer may start later, or be in the middle of a write.
+/// Reads a token from a file. Every failure is `Transient`, because the program that writes the
+/// file may start later or be in the middle of a write.
 pub(super) async fn read_file(path: PathBuf) -> Result<AccessToken> {
     let text = tokio::task::spawn_blocking(move || read_value_file(&path)).await;
     let text = text.unwrap_or_else(|cause| Err(cause.to_string()));
@@ -31,7 +32,8 @@ pub(super) async fn read_file(path: PathBuf) -> Result<AccessToken> {
 
 pub(super) async fn run_command(words: &[String]) -> Result<AccessToken> {
     let (program, arguments) = words.split_first().expect("the settings were checked");
-    // Somebody may have put the whole command line, with a secret, into the first string.
+    // Errors show only the first word, because the user may have put the whole command line, with a
+    // secret, into the first string.
     let name = program.split_whitespace().next().unwrap_or_default();
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -74,7 +76,8 @@ fn parse(text: &str) -> Option<AccessToken> {
     let Ok(answer @ Value::Object(_)) = serde_json::from_str(text) else {
         return AccessToken::from_line(text.trim());
     };
-    // A saved answer may be old, so the token's own expiry is the better one.
+    // `expires_in` counts from when the JSON was saved, which may be long ago. So the expiry inside
+    // the token takes precedence.
     let (token, end) = AccessToken::from_json(&answer)?;
     Some(AccessToken { expires_at: token.expires_at.or(end), ..token })
 }

@@ -1,7 +1,5 @@
 //! Logins with a token in place of a stored password.
 //!
-//! What lives here: the settings, the cache, and the sources of tokens. What does not: handing a
-//! token to a server, which each adapter does.
 //! Invariant: no token and no client secret is in an error, a log line or `Debug`.
 
 mod audience;

@@ -11,7 +11,7 @@ use super::error::{outage_error, refusal_error};
 use super::exchange::Exchange;
 use super::token::AccessToken;
 
-/// Where the client's id and secret go.
+/// The part of the token request that carries the client's id and secret.
 #[derive(Clone, Copy)]
 enum Placement {
     Header,
@@ -21,7 +21,8 @@ enum Placement {
 pub(super) async fn fetch(config: &AuthConfig, audience: &Audience) -> Result<AccessToken> {
     let exchange = Exchange::new(config, audience);
     match request_token(config, &exchange, Placement::Header).await {
-        // Every service must take the header, but a client can be registered for the body alone.
+        // RFC 6749 requires every service to accept the header. But a client may be registered to
+        // send its secret in the body, so a refusal is followed by a second request in that form.
         Err(first) if !first.is_retryable() => request_token(config, &exchange, Placement::Body)
             .await
             .map_err(|second| if second.is_retryable() { second } else { first }),
@@ -41,7 +42,8 @@ async fn request_token(
     let answer = serde_json::from_slice(response.body()).unwrap_or_default();
     let (token, end) = AccessToken::from_json(&answer)
         .ok_or_else(|| outage_error("the response has no access_token; check token_url"))?;
-    // `expires_in` is right even if this host's clock is not.
+    // `expires_in` takes precedence over the expiry inside the token, because it is right even if
+    // this host's clock is wrong.
     Ok(AccessToken { expires_at: end.or(token.expires_at), ..token })
 }
 

@@ -1,6 +1,7 @@
 //! Fetches one token from the source that the settings name.
 //!
-//! Invariant: a fetch ends within its time, and returns no token that is known to have expired.
+//! Invariant: a fetch ends within `FETCH_TIMEOUT`, and returns no token that is known to have
+//! expired.
 
 use std::time::Duration;
 
@@ -16,10 +17,10 @@ use super::token::AccessToken;
 use crate::config::TlsConfig;
 use crate::reload::{Reload, Reloading};
 
-/// Enough for a cloud's command-line program on a busy machine.
+/// The timeout of one fetch. It is long enough for a cloud's command-line tool on a busy machine.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Starts a fetch.
+/// A function that starts one fetch of a token.
 pub(super) type Source = Box<dyn Fn() -> BoxFuture<'static, Result<AccessToken>> + Send + Sync>;
 
 /// The settings with their current client secret.
@@ -71,7 +72,8 @@ async fn fetch(config: &AuthConfig, audience: &Audience) -> Result<AccessToken> 
         (AuthMethod::TokenCommand, _) => Box::pin(local::run_command(&config.token_command)),
         _ => unreachable!("the settings were checked"),
     };
-    // The vendors' libraries log responses and command lines, which may hold secrets.
+    // Logging is off during the fetch. The SDKs of Azure and AWS log responses and command lines,
+    // which may hold secrets.
     let fetched = fetched.with_subscriber(tracing::Dispatch::none());
     let result = match tokio::time::timeout(FETCH_TIMEOUT, fetched).await {
         Ok(Ok(token)) if token.time_left() == Some(Duration::ZERO) => Err(outage_error(

@@ -1,6 +1,7 @@
-//! A token, and reading its expiry from the forms in which tokens come.
+//! An access token, and the code that reads its expiry from a JWT, a signed AWS request or JSON.
 //!
-//! Invariant: a token's content only decides when it is renewed. The server judges its validity.
+//! Invariant: a token's content only decides when the token is renewed. The server judges whether
+//! it is valid.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -9,7 +10,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use postrider_core::{Secret, Timestamp};
 use serde_json::Value;
 
-/// A token that a server takes in place of a password. Two are equal if their texts are.
+/// A token that a server takes in place of a password. Two tokens are equal if their texts are
+/// equal.
 #[derive(Debug, Clone)]
 pub struct AccessToken {
     pub(super) secret: Secret,
@@ -28,7 +30,7 @@ impl AccessToken {
         &self.secret
     }
 
-    /// Returns when it expires, if that is known.
+    /// Returns when the token expires, if that is known.
     pub fn expires_at(&self) -> Option<Timestamp> {
         self.expires_at
     }
@@ -38,7 +40,7 @@ impl AccessToken {
         read_claims(self.secret.expose())?["oid"].as_str().map(str::to_owned)
     }
 
-    /// Returns the rest of its life, if that is known.
+    /// Returns the time until the token expires, if that is known.
     pub(super) fn time_left(&self) -> Option<Duration> {
         self.expires_at.map(|at| at.since(read_clock()))
     }
@@ -51,7 +53,8 @@ impl AccessToken {
         is_line.then(|| Self { secret: Secret::new(text), expires_at })
     }
 
-    /// Reads OAuth's answer, or that of the Azure CLI. Also returns the end by `expires_in`.
+    /// Reads the JSON of an OAuth service or of the Azure CLI. Returns the token, and separately
+    /// the expiry that follows from `expires_in`.
     pub(super) fn from_json(answer: &Value) -> Option<(Self, Option<Timestamp>)> {
         let text = answer["access_token"].as_str().or(answer["accessToken"].as_str())?;
         let end = read_seconds(&answer["expires_in"]).map(|life| read_clock().plus(life));
@@ -73,7 +76,7 @@ fn read_claims(token: &str) -> Option<Value> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).ok()?).ok()
 }
 
-/// Some services send the number as a string.
+/// Reads a number of seconds. Some services send the number as a string.
 fn read_seconds(value: &Value) -> Option<Duration> {
     Duration::try_from_secs_f64(value.as_f64().or_else(|| value.as_str()?.parse().ok())?).ok()
 }

@@ -1,9 +1,7 @@
-//! The shared suites on a real server: SQL Server, Azure SQL, or another that runs T-SQL.
+//! Runs the shared suites on the real server that `POSTRIDER_TEST_SQLSERVER` names by a connection
+//! string. Each store gets a schema of its own there, which is dropped afterwards.
 //!
-//! What lives here: the harness, on the database that `POSTRIDER_TEST_SQLSERVER` names by a
-//! connection string; each store has a schema of its own there, which goes with it. What does not:
-//! the procedures by themselves (`tests/it/sql`), the client's faults (`faults.rs`).
-//! Invariant: where no server is named, one test stands for all of these, counted as not run.
+//! Invariant: without a server, one ignored test stands for all of these.
 
 #[cfg(sqlserver_named)]
 mod guards;

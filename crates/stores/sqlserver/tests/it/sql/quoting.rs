@@ -1,6 +1,5 @@
 //! Names in the T-SQL: ours are qualified, and a user's never leave their quotes.
 //!
-//! What lives here: checks of the texts and of the tests' own renderer. What does not: a server.
 //! Invariant: whatever a table is called, its generated code has the same tokens.
 
 use postrider_store_sqlserver::Outbox;

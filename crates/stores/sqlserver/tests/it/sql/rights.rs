@@ -1,7 +1,5 @@
 //! Roles × statements × objects of the ready-made outbox, read from the texts.
 //!
-//! What lives here: what the migrations grant and what the client needs. What does not: a server's
-//! verdict on the same cells (`behaviour/permissions.rs`).
 //! Invariant: a role has a right only if one of its statements, or the guide, uses it.
 
 use std::collections::BTreeSet;

@@ -1,8 +1,5 @@
 //! A stand-in for SQL Server that speaks its wire protocol and knows no SQL.
 //!
-//! What lives here: a server on a port of this machine that gives the answers which a test has
-//! prepared, and the faults that real servers show. What does not: the bytes (`wire.rs`), TLS
-//! (`tls.rs`).
 //! Invariant: what a statement means is never judged here. A test that passes says how the client
 //! reads an answer, not that the server would give it.
 
@@ -350,7 +347,7 @@ where
     if within {
         tokens.put_return_status(0);
     }
-    let rows = sets.last().filter(|_| !within && failure.is_none());
+    let rows = if within || failure.is_some() { None } else { sets.last() };
     tokens.put_done(last, status, rows.map(|set| set.rows.len() as u64));
     if cut {
         // All but the end of the last row and what follows it.

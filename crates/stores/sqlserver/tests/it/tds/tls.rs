@@ -1,6 +1,5 @@
 //! TLS as TDS has it: the handshake inside prelogin packets, everything after it bare.
 //!
-//! What lives here: the server's side of it. What does not: when it is asked for (`mod.rs`).
 //! Invariant: a handshake's bytes are wrapped in both directions and no others are.
 
 use std::io;

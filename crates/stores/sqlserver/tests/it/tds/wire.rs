@@ -1,7 +1,5 @@
 //! Messages of TDS 7.4 as a server reads and writes them.
 //!
-//! What lives here: packets, requests taken apart, answers put together. What does not: when which
-//! answer is given (`mod.rs`).
 //! Invariant: what is written is what SQL Server writes, type by type, so that clients of other
 //! makers read it, too; the layouts are those of MS-TDS.
 

@@ -1,6 +1,5 @@
 //! Rows that a table had before its feed was set up.
 //!
-//! What lives here: `backfill_feed`. What does not: records put into a feed by hand.
 //! Invariant: each row is in the feed once, and none appears behind a reader.
 
 use super::fixture::{START, Session, run, run_with_feed};

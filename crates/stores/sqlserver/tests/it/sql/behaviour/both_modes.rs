@@ -1,6 +1,5 @@
 //! One table with outbox writers and serialised writers.
 //!
-//! What lives here: the order between the two. What does not: either mode by itself.
 //! Invariant: what was committed before a writer calls `lock_feed` comes before it in the feed.
 
 use std::sync::Arc;

@@ -1,6 +1,5 @@
 //! Feeds whose positions are integers.
 //!
-//! What lives here: both ways to write them, cursors and pruning. What does not: ULIDs.
 //! Invariant: a shard's numbers begin at 1 and have no gap, whatever rolls back.
 
 use super::fixture::{Session, enqueue, run};

@@ -1,7 +1,5 @@
 //! Running the files again on a database that is in use.
 //!
-//! What lives here: callers beside an upgrade, and objects of users that depend on ours. What does
-//! not: when the client runs the files (`answers.rs`).
 //! Invariant: a caller meets all of the old procedures or all of the new ones.
 
 use super::fixture::{START, run, run_with_feed};
