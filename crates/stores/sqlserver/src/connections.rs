@@ -32,6 +32,7 @@ use crate::config::SqlServerConfig;
 use crate::error::{
     connect_error, is_connection_broken, is_deadlock, is_duplicate, map_error, sqlserver_error,
 };
+use crate::sql;
 use crate::tokens::AccessTokens;
 
 /// A parameter of a statement.
@@ -238,7 +239,7 @@ impl Connector {
 /// Sets a session up: an error rolls back the whole transaction, lock waits end at the statement
 /// timeout, and no row counts are sent.
 async fn set_up(session: &mut Session, lock_timeout: Duration) -> tiberius::Result<()> {
-    let sql = crate::sql::SESSION.replace("30000", &lock_timeout.as_millis().to_string());
+    let sql = sql::SESSION.replace("30000", &lock_timeout.as_millis().to_string());
     execute_batch(session, &sql).await
 }
 
@@ -340,33 +341,22 @@ impl Connections {
             attempts += 1;
             let mut connection = self.take(action).await?;
             let request = run_query(&mut connection.session, sql, params);
-            let answer = run_with_timeout(request, self.timeout).await;
-            match self.finish_request(connection, answer) {
-                Ok(sets) => return Ok(sets),
-                Err(error) if is_deadlock(&error) && attempts < MAX_ATTEMPTS => {}
-                Err(error) if is_duplicate(&error) && attempts < MAX_ATTEMPTS => {}
-                Err(error) => return Err(sqlserver_error(action, error)),
-            }
-        }
-    }
-
-    fn finish_request(
-        &self,
-        mut connection: Object<Connector>,
-        answer: tiberius::Result<ResultSets>,
-    ) -> tiberius::Result<ResultSets> {
-        match &answer {
-            Ok(_) => connection.is_unfinished = false,
-            Err(error) => {
-                // The connection may have a transaction open. Closing the connection rolls that
-                // transaction back.
-                drop(Object::take(connection));
-                if is_connection_broken(error) {
-                    self.pool.manager().invalidate_pool();
+            let error = match run_with_timeout(request, self.timeout).await {
+                Ok(sets) => {
+                    connection.is_unfinished = false;
+                    return Ok(sets);
                 }
+                Err(error) => error,
+            };
+            // The connection may have a transaction open. Closing the connection rolls it back.
+            drop(Object::take(connection));
+            if is_connection_broken(&error) {
+                self.pool.manager().invalidate_pool();
+            }
+            if attempts >= MAX_ATTEMPTS || !(is_deadlock(&error) || is_duplicate(&error)) {
+                return Err(sqlserver_error(action, error));
             }
         }
-        answer
     }
 
     /// Opens a connection outside the pool, for a caller that keeps it.
@@ -384,26 +374,21 @@ impl Connections {
         let mut connection = self.take("begin a transaction").await?;
         connection.limit.set(AnswerSize::Unbounded);
         let session = &mut connection.session;
-        let result =
-            run_with_timeout(execute_batch(session, crate::sql::BEGIN), self.timeout).await;
+        let result = run_with_timeout(execute_batch(session, sql::BEGIN), self.timeout).await;
         result.map_err(map_error("begin a transaction"))?;
         // The driver's log lines repeat the values of rows, so logging is off during `work` too.
         match work(session).with_subscriber(Dispatch::none()).await {
             Ok(value) => {
-                let result =
-                    run_with_timeout(execute_batch(session, crate::sql::COMMIT), self.timeout)
-                        .await;
-                result.map_err(map_error("commit"))?;
+                let commit = execute_batch(session, sql::COMMIT);
+                run_with_timeout(commit, self.timeout).await.map_err(map_error("commit"))?;
                 connection.is_unfinished = false;
                 Ok(value)
             }
             Err(error) => {
-                let result =
-                    run_with_timeout(execute_batch(session, crate::sql::ROLLBACK), self.timeout)
-                        .await;
+                let rollback = execute_batch(session, sql::ROLLBACK);
                 // If the rollback fails, the connection is not reused. Closing it rolls the
                 // transaction back.
-                connection.is_unfinished = result.is_err();
+                connection.is_unfinished = run_with_timeout(rollback, self.timeout).await.is_err();
                 Err(error)
             }
         }

@@ -12,6 +12,7 @@ use postrider_core::{
 };
 use postrider_transport::AnswerSize;
 use serde::Serialize;
+use serde_json::{Value, json};
 
 use crate::SqlServerStore;
 use crate::connections::Param;
@@ -29,15 +30,9 @@ struct KeyRow<'a> {
     k: &'a str,
 }
 
-/// A dead letter's number in a list.
-#[derive(Serialize)]
-struct IdRow {
-    i: i64,
-}
-
+/// Encodes the numbers of dead letters as the statements expect them: `[{"i":1},…]`.
 fn encode_ids(ids: &[DeadLetterId]) -> String {
-    let rows: Vec<IdRow> = ids.iter().map(|id| IdRow { i: to_i64(id.get()) }).collect();
-    serde_json::to_string(&rows).expect("numbers always serialise")
+    ids.iter().map(|id| json!({ "i": to_i64(id.get()) })).collect::<Value>().to_string()
 }
 
 /// A filter as the first five parameters of a statement. An empty string matches everything. Null

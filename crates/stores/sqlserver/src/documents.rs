@@ -16,7 +16,6 @@ use postrider_transport::AnswerSize;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 use tiberius::Row;
-use uuid::Uuid;
 
 use crate::SqlServerStore;
 use crate::append::Outbox;
@@ -202,18 +201,12 @@ async fn save(
     Ok(saved)
 }
 
-/// An id as `append_known.sql` reads it.
-#[derive(Serialize)]
-struct IdRow {
-    i: Uuid,
-}
-
 impl SqlServerStore {
     /// Finds the event that was appended before, or occurs twice in the batch. Called after a
     /// failed append.
     async fn find_duplicate(&self, batch: &DocumentBatch) -> Result<Option<EventId>> {
         let ids = batch.events.iter().filter_map(NewEvent::id);
-        let given: Vec<IdRow> = ids.map(|id| IdRow { i: *id.as_uuid() }).collect();
+        let given = Vec::from_iter(ids.map(|id| serde_json::json!({ "i": id.as_uuid() })));
         if given.is_empty() {
             return Ok(None);
         }

@@ -62,29 +62,17 @@ pub(crate) fn format_first_partitions(options: &SqlServerConfig) -> String {
 
 /// Splits a script into batches at the lines that only say `go`.
 pub(crate) fn split_batches(script: &str) -> impl Iterator<Item = &str> {
-    let mut rest = script;
-    std::iter::from_fn(move || {
-        while !rest.trim().is_empty() {
-            let (batch, after) = split_first_batch(rest);
-            rest = after;
-            if !batch.trim().is_empty() {
-                return Some(batch);
-            }
-        }
-        None
-    })
-}
-
-/// Splits a script at its first line `go`.
-fn split_first_batch(script: &str) -> (&str, &str) {
+    let mut batches = Vec::new();
+    let mut start = 0;
     let mut at = 0;
     for line in script.split_inclusive('\n') {
         if line.trim().eq_ignore_ascii_case("go") {
-            return (&script[..at], &script[at + line.len()..]);
+            batches.push(&script[start..at]);
+            start = at + line.len();
         }
         at += line.len();
     }
-    (script, "")
+    batches.into_iter().chain([&script[start..]]).filter(|batch| !batch.trim().is_empty())
 }
 
 /// Returns the tables' version. Refuses newer tables that this program may not run on.

@@ -32,10 +32,8 @@ impl Retention for SqlServerStore {
         let dry_run = i32::from(policy.dry_run);
         let params: [Param<'_>; 7] = [&group, &partition, &holder, &epoch, &keep, &batch, &dry_run];
         let row = self.read_row("prune the outbox", sql::RETENTION_PRUNE, &params).await?;
-        let horizon = match get_optional_bytes(&row, 2, "horizon")? {
-            Some(_) => Some(get_position(&row, 2, "horizon")?),
-            None => None,
-        };
+        let has_horizon = get_optional_bytes(&row, 2, "horizon")?.is_some();
+        let horizon = has_horizon.then(|| get_position(&row, 2, "horizon")).transpose()?;
         Ok(Pruned {
             events: get_number(&row, 0, "events")?.unsigned_abs(),
             horizon,

@@ -5,6 +5,8 @@
 
 use postrider_core::Error;
 
+use crate::error::setting_error;
+
 /// Keys as they are written, with their values, in the order of the string.
 pub type Pairs = Vec<(String, String)>;
 
@@ -64,7 +66,7 @@ impl SyntaxError {
 
 /// Returns a `Permanent` error that blames the setting `url`.
 pub fn url_error(problem: impl AsRef<str>) -> Error {
-    Error::permanent(format!("url: {}", problem.as_ref())).with_key("url")
+    setting_error("url", problem)
 }
 
 /// Splits a connection string into its pairs. Repeated keys and empty values are kept.

@@ -19,6 +19,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use crate::config::TlsConfig;
+use crate::error::setting_error;
 use crate::verifier::AnyHostVerifier;
 
 /// Bytes in one line of PEM: 64 characters of base64 (RFC 7468).
@@ -72,7 +73,7 @@ pub fn load(config: &TlsConfig, verify: Verify) -> Result<ClientConfig> {
 /// # Errors
 /// `Permanent` if `ca_file` cannot be used, or if no authority is trusted.
 pub fn load_roots_pem(config: &TlsConfig) -> Result<String> {
-    Ok(encode_certificates(&load_roots(config)?))
+    Ok(load_roots(config)?.iter().map(|der| encode_pem(der)).collect())
 }
 
 fn load_root_store(config: &TlsConfig) -> Result<RootCertStore> {
@@ -90,8 +91,8 @@ fn load_roots(config: &TlsConfig) -> Result<Certificates> {
     if let Some(file) = &config.ca_file {
         roots = read_certificates("ca_file", file)?;
         if !roots.iter().all(is_valid) {
-            let text = format!("ca_file: {} has a malformed certificate", file.display());
-            return Err(Error::permanent(text).with_key("ca_file"));
+            let text = format!("{} has a malformed certificate", file.display());
+            return Err(setting_error("ca_file", text));
         }
     }
     if config.ca_file.is_none() || config.system_roots {
@@ -123,19 +124,15 @@ fn read_identity(config: &TlsConfig) -> Result<Option<(Certificates, PrivateKeyD
 /// bytes for the public key, which every version encodes in the same way.
 fn pair_with_key(chain: Certificates, key: PrivateKeyDer<'static>) -> Result<CertifiedKey> {
     let key = default_provider().key_provider.load_private_key(key).map_err(|cause| {
-        Error::permanent("client_key_file: this key is not supported")
+        setting_error("client_key_file", "this key is not supported")
             .with_remedy("use an RSA, ECDSA or Ed25519 key")
-            .with_key("client_key_file")
             .with_source(cause)
     })?;
     if let (Some(leaf), Some(public)) = (chain.first(), key.public_key())
         && !leaf.windows(public.len()).any(|part| part == public.as_ref())
     {
-        return Err(Error::permanent(
-            "client_key_file: the key does not belong to the first certificate in \
-             client_certificate_file",
-        )
-        .with_key("client_key_file"));
+        let text = "the key does not belong to the first certificate in client_certificate_file";
+        return Err(setting_error("client_key_file", text));
     }
     Ok(CertifiedKey::new(chain, key))
 }
@@ -152,20 +149,15 @@ fn read_certificates(key: &'static str, file: &Path) -> Result<Certificates> {
 }
 
 fn file_error(key: &'static str, file: &Path, wanted: &str, cause: pem::Error) -> Error {
-    let text = format!("{key}: cannot read {wanted} in PEM format from {}", file.display());
-    let error = Error::permanent(text).with_key(key);
+    let text = format!("cannot read {wanted} in PEM format from {}", file.display());
     match cause {
-        pem::Error::Io(cause) => error.with_source(cause),
+        pem::Error::Io(cause) => setting_error(key, text).with_source(cause),
         // The parser's errors quote lines of the file, which may hold a key.
-        _ => error,
+        _ => setting_error(key, text),
     }
 }
 
-fn encode_certificates(certificates: &[CertificateDer<'_>]) -> String {
-    certificates.iter().map(|der| encode_pem("CERTIFICATE", der)).collect()
-}
-
-fn encode_pem(label: &str, der: &[u8]) -> String {
+fn encode_pem(der: &[u8]) -> String {
     let body: String = der.chunks(PEM_LINE_BYTES).map(|row| STANDARD.encode(row) + "\n").collect();
-    format!("-----BEGIN {label}-----\n{body}-----END {label}-----\n")
+    format!("-----BEGIN CERTIFICATE-----\n{body}-----END CERTIFICATE-----\n")
 }

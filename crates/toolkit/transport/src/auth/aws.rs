@@ -36,7 +36,7 @@ use super::config::AuthConfig;
 use super::error::{outage_error, quote_safely, refusal_error};
 use super::exchange::Exchange;
 use super::token::{AccessToken, from_unix_time, read_clock};
-use crate::error::list_causes;
+use crate::error::{list_causes, setting_error};
 
 type Cause = Box<dyn StdError + Send + Sync>;
 
@@ -48,9 +48,9 @@ const MSK: &str = "kafka-cluster";
 pub(super) fn check(config: &AuthConfig, audience: &Audience) -> Result<()> {
     let is_legal = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     if config.region.as_ref().is_some_and(|region| !region.chars().all(is_legal)) {
-        return Err(Error::permanent("region: is not valid")
-            .with_remedy("use a name such as eu-west-1")
-            .with_key("region"));
+        return Err(
+            setting_error("region", "is not valid").with_remedy("use a name such as eu-west-1")
+        );
     }
     describe_request(config, audience, "").map(drop)
 }
@@ -135,20 +135,15 @@ fn describe_request(
     audience: &Audience,
     region: &str,
 ) -> Result<(&'static str, String)> {
-    let refuse = |key: &'static str, problem: &str, remedy: &str| {
-        Err(Error::permanent(format!("{key}: {problem}")).with_remedy(remedy).with_key(key))
-    };
+    let refuse = |key, problem, remedy| Err(setting_error(key, problem).with_remedy(remedy));
     match audience {
         Audience::Redis { user, .. } if user.is_empty() => {
             refuse("user", "is missing", "auth = \"aws-iam\" needs it")
         }
         Audience::Redis { host, user } => {
             let Some(name) = config.scope.as_deref().or(find_cache_name(host)) else {
-                return refuse(
-                    "scope",
-                    "is missing",
-                    "set it to the name of the ElastiCache cache",
-                );
+                let remedy = "set it to the name of the ElastiCache cache";
+                return refuse("scope", "is missing", remedy);
             };
             let mut address = format!("{}/?Action=connect&User=", name.to_ascii_lowercase());
             address += &encode(user);

@@ -27,6 +27,7 @@ use super::config::AuthConfig;
 use super::error::{outage_error, quote_safely, refusal_error};
 use super::exchange::Exchange;
 use super::token::{AccessToken, from_unix_time};
+use crate::error::setting_error;
 
 /// The Azure CLI has one exit code for all failures. These words mean that a retry won't help.
 const CLI_REFUSALS: [&str; 4] = ["az login", "AADSTS", "found on PATH", "invalid scope"];
@@ -74,7 +75,7 @@ pub(crate) fn build_sdk_credential(
 ) -> Result<Arc<dyn TokenCredential>> {
     // The error's sources may hold whole responses, so only its own message is kept.
     select_credential(identity, options)
-        .map_err(|error| Error::permanent(format!("credential: {error}")).with_key("credential"))
+        .map_err(|error| setting_error("credential", error.to_string()))
 }
 
 fn select_credential(
