@@ -180,7 +180,7 @@ impl MemoryTransaction {
             outbox.later.remove(id);
             outbox.ids.remove(&id);
         }
-        let news = !events.is_empty();
+        let has_events = !events.is_empty();
         for staged in events {
             outbox.push(staged.event, staged.key_hash, now, random);
         }
@@ -190,8 +190,8 @@ impl MemoryTransaction {
             None => Vec::new(),
         };
         drop(documents);
-        if news {
-            inner.news.notify_waiters();
+        if has_events {
+            inner.wakeup.notify_waiters();
         }
         Ok(saved)
     }

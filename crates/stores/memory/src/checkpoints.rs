@@ -97,7 +97,7 @@ impl Checkpoints for MemoryStore {
             row.ended = true;
             row.updated_at = now;
         }
-        tables.letters.follow(consumer, lease.partition(), successors);
+        tables.letters.move_to_successors(consumer, lease.partition(), successors);
         Ok(())
     }
 

@@ -14,8 +14,8 @@ use postrider_core::{
 /// The dead letters of one consumer in one partition.
 #[derive(Default)]
 pub(crate) struct DeadLetterIndex {
-    pub(crate) places: HashMap<Position, DeadLetterId>,
-    pub(crate) lines: BTreeMap<Key, BTreeSet<DeadLetterId>>,
+    pub(crate) by_position: HashMap<Position, DeadLetterId>,
+    pub(crate) queues: BTreeMap<Key, BTreeSet<DeadLetterId>>,
 }
 
 /// All dead letters by number, and their indexes.
@@ -26,7 +26,7 @@ pub(crate) struct DeadLetterTable {
     pub(crate) logs: BTreeMap<DeadLetterId, AttemptLog>,
     indexes: BTreeMap<ConsumerName, BTreeMap<PartitionId, DeadLetterIndex>>,
     /// Dead letters from a finished partition, whose checkpoint has passed their positions.
-    pub(crate) followed: BTreeSet<DeadLetterId>,
+    pub(crate) inherited: BTreeSet<DeadLetterId>,
 }
 
 impl DeadLetterTable {
@@ -41,11 +41,11 @@ impl DeadLetterTable {
     fn add_to_index(&mut self, letter: &DeadLetter) {
         let indexes = self.indexes.entry(letter.consumer.clone()).or_default();
         let index = indexes.entry(letter.partition.clone()).or_default();
-        index.places.insert(letter.entry.position().clone(), letter.id);
+        index.by_position.insert(letter.entry.position().clone(), letter.id);
         if let Some(key) = letter.entry.key()
             && letter.state != DeadLetterState::Skipped
         {
-            index.lines.entry(key.clone()).or_default().insert(letter.id);
+            index.queues.entry(key.clone()).or_default().insert(letter.id);
         }
     }
 
@@ -55,13 +55,13 @@ impl DeadLetterTable {
             .get_mut(&letter.consumer)
             .and_then(|indexes| indexes.get_mut(&letter.partition))
             .expect("a letter that is kept stands on its shelf");
-        index.places.remove(letter.entry.position());
+        index.by_position.remove(letter.entry.position());
         if let Some(key) = letter.entry.key()
-            && let Some(line) = index.lines.get_mut(key)
+            && let Some(queue) = index.queues.get_mut(key)
         {
-            line.remove(&letter.id);
-            if line.is_empty() {
-                index.lines.remove(key);
+            queue.remove(&letter.id);
+            if queue.is_empty() {
+                index.queues.remove(key);
             }
         }
     }
@@ -74,7 +74,7 @@ impl DeadLetterTable {
         now: Timestamp,
     ) -> Option<DeadLetterId> {
         let index = self.find_index(consumer, partition);
-        if index.is_some_and(|index| index.places.contains_key(new.entry.position())) {
+        if index.is_some_and(|index| index.by_position.contains_key(new.entry.position())) {
             return None;
         }
         self.last_id += 1;
@@ -142,10 +142,11 @@ impl DeadLetterTable {
         partition: &PartitionId,
         after: DeadLetterId,
     ) -> Vec<&DeadLetter> {
-        let lines = self.find_index(consumer, partition).into_iter().flat_map(|index| &index.lines);
-        let lines = lines.filter(|(_, line)| line.iter().all(|id| *id > after));
-        let free = lines.flat_map(|(_, line)| {
-            let letters = line.iter().map(|id| &self.by_id[id]);
+        let queues =
+            self.find_index(consumer, partition).into_iter().flat_map(|index| &index.queues);
+        let queues = queues.filter(|(_, queue)| queue.iter().all(|id| *id > after));
+        let free = queues.flat_map(|(_, queue)| {
+            let letters = queue.iter().map(|id| &self.by_id[id]);
             letters.take_while(|letter| letter.state != DeadLetterState::Parked)
         });
         let mut free: Vec<&DeadLetter> =
@@ -156,13 +157,13 @@ impl DeadLetterTable {
 
     /// Counts a consumer's dead letters in a partition.
     pub(crate) fn count(&self, consumer: &ConsumerName, partition: &PartitionId) -> u64 {
-        self.find_index(consumer, partition).map_or(0, |index| index.places.len() as u64)
+        self.find_index(consumer, partition).map_or(0, |index| index.by_position.len() as u64)
     }
 
     /// Moves the dead letters of a finished partition to the successor that now has their key. No
     /// relay leases the old partition any more, and the key's later events must find them. One
     /// without a readable key goes to the first successor.
-    pub(crate) fn follow(
+    pub(crate) fn move_to_successors(
         &mut self,
         consumer: &ConsumerName,
         finished: &PartitionId,
@@ -170,8 +171,8 @@ impl DeadLetterTable {
     ) {
         let index = self.find_index(consumer, finished);
         let ids: Vec<DeadLetterId> =
-            index.into_iter().flat_map(|index| index.places.values().copied()).collect();
-        self.followed.extend(&ids);
+            index.into_iter().flat_map(|index| index.by_position.values().copied()).collect();
+        self.inherited.extend(&ids);
         for id in ids {
             self.change(id, |letter| {
                 if let Some(successor) = find_successor(successors, letter.entry.key()) {

@@ -57,7 +57,7 @@ impl DeadLetters for MemoryStore {
         let Some(index) = tables.letters.find_index(consumer, partition) else {
             return Ok(Vec::new());
         };
-        Ok(keys.iter().filter(|key| index.lines.contains_key(*key)).cloned().collect())
+        Ok(keys.iter().filter(|key| index.queues.contains_key(*key)).cloned().collect())
     }
 
     async fn count_blocking(
@@ -66,9 +66,9 @@ impl DeadLetters for MemoryStore {
         partition: &PartitionId,
     ) -> Result<u64> {
         let tables = self.inner.tables();
-        let lines =
-            tables.letters.find_index(consumer, partition).into_iter().flat_map(|s| &s.lines);
-        Ok(lines.map(|(_, line)| line.len() as u64).sum())
+        let queues =
+            tables.letters.find_index(consumer, partition).into_iter().flat_map(|s| &s.queues);
+        Ok(queues.map(|(_, queue)| queue.len() as u64).sum())
     }
 
     async fn released_after(
@@ -83,9 +83,9 @@ impl DeadLetters for MemoryStore {
         let mut page: Vec<DeadLetter> = Vec::new();
         let row = tables.consumer_row(consumer, partition).and_then(ConsumerRow::checkpoint);
         let passed = |letter: &&DeadLetter| {
-            let place = letter.entry.position().as_bytes();
-            let covers = |checkpoint: &Checkpoint| place <= checkpoint.position.as_bytes();
-            tables.letters.followed.contains(&letter.id) || row.as_ref().is_some_and(covers)
+            let position = letter.entry.position().as_bytes();
+            let covers = |checkpoint: &Checkpoint| position <= checkpoint.position.as_bytes();
+            tables.letters.inherited.contains(&letter.id) || row.as_ref().is_some_and(covers)
         };
         for letter in
             tables.letters.list_released(consumer, partition, after).into_iter().filter(passed)
@@ -207,7 +207,7 @@ impl DeadLetters for MemoryStore {
     ) -> Result<Option<DeadLetter>> {
         let tables = self.inner.tables();
         let index = tables.letters.find_index(consumer, partition);
-        let id = index.and_then(|index| index.places.get(position));
+        let id = index.and_then(|index| index.by_position.get(position));
         Ok(id.map(|id| tables.letters.by_id[id].clone()))
     }
 }

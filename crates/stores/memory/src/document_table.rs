@@ -17,7 +17,7 @@ pub(crate) type DocumentKey = (String, String);
 #[derive(Default)]
 pub(crate) struct Documents {
     last_version: u64,
-    pub(crate) by_place: BTreeMap<DocumentKey, Document>,
+    pub(crate) by_key: BTreeMap<DocumentKey, Document>,
 }
 
 /// What a batch will do, once nothing can fail any more.
@@ -34,8 +34,8 @@ pub(crate) fn is_expired(document: &Document, now: Timestamp) -> bool {
 }
 
 impl Documents {
-    pub(crate) fn get_live(&self, place: &DocumentKey, now: Timestamp) -> Option<&Document> {
-        self.by_place.get(place).filter(|document| !is_expired(document, now))
+    pub(crate) fn get_live(&self, key: &DocumentKey, now: Timestamp) -> Option<&Document> {
+        self.by_key.get(key).filter(|document| !is_expired(document, now))
     }
 
     /// Checks the operations in order, each seeing the ones before it.
@@ -51,13 +51,13 @@ impl Documents {
                 let text = format!("document {id} belongs to another partition than its batch");
                 return Err(Error::permanent(text).into());
             }
-            let place = (partition_key.clone(), id.to_owned());
-            let current = match plan.changes.get(&place) {
+            let key = (partition_key.clone(), id.to_owned());
+            let current = match plan.changes.get(&key) {
                 Some(changed) => changed.as_ref(),
-                None => self.get_live(&place, now),
+                None => self.get_live(&key, now),
             };
             let current = current.map(|document| document.etag.clone());
-            plan.add_step(place, current, operation, now)?;
+            plan.add_step(key, current, operation, now)?;
         }
         Ok(plan)
     }
@@ -65,10 +65,10 @@ impl Documents {
     /// Writes a plan that was made under the same lock.
     pub(crate) fn apply(&mut self, plan: Plan) -> Vec<SavedDocument> {
         self.last_version = plan.last_version;
-        for (place, change) in plan.changes {
+        for (key, change) in plan.changes {
             match change {
-                Some(document) => self.by_place.insert(place, document),
-                None => self.by_place.remove(&place),
+                Some(document) => self.by_key.insert(key, document),
+                None => self.by_key.remove(&key),
             };
         }
         plan.saved
@@ -76,45 +76,45 @@ impl Documents {
 
     /// Frees what can't be read any more.
     pub(crate) fn remove_expired(&mut self, now: Timestamp) {
-        self.by_place.retain(|_, document| !is_expired(document, now));
+        self.by_key.retain(|_, document| !is_expired(document, now));
     }
 }
 
 impl Plan {
     fn add_step(
         &mut self,
-        place: DocumentKey,
+        key: DocumentKey,
         current: Option<ETag>,
         operation: &DocumentOperation,
         now: Timestamp,
     ) -> Result<(), DocumentError> {
-        let id = place.1.clone();
+        let id = key.1.clone();
         match operation {
             DocumentOperation::Create(document) => {
                 if current.is_some() {
                     return Err(DocumentError::Conflict { id });
                 }
-                self.write(place, document, now);
+                self.write(key, document, now);
             }
             DocumentOperation::Replace { document, if_match } => {
                 check_version(&id, current, if_match.as_ref())?;
-                self.write(place, document, now);
+                self.write(key, document, now);
             }
             DocumentOperation::Delete { if_match, .. } => {
                 let etag = check_version(&id, current, if_match.as_ref())?;
-                self.changes.insert(place, None);
+                self.changes.insert(key, None);
                 self.saved.push(SavedDocument { id, etag });
             }
         }
         Ok(())
     }
 
-    fn write(&mut self, place: DocumentKey, document: &Document, now: Timestamp) {
+    fn write(&mut self, key: DocumentKey, document: &Document, now: Timestamp) {
         self.last_version += 1;
         let etag = ETag::new(format!("\"{:016x}\"", self.last_version));
         self.saved.push(SavedDocument { id: document.id.clone(), etag: etag.clone() });
         let document = Document { etag, written_at: now, ..document.clone() };
-        self.changes.insert(place, Some(document));
+        self.changes.insert(key, Some(document));
     }
 }
 

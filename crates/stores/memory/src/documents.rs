@@ -23,8 +23,8 @@ impl DocumentStore for MemoryStore {
     ) -> Result<DocumentRead> {
         let now = self.inner.clock.now();
         let documents = self.inner.documents();
-        let place = (partition_key.to_owned(), id.to_owned());
-        Ok(DocumentRead::new(documents.get_live(&place, now).cloned(), if_none_match))
+        let key = (partition_key.to_owned(), id.to_owned());
+        Ok(DocumentRead::new(documents.get_live(&key, now).cloned(), if_none_match))
     }
 
     async fn read_page(&self, request: &PageRequest) -> Result<DocumentPage> {
@@ -39,8 +39,8 @@ impl DocumentStore for MemoryStore {
                 && !is_expired(document, now)
         };
         let size = request.size.max(1) as usize;
-        let rows = documents.by_place.iter();
-        let rows = rows.filter(|(place, _)| after.as_ref().is_none_or(|after| *place > after));
+        let rows = documents.by_key.iter();
+        let rows = rows.filter(|(key, _)| after.as_ref().is_none_or(|after| *key > after));
         let mut page: Vec<Document> =
             rows.map(|(_, document)| document).filter(visible).take(size + 1).cloned().collect();
         let more = page.len() > size;

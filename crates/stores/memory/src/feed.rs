@@ -49,7 +49,7 @@ impl Feed for MemoryStore {
     }
 
     async fn changed(&self) {
-        self.inner.news.notified().await;
+        self.inner.wakeup.notified().await;
     }
 
     fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {

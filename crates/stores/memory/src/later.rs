@@ -19,7 +19,7 @@ impl LaterEvents for MemoryStore {
         let next_due_in = outbox.later.next_due_at().map(|next| next.since(now));
         drop(outbox);
         if !due.is_empty() {
-            self.inner.news.notify_waiters();
+            self.inner.wakeup.notify_waiters();
         }
         Ok(Moved { events: due.len() as u64, next_due_in })
     }

@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use postrider_core::{Event, EventId, Timestamp};
 
 /// An event's time, then the number of its append.
-type Place = (Timestamp, u64);
+type DueOrder = (Timestamp, u64);
 
 #[derive(Default)]
 pub(crate) struct LaterTable {
     last_number: u64,
-    events: BTreeMap<Place, Event>,
-    places: HashMap<EventId, Place>,
+    events: BTreeMap<DueOrder, Event>,
+    by_id: HashMap<EventId, DueOrder>,
     /// The events that open transactions have cancelled.
     pub(crate) locked: HashSet<EventId>,
 }
@@ -23,17 +23,17 @@ pub(crate) struct LaterTable {
 impl LaterTable {
     pub(crate) fn insert(&mut self, due: Timestamp, event: Event) {
         self.last_number += 1;
-        self.places.insert(event.id(), (due, self.last_number));
+        self.by_id.insert(event.id(), (due, self.last_number));
         self.events.insert((due, self.last_number), event);
     }
 
     pub(crate) fn find(&self, id: EventId) -> Option<(Timestamp, &Event)> {
-        self.places.get(&id).map(|place| (place.0, &self.events[place]))
+        self.by_id.get(&id).map(|order| (order.0, &self.events[order]))
     }
 
     pub(crate) fn remove(&mut self, id: EventId) -> Option<Event> {
         self.locked.remove(&id);
-        self.events.remove(&self.places.remove(&id)?)
+        self.events.remove(&self.by_id.remove(&id)?)
     }
 
     pub(crate) fn take_due(&mut self, now: Timestamp, limit: usize) -> Vec<Event> {

@@ -50,7 +50,7 @@ struct Inner {
     documents: Mutex<Documents>,
     tables: Mutex<RelayTables>,
     outbox: RwLock<Outbox>,
-    news: Notify,
+    wakeup: Notify,
 }
 
 impl MemoryStore {
@@ -83,7 +83,7 @@ impl MemoryStore {
                 documents: Mutex::default(),
                 tables: Mutex::default(),
                 outbox: RwLock::new(Outbox::new(partitions)),
-                news: Notify::new(),
+                wakeup: Notify::new(),
             }),
         }
     }

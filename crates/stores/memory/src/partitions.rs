@@ -23,7 +23,7 @@ impl MemoryStore {
         check_raise(old, count)?;
         outbox.raise(count, now);
         drop(outbox);
-        self.inner.news.notify_waiters();
+        self.inner.wakeup.notify_waiters();
         Ok(())
     }
 

@@ -33,17 +33,17 @@ impl Retention for MemoryStore {
         let mut pruned = Pruned::default();
         let mut left = policy.batch as usize;
         // Freed after the lock: payloads are given back without a reader or writer waiting.
-        let mut forgotten = Vec::new();
+        let mut removed = Vec::new();
         for index in 0..outbox.partitions.len() {
             let partition = &outbox.partitions[index];
             let Some(passed) = tables.slowest_position(&partition.id) else { break };
             let all = count_prunable(partition, passed, now, policy);
-            let some = all.min(left);
-            left -= some;
-            pruned.events += some as u64;
-            pruned.more |= some < all;
+            let count = all.min(left);
+            left -= count;
+            pruned.events += count as u64;
+            pruned.more |= count < all;
             if !policy.dry_run {
-                forget(&mut outbox, index, some, &mut forgotten);
+                remove_rows(&mut outbox, index, count, &mut removed);
             }
         }
         pruned.horizon = outbox
@@ -54,7 +54,7 @@ impl Retention for MemoryStore {
             .map(Into::into);
         drop(outbox);
         drop(tables);
-        drop(forgotten);
+        drop(removed);
         Ok(pruned)
     }
 }
@@ -71,13 +71,13 @@ fn count_prunable(
         .partition_point(|row| row.ulid <= passed && now.since(row.ulid.time()) >= policy.keep)
 }
 
-fn forget(outbox: &mut Outbox, index: usize, rows: usize, forgotten: &mut Vec<Row>) {
+fn remove_rows(outbox: &mut Outbox, index: usize, rows: usize, removed: &mut Vec<Row>) {
     for _ in 0..rows {
         let partition = &mut outbox.partitions[index];
         let row = partition.rows.pop_front().expect("only counted rows are forgotten");
         partition.horizon = Some(row.ulid);
         outbox.ids.remove(&row.event_id());
-        forgotten.push(row);
+        removed.push(row);
     }
     let rows = &mut outbox.partitions[index].rows;
     if rows.capacity() > KEEP_CAPACITY_ROWS.max(rows.len() * SPARE_FACTOR) {

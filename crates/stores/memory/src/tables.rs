@@ -83,7 +83,7 @@ impl LeaseRow {
         self.until.unwrap_or_default().saturating_sub(now)
     }
 
-    pub(crate) fn is(&self, lease: &HeldLease) -> bool {
+    pub(crate) fn is_held_as(&self, lease: &HeldLease) -> bool {
         self.until.is_some() && self.epoch == lease.epoch() && self.holder == *lease.holder()
     }
 }
@@ -91,12 +91,12 @@ impl LeaseRow {
 impl RelayTables {
     pub(crate) fn find_lease(&self, lease: &HeldLease) -> Option<&LeaseRow> {
         let row = self.leases.get(lease.group())?.get(lease.partition())?;
-        row.is(lease).then_some(row)
+        row.is_held_as(lease).then_some(row)
     }
 
     pub(crate) fn find_lease_mut(&mut self, lease: &HeldLease) -> Option<&mut LeaseRow> {
         let row = self.leases.get_mut(lease.group())?.get_mut(lease.partition())?;
-        row.is(lease).then_some(row)
+        row.is_held_as(lease).then_some(row)
     }
 
     /// Refuses a write under a lease that is no longer the newest.

@@ -47,19 +47,19 @@ impl PostgresStore {
     /// them all.
     pub(crate) async fn query_events(
         &self,
-        place: &'static str,
+        action: &'static str,
         sql: &str,
         params: &[Param<'_>],
     ) -> Result<Vec<Row>> {
         if !self.inner.is_adopted {
-            return self.query(place, sql, params).await;
+            return self.query(action, sql, params).await;
         }
-        let rows = self.query_with_policies(place, sql, params).await;
+        let rows = self.query_with_policies(action, sql, params).await;
         if rows.as_ref().is_err_and(|error| !error.is_retryable()) {
             // After a migration, the server's error would blame Postrider's tables.
             // The check may also have followed a renamed column.
-            self.query(place, CHECK, &[]).await?;
-            return self.query_with_policies(place, sql, params).await;
+            self.query(action, CHECK, &[]).await?;
+            return self.query_with_policies(action, sql, params).await;
         }
         rows
     }

@@ -17,13 +17,13 @@ use crate::error::read_notice;
 use crate::{PostgresStore, codes};
 
 /// A transaction that has locked keys or holds rows uncommitted for longer was left behind.
-const LEFT_BEHIND: Duration = Duration::from_secs(300);
+const MAX_TRANSACTION_AGE: Duration = Duration::from_secs(300);
 
 /// Transactions with rows in a segment, or with locks of keys, that are older than so many
 /// milliseconds, prepared ones among them. Takes no lock.
 ///
 /// A session's begin is hidden from other roles; that it drew its id before a tick's own is not.
-const LEFT_OPEN: &str = "WITH since AS (
+const OLD_TRANSACTIONS: &str = "WITH since AS (
         SELECT t.own, t.stamp FROM {schema}.{outbox_tick} AS t
         WHERE t.stamp <= (floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint - $1) << 16
             AND t.xmin = t.own::xid
@@ -56,7 +56,7 @@ const LEFT_OPEN: &str = "WITH since AS (
 
 /// Missing bounds of the roles that append and are no superuser's; of the outbox's owner where
 /// there is none. What this connection can't see is left out.
-const BOUNDS: &str = "WITH appended_to AS (
+const MISSING_TIMEOUTS: &str = "WITH appended_to AS (
         SELECT c.oid, c.relowner FROM pg_class AS c
         WHERE c.oid = coalesce((SELECT a.source FROM {schema}.adopted AS a
                 WHERE a.outbox = {outbox_text}),
@@ -77,7 +77,7 @@ const BOUNDS: &str = "WITH appended_to AS (
 
 /// Sessions that hold locks of keys although their role can't append, neither itself nor by a
 /// table's trigger, and that have not appended through somebody's function. Takes no lock.
-const STRANGERS: &str = "WITH held AS MATERIALIZED (
+const NON_WRITER_LOCKS: &str = "WITH held AS MATERIALIZED (
         SELECT l.* FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
         WHERE d.datname = current_database() AND l.granted)
     SELECT 'a role that is not a writer blocks appends: it holds key locks in '
@@ -155,8 +155,8 @@ impl PostgresStore {
     }
 
     pub(crate) async fn list_problems(&self) -> Result<Vec<Notice>> {
-        let (mut found, _) = self.list_open_transactions(LEFT_BEHIND).await?;
-        for row in self.query("check the key locks", STRANGERS, &[]).await? {
+        let (mut found, _) = self.list_open_transactions(MAX_TRANSACTION_AGE).await?;
+        for row in self.query("check the key locks", NON_WRITER_LOCKS, &[]).await? {
             found.push(codes::POSTGRES_KEY_LOCKS.notice(row.cell::<&str>(0)?));
         }
         let params: [Param<'_>; 1] = [(&self.inner.names.outbox(), Type::TEXT)];
@@ -187,12 +187,12 @@ impl PostgresStore {
         longest: Duration,
     ) -> Result<(Vec<Notice>, Vec<Option<String>>)> {
         let ms = i64::try_from(longest.as_millis()).unwrap_or(i64::MAX);
-        let place = "look for transactions that were left open";
+        let action = "look for transactions that were left open";
         let read = |row: &Row| {
             let text = describe_open_transaction(row, longest)?;
             Ok((codes::POSTGRES_OPEN_TRANSACTION.notice(text), row.cell::<Option<String>>(3)?))
         };
-        self.query(place, LEFT_OPEN, &[(&ms, Type::INT8)]).await?.iter().map(read).collect()
+        self.query(action, OLD_TRANSACTIONS, &[(&ms, Type::INT8)]).await?.iter().map(read).collect()
     }
 
     /// Returns one sentence for each writing role that lacks timeouts; without them, a dead client
@@ -206,7 +206,7 @@ impl PostgresStore {
     }
 
     pub(crate) async fn list_weaknesses(&self) -> Result<Vec<Notice>> {
-        let sql = self.inner.names.fill(BOUNDS);
+        let sql = self.inner.names.fill(MISSING_TIMEOUTS);
         // The store's own connections ask for bounds of their own, which hide the server's.
         let rows = self.inner.connections.query_plainly("check the settings", &sql).await?;
         let sentence = |row: &Row| {

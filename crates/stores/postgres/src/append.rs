@@ -39,7 +39,7 @@ const APPEND_ALL_AT: &str = "SELECT {schema}.{outbox_append_all_at}($1, $2, $3, 
 /// Locks the waiting event until the transaction ends, and waits for a move of it.
 pub(crate) const CANCEL: &str = "SELECT {schema}.{outbox_cancel}($1)";
 
-pub(crate) const CANCEL_PLACE: &str = "cancel the event";
+pub(crate) const CANCEL_ACTION: &str = "cancel the event";
 
 /// Takes the locks of the keys, for events that go in several statements.
 pub(crate) const LOCK_KEYS: &str = "SELECT {schema}.{outbox_lock_keys}($1)";
@@ -176,6 +176,6 @@ pub(crate) async fn append_in(
 
 pub(crate) async fn cancel_in(session: Session<'_>, names: &Names, id: EventId) -> Result<bool> {
     let params: [Param<'_>; 1] = [(id.as_uuid(), Type::UUID)];
-    let rows = session.query(&names.fill(CANCEL), &params).await.map_err(failed(CANCEL_PLACE))?;
+    let rows = session.query(&names.fill(CANCEL), &params).await.map_err(failed(CANCEL_ACTION))?;
     only_row(&rows)?.cell(0)
 }

@@ -10,8 +10,8 @@ use sqlx::query::Query;
 use sqlx::{AssertSqlSafe, Connection as _, Postgres};
 
 use crate::append::{
-    APPEND_ONE, CANCEL, CANCEL_PLACE, Columns, IdentifiedEvent, LOCK_KEYS, assign_ids, collect_ids,
-    distinct_keys, split_events, to_sql,
+    APPEND_ONE, CANCEL, CANCEL_ACTION, Columns, IdentifiedEvent, LOCK_KEYS, assign_ids,
+    collect_ids, distinct_keys, split_events, to_sql,
 };
 use crate::error::{append_sqlx_error, from_sqlx_error};
 use crate::names::Names;
@@ -54,7 +54,7 @@ pub(crate) async fn cancel_sqlx(
     id: EventId,
 ) -> Result<bool> {
     let statement = sqlx::query_scalar(AssertSqlSafe(names.fill(CANCEL))).bind(*id.as_uuid());
-    statement.fetch_one(connection).await.map_err(|error| from_sqlx_error(CANCEL_PLACE, error))
+    statement.fetch_one(connection).await.map_err(|error| from_sqlx_error(CANCEL_ACTION, error))
 }
 
 type Statement<'q> = Query<'q, Postgres, PgArguments>;

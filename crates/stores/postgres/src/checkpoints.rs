@@ -251,25 +251,25 @@ pub fn parse_progress(row: &Row, first: usize) -> Result<ConsumerProgress> {
 /// Where a consumer continues to read an open partition, with the ticks from [`READ_PROGRESS`].
 struct ResumePoint {
     /// Which row of [`READ_PROGRESS`] this is.
-    at: usize,
+    row_index: usize,
     index: i32,
     count: i32,
-    place: FeedPosition,
+    position: FeedPosition,
     before_stamp: i64,
     before_lo: i64,
     last_stamp: Option<i64>,
 }
 
-fn list_resume_points(rows: &[Row], standings: &[ConsumerProgress]) -> Result<Vec<ResumePoint>> {
+fn list_resume_points(rows: &[Row], consumers: &[ConsumerProgress]) -> Result<Vec<ResumePoint>> {
     let mut points = Vec::new();
-    for (at, (row, progress)) in rows.iter().zip(standings).enumerate() {
+    for (row_index, (row, progress)) in rows.iter().zip(consumers).enumerate() {
         let numbers = progress.partition.to_numbers();
         let Some((index, count)) = numbers.filter(|_| !progress.ended) else { continue };
         points.push(ResumePoint {
-            at,
+            row_index,
             index: i32::try_from(index).unwrap_or(i32::MAX),
             count: i32::try_from(count).unwrap_or(i32::MAX),
-            place: FeedPosition::decode(&progress.checkpoint.position)?,
+            position: FeedPosition::decode(&progress.checkpoint.position)?,
             before_stamp: row.cell(8)?,
             before_lo: row.cell(9)?,
             last_stamp: row.cell(10)?,
@@ -314,7 +314,7 @@ impl Checkpoints for PostgresStore {
         tally: Tally,
         filtered: u64,
     ) -> Result<()> {
-        let place = FeedPosition::decode(to)?;
+        let position = FeedPosition::decode(to)?;
         let key = LeaseKey::from_lease(lease);
         let consumer_name = consumer.as_str();
         let bytes = to.as_bytes();
@@ -327,7 +327,7 @@ impl Checkpoints for PostgresStore {
                 (&consumer_name, Type::TEXT),
                 (&bytes, Type::BYTEA),
                 (&published, Type::INT8),
-                (&place.stamp, Type::INT8),
+                (&position.stamp, Type::INT8),
                 (&is_time, Type::BOOL),
                 (&filtered, Type::INT8),
             ],
@@ -384,9 +384,9 @@ impl Checkpoints for PostgresStore {
 
     async fn progress(&self) -> Result<Vec<ConsumerProgress>> {
         let rows = self.query("read the consumers' progress", READ_PROGRESS, &[]).await?;
-        let mut standings =
+        let mut consumers =
             rows.iter().map(|row| parse_progress(row, 0)).collect::<Result<Vec<_>>>()?;
-        let points = list_resume_points(&rows, &standings)?;
+        let points = list_resume_points(&rows, &consumers)?;
         if let Some(lowest) = points.iter().map(|point| point.before_lo).min() {
             // Of a statement of its own: only with its value known is its plan the right one.
             let params: [Param<'_>; 8] = [
@@ -394,20 +394,20 @@ impl Checkpoints for PostgresStore {
                 (&to_column(&points, |point| point.index), Type::INT4_ARRAY),
                 (&to_column(&points, |point| point.count), Type::INT4_ARRAY),
                 (&to_column(&points, |point| point.before_stamp), Type::INT8_ARRAY),
-                (&to_column(&points, |point| point.place.stamp), Type::INT8_ARRAY),
-                (&to_column(&points, |point| point.place.seq), Type::INT8_ARRAY),
+                (&to_column(&points, |point| point.position.stamp), Type::INT8_ARRAY),
+                (&to_column(&points, |point| point.position.seq), Type::INT8_ARRAY),
                 (&to_column(&points, |point| point.last_stamp), Type::INT8_ARRAY),
                 (&COUNTED, Type::INT8),
             ];
             for row in self.query_events("count pending events", PENDING, &params).await? {
-                let place = usize::try_from(row.cell::<i64>(0)?).unwrap_or(0);
-                let Some(point) = points.get(place.wrapping_sub(1)) else { continue };
-                standings[point.at].pending = row.cell::<i64>(1)?.unsigned_abs();
-                standings[point.at].oldest_pending_at =
+                let ordinal = usize::try_from(row.cell::<i64>(0)?).unwrap_or(0);
+                let Some(point) = points.get(ordinal.wrapping_sub(1)) else { continue };
+                consumers[point.row_index].pending = row.cell::<i64>(1)?.unsigned_abs();
+                consumers[point.row_index].oldest_pending_at =
                     row.cell::<Option<i64>>(2)?.map(to_timestamp);
             }
         }
-        Ok(standings)
+        Ok(consumers)
     }
 
     async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {

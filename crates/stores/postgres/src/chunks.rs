@@ -32,14 +32,14 @@ const CHUNK_RECORDS: i32 = 4_096;
 /// Most bytes of a chunk beyond its last record.
 const CHUNK_BYTES: i64 = 4 << 20;
 /// Most bytes of the chunks that are kept, as the relay's own budget counts them.
-const KEPT_BYTES: usize = 32 << 20;
+const MAX_CACHED_BYTES: usize = 32 << 20;
 /// Readers that share a chunk come within a moment; after it the memory is worth more.
-const KEPT_FOR: Duration = Duration::from_secs(2);
+const CACHE_TTL: Duration = Duration::from_secs(2);
 /// Readers that come back for the next chunk within this time will do so before a chunk that was
 /// read ahead of them is forgotten.
-const AHEAD_WITHIN: Duration = Duration::from_secs(1);
+const MAX_PREFETCH_PAUSE: Duration = Duration::from_secs(1);
 /// A smaller pool reads one chunk at a time, so that lease renewal still gets a connection.
-const SECOND_READ_FROM: usize = 4;
+const MIN_POOL_FOR_TWO_READS: usize = 4;
 
 /// Reads on after a place, over as many ticks as fit. See the function's own comment.
 /// An event comes without a stamp: it has that of the tick's row before it.
@@ -63,7 +63,7 @@ fn payload_sql() -> String {
 
 /// A record with the generation and the key hash that choose its partition.
 pub(crate) struct ChunkRecord {
-    pub(crate) place: FeedPosition,
+    pub(crate) position: FeedPosition,
     pub(crate) generation: i32,
     /// Of its key; an entry without a readable key goes to partition 0.
     pub(crate) hash: u32,
@@ -85,20 +85,20 @@ pub(crate) struct Chunk {
 impl Chunk {
     /// Returns whether a reader at `place` can continue in this chunk: the chunk starts there, or a
     /// reader got that position from it.
-    fn can_continue_from(&self, place: FeedPosition) -> bool {
-        if place == self.after {
+    fn can_continue_from(&self, position: FeedPosition) -> bool {
+        if position == self.after {
             return true;
         }
-        if place < self.after || place >= self.end {
+        if position < self.after || position >= self.end {
             return false;
         }
-        self.records.binary_search_by_key(&place, |found| found.place).is_ok()
-            || self.ticks.iter().any(|(end, _)| *end == place)
+        self.records.binary_search_by_key(&position, |record| record.position).is_ok()
+            || self.ticks.iter().any(|(end, _)| *end == position)
     }
 
     /// Returns the records after a position.
-    pub(crate) fn records_after(&self, place: FeedPosition) -> &[ChunkRecord] {
-        &self.records[self.records.partition_point(|found| found.place <= place)..]
+    pub(crate) fn records_after(&self, position: FeedPosition) -> &[ChunkRecord] {
+        &self.records[self.records.partition_point(|record| record.position <= position)..]
     }
 
     fn from_rows(after: FeedPosition, rows: &[Row], mut decoder: Decoder) -> Result<Self> {
@@ -120,20 +120,20 @@ impl Chunk {
                 Some(tick) => *tick,
                 None => (parse_position(row)?, 0),
             };
-            let place = FeedPosition { stamp: tick.stamp, seq: row.try_get(1)? };
-            if place <= after {
+            let position = FeedPosition { stamp: tick.stamp, seq: row.try_get(1)? };
+            if position <= after {
                 // The rows were read ahead from an earlier place.
                 return Ok(());
             }
             let at = Timestamp::from_millis(u64::try_from(at_ms).unwrap_or(0));
-            let entry = decoder.read(row, 4, place.encode(), at)?;
+            let entry = decoder.read(row, 4, position.encode(), at)?;
             let hash = entry.key().map_or(0, key_hash);
             chunk.bytes = chunk.bytes.saturating_add(entry.cost_bytes());
-            chunk.records.push(ChunkRecord { place, generation, hash, entry });
+            chunk.records.push(ChunkRecord { position, generation, hash, entry });
             Ok(())
         };
         rows.iter().try_for_each(&mut each).map_err(read)?;
-        if !chunk.records.is_sorted_by_key(|found| found.place) {
+        if !chunk.records.is_sorted_by_key(|record| record.position) {
             return Err(Error::corrupt("read the feed: records are out of order"));
         }
         Ok(chunk)
@@ -151,8 +151,8 @@ fn find_end(rows: &[Row]) -> Option<FeedPosition> {
 
 /// Returns where the last tick of these rows ends.
 fn find_tick_end(rows: &[Row]) -> Option<FeedPosition> {
-    let opens = |row: &&Row| matches!(row.try_get::<_, Option<i32>>(2), Ok(Some(_)));
-    parse_position(rows.iter().rfind(opens)?).ok()
+    let opens_tick = |row: &&Row| matches!(row.try_get::<_, Option<i32>>(2), Ok(Some(_)));
+    parse_position(rows.iter().rfind(opens_tick)?).ok()
 }
 
 /// Estimates how many numbers a chunk spans from the one that was read between these places, if
@@ -171,10 +171,10 @@ struct ChunkQuery {
     sql: String,
 }
 
-async fn read(query: &ChunkQuery, place: FeedPosition) -> Result<Vec<Row>> {
+async fn read(query: &ChunkQuery, position: FeedPosition) -> Result<Vec<Row>> {
     let params: [Param<'_>; 4] = [
-        (&place.stamp, Type::INT8),
-        (&place.seq, Type::INT8),
+        (&position.stamp, Type::INT8),
+        (&position.seq, Type::INT8),
         (&CHUNK_RECORDS, Type::INT4),
         (&CHUNK_BYTES, Type::INT8),
     ];
@@ -185,15 +185,15 @@ async fn read(query: &ChunkQuery, place: FeedPosition) -> Result<Vec<Row>> {
 /// been cleared. A prefetched chunk is used only if all three match.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct ReadStart {
-    place: FeedPosition,
+    position: FeedPosition,
     copy: CopyNumber,
-    cleared: u64,
+    clear_count: u64,
 }
 
 /// A chunk that is read before anybody asks for it. The task ends with this value.
 struct Prefetch {
     from: ReadStart,
-    began: Instant,
+    started_at: Instant,
     task: JoinSet<Result<Vec<Row>>>,
 }
 
@@ -201,17 +201,17 @@ impl Prefetch {
     fn begin(query: &Arc<ChunkQuery>, from: ReadStart) -> Self {
         let mut task = JoinSet::new();
         let query = Arc::clone(query);
-        task.spawn(async move { read(&query, from.place).await });
-        Self { from, began: Instant::now(), task }
+        task.spawn(async move { read(&query, from.position).await });
+        Self { from, started_at: Instant::now(), task }
     }
 
     /// Returns whether it is fresh, and begins at `from` or before it in the same tick.
     fn can_serve(&self, from: ReadStart) -> bool {
-        let own = self.from.place;
-        self.from == ReadStart { place: own, ..from }
-            && own.stamp == from.place.stamp
-            && own.seq <= from.place.seq
-            && self.began.elapsed() < KEPT_FOR
+        let own = self.from.position;
+        self.from == ReadStart { position: own, ..from }
+            && own.stamp == from.position.stamp
+            && own.seq <= from.position.seq
+            && self.started_at.elapsed() < CACHE_TTL
     }
 }
 
@@ -231,13 +231,13 @@ impl PrefetchState {
     /// # Cancellation
     /// A dropped call leaves what was read to the next one.
     async fn take_ahead(&mut self, from: ReadStart) -> Option<(FeedPosition, Vec<Row>)> {
-        self.last.filter(|(end, _)| *end == from.place)?;
+        self.last.filter(|(end, _)| *end == from.position)?;
         let next = self.ahead.front_mut().filter(|next| next.can_serve(from))?;
-        let start = next.from.place;
+        let start = next.from.position;
         let rows = next.task.join_next().await;
         self.ahead.pop_front();
         let rows = rows?.ok()?.ok()?;
-        (find_end(&rows)? > from.place).then_some((start, rows))
+        (find_end(&rows)? > from.position).then_some((start, rows))
     }
 
     /// Begins to read the chunks after these rows, if their tick has more and the readers are fast.
@@ -253,23 +253,26 @@ impl PrefetchState {
         start: FeedPosition,
         rows: &[Row],
     ) {
-        let follows =
-            self.last.is_some_and(|(end, at)| end == from.place && at.elapsed() < AHEAD_WITHIN);
+        let is_sequential = self
+            .last
+            .is_some_and(|(end, at)| end == from.position && at.elapsed() < MAX_PREFETCH_PAUSE);
         let rest = find_end(rows).zip(find_tick_end(rows)).filter(|(end, tick)| end != tick);
         self.last = rest.map(|(end, _)| (end, Instant::now()));
-        let Some((end, tick_end)) = rest.filter(|_| follows) else {
+        let Some((end, tick_end)) = rest.filter(|_| is_sequential) else {
             self.ahead.clear();
             return;
         };
-        let next = ReadStart { place: end, ..from };
+        let next = ReadStart { position: end, ..from };
         let first = match self.ahead.pop_front() {
             Some(ahead) if ahead.can_serve(next) => ahead,
             _ => Prefetch::begin(query, next),
         };
         let second = estimate_span(start, end, rows)
-            .map(|span| FeedPosition { seq: first.from.place.seq.saturating_add(span), ..end })
-            .filter(|place| *place < tick_end && query.connections.max_size() >= SECOND_READ_FROM)
-            .map(|place| Prefetch::begin(query, ReadStart { place, ..from }));
+            .map(|span| FeedPosition { seq: first.from.position.seq.saturating_add(span), ..end })
+            .filter(|position| {
+                *position < tick_end && query.connections.max_size() >= MIN_POOL_FOR_TWO_READS
+            })
+            .map(|position| Prefetch::begin(query, ReadStart { position, ..from }));
         self.ahead = std::iter::once(first).chain(second).collect();
     }
 }
@@ -281,12 +284,12 @@ pub(crate) struct ChunkCache {
     is_from_version_12: bool,
     /// Held while a large payload is read, so that partitions do not all read one at once.
     reading_payload: Mutex<()>,
-    kept: StdMutex<VecDeque<(Instant, CopyNumber, Arc<Chunk>)>>,
+    cached: StdMutex<VecDeque<(Instant, CopyNumber, Arc<Chunk>)>>,
     /// Held while one is read, so that readers at the same place wait for it instead of reading it
     /// as well.
     reading: Mutex<PrefetchState>,
     /// How often all was forgotten.
-    cleared: AtomicU64,
+    clear_count: AtomicU64,
     /// The end of the last tick that was read up to its end, with the copy of the database that has
     /// it.
     end: StdMutex<Option<(CopyNumber, FeedPosition)>>,
@@ -304,40 +307,40 @@ impl ChunkCache {
             payload_sql: names.fill(&payload_sql()),
             is_from_version_12,
             reading_payload: Mutex::default(),
-            kept: StdMutex::default(),
+            cached: StdMutex::default(),
             reading: Mutex::default(),
-            cleared: AtomicU64::new(0),
+            clear_count: AtomicU64::new(0),
             end: StdMutex::default(),
         }
     }
 
     /// Returns the chunk in which a reader at `place` continues. A chunk that ends at `place` means
     /// that the position is at or beyond the head.
-    pub(crate) async fn read_after(&self, place: FeedPosition) -> Result<Arc<Chunk>> {
+    pub(crate) async fn read_after(&self, position: FeedPosition) -> Result<Arc<Chunk>> {
         let query = &self.query;
         let copies = query.connections.copies();
-        if let Some(chunk) = self.find(copies.number(), place) {
+        if let Some(chunk) = self.find(copies.number(), position) {
             return Ok(chunk);
         }
         let mut reading = self.reading.lock().await;
         let number = copies.number();
-        if let Some(chunk) = self.find(number, place) {
+        if let Some(chunk) = self.find(number, position) {
             return Ok(chunk);
         }
-        let cleared = self.cleared.load(Ordering::SeqCst);
-        let from = ReadStart { place, copy: number, cleared };
+        let clear_count = self.clear_count.load(Ordering::SeqCst);
+        let from = ReadStart { position, copy: number, clear_count };
         let (start, rows) = match reading.take_ahead(from).await {
             Some(ahead) => ahead,
-            None => (place, read(query, place).await?),
+            None => (position, read(query, position).await?),
         };
         reading.start_prefetch(query, from, start, &rows);
         let decoder = Decoder::new(self.is_from_version_12);
-        let chunk = Arc::new(Chunk::from_rows(place, &rows, decoder)?);
+        let chunk = Arc::new(Chunk::from_rows(position, &rows, decoder)?);
         copies.record_stamp(chunk.end.stamp);
         if chunk.ticks.last().is_none_or(|(end, _)| *end == chunk.end) {
             *self.end.lock().unwrap_or_else(PoisonError::into_inner) = Some((number, chunk.end));
         }
-        if chunk.end > place {
+        if chunk.end > position {
             self.insert(from, Arc::clone(&chunk));
         }
         Ok(chunk)
@@ -350,13 +353,13 @@ impl ChunkCache {
     /// `Transient` if the row was changed or deleted after its chunk was read.
     pub(crate) async fn read_payload(
         &self,
-        place: FeedPosition,
+        position: FeedPosition,
         mut event: LargeEvent,
     ) -> Result<Entry> {
         let _alone = self.reading_payload.lock().await;
         let length = to_i64(event.length);
         let params: [Param<'_>; 3] =
-            [(&place.seq, Type::INT8), (&event.id, Type::UUID), (&length, Type::INT8)];
+            [(&position.seq, Type::INT8), (&event.id, Type::UUID), (&length, Type::INT8)];
         let rows =
             self.query.connections.query("read the feed", &self.payload_sql, &params).await?;
         for row in rows {
@@ -369,41 +372,41 @@ impl ChunkCache {
     }
 
     /// Returns whether a tick ends at `place`, and the last read found nothing after it.
-    pub(crate) fn is_end(&self, place: FeedPosition) -> bool {
+    pub(crate) fn is_end(&self, position: FeedPosition) -> bool {
         let end = *self.end.lock().unwrap_or_else(PoisonError::into_inner);
-        end == Some((self.query.connections.copies().number(), place))
+        end == Some((self.query.connections.copies().number(), position))
     }
 
-    fn find(&self, copy: CopyNumber, place: FeedPosition) -> Option<Arc<Chunk>> {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        while kept.front().is_some_and(|(read_at, ..)| read_at.elapsed() > KEPT_FOR) {
-            kept.pop_front();
+    fn find(&self, copy: CopyNumber, position: FeedPosition) -> Option<Arc<Chunk>> {
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        while cached.front().is_some_and(|(read_at, ..)| read_at.elapsed() > CACHE_TTL) {
+            cached.pop_front();
         }
         // The newest first: most readers are close to it.
-        let mut newest_first = kept.iter().rev();
+        let mut newest_first = cached.iter().rev();
         let found =
-            newest_first.find(|(_, of, chunk)| *of == copy && chunk.can_continue_from(place));
+            newest_first.find(|(_, of, chunk)| *of == copy && chunk.can_continue_from(position));
         found.map(|(_, _, chunk)| Arc::clone(chunk))
     }
 
     fn insert(&self, from: ReadStart, chunk: Arc<Chunk>) {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        if self.cleared.load(Ordering::SeqCst) != from.cleared {
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        if self.clear_count.load(Ordering::SeqCst) != from.clear_count {
             return;
         }
-        let mut bytes: usize = kept.iter().map(|(_, _, chunk)| chunk.bytes).sum();
-        while bytes + chunk.bytes > KEPT_BYTES {
-            let Some((_, _, oldest)) = kept.pop_front() else { break };
+        let mut bytes: usize = cached.iter().map(|(_, _, chunk)| chunk.bytes).sum();
+        while bytes + chunk.bytes > MAX_CACHED_BYTES {
+            let Some((_, _, oldest)) = cached.pop_front() else { break };
             bytes -= oldest.bytes;
         }
-        kept.push_back((Instant::now(), from.copy, chunk));
+        cached.push_back((Instant::now(), from.copy, chunk));
     }
 
     /// Forgets all: what was read lies below the horizon now, or belongs to another database.
     pub(crate) fn clear(&self) {
         // First, so that a chunk that was read before is not kept after.
-        self.cleared.fetch_add(1, Ordering::SeqCst);
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.clear_count.fetch_add(1, Ordering::SeqCst);
+        self.cached.lock().unwrap_or_else(PoisonError::into_inner).clear();
         *self.end.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 }

@@ -133,8 +133,8 @@ impl PostgresConfig {
     /// Returns one sentence for each way in which `url` skips the check of the server's
     /// certificate. Each starts with the key and ends with the remedy.
     pub fn list_weak_settings(&self) -> Vec<String> {
-        let places = self.address().map(|address| address.places).unwrap_or_default();
-        let weakness = places.iter().find_map(|place| match place.tls {
+        let servers = self.address().map(|address| address.places).unwrap_or_default();
+        let weakness = servers.iter().find_map(|server| match server.tls {
             TlsMode::Require => Some("sslmode=require accepts any certificate"),
             TlsMode::VerifyCa => Some("this sslmode accepts a certificate for any host name"),
             _ => None,
@@ -153,23 +153,23 @@ impl PostgresConfig {
     }
 }
 
-fn check_name(what: &str, name: &str, most: usize) -> Result<()> {
+fn check_name(key: &str, name: &str, most: usize) -> Result<()> {
     if name.is_empty() || name.len() > most {
         return Err(Error::permanent(format!(
-            "{what}: the name has {} bytes; 1 to {most} are allowed",
+            "{key}: the name has {} bytes; 1 to {most} are allowed",
             name.len()
         )));
     }
     if name.chars().any(char::is_control) {
-        return Err(Error::permanent(format!("{what}: the name has a control character")));
+        return Err(Error::permanent(format!("{key}: the name has a control character")));
     }
     if name.matches('$').count() > 1 {
         return Err(Error::permanent(format!(
-            "{what}: the name contains $ twice, which SQL would read as a dollar quote; use at \
+            "{key}: the name contains $ twice, which SQL would read as a dollar quote; use at \
              most one"
         )));
     }
-    if what == "schema" && name.starts_with("pg_") {
+    if key == "schema" && name.starts_with("pg_") {
         return Err(Error::permanent(
             "schema: names that begin with pg_ are reserved by PostgreSQL",
         ));

@@ -175,7 +175,7 @@ const COUNT: &str =
 
 /// Each row is compared again under its lock: what a relay or another person did to it meanwhile
 /// counts.
-const TRANSIT: &str = concat!(
+const CHANGE_STATE: &str = concat!(
     "WITH changed AS (
         UPDATE {schema}.dead_letter AS d SET state = $6, updated_at = clock_timestamp()
         WHERE d.state = ANY ($5) AND ",
@@ -209,7 +209,7 @@ impl PostgresStore {
     /// Runs a statement that uses `matches_filter`; `own` are its parameters from `$5` on.
     async fn query_matching(
         &self,
-        place: &'static str,
+        action: &'static str,
         sql: &str,
         filter: &DeadLetterFilter,
         own: &[Param<'_>],
@@ -221,7 +221,7 @@ impl PostgresStore {
             (&filter.key.as_ref().map(Key::as_str), Type::TEXT),
             (&filter.state.map(DeadLetterState::as_str), Type::TEXT),
         ];
-        self.query(place, sql, &[&params, own].concat()).await
+        self.query(action, sql, &[&params, own].concat()).await
     }
 
     async fn change_state(&self, filter: &DeadLetterFilter, change: StateChange) -> Result<u64> {
@@ -229,8 +229,9 @@ impl PostgresStore {
         let to = change.to.as_str();
         let from = from.as_slice();
         let own: [Param<'_>; 2] = [(&from, Type::TEXT_ARRAY), (&to, Type::TEXT)];
-        let rows =
-            self.query_matching("change the dead letters' state", TRANSIT, filter, &own).await?;
+        let rows = self
+            .query_matching("change the dead letters' state", CHANGE_STATE, filter, &own)
+            .await?;
         Ok(only_row(&rows)?.cell::<i64>(0)?.unsigned_abs())
     }
 }

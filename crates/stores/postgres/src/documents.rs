@@ -95,7 +95,7 @@ const REPLACE: &str = "UPDATE {schema}.document AS d
 /// One that a batch has locked is left for the next time.
 const REMOVE_EXPIRED: &str = "SELECT {schema}.remove_expired_documents($1)";
 
-const GIVEN: &str = "SELECT id FROM {schema}.{outbox_given} WHERE id = ANY ($1) LIMIT 1";
+const FIND_KNOWN_ID: &str = "SELECT id FROM {schema}.{outbox_given} WHERE id = ANY ($1) LIMIT 1";
 
 fn from_row(row: &Row) -> Result<(Document, i64)> {
     let document = Document {
@@ -135,7 +135,7 @@ struct DocumentState<'a> {
     /// Its row, locked.
     row: Option<i64>,
     /// Whether that row goes: it is past its time, or an operation deletes it.
-    row_goes: bool,
+    deletes_row: bool,
     /// The version after the operations so far; nothing while there is no such document.
     version: Option<i64>,
     /// What is to be written.
@@ -144,7 +144,7 @@ struct DocumentState<'a> {
 
 /// The writes of a batch, decided before anything is written.
 struct WritePlan<'a> {
-    slots: HashMap<&'a str, DocumentState<'a>>,
+    states: HashMap<&'a str, DocumentState<'a>>,
     /// In the order in which the batch named them first.
     order: Vec<&'a str>,
     saved: Vec<SavedDocument>,
@@ -157,37 +157,41 @@ impl<'a> WritePlan<'a> {
         found: &[Row],
         mut versions: impl Iterator<Item = Result<i64>>,
     ) -> Result<Self, DocumentError> {
-        let mut plan = Self { slots: HashMap::new(), order: Vec::new(), saved: Vec::new() };
+        let mut plan = Self { states: HashMap::new(), order: Vec::new(), saved: Vec::new() };
         for operation in operations {
             let id = operation.id();
-            if !plan.slots.contains_key(id) {
-                let mut slot = DocumentState::default();
+            if !plan.states.contains_key(id) {
+                let mut state = DocumentState::default();
                 if let Some(row) = find_row(found, id)? {
                     let version: i64 = row.cell(2)?;
                     let expired: bool = row.cell(3)?;
-                    slot.row = Some(row.cell(1)?);
-                    slot.row_goes = expired;
-                    slot.version = (!expired).then_some(version);
+                    state.row = Some(row.cell(1)?);
+                    state.deletes_row = expired;
+                    state.version = (!expired).then_some(version);
                 }
-                plan.slots.insert(id, slot);
+                plan.states.insert(id, state);
                 plan.order.push(id);
             }
-            let slot = plan.slots.get_mut(id).expect("inserted above");
+            let state = plan.states.get_mut(id).expect("inserted above");
             let missing = || Error::corrupt("save documents: the server returned too few versions");
             let mut next = || versions.next().unwrap_or_else(|| Err(missing()));
             let version = match operation {
-                DocumentOperation::Create(_) if slot.version.is_some() => {
+                DocumentOperation::Create(_) if state.version.is_some() => {
                     return Err(DocumentError::Conflict { id: id.to_owned() });
                 }
-                DocumentOperation::Create(document) => slot.put(document, next()?),
+                DocumentOperation::Create(document) => state.put(document, next()?),
                 DocumentOperation::Replace { document, if_match } => {
-                    check_version(slot.version, id, if_match.as_ref())?;
-                    slot.put(document, next()?)
+                    check_version(state.version, id, if_match.as_ref())?;
+                    state.put(document, next()?)
                 }
                 DocumentOperation::Delete { if_match, .. } => {
-                    let last = check_version(slot.version, id, if_match.as_ref())?;
-                    *slot =
-                        DocumentState { row: slot.row, row_goes: true, version: None, write: None };
+                    let last = check_version(state.version, id, if_match.as_ref())?;
+                    *state = DocumentState {
+                        row: state.row,
+                        deletes_row: true,
+                        version: None,
+                        write: None,
+                    };
                     last
                 }
             };
@@ -197,12 +201,12 @@ impl<'a> WritePlan<'a> {
     }
 
     fn list_writes(&self, is_wanted: fn(&DocumentState<'_>) -> bool) -> Vec<(&'a Document, i64)> {
-        let wanted = self.iter_in_order().filter(|slot| is_wanted(slot));
-        wanted.filter_map(|slot| slot.write.zip(slot.version)).collect()
+        let wanted = self.iter_in_order().filter(|state| is_wanted(state));
+        wanted.filter_map(|state| state.write.zip(state.version)).collect()
     }
 
     fn iter_in_order(&self) -> impl Iterator<Item = &DocumentState<'a>> {
-        self.order.iter().filter_map(|id| self.slots.get(id))
+        self.order.iter().filter_map(|id| self.states.get(id))
     }
 }
 
@@ -214,7 +218,7 @@ impl<'a> DocumentState<'a> {
     }
 
     fn is_replaced(&self) -> bool {
-        self.row.is_some() && !self.row_goes
+        self.row.is_some() && !self.deletes_row
     }
 }
 
@@ -246,38 +250,41 @@ async fn save(
     names: &Names,
     batch: &DocumentBatch,
 ) -> Result<Vec<SavedDocument>, DocumentError> {
-    let place = "read the documents' versions";
+    let action = "read the documents' versions";
     let ids: Vec<&str> = batch.operations.iter().map(DocumentOperation::id).collect();
     let writes = batch.operations.iter();
     let writes = writes.filter(|one| !matches!(one, DocumentOperation::Delete { .. })).count();
     let writes = i32::try_from(writes).expect("at most MAX_COMMIT_OPERATIONS");
     let current: [Param<'_>; 2] = [(&batch.partition_key, Type::TEXT), (&ids, Type::TEXT_ARRAY)];
-    let drawn: [Param<'_>; 1] = [(&writes, Type::INT4)];
+    let count: [Param<'_>; 1] = [(&writes, Type::INT4)];
     let current_sql = names.fill(CURRENT);
     let versions_sql = names.fill(VERSIONS);
     // Both are sent before either is answered.
     let (found, versions) = futures_util::future::try_join(
         query_rows(tx.client(), &current_sql, &current),
-        query_rows(tx.client(), &versions_sql, &drawn),
+        query_rows(tx.client(), &versions_sql, &count),
     )
     .await
-    .map_err(failed(place))?;
+    .map_err(failed(action))?;
     let plan = WritePlan::make(&batch.operations, &found, versions.iter().map(|row| row.cell(0)))?;
-    let gone: Vec<i64> =
-        plan.iter_in_order().filter(|slot| slot.row_goes).filter_map(|slot| slot.row).collect();
-    if !gone.is_empty() {
-        let params: [Param<'_>; 1] = [(&gone, Type::INT8_ARRAY)];
+    let to_delete: Vec<i64> = plan
+        .iter_in_order()
+        .filter(|state| state.deletes_row)
+        .filter_map(|state| state.row)
+        .collect();
+    if !to_delete.is_empty() {
+        let params: [Param<'_>; 1] = [(&to_delete, Type::INT8_ARRAY)];
         let removed = query_rows(tx.client(), &names.fill(REMOVE), &params).await;
         removed.map_err(failed("delete the documents"))?;
     }
-    let created = plan.list_writes(|slot| !slot.is_replaced());
-    let made = write_documents(tx, &names.fill(CREATE), &batch.partition_key, &created).await?;
+    let created = plan.list_writes(|state| !state.is_replaced());
+    let inserted = write_documents(tx, &names.fill(CREATE), &batch.partition_key, &created).await?;
     for (Document { id, .. }, _) in &created {
-        if find_row(&made, id)?.is_none() {
+        if find_row(&inserted, id)?.is_none() {
             return Err(DocumentError::Conflict { id: id.clone() });
         }
     }
-    let replaced = plan.list_writes(|slot| slot.is_replaced());
+    let replaced = plan.list_writes(|state| state.is_replaced());
     write_documents(tx, &names.fill(REPLACE), &batch.partition_key, &replaced).await?;
     Ok(plan.saved)
 }
@@ -292,7 +299,7 @@ impl PostgresStore {
             return Ok(None);
         }
         let params: [Param<'_>; 1] = [(&given, Type::UUID_ARRAY)];
-        let rows = self.query("look up the events' ids", GIVEN, &params).await?;
+        let rows = self.query("look up the events' ids", FIND_KNOWN_ID, &params).await?;
         let known = rows.first().map(|row| row.cell::<Uuid>(0)).transpose()?;
         Ok(known.map(EventId::from_uuid).or_else(|| batch.find_repeated_id()))
     }

@@ -14,7 +14,7 @@ use tokio_postgres::error::SqlState;
 
 pub(crate) use postrider_postgres_connect::error::failed;
 
-pub(crate) const APPEND_PLACE: &str = "append events";
+pub(crate) const APPEND_ACTION: &str = "append events";
 
 /// Reads a sentence that a routine has returned, with a code whose level `fits`.
 pub(crate) fn read_notice(row: &Row, fits: fn(Level) -> bool) -> Result<Notice> {
@@ -52,8 +52,8 @@ fn classify_of_application(code: &str) -> (ErrorKind, &'static str) {
 
 /// Converts the driver's error from one of the application's own statements into an [`Error`] of
 /// the right kind. `place` names the action, such as "insert the order".
-pub fn postgres_error(place: &str, error: tokio_postgres::Error) -> Error {
-    driver_error_as(classify_of_application, place, error)
+pub fn postgres_error(action: &str, error: tokio_postgres::Error) -> Error {
+    driver_error_as(classify_of_application, action, error)
 }
 
 /// Converts the error of a script that creates or upgrades the tables. Running `init` is no remedy
@@ -78,29 +78,29 @@ fn append_refusal(
     constraint: Option<&str>,
     routine: Option<&str>,
 ) -> Option<Error> {
-    let place = APPEND_PLACE;
+    let action = APPEND_ACTION;
     match code {
         // A standby's refusal comes from another routine.
         "25006" if routine == Some("PreventCommandIfReadOnly") => Some(Error::permanent(format!(
-            "{place}: the transaction is READ ONLY; begin it READ WRITE"
+            "{action}: the transaction is READ ONLY; begin it READ WRITE"
         ))),
         "25P02" => Some(Error::permanent(format!(
-            "{place}: an earlier statement aborted the transaction; roll it back and retry it"
+            "{action}: an earlier statement aborted the transaction; roll it back and retry it"
         ))),
         // Also the server's answer to all others until the transactions that hold so many end.
         "53200" if routine == Some("LockAcquireExtended") => Some(Error::transient(format!(
-            "{place}: the server's lock table is full, because open transactions hold too many \
+            "{action}: the server's lock table is full, because open transactions hold too many \
              locks; try again, or raise max_locks_per_transaction"
         ))),
         // Raised by `wait_for_key` or `lock_all`, whose messages name the cause.
         "55P03" if routine == Some("exec_stmt_raise") => {
-            Some(Error::transient(format!("{place}: {message}")))
+            Some(Error::transient(format!("{action}: {message}")))
         }
         "54001" => Some(Error::permanent(format!(
-            "{place}: the JSON payload is nested too deeply for the server; use an outbox that \
+            "{action}: the JSON payload is nested too deeply for the server; use an outbox that \
              stores payloads as bytes"
         ))),
-        _ if is_refusal(code) => Some(compose(place, code, message, constraint)),
+        _ if is_refusal(code) => Some(compose(action, code, message, constraint)),
         _ => None,
     }
 }
@@ -110,24 +110,24 @@ pub(crate) fn append_error(error: tokio_postgres::Error) -> Error {
     if error.code() == Some(&SqlState::INVALID_SQL_STATEMENT_NAME) {
         // The next append prepares it again.
         return Error::transient(format!(
-            "{APPEND_PLACE}: the session has lost its prepared statement; retry the transaction, \
+            "{APPEND_ACTION}: the session has lost its prepared statement; retry the transaction, \
              and do not use keep_prepared behind a pooler"
         ));
     }
     let refusal = error
         .as_db_error()
         .and_then(|e| append_refusal(e.code().code(), e.message(), e.constraint(), e.routine()));
-    refusal.unwrap_or_else(|| own_error(APPEND_PLACE, error))
+    refusal.unwrap_or_else(|| own_error(APPEND_ACTION, error))
 }
 
 /// [`own_error`] for the errors of `sqlx`.
 #[cfg(feature = "sqlx")]
-pub(crate) fn from_sqlx_error(place: &str, error: sqlx::Error) -> Error {
+pub(crate) fn from_sqlx_error(action: &str, error: sqlx::Error) -> Error {
     let Some(cause) = sqlx_cause(&error) else {
-        let context = format!("{place}: the connection failed; retry the transaction");
+        let context = format!("{action}: the connection failed; retry the transaction");
         return Error::transient(context).with_source(error);
     };
-    let composed = compose(place, cause.code(), cause.message(), cause.constraint());
+    let composed = compose(action, cause.code(), cause.message(), cause.constraint());
     if is_refusal(cause.code()) { composed } else { composed.with_source(error) }
 }
 
@@ -136,7 +136,7 @@ pub(crate) fn from_sqlx_error(place: &str, error: sqlx::Error) -> Error {
 pub(crate) fn append_sqlx_error(error: sqlx::Error) -> Error {
     let refusal = sqlx_cause(&error)
         .and_then(|e| append_refusal(e.code(), e.message(), e.constraint(), e.routine()));
-    refusal.unwrap_or_else(|| from_sqlx_error(APPEND_PLACE, error))
+    refusal.unwrap_or_else(|| from_sqlx_error(APPEND_ACTION, error))
 }
 
 #[cfg(feature = "sqlx")]

@@ -24,7 +24,7 @@ use crate::positions::FeedPosition;
 use crate::{PostgresStore, codes};
 
 /// The oldest and the newest tick.
-const ENDS: &str = "SELECT (SELECT stamp FROM {schema}.{outbox_tick} ORDER BY stamp LIMIT 1),
+const TICK_RANGE: &str = "SELECT (SELECT stamp FROM {schema}.{outbox_tick} ORDER BY stamp LIMIT 1),
         (SELECT seq_hi FROM {schema}.{outbox_tick} ORDER BY stamp LIMIT 1), t.stamp, t.seq_hi
     FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp DESC LIMIT 1";
 
@@ -53,16 +53,16 @@ impl Page {
     /// Takes the partition's records from a chunk.
     fn scan(&mut self, chunk: &Chunk, partition: &Partition) -> ScanEnd {
         let own = partition.generation.number;
-        for found in chunk.records_after(self.at) {
-            if found.generation > own {
+        for record in chunk.records_after(self.at) {
+            if record.generation > own {
                 return ScanEnd::Ended;
             }
-            if !partition.has(found.generation, found.hash) {
+            if !partition.has(record.generation, record.hash) {
                 continue;
             }
-            let cost = match &found.entry {
+            let cost = match &record.entry {
                 RowEvent::Complete(entry) => entry.cost_bytes(),
-                RowEvent::Large(event) => found.entry.cost_bytes() + event.length,
+                RowEvent::Large(event) => record.entry.cost_bytes() + event.length,
             };
             let full = self.entries.len() >= self.limit.records.max(1)
                 || self.bytes.saturating_add(cost) > self.limit.bytes;
@@ -70,11 +70,11 @@ impl Page {
                 return ScanEnd::Full;
             }
             self.bytes = self.bytes.saturating_add(cost);
-            match &found.entry {
+            match &record.entry {
                 RowEvent::Complete(entry) => self.entries.push(entry.clone()),
-                RowEvent::Large(event) => return ScanEnd::Large(found.place, event.clone()),
+                RowEvent::Large(event) => return ScanEnd::Large(record.position, event.clone()),
             }
-            self.at = found.place;
+            self.at = record.position;
         }
         let later = chunk.ticks.iter().any(|(_, generation)| *generation > own);
         if later {
@@ -110,7 +110,7 @@ impl PostgresStore {
 
     /// Reads the positions of the oldest and the newest tick.
     async fn read_tick_range(&self) -> Result<(FeedPosition, FeedPosition)> {
-        let rows = self.query("read the oldest and newest tick", ENDS, &[]).await?;
+        let rows = self.query("read the oldest and newest tick", TICK_RANGE, &[]).await?;
         let Some(row) = rows.first() else {
             return Err(Error::permanent(
                 "the outbox has no tick, as after TRUNCATE; run `postrider init` first",
@@ -204,7 +204,7 @@ impl Feed for PostgresStore {
             start = partition.generation.after;
         }
         let mut page = Page { entries: Vec::new(), bytes: 0, limit, at: start };
-        let mut in_vain_at = None;
+        let mut last_empty_at = None;
         loop {
             // Where a tick ends and no later one was known, looking comes first: it costs no more
             // than to read in vain, and one look serves all readers.
@@ -214,9 +214,9 @@ impl Feed for PostgresStore {
             let chunk = self.read_chunk(page.at).await?;
             match page.scan(&chunk, &partition) {
                 ScanEnd::Full => break,
-                ScanEnd::Large(place, event) => {
-                    page.entries.push(inner.chunks.read_payload(place, *event).await?);
-                    page.at = place;
+                ScanEnd::Large(position, event) => {
+                    page.entries.push(inner.chunks.read_payload(position, *event).await?);
+                    page.at = position;
                     break;
                 }
                 ScanEnd::Ended => {
@@ -230,7 +230,7 @@ impl Feed for PostgresStore {
                 ScanEnd::Exhausted if chunk.end > page.at => page.at = chunk.end,
                 // At the head, as far as is committed; is there more to come?
                 ScanEnd::Exhausted => {
-                    if in_vain_at.replace(page.at) == Some(page.at) {
+                    if last_empty_at.replace(page.at) == Some(page.at) {
                         // The tick that this process knows of was lost in a restore.
                         self.refresh_head().await?;
                     }
@@ -253,7 +253,7 @@ impl Feed for PostgresStore {
     async fn mark(&self, id: &PartitionId) -> Result<Position> {
         let inner = &*self.inner;
         if inner.is_adopted {
-            inner.head.wait_for_cut(&inner.connections, &inner.names).await?;
+            inner.head.wait_for_covering_tick(&inner.connections, &inner.names).await?;
         }
         self.head(id).await
     }
@@ -278,7 +278,7 @@ impl Feed for PostgresStore {
     }
 
     async fn changed_after(&self, after: &Position) {
-        let stamp = FeedPosition::decode(after).map_or(i64::MAX, |place| place.stamp);
+        let stamp = FeedPosition::decode(after).map_or(i64::MAX, |position| position.stamp);
         let inner = &*self.inner;
         inner.head.wait_beyond(stamp, &inner.connections, &inner.names).await;
     }
@@ -301,8 +301,8 @@ pub(crate) async fn observe_ticks(connections: &Connections, names: &Names) -> R
 /// Reads the outbox's identity, which survives a dump or a copy.
 pub(crate) async fn read_identity(connections: &Connections, names: &Names) -> Result<String> {
     let sql = names.fill("SELECT identity::text FROM {schema}.feed WHERE outbox = $1");
-    let place = "read the outbox's identity";
-    let rows = connections.query(place, &sql, &[(&names.outbox(), Type::TEXT)]).await?;
+    let action = "read the outbox's identity";
+    let rows = connections.query(action, &sql, &[(&names.outbox(), Type::TEXT)]).await?;
     let Some(row) = rows.first() else {
         return Err(Error::permanent("the outbox is not registered; run `postrider init`"));
     };

@@ -20,14 +20,14 @@ use crate::stall::{StallCause, StallMonitor};
 
 /// The watch's shortest and longest pause. It starts at the ticks' interval, and each look without
 /// news adds half.
-const LOOK_BUSY: Duration = Duration::from_millis(5);
-const LOOK_IDLE: Duration = Duration::from_secs(1);
+const MIN_POLL_PAUSE: Duration = Duration::from_millis(5);
+const MAX_POLL_PAUSE: Duration = Duration::from_secs(1);
 /// Another session makes the tick at this moment: it commits within about this time.
-const TICK_UNDER_WAY: Duration = Duration::from_millis(3);
+const TICK_LOCK_PAUSE: Duration = Duration::from_millis(3);
 /// The most attempts at one tick: 15 s or more, so a stall is reported first.
-const MAX_LOOKS: u32 = 5_000;
+const MAX_TICK_ATTEMPTS: u32 = 5_000;
 /// A look that fails after this long also fails the calls behind it. Each would wait again.
-const SLOW_LOOK: Duration = Duration::from_secs(5);
+const SLOW_REFRESH: Duration = Duration::from_secs(5);
 
 const TICK: &str = "SELECT newest, outcome, wait_ms FROM {schema}.{outbox_tick}($1)";
 
@@ -51,53 +51,53 @@ pub(crate) struct FeedHead {
     interval_ms: i32,
     /// When this process asked for the last tick that it made. Counting from the answer would add
     /// the time of each commit to the interval.
-    made: StdMutex<Option<Instant>>,
+    last_tick_at: StdMutex<Option<Instant>>,
     /// The newest tick that this process knows to be committed, and the copy of the database that
     /// has it.
     newest: watch::Sender<(CopyNumber, i64)>,
     /// Looks begun so far, and the number of the last one that ended well.
-    begun: AtomicU64,
-    ended: AtomicU64,
+    last_started: AtomicU64,
+    last_succeeded: AtomicU64,
     /// The result of that last look.
-    found: AtomicI64,
+    last_stamp: AtomicI64,
     /// Whether that look found nothing beyond the newest tick.
     is_quiet: AtomicBool,
     /// Held during a look. Keeps when the last slow look failed, and why.
-    looking: Mutex<Option<(Instant, Notice)>>,
+    refresh_lock: Mutex<Option<(Instant, Notice)>>,
     /// The watch's present pause; held by the reader that keeps the watch.
-    watching: Mutex<Duration>,
+    poll_pause: Mutex<Duration>,
     /// Rung by this process's own commits.
-    bell: Notify,
+    wakeup: Notify,
     stall: StallMonitor,
 }
 
 impl FeedHead {
     pub(crate) fn new(interval: Duration) -> Self {
         let interval_ms = i32::try_from(interval.as_millis()).unwrap_or(i32::MAX);
-        Self { interval, interval_ms, watching: Mutex::new(LOOK_BUSY), ..Self::default() }
+        Self { interval, interval_ms, poll_pause: Mutex::new(MIN_POLL_PAUSE), ..Self::default() }
     }
 
     /// Makes a tick if anything may have come, and returns the newest one. Calls that come while
     /// one looks share the next look.
     pub(crate) async fn refresh(&self, connections: &Connections, names: &Names) -> Result<i64> {
-        let asked = self.begun.load(Ordering::SeqCst);
+        let started_before = self.last_started.load(Ordering::SeqCst);
         let asked_at = Instant::now();
-        let mut slow_failure = self.looking.lock().await;
-        if self.ended.load(Ordering::SeqCst) > asked {
-            return Ok(self.found.load(Ordering::SeqCst));
+        let mut slow_failure = self.refresh_lock.lock().await;
+        if self.last_succeeded.load(Ordering::SeqCst) > started_before {
+            return Ok(self.last_stamp.load(Ordering::SeqCst));
         }
         if let Some((_, reason)) = slow_failure.as_ref().filter(|(at, _)| *at > asked_at) {
             return Err(Error::transient(reason.text.clone()).with_code(reason.code));
         }
-        let number = self.begun.fetch_add(1, Ordering::SeqCst) + 1;
-        let began = Instant::now();
+        let number = self.last_started.fetch_add(1, Ordering::SeqCst) + 1;
+        let started_at = Instant::now();
         let newest = self.create_tick(connections, names).await.inspect_err(|error| {
-            if error.is_retryable() && began.elapsed() >= SLOW_LOOK {
+            if error.is_retryable() && started_at.elapsed() >= SLOW_REFRESH {
                 *slow_failure = Some((Instant::now(), error.to_notice()));
             }
         })?;
-        self.found.store(newest, Ordering::SeqCst);
-        self.ended.store(number, Ordering::SeqCst);
+        self.last_stamp.store(newest, Ordering::SeqCst);
+        self.last_succeeded.store(number, Ordering::SeqCst);
         let copy = connections.copies().number();
         self.newest.send_if_modified(|known| {
             // Looks take turns, so an older tick means that the tables were restored.
@@ -120,13 +120,13 @@ impl FeedHead {
         names: &Names,
     ) -> Result<i64> {
         let mut newest = self.newest.subscribe();
-        let here = |known: &(CopyNumber, i64)| {
+        let is_newer = |known: &(CopyNumber, i64)| {
             // Another copy of the database may have less than the one before.
             known.0 == connections.copies().number() && known.1 > stamp
         };
         tokio::select! {
             biased;
-            Ok(known) = newest.wait_for(here) => Ok(known.1),
+            Ok(known) = newest.wait_for(is_newer) => Ok(known.1),
             // Dropped only while another look is under way: this one would be what it waits for.
             found = self.refresh(connections, names) => {
                 let found = found?;
@@ -141,7 +141,7 @@ impl FeedHead {
     /// Waits until a tick covers every row that is committed now. One refresh may not be enough in
     /// an adopted table: a tick there waits for open writers, and then covers only the rows from
     /// before that wait. The second tick from now has certainly begun its wait after this call.
-    pub(crate) async fn wait_for_cut(
+    pub(crate) async fn wait_for_covering_tick(
         &self,
         connections: &Connections,
         names: &Names,
@@ -150,7 +150,7 @@ impl FeedHead {
         let mut ticks = 0;
         while ticks < 2 && !self.is_quiet.load(Ordering::SeqCst) {
             self.stall.check()?;
-            tokio::time::sleep(self.interval.max(LOOK_BUSY)).await;
+            tokio::time::sleep(self.interval.max(MIN_POLL_PAUSE)).await;
             let found = self.refresh(connections, names).await?;
             ticks += u8::from(std::mem::replace(&mut newest, found) != found);
         }
@@ -160,11 +160,13 @@ impl FeedHead {
     async fn create_tick(&self, connections: &Connections, names: &Names) -> Result<i64> {
         let sql = names.fill(TICK);
         // Before that the server would only answer that it is too early.
-        let made = *self.made.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(due) = made.and_then(|made| made.checked_add(self.interval)) {
+        let last_tick_at = *self.last_tick_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(due) =
+            last_tick_at.and_then(|last_tick_at| last_tick_at.checked_add(self.interval))
+        {
             sleep_exactly_until(due).await;
         }
-        for _ in 0..MAX_LOOKS {
+        for _ in 0..MAX_TICK_ATTEMPTS {
             let params: [Param<'_>; 1] = [(&self.interval_ms, Type::INT4)];
             let asked_at = Instant::now();
             let rows = connections
@@ -174,16 +176,17 @@ impl FeedHead {
             let newest: i64 = row.cell(0)?;
             let outcome: &str = row.cell(1)?;
             let wait_ms: i32 = row.cell(2)?;
-            let obstacle = match outcome {
+            let cause = match outcome {
                 "busy" => Some(StallCause::TickLock),
                 "quiet" if wait_ms > 0 => Some(StallCause::OpenWriter),
                 _ => None,
             };
-            self.is_quiet.store(outcome == "quiet" && obstacle.is_none(), Ordering::SeqCst);
-            self.stall.record(newest, obstacle, connections, names).await?;
+            self.is_quiet.store(outcome == "quiet" && cause.is_none(), Ordering::SeqCst);
+            self.stall.record(newest, cause, connections, names).await?;
             match outcome {
                 "made" => {
-                    *self.made.lock().unwrap_or_else(PoisonError::into_inner) = Some(asked_at);
+                    *self.last_tick_at.lock().unwrap_or_else(PoisonError::into_inner) =
+                        Some(asked_at);
                     return Ok(newest);
                 }
                 "quiet" => return Ok(newest),
@@ -193,7 +196,7 @@ impl FeedHead {
                 }
                 _ => {
                     self.stall.check()?;
-                    tokio::time::sleep(TICK_UNDER_WAY).await;
+                    tokio::time::sleep(TICK_LOCK_PAUSE).await;
                 }
             }
         }
@@ -208,31 +211,31 @@ impl FeedHead {
         let mut pause = tokio::select! {
             biased;
             _ = newest.wait_for(|(_, newest)| *newest > stamp) => return,
-            pause = self.watching.lock() => pause,
+            pause = self.poll_pause.lock() => pause,
         };
-        *pause = self.interval.clamp(*pause, LOOK_IDLE);
+        *pause = self.interval.clamp(*pause, MAX_POLL_PAUSE);
         loop {
             tokio::select! {
                 biased;
                 // Another reader looked.
                 _ = newest.wait_for(|(_, newest)| *newest > stamp) => break,
-                () = self.bell.notified() => *pause = LOOK_BUSY,
+                () = self.wakeup.notified() => *pause = MIN_POLL_PAUSE,
                 () = tokio::time::sleep(*pause) => {}
             }
             let found = self.refresh(connections, names).await;
             if found.as_ref().is_ok_and(|found| *found > stamp) {
                 break;
             }
-            *pause = (*pause * 3 / 2).min(LOOK_IDLE);
+            *pause = (*pause * 3 / 2).min(MAX_POLL_PAUSE);
             if found.is_err() || self.stall.check().is_err() {
                 return;
             }
         }
-        *pause = LOOK_BUSY;
+        *pause = MIN_POLL_PAUSE;
     }
 
     /// Lets the watch look at once.
     pub(crate) fn wake(&self) {
-        self.bell.notify_one();
+        self.wakeup.notify_one();
     }
 }

@@ -32,7 +32,7 @@ const PRUNE: &str = "WITH old AS (
         RETURNING 1)
     SELECT count(*) FROM old";
 
-const NOTE: &str = "record the event in the inbox";
+const ACTION: &str = "record the event in the inbox";
 
 impl Outbox {
     /// Records in `tx` that `consumer` handles the event, and returns whether this is the first
@@ -56,13 +56,13 @@ async fn record_event(tx: Driver<'_>, sql: String, consumer: &str, id: EventId) 
     match tx {
         Driver::TokioPostgres(tx, _) => {
             let params: [Param<'_>; 2] = [(&consumer, Type::TEXT), (id.as_uuid(), Type::UUID)];
-            Ok(!query_rows(tx.client(), &sql, &params).await.map_err(failed(NOTE))?.is_empty())
+            Ok(!query_rows(tx.client(), &sql, &params).await.map_err(failed(ACTION))?.is_empty())
         }
         #[cfg(feature = "sqlx")]
         Driver::Sqlx(tx) => {
             let query = sqlx::query(sqlx::AssertSqlSafe(sql)).bind(consumer).bind(id.as_uuid());
             let row = query.fetch_optional(tx).await;
-            Ok(row.map_err(|error| crate::error::from_sqlx_error(NOTE, error))?.is_some())
+            Ok(row.map_err(|error| crate::error::from_sqlx_error(ACTION, error))?.is_some())
         }
     }
 }
@@ -142,8 +142,8 @@ impl PostgresInbox {
             (&oldest_ms, Type::INT8),
             (&i64::from(batch), Type::INT8),
         ];
-        let place = "delete old inbox entries";
-        let rows = self.store.query_with_policies(place, PRUNE, &params).await?;
+        let action = "delete old inbox entries";
+        let rows = self.store.query_with_policies(action, PRUNE, &params).await?;
         Ok(only_row(&rows)?.cell::<i64>(0)?.unsigned_abs())
     }
 }

@@ -12,7 +12,7 @@ use tokio_postgres::types::Type;
 use crate::PostgresStore;
 
 /// So many keys fit in one transaction's share of the server's lock table.
-const EVENTS_OF_MOVE: u64 = 50;
+const MAX_EVENTS_PER_MOVE: u64 = 50;
 
 /// Locks nothing unless an event is due.
 const MOVE: &str = "SELECT moved, wait_ms, busy_key FROM {schema}.{outbox_move_due}($1, $2)";
@@ -62,15 +62,15 @@ impl LaterEvents for PostgresStore {
         // Every relay makes this call regularly, and no command that only reads does.
         self.inner.upgrade.finish(&self.inner.connections, &self.inner.names).await?;
         let mut events = 0;
-        let mut awaited = None;
+        let mut key_to_await = None;
         loop {
-            let most = EVENTS_OF_MOVE.min(u64::from(limit) - events);
-            let has_waited = awaited.is_some();
-            let (moved, busy_key) = self.move_once(most, awaited).await?;
+            let most = MAX_EVENTS_PER_MOVE.min(u64::from(limit) - events);
+            let has_waited = key_to_await.is_some();
+            let (moved, busy_key) = self.move_once(most, key_to_await).await?;
             events += moved.events;
             let is_full = moved.events == most;
-            awaited = if is_full || has_waited { None } else { busy_key };
-            if events >= limit.into() || !is_full && awaited.is_none() {
+            key_to_await = if is_full || has_waited { None } else { busy_key };
+            if events >= limit.into() || !is_full && key_to_await.is_none() {
                 return Ok(Moved { events, ..moved });
             }
         }

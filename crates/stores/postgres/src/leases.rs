@@ -183,12 +183,12 @@ impl PostgresStore {
     /// Behind the statements of all partitions, a lease could expire on a slow server.
     async fn query_urgently(
         &self,
-        place: &'static str,
+        action: &'static str,
         sql: &str,
         params: &[Param<'_>],
     ) -> Result<Vec<Row>> {
         let sql = self.inner.names.fill(sql);
-        self.inner.connections.query_with(place, None, &sql, params, Frequency::Urgent).await
+        self.inner.connections.query_with(action, None, &sql, params, Frequency::Urgent).await
     }
 }
 
@@ -226,7 +226,7 @@ impl Leases for PostgresStore {
         relay: &RelayId,
         ttl: Duration,
     ) -> Result<Acquired> {
-        let place = "acquire the lease";
+        let action = "acquire the lease";
         let params: [Param<'_>; 4] = [
             (&group.as_str(), Type::TEXT),
             (&partition.as_str(), Type::TEXT),
@@ -236,7 +236,7 @@ impl Leases for PostgresStore {
         for _ in 0..ACQUIRE_TRIES {
             let copies = self.inner.connections.copies();
             let since = copies.number();
-            let rows = self.query_urgently(place, ACQUIRE, &params).await?;
+            let rows = self.query_urgently(action, ACQUIRE, &params).await?;
             let Some(row) = rows.first() else {
                 // Another relay made the row after this statement's snapshot.
                 continue;
@@ -255,7 +255,7 @@ impl Leases for PostgresStore {
             return Ok(Acquired::Busy { holder, remaining: to_duration(row.cell(2)?) });
         }
         Err(Error::transient(format!(
-            "{place}: other relays are acquiring this lease at the same time; try again"
+            "{action}: other relays are acquiring this lease at the same time; try again"
         )))
     }
 
@@ -284,8 +284,8 @@ impl Leases for PostgresStore {
         let renewed: Vec<i64> = row.cell(0)?;
         // One that another copy of the database granted is not to be relied on.
         let copies = self.inner.connections.copies();
-        let answer = |(place, lease): (i64, &&HeldLease)| {
-            if renewed.contains(&place) && !copies.is_stale(lease) {
+        let answer = |(ordinal, lease): (i64, &&HeldLease)| {
+            if renewed.contains(&ordinal) && !copies.is_stale(lease) {
                 Renewal::Renewed
             } else {
                 Renewal::Lost

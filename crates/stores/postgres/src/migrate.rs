@@ -62,9 +62,9 @@ pub(crate) struct Opened {
 
 /// Also gives `names` the payload type and the substitutes that the database has.
 async fn read_schema_state(tx: &Transaction<'_>, names: &mut Names) -> Result<SchemaState> {
-    let place = "read the schema version";
+    let action = "read the schema version";
     let mut found = SchemaState::default();
-    let there = query_rows(
+    let tables = query_rows(
         tx.client(),
         "SELECT c.relname = 'adopted' FROM pg_class c JOIN pg_namespace n
                  ON n.oid = c.relnamespace
@@ -72,15 +72,15 @@ async fn read_schema_state(tx: &Transaction<'_>, names: &mut Names) -> Result<Sc
         &[(&names.schema(), Type::TEXT)],
     )
     .await
-    .map_err(failed(place))?;
-    if there.is_empty() {
+    .map_err(failed(action))?;
+    if tables.is_empty() {
         return Ok(found);
     }
     found.substitutes = Substitutes::read(tx, names.schema()).await?;
     names.substitutes.0.extend(found.substitutes.0.iter().cloned());
     let sql = "SELECT part, max(version) FROM {schema}.migration WHERE part IN ('', $1) GROUP BY 1";
     let rows = query_rows(tx.client(), &names.fill(sql), &[(&names.outbox(), Type::TEXT)]).await;
-    for row in rows.map_err(failed(place))? {
+    for row in rows.map_err(failed(action))? {
         let version: i32 = row.cell(1)?;
         if row.cell::<&str>(0)?.is_empty() {
             found.of_schema = version;
@@ -88,7 +88,7 @@ async fn read_schema_state(tx: &Transaction<'_>, names: &mut Names) -> Result<Sc
             found.of_outbox = version;
         }
     }
-    for row in &there {
+    for row in &tables {
         if row.cell::<bool>(0)? {
             found.adopted = read_adopted_sequence(tx, names).await?;
         }
@@ -101,7 +101,7 @@ async fn read_schema_state(tx: &Transaction<'_>, names: &mut Names) -> Result<Sc
         let sql = "SELECT payload FROM {schema}.feed WHERE outbox = $1";
         let rows =
             query_rows(tx.client(), &names.fill(sql), &[(&names.outbox(), Type::TEXT)]).await;
-        if let Some(row) = rows.map_err(failed(place))?.first() {
+        if let Some(row) = rows.map_err(failed(action))?.first() {
             found.payload = Some(PayloadType::from_column(row.cell(0)?));
         }
     }
@@ -255,12 +255,12 @@ async fn open_in(
     options: PostgresConfig,
     mut names: Names,
 ) -> Result<ControlFlow<Opened, (Names, Vec<String>)>> {
-    let place = "create Postrider's tables";
+    let action = "create Postrider's tables";
     check_server(tx).await?;
     let can_migrate = options.on_open == SchemaOnOpen::Migrate;
     let mut owner = None;
     if can_migrate {
-        tx.batch_execute(&names.fill(scripts::CHECK_OWNERS)).await.map_err(failed(place))?;
+        tx.batch_execute(&names.fill(scripts::CHECK_OWNERS)).await.map_err(failed(action))?;
         owner = read_owner(tx, &names).await?;
     }
     let mut present = read_schema_state(tx, &mut names).await?;
@@ -349,10 +349,10 @@ async fn apply(
     found: &SchemaState,
     partitions: u32,
 ) -> Result<i32> {
-    let place = "create Postrider's tables";
+    let action = "create Postrider's tables";
     let to = if (1..BEFORE_REVOKE).contains(&found.of_schema) { BEFORE_REVOKE } else { VERSION };
     if found.of_schema == BEFORE_REVOKE {
-        tx.batch_execute(AWAIT_OPEN_TRANSACTIONS).await.map_err(failed(place))?;
+        tx.batch_execute(AWAIT_OPEN_TRANSACTIONS).await.map_err(failed(action))?;
     }
     let schema = names.schema().to_owned();
     let list_own = names.fill("SELECT name FROM {schema}.own_routines()");
@@ -363,7 +363,7 @@ async fn apply(
         names.substitutes.add_shared_tables(tx, &schema).await?;
     }
     let sql = names.fill(&format!("SELECT WHERE {}", scripts::IS_INBOX_DUE));
-    if !query_rows(tx.client(), &sql, &[]).await.map_err(failed(place))?.is_empty() {
+    if !query_rows(tx.client(), &sql, &[]).await.map_err(failed(action))?.is_empty() {
         names.substitutes.add_cursor_table(tx, &schema).await?;
     }
     if found.of_schema < to {
@@ -373,7 +373,7 @@ async fn apply(
     // Grants are shared, so no outbox of the schema may stay behind.
     let sql = names.fill(OUTDATED_OUTBOXES);
     let outdated = query_rows(tx.client(), &sql, &[(&to, Type::INT4)]).await;
-    for row in outdated.map_err(failed(place))? {
+    for row in outdated.map_err(failed(action))? {
         if lacks_added_tables(row.cell(2)?) {
             names.substitutes.add_of_outbox(tx, &schema, row.cell(0)?).await?;
         }
@@ -388,7 +388,7 @@ async fn apply(
         tx.batch_execute(&sql).await.map_err(script_error)?;
     }
     if is_upgrade {
-        tx.batch_execute(&names.fill(scripts::CHECK_OVERLOADS)).await.map_err(failed(place))?;
+        tx.batch_execute(&names.fill(scripts::CHECK_OVERLOADS)).await.map_err(failed(action))?;
     }
     tx.batch_execute(&names.fill(scripts::FINISH)).await.map_err(script_error)?;
     Ok(to)

@@ -18,27 +18,27 @@ const IS_PENDING: &str = "SELECT NOT pg_is_in_recovery()
         WHERE tgrelid = to_regclass({outbox_table_text}) AND tgname = 'note_moved_keys')";
 
 pub(crate) struct PendingUpgrade {
-    opened: Instant,
+    opened_at: Instant,
     /// When to look next, in seconds after `opened`.
     next: AtomicU64,
 }
 
 impl PendingUpgrade {
     pub(crate) fn new() -> Self {
-        Self { opened: Instant::now(), next: AtomicU64::new(0) }
+        Self { opened_at: Instant::now(), next: AtomicU64::new(0) }
     }
 
     /// Tries the step if it is time. Once nothing is pending, it sends no more statements.
     pub(crate) async fn finish(&self, connections: &Connections, names: &Names) -> Result<()> {
-        let now = self.opened.elapsed().as_secs();
+        let now = self.opened_at.elapsed().as_secs();
         if now < self.next.load(Ordering::Relaxed) {
             return Ok(());
         }
         self.next.store(now + RETRY_SECONDS, Ordering::Relaxed);
-        let place = "finish the upgrade";
-        let rows = connections.query(place, &names.fill(IS_PENDING), &[]).await?;
+        let action = "finish the upgrade";
+        let rows = connections.query(action, &names.fill(IS_PENDING), &[]).await?;
         if only_row(&rows)?.cell::<bool>(0)? {
-            connections.query(place, &names.fill("SELECT {schema}.finish_upgrade()"), &[]).await?;
+            connections.query(action, &names.fill("SELECT {schema}.finish_upgrade()"), &[]).await?;
         } else {
             self.next.store(u64::MAX, Ordering::Relaxed);
         }

@@ -32,15 +32,15 @@ impl FeedPosition {
     pub(crate) fn decode(position: &Position) -> Result<Self> {
         let bytes = position.to_ulid()?.to_bytes();
         let (halves, _) = bytes.as_chunks();
-        let place =
+        let decoded =
             Self { stamp: i64::from_be_bytes(halves[0]), seq: i64::from_be_bytes(halves[1]) };
-        if place.stamp < 0 || place.seq < 0 {
+        if decoded.stamp < 0 || decoded.seq < 0 {
             // Neither the year 6429 nor a sequence above 2^63: nothing of ours.
             return Err(Error::permanent(format!(
                 "position {position} is beyond the head; it comes from another kind of source"
             )));
         }
-        Ok(place)
+        Ok(decoded)
     }
 
     /// Before everything appended at or after `time`.
@@ -57,12 +57,13 @@ mod tests {
 
     #[test]
     fn a_place_reads_back_from_its_position_and_keeps_its_order() {
-        let places = [(0, 0), (1 << 16, 0), (1 << 16, 7), ((1 << 16) + 1, 2), (i64::MAX, i64::MAX)];
-        let places = places.map(|(stamp, seq)| FeedPosition { stamp, seq });
-        assert!(places.is_sorted());
-        assert!(places.map(|place| place.encode().to_ulid().expect("16 bytes")).is_sorted());
-        for place in places {
-            assert_eq!(FeedPosition::decode(&place.encode()).expect("its own"), place);
+        let positions =
+            [(0, 0), (1 << 16, 0), (1 << 16, 7), ((1 << 16) + 1, 2), (i64::MAX, i64::MAX)];
+        let positions = positions.map(|(stamp, seq)| FeedPosition { stamp, seq });
+        assert!(positions.is_sorted());
+        assert!(positions.map(|one| one.encode().to_ulid().expect("16 bytes")).is_sorted());
+        for one in positions {
+            assert_eq!(FeedPosition::decode(&one.encode()).expect("its own"), one);
         }
         assert_eq!(FeedPosition::default().encode(), Position::START);
         let time = Timestamp::from_millis(5);

@@ -83,15 +83,15 @@ impl Removal {
     #[inline(never)]
     pub fn has_outbox(&self) -> BoxFuture<'_, Result<bool>> {
         Box::pin(async move {
-            let place = "look for the outbox";
+            let action = "look for the outbox";
             let connections = Connections::new(&self.options)?;
-            let rows = connections.query(place, &self.names.fill(HAS_SCHEMA), &[]).await?;
+            let rows = connections.query(action, &self.names.fill(HAS_SCHEMA), &[]).await?;
             if !only_row(&rows)?.cell::<bool>(0)? {
                 return Ok(false);
             }
             let sql = self.names.fill(HAS_OUTBOX);
             let rows =
-                connections.query(place, &sql, &[(&self.names.outbox(), Type::TEXT)]).await?;
+                connections.query(action, &sql, &[(&self.names.outbox(), Type::TEXT)]).await?;
             only_row(&rows)?.cell(0)
         })
     }
@@ -100,13 +100,13 @@ impl Removal {
     #[inline(never)]
     pub fn count_rows(&self) -> BoxFuture<'_, Result<i64>> {
         Box::pin(async move {
-            let place = "count the events";
+            let action = "count the events";
             let connections = Connections::new(&self.options)?;
-            let rows = connections.query(place, &self.names.fill(HAS_OWN_TABLE), &[]).await?;
+            let rows = connections.query(action, &self.names.fill(HAS_OWN_TABLE), &[]).await?;
             if !only_row(&rows)?.cell::<bool>(0)? {
                 return Ok(0);
             }
-            let rows = connections.query(place, &self.names.fill(COUNT_ROWS), &[]).await?;
+            let rows = connections.query(action, &self.names.fill(COUNT_ROWS), &[]).await?;
             only_row(&rows)?.cell(0)
         })
     }
@@ -115,14 +115,14 @@ impl Removal {
     #[inline(never)]
     pub fn run(&self, counted: Option<i64>) -> BoxFuture<'_, Result<Vec<String>>> {
         Box::pin(async move {
-            let place = "remove the outbox";
+            let action = "remove the outbox";
             let connections = Connections::new(&self.options)?;
             let counted = counted.map(|count| count.to_string()).unwrap_or_default();
             let steps =
                 self.format_steps(&self.names.clone().with_substitutes(&connections).await?, "");
             let steps = format!("SET LOCAL postrider.counted = '{counted}';\n{steps}");
-            let removed = connections.transaction(place, |tx| {
-                Box::pin(async move { tx.batch_execute(&steps).await.map_err(failed(place)) })
+            let removed = connections.transaction(action, |tx| {
+                Box::pin(async move { tx.batch_execute(&steps).await.map_err(failed(action)) })
             });
             removed.await?;
             // The removal is committed, so nothing may fail from here on.

@@ -34,7 +34,7 @@ const OWN_OUTBOXES: &str =
 const IS_REGISTERED: &str =
     "SELECT EXISTS (SELECT FROM {schema}.feed WHERE outbox = {outbox_text})";
 
-const PLACE: &str = "repair Postrider's tables";
+const ACTION: &str = "repair Postrider's tables";
 
 /// Tables that have lost the rows that describe them.
 pub(crate) struct EmptiedSchema {
@@ -69,7 +69,7 @@ impl EmptiedSchema {
         let mut version = self.recorded;
         if version == 0 && self.has_saved_setup {
             let rows = query_rows(tx.client(), &names.fill(SAVED_VERSION), &[]).await;
-            version = only_row(&rows.map_err(failed(PLACE))?)?.cell(0)?;
+            version = only_row(&rows.map_err(failed(ACTION))?)?.cell(0)?;
         } else if version == 0 && self.has_changes {
             version = BEFORE_SAVED_SETUP;
         }
@@ -97,19 +97,19 @@ impl EmptiedSchema {
             scripts::upgrade_schema(names, from, VERSION),
             names.fill(&format!("SELECT {{schema}}.refill_setup({partitions});\n")),
         ];
-        tx.batch_execute(&shared.concat()).await.map_err(failed(PLACE))?;
+        tx.batch_execute(&shared.concat()).await.map_err(failed(ACTION))?;
         let own = query_rows(tx.client(), &names.fill(OWN_OUTBOXES), &[]).await;
-        for row in own.map_err(failed(PLACE))? {
+        for row in own.map_err(failed(ACTION))? {
             let payload = PayloadType::from_column(row.cell(1)?);
             let outbox = names.with_outbox(row.cell(0)?, payload);
             let sql = scripts::upgrade_outbox(&outbox, from, VERSION);
-            tx.batch_execute(&sql).await.map_err(failed(PLACE))?;
+            tx.batch_execute(&sql).await.map_err(failed(ACTION))?;
         }
         let rest = "SELECT {schema}.renew_adopted(); SELECT {schema}.refill_records();\n";
         let rest = names.fill(rest) + &names.fill(scripts::FINISH);
-        tx.batch_execute(&rest).await.map_err(failed(PLACE))?;
+        tx.batch_execute(&rest).await.map_err(failed(ACTION))?;
         let rows = query_rows(tx.client(), &names.fill(IS_REGISTERED), &[]).await;
-        let is_registered: bool = only_row(&rows.map_err(failed(PLACE))?)?.cell(0)?;
+        let is_registered: bool = only_row(&rows.map_err(failed(ACTION))?)?.cell(0)?;
         if self.has_outbox && !is_registered { Err(too_old_error(names)) } else { Ok(()) }
     }
 }
@@ -125,8 +125,8 @@ fn too_old_error(names: &Names) -> Error {
 /// Repairs privileges, ticks and sequences, and returns a sentence for each repair.
 pub(crate) async fn repair(connections: &Connections, names: &Names) -> Result<Vec<String>> {
     let sql = names.fill("SELECT {schema}.repair($1)");
-    let rows = connections.query(PLACE, &sql, &[(&names.outbox(), Type::TEXT)]).await?;
+    let rows = connections.query(ACTION, &sql, &[(&names.outbox(), Type::TEXT)]).await?;
     // In a transaction of its own, so that it holds its lock only for a moment.
-    connections.query(PLACE, &names.fill("SELECT {schema}.renew_default_segments()"), &[]).await?;
+    connections.query(ACTION, &names.fill("SELECT {schema}.renew_default_segments()"), &[]).await?;
     rows.iter().map(|row| Ok(format!("repaired: {}", row.cell::<&str>(0)?))).collect()
 }

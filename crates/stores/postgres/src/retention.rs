@@ -50,7 +50,7 @@ impl PostgresStore {
     /// plan can make the call before it, or without it.
     async fn call(
         &self,
-        place: &'static str,
+        action: &'static str,
         lease: Option<&HeldLease>,
         function: &str,
         arguments: &[Param<'_>],
@@ -66,7 +66,7 @@ impl PostgresStore {
             lease.map_or(NO_FENCE, |_| FENCE),
             list.join(", ")
         );
-        let rows = self.query(place, &sql, &params).await?;
+        let rows = self.query(action, &sql, &params).await?;
         match (rows.into_iter().next(), lease) {
             (None, Some(lease)) => Err(fenced_error(lease)),
             (row, _) => Ok(row),

@@ -60,23 +60,23 @@ impl StallMonitor {
     pub(crate) async fn record(
         &self,
         newest: i64,
-        obstacle: Option<StallCause>,
+        cause: Option<StallCause>,
         connections: &Connections,
         names: &Names,
     ) -> Result<()> {
         let since = self.lock().since.filter(|(stamp, _)| *stamp == newest);
-        let (Some(obstacle), Some((_, since))) = (obstacle, since) else {
+        let (Some(cause), Some((_, since))) = (cause, since) else {
             *self.lock() =
-                StallState { since: obstacle.map(|_| (newest, Instant::now())), reason: None };
+                StallState { since: cause.map(|_| (newest, Instant::now())), reason: None };
             return Ok(());
         };
         if since.elapsed() >= REPORT_AFTER {
-            let sql = names.fill(match obstacle {
+            let sql = names.fill(match cause {
                 StallCause::TickLock => TICK_LOCK_HOLDER,
                 StallCause::OpenWriter => OPEN_WRITER,
             });
-            let place = "find what prevents ticks";
-            let rows = connections.query_with_policies(place, &sql, &[]).await?;
+            let action = "find what prevents ticks";
+            let rows = connections.query_with_policies(action, &sql, &[]).await?;
             self.lock().reason = rows.first().and_then(|row| row.try_get(0).ok());
         }
         Ok(())

@@ -15,7 +15,7 @@ use tokio_postgres::types::Type;
 use crate::PostgresStore;
 
 /// A standby reports every ten seconds, unless its `wal_receiver_status_interval` says otherwise.
-const PATIENCE: Duration = Duration::from_secs(12);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(12);
 const POLL: Duration = Duration::from_millis(100);
 
 /// The connected standbys, each with the oldest transaction that its queries need, if it tells.
@@ -39,21 +39,21 @@ impl PostgresStore {
         if !self.can_see_standbys().await? {
             return Ok(true);
         }
-        let place = "look for queries on standbys";
+        let action = "look for queries on standbys";
         // A standby's report passes this id only when all queries from before have ended.
         let sql = format!(
             "{STANDBYS} SELECT pg_current_xact_id()::xid::text FROM standby
             WHERE oldest IS NOT NULL"
         );
-        let rows = self.query(place, &sql, &[]).await?;
-        let Some(drawn) = rows.first().map(|row| row.cell::<&str>(0)).transpose()? else {
+        let rows = self.query(action, &sql, &[]).await?;
+        let Some(xid) = rows.first().map(|row| row.cell::<&str>(0)).transpose()? else {
             return Ok(true);
         };
-        let params: [Param<'_>; 1] = [(&drawn, Type::TEXT)];
+        let params: [Param<'_>; 1] = [(&xid, Type::TEXT)];
         let sql = format!("{STANDBYS} SELECT name FROM standby WHERE age(oldest) >= age($1::xid)");
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + REPORT_TIMEOUT;
         loop {
-            let rows = self.query(place, &sql, &params).await?;
+            let rows = self.query(action, &sql, &params).await?;
             let Some(row) = rows.first() else { return Ok(true) };
             if Instant::now() > until {
                 tracing::warn!(

@@ -21,7 +21,7 @@ pub use crate::remove::Removal;
 use crate::{PostgresConfig, PostgresStore, codes};
 
 /// Tables in which a relay keeps what it knows, and this role may not.
-const NOT_KEPT: &str = "SELECT string_agg(c.relname::text, ', ' ORDER BY c.relname),
+const DENIED_TABLES: &str = "SELECT string_agg(c.relname::text, ', ' ORDER BY c.relname),
         current_user::text
     FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
     WHERE n.nspname = {schema_text} AND c.relname IN ('lease', 'relay', 'checkpoint',
@@ -46,33 +46,33 @@ impl Database {
     /// Fills in the names of one statement and runs it.
     pub async fn query(
         &self,
-        place: &'static str,
+        action: &'static str,
         sql: &str,
         params: &[Param<'_>],
     ) -> Result<Vec<Row>> {
-        self.0.query(place, sql, params).await
+        self.0.query(action, sql, params).await
     }
 
     /// Does the same for a statement that reads the outbox's rows.
     pub async fn query_events(
         &self,
-        place: &'static str,
+        action: &'static str,
         sql: &str,
         params: &[Param<'_>],
     ) -> Result<Vec<Row>> {
-        self.0.query_events(place, sql, params).await
+        self.0.query_events(action, sql, params).await
     }
 
     /// Does the same under a lease, with `params` from `$5` on. `Fenced` if the lease is no longer
     /// held, or another copy of the database granted it.
     pub async fn query_under(
         &self,
-        place: &'static str,
+        action: &'static str,
         lease: &HeldLease,
         sql: &str,
         params: &[Param<'_>],
     ) -> Result<Vec<Row>> {
-        self.0.query_under(place, lease, sql, params).await
+        self.0.query_under(action, lease, sql, params).await
     }
 
     /// Creates a tick of the feed if one is due.
@@ -113,7 +113,7 @@ pub fn build_names(options: &PostgresConfig) -> Names {
 /// Refuses a role that may not write a checkpoint: it would deliver everything again and again.
 pub async fn check_relay_rights(connections: &Connections, names: &Names) -> Result<()> {
     let rows =
-        connections.query("check the relay's privileges", &names.fill(NOT_KEPT), &[]).await?;
+        connections.query("check the relay's privileges", &names.fill(DENIED_TABLES), &[]).await?;
     let row = only_row(&rows)?;
     let Some(tables) = row.cell::<Option<&str>>(0)? else { return Ok(()) };
     let grant = names.fill("{schema}.grant_relay");

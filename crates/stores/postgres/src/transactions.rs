@@ -20,30 +20,30 @@ impl PostgresStore {
     /// One statement in a transaction of its own.
     pub(crate) async fn query(
         &self,
-        place: &'static str,
+        action: &'static str,
         sql: &str,
         params: &[Param<'_>],
     ) -> Result<Vec<Row>> {
         let inner = &*self.inner;
-        inner.connections.query(place, &inner.names.fill(sql), params).await
+        inner.connections.query(action, &inner.names.fill(sql), params).await
     }
 
     /// [`Self::query`] on rows that the application's policies filter.
     pub(crate) async fn query_with_policies(
         &self,
-        place: &'static str,
+        action: &'static str,
         sql: &str,
         params: &[Param<'_>],
     ) -> Result<Vec<Row>> {
         let inner = &*self.inner;
-        inner.connections.query_with_policies(place, &inner.names.fill(sql), params).await
+        inner.connections.query_with_policies(action, &inner.names.fill(sql), params).await
     }
 
     /// [`Self::query`] for a statement with a fence; `params` begin at `$5`. `Fenced` also when
     /// another copy of the database answers than the one that granted the lease.
     pub(crate) async fn query_under(
         &self,
-        place: &'static str,
+        action: &'static str,
         lease: &HeldLease,
         sql: &str,
         params: &[Param<'_>],
@@ -52,7 +52,7 @@ impl PostgresStore {
         let params = bind_lease(&key, params);
         let sql = self.inner.names.fill(sql);
         let pool = &self.inner.connections;
-        let rows = pool.query_with(place, Some(lease), &sql, &params, Frequency::Seldom).await?;
+        let rows = pool.query_with(action, Some(lease), &sql, &params, Frequency::Seldom).await?;
         check_fence(&rows, lease).map(|()| rows)
     }
 

@@ -51,8 +51,8 @@ pub(crate) fn append_at(
         // One statement is undone by SQLite itself when it fails.
         return insert_all(tx, events, on_duplicate, now_ms);
     }
-    let place = "append events";
-    tx.execute_batch("SAVEPOINT postrider_append").map_err(map_error(place))?;
+    let action = "append events";
+    tx.execute_batch("SAVEPOINT postrider_append").map_err(map_error(action))?;
     let appended = insert_all(tx, events, on_duplicate, now_ms);
     let end = match &appended {
         Ok(_) => "RELEASE postrider_append",
@@ -62,7 +62,7 @@ pub(crate) fn append_at(
         Ok(()) => appended,
         // Some failures (a full disk) make SQLite roll back the whole transaction by itself.
         Err(_) if tx.is_autocommit() && appended.is_err() => appended,
-        Err(error) => Err(sqlite_error(place, error)),
+        Err(error) => Err(sqlite_error(action, error)),
     }
 }
 
@@ -72,15 +72,15 @@ fn insert_all(
     on_duplicate: OnDuplicate,
     now_ms: i64,
 ) -> Result<Vec<EventId>> {
-    let place = "append events";
-    let mut ordinary = tx.prepare_cached(APPEND).map_err(map_error(place))?;
+    let action = "append events";
+    let mut ordinary = tx.prepare_cached(APPEND).map_err(map_error(action))?;
     let mut ids = Vec::with_capacity(events.len());
     for event in events {
         let id = event.id().unwrap_or_else(|| EventId::from_uuid(Uuid::now_v7()));
         let (sql, time_ms) = choose_statement(event, now_ms);
         let event = event.clone().identified(|| id);
         let later = event.not_before().map(|_| tx.prepare_cached(sql));
-        let mut later = later.transpose().map_err(map_error(place))?;
+        let mut later = later.transpose().map_err(map_error(action))?;
         let statement = later.as_mut().unwrap_or(&mut ordinary);
         let mut insert = || {
             statement.execute((
@@ -102,7 +102,7 @@ fn insert_all(
         // SQLite undoes only the statement that met a duplicate, so the transaction goes on.
         let is_new = match inserted {
             Err(error) if is_duplicate(&error) => false,
-            inserted => inserted.map_err(map_error(place))? > 0,
+            inserted => inserted.map_err(map_error(action))? > 0,
         };
         if !is_new && on_duplicate == OnDuplicate::Fail {
             return Err(duplicate_error(id));
@@ -127,9 +127,9 @@ pub(crate) async fn append_sqlx(
 
     use crate::error::convert_sqlx_error;
     check_append_count(events)?;
-    let place = "append events";
+    let action = "append events";
     // A savepoint, so that a failure in the middle leaves nothing; undone when dropped.
-    let mut part = tx.begin().await.map_err(|error| convert_sqlx_error(place, error))?;
+    let mut part = tx.begin().await.map_err(|error| convert_sqlx_error(action, error))?;
     let mut ids = Vec::with_capacity(events.len());
     for event in events {
         let id = event.id().unwrap_or_else(|| EventId::from_uuid(Uuid::now_v7()));
@@ -151,19 +151,19 @@ pub(crate) async fn append_sqlx(
         let cause = inserted.as_ref().err().and_then(sqlx::Error::as_database_error);
         if cause.is_some_and(|cause| cause.kind() == sqlx::error::ErrorKind::NotNullViolation) {
             let seeded = sqlx::query(SEED).execute(&mut *part).await;
-            seeded.map_err(|error| convert_sqlx_error(place, error))?;
+            seeded.map_err(|error| convert_sqlx_error(action, error))?;
             inserted = insert().execute(&mut *part).await;
         }
         let is_new = match inserted {
             Ok(done) => done.rows_affected() > 0,
             Err(sqlx::Error::Database(cause)) if cause.is_unique_violation() => false,
-            Err(error) => return Err(convert_sqlx_error(place, error)),
+            Err(error) => return Err(convert_sqlx_error(action, error)),
         };
         if !is_new && on_duplicate == OnDuplicate::Fail {
             return Err(duplicate_error(id));
         }
         ids.push(id);
     }
-    part.commit().await.map_err(|error| convert_sqlx_error(place, error))?;
+    part.commit().await.map_err(|error| convert_sqlx_error(action, error))?;
     Ok(ids)
 }

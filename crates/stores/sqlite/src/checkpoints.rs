@@ -99,7 +99,7 @@ fn finish(
     successors: &[Successor],
     now_ms: i64,
 ) -> Result<()> {
-    let place = "finish the partition";
+    let action = "finish the partition";
     fence(tx, lease)?;
     let partition = lease.partition().as_str();
     for successor in successors {
@@ -111,7 +111,7 @@ fn finish(
              WHERE position IS NULL",
             (consumer, successor.partition.as_str(), successor.from.as_bytes(), now_ms),
         )
-        .map_err(map_error(place))?;
+        .map_err(map_error(action))?;
     }
     tx.execute(
         "INSERT INTO main.postrider_checkpoint (consumer, partition, ended, updated_ms)
@@ -120,7 +120,7 @@ fn finish(
          WHERE ended = 0",
         (consumer, partition, now_ms),
     )
-    .map_err(map_error(place))?;
+    .map_err(map_error(action))?;
     let sql = "SELECT DISTINCT key FROM main.postrider_dead_letter
                WHERE consumer = ?1 AND partition = ?2";
     // `None` is an unreadable key.
@@ -171,7 +171,7 @@ fn read_checkpoint_rows(tx: &Connection) -> Result<Vec<CheckpointRow>> {
 }
 
 fn compute_progress(tx: &Connection, stored: CheckpointRow) -> Result<ConsumerProgress> {
-    let place = "count the pending events";
+    let action = "count the pending events";
     let id = PartitionId::new(stored.partition)?;
     let mut pending = 0i64;
     let mut oldest_ms = None;
@@ -181,7 +181,7 @@ fn compute_progress(tx: &Connection, stored: CheckpointRow) -> Result<ConsumerPr
         let sql = "SELECT count(*), (SELECT at_ms FROM main.postrider_outbox
                 WHERE partition = ?1 AND seq > ?2 ORDER BY seq LIMIT 1)
             FROM main.postrider_outbox WHERE partition = ?1 AND seq > ?2";
-        (pending, oldest_ms) = prepare(tx, place, sql)?
+        (pending, oldest_ms) = prepare(tx, action, sql)?
             .read_row((partition.number, after), |row| Ok((row.get(0)?, row.get(1)?)))?;
     }
     Ok(ConsumerProgress {
@@ -282,24 +282,24 @@ impl Checkpoints for SqliteStore {
 }
 
 fn remove(tx: &Transaction<'_>, consumer: &str, time: &crate::clock::LeaseTime) -> Result<bool> {
-    let place = "remove the consumer";
+    let action = "remove the consumer";
     let sql = "SELECT lease_group, partition FROM main.postrider_checkpoint
         WHERE consumer = ?1 AND lease_group IS NOT NULL";
     let advanced: Vec<(String, String)> =
-        prepare(tx, place, sql)?.read_all([consumer], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        prepare(tx, action, sql)?.read_all([consumer], |row| Ok((row.get(0)?, row.get(1)?)))?;
     for (group, partition) in advanced {
         if is_lease_active(tx, &group, &partition, time)? {
             return Err(still_active_error(consumer, &partition));
         }
     }
     let sql = "DELETE FROM main.postrider_rate WHERE consumer = ?1";
-    tx.execute(sql, [consumer]).map_err(map_error(place))?;
-    let mut forgotten = 0;
+    tx.execute(sql, [consumer]).map_err(map_error(action))?;
+    let mut deleted = 0;
     for sql in [
         "DELETE FROM main.postrider_checkpoint WHERE consumer = ?1",
         "DELETE FROM main.postrider_dead_letter WHERE consumer = ?1",
     ] {
-        forgotten += tx.execute(sql, [consumer]).map_err(map_error(place))?;
+        deleted += tx.execute(sql, [consumer]).map_err(map_error(action))?;
     }
-    Ok(forgotten > 0)
+    Ok(deleted > 0)
 }

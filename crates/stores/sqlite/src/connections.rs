@@ -50,10 +50,10 @@ pub(crate) fn open_existing(path: &std::path::Path) -> rusqlite::Result<Connecti
 /// Opens an existing file for queries only, and leaves its journal mode as it is.
 #[cfg(feature = "kind")]
 pub(crate) fn connect_to_read(options: &SqliteConfig) -> Result<Connection> {
-    let place = "open the database";
-    let connection = open_existing(&options.path).map_err(map_error(place))?;
-    connection.busy_timeout(options.busy_timeout).map_err(map_error(place))?;
-    connection.pragma_update(None, "query_only", true).map_err(map_error(place))?;
+    let action = "open the database";
+    let connection = open_existing(&options.path).map_err(map_error(action))?;
+    connection.busy_timeout(options.busy_timeout).map_err(map_error(action))?;
+    connection.pragma_update(None, "query_only", true).map_err(map_error(action))?;
     Ok(connection)
 }
 
@@ -63,43 +63,43 @@ pub(crate) fn connect_to_read(options: &SqliteConfig) -> Result<Connection> {
 fn hide_from_other_users(connection: &Connection) {
     #[cfg(unix)]
     if let Some(path) = connection.path()
-        && let Ok(facts) = std::fs::metadata(path)
-        && facts.len() == 0
+        && let Ok(metadata) = std::fs::metadata(path)
+        && metadata.len() == 0
     {
         use std::os::unix::fs::PermissionsExt;
-        let mode = facts.permissions().mode() & !0o007;
+        let mode = metadata.permissions().mode() & !0o007;
         // Some file systems have no modes; the database works there too.
         let _ = std::fs::set_permissions(path, PermissionsExt::from_mode(mode));
     }
 }
 
 fn configure(connection: &Connection, options: &SqliteConfig) -> Result<()> {
-    let place = "set up the connection";
+    let action = "set up the connection";
     connection.set_prepared_statement_cache_capacity(STATEMENTS);
-    connection.busy_timeout(options.busy_timeout).map_err(map_error(place))?;
+    connection.busy_timeout(options.busy_timeout).map_err(map_error(action))?;
     use_write_ahead_log(connection, options.busy_timeout)?;
     let synchronous = match options.synchronous {
         Synchronous::Full => "FULL",
         Synchronous::Normal => "NORMAL",
     };
-    connection.pragma_update(None, "synchronous", synchronous).map_err(map_error(place))?;
-    connection.pragma_update(None, "cache_size", CACHE_SIZE).map_err(map_error(place))?;
+    connection.pragma_update(None, "synchronous", synchronous).map_err(map_error(action))?;
+    connection.pragma_update(None, "cache_size", CACHE_SIZE).map_err(map_error(action))?;
     if let Some(bytes) = options.max_file_size {
         let page: i64 = connection
             .pragma_query_value(None, "page_size", |row| row.get(0))
-            .map_err(map_error(place))?;
+            .map_err(map_error(action))?;
         let pages = to_i64(bytes) / page.max(1);
         connection
             .pragma_update_and_check(None, "max_page_count", pages.max(1), |_| Ok(()))
-            .map_err(map_error(place))?;
+            .map_err(map_error(action))?;
     }
     Ok(())
 }
 
 /// Switches to the write-ahead log. SQLite skips its busy handler for some locks of this switch, so
 /// processes that create one database together must retry here.
-fn use_write_ahead_log(connection: &Connection, patience: Duration) -> Result<()> {
-    let begun = Instant::now();
+fn use_write_ahead_log(connection: &Connection, timeout: Duration) -> Result<()> {
+    let started_at = Instant::now();
     loop {
         let switched = connection
             .pragma_update_and_check(None, "journal_mode", "WAL", |row| row.get::<_, String>(0));
@@ -107,7 +107,7 @@ fn use_write_ahead_log(connection: &Connection, patience: Duration) -> Result<()
             Ok(_) => return Ok(()),
             Err(error) => {
                 let busy = error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy);
-                if !busy || begun.elapsed() >= patience {
+                if !busy || started_at.elapsed() >= timeout {
                     return Err(map_error("switch to the write-ahead log")(error));
                 }
                 std::thread::sleep(Duration::from_millis(5));

@@ -113,18 +113,18 @@ fn change_state(
          WHERE d.state IN ('{first}', '{second}') AND {clause}",
         change.to.as_str()
     );
-    let place = "change the dead letters' state";
-    Ok(tx.execute(&sql, params_from_iter(values)).map_err(map_error(place))? as u64)
+    let action = "change the dead letters' state";
+    Ok(tx.execute(&sql, params_from_iter(values)).map_err(map_error(action))? as u64)
 }
 
 fn discard(tx: &Transaction<'_>, filter: &DeadLetterFilter, now_ms: i64) -> Result<u64> {
-    let place = "drop the dead letters";
+    let action = "drop the dead letters";
     let (clause, values) = build_clause(filter);
     let sql = format!(
         "DELETE FROM main.postrider_dead_letter AS d WHERE {clause} RETURNING consumer, partition"
     );
     let mut dropped: Vec<(String, String)> =
-        prepare(tx, place, &sql)?.read_all(params_from_iter(values), |row| row.try_into())?;
+        prepare(tx, action, &sql)?.read_all(params_from_iter(values), |row| row.try_into())?;
     dropped.sort_unstable();
     for group in dropped.chunk_by(|a, b| a == b) {
         let (consumer, partition) = &group[0];
@@ -150,18 +150,18 @@ const RELEASED: &str = "d.consumer = ?1 AND d.partition = ?2 AND d.state IN ('wa
 /// Reads the dead letters that `tail` selects, up to `max_bytes` but at least one.
 fn select(
     tx: &Connection,
-    place: &'static str,
+    action: &'static str,
     tail: &str,
     params: impl Params,
     max_bytes: usize,
 ) -> Result<Vec<DeadLetter>> {
     let sql = format!("SELECT {COLUMNS} FROM main.postrider_dead_letter d WHERE {tail}");
-    let mut statement = tx.prepare_cached(&sql).map_err(map_error(place))?;
-    let mut rows = statement.query(params).map_err(map_error(place))?;
+    let mut statement = tx.prepare_cached(&sql).map_err(map_error(action))?;
+    let mut rows = statement.query(params).map_err(map_error(action))?;
     let mut decoder = RowDecoder::default();
     let mut page: Vec<DeadLetter> = Vec::new();
     let mut bytes = 0usize;
-    while let Some(row) = rows.next().map_err(map_error(place))? {
+    while let Some(row) = rows.next().map_err(map_error(action))? {
         let letter = decoder.read_dead_letter(&RowCells(row))?;
         bytes = bytes.saturating_add(letter.entry.cost_bytes());
         if !page.is_empty() && bytes > max_bytes {
@@ -220,18 +220,18 @@ impl DeadLetters for SqliteStore {
         let partition = partition.clone();
         let keys = keys.to_vec();
         self.read_tx(move |tx| {
-            let place = "look up the blocked keys";
+            let action = "look up the blocked keys";
             let sql =
                 "SELECT 1 FROM main.postrider_dead_letter WHERE consumer = ?1 AND partition = ?2
                     AND state IN ('parked', 'waiting', 'requeued') LIMIT 1";
-            let mut any = prepare(tx, place, sql)?;
+            let mut any = prepare(tx, action, sql)?;
             if !any.has_row((consumer.as_str(), partition.as_str()))? {
                 return Ok(Vec::new());
             }
             let sql = "SELECT 1 FROM main.postrider_dead_letter
                 WHERE consumer = ?1 AND partition = ?2 AND key = ?3
                     AND state IN ('parked', 'waiting', 'requeued') LIMIT 1";
-            let mut one = prepare(tx, place, sql)?;
+            let mut one = prepare(tx, action, sql)?;
             let mut blocked = Vec::new();
             for key in keys {
                 let values = (consumer.as_str(), partition.as_str(), key.as_str());
@@ -272,10 +272,10 @@ impl DeadLetters for SqliteStore {
         let consumer = consumer.clone();
         let partition = partition.clone();
         self.read_tx(move |tx| {
-            let place = "read the dead letters that are ready to be sent";
+            let action = "read the dead letters that are ready to be sent";
             let most = to_i64(limit.records.max(1));
             let values = (consumer.as_str(), partition.as_str(), most, to_i64(after.get()));
-            select(tx, place, RELEASED, values, limit.bytes)
+            select(tx, action, RELEASED, values, limit.bytes)
         })
         .await
     }

@@ -61,14 +61,14 @@ fn read_current_version(
     id: &str,
     now_ms: i64,
 ) -> Result<Option<(i64, i64)>> {
-    let place = "read the document's version";
+    let action = "read the document's version";
     let sql = format!(
         "DELETE FROM main.postrider_document WHERE partition_key = ?2 AND id = ?3 AND NOT {ALIVE}"
     );
-    prepare(tx, place, &sql)?.execute((now_ms, partition_key, id))?;
+    prepare(tx, action, &sql)?.execute((now_ms, partition_key, id))?;
     let sql =
         "SELECT version, number FROM main.postrider_document WHERE partition_key = ?1 AND id = ?2";
-    prepare(tx, place, sql)?.find_row((partition_key, id), |row| Ok((row.get(0)?, row.get(1)?)))
+    prepare(tx, action, sql)?.find_row((partition_key, id), |row| Ok((row.get(0)?, row.get(1)?)))
 }
 
 fn allocate_version(tx: &Transaction<'_>) -> Result<i64> {
@@ -196,14 +196,14 @@ impl DocumentStore for SqliteStore {
         let now_ms = self.inner.clock.wall_ms();
         let identity = self.inner.identity.clone();
         self.read_tx(move |tx| {
-            let place = "read a page of documents";
+            let action = "read a page of documents";
             let pager = Pager::new(&identity, &request)?;
             let sql = format!(
                 "SELECT {COLUMNS} FROM main.postrider_document
                  WHERE type = ?2 AND number > ?3 AND deleted = 0 AND {ALIVE}
                  ORDER BY number LIMIT ?4"
             );
-            let rows = prepare(tx, place, &sql)?
+            let rows = prepare(tx, action, &sql)?
                 .read_all((now_ms, &request.document_type, pager.after, pager.limit), from_row)?;
             Ok(pager.into_page(rows))
         })

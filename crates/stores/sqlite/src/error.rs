@@ -71,9 +71,9 @@ fn classify(code: i32, message: &str) -> (ErrorKind, &'static str) {
     }
 }
 
-fn compose(place: &str, code: i32, message: &str) -> Error {
+fn compose(action: &str, code: i32, message: &str) -> Error {
     let (kind, remedy) = classify(code, message);
-    Error::new(kind, format!("{place}: {remedy}")).with_code(match code & 0xff {
+    Error::new(kind, format!("{action}: {remedy}")).with_code(match code & 0xff {
         _ if code == ffi::SQLITE_BUSY_SNAPSHOT => None,
         ffi::SQLITE_BUSY | ffi::SQLITE_LOCKED => Some(codes::SQLITE_LOCKED),
         ffi::SQLITE_CORRUPT | ffi::SQLITE_NOTADB => Some(codes::SQLITE_DAMAGED),
@@ -83,25 +83,25 @@ fn compose(place: &str, code: i32, message: &str) -> Error {
 }
 
 /// Turns SQLite's error into an [`Error`]; `place` is a verb and an object.
-pub fn sqlite_error(place: &str, error: rusqlite::Error) -> Error {
+pub fn sqlite_error(action: &str, error: rusqlite::Error) -> Error {
     let code = match &error {
         rusqlite::Error::SqliteFailure(cause, _)
         | rusqlite::Error::SqlInputError { error: cause, .. } => cause.extended_code,
         // All others of the driver's say that a value could not be read as what it should be.
         _ => {
             let context = format!(
-                "{place}: a stored value has an unexpected format; check whether another \
+                "{action}: a stored value has an unexpected format; check whether another \
                      program writes to Postrider's tables"
             );
             return Error::corrupt(context).with_source(error);
         }
     };
-    compose(place, code, &error.to_string()).with_source(error)
+    compose(action, code, &error.to_string()).with_source(error)
 }
 
 /// Returns [`sqlite_error`] as a closure for `map_err`.
-pub(crate) fn map_error(place: &'static str) -> impl FnOnce(rusqlite::Error) -> Error {
-    move |error| sqlite_error(place, error)
+pub(crate) fn map_error(action: &'static str) -> impl FnOnce(rusqlite::Error) -> Error {
+    move |error| sqlite_error(action, error)
 }
 
 /// Returns whether the error says that a value which must be unique exists already.
@@ -121,14 +121,14 @@ pub(crate) fn is_unseeded(error: &rusqlite::Error) -> bool {
 
 /// Turns an error of `sqlx` into an [`Error`] of the same kinds.
 #[cfg(feature = "sqlx")]
-pub(crate) fn convert_sqlx_error(place: &str, error: sqlx::Error) -> Error {
+pub(crate) fn convert_sqlx_error(action: &str, error: sqlx::Error) -> Error {
     let code = error
         .as_database_error()
         .and_then(|cause| cause.code())
         .and_then(|code| code.parse::<i32>().ok());
     match code {
-        Some(code) => compose(place, code, &error.to_string()).with_source(error),
-        None => Error::transient(format!("{place}: the connection failed; try again"))
+        Some(code) => compose(action, code, &error.to_string()).with_source(error),
+        None => Error::transient(format!("{action}: the connection failed; try again"))
             .with_source(error),
     }
 }

@@ -71,11 +71,11 @@ fn bind(partition: &Partition, after_seq: i64, rows: usize, value_bytes: usize) 
 
 /// Returns an idle partition's position: its end if it has ended, else the outbox's head.
 fn find_quiet_position(tx: &Connection, partition: &Partition) -> Result<RowPosition> {
-    let place = match partition.ended {
+    let position = match partition.ended {
         Some(end) => end,
         None => read_head(tx)?.unwrap_or_default(),
     };
-    Ok(place.max(partition.horizon))
+    Ok(position.max(partition.horizon))
 }
 
 /// Returns the `seq` after which a page begins.
@@ -104,32 +104,32 @@ fn read_page(
     let partition = find_partition(tx, id)?;
     let after_seq = find_start(tx, &partition, after, now_ms)?;
     let sql = if id.as_str() == WHOLE { READ_WHOLE } else { READ };
-    let place = "read the feed";
+    let action = "read the feed";
     let most = limit.records.max(1);
     let mut entries: Vec<Entry> = Vec::with_capacity(most.min(4_096));
     let mut last = None;
     let mut bytes = 0usize;
     let mut reached_end = true;
     let mut decoder = RowDecoder::default();
-    let mut statement = tx.prepare_cached(sql).map_err(map_error(place))?;
+    let mut statement = tx.prepare_cached(sql).map_err(map_error(action))?;
     let inline_bytes = limit.bytes.max(LARGE_VALUE_BYTES);
     let params = bind(&partition, after_seq, most, inline_bytes);
-    let mut rows = statement.query(params).map_err(map_error(place))?;
-    while let Some(row) = rows.next().map_err(map_error(place))? {
+    let mut rows = statement.query(params).map_err(map_error(action))?;
+    while let Some(row) = rows.next().map_err(map_error(action))? {
         let found = RowPosition {
-            at_ms: row.get(0).map_err(map_error(place))?,
-            seq: row.get(1).map_err(map_error(place))?,
+            at_ms: row.get(0).map_err(map_error(action))?,
+            seq: row.get(1).map_err(map_error(action))?,
         };
         let at = to_timestamp(found.at_ms);
         let mut decode =
             |row: &Row<'_>| decoder.read_bounded_entry(&RowCells(row), 2, found.to_position(), at);
-        let left_out: Option<i64> = row.get(9).map_err(map_error(place))?;
+        let left_out: Option<i64> = row.get(9).map_err(map_error(action))?;
         let entry = if left_out.is_none_or(|length| length <= to_i64(inline_bytes)) {
             decode(row)?
         } else if entries.is_empty() {
             let _turn = LARGE_READ.lock().unwrap_or_else(PoisonError::into_inner);
             let params = bind(&partition, after_seq, 1, usize::MAX);
-            tx.query_row(sql, params, |row| Ok(decode(row))).map_err(map_error(place))??
+            tx.query_row(sql, params, |row| Ok(decode(row))).map_err(map_error(action))??
         } else {
             reached_end = false;
             break;

@@ -26,7 +26,7 @@ type FileId = (u64, u64);
 #[cfg(unix)]
 fn identify(path: &Path) -> io::Result<FileId> {
     use std::os::unix::fs::MetadataExt;
-    std::fs::metadata(path).map(|facts| (facts.dev(), facts.ino()))
+    std::fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
 /// Other systems do not let anybody replace an open database.

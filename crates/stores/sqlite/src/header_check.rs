@@ -8,7 +8,7 @@ use rusqlite::{Connection, Transaction};
 
 use crate::error::map_error;
 
-const PLACE: &str = "remove a check from the outbox's definition";
+const ACTION: &str = "remove a check from the outbox's definition";
 const CHECK: &str = "    CHECK (headers IS NULL OR json_type(headers) = 'object')";
 
 /// Returns a migration as a new database gets it.
@@ -19,7 +19,7 @@ pub(crate) fn leave_out(migration: &str) -> String {
 pub(crate) fn is_present(connection: &Connection) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT 1 FROM main.sqlite_schema
         WHERE name = 'postrider_outbox' AND instr(sql, ?1))";
-    connection.query_row(sql, [CHECK], |row| row.get(0)).map_err(map_error(PLACE))
+    connection.query_row(sql, [CHECK], |row| row.get(0)).map_err(map_error(ACTION))
 }
 
 /// Edits the stored definition, as SQLite's page on `ALTER TABLE` describes for dropping a check.
@@ -34,5 +34,5 @@ pub(crate) fn remove(tx: &Transaction<'_>) -> Result<()> {
         tx.pragma_update(None, "schema_version", version + 1)?;
         tx.pragma_update(None, "writable_schema", "RESET")
     };
-    if is_present(tx)? { edit().map_err(map_error(PLACE)) } else { Ok(()) }
+    if is_present(tx)? { edit().map_err(map_error(ACTION)) } else { Ok(()) }
 }

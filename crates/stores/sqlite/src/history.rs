@@ -18,15 +18,15 @@ impl History for SqliteStore {
         let text = text.to_owned();
         let clock = self.inner.clock.clone();
         self.write_tx(move |tx| {
-            let place = "write the history";
+            let action = "write the history";
             let sql =
                 "INSERT INTO main.postrider_history (number, at_ms, entry) VALUES (?1, ?2, ?3)
                  ON CONFLICT DO NOTHING";
             let added =
-                prepare(tx, place, sql)?.execute((to_i64(number), clock.wall_ms(), text))?;
+                prepare(tx, action, sql)?.execute((to_i64(number), clock.wall_ms(), text))?;
             let expired = to_i64(number.saturating_sub(HISTORY_ENTRIES));
             tx.execute("DELETE FROM main.postrider_history WHERE number <= ?1", [expired])
-                .map_err(map_error(place))?;
+                .map_err(map_error(action))?;
             Ok(added > 0)
         })
         .await

@@ -115,7 +115,7 @@ impl SqliteInbox {
                         WHERE consumer = ?1 AND seen_ms < ?2 LIMIT ?3)";
                 prepare(tx, "prune the inbox", sql)?
                     .execute((consumer.as_str(), before_ms, batch))
-                    .map(|forgotten| forgotten as u64)
+                    .map(|deleted| deleted as u64)
             })
             .await
     }

@@ -211,9 +211,9 @@ impl Remover for SqliteConfig {
         SqliteStore::open(self.clone()).await?.read_last_seq().await
     }
 
-    async fn remove(&self, mark: Option<i64>) -> Result<Vec<String>> {
+    async fn remove(&self, last_seq: Option<i64>) -> Result<Vec<String>> {
         if self.is_installed().await? {
-            SqliteStore::open(self.clone()).await?.remove(mark).await?;
+            SqliteStore::open(self.clone()).await?.remove(last_seq).await?;
         }
         Ok(Vec::new())
     }

@@ -19,7 +19,7 @@ use crate::row::RowCells;
 use crate::seed::SEED;
 use crate::statements::prepare;
 
-const PLACE: &str = "move the events that are due";
+const ACTION: &str = "move the events that are due";
 
 /// A move ends after so many bytes, because the application's writes wait for it.
 const MAX_MOVE_BYTES: usize = 4 * 1024 * 1024;
@@ -65,21 +65,21 @@ fn append_row(tx: &Connection, row: &Row<'_>, now_ms: i64) -> rusqlite::Result<u
 }
 
 fn move_rows(tx: &Connection, limit: u32, now_ms: i64) -> Result<u64> {
-    tx.execute_batch(SEED).map_err(map_error(PLACE))?;
-    let mut take = tx.prepare_cached(TAKE_NEXT).map_err(map_error(PLACE))?;
+    tx.execute_batch(SEED).map_err(map_error(ACTION))?;
+    let mut take = tx.prepare_cached(TAKE_NEXT).map_err(map_error(ACTION))?;
     let mut count = 0;
     let mut bytes = 0;
     while count < u64::from(limit) && bytes < MAX_MOVE_BYTES {
         // SQLite has deleted the row before it returns it, so its id is free for the outbox.
-        let mut rows = take.query([now_ms]).map_err(map_error(PLACE))?;
-        let Some(row) = rows.next().map_err(map_error(PLACE))? else { break };
+        let mut rows = take.query([now_ms]).map_err(map_error(ACTION))?;
+        let Some(row) = rows.next().map_err(map_error(ACTION))? else { break };
         bytes += append_row(tx, row, now_ms).map_err(|error| {
             // If somebody has edited the row, the operator needs its id to correct or cancel it.
             let id = Uuid::from_bytes(row.get(0).unwrap_or_default());
             sqlite_error(&format!("move event {id} from postrider_later"), error)
         })?;
         // Ends the statement, so that a failure there is not lost.
-        rows.next().map_err(map_error(PLACE))?;
+        rows.next().map_err(map_error(ACTION))?;
         count += 1;
     }
     Ok(count)

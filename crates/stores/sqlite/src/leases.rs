@@ -156,22 +156,22 @@ impl Leases for SqliteStore {
         let relay = relay.clone();
         let clock = self.inner.clock.clone();
         self.write_tx(move |tx| {
-            let place = "join the group";
+            let action = "join the group";
             // Read under the write lock: the wait for it must not eat into the time to live.
             let time = clock.lease_time();
             let sql = "DELETE FROM main.postrider_relay
                 WHERE group_name = ?1 AND (expires_ms <= ?2 OR boot_id <> ?3)";
-            prepare(tx, place, sql)?.execute((group.as_str(), time.now_ms, &*time.boot_id))?;
+            prepare(tx, action, sql)?.execute((group.as_str(), time.now_ms, &*time.boot_id))?;
             for sql in CUT_EXPIRIES {
-                prepare(tx, place, sql)?.execute((group.as_str(), time.now_ms))?;
+                prepare(tx, action, sql)?.execute((group.as_str(), time.now_ms))?;
             }
             let expires_ms = time.now_ms.saturating_add(to_ms(ttl));
             let sql = "INSERT OR REPLACE INTO main.postrider_relay
                 (group_name, relay, expires_ms, boot_id, ttl_ms) VALUES (?1, ?2, ?3, ?4, ?5)";
             let values = (group.as_str(), relay.as_str(), expires_ms, &*time.boot_id, to_ms(ttl));
-            prepare(tx, place, sql)?.execute(values)?;
+            prepare(tx, action, sql)?.execute(values)?;
             let sql = "SELECT relay FROM main.postrider_relay WHERE group_name = ?1 ORDER BY relay";
-            let rows = prepare(tx, place, sql)?
+            let rows = prepare(tx, action, sql)?
                 .read_all([group.as_str()], |row| row.get::<_, String>(0))?;
             rows.into_iter().map(RelayId::new).collect()
         })
@@ -182,10 +182,10 @@ impl Leases for SqliteStore {
         let group = group.clone();
         let time = self.inner.clock.lease_time();
         self.read_tx(move |tx| {
-            let place = "list the relays";
+            let action = "list the relays";
             let sql = "SELECT relay FROM main.postrider_relay
                 WHERE group_name = ?1 AND expires_ms > ?2 AND boot_id = ?3 ORDER BY relay";
-            let rows = prepare(tx, place, sql)?
+            let rows = prepare(tx, action, sql)?
                 .read_all((group.as_str(), time.now_ms, &*time.boot_id), |row| {
                     row.get::<_, String>(0)
                 })?;
@@ -256,12 +256,12 @@ impl Leases for SqliteStore {
         let group = group.clone();
         let time = self.inner.clock.lease_time();
         self.read_tx(move |tx| {
-            let place = "list the leases";
+            let action = "list the leases";
             let sql = format!(
                 "SELECT {COLUMNS} FROM main.postrider_lease
                  WHERE group_name = ?1 ORDER BY partition"
             );
-            let rows = prepare(tx, place, &sql)?.read_all([group.as_str()], LeaseRow::read)?;
+            let rows = prepare(tx, action, &sql)?.read_all([group.as_str()], LeaseRow::read)?;
             rows.into_iter()
                 .map(|row| {
                     Ok(LeaseInfo {

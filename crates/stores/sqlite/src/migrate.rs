@@ -58,12 +58,12 @@ const READ_VERSION: &str = "SELECT coalesce((SELECT max(version) FROM main.postr
 
 /// Returns the tables' version, or 0 if there are no tables.
 pub(crate) fn read_version(connection: &Connection) -> Result<i64> {
-    let place = "read the schema version";
+    let action = "read the schema version";
     let sql = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'postrider_migration'";
-    if !prepare(connection, place, sql)?.has_row([])? {
+    if !prepare(connection, action, sql)?.has_row([])? {
         return Ok(0);
     }
-    connection.query_row(READ_VERSION, [], |row| row.get(0)).map_err(map_error(place))
+    connection.query_row(READ_VERSION, [], |row| row.get(0)).map_err(map_error(action))
 }
 
 /// Refuses older tables, and newer ones that this program may not run on.
@@ -87,8 +87,8 @@ fn read_usable_version(connection: &Connection) -> Result<i64> {
 /// Brings the tables to [`VERSION`] and repairs them. Several processes may call it at once.
 pub(crate) fn migrate(connection: &mut Connection, partition_count: u32) -> Result<()> {
     // Looked at without the write lock first: opening a finished database waits for no writer.
-    let place = "create Postrider's tables";
-    let snapshot = connection.transaction().map_err(map_error(place))?;
+    let action = "create Postrider's tables";
+    let snapshot = connection.transaction().map_err(map_error(action))?;
     let found = read_usable_version(&snapshot)?;
     if found > VERSION || found == VERSION && repair::is_intact(&snapshot)? {
         return Ok(());
@@ -96,13 +96,13 @@ pub(crate) fn migrate(connection: &mut Connection, partition_count: u32) -> Resu
     drop(snapshot);
     let tx = connection
         .transaction_with_behavior(TransactionBehavior::Immediate)
-        .map_err(map_error(place))?;
+        .map_err(map_error(action))?;
     let found = read_usable_version(&tx)?;
     apply(&tx, found)?;
     if found <= VERSION {
         repair::repair(&tx, partition_count)?;
     }
-    tx.commit().map_err(map_error(place))
+    tx.commit().map_err(map_error(action))
 }
 
 /// The tables' checks count bytes, and would refuse every event in UTF-16.
@@ -118,13 +118,13 @@ fn check_encoding(connection: &Connection) -> Result<()> {
 }
 
 fn apply(tx: &Transaction<'_>, found: i64) -> Result<()> {
-    let place = "create Postrider's tables";
+    let action = "create Postrider's tables";
     check_encoding(tx)?;
-    tx.execute_batch(VERSIONS_TABLE).map_err(map_error(place))?;
+    tx.execute_batch(VERSIONS_TABLE).map_err(map_error(action))?;
     for (number, sql) in (1i64..).zip(MIGRATIONS).filter(|(number, _)| *number > found) {
-        tx.execute_batch(&adapt(sql)).map_err(map_error(place))?;
+        tx.execute_batch(&adapt(sql)).map_err(map_error(action))?;
         let record = "INSERT INTO main.postrider_migration (version, applied_ms) VALUES (?1, ?2)";
-        prepare(tx, place, record)?.execute((number, read_wall_ms()))?;
+        prepare(tx, action, record)?.execute((number, read_wall_ms()))?;
     }
     Ok(())
 }

@@ -58,20 +58,20 @@ fn insert(tx: &Transaction<'_>, generation: i64, first: i64, count: u32) -> Resu
 /// Ends the current generation at the head and opens one of `count` partitions. Runs under the
 /// write lock, which every append takes too, so that no event lands in the ended generation.
 pub(crate) fn raise(tx: &Transaction<'_>, count: u32) -> Result<()> {
-    let place = "raise the number of partitions";
+    let action = "raise the number of partitions";
     let sql = "SELECT generation, first_partition, partition_count FROM main.postrider_state";
     let (generation, first, old): (i64, i64, u32) =
-        prepare(tx, place, sql)?.read_row([], |row| row.try_into())?;
+        prepare(tx, action, sql)?.read_row([], |row| row.try_into())?;
     check_raise(old, count)?;
     let end = read_head(tx)?.unwrap_or_default();
     let sql =
         "UPDATE main.postrider_partition SET ended_ms = ?1, ended_seq = ?2 WHERE generation = ?3";
-    prepare(tx, place, sql)?.execute((end.at_ms, end.seq, generation))?;
+    prepare(tx, action, sql)?.execute((end.at_ms, end.seq, generation))?;
     let first = first + i64::from(old);
     insert(tx, generation + 1, first, count)?;
     let sql = "UPDATE main.postrider_state
                SET generation = ?1, first_partition = ?2, partition_count = ?3";
-    prepare(tx, place, sql)?.execute((generation + 1, first, count)).map(drop)
+    prepare(tx, action, sql)?.execute((generation + 1, first, count)).map(drop)
 }
 
 const COLUMNS: &str = "number, index_no, count_no, generation, ended_ms, ended_seq, \
@@ -109,12 +109,12 @@ pub(crate) fn find(tx: &Connection, id: &PartitionId) -> Result<Partition> {
 /// the horizon if retention has passed that.
 pub(crate) fn find_successors(tx: &Connection, partition: &Partition) -> Result<Vec<Successor>> {
     let Some(end) = partition.ended else { return Ok(Vec::new()) };
-    let place = "find the successor partitions";
+    let action = "find the successor partitions";
     let sql = format!(
         "SELECT {COLUMNS} FROM main.postrider_partition
          WHERE generation = ?1 AND index_no % ?2 = ?3 ORDER BY number"
     );
-    let rows = prepare(tx, place, &sql)?
+    let rows = prepare(tx, action, &sql)?
         .read_all((partition.generation + 1, partition.count, partition.index), from_row)?;
     let successor = |next: Partition| Successor {
         partition: next.id(),

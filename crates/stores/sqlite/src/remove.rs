@@ -13,7 +13,7 @@ use crate::error::map_error;
 use crate::migrate::{self, VERSION, schema_sql};
 use crate::{SqliteStore, codes};
 
-const PLACE: &str = "remove Postrider's tables";
+const ACTION: &str = "remove Postrider's tables";
 
 /// Returns the kind and name of everything that `schema` creates, newest first.
 fn list_objects(schema: &str) -> Vec<(&str, &str)> {
@@ -45,9 +45,9 @@ fn check_dependants(tx: &Transaction<'_>) -> Result<()> {
     let objects = list_objects(&schema);
     let is_ours = |word: &str| objects.iter().any(|(_, name)| name.eq_ignore_ascii_case(word));
     let sql = "SELECT type, name, sql FROM main.sqlite_schema WHERE sql IS NOT NULL";
-    let mut statement = tx.prepare(sql).map_err(map_error(PLACE))?;
-    for row in statement.query_map([], |row| row.try_into()).map_err(map_error(PLACE))? {
-        let (kind, name, sql): (String, String, String) = row.map_err(map_error(PLACE))?;
+    let mut statement = tx.prepare(sql).map_err(map_error(ACTION))?;
+    for row in statement.query_map([], |row| row.try_into()).map_err(map_error(ACTION))? {
+        let (kind, name, sql): (String, String, String) = row.map_err(map_error(ACTION))?;
         let mut words = sql.split(|c: char| !c.is_alphanumeric() && c != '_');
         if let Some(used) = words.find(|word| is_ours(word)).filter(|_| !is_ours(&name)) {
             return Err(Error::permanent(format!(
@@ -61,12 +61,12 @@ fn check_dependants(tx: &Transaction<'_>) -> Result<()> {
 fn check_unused(tx: &Transaction<'_>, now_ms: i64, boot_id: &str) -> Result<()> {
     let sql = "SELECT relay FROM main.postrider_relay WHERE expires_ms > ?1 AND boot_id = ?2";
     let relay = tx.query_row(sql, (now_ms, boot_id), |row| row.get::<_, String>(0)).optional();
-    if let Some(relay) = relay.map_err(map_error(PLACE))? {
+    if let Some(relay) = relay.map_err(map_error(ACTION))? {
         return Err(Error::permanent(format!("relays are running: {relay}; stop them first")));
     }
     for table in ["postrider_document", "postrider_inbox"] {
         let sql = format!("SELECT EXISTS (SELECT 1 FROM main.{table})");
-        if tx.query_row(&sql, [], |row| row.get(0)).map_err(map_error(PLACE))? {
+        if tx.query_row(&sql, [], |row| row.get(0)).map_err(map_error(ACTION))? {
             return Err(Error::permanent(format!(
                 "table {table} holds application data; save what you need, then run DELETE FROM \
                  {table}"
@@ -78,7 +78,7 @@ fn check_unused(tx: &Transaction<'_>, now_ms: i64, boot_id: &str) -> Result<()> 
 
 /// Every append raises this number, because the newest row is never deleted.
 fn read_last_seq(tx: &Transaction<'_>) -> Result<i64> {
-    Ok(crate::row_position::read_head(tx)?.map_or(0, |place| place.seq))
+    Ok(crate::row_position::read_head(tx)?.map_or(0, |head| head.seq))
 }
 
 impl SqliteStore {
@@ -123,7 +123,7 @@ impl SqliteStore {
                      cancel them",
                 ));
             }
-            tx.execute_batch(&removal_sql()).map_err(map_error(PLACE))
+            tx.execute_batch(&removal_sql()).map_err(map_error(ACTION))
         })
         .await
     }

@@ -13,7 +13,7 @@ use crate::row_position::RowPosition;
 use crate::seed::{SEED, format_trigger_sql, has_seeding_trigger};
 use crate::{header_check, partitions};
 
-const PLACE: &str = "repair Postrider's tables";
+const ACTION: &str = "repair Postrider's tables";
 
 /// Takes no lock.
 const HAS_ROWS: &str = "SELECT EXISTS (SELECT 1 FROM main.postrider_state)
@@ -28,7 +28,7 @@ const RECORD_VERSIONS: &str = "INSERT OR IGNORE INTO main.postrider_migration (v
 
 /// Returns whether there is nothing to repair. Writes nothing.
 pub(crate) fn is_intact(tx: &Connection) -> Result<bool> {
-    Ok(tx.query_row(HAS_ROWS, [], |row| row.get(0)).map_err(map_error(PLACE))?
+    Ok(tx.query_row(HAS_ROWS, [], |row| row.get(0)).map_err(map_error(ACTION))?
         && has_seeding_trigger(tx)?
         && !header_check::is_present(tx)?
         && list_stale_positions(tx)?.is_empty())
@@ -38,22 +38,22 @@ pub(crate) fn is_intact(tx: &Connection) -> Result<bool> {
 pub(crate) fn repair(tx: &Transaction<'_>, partition_count: u32) -> Result<()> {
     let is_empty = "SELECT NOT EXISTS (SELECT 1 FROM main.postrider_state)
         AND NOT EXISTS (SELECT 1 FROM main.postrider_partition)";
-    if tx.query_row(is_empty, [], |row| row.get(0)).map_err(map_error(PLACE))? {
+    if tx.query_row(is_empty, [], |row| row.get(0)).map_err(map_error(ACTION))? {
         partitions::create_first(tx, partition_count)?;
     }
-    tx.execute_batch(&[SEED, RECORD_VERSIONS].concat()).map_err(map_error(PLACE))?;
+    tx.execute_batch(&[SEED, RECORD_VERSIONS].concat()).map_err(map_error(ACTION))?;
     if !has_seeding_trigger(tx)? {
-        tx.execute_batch(&format_trigger_sql()).map_err(map_error(PLACE))?;
+        tx.execute_batch(&format_trigger_sql()).map_err(map_error(ACTION))?;
     }
     header_check::remove(tx)?;
     let stale = list_stale_positions(tx)?;
     for position in &stale {
-        forget_position(tx, *position).map_err(map_error(PLACE))?;
+        forget_position(tx, *position).map_err(map_error(ACTION))?;
     }
     if !stale.is_empty() {
         // Running relays must begin again at the checkpoints.
         let sql = "UPDATE main.postrider_lease SET epoch = epoch + 1";
-        tx.execute(sql, []).map_err(map_error(PLACE))?;
+        tx.execute(sql, []).map_err(map_error(ACTION))?;
     }
     Ok(())
 }
@@ -65,9 +65,9 @@ fn list_stale_positions(tx: &Connection) -> Result<Vec<RowPosition>> {
         stored.extend(partition.ended.into_iter().chain([partition.horizon]));
     }
     let sql = "SELECT DISTINCT position FROM main.postrider_checkpoint WHERE length(position) = 16";
-    let mut statement = tx.prepare(sql).map_err(map_error(PLACE))?;
-    for bytes in statement.query_map([], |row| row.get(0)).map_err(map_error(PLACE))? {
-        stored.push(RowPosition::from_bytes(bytes.map_err(map_error(PLACE))?));
+    let mut statement = tx.prepare(sql).map_err(map_error(ACTION))?;
+    for bytes in statement.query_map([], |row| row.get(0)).map_err(map_error(ACTION))? {
+        stored.push(RowPosition::from_bytes(bytes.map_err(map_error(ACTION))?));
     }
     let mut stale = Vec::new();
     for position in stored {

@@ -16,7 +16,7 @@ use rusqlite::{Connection, OptionalExtension};
 
 use crate::error::map_error;
 
-const PLACE: &str = "look for a restored backup";
+const ACTION: &str = "look for a restored backup";
 
 /// The newest event. This and the next two take no lock.
 const HEAD: &str = "SELECT seq, id FROM main.postrider_outbox ORDER BY seq DESC LIMIT 1";
@@ -36,7 +36,7 @@ const PROGRESS: &str = "SELECT
 const END_LEASES: &str = "UPDATE main.postrider_lease SET epoch = max(epoch, ?1) + 1";
 
 #[derive(Default)]
-struct Seen {
+struct WatchState {
     schema_version: i64,
     head: Option<(i64, Vec<u8>)>,
     progress: f64,
@@ -49,14 +49,14 @@ struct Seen {
 /// Compares each transaction of a store with what the earlier ones saw.
 #[derive(Default)]
 pub(crate) struct RestoreWatch {
-    seen: Mutex<Seen>,
+    state: Mutex<WatchState>,
 }
 
 fn read_progress(tx: &Connection) -> rusqlite::Result<(f64, i64)> {
     tx.prepare_cached(PROGRESS)?.query_row([], |row| row.try_into())
 }
 
-impl Seen {
+impl WatchState {
     fn is_head_gone(&self, tx: &Connection) -> rusqlite::Result<bool> {
         let Some((seq, id)) = &self.head else { return Ok(false) };
         tx.prepare_cached(HAS_EVENT)?.query_row((seq, id), |row| row.get(0)).map(|has: bool| !has)
@@ -64,7 +64,7 @@ impl Seen {
 
     /// A damaged outbox is left to its readers, so that checkpoints and dead letters stay in reach.
     fn check(&mut self, tx: &Connection) -> Result<()> {
-        match self.update(tx).map_err(map_error(PLACE)) {
+        match self.update(tx).map_err(map_error(ACTION)) {
             Err(error) if error.kind() == ErrorKind::Corrupt => Ok(()),
             result => result,
         }
@@ -92,8 +92,8 @@ impl Seen {
 }
 
 impl RestoreWatch {
-    fn lock(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, WatchState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Must come first in `tx`: its snapshot then begins under the mutex, so none is older than the
@@ -104,27 +104,27 @@ impl RestoreWatch {
 
     /// Ends the leases after a restore. Give the result to [`Self::confirm`] after the commit.
     pub(crate) fn begin_write(&self, tx: &Connection) -> Result<u64> {
-        let mut seen = self.lock();
-        seen.check(tx)?;
-        if seen.restores > seen.handled {
-            tx.execute(END_LEASES, [seen.epoch]).map_err(map_error(PLACE))?;
+        let mut state = self.lock();
+        state.check(tx)?;
+        if state.restores > state.handled {
+            tx.execute(END_LEASES, [state.epoch]).map_err(map_error(ACTION))?;
         }
-        Ok(seen.restores)
+        Ok(state.restores)
     }
 
     /// Remembers what `tx` has written.
     pub(crate) fn end_write(&self, tx: &Connection) {
         // After a removal there are no tables.
         if let Ok((progress, epoch)) = read_progress(tx) {
-            let mut seen = self.lock();
-            seen.progress = progress;
-            seen.epoch = seen.epoch.max(epoch);
+            let mut state = self.lock();
+            state.progress = progress;
+            state.epoch = state.epoch.max(epoch);
         }
     }
 
     /// Records that the leases have ended after so many restores.
     pub(crate) fn confirm(&self, restores: u64) {
-        let mut seen = self.lock();
-        seen.handled = seen.handled.max(restores);
+        let mut state = self.lock();
+        state.handled = state.handled.max(restores);
     }
 }

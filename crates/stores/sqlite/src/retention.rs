@@ -25,8 +25,8 @@ const CHECKPOINTS: &str = "SELECT n.consumer, c.position, ifnull(c.ended, 0)
 
 /// Returns the `seq` that every consumer has passed in a partition, or `None` without consumers.
 fn find_slowest(tx: &Connection, partition: &Partition) -> Result<Option<i64>> {
-    let place = "find the slowest consumer";
-    let rows = prepare(tx, place, CHECKPOINTS)?.read_all([partition.id().as_str()], |row| {
+    let action = "find the slowest consumer";
+    let rows = prepare(tx, action, CHECKPOINTS)?.read_all([partition.id().as_str()], |row| {
         Ok((row.get::<_, Option<Vec<u8>>>(1)?, row.get::<_, bool>(2)?))
     })?;
     let mut slowest: Option<i64> = None;
@@ -57,13 +57,13 @@ fn count_oldest(
 }
 
 /// The deletion is bounded by a `seq` that was found under the same write lock.
-fn forget(tx: &Transaction<'_>, partition: &Partition, last: RowPosition) -> Result<()> {
-    let place = "prune the outbox";
+fn delete_events(tx: &Transaction<'_>, partition: &Partition, last: RowPosition) -> Result<()> {
+    let action = "prune the outbox";
     let sql = "DELETE FROM main.postrider_outbox WHERE partition = ?1 AND seq <= ?2";
-    prepare(tx, place, sql)?.execute((partition.number, last.seq))?;
+    prepare(tx, action, sql)?.execute((partition.number, last.seq))?;
     let sql =
         "UPDATE main.postrider_partition SET horizon_ms = ?2, horizon_seq = ?3 WHERE number = ?1";
-    prepare(tx, place, sql)?.execute((partition.number, last.at_ms, last.seq))?;
+    prepare(tx, action, sql)?.execute((partition.number, last.at_ms, last.seq))?;
     Ok(())
 }
 
@@ -76,16 +76,16 @@ pub(crate) fn prune(tx: &Transaction<'_>, policy: &RetentionPolicy, now_ms: i64)
     let mut left = i64::from(policy.batch.max(1));
     for partition in partitions::list_all(tx)? {
         let Some(passed) = find_slowest(tx, &partition)? else { break };
-        let (mut some, mut last) = count_oldest(tx, &partition, old.min(passed), left + 1)?;
-        if some > left {
+        let (mut count, mut last) = count_oldest(tx, &partition, old.min(passed), left + 1)?;
+        if count > left {
             pruned.more = true;
-            (some, last) = count_oldest(tx, &partition, old.min(passed), left)?;
+            (count, last) = count_oldest(tx, &partition, old.min(passed), left)?;
         }
-        if some > 0 && !policy.dry_run {
-            forget(tx, &partition, last)?;
+        if count > 0 && !policy.dry_run {
+            delete_events(tx, &partition, last)?;
         }
-        left -= some;
-        pruned.events += some.unsigned_abs();
+        left -= count;
+        pruned.events += count.unsigned_abs();
     }
     let horizons = partitions::list_all(tx)?.into_iter().map(|partition| partition.horizon);
     let lowest = horizons.filter(|horizon| *horizon != RowPosition::default()).min();

@@ -19,7 +19,7 @@ use crate::partitions::{self, Partition};
 use crate::statements::prepare;
 use crate::{later, migrate, positions, replacement, retention};
 
-const PLACE: &str = "check for work";
+const ACTION: &str = "check for work";
 
 /// A commit is visible only after its write was synced, and two writes can get the same file time.
 /// So a mark changes again when the last write reaches each of these ages.
@@ -53,7 +53,7 @@ fn has_work(tx: &Connection, sink: &ConsumerName, partition: &Partition) -> Resu
     let sql = "SELECT position FROM main.postrider_checkpoint
         WHERE consumer = ?1 AND partition = ?2 AND position IS NOT NULL";
     let position: Option<Vec<u8>> =
-        prepare(tx, PLACE, sql)?.find_row([sink.as_str(), id.as_str()], |row| row.get(0))?;
+        prepare(tx, ACTION, sql)?.find_row([sink.as_str(), id.as_str()], |row| row.get(0))?;
     let Some(position) = position.filter(|_| partition.ended.is_none()) else { return Ok(true) };
     let seq = positions::decode_stored_seq(tx, &position)?;
     let sql = "SELECT 1 FROM main.postrider_outbox WHERE partition = ?3 AND seq > ?4
@@ -62,7 +62,7 @@ fn has_work(tx: &Connection, sink: &ConsumerName, partition: &Partition) -> Resu
             AND malformed IS NULL AND NOT EXISTS (SELECT 1 FROM main.postrider_dead_letter p
                 WHERE p.consumer = ?1 AND p.partition = ?2 AND p.key = d.key
                     AND p.state = 'parked' AND p.number < d.number)";
-    prepare(tx, PLACE, sql)?.has_row((sink.as_str(), id.as_str(), partition.number, seq))
+    prepare(tx, ACTION, sql)?.has_row((sink.as_str(), id.as_str(), partition.number, seq))
 }
 
 fn can_prune(tx: &Transaction<'_>, keep: Duration, now_ms: i64) -> Result<bool> {
@@ -70,7 +70,7 @@ fn can_prune(tx: &Transaction<'_>, keep: Duration, now_ms: i64) -> Result<bool> 
     let sql =
         "SELECT 1 FROM main.postrider_document WHERE ttl > 0 AND written_ms + ttl * 1000 <= ?";
     Ok(retention::prune(tx, &policy, now_ms)?.events > 0
-        || prepare(tx, PLACE, sql)?.has_row([now_ms])?)
+        || prepare(tx, ACTION, sql)?.has_row([now_ms])?)
 }
 
 /// Reads one snapshot, and also returns the history's newest entry.
@@ -80,7 +80,7 @@ fn read_work(
     keep: Option<Duration>,
 ) -> Result<(FoundWork, Option<(i64, String)>)> {
     let mut connection = connect_to_read(config)?;
-    let tx = connection.transaction().map_err(map_error(PLACE))?;
+    let tx = connection.transaction().map_err(map_error(ACTION))?;
     migrate::require(&tx)?;
     replacement::read_identity(&tx)?;
     let now_ms = read_wall_ms();
@@ -98,10 +98,10 @@ fn read_work(
         }
         let sql = "SELECT ?2 + count(*) FROM (SELECT 1 FROM main.postrider_dead_letter
             WHERE consumer = ?1 AND state IN ('parked', 'waiting') LIMIT 10000 - ?2)";
-        parked = prepare(&tx, PLACE, sql)?.read_row((sink.as_str(), parked), |row| row.get(0))?;
+        parked = prepare(&tx, ACTION, sql)?.read_row((sink.as_str(), parked), |row| row.get(0))?;
     }
     let sql = "SELECT number, entry FROM main.postrider_history ORDER BY number DESC LIMIT 1";
-    let newest = prepare(&tx, PLACE, sql)?.find_row([], |row| row.try_into())?;
+    let newest = prepare(&tx, ACTION, sql)?.find_row([], |row| row.try_into())?;
     Ok((FoundWork { parked: parked.unsigned_abs(), ..found }, newest))
 }
 
@@ -130,7 +130,7 @@ impl WorkFinder for FileWorkFinder {
             let connection = connect_to_read(&config)?;
             let sql = "SELECT holder FROM main.postrider_lease
                 WHERE group_name = ?1 AND partition = ?2";
-            prepare(&connection, PLACE, sql)?.find_row(lease, |row| row.get(0))
+            prepare(&connection, ACTION, sql)?.find_row(lease, |row| row.get(0))
         })
         .await
     }

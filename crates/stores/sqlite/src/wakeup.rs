@@ -17,16 +17,16 @@ use crate::file_watch::FileWatch;
 use crate::row_position::read_head;
 
 /// The poller's first and longest pause. Each poll without a change doubles it.
-const LOOK_BUSY: Duration = Duration::from_millis(4);
-const LOOK_IDLE: Duration = Duration::from_millis(32);
+const MIN_POLL_PAUSE: Duration = Duration::from_millis(4);
+const MAX_POLL_PAUSE: Duration = Duration::from_millis(32);
 /// A reader that polled just before a notification was not waiting yet. One that arrives within
 /// this time polls once more.
-const ECHO: Duration = Duration::from_millis(4);
+const REPOLL_WINDOW: Duration = Duration::from_millis(4);
 
 pub(crate) struct Wakeup {
-    bell: Notify,
-    rung_at: StdMutex<Option<Instant>>,
-    look_out: Mutex<Option<ChangePoller>>,
+    readers: Notify,
+    notified_at: StdMutex<Option<Instant>>,
+    poller: Mutex<Option<ChangePoller>>,
     options: SqliteConfig,
     file: Arc<FileWatch>,
 }
@@ -42,10 +42,10 @@ impl ChangePoller {
     fn open(options: &SqliteConfig, file: &FileWatch) -> Result<Self> {
         let options = options.clone().busy_timeout(Duration::ZERO);
         let reader = ReadConnection::open(&options, file)?;
-        let mut look_out = Self { reader, data_version: -1, head_seq: -1 };
-        look_out.has_new_commit();
-        look_out.has_head_moved()?;
-        Ok(look_out)
+        let mut poller = Self { reader, data_version: -1, head_seq: -1 };
+        poller.has_new_commit();
+        poller.has_head_moved()?;
+        Ok(poller)
     }
 
     /// Returns whether any connection has committed since the last poll. It only reads shared
@@ -57,9 +57,9 @@ impl ChangePoller {
             .connection
             .prepare_cached("PRAGMA data_version")
             .and_then(|mut statement| statement.query_row([], |row| row.get::<_, i64>(0)));
-        let stirred = found.as_ref().is_ok_and(|found| *found != self.data_version);
+        let has_changed = found.as_ref().is_ok_and(|found| *found != self.data_version);
         self.data_version = found.unwrap_or(self.data_version);
-        stirred
+        has_changed
     }
 
     /// Returns whether the head has moved since the last poll. Leases and checkpoints do not move
@@ -75,61 +75,62 @@ impl ChangePoller {
 impl Wakeup {
     pub(crate) fn new(options: &SqliteConfig, file: Arc<FileWatch>) -> Arc<Self> {
         Arc::new(Self {
-            bell: Notify::new(),
-            rung_at: StdMutex::default(),
-            look_out: Mutex::default(),
+            readers: Notify::new(),
+            notified_at: StdMutex::default(),
+            poller: Mutex::default(),
             options: options.clone(),
             file,
         })
     }
 
     pub(crate) fn notify(&self) {
-        *self.rung_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
-        self.bell.notify_waiters();
+        *self.notified_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        self.readers.notify_waiters();
     }
 
     fn was_just_notified(&self) -> bool {
-        let rung_at = *self.rung_at.lock().unwrap_or_else(PoisonError::into_inner);
-        rung_at.is_some_and(|at| at.elapsed() < ECHO)
+        let notified_at = *self.notified_at.lock().unwrap_or_else(PoisonError::into_inner);
+        notified_at.is_some_and(|at| at.elapsed() < REPOLL_WINDOW)
     }
 
     /// Waits for a notification, or until another connection has appended. Cancel-safe.
     pub(crate) async fn wait_for_change(self: &Arc<Self>) {
-        let rung = self.bell.notified();
+        let notification = self.readers.notified();
         if self.was_just_notified() {
-            return tokio::time::sleep(ECHO).await;
+            return tokio::time::sleep(REPOLL_WINDOW).await;
         }
         tokio::select! {
-            () = rung => {}
+            () = notification => {}
             () = self.poll_for_changes() => {}
         }
     }
 
     /// Polls for as long as the caller waits, and notifies the other waiting readers.
     async fn poll_for_changes(self: &Arc<Self>) {
-        let mut pause = LOOK_BUSY;
-        let mut held = self.look_out.lock().await;
+        let mut pause = MIN_POLL_PAUSE;
+        let mut guard = self.poller.lock().await;
         loop {
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LOOK_IDLE);
-            let is_current = held.as_ref().is_some_and(|kept| kept.reader.is_current(&self.file));
-            if is_current && held.as_mut().is_some_and(|look_out| !look_out.has_new_commit()) {
+            pause = (pause * 2).min(MAX_POLL_PAUSE);
+            let is_current =
+                guard.as_ref().is_some_and(|current| current.reader.is_current(&self.file));
+            if is_current && guard.as_mut().is_some_and(|poller| !poller.has_new_commit()) {
                 continue;
             }
-            let kept = held.take();
+            let current = guard.take();
             let options = self.options.clone();
             let file = Arc::clone(&self.file);
-            let look = tokio::task::spawn_blocking(move || {
-                let mut look_out = match kept.filter(|_| is_current) {
-                    Some(look_out) => look_out,
+            let poll = tokio::task::spawn_blocking(move || {
+                let mut poller = match current.filter(|_| is_current) {
+                    Some(poller) => poller,
                     None => ChangePoller::open(&options, &file).ok()?,
                 };
-                let news = look_out.has_head_moved().unwrap_or(false);
-                Some((look_out, news))
+                let has_moved = poller.has_head_moved().unwrap_or(false);
+                Some((poller, has_moved))
             });
-            let Ok(Some((look_out, news))) = look.await else { continue };
-            *held = Some(look_out);
-            if news {
+            let Ok(Some((poller, has_moved))) = poll.await else { continue };
+            *guard = Some(poller);
+            if has_moved {
                 self.notify();
                 return;
             }

@@ -18,7 +18,7 @@ use crate::names::check_no_trailing_space;
 use crate::row::{get_number, to_ms};
 use crate::{Outbox, SqlServerClient, SqlServerStore, sql};
 
-const PLACE: &str = "mark the event as handled";
+const ACTION: &str = "mark the event as handled";
 
 /// How long one of two deliveries at once waits for the other, in milliseconds.
 const LOCK_TIMEOUT_MS: i32 = 30_000;
@@ -54,12 +54,12 @@ impl Outbox {
         let params: [Param<'_>; 4] = [&consumer.as_str(), id.as_uuid(), &lock, &LOCK_TIMEOUT_MS];
         let text = self.names.fill(sql::INBOX_FIRST_TIME);
         let asked = Box::pin(async { client.query(&*text, &params).await?.into_results().await });
-        let sets = asked.with_subscriber(Dispatch::none()).await.map_err(map_error(PLACE))?;
+        let sets = asked.with_subscriber(Dispatch::none()).await.map_err(map_error(ACTION))?;
         let row =
-            sets.last().and_then(|set| set.first()).ok_or_else(|| short_answer_error(PLACE))?;
+            sets.last().and_then(|set| set.first()).ok_or_else(|| short_answer_error(ACTION))?;
         match get_number(row, 0, "first_time")? {
             -1 => Err(Error::transient(format!(
-                "{PLACE}: timed out waiting for another transaction that handles the same event; \
+                "{ACTION}: timed out waiting for another transaction that handles the same event; \
                  try again"
             ))),
             first => Ok(first == 1),

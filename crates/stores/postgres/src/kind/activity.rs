@@ -19,7 +19,7 @@ use tokio_postgres::Row;
 use super::hints::{Hints, Sessions};
 use crate::error::failed;
 
-const PLACE: &str = "read the server's statistics";
+const ACTION: &str = "read the server's statistics";
 
 /// Takes no lock and needs no privilege. Behind a pooler, the session lacks our setting.
 const STATISTICS: &str = "CASE WHEN pg_catalog.current_setting('track_counts')::boolean
@@ -49,7 +49,7 @@ impl StatisticsWatch {
         let sql = format!("SELECT {IS_PRIMARY}, {STATISTICS}");
         let query = LightQuery { begin: None, sql: &sql, params: &[] };
         if let Some(session) = self.session.take() {
-            let rows = session.query(query).await?.map_err(failed(PLACE))?;
+            let rows = session.query(query).await?.map_err(failed(ACTION))?;
             self.session = Some(session);
             return Ok(rows);
         }
@@ -67,7 +67,7 @@ impl StatisticsWatch {
         let (session, answer) = self.connector.open(None, query).await?;
         session.close().await;
         self.refused_at.get_or_insert_with(Instant::now);
-        answer.map_err(failed(PLACE))
+        answer.map_err(failed(ACTION))
     }
 }
 
@@ -87,15 +87,16 @@ impl ServerWatch for StatisticsWatch {
         for row in &rows {
             by_name.extend(row.cell::<Option<&str>>(1)?.map(|name| (name, row)));
         }
-        let mut seen = HashMap::new();
+        let mut by_database = HashMap::new();
         for (name, row) in databases.iter().filter_map(|name| by_name.get_key_value(name)) {
             // A pooler's sessions outlast our checks, so each check would cause another.
             if row.cell(8)? {
                 let open = row.cell(9)?;
-                seen.insert(*name, Sessions { open, begun: row.cell(10)?, time: row.cell(11)? });
+                by_database
+                    .insert(*name, Sessions { open, total: row.cell(10)?, time: row.cell(11)? });
             }
         }
-        self.hints.observe(&seen, Instant::now());
+        self.hints.observe(&by_database, Instant::now());
         let mark = |name| by_name.get(name).map(|row| compute_mark(row, self.hints.count(name)));
         databases.iter().map(|name| mark(*name).transpose()).collect()
     }

@@ -28,15 +28,15 @@ impl ServerAdministration for Administration {
         let url = replace_user(PostgresConfig::read(section).url.expose(), user)?;
         let key = PostgresConfig::keys().into_iter().find(|key| key.name == "url");
         let mut section = section.clone().without("password");
-        let place = section.place_of("url").unwrap_or(Place::START);
+        let location = section.place_of("url").unwrap_or(Place::START);
         let key = key.expect("the settings have a url");
-        section.set(key, Secret::new(url), place).map_err(Error::permanent)?;
+        section.set(key, Secret::new(url), location).map_err(Error::permanent)?;
         Ok(section)
     }
 
     async fn grant(&self, owner: &Section, relay: &Section, writer: Option<&str>) -> Result<()> {
         let address = PostgresConfig::read(relay).address()?;
-        let relay = address.places.first().and_then(|place| place.config.get_user());
+        let relay = address.places.first().and_then(|server| server.config.get_user());
         let relay = relay.ok_or_else(|| Error::permanent("url: names no user; add the relay's"))?;
         let owner = PostgresConfig::read(owner);
         let schema = quote_identifier(&owner.schema);

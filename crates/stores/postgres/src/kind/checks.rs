@@ -154,11 +154,11 @@ pub(super) async fn examine_group(
 
 /// Returns the hosts that are reached over TLS.
 pub(super) fn list_endpoints(config: &PostgresConfig) -> Vec<TlsEndpoint> {
-    let places = config.address().map(|address| address.places).unwrap_or_default();
-    let encrypted = places.iter().filter(|place| place.tls != TlsMode::Disable);
-    let endpoints = encrypted.filter_map(|place| match place.config.get_hosts().first()? {
+    let servers = config.address().map(|address| address.places).unwrap_or_default();
+    let encrypted = servers.iter().filter(|server| server.tls != TlsMode::Disable);
+    let endpoints = encrypted.filter_map(|server| match server.config.get_hosts().first()? {
         Host::Tcp(host) => {
-            let port = *place.config.get_ports().first()?;
+            let port = *server.config.get_ports().first()?;
             let greeting = TlsPreamble::Postgres;
             Some(TlsEndpoint { host: host.clone(), port, greeting, is_permitted: |_| true })
         }

@@ -18,7 +18,7 @@ const MAX_HINTS_PER_INTERVAL: usize = 4;
 #[derive(Clone, Copy)]
 pub(super) struct Sessions {
     pub(super) open: i32,
-    pub(super) begun: i64,
+    pub(super) total: i64,
     /// Grows with each report of a client's session.
     pub(super) time: f64,
 }
@@ -45,7 +45,7 @@ impl DatabaseHints {
         let Some(old) = self.sessions.replace(new) else { return };
         self.reports.take_if(|reports| new.open < reports.open);
         // Our own checks are sessions that begin and end.
-        let stays = new.open > old.open || (new.open == old.open && new.begun == old.begun);
+        let stays = new.open > old.open || (new.open == old.open && new.total == old.total);
         if stays && new.open > 0 && new.time > old.time {
             let first = Reports { first: now, last: now, open: new.open };
             self.reports.get_or_insert(first).last = now;
@@ -63,9 +63,9 @@ impl Hints {
         self.0.get(database).map_or(0, |hints| hints.count)
     }
 
-    pub(super) fn observe(&mut self, seen: &HashMap<&str, Sessions>, now: Instant) {
-        self.0.retain(|name, _| seen.contains_key(name.as_str()));
-        for (name, sessions) in seen {
+    pub(super) fn observe(&mut self, by_database: &HashMap<&str, Sessions>, now: Instant) {
+        self.0.retain(|name, _| by_database.contains_key(name.as_str()));
+        for (name, sessions) in by_database {
             self.0.entry((*name).to_owned()).or_default().observe(*sessions, now);
         }
         let is_recent = |at: Instant| now < at + REPORT_INTERVAL;
@@ -91,10 +91,10 @@ mod tests {
     fn count_hints(names: &[&str], steps: &[(i32, i64, f64)]) -> Vec<u64> {
         let mut hints = Hints::default();
         let mut now = Instant::now();
-        let step = |&(open, begun, time): &(i32, i64, f64)| {
+        let step = |&(open, total, time): &(i32, i64, f64)| {
             now += REPORT_INTERVAL / 2;
-            let seen = names.iter().map(|name| (*name, Sessions { open, begun, time }));
-            hints.observe(&seen.collect(), now);
+            let by_database = names.iter().map(|name| (*name, Sessions { open, total, time }));
+            hints.observe(&by_database.collect(), now);
             names.iter().map(|name| hints.count(name)).sum::<u64>()
         };
         steps.iter().map(step).collect()

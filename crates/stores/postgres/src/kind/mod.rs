@@ -167,7 +167,7 @@ impl SourceAdapter for FeedKind {
 
     async fn remove_probe(&self, section: &Section, name: &str) -> Result<()> {
         let connections = Connections::new(&PostgresConfig::read(section))?;
-        let run = async |place, sql: String| connections.query(place, &sql, &[]).await;
+        let run = async |action, sql: String| connections.query(action, &sql, &[]).await;
         // The slot comes first: it is the one thing that does harm if it stays.
         let of_slot =
             format!("FROM pg_replication_slots WHERE slot_name = {}", quote_literal(name));
@@ -202,8 +202,8 @@ impl Remover for Removal {
         self.count_rows().await
     }
 
-    async fn remove(&self, mark: Option<i64>) -> Result<Vec<String>> {
-        self.run(mark).await
+    async fn remove(&self, row_count: Option<i64>) -> Result<Vec<String>> {
+        self.run(row_count).await
     }
 }
 

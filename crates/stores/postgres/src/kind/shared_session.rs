@@ -25,15 +25,15 @@ static ALL: LazyLock<std::sync::Mutex<HashMap<Login, Weak<SharedSession>>>> =
 #[derive(Default)]
 pub(super) struct SharedSession {
     session: Mutex<Option<LightSession>>,
-    looks: AtomicUsize,
+    checks: AtomicUsize,
 }
 
 /// Counts one look. The last one drops a session that was left for a look that was cancelled.
-struct Look<'a>(&'a SharedSession);
+struct CheckGuard<'a>(&'a SharedSession);
 
-impl Drop for Look<'_> {
+impl Drop for CheckGuard<'_> {
     fn drop(&mut self) {
-        if self.0.looks.fetch_sub(1, Ordering::AcqRel) == 1
+        if self.0.checks.fetch_sub(1, Ordering::AcqRel) == 1
             && let Ok(mut session) = self.0.session.try_lock()
         {
             *session = None;
@@ -60,8 +60,8 @@ impl SharedSession {
         own: &LightConnector,
         query: LightQuery<'_>,
     ) -> Result<Answer> {
-        self.looks.fetch_add(1, Ordering::AcqRel);
-        let _look = Look(self);
+        self.checks.fetch_add(1, Ordering::AcqRel);
+        let _guard = CheckGuard(self);
         let mut turn = timeout(LONGEST_WAIT, self.session.lock()).await.ok();
         let (session, answer) = match turn.as_mut().and_then(|left| left.take()) {
             Some(session) => {
@@ -71,7 +71,7 @@ impl SharedSession {
             None => own.open(None, query).await?,
         };
         match &mut turn {
-            Some(left) if answer.is_ok() && self.looks.load(Ordering::Acquire) > 1 => {
+            Some(left) if answer.is_ok() && self.checks.load(Ordering::Acquire) > 1 => {
                 **left = Some(session);
             }
             _ => session.close().await,

@@ -30,12 +30,12 @@ const READ_HOLDER: &str = "holder FROM {schema}.lease
 
 /// Returns where the outbox of these settings is.
 pub fn locate_outbox(config: &PostgresConfig) -> Option<Location> {
-    let places = config.address().ok()?.places;
-    let login = &places.first()?.config;
-    let mut hosts = to_column(&places, |place| match place.config.get_ports() {
+    let servers = config.address().ok()?.places;
+    let login = &servers.first()?.config;
+    let mut hosts = to_column(&servers, |server| match server.config.get_ports() {
         // One folder can hold the sockets of several servers.
-        [port] if !place.name.contains(':') => format!("{}:{port}", place.name),
-        _ => place.name.clone(),
+        [port] if !server.name.contains(':') => format!("{}:{port}", server.name),
+        _ => server.name.clone(),
     });
     hosts.sort_unstable();
     Some(Location {
@@ -57,8 +57,8 @@ pub(super) struct FeedWorkFinder {
 impl FeedWorkFinder {
     pub(super) fn new(config: &PostgresConfig) -> Result<Self> {
         let names = Names::new(&config.schema, &config.outbox, config.payload);
-        let places = config.address()?.places;
-        let user = places.first().and_then(|place| place.config.get_user()).map(str::to_owned);
+        let servers = config.address()?.places;
+        let user = servers.first().and_then(|server| server.config.get_user()).map(str::to_owned);
         let location = locate_outbox(config);
         let login = location.map(|Location { server, database, .. }| (server, database, user));
         Ok(Self {
