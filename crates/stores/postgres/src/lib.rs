@@ -18,6 +18,7 @@ mod dead_letters;
 mod documents;
 mod driver;
 mod error;
+mod excerpts;
 mod feed;
 mod head;
 mod history;

@@ -12,28 +12,22 @@ use postrider_postgres_session::{Connections, ReadCell, quote_identifier, quote_
 use tokio_postgres::types::Type;
 
 use crate::config::PayloadType;
+use crate::excerpts::{find_horizon_functions, find_tick_table};
 use crate::substitutes::{self, Substitutes};
 
 /// What one record costs of a page's byte budget beside its payload, in bytes: an estimate of its
 /// texts.
 const RECORD_BYTES: usize = 256;
 
-/// The released migration up to its last statement, which calls functions that a server may
-/// withhold. The file is frozen, and with it this offset.
-pub(crate) const OUTBOX_TABLES: &str =
-    include_str!("../migrations/0001_outbox.sql").split_at(4_334).0;
-
 /// What an adopted table's feed is made from: parts of an ordinary outbox's migrations, so that
 /// both are the same, and what differs. Their placeholders are filled by SQL.
 fn find_template(name: &str) -> Option<&'static str> {
-    let outbox = OUTBOX_TABLES;
-    let retention = include_str!("../routines/retention.sql");
     Some(match name {
-        "ticks_template_text" => &outbox[outbox.find("-- One cut of the feed each.")?..],
+        "ticks_template_text" => find_tick_table(),
         "first_tick_template_text" => include_str!("../migrations/0020_first_tick.sql"),
         "locks_template_text" => include_str!("../migrations/0013_outbox_locks.sql"),
         "functions_template_text" => include_str!("../routines/feed.sql"),
-        "passed_template_text" => retention.split("-- The table that holds a segment").next()?,
+        "passed_template_text" => find_horizon_functions(),
         "ripe_template_text" => include_str!("../routines/ripe_ticks.sql"),
         "notes_template_text" => include_str!("../routines/adopted_notes.sql"),
         "adopted_retention_template_text" => include_str!("../routines/adopted_retention.sql"),

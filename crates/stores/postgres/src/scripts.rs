@@ -5,7 +5,8 @@
 //! Invariant: a change to any of these files raises [`VERSION`].
 
 use crate::config::PostgresConfig;
-use crate::names::{Names, OUTBOX_TABLES};
+use crate::excerpts::{SHARED_TABLES, find_inbox_table, find_outbox_tables};
+use crate::names::Names;
 
 /// The version that an upgrade gives to the schema and to each of its outboxes.
 pub(crate) const VERSION: i32 = 21;
@@ -17,7 +18,6 @@ pub(crate) const BEFORE_REVOKE: i32 = 13;
 /// The version of the tables that this program writes and reads, for `status`.
 pub const SCHEMA_VERSION: i64 = VERSION as i64;
 
-const FIRST_TABLES: &str = include_str!("../migrations/0001_schema.sql");
 const CURSOR_TABLE: &str = include_str!("../migrations/0021_inbox_cursor.sql");
 const INBOX_ROUTINES: &str = include_str!("../routines/inbox.sql");
 
@@ -27,7 +27,7 @@ pub(crate) const IS_INBOX_DUE: &str =
 
 /// What all outboxes of a schema share. Each file runs when an upgrade passes its version.
 const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
-    (1, FIRST_TABLES),
+    (1, SHARED_TABLES),
     (2, include_str!("../migrations/0002_feed_row.sql")),
     (3, include_str!("../migrations/0003_serialised.sql")),
     (4, include_str!("../migrations/0004_adopted.sql")),
@@ -92,9 +92,9 @@ const SCHEMA_ROUTINES: &[&str] = &[
     include_str!("../routines/reset.sql"),
 ];
 
-/// What each outbox has. The released `0014_outbox_revoke.sql` is no longer run.
+/// The migrations of each outbox. For a new outbox, [`find_outbox_tables`] runs before them. The
+/// released `0014_outbox_revoke.sql` is left out on purpose.
 const OUTBOX_MIGRATIONS: &[(i32, &str)] = &[
-    (1, OUTBOX_TABLES),
     (1, include_str!("../migrations/0020_first_tick.sql")),
     (13, include_str!("../migrations/0013_outbox_locks.sql")),
     (13, include_str!("../migrations/0013_outbox_claims.sql")),
@@ -164,13 +164,6 @@ DO $do$ BEGIN PERFORM {{schema}}.renew_adopted(); END $do$;\n"
     ))
 }
 
-/// Returns the statements of the first migration that create the inbox.
-fn find_inbox_table() -> &'static str {
-    let start = FIRST_TABLES.find("CREATE TABLE {schema}.inbox (").expect("the file is frozen");
-    let length = FIRST_TABLES[start..].find("\n\n").expect("the file is frozen");
-    &FIRST_TABLES[start..=start + length]
-}
-
 /// Returns the statements that create the inbox alone. They replace nothing.
 #[cfg(feature = "kind")]
 pub(crate) fn create_inbox() -> String {
@@ -193,7 +186,8 @@ pub(crate) fn create_outbox(names: &Names, partitions: u32) -> String {
 
 /// Returns the SQL that upgrades an outbox between two versions.
 pub(crate) fn upgrade_outbox(names: &Names, from: i32, to: i32) -> String {
-    let mut steps = select_between(OUTBOX_MIGRATIONS, from, to);
+    let mut steps = Vec::from_iter((from < 1).then(find_outbox_tables));
+    steps.extend(select_between(OUTBOX_MIGRATIONS, from, to));
     steps.extend(OUTBOX_ROUTINES);
     let own = run_as_owner(if from == 0 { "'migration'" } else { "{outbox_text}" }, &steps);
     names.fill(&format!(

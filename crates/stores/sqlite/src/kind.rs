@@ -19,7 +19,7 @@ use postrider_settings::{Section, Settings};
 use crate::connections::{open_existing, run_blocking};
 use crate::member_query::query_members;
 use crate::sleep::FileWorkFinder;
-use crate::tool_script::format_tool_script;
+use crate::tool_script::{format_inbox_script, format_tool_script};
 use crate::{
     SCHEMA_VERSION, SqliteConfig, SqliteStore, Synchronous, codes, removal_sql, schema_sql,
     sqlite_error,
@@ -92,7 +92,7 @@ impl SourceAdapter for SqliteKind {
     }
 
     fn format_inbox_script(&self, _section: &Section) -> Result<String> {
-        crate::tool_script::format_inbox_script()
+        Ok(format_inbox_script())
     }
 
     fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>> {

@@ -20,13 +20,14 @@ const APPEND_BY_SQL: &str = include_str!("../migrations/0002_append_by_sql.sql")
 fn format_trigger() -> String {
     let cut = |text: &'static str, at| text.split_once(at).expect("a released script is fixed");
     let (constants, _) = cut(cut(APPEND_BY_SQL, "(t, k) VALUES").1, ";");
-    let (head, body) = cut(cut(APPEND_BY_SQL, "CREATE TRIGGER").1, "\nBEGIN\n");
+    let (head, body) = cut(cut(APPEND_BY_SQL, "CREATE TRIGGER").1, "\nBEGIN");
+    let body = body.trim_start_matches(['\r', '\n']).trim_end();
     let seed = format!(
         "{SEED}    INSERT INTO main.postrider_sha256 (t, k) SELECT * FROM (VALUES{constants})
     WHERE NOT EXISTS (SELECT 1 FROM main.postrider_sha256);\n"
     );
     // A trigger may not name a database; it always uses its own.
-    format!("CREATE TRIGGER{head}\nBEGIN\n{}{}", seed.replace("main.", ""), body.trim_end())
+    format!("CREATE TRIGGER{head}\nBEGIN\n{}{body}", seed.replace("main.", ""))
 }
 
 /// Returns the statements that replace the released trigger.

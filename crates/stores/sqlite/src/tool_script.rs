@@ -11,11 +11,10 @@ use crate::seed::format_trigger_sql;
 /// Most drivers take one statement at a time. This is Drizzle's separator, and a comment.
 const SEPARATOR: &str = "--> statement-breakpoint\n";
 
-/// Returns the script that `init --sql` prints.
-pub(crate) fn format_tool_script(migration: Migration<'_>) -> Result<String> {
-    let mut script = migration.format_heading("SQLite", VERSION)?;
+/// Returns the statements that upgrade the tables from version `from`, without comment lines.
+fn list_statements(from: usize) -> Vec<String> {
     let mut sql = VERSIONS_TABLE.to_owned();
-    for (version, step) in (1..).zip(MIGRATIONS).skip(migration.from.into()) {
+    for (version, step) in (1..).zip(MIGRATIONS).skip(from) {
         let step = adapt(step);
         sql += &format!(
             "{step}INSERT INTO main.postrider_migration VALUES ({version}, \
@@ -23,22 +22,29 @@ pub(crate) fn format_tool_script(migration: Migration<'_>) -> Result<String> {
         );
     }
     sql += &format_trigger_sql();
+    let mut statements: Vec<String> = Vec::new();
     for line in sql.split_inclusive('\n').filter(|line| !line.trim_start().starts_with("--")) {
         // The statements within a trigger are indented.
         let is_start =
             ["ALTER ", "CREATE ", "DROP ", "INSERT "].iter().any(|verb| line.starts_with(verb));
-        if is_start && script.trim_end().ends_with(';') {
-            script += SEPARATOR;
+        match statements.last_mut() {
+            Some(last) if !(is_start && last.trim_end().ends_with(';')) => *last += line,
+            _ => statements.push(line.to_owned()),
         }
-        script += line;
     }
-    Ok(script)
+    statements
+}
+
+/// Returns the script that `init --sql` prints.
+pub(crate) fn format_tool_script(migration: Migration<'_>) -> Result<String> {
+    let heading = migration.format_heading("SQLite", VERSION)?;
+    Ok(heading + &list_statements(migration.from.into()).join(SEPARATOR))
 }
 
 /// Returns the script that `init --sql --inbox` prints.
-pub(crate) fn format_inbox_script() -> Result<String> {
-    let whole = format_tool_script(Migration { from: 0, statements: &[] })?;
-    let statements = whole.split(SEPARATOR).filter(|one| one.contains("EXISTS postrider_inbox"));
+pub(crate) fn format_inbox_script() -> String {
+    let mut statements = list_statements(0);
+    statements.retain(|statement| statement.contains("EXISTS postrider_inbox"));
     let heading = "-- Postrider's inbox on SQLite. A later `postrider init` keeps its rows.\n";
-    Ok(heading.to_owned() + &Vec::from_iter(statements).join(SEPARATOR))
+    heading.to_owned() + &statements.join(SEPARATOR)
 }

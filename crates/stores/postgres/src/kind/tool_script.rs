@@ -11,9 +11,10 @@ use crate::config::PostgresConfig;
 use crate::names::Names;
 use crate::scripts::{self, BEFORE_REVOKE, SCHEMA_VERSION, VERSION};
 
+const ESCAPE_NOTE: &str = "-- Characters that tools would replace are escaped.";
+
 /// `names` has every setting that a step may change.
 const OPENING: &str = "\
--- Characters that tools would replace are escaped. For a review, print it with --plain.
 DO $postrider$
 DECLARE
     names  pg_catalog.text[] := ARRAY['client_min_messages', 'lock_timeout', 'synchronous_commit',
@@ -49,7 +50,8 @@ const IS_OUTBOX_DUE: &str = "SELECT NOT EXISTS (
 /// # Errors
 /// `Permanent` for a version that no script can start at.
 pub fn format_tool_script(config: &PostgresConfig, migration: Migration<'_>) -> Result<String> {
-    let mut script = migration.format_heading("PostgreSQL", SCHEMA_VERSION)? + OPENING;
+    let mut script = migration.format_heading("PostgreSQL", SCHEMA_VERSION)?;
+    script.extend([ESCAPE_NOTE, " For a review, print it with --plain.\n", OPENING]);
     let from = i32::from(migration.from);
     if (1..=BEFORE_REVOKE).contains(&from) {
         return Err(Error::permanent(format!(
@@ -94,8 +96,8 @@ pub(crate) fn format_inbox_script(config: &PostgresConfig) -> String {
     let run = |sql: &str| format_execute(&names.fill(sql));
     format!(
         "-- Postrider's inbox on PostgreSQL. A later `postrider init` keeps its rows.
-{}{};\n{} INTO is_due;\nIF is_due THEN\n{};\nEND IF;\n{RESTORE_SETTINGS}END\n$postrider$;\n",
-        OPENING.replace(" For a review, print it with --plain.", ""),
+{ESCAPE_NOTE}\n{OPENING}{};
+{} INTO is_due;\nIF is_due THEN\n{};\nEND IF;\n{RESTORE_SETTINGS}END\n$postrider$;\n",
         run(scripts::CHECK_OWNERS),
         run(&format!("SELECT {}", scripts::IS_INBOX_DUE)),
         run(&scripts::create_inbox()),
