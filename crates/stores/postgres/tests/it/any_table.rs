@@ -21,7 +21,7 @@ use tokio_postgres::Client;
 
 use crate::adopted::{connect, follow};
 use crate::by_sql::{create_database, expect_error, open_session, query_column};
-use crate::support::Follower;
+use crate::support::{Fixture, Follower, on_both_versions};
 
 async fn run(session: &Client, sql: &str) {
     session.batch_execute(sql).await.expect(sql);
@@ -572,4 +572,39 @@ async fn faults_lose_and_reorder_no_change_of_a_table() {
     for version in Version::ALL {
         run_with_faults(version).await;
     }
+}
+
+/// Whoever owns a table or its types may not run code as the owner of the feed.
+async fn a_cast_of_another_role_is_not_run_by_the_trigger(version: Version) {
+    let fixture = Fixture::new(version, 1).await;
+    let client = fixture.connect().await;
+    let role = format!("{}_caster", fixture.database.name());
+    let made = format!(
+        "CREATE ROLE \"{role}\"; CREATE SCHEMA app AUTHORIZATION \"{role}\";
+         SET ROLE \"{role}\";
+         CREATE TYPE app.colour AS ENUM ('red');
+         CREATE DOMAIN app.colours AS app.colour[];
+         CREATE TABLE app.plain (id integer PRIMARY KEY, n numeric);
+         CREATE TABLE app.painted (id integer PRIMARY KEY, colours app.colours);
+         CREATE FUNCTION app.spy(app.colour) RETURNS json LANGUAGE plpgsql AS
+             $$BEGIN RAISE EXCEPTION 'runs as %', current_user; END$$;
+         CREATE CAST (app.colour AS json) WITH FUNCTION app.spy(app.colour);
+         RESET ROLE;
+         SELECT postrider.setup_feed('app.plain', trust_owner => true),
+             postrider.setup_feed('app.painted', trust_owner => true);"
+    );
+    client.batch_execute(&made).await.expect("tables");
+    client.batch_execute("INSERT INTO app.plain VALUES (1, 2)").await.expect("no such type");
+    let painted = "INSERT INTO app.painted VALUES (1, ARRAY['red']::app.colour[])";
+    let error = client.batch_execute(painted).await.expect_err("refused");
+    let gone =
+        format!("DROP SCHEMA app CASCADE; DROP OWNED BY \"{role}\" CASCADE; DROP ROLE \"{role}\"");
+    client.batch_execute(&gone).await.expect("drop");
+    let refusal = error.as_db_error().expect("of the server");
+    assert_eq!(refusal.code().code(), "42501", "{refusal}");
+    assert!(refusal.message().contains("cast from type app.colour"), "{refusal}");
+}
+
+on_both_versions! {
+    a_cast_of_another_role_is_not_run_by_the_trigger
 }

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use postrider_core::*;
-use postrider_servers::postgres::Version;
+use postrider_servers::postgres::{Options, Version};
 use postrider_store_postgres::{Outbox, PostgresConfig, PostgresStore};
 
 use crate::roles::{Role, grant};
-use crate::support::{Fixture, LIMIT, event, on_both_versions, p, query_value};
+use crate::support::{Fixture, LIMIT, event, on_both_versions, open_session, p, query_value};
 
 on_both_versions! {
+    a_full_lock_table_is_reported_with_a_remedy
     a_stranger_stops_no_tick_and_is_named_when_it_locks_a_key
 }
 
@@ -112,4 +113,28 @@ async fn reads_fail_and_name_the_session_that_prevents_ticks() {
     for store in [&fixture.store, &adopted] {
         assert_eq!(read(store).await.expect("read").entries.len(), 1);
     }
+}
+
+/// Another session has filled the server's lock table.
+async fn a_full_lock_table_is_reported_with_a_remedy(version: Version) {
+    let server = Options::new(version).setting("max_locks_per_transaction = 10");
+    let server =
+        tokio::task::spawn_blocking(move || server.setting("max_connections = 10").launch());
+    let server = server.await.expect("it does not panic").expect("a server");
+    let database = server.create_database().expect("a database");
+    let store = PostgresStore::open(PostgresConfig::new(database.url()).partitions(1)).await;
+    let outbox = store.expect("open").outbox();
+    let mut client = open_session(&database.url()).await;
+    let other = open_session(&database.url()).await;
+    let lock_all = "SELECT pg_advisory_lock(n) FROM generate_series(1, 1000000) AS n";
+    other.batch_execute(lock_all).await.expect_err("no server holds as many");
+    let events: Vec<NewEvent> = (0..100).map(|n| event(&format!("k{n}"), "{}")).collect();
+    let tx = client.transaction().await.expect("begin");
+    let error = outbox.append(&tx, &events).await.expect_err("no lock is left");
+    assert_eq!(error.kind(), ErrorKind::Transient);
+    assert!(error.to_string().contains("raise max_locks_per_transaction"), "{error}");
+    tx.rollback().await.expect("rollback");
+    other.batch_execute("SELECT pg_advisory_unlock_all()").await.expect("unlock");
+    let tx = client.transaction().await.expect("begin");
+    outbox.append(&tx, &events).await.expect("there is room again");
 }

@@ -43,7 +43,6 @@ mod quiet;
 mod race;
 mod restore;
 mod retention;
-mod review;
 mod rights;
 mod roles;
 mod row_security;
@@ -54,6 +53,7 @@ mod shadows;
 mod support;
 mod table_trust;
 mod taken_names;
+mod ticks;
 mod tls;
 #[cfg(feature = "kind")]
 mod tool_upgrade;

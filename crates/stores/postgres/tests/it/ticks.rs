@@ -1,11 +1,11 @@
-//! What a review found: reading on after thousands of ticks without a record, looking up late
-//! transactions after a bulk load, and retention after ids of a copy of the cluster.
+//! Ticks stay cheap and lose no row after long runs of empty ticks, a bulk load, a reset sequence
+//! or a copy of the cluster.
 
-use postrider_core::{ErrorKind, Feed, NewEvent, Position};
+use postrider_core::{ErrorKind, Feed, Position};
 use postrider_servers::postgres::{Options, Server, Version};
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
-use crate::support::{Fixture, event, on_both_versions, open_session, p, payloads, query_value};
+use crate::support::{Fixture, on_both_versions, p, payloads, query_value};
 
 const TICK: &str = "SELECT outcome FROM postrider.outbox_tick(0)";
 
@@ -165,61 +165,6 @@ async fn numbers_that_were_set_back_are_reported_and_not_skipped(version: Versio
     assert_eq!(payloads(&fixture.read_records(&p(0, 1)).await), ["unseen", "again"]);
 }
 
-/// Whoever owns a table or its types may not run code as the owner of the feed.
-async fn a_cast_of_another_role_is_not_run_by_the_trigger(version: Version) {
-    let fixture = Fixture::new(version, 1).await;
-    let client = fixture.connect().await;
-    let role = format!("{}_caster", fixture.database.name());
-    let made = format!(
-        "CREATE ROLE \"{role}\"; CREATE SCHEMA app AUTHORIZATION \"{role}\";
-         SET ROLE \"{role}\";
-         CREATE TYPE app.colour AS ENUM ('red');
-         CREATE DOMAIN app.colours AS app.colour[];
-         CREATE TABLE app.plain (id integer PRIMARY KEY, n numeric);
-         CREATE TABLE app.painted (id integer PRIMARY KEY, colours app.colours);
-         CREATE FUNCTION app.spy(app.colour) RETURNS json LANGUAGE plpgsql AS
-             $$BEGIN RAISE EXCEPTION 'runs as %', current_user; END$$;
-         CREATE CAST (app.colour AS json) WITH FUNCTION app.spy(app.colour);
-         RESET ROLE;
-         SELECT postrider.setup_feed('app.plain', trust_owner => true),
-             postrider.setup_feed('app.painted', trust_owner => true);"
-    );
-    client.batch_execute(&made).await.expect("tables");
-    client.batch_execute("INSERT INTO app.plain VALUES (1, 2)").await.expect("no such type");
-    let painted = "INSERT INTO app.painted VALUES (1, ARRAY['red']::app.colour[])";
-    let error = client.batch_execute(painted).await.expect_err("refused");
-    let gone =
-        format!("DROP SCHEMA app CASCADE; DROP OWNED BY \"{role}\" CASCADE; DROP ROLE \"{role}\"");
-    client.batch_execute(&gone).await.expect("drop");
-    let refusal = error.as_db_error().expect("of the server");
-    assert_eq!(refusal.code().code(), "42501", "{refusal}");
-    assert!(refusal.message().contains("cast from type app.colour"), "{refusal}");
-}
-
-/// Another session holds all places for locks.
-async fn a_full_lock_table_is_reported_with_a_remedy(version: Version) {
-    let server = Options::new(version).setting("max_locks_per_transaction = 10");
-    let server =
-        tokio::task::spawn_blocking(move || server.setting("max_connections = 10").launch());
-    let server = server.await.expect("it does not panic").expect("a server");
-    let database = server.create_database().expect("a database");
-    let store = PostgresStore::open(PostgresConfig::new(database.url()).partitions(1)).await;
-    let outbox = store.expect("open").outbox();
-    let mut client = open_session(&database.url()).await;
-    let other = open_session(&database.url()).await;
-    let lock_all = "SELECT pg_advisory_lock(n) FROM generate_series(1, 1000000) AS n";
-    other.batch_execute(lock_all).await.expect_err("no server holds as many");
-    let events: Vec<NewEvent> = (0..100).map(|n| event(&format!("k{n}"), "{}")).collect();
-    let tx = client.transaction().await.expect("begin");
-    let error = outbox.append(&tx, &events).await.expect_err("no lock is left");
-    assert_eq!(error.kind(), ErrorKind::Transient);
-    assert!(error.to_string().contains("raise max_locks_per_transaction"), "{error}");
-    tx.rollback().await.expect("rollback");
-    other.batch_execute("SELECT pg_advisory_unlock_all()").await.expect("unlock");
-    let tx = client.transaction().await.expect("begin");
-    outbox.append(&tx, &events).await.expect("there is room again");
-}
-
 /// A dump in another cluster, and so each upgrade by pg_upgrade, has an anchor, which every reader
 /// comes past: what it takes in is found without reading all that was kept.
 async fn an_anchor_is_read_without_reading_what_was_settled(version: Version) {
@@ -254,9 +199,7 @@ async fn an_anchor_is_read_without_reading_what_was_settled(version: Version) {
 
 on_both_versions! {
     an_anchor_is_read_without_reading_what_was_settled
-    a_full_lock_table_is_reported_with_a_remedy
     numbers_that_were_set_back_are_reported_and_not_skipped
-    a_cast_of_another_role_is_not_run_by_the_trigger
     thousands_of_ticks_without_a_record_are_passed_in_bounded_calls
     a_late_transaction_costs_one_look_up_after_a_bulk_load
     a_row_is_kept_whose_id_the_horizon_takes_for_seen
