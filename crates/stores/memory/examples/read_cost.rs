@@ -1,7 +1,6 @@
-//! What a record costs to append, to read in pages of 512, and to prune.
+//! Measures what a record costs to append, to read in pages of 512, and to prune.
 //!
-//! What lives here: the measurement that the engine's benchmark rests on. What does not: a relay.
-//! Invariant: run it optimised, or the figures say nothing.
+//! Run it with `--release`; the figures of a debug build mean nothing.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

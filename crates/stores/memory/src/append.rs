@@ -1,8 +1,7 @@
-//! Transactions: events and documents that become visible together.
+//! Transactions, in which events and documents become visible together.
 //!
-//! What lives here: staging and commit. What does not: partitions and rows (`outbox.rs`).
-//! Invariant: positions are given at commit, under the outbox lock, so that a transaction that
-//! stays open for long never commits behind a reader.
+//! Invariant: positions are assigned at commit, under the outbox lock, so a long transaction never
+//! commits behind a reader.
 
 use std::collections::HashSet;
 
@@ -25,10 +24,11 @@ struct StagedEvent {
 pub struct MemoryTransaction {
     store: MemoryStore,
     events: Vec<StagedEvent>,
-    /// Ids that the caller gave; the store's own can't repeat.
+    /// The ids that the caller chose. Only these can be duplicates, because generated ids never
+    /// repeat.
     given: HashSet<EventId>,
     operations: Vec<(String, DocumentOperation)>,
-    /// The waiting events that it deletes at commit.
+    /// The events for later that this transaction deletes when it commits.
     cancelled: HashSet<EventId>,
 }
 
@@ -163,7 +163,8 @@ impl MemoryTransaction {
     /// Forgets everything that was staged; the same as dropping it.
     pub fn rollback(self) {}
 
-    /// Applies documents and events under their locks, or nothing.
+    /// Writes all staged documents and events under their locks. After an error, nothing is
+    /// written.
     pub(crate) fn save(mut self) -> Result<Vec<SavedDocument>, DocumentError> {
         let inner = &self.store.inner;
         let now = inner.clock.now();

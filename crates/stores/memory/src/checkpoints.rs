@@ -1,7 +1,5 @@
-//! Checkpoints.
+//! Stores each consumer's checkpoints and totals.
 //!
-//! What lives here: the consumers' progress. What does not: leases and dead letters, which have
-//! their own files over the same tables.
 //! Invariant: a checkpoint never moves back and is only written under the newest epoch.
 
 use std::collections::BTreeMap;

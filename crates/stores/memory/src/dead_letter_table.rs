@@ -1,6 +1,5 @@
 //! The dead letters and their indexes.
 //!
-//! What lives here: the data. What does not: the trait (`dead_letters.rs`).
 //! Invariant: every change to a dead letter updates the indexes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -25,7 +24,8 @@ pub(crate) struct DeadLetterTable {
     pub(crate) by_id: BTreeMap<DeadLetterId, DeadLetter>,
     pub(crate) logs: BTreeMap<DeadLetterId, AttemptLog>,
     indexes: BTreeMap<ConsumerName, BTreeMap<PartitionId, DeadLetterIndex>>,
-    /// Dead letters from a finished partition, whose checkpoint has passed their positions.
+    /// The dead letters that were moved from a finished partition. They count as passed, whatever
+    /// the successor's checkpoint is.
     pub(crate) inherited: BTreeSet<DeadLetterId>,
 }
 
@@ -117,7 +117,8 @@ impl DeadLetterTable {
         self.by_id.values().filter(move |letter| matches(filter, letter))
     }
 
-    /// Moves the matching dead letters that are in one of the states `from` to the state `to`.
+    /// Applies `change` to the matching dead letters that are in one of its `from` states, and
+    /// returns how many.
     pub(crate) fn change_state(
         &mut self,
         filter: &DeadLetterFilter,

@@ -1,6 +1,5 @@
 //! The dead letters of each consumer and partition.
 //!
-//! What lives here: the `DeadLetters` trait over the table. What does not: the decision to park.
 //! Invariant: a key's queue holds exactly its dead letters that are not skipped, oldest first. So
 //! finding blocked keys and released events does not scan the others.
 
@@ -35,7 +34,7 @@ impl DeadLetters for MemoryStore {
         let now = self.inner.clock.now();
         let mut tables = self.inner.tables();
         tables.fence(lease)?;
-        // From its first dead letter on, the consumer is known and holds back retention.
+        // This creates the consumer's row, which holds back retention.
         tables.consumer_row_mut(consumer, lease.partition());
         let mut added = 0;
         for (at, letter) in letters.iter().enumerate() {
@@ -152,7 +151,7 @@ impl DeadLetters for MemoryStore {
             tables.letters.logs.insert(id, log.clone());
         }
         tables.letters.change(id, |letter| {
-            // If an operator skipped it meanwhile, it stays skipped.
+            // If an operator has skipped the letter meanwhile, it stays skipped.
             if letter.state != DeadLetterState::Skipped {
                 letter.state = state;
             }

@@ -1,6 +1,5 @@
 //! The documents, and the plan of a batch.
 //!
-//! What lives here: the data. What does not: the trait and its pages (`documents.rs`).
 //! Invariant: making a plan changes nothing, and applying one never fails.
 
 use std::collections::BTreeMap;
@@ -10,7 +9,7 @@ use postrider_core::{
 };
 use std::time::Duration;
 
-/// Partition key and id.
+/// A document's partition key and id.
 pub(crate) type DocumentKey = (String, String);
 
 /// All documents.
@@ -20,7 +19,7 @@ pub(crate) struct Documents {
     pub(crate) by_key: BTreeMap<DocumentKey, Document>,
 }
 
-/// What a batch will do, once nothing can fail any more.
+/// The changes of a batch whose operations have all been checked.
 #[derive(Default)]
 pub(crate) struct Plan {
     last_version: u64,
@@ -74,7 +73,7 @@ impl Documents {
         plan.saved
     }
 
-    /// Frees what can't be read any more.
+    /// Deletes the expired documents.
     pub(crate) fn remove_expired(&mut self, now: Timestamp) {
         self.by_key.retain(|_, document| !is_expired(document, now));
     }

@@ -1,6 +1,5 @@
 //! Documents with ETags, saved together with events.
 //!
-//! What lives here: the `DocumentStore` trait and its pages. What does not: entities.
 //! Invariant: a batch is planned completely against the current state before anything changes, and
 //! the lock is held from plan to write.
 
@@ -45,7 +44,7 @@ impl DocumentStore for MemoryStore {
             rows.map(|(_, document)| document).filter(visible).take(size + 1).cloned().collect();
         let more = page.len() > size;
         page.truncate(size);
-        let last = page.last().filter(|_| more);
+        let last = if more { page.last() } else { None };
         let continuation = last.map(continuation::write);
         Ok(DocumentPage { documents: page, continuation })
     }

@@ -1,8 +1,6 @@
 //! The `Feed` trait over the outbox.
 //!
-//! What lives here: taking the read lock for one page. What does not: rows and positions
-//! (`outbox.rs`).
-//! Invariant: a page is copied (its events are shared) and the lock let go before it is returned.
+//! Invariant: a page is copied under the read lock, which is released before the page is returned.
 
 use std::sync::Arc;
 

@@ -1,6 +1,5 @@
 //! The history of operators' actions.
 //!
-//! What lives here: the `History` trait. What does not: what an entry means.
 //! Invariant: a number is written once.
 
 use async_trait::async_trait;

@@ -1,6 +1,5 @@
 //! The events that wait for their time.
 //!
-//! What lives here: the data. What does not: the trait (`later.rs`).
 //! Invariant: an event that an open transaction has cancelled stays until that transaction ends,
 //! and no later event of its key passes it.
 
@@ -8,7 +7,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use postrider_core::{Event, EventId, Timestamp};
 
-/// An event's time, then the number of its append.
+/// Orders the waiting events: by due time, and then in the order of their appends.
 type DueOrder = (Timestamp, u64);
 
 #[derive(Default)]

@@ -1,6 +1,5 @@
 //! Leases and the list of live relays.
 //!
-//! What lives here: the `Leases` trait. What does not: when to renew.
 //! Invariant: each acquisition raises the epoch; only the newest epoch, unreleased, may write.
 
 use std::time::Duration;

@@ -1,7 +1,5 @@
-//! A store in memory: the model that the real ones are compared with.
+//! A store in memory: the model that the real stores are compared with.
 //!
-//! What lives here: the store and its locks. What does not: durability, other processes, a clock of
-//! its own (it uses a [`Clock`]).
 //! Invariant: locks are taken in the order documents, relay tables, outbox. None is held across an
 //! await, or for longer than it takes to copy a page or to write one change.
 
@@ -106,8 +104,8 @@ impl Inner {
         self.outbox.write().expect("no writer of the outbox panics")
     }
 
-    /// Ten bytes for a UUIDv7 or a fresh ULID; the last bit is set, so that they are never all
-    /// zero and a fresh ULID never equals the plain time.
+    /// Returns ten random bytes for a UUIDv7 or a ULID. The last bit is set, so that a record's
+    /// ULID never equals a position that only names a time.
     fn ten_random_bytes(&self) -> [u8; 10] {
         let mut bytes = [0; 10];
         self.random.lock().expect("drawing bytes never panics").fill_bytes(&mut bytes);

@@ -1,8 +1,7 @@
 //! The rows of the outbox, by partition and generation.
 //!
-//! What lives here: the data and the checks of positions. What does not: locks, consumers.
-//! Invariant: within a partition ULIDs only ever grow, and no row is ever written at or below a
-//! position that was handed out (`promised_ms` remembers the plain times among them).
+//! Invariant: within a partition ULIDs only grow, and no row is written at or below a position that
+//! a reader has been given.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,15 +17,15 @@ use crate::later_table::LaterTable;
 
 pub(crate) const START: Ulid = Ulid::from_bytes([0; 16]);
 
-/// One event at its place.
+/// An event with its position.
 pub(crate) struct Row {
     pub(crate) ulid: Ulid,
-    /// Counted once, when the row is written: a page is cut by it under the lock.
+    /// The event's size, computed when the row is written, because reads need it under the lock.
     cost_bytes: usize,
     event: Event,
 }
 
-/// Where a raised partition ends and who takes over.
+/// The last position of a partition that has ended, and the partitions that take over its keys.
 pub(crate) struct PartitionEnd {
     at: Ulid,
     pub(crate) successors: Vec<Successor>,
@@ -41,7 +40,7 @@ pub(crate) struct Partition {
     pub(crate) horizon: Option<Ulid>,
     pub(crate) end: Option<PartitionEnd>,
     allocator: UlidAllocator,
-    /// The latest time up to which a reader was promised to have all records.
+    /// The latest time that a reader was given as a position. No new row may lie at or below it.
     promised_ms: AtomicU64,
 }
 
@@ -67,7 +66,8 @@ impl Partition {
         Timestamp::from_millis(self.promised_ms.load(Ordering::Relaxed))
     }
 
-    /// The newest position that may be handed out now. Whoever hands it out promises its time.
+    /// Returns the newest position that a reader may be given. A caller that gives it to a reader
+    /// must also call [`Self::promise`].
     pub(crate) fn head(&self, now: Timestamp) -> Ulid {
         match &self.end {
             Some(end) => end.at,
@@ -75,15 +75,15 @@ impl Partition {
         }
     }
 
-    /// No row will be written at or below `position` from now on. Relaxed, since every caller
-    /// holds the outbox lock for reading and every writer holds it for writing.
+    /// Ensures that no row is written at or below `position` from now on. `Relaxed` is enough,
+    /// because every caller holds the outbox's read lock and every writer its write lock.
     pub(crate) fn promise(&self, position: Ulid) {
         if position > self.newest() {
             self.promised_ms.fetch_max(position.time().as_millis(), Ordering::Relaxed);
         }
     }
 
-    /// The index of the first row after `after`, if that is a position to read from.
+    /// Returns the index of the first row after `after`. Fails if `after` is not a valid position.
     fn seek(&self, after: Ulid, now: Timestamp) -> Result<usize> {
         let first = self.rows.partition_point(|row| row.ulid <= after);
         if after == START {
@@ -114,7 +114,7 @@ impl Partition {
         Ok(first)
     }
 
-    /// The page after `after`.
+    /// Returns the page that follows the position `after`.
     pub(crate) fn read(&self, after: Ulid, now: Timestamp, limit: BatchLimit) -> Result<FeedPage> {
         let first = self.seek(after, now)?;
         self.promise(after);
@@ -135,18 +135,19 @@ impl Partition {
             self.promise(last);
         }
         let at_end = first + entries.len() == self.rows.len();
-        let ended = self.end.as_ref().filter(|_| at_end).map(|end| end.successors.clone());
+        let end = if at_end { self.end.as_ref() } else { None };
+        let ended = end.map(|end| end.successors.clone());
         Ok(FeedPage { entries, position: last.into(), ended })
     }
 
-    /// Rows after `after` and the time of the first of them.
+    /// Returns the number of rows after `after`, and the time of the oldest of them.
     pub(crate) fn pending(&self, after: Ulid) -> (u64, Option<Timestamp>) {
         let first = self.rows.partition_point(|row| row.ulid <= after);
         let oldest = self.rows.get(first).map(|row| row.ulid.time());
         ((self.rows.len() - first) as u64, oldest)
     }
 
-    /// Where records appended at or after `time` begin.
+    /// Returns the position before the records that were appended at or after `time`.
     pub(crate) fn position_at(&self, time: Timestamp, now: Timestamp) -> Result<Position> {
         let plain = Ulid::from_time(time);
         if let Some(horizon) = self.horizon.filter(|horizon| plain < *horizon) {
@@ -183,9 +184,9 @@ impl Row {
     }
 }
 
-/// Every partition of every generation, and the ids that are kept.
+/// All partitions of all generations, and the ids of their events.
 pub(crate) struct Outbox {
-    /// Oldest generation first.
+    /// The partitions, oldest generation first.
     pub(crate) partitions: Vec<Partition>,
     by_id: HashMap<PartitionId, usize>,
     /// Where the newest generation begins in `partitions`.
@@ -229,7 +230,7 @@ impl Outbox {
         Ok(&self.partitions[*index])
     }
 
-    /// Writes one event to its key's partition, or lets it wait if it names a time.
+    /// Appends an event to its key's partition, or to the events for later if it has a due time.
     pub(crate) fn push(&mut self, event: Event, hash: u32, now: Timestamp, random: [u8; 10]) {
         let index = self.newest_from + (hash % self.count()) as usize;
         self.ids.insert(event.id());
@@ -246,7 +247,8 @@ impl Outbox {
         self.newest_from = self.partitions.len();
         for index in 0..count {
             let parent = old_from + index as usize % old_count;
-            // A key's positions grow across generations too: the parent's time is promised.
+            // A successor starts at its parent's head, so a key's positions grow across generations
+            // too.
             let promised = self.partitions[parent].head(now).time();
             self.add(PartitionId::numbered(index, count), Some(parent), promised);
         }

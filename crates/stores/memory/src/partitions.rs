@@ -1,6 +1,5 @@
 //! Generations of partitions: raising their number without reordering a key.
 //!
-//! What lives here: raising, and which partitions a consumer has to read. What does not: rows.
 //! Invariant: partition p of n is followed by p, p+n, p+2n, … of the new count, so that each new
 //! partition has exactly one parent, and a consumer reads it only after the parent's end.
 

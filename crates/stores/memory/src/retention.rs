@@ -1,8 +1,7 @@
-//! Retention: forgetting rows that every consumer has passed.
+//! Deletes expired documents, and rows that every consumer has passed.
 //!
-//! What lives here: one batch of pruning. What does not: when to prune.
-//! Invariant: the slowest consumer's checkpoint bounds everything, and a consumer that has none in
-//! a partition yet pins all of it.
+//! Invariant: no row beyond the slowest consumer's checkpoint is deleted, and a consumer without a
+//! checkpoint in a partition keeps all of that partition.
 
 use async_trait::async_trait;
 use postrider_core::ulid::Ulid;
@@ -11,7 +10,7 @@ use postrider_core::{HeldLease, Pruned, Result, Retention, RetentionPolicy, Time
 use crate::MemoryStore;
 use crate::outbox::{Outbox, Partition, Row};
 
-/// A deque this much larger than its content gives memory back.
+/// A partition's deque is shrunk when its capacity exceeds its length by this factor.
 const SPARE_FACTOR: usize = 4;
 /// Smaller deques are not worth shrinking.
 const KEEP_CAPACITY_ROWS: usize = 1_024;
@@ -32,7 +31,8 @@ impl Retention for MemoryStore {
         let mut outbox = self.inner.outbox_mut();
         let mut pruned = Pruned::default();
         let mut left = policy.batch as usize;
-        // Freed after the lock: payloads are given back without a reader or writer waiting.
+        // The removed rows are dropped after the lock is released, so that no reader or writer
+        // waits while their payloads are freed.
         let mut removed = Vec::new();
         for index in 0..outbox.partitions.len() {
             let partition = &outbox.partitions[index];

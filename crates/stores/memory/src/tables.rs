@@ -1,6 +1,5 @@
 //! Everything that a relay keeps beside the events, under one lock.
 //!
-//! What lives here: the data, and the fence that every write passes. What does not: the traits.
 //! Invariant: only the newest epoch of a lease, unreleased, may write.
 
 use std::collections::BTreeMap;
@@ -15,7 +14,7 @@ use postrider_core::{
 use crate::dead_letter_table::DeadLetterTable;
 use crate::outbox::START;
 
-/// A consumer in one partition.
+/// A consumer's checkpoint and totals in one partition.
 #[derive(Default)]
 pub(crate) struct ConsumerRow {
     pub(crate) position: Option<Ulid>,
@@ -24,7 +23,7 @@ pub(crate) struct ConsumerRow {
     pub(crate) dropped: u64,
     pub(crate) updated_at: Timestamp,
     pub(crate) ended: bool,
-    /// The lease under which it last advanced.
+    /// The group and the epoch of the lease under which the checkpoint last moved.
     pub(crate) advanced_under: Option<(GroupName, Epoch)>,
 }
 
@@ -58,7 +57,8 @@ impl RelayTables {
         consumers.entry(partition.clone()).or_default()
     }
 
-    /// What every known consumer has passed in a partition; none without any consumer.
+    /// Returns the position that every consumer has passed in a partition, or `None` without
+    /// consumers.
     pub(crate) fn slowest_position(&self, partition: &PartitionId) -> Option<Ulid> {
         let passed = |consumers: &BTreeMap<PartitionId, ConsumerRow>| match consumers.get(partition)
         {
@@ -70,11 +70,11 @@ impl RelayTables {
     }
 }
 
-/// One lease, kept also when free: its epoch must never repeat.
+/// A stored lease. It stays when it is released, because its epoch must never repeat.
 pub(crate) struct LeaseRow {
     pub(crate) holder: RelayId,
     pub(crate) epoch: Epoch,
-    /// When it expires, on the monotonic clock; none once released.
+    /// When the lease expires, on the monotonic clock; `None` once it is released.
     pub(crate) until: Option<Duration>,
 }
 
@@ -107,7 +107,7 @@ impl RelayTables {
         }
     }
 
-    /// Whether the lease of this epoch still runs.
+    /// Returns whether the lease of this epoch is held and has not expired.
     pub(crate) fn is_lease_valid(
         &self,
         group: &GroupName,

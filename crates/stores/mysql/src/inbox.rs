@@ -22,7 +22,8 @@ impl MySqlInbox {
     /// Creates an inbox with these options.
     ///
     /// # Errors
-    /// `Permanent` if the window is shorter than the broker's horizon.
+    /// `Permanent` if the window is shorter than the broker's horizon: a late redelivery would be
+    /// handled twice.
     pub fn new(store: MySqlStore, options: InboxOptions) -> Result<Self> {
         options.check().map(|()| Self { store, options })
     }
@@ -49,11 +50,12 @@ impl MySqlInbox {
         handled.await
     }
 
-    /// Deletes up to `batch` ids that are older than the window, and returns how many. Ids from
-    /// `oldest_redeliverable` on are kept: the time of the broker's oldest message, if it is known.
+    /// Deletes up to `batch` ids that are older than the window, and returns how many.
+    /// `oldest_redeliverable` is when the broker's oldest remaining message was sent, if the caller
+    /// knows. Ids from that time on are kept.
     ///
     /// # Errors
-    /// As any statement.
+    /// `Transient` when the database can't be reached.
     pub async fn prune(
         &self,
         consumer: &ConsumerName,
@@ -61,7 +63,8 @@ impl MySqlInbox {
         batch: u32,
     ) -> Result<u64> {
         let mut session = self.store.connect("prune the inbox").await?;
-        // Two seconds cover the rounding, and the time until the procedure reads the clock.
+        // The procedure takes an age in seconds. Two more seconds cover the rounding, and the delay
+        // until the procedure reads the clock.
         let sql =
             format!("CALL postrider_prune_inbox(?, GREATEST(?, ({NOW} - ?) DIV 1000 + 2), ?)");
         let window = to_i64(self.options.dedup_window.as_millis().div_ceil(1_000));

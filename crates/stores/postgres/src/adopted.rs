@@ -1,8 +1,6 @@
-//! Tables of the application that are read as outboxes.
+//! Queries and warnings for a table of the application that is read as an outbox.
 //!
-//! What lives here: what such a table does not give, and statements on its view. What does not:
-//! adopting it (`routines/adopted_table.sql`), and its feed, which is as for any other outbox.
-//! Invariant: an ordinary outbox has nothing to be warned of here.
+//! Invariant: an outbox that Postrider created gets none of these warnings.
 
 use postrider_core::{Level, Notice, Result};
 use postrider_postgres_session::{Connections, Param};
@@ -13,7 +11,7 @@ use crate::PostgresStore;
 use crate::error::read_notice;
 use crate::names::Names;
 
-/// Reads the catalogue; takes no lock that a writer would meet.
+/// Lists the warnings about an adopted table. Reads only the catalogue, so it blocks no writer.
 const WARNINGS: &str = "SELECT {schema}.adopted_warnings($1, $2)";
 
 /// Has a row if `is_from_version_12` of `routines/upgrade.sql` is true. Locks nothing.
@@ -23,8 +21,9 @@ const FROM_VERSION_12: &str = "SELECT 1 FROM pg_proc AS p
         AND oidvectortypes(p.proargtypes) = 'bigint, bigint, integer, bigint'
         AND 'bytea_output=hex' <> ALL (p.proconfig)";
 
-/// Returns whether the outbox is a table that schema version 12 adopted. Its rows must stay the
-/// events that they were: in the session's time zone, and with that version's rules for headers.
+/// Returns whether the outbox is a table that was adopted under schema version 12. Its rows must
+/// still give the same events, so they are decoded in the session's time zone and with that
+/// version's rules for headers.
 ///
 /// # Errors
 /// `Transient` when the server can't be asked.
@@ -33,7 +32,7 @@ pub async fn is_from_version_12(connections: &Connections, names: &Names) -> Res
     Ok(!connections.query("check an adopted table", &sql, &[]).await?.is_empty())
 }
 
-/// Raises PR010 with the remedy if an adopted table can't be read. Locks it as a read does.
+/// Raises PR010, with the remedy, if an adopted table can't be read. Takes a reader's lock.
 const CHECK: &str = "SELECT {schema}.{outbox_check}(NULL)";
 
 /// Returns whether the outbox is an adopted table.
@@ -43,8 +42,8 @@ pub(crate) async fn is_adopted(connections: &Connections, names: &Names) -> Resu
 }
 
 impl PostgresStore {
-    /// Runs a statement that reads the outbox's rows. An adopted table may have a policy that shows
-    /// them all.
+    /// Runs a statement that reads the outbox's rows. For an adopted table, row security is applied
+    /// instead of refused, because its policy may show all rows.
     pub(crate) async fn query_events(
         &self,
         action: &'static str,
@@ -56,8 +55,9 @@ impl PostgresStore {
         }
         let rows = self.query_with_policies(action, sql, params).await;
         if rows.as_ref().is_err_and(|error| !error.is_retryable()) {
-            // After a migration, the server's error would blame Postrider's tables.
-            // The check may also have followed a renamed column.
+            // If the application has altered its table, the server's error would blame Postrider's
+            // tables. The check either names the real cause, or adapts the view to a renamed
+            // column, so that the second attempt succeeds.
             self.query(action, CHECK, &[]).await?;
             return self.query_with_policies(action, sql, params).await;
         }
@@ -73,7 +73,8 @@ impl PostgresStore {
         self.read_adopted_warnings(false).await.map(Notice::into_texts)
     }
 
-    /// The same where it is read from the log.
+    /// Returns the warnings about an adopted table. `log` says whether the table is read from the
+    /// write-ahead log instead of as a feed.
     pub(crate) async fn read_adopted_warnings(&self, log: bool) -> Result<Vec<Notice>> {
         let params: [Param<'_>; 2] = [(&self.inner.names.outbox(), Type::TEXT), (&log, Type::BOOL)];
         let rows = self.query("check an adopted table", WARNINGS, &params).await?;

@@ -1,10 +1,6 @@
-//! Finds problems that need an operator: transactions left open, and missing timeouts.
+//! Finds problems that need an operator, such as transactions left open and missing timeouts.
 //!
-//! What lives here: the looks, and a sentence with the remedy for each finding. What does not: lag
-//! and dead consumers, which are the same on every store; tables as feeds, whose look is SQL
-//! (`routines/any_table.sql`). Invariant: reads only, in one statement each; needs no
-//! privilege beyond a relay's, so where the server hides another role's sessions, the age of a
-//! transaction is taken from the ticks.
+//! Invariant: the checks only read, and need no privilege beyond a relay's.
 
 use std::time::Duration;
 
@@ -16,13 +12,14 @@ use tokio_postgres::types::Type;
 use crate::error::read_notice;
 use crate::{PostgresStore, codes};
 
-/// A transaction that has locked keys or holds rows uncommitted for longer was left behind.
+/// A transaction that holds key locks or uncommitted events for longer than this is reported.
 const MAX_TRANSACTION_AGE: Duration = Duration::from_secs(300);
 
-/// Transactions with rows in a segment, or with locks of keys, that are older than so many
-/// milliseconds, prepared ones among them. Takes no lock.
+/// Lists the transactions, prepared or not, that hold key locks or have written events, and are
+/// older than `$1` milliseconds. Takes no lock.
 ///
-/// A session's begin is hidden from other roles; that it drew its id before a tick's own is not.
+/// The server hides when another role's transaction began. Such a transaction counts as old if its
+/// id is lower than the id of a tick that is at least `$1` milliseconds old.
 const OLD_TRANSACTIONS: &str = "WITH since AS (
         SELECT t.own, t.stamp FROM {schema}.{outbox_tick} AS t
         WHERE t.stamp <= (floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint - $1) << 16
@@ -54,8 +51,9 @@ const OLD_TRANSACTIONS: &str = "WITH since AS (
     ORDER BY 6 DESC NULLS LAST, 1, 4
     LIMIT 20";
 
-/// Missing bounds of the roles that append and are no superuser's; of the outbox's owner where
-/// there is none. What this connection can't see is left out.
+/// Lists the timeouts that are missing for each writing role that is not a superuser. If there is
+/// no such role, it checks the outbox's owner. Settings that this connection can't see are left
+/// out.
 const MISSING_TIMEOUTS: &str = "WITH appended_to AS (
         SELECT c.oid, c.relowner FROM pg_class AS c
         WHERE c.oid = coalesce((SELECT a.source FROM {schema}.adopted AS a
@@ -75,8 +73,9 @@ const MISSING_TIMEOUTS: &str = "WITH appended_to AS (
     WHERE c.value <> 'not to be seen from this connection'
     GROUP BY 1 ORDER BY 1 LIMIT 20";
 
-/// Sessions that hold locks of keys although their role can't append, neither itself nor by a
-/// table's trigger, and that have not appended through somebody's function. Takes no lock.
+/// Lists the sessions that hold key locks although their role can't append, either directly or
+/// through a table's trigger. A session that has appended through another role's function is left
+/// out. Takes no lock.
 const NON_WRITER_LOCKS: &str = "WITH held AS MATERIALIZED (
         SELECT l.* FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
         WHERE d.datname = current_database() AND l.granted)
@@ -104,7 +103,8 @@ const CREATORS: &str = "SELECT format('%1$s may create functions in schema %2$I,
         AND pg_has_role(r.oid, c.relowner, 'MEMBER') IS NOT true
     ORDER BY 1 LIMIT 20";
 
-/// Roles that have the default privileges on two objects for which no grant gives any.
+/// Lists the roles to which `ALTER DEFAULT PRIVILEGES` has opened the outbox. It checks one table
+/// and one function on which Postrider's own grants give no privilege.
 const OPENED_BY_DEFAULT: &str = "SELECT DISTINCT format('default privileges have opened the '
         || 'outbox to role %1$I; unless it needs them, run SELECT %2$I.revoke_ungranted(%1$L)',
         coalesce(r.rolname, 'public'), {schema_text}::text)
@@ -135,8 +135,8 @@ const OPEN_TO_ALL: &str =
         || 'restore without privileges; run `postrider init` as that owner'
     WHERE has_function_privilege('public', {schema_ident_text} || '.apply_grants()', 'EXECUTE')";
 
-/// Problems of the feed, and of fed and adopted tables, each with its usual code. Takes no lock
-/// that a writer would meet.
+/// Lists the problems of the feed, of table feeds and of adopted tables. The second column is the
+/// code to use if the text implies none. Blocks no writer.
 const TABLE_PROBLEMS: &str = "SELECT {schema}.table_feed_warnings($1), 'postgres.triggers'
     UNION ALL SELECT {schema}.list_adopted_problems($1), ''
     UNION ALL SELECT p, 'postgres.numbers' FROM {schema}.{outbox_problem}() AS p
@@ -181,7 +181,8 @@ impl PostgresStore {
         Ok(Notice::into_texts(self.list_open_transactions(longest).await?.0))
     }
 
-    /// Returns a notice for each, and the name of each that is prepared.
+    /// Returns a notice for each transaction that is open for longer than `longest`. The second
+    /// list has the name of each transaction, if it is a prepared one.
     pub(crate) async fn list_open_transactions(
         &self,
         longest: Duration,
@@ -207,7 +208,8 @@ impl PostgresStore {
 
     pub(crate) async fn list_weaknesses(&self) -> Result<Vec<Notice>> {
         let sql = self.inner.names.fill(MISSING_TIMEOUTS);
-        // The store's own connections ask for bounds of their own, which hide the server's.
+        // The store's own connections set their own timeouts, which would hide the server's
+        // settings.
         let rows = self.inner.connections.query_plainly("check the settings", &sql).await?;
         let sentence = |row: &Row| {
             let role: &str = row.cell(0)?;
@@ -228,7 +230,8 @@ impl PostgresStore {
         found.chain(opened.iter().map(open)).collect()
     }
 
-    /// Returns nothing to a role that may not read the allowances, such as a reader.
+    /// Reports writing roles that several logins share. Returns nothing if the connected role may
+    /// not read the table `allowance`, as is the case for a reader.
     #[cfg(feature = "kind")]
     pub(crate) async fn list_shared_roles(&self) -> Result<Vec<Notice>> {
         let rows = self.query("look for shared roles", SHARED_ROLES, &[]).await.unwrap_or_default();
@@ -238,7 +241,7 @@ impl PostgresStore {
     }
 }
 
-/// One transaction as a sentence.
+/// Describes a row of [`OLD_TRANSACTIONS`] in one sentence, with the remedy.
 fn describe_open_transaction(row: &Row, longest: Duration) -> Result<String> {
     let pid: Option<i32> = row.cell(0)?;
     let ms = row.cell::<Option<i64>>(5)?.and_then(|ms| u64::try_from(ms).ok());

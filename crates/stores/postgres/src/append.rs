@@ -1,9 +1,7 @@
-//! Appending events inside the caller's own transaction.
+//! Appends events inside the caller's own transaction, through `tokio-postgres`.
 //!
-//! What lives here: the statements, and sending them by `tokio-postgres`. What does not: `sqlx`
-//! (`append_sqlx.rs`), the order of locks, transaction id and seq (`routines/append.sql`).
-//! Invariant: a call takes all its key locks before it draws the first seq; what needs no server to
-//! be refused is refused before any I/O.
+//! Invariant: a call takes all its key locks before it draws its first sequence number. Input that
+//! can be refused without the server is refused before any I/O.
 
 use std::collections::HashSet;
 
@@ -16,7 +14,7 @@ use uuid::Uuid;
 use crate::error::{append_error, failed};
 use crate::names::Names;
 
-/// Returns the choice as the SQL functions take it.
+/// Returns `on_duplicate` as the text that the SQL functions expect.
 pub(crate) fn to_sql(on_duplicate: OnDuplicate) -> &'static str {
     match on_duplicate {
         OnDuplicate::Fail => "fail",
@@ -24,33 +22,36 @@ pub(crate) fn to_sql(on_duplicate: OnDuplicate) -> &'static str {
     }
 }
 
-/// One event: locks its key until the transaction ends, then inserts.
+/// Appends one event. Locks its key until the transaction ends.
 pub(crate) const APPEND_ONE: &str =
     "SELECT {schema}.{outbox_append_one}($1, $2, $3, $4, $5, $6, $7::pg_catalog.json, $8, $9)";
 
-/// Several events: locks their keys in one order for all writers until the transaction ends, then
-/// inserts in the order given.
+/// Appends several events in the given order. First locks their keys until the transaction ends, in
+/// an order that is the same for all writers.
 const APPEND_ALL: &str = "SELECT {schema}.{outbox_append_all}($1, $2, $3, $4, $5, $6, $7, $8, $9)";
 
-/// The same with a time for each event. An older schema lacks the function, and so refuses.
+/// Like [`APPEND_ALL`], with a due time for each event. An older schema lacks this function, so it
+/// refuses such events instead of publishing them early.
 const APPEND_ALL_AT: &str = "SELECT {schema}.{outbox_append_all_at}($1, $2, $3, $4, $5, $6, $7, $8,
     $9, $10::pg_catalog.timestamptz[])";
 
-/// Locks the waiting event until the transaction ends, and waits for a move of it.
+/// Cancels an event for later, and locks its row until the transaction ends. Waits if a relay is
+/// moving the event into the outbox.
 pub(crate) const CANCEL: &str = "SELECT {schema}.{outbox_cancel}($1)";
 
 pub(crate) const CANCEL_ACTION: &str = "cancel the event";
 
-/// Takes the locks of the keys, for events that go in several statements.
+/// Locks all keys in advance, for an append that needs several statements.
 pub(crate) const LOCK_KEYS: &str = "SELECT {schema}.{outbox_lock_keys}($1)";
 
-/// Most bytes in one statement (32 MiB): a server takes 1 GiB, but holds it several times over.
+/// The size limit of one statement (32 MiB). The server accepts 1 GiB, but keeps several copies of
+/// a statement in memory.
 const MAX_STATEMENT_BYTES: usize = 32 * 1024 * 1024;
 
-/// What an event costs of a statement beside its payload, in bytes: an estimate of its texts.
+/// The estimated size of an event without its payload, in bytes.
 const EVENT_BYTES: usize = 256;
 
-/// An event with its id, and whether the caller gave that.
+/// An event with its id. `given` is true if the caller chose the id.
 pub(crate) struct IdentifiedEvent {
     pub(crate) event: Event,
     pub(crate) given: bool,
@@ -81,7 +82,7 @@ pub(crate) fn collect_ids(events: &[IdentifiedEvent]) -> Vec<EventId> {
     events.iter().map(|e| e.event.id()).collect()
 }
 
-/// What [`APPEND_ALL`] takes, column by column.
+/// The parameters of [`APPEND_ALL`]: one array for each column.
 pub(crate) struct Columns<'a> {
     pub(crate) ids: Vec<Uuid>,
     pub(crate) given: Vec<bool>,
@@ -91,7 +92,7 @@ pub(crate) struct Columns<'a> {
     pub(crate) content_types: Vec<&'a str>,
     pub(crate) headers: Vec<Option<String>>,
     pub(crate) payloads: Vec<&'a [u8]>,
-    /// The last parameter, if any event is for later.
+    /// The due times for [`APPEND_ALL_AT`]. `None` if no event is for later.
     pub(crate) times: Option<Vec<Option<String>>>,
 }
 
@@ -118,8 +119,8 @@ impl<'a> Columns<'a> {
     }
 }
 
-/// Appends in one round trip, unless the events are too large for one statement or the session
-/// prepares it first.
+/// Appends events in one round trip. It takes more if the events are too large for one statement,
+/// or if the session must first prepare the statement.
 pub(crate) async fn append_in(
     session: Session<'_>,
     names: &Names,

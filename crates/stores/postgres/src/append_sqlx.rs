@@ -1,7 +1,6 @@
-//! Appending inside a transaction of `sqlx`.
+//! Appends events inside a transaction of `sqlx`.
 //!
-//! What lives here: sending the statements. What does not: what an append is (`append.rs`).
-//! Invariant: the same statements with the same parameters as for `tokio-postgres`.
+//! Invariant: it sends the same statements and parameters as `append.rs`.
 
 use postrider_core::store::{check_append_count, encode_headers};
 use postrider_core::{EventId, NewEvent, OnDuplicate, Result};
@@ -35,7 +34,7 @@ pub(crate) async fn append_sqlx(
                 run(connection, bind_all(names, Columns::from_events(part), on_duplicate)).await?;
                 return Ok(collect_ids(&events));
             }
-            // On a connection without a transaction, all parts or none; else a savepoint.
+            // Makes the parts atomic: `begin` starts a transaction, or a savepoint if one is open.
             let mut whole = connection.begin().await.map_err(append_sqlx_error)?;
             let lock = sqlx::query(AssertSqlSafe(names.fill(LOCK_KEYS)));
             run(&mut whole, lock.bind(distinct_keys(&events))).await?;

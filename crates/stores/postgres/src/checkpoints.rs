@@ -1,10 +1,8 @@
-//! Checkpoints and the totals that prove that nothing was lost.
+//! Stores each consumer's checkpoints and totals, and counts its pending events.
 //!
-//! What lives here: access to the table `checkpoint`, and what is pending beyond it. What does not:
-//! dead letters, whose number is counted where they stand.
-//! Invariant: a checkpoint never moves back, names a place that this database knows, and moves in
-//! the statement that checks its lease.
-//! published + filtered + parked + dropped + pending = appended.
+//! Invariant: a checkpoint never moves back, names a position that this database knows, and moves
+//! in the statement that checks its lease. Also, published + filtered + parked + dropped + pending
+//! = appended.
 
 use std::collections::BTreeMap;
 
@@ -27,9 +25,11 @@ const READ: &str = "SELECT position, published,
     FROM {schema}.checkpoint
     WHERE outbox = {outbox_text} AND consumer = $1 AND partition = $2 AND position IS NOT NULL";
 
-/// Locks the lease's row against a take-over, then the checkpoint's; the checkpoint is compared as
-/// it is under its lock. A position whose tick is not there was read before this database was
-/// replaced by an older copy: what it says was delivered may be appended here again.
+/// Moves a checkpoint. Locks the lease's row against a take-over, and then compares the checkpoint
+/// under its own row lock.
+///
+/// A position whose tick does not exist is refused. It was read before this database was restored
+/// from an older copy, so as a checkpoint it could skip events that were appended since.
 const ADVANCE: &str = concat!(
     "WITH ",
     fence!(),
@@ -51,9 +51,12 @@ const ADVANCE: &str = concat!(
     SELECT (SELECT count(*) FROM fence), (SELECT known FROM place), (SELECT count(*) FROM moved)"
 );
 
-/// Locks the lease's row against a take-over. Letters of a finished partition go to the successor
-/// that has their key now: nobody leases the old partition any more, and the key's later events
-/// must find them. A letter without a readable key goes to the first.
+/// Marks a partition as finished and starts its successors. Locks the lease's row against a
+/// take-over.
+///
+/// Each dead letter moves to the successor that has its key, because no relay leases the old
+/// partition any more, and the key's later events must wait behind the letter. A letter without a
+/// readable key moves to the first successor.
 const FINISH: &str = concat!(
     "WITH ",
     fence!(),
@@ -84,7 +87,7 @@ const FINISH: &str = concat!(
 const FILTERED: &str = "SELECT consumer, sum(filtered)::bigint FROM {schema}.checkpoint
     WHERE outbox = {outbox_text} AND filtered > 0 GROUP BY 1";
 
-/// The eight columns of checkpoint `c` that `parse_progress` reads.
+/// Expands to the eight columns of the checkpoint `c` that `parse_progress` reads.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __progress_columns {
@@ -97,9 +100,9 @@ macro_rules! __progress_columns {
 }
 pub use __progress_columns as progress_columns;
 
-/// Each consumer's standing in the feed, with the tick after which it reads on: the newest one
-/// before its position, or the one that its position ends; the oldest where that was pruned.
-/// `last_stamp` is the last tick of its generation, once there is a later one.
+/// Reads each consumer's progress in each partition of the feed. It also returns the last tick that
+/// the checkpoint has passed completely, or the oldest tick if that one was pruned. `last_stamp` is
+/// the last tick of the partition's generation, or NULL if that generation is the newest.
 const READ_PROGRESS: &str = concat!(
     "SELECT ",
     progress_columns!(),
@@ -122,20 +125,23 @@ const READ_PROGRESS: &str = concat!(
     ORDER BY c.consumer, c.partition"
 );
 
-/// Counts what is beyond each standing, in one pass over the rows above `$1`, the lowest of their
-/// ticks' `seq_lo`, and over the late ones below it: those of transactions that one of the ticks
-/// did not see. A row is before a tick when the tick's snapshot sees it or an anchor has settled
-/// it; of the tick that a position lies within, the rows up to the position's seq are passed, too.
-/// Rows that no tick has yet belong to the newest generation.
-/// Both are read by their indexes, in order and under a limit that the planner can't know, so that
-/// it takes any other plan to be dearer: where statistics are missing or old it would else read the
-/// whole table. Late ones are looked up by transaction, as pairs (xid, seq), which one index alone
-/// has. Below a floor that reaches the tick's end all is settled and nothing is looked up.
-/// A key is hashed once for each number of partitions: left to the planner, once for each standing.
+/// Counts the pending events after each [`ResumePoint`]. `$1` is the lowest `seq_lo` of their
+/// ticks. One pass reads the rows above `$1`, and the late rows below it, whose transactions were
+/// still open at one of those ticks.
 ///
-/// Beyond the first `$8` rows the numbers drawn up to the end of a standing's generation stand for
-/// them, in equal parts for all partitions: counting millions would run into the time-out just when
-/// somebody has to know.
+/// A consumer has passed a row if the snapshot of its last complete tick sees the row, or if the
+/// row is at or below that tick's `floor`. If its checkpoint lies inside a tick, it has also passed
+/// that tick's rows up to the checkpoint's `seq`. Rows that are in no tick yet count for the newest
+/// generation.
+///
+/// The statement is shaped for the planner. Both scans have an `ORDER BY` and a `LIMIT` that the
+/// planner can't evaluate, so it uses the indexes even with missing or old statistics. Late rows
+/// are looked up by `(xid, seq)`, which only one index has, and not at all for a tick whose `floor`
+/// is its end. `hashed` hashes a key once for each number of partitions, not once for each
+/// checkpoint.
+///
+/// Only the first `$8` rows are counted exactly. The rest is estimated from the sequence numbers
+/// and shared equally among the partitions, because counting a backlog of millions would time out.
 const PENDING: &str = "WITH standing AS MATERIALIZED (
         SELECT s.*, b.snap AS before_snap, b.seq_hi AS before_hi, b.floor AS before_floor,
             b.seq_lo AS before_lo, b.own AS before_own,
@@ -189,12 +195,14 @@ const PENDING: &str = "WITH standing AS MATERIALIZED (
             OR h.seq <= s.last_hi AND pg_visible_in_snapshot(h.xid, s.last_snap))
     GROUP BY s.place, s.rest, s.before_lo";
 
-/// How many events beyond the lowest standing are counted one by one: half a second of the server.
+/// How many pending events are counted exactly; the rest is estimated. Counting this many takes the
+/// server about half a second.
 pub const COUNTED: i64 = 100_000;
 
-/// Locks the rows of the leases under which the consumer advanced: none is taken or renewed before
-/// the consumer is gone. A relay's later write finds no checkpoint and begins a new one, as with a
-/// consumer that is new. What a consumer of the log has had goes, too.
+/// Deletes a consumer's checkpoints, dead letters, rate and state in the log, unless a relay still
+/// holds a lease under which the consumer advanced. Locks the rows of those leases, so that none is
+/// acquired or renewed meanwhile. If a relay writes later, it starts a new checkpoint, as for a new
+/// consumer.
 const REMOVE: &str = "WITH advanced AS MATERIALIZED (
         SELECT l.partition, NOT l.released AND l.expires_at > clock_timestamp() AS runs
         FROM {schema}.checkpoint AS c
@@ -230,7 +238,8 @@ const REMOVE: &str = "WITH advanced AS MATERIALIZED (
         (SELECT count(*) FROM forgotten) + (SELECT count(*) FROM dropped)
     FROM at_work";
 
-/// Reads `progress_columns!` from column `first` on. The caller counts what is pending.
+/// Reads the columns of `progress_columns!`, starting at column `first`. The caller must count the
+/// pending events.
 pub fn parse_progress(row: &Row, first: usize) -> Result<ConsumerProgress> {
     Ok(ConsumerProgress {
         consumer: ConsumerName::new(row.cell::<&str>(first)?)?,
@@ -263,8 +272,8 @@ struct ResumePoint {
 fn list_resume_points(rows: &[Row], consumers: &[ConsumerProgress]) -> Result<Vec<ResumePoint>> {
     let mut points = Vec::new();
     for (row_index, (row, progress)) in rows.iter().zip(consumers).enumerate() {
-        let numbers = progress.partition.to_numbers();
-        let Some((index, count)) = numbers.filter(|_| !progress.ended) else { continue };
+        let numbers = if progress.ended { None } else { progress.partition.to_numbers() };
+        let Some((index, count)) = numbers else { continue };
         points.push(ResumePoint {
             row_index,
             index: i32::try_from(index).unwrap_or(i32::MAX),
@@ -388,7 +397,8 @@ impl Checkpoints for PostgresStore {
             rows.iter().map(|row| parse_progress(row, 0)).collect::<Result<Vec<_>>>()?;
         let points = list_resume_points(&rows, &consumers)?;
         if let Some(lowest) = points.iter().map(|point| point.before_lo).min() {
-            // Of a statement of its own: only with its value known is its plan the right one.
+            // This is a separate statement, because the planner needs the value of `lowest` to
+            // choose a good plan.
             let params: [Param<'_>; 8] = [
                 (&lowest, Type::INT8),
                 (&to_column(&points, |point| point.index), Type::INT4_ARRAY),

@@ -1,11 +1,8 @@
-//! Chunks of the feed, which are read once for all partitions and cached briefly.
+//! Reads the feed in chunks, prefetches them, and caches them briefly for the readers of all
+//! partitions.
 //!
-//! What lives here: reading a chunk, the small cache by which the partitions' readers of one
-//! process share it (a tick costs one scan, not one for each partition), and reading two chunks
-//! ahead of them through a backlog. What does not: the choice of a partition's own records
-//! (`feed.rs`).
-//! Invariant: a chunk holds every record between its two places, in feed order; what it holds never
-//! changes, so that sharing it is only a matter of memory, which is bounded.
+//! Invariant: a chunk holds every record between its start and its end, in feed order, and never
+//! changes. So readers can share it, and a tick costs one scan instead of one for each partition.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,22 +24,23 @@ use crate::error::failed;
 use crate::names::Names;
 use crate::positions::FeedPosition;
 
-/// Most records of a chunk: the fixed cost of a query is small against reading as many.
+/// The most records in a chunk. With this many, the fixed cost of a query hardly matters.
 const CHUNK_RECORDS: i32 = 4_096;
-/// Most bytes of a chunk beyond its last record.
+/// A chunk ends with the record that takes it to this size.
 const CHUNK_BYTES: i64 = 4 << 20;
-/// Most bytes of the chunks that are kept, as the relay's own budget counts them.
+/// The size limit of the cache, counted as the relay's memory budget counts events.
 const MAX_CACHED_BYTES: usize = 32 << 20;
-/// Readers that share a chunk come within a moment; after it the memory is worth more.
+/// How long a chunk stays cached. The readers that share a chunk ask for it almost at the same
+/// time.
 const CACHE_TTL: Duration = Duration::from_secs(2);
-/// Readers that come back for the next chunk within this time will do so before a chunk that was
-/// read ahead of them is forgotten.
+/// Chunks are prefetched only if readers ask for the next one within this time. For slower readers,
+/// a prefetched chunk could expire before it is used.
 const MAX_PREFETCH_PAUSE: Duration = Duration::from_secs(1);
 /// A smaller pool reads one chunk at a time, so that lease renewal still gets a connection.
 const MIN_POOL_FOR_TWO_READS: usize = 4;
 
-/// Reads on after a place, over as many ticks as fit. See the function's own comment.
-/// An event comes without a stamp: it has that of the tick's row before it.
+/// Returns the statement that reads the feed after a position; `routines/feed.sql` describes its
+/// rows. An event's row has no stamp, because the row that opens its tick has already given it.
 fn read_sql(event_columns: &str) -> String {
     format!(
         "SELECT CASE WHEN e.at_ms IS NULL THEN e.stamp END, e.seq, e.generation, e.at_ms,
@@ -51,7 +49,8 @@ fn read_sql(event_columns: &str) -> String {
     )
 }
 
-/// Reads the payload of the row with this number, id and length. Locks no row.
+/// Returns the statement that reads, in pieces, the payload of the row with a given sequence
+/// number, id and length. It locks no row.
 fn payload_sql() -> String {
     format!(
         "SELECT p.start, p.bytes FROM (SELECT {{schema}}.{{outbox_payload}}($1, $2), NULL::text
@@ -65,26 +64,26 @@ fn payload_sql() -> String {
 pub(crate) struct ChunkRecord {
     pub(crate) position: FeedPosition,
     pub(crate) generation: i32,
-    /// Of its key; an entry without a readable key goes to partition 0.
+    /// The hash of the record's key. It is 0 if the key is unreadable, which selects partition 0.
     pub(crate) hash: u32,
     pub(crate) entry: RowEvent,
 }
 
-/// One stretch of the feed.
+/// The consecutive records of all partitions that one query returned.
 pub(crate) struct Chunk {
-    /// Where it begins, exclusively.
+    /// The position after which the chunk begins.
     after: FeedPosition,
-    /// Up to where it reads.
+    /// The last position that the chunk covers.
     pub(crate) end: FeedPosition,
     pub(crate) records: Vec<ChunkRecord>,
-    /// The ticks that it touches: where each ends, and whose partitions they are.
+    /// The end position and the generation of each tick that the chunk overlaps.
     pub(crate) ticks: Vec<(FeedPosition, i32)>,
     bytes: usize,
 }
 
 impl Chunk {
-    /// Returns whether a reader at `place` can continue in this chunk: the chunk starts there, or a
-    /// reader got that position from it.
+    /// Returns whether a reader at `position` can continue in this chunk. It can if the chunk
+    /// starts there, or if `position` is that of one of the chunk's records or tick ends.
     fn can_continue_from(&self, position: FeedPosition) -> bool {
         if position == self.after {
             return true;
@@ -115,14 +114,14 @@ impl Chunk {
                 chunk.end = parse_position(row)?;
                 return Ok(());
             };
-            // Without a tick, reading the missing stamp fails.
+            // A record before any tick's row is an error: it has no stamp, so parsing fails.
             let (tick, generation) = match chunk.ticks.last() {
                 Some(tick) => *tick,
                 None => (parse_position(row)?, 0),
             };
             let position = FeedPosition { stamp: tick.stamp, seq: row.try_get(1)? };
             if position <= after {
-                // The rows were read ahead from an earlier place.
+                // A prefetch may have started before `after`, so its first records are not needed.
                 return Ok(());
             }
             let at = Timestamp::from_millis(u64::try_from(at_ms).unwrap_or(0));
@@ -144,7 +143,7 @@ fn parse_position(row: &Row) -> std::result::Result<FeedPosition, tokio_postgres
     Ok(FeedPosition { stamp: row.try_get(0)?, seq: row.try_get(1)? })
 }
 
-/// Returns the place up to which these rows were read.
+/// Returns the position up to which these rows cover the feed.
 fn find_end(rows: &[Row]) -> Option<FeedPosition> {
     parse_position(rows.last()?).ok()
 }
@@ -155,14 +154,14 @@ fn find_tick_end(rows: &[Row]) -> Option<FeedPosition> {
     parse_position(rows.iter().rfind(opens_tick)?).ok()
 }
 
-/// Estimates how many numbers a chunk spans from the one that was read between these places, if
-/// that was a full one within one tick. The estimate is low: an overlap costs a few rows, and a
-/// hole costs a whole chunk.
+/// Estimates how many sequence numbers the next chunk will span, from the `rows` between `start`
+/// and `end`. Returns `None` unless these rows are a full chunk within one tick. The estimate is
+/// low on purpose: an overlap wastes a few rows, but a gap wastes a whole chunk.
 fn estimate_span(start: FeedPosition, end: FeedPosition, rows: &[Row]) -> Option<i64> {
     // One row opens the tick, and one names the end.
     let is_full = i32::try_from(rows.len()) == Ok(CHUNK_RECORDS + 2);
-    let span = end.seq.checked_sub(start.seq).filter(|_| is_full && start.stamp == end.stamp)?;
-    Some((span - span / 32).max(CHUNK_RECORDS.into()))
+    let span = end.seq.checked_sub(start.seq)?;
+    (is_full && start.stamp == end.stamp).then(|| (span - span / 32).max(CHUNK_RECORDS.into()))
 }
 
 /// The statement that reads a chunk; shared with the task that reads ahead.
@@ -190,7 +189,7 @@ struct ReadStart {
     clear_count: u64,
 }
 
-/// A chunk that is read before anybody asks for it. The task ends with this value.
+/// A chunk that is read before any reader asks for it. Dropping this value aborts the read.
 struct Prefetch {
     from: ReadStart,
     started_at: Instant,
@@ -205,7 +204,8 @@ impl Prefetch {
         Self { from, started_at: Instant::now(), task }
     }
 
-    /// Returns whether it is fresh, and begins at `from` or before it in the same tick.
+    /// Returns whether this prefetch has not expired, and starts at or before `from` in the same
+    /// tick.
     fn can_serve(&self, from: ReadStart) -> bool {
         let own = self.from.position;
         self.from == ReadStart { position: own, ..from }
@@ -220,16 +220,17 @@ impl Prefetch {
 struct PrefetchState {
     /// Where the last chunk ended, and when it was read.
     last: Option<(FeedPosition, Instant)>,
-    /// Up to two chunks after it, in order.
+    /// The prefetches of up to two following chunks, in feed order.
     ahead: VecDeque<Prefetch>,
 }
 
 impl PrefetchState {
-    /// Returns rows that were read ahead and go on after `from`, and the place where they start.
-    /// A failure is not reported: whoever reads again meets it.
+    /// Returns prefetched rows that continue after `from`, and the position at which they start. A
+    /// failed prefetch gives `None`, so the caller reads the chunk itself and gets any error that
+    /// way.
     ///
     /// # Cancellation
-    /// A dropped call leaves what was read to the next one.
+    /// If the call is dropped, the prefetch stays available for the next call.
     async fn take_ahead(&mut self, from: ReadStart) -> Option<(FeedPosition, Vec<Row>)> {
         self.last.filter(|(end, _)| *end == from.position)?;
         let next = self.ahead.front_mut().filter(|next| next.can_serve(from))?;
@@ -240,12 +241,13 @@ impl PrefetchState {
         (find_end(&rows)? > from.position).then_some((start, rows))
     }
 
-    /// Begins to read the chunks after these rows, if their tick has more and the readers are fast.
+    /// Starts to prefetch the chunks after `rows`, if their last tick has more records and the
+    /// readers are fast enough.
     ///
     /// The server collects a whole chunk before it sends any of it, so with one read at a time the
     /// server and this process would wait for each other. The second read begins where the first
-    /// one will probably end. Any place within a tick can be read from, so a wrong guess costs
-    /// only time.
+    /// one will probably end. A read can start at any position within a tick, so a wrong guess
+    /// costs only time.
     fn start_prefetch(
         &mut self,
         query: &Arc<ChunkQuery>,
@@ -258,9 +260,9 @@ impl PrefetchState {
             .is_some_and(|(end, at)| end == from.position && at.elapsed() < MAX_PREFETCH_PAUSE);
         let rest = find_end(rows).zip(find_tick_end(rows)).filter(|(end, tick)| end != tick);
         self.last = rest.map(|(end, _)| (end, Instant::now()));
-        let Some((end, tick_end)) = rest.filter(|_| is_sequential) else {
-            self.ahead.clear();
-            return;
+        let (end, tick_end) = match rest {
+            Some(rest) if is_sequential => rest,
+            _ => return self.ahead.clear(),
         };
         let next = ReadStart { position: end, ..from };
         let first = match self.ahead.pop_front() {
@@ -285,13 +287,13 @@ pub(crate) struct ChunkCache {
     /// Held while a large payload is read, so that partitions do not all read one at once.
     reading_payload: Mutex<()>,
     cached: StdMutex<VecDeque<(Instant, CopyNumber, Arc<Chunk>)>>,
-    /// Held while one is read, so that readers at the same place wait for it instead of reading it
-    /// as well.
+    /// Held while a chunk is read, so that other readers at the same position wait for that chunk
+    /// instead of reading it too.
     reading: Mutex<PrefetchState>,
-    /// How often all was forgotten.
+    /// How often the cache has been cleared.
     clear_count: AtomicU64,
-    /// The end of the last tick that was read up to its end, with the copy of the database that has
-    /// it.
+    /// The end of the last tick that was read completely, and the copy of the database that it was
+    /// read from.
     end: StdMutex<Option<(CopyNumber, FeedPosition)>>,
 }
 
@@ -314,8 +316,8 @@ impl ChunkCache {
         }
     }
 
-    /// Returns the chunk in which a reader at `place` continues. A chunk that ends at `place` means
-    /// that the position is at or beyond the head.
+    /// Returns the chunk in which a reader at `position` continues. If the chunk ends at
+    /// `position`, the reader is at or beyond the head.
     pub(crate) async fn read_after(&self, position: FeedPosition) -> Result<Arc<Chunk>> {
         let query = &self.query;
         let copies = query.connections.copies();
@@ -346,8 +348,8 @@ impl ChunkCache {
         Ok(chunk)
     }
 
-    /// Reads the payload of the large event at `place`. Chunks leave it out, because only one
-    /// partition needs it.
+    /// Reads the payload of the large event at `position`. Chunks leave such a payload out, because
+    /// only one partition needs it.
     ///
     /// # Errors
     /// `Transient` if the row was changed or deleted after its chunk was read.
@@ -371,7 +373,7 @@ impl ChunkCache {
         Err(Error::transient("read the feed: a row changed while it was read; try again"))
     }
 
-    /// Returns whether a tick ends at `place`, and the last read found nothing after it.
+    /// Returns whether a tick ends at `position`, and the last read found nothing after it.
     pub(crate) fn is_end(&self, position: FeedPosition) -> bool {
         let end = *self.end.lock().unwrap_or_else(PoisonError::into_inner);
         end == Some((self.query.connections.copies().number(), position))
@@ -382,7 +384,7 @@ impl ChunkCache {
         while cached.front().is_some_and(|(read_at, ..)| read_at.elapsed() > CACHE_TTL) {
             cached.pop_front();
         }
-        // The newest first: most readers are close to it.
+        // Most readers are near the newest chunk, so the search starts there.
         let mut newest_first = cached.iter().rev();
         let found =
             newest_first.find(|(_, of, chunk)| *of == copy && chunk.can_continue_from(position));
@@ -402,9 +404,9 @@ impl ChunkCache {
         cached.push_back((Instant::now(), from.copy, chunk));
     }
 
-    /// Forgets all: what was read lies below the horizon now, or belongs to another database.
+    /// Empties the cache. Call it when cached records may have been pruned, changed or deleted.
     pub(crate) fn clear(&self) {
-        // First, so that a chunk that was read before is not kept after.
+        // The count rises first, so that a read that is already running does not cache its chunk.
         self.clear_count.fetch_add(1, Ordering::SeqCst);
         self.cached.lock().unwrap_or_else(PoisonError::into_inner).clear();
         *self.end.lock().unwrap_or_else(PoisonError::into_inner) = None;

@@ -1,6 +1,5 @@
 //! The settings for opening the store.
 //!
-//! What lives here: the options, their defaults and their checks. What does not: connecting.
 //! Invariant: every default is safe; impossible values are refused before any connection.
 
 use std::time::Duration;
@@ -12,8 +11,8 @@ use postrider_settings::units::{HOUR, MINUTE, MS, PARTITIONS};
 use postrider_settings::{Setting, Settings, Shape, Value, choices};
 use postrider_transport::{AuthConfig, TlsConfig};
 
-/// Longest name of an outbox, in bytes: PostgreSQL cuts names at 63, and the names of an outbox's
-/// parts are longer by up to 15.
+/// The longest name of an outbox, in bytes. PostgreSQL cuts names at 63 bytes, and the names of an
+/// outbox's tables and functions add up to 15.
 pub const MAX_OUTBOX_NAME_BYTES: usize = 48;
 /// Longest name of a schema, in bytes: PostgreSQL's own limit.
 pub const MAX_SCHEMA_NAME_BYTES: usize = 63;
@@ -96,7 +95,7 @@ pub struct PostgresConfig {
     pub on_open: SchemaOnOpen,
 }
 
-/// As the value of one key, such as `mirror_url`, a database is its URL.
+/// Lets one key, such as `mirror_url`, name a whole database by its URL.
 impl Setting for PostgresConfig {
     const SHAPE: Shape = Shape::Secret;
 
@@ -153,26 +152,21 @@ impl PostgresConfig {
     }
 }
 
-fn check_name(key: &str, name: &str, most: usize) -> Result<()> {
+fn check_name(key: &'static str, name: &str, most: usize) -> Result<()> {
+    let refuse = |problem: &str| Error::permanent(format!("{key}: {problem}")).with_key(key);
     if name.is_empty() || name.len() > most {
-        return Err(Error::permanent(format!(
-            "{key}: the name has {} bytes; 1 to {most} are allowed",
-            name.len()
-        )));
+        let error = refuse(&format!("the name has {} bytes", name.len()));
+        return Err(error.with_remedy(format!("1 to {most} are allowed")));
     }
     if name.chars().any(char::is_control) {
-        return Err(Error::permanent(format!("{key}: the name has a control character")));
+        return Err(refuse("the name has a control character"));
     }
     if name.matches('$').count() > 1 {
-        return Err(Error::permanent(format!(
-            "{key}: the name contains $ twice, which SQL would read as a dollar quote; use at \
-             most one"
-        )));
+        let error = refuse("the name contains $ twice, which SQL would read as a dollar quote");
+        return Err(error.with_remedy("use at most one"));
     }
     if key == "schema" && name.starts_with("pg_") {
-        return Err(Error::permanent(
-            "schema: names that begin with pg_ are reserved by PostgreSQL",
-        ));
+        return Err(refuse("names that begin with pg_ are reserved by PostgreSQL"));
     }
     Ok(())
 }

@@ -1,7 +1,5 @@
 //! Counts the outbox's rows without the feed's reader, so that the two can be compared.
 //!
-//! What lives here: the full count, and that of rows which the feed cannot reach. What does not:
-//! the comparison, which `postrider verify` makes.
 //! Invariant: each statement is short and only reads, so it holds back no writer and no vacuum.
 
 use postrider_core::{Error, Position, Result};
@@ -11,12 +9,13 @@ use tokio_postgres::types::Type;
 use crate::PostgresStore;
 use crate::positions::FeedPosition;
 
-/// Rows for each statement: a fraction of a second, far below the statement's time-out.
+/// The rows that one statement counts. This many take a fraction of a second, far below the
+/// statement's timeout.
 const STEP_ROWS: i64 = 100_000;
 
-/// Counts the rows of one step that tick `b` has passed and tick `a` has not, and returns the
-/// step's last number. The newest tick has also passed a later transaction's row with an old
-/// number. Takes no lock that a writer would meet.
+/// Reads the next `$6` rows after sequence number `$5`. Returns how many of them tick `b` includes
+/// and tick `a` does not, and the last number read. If `b` is the newest tick, a row with an old
+/// number but a later transaction also counts, because the feed has skipped it. Blocks no writer.
 const COUNT: &str = "WITH a AS MATERIALIZED (
         SELECT * FROM {schema}.{outbox_tick} WHERE stamp = coalesce(
             (SELECT max(stamp) FROM {schema}.{outbox_tick} WHERE (stamp, 0) < ($1, $2)),
@@ -33,10 +32,10 @@ const COUNT: &str = "WITH a AS MATERIALIZED (
     FROM a, b, (SELECT seq, xid FROM {schema}.{outbox} WHERE seq > $5
         ORDER BY seq FETCH FIRST ($6) ROWS WITH TIES) AS o";
 
-/// Names rows that the count would miss. Takes no lock that a writer would meet.
+/// Says why the feed can't read all rows, or returns NULL. Blocks no writer.
 const PROBLEM: &str = "SELECT {schema}.{outbox_problem}()";
 
-/// Takes no lock that a writer would meet.
+/// Estimates how many rows the feed can't read. Blocks no writer.
 const UNACCOUNTED: &str = "SELECT {schema}.{outbox_unaccounted}()";
 
 impl PostgresStore {

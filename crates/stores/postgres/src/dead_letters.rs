@@ -1,8 +1,7 @@
-//! Dead letters, each with its whole event, so that retention may forget the original.
+//! Stores dead letters, each with its whole event, so that retention may delete the original.
 //!
-//! What lives here: access to the table `dead_letter`. What does not: the decision to park.
-//! Invariant: numbers only grow, and within a key letters leave in the order of their numbers; what
-//! a relay does to a letter is done by the statement that checks its lease.
+//! Invariant: numbers only grow, and a key's letters leave in the order of their numbers. A relay
+//! changes a letter only in the statement that checks its lease.
 
 use std::collections::HashSet;
 
@@ -22,7 +21,8 @@ use crate::PostgresStore;
 use crate::leases::fence;
 use crate::letters::{clamp_attempts, letter_columns, read_dead_letters, replace_nul};
 
-/// What a person means: `$1` numbers, `$2` consumer, `$3` key, `$4` state; NULL means any.
+/// Expands to the condition for a `DeadLetterFilter`: `$1` is the numbers, `$2` the consumer, `$3`
+/// the key and `$4` the state. NULL matches any value.
 macro_rules! matches_filter {
     () => {
         "d.outbox = {outbox_text} AND ($1::bigint[] IS NULL OR d.number = ANY ($1))
@@ -31,10 +31,11 @@ macro_rules! matches_filter {
     };
 }
 
-/// Locks the lease's row against a take-over. Letters are numbered in the order given. From its
-/// first letter on, the consumer is known and pins retention.
+/// Inserts dead letters, and numbers them in the given order. Locks the lease's row against a
+/// take-over. It also creates the consumer's checkpoint row, which holds back retention.
 ///
-/// An event of the log has another place once it was read from the table: it is known by its id.
+/// An event from the write-ahead log has another position when a catch-up reads it from the table.
+/// So in the partition `wal`, duplicates are recognised by their id.
 const PARK: &str = concat!(
     "WITH ",
     fence!(),
@@ -63,8 +64,9 @@ const PARK: &str = concat!(
     SELECT (SELECT count(*) FROM fence), (SELECT count(*) FROM added)"
 );
 
-/// Each key costs one look into the index, however many letters wait under it: the comparison of
-/// rows and the order by the whole index leave the planner no other way.
+/// Returns those of the keys `$3` that wait behind a dead letter. The row comparison and the
+/// `ORDER BY` over the whole index force one index lookup for each key, however many letters it
+/// has.
 const BLOCKED: &str = "SELECT k.key FROM unnest($3::text[]) AS k (key)
     CROSS JOIN LATERAL (SELECT FROM {schema}.dead_letter AS d
         WHERE (d.outbox, d.consumer, d.partition, d.key, d.number)
@@ -78,15 +80,17 @@ const BLOCKING: &str = "SELECT count(*) FROM {schema}.dead_letter AS d
     WHERE d.outbox = {outbox_text} AND d.consumer = $1 AND d.partition = $2
         AND d.state <> 'skipped'";
 
-/// Of each key, the letters before its first parked one, up to the checkpoint (positions compare
-/// bytewise); unreadable ones never. At most `$3` of them, and at most `$4` bytes of payloads and
-/// headers unless the first is larger: sizes are known without reading the payloads.
-/// None of a key that has a letter up to number `$5`.
+/// Reads the dead letters that may be sent again: for each key, those before its first parked
+/// letter and not beyond the checkpoint. Positions compare bytewise. Unreadable letters are left
+/// out, and so are keys that have a letter up to number `$5`.
 ///
-/// A catch-up stands in the log where it will end, beyond letters of the stream whose events it has
-/// still to read; its own ones come behind those. So none is released before it has ended. Letters
-/// of another cluster (the first 8 bytes) came with a dump, and are released after the catch-up
-/// behind it.
+/// It returns at most `$3` letters and `$4` bytes of payloads and headers, but always the first
+/// letter. The sizes are known without reading the payloads.
+///
+/// During a catch-up, no letter of the partition `wal` is returned. The checkpoint is then already
+/// at the catch-up's end, so it is beyond letters whose events the catch-up has yet to read. A
+/// letter with another cluster's id in the first 8 bytes of its position came with a dump, and is
+/// returned once the catch-up after that dump has ended.
 const RELEASED: &str = concat!(
     "SELECT ",
     letter_columns!(),
@@ -114,8 +118,8 @@ const RELEASED: &str = concat!(
     ORDER BY d.number"
 );
 
-/// Locks the lease's row against a take-over. Counts only what it deleted, so that a repetition
-/// counts nothing twice.
+/// Deletes delivered dead letters and counts them as published. Locks the lease's row against a
+/// take-over. Only rows that it deletes are counted, so a repeated call counts nothing twice.
 const RESOLVE: &str = concat!(
     "WITH ",
     fence!(),
@@ -132,8 +136,8 @@ const RESOLVE: &str = concat!(
     SELECT count(*) FROM fence"
 );
 
-/// Locks the lease's row against a take-over. A person who gave the letter up meanwhile has the
-/// last word.
+/// Records another failed delivery of a dead letter. Locks the lease's row against a take-over. If
+/// an operator has skipped the letter meanwhile, it stays skipped.
 const REFUSE: &str = concat!(
     "WITH ",
     fence!(),
@@ -173,8 +177,8 @@ const ATTEMPT_LOG: &str =
 const COUNT: &str =
     concat!("SELECT count(*) FROM {schema}.dead_letter AS d WHERE ", matches_filter!());
 
-/// Each row is compared again under its lock: what a relay or another person did to it meanwhile
-/// counts.
+/// Moves the matching letters from one of the states `$5` to the state `$6`. The server checks each
+/// row again under its lock, so a concurrent change by a relay or an operator is respected.
 const CHANGE_STATE: &str = concat!(
     "WITH changed AS (
         UPDATE {schema}.dead_letter AS d SET state = $6, updated_at = clock_timestamp()
@@ -184,7 +188,8 @@ const CHANGE_STATE: &str = concat!(
     SELECT count(*) FROM changed"
 );
 
-/// Of two at once each letter is deleted, and counted, by one. The totals are locked in one order.
+/// Deletes the matching letters and counts them as dropped. If two calls run at once, only one of
+/// them deletes and counts a given letter. All calls lock the checkpoint rows in the same order.
 const DISCARD: &str = concat!(
     "WITH gone AS (
         DELETE FROM {schema}.dead_letter AS d WHERE ",

@@ -1,9 +1,8 @@
-//! Documents with ETags beside the outbox, and their events in the same transaction.
+//! Stores documents with ETags, in one transaction with their events.
 //!
-//! What lives here: access to the table `document`. What does not: entities.
-//! Invariant: a version is given once in the life of a database, so that no ETag ever returns, not
-//! even after a document was deleted and created anew; a batch is decided on what stands there
-//! under the rows' locks, and written whole or not at all.
+//! Invariant: a database never reuses a version, so an ETag never returns, even for a document that
+//! is deleted and created again. A batch is checked under its rows' locks, and written whole or not
+//! at all.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,7 +28,7 @@ use crate::append::append_in;
 use crate::error::failed;
 use crate::names::Names;
 
-/// A document `d`, in the order in which [`from_row`] takes it.
+/// Expands to the columns of the document `d`, in the order that [`from_row`] reads.
 macro_rules! columns {
     () => {
         "d.id, d.partition_key, d.type, d.data, d.ttl, d.deleted, d.version,
@@ -59,8 +58,8 @@ const READ_PAGE: &str = concat!(
     " ORDER BY d.number LIMIT $3"
 );
 
-/// Locks what a batch touches, in one order for all batches; waits for another batch's end and then
-/// finds its versions.
+/// Locks a batch's documents and reads their versions. All batches lock in the order of the ids. If
+/// another batch holds a lock, this waits and then sees the versions that the other batch wrote.
 const CURRENT: &str = concat!(
     "SELECT d.id, d.number, d.version, ",
     expired!(),
@@ -71,10 +70,11 @@ const CURRENT: &str = concat!(
 const VERSIONS: &str = "SELECT nextval(({schema_ident_text} || '.document_version')::regclass)
     FROM generate_series(1, $1)";
 
-/// The rows are locked.
+/// Deletes documents that [`CURRENT`] has locked.
 const REMOVE: &str = "DELETE FROM {schema}.document WHERE number = ANY ($1)";
 
-/// A document that another batch creates at the same time is waited for, and then left as it is.
+/// Inserts documents and returns their ids. If another batch is creating the same document, this
+/// waits for that batch, and leaves the document out if that batch commits.
 const CREATE: &str = "INSERT INTO {schema}.document
         (partition_key, id, type, data, ttl, deleted, version)
     SELECT $1, n.id, n.type, n.data, n.ttl, n.deleted, n.version
@@ -84,7 +84,7 @@ const CREATE: &str = "INSERT INTO {schema}.document
     ON CONFLICT (partition_key, id) DO NOTHING
     RETURNING id";
 
-/// The rows are locked.
+/// Updates documents that [`CURRENT`] has locked.
 const REPLACE: &str = "UPDATE {schema}.document AS d
     SET type = n.type, data = n.data, ttl = n.ttl, deleted = n.deleted, version = n.version,
         written_at = clock_timestamp()
@@ -92,7 +92,7 @@ const REPLACE: &str = "UPDATE {schema}.document AS d
         AS n (id, type, data, ttl, deleted, version)
     WHERE d.partition_key = $1 AND d.id = n.id";
 
-/// One that a batch has locked is left for the next time.
+/// Deletes up to `$1` expired documents. Skips a document that a batch has locked.
 const REMOVE_EXPIRED: &str = "SELECT {schema}.remove_expired_documents($1)";
 
 const FIND_KNOWN_ID: &str = "SELECT id FROM {schema}.{outbox_given} WHERE id = ANY ($1) LIMIT 1";
@@ -121,7 +121,7 @@ fn find_row<'a>(rows: &'a [Row], id: &str) -> Result<Option<&'a Row>> {
     Ok(None)
 }
 
-/// Removes up to `most` documents that are past their time, and returns how many: retention's part.
+/// Deletes up to `most` expired documents, and returns how many. Retention calls it.
 pub(crate) async fn remove_expired(store: &PostgresStore, most: u32) -> Result<u64> {
     let params: [Param<'_>; 1] = [(&i64::from(most), Type::INT8)];
     let rows =
@@ -129,29 +129,30 @@ pub(crate) async fn remove_expired(store: &PostgresStore, most: u32) -> Result<u
     Ok(only_row(&rows)?.cell::<i64>(0)?.unsigned_abs())
 }
 
-/// One document in the course of a batch.
+/// The state of one document while a batch's operations are planned.
 #[derive(Default)]
 struct DocumentState<'a> {
-    /// Its row, locked.
+    /// The number of the document's locked row, if it has one.
     row: Option<i64>,
-    /// Whether that row goes: it is past its time, or an operation deletes it.
+    /// Whether the existing row must be deleted, because it has expired or an operation deletes it.
     deletes_row: bool,
-    /// The version after the operations so far; nothing while there is no such document.
+    /// The version after the operations so far; `None` while the document does not exist.
     version: Option<i64>,
-    /// What is to be written.
+    /// The content to write, if an operation creates or replaces the document.
     write: Option<&'a Document>,
 }
 
 /// The writes of a batch, decided before anything is written.
 struct WritePlan<'a> {
     states: HashMap<&'a str, DocumentState<'a>>,
-    /// In the order in which the batch named them first.
+    /// The documents' ids, in the order in which the batch first names them.
     order: Vec<&'a str>,
     saved: Vec<SavedDocument>,
 }
 
 impl<'a> WritePlan<'a> {
-    /// Applies the operations in order to what was found; each write takes the next of `versions`.
+    /// Applies the operations, in order, to the stored rows in `found`. Each write takes the next
+    /// of `versions`.
     fn make(
         operations: &'a [DocumentOperation],
         found: &[Row],
@@ -244,7 +245,7 @@ async fn write_documents(
     query_rows(tx.client(), sql, &params).await.map_err(failed("write the documents"))
 }
 
-/// Finds what is there, decides, and writes the documents.
+/// Locks the batch's documents, checks its operations against them, and writes the result.
 async fn save(
     tx: &Transaction<'_>,
     names: &Names,
@@ -259,7 +260,7 @@ async fn save(
     let count: [Param<'_>; 1] = [(&writes, Type::INT4)];
     let current_sql = names.fill(CURRENT);
     let versions_sql = names.fill(VERSIONS);
-    // Both are sent before either is answered.
+    // The two queries are pipelined, so they cost one round trip.
     let (found, versions) = futures_util::future::try_join(
         query_rows(tx.client(), &current_sql, &current),
         query_rows(tx.client(), &versions_sql, &count),

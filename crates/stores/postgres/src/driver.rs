@@ -1,7 +1,6 @@
-//! The transactions that an [`Outbox`](crate::Outbox) writes in.
+//! The kinds of transaction that an [`Outbox`](crate::Outbox) can write in.
 //!
-//! What lives here: one trait over the drivers. What does not: the statements (`append.rs`).
-//! Invariant: the generic part of a call ends here, so its body is compiled once.
+//! Invariant: a call is generic only until it has a [`Driver`], so its body is compiled once.
 
 use deadpool_postgres::StatementCache;
 
@@ -18,9 +17,10 @@ pub trait OutboxTransaction<'a> {
     fn into_driver(self) -> Driver<'a>;
 }
 
-/// A transaction by its driver. Other crates can't name this type, which seals the trait.
+/// A transaction of one of the supported drivers. Other crates can't name this type, which seals
+/// [`OutboxTransaction`].
 pub enum Driver<'a> {
-    /// With the statement cache of a `deadpool` connection.
+    /// The cache of prepared statements is present if the connection comes from `deadpool`.
     TokioPostgres(&'a tokio_postgres::Transaction<'a>, Option<&'a StatementCache>),
     #[cfg(feature = "sqlx")]
     Sqlx(&'a mut sqlx::PgConnection),

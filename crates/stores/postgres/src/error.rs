@@ -1,8 +1,6 @@
-//! What an error means for an append, and for an application's statement.
+//! Converts the driver's errors from appends, migration scripts and the application's statements.
 //!
-//! What lives here: the cases that only the store has. What does not: the table of SQLSTATE codes,
-//! which replication shares (`postrider-postgres-connect`).
-//! Invariant: errors are matched by code. No text holds the URL or a row that was refused.
+//! Invariant: errors are matched by code. No message contains the URL or a row that was refused.
 
 use postrider_core::{Error, ErrorKind, Level, Notice, Result};
 use postrider_postgres_connect::error::{
@@ -16,14 +14,15 @@ pub(crate) use postrider_postgres_connect::error::failed;
 
 pub(crate) const APPEND_ACTION: &str = "append events";
 
-/// Reads a sentence that a routine has returned, with a code whose level `fits`.
+/// Reads a notice that a SQL function has returned as text. It gets the code that the text implies,
+/// if `fits` accepts that code's level.
 pub(crate) fn read_notice(row: &Row, fits: fn(Level) -> bool) -> Result<Notice> {
     let text: String = row.cell(0)?;
     Ok(Notice { code: find_routine_code(&text, fits), text })
 }
 
-/// [`classify`] for a statement of the application's own: what is missing there, or is not allowed,
-/// is the application's.
+/// Like [`classify`], for the application's own statements. The remedy for a missing object or
+/// privilege then points at the application's objects, not at Postrider's.
 fn classify_of_application(code: &str) -> (ErrorKind, &'static str) {
     use ErrorKind::{Permanent, Unsupported};
     match code {
@@ -51,13 +50,13 @@ fn classify_of_application(code: &str) -> (ErrorKind, &'static str) {
 }
 
 /// Converts the driver's error from one of the application's own statements into an [`Error`] of
-/// the right kind. `place` names the action, such as "insert the order".
+/// the right kind. `action` says what failed, such as "insert the order".
 pub fn postgres_error(action: &str, error: tokio_postgres::Error) -> Error {
     driver_error_as(classify_of_application, action, error)
 }
 
-/// Converts the error of a script that creates or upgrades the tables. Running `init` is no remedy
-/// for what is missing there.
+/// Converts the error of a script that creates or upgrades the tables. For a missing object, it
+/// replaces the usual remedy, because `init` is the command that has just failed.
 pub(crate) fn script_error(error: tokio_postgres::Error) -> Error {
     let classify_of_script = |code: &str| match code {
         "3F000" | "42P01" | "42883" | "42703" => (
@@ -70,8 +69,8 @@ pub(crate) fn script_error(error: tokio_postgres::Error) -> Error {
     driver_error_as(classify_of_script, "create Postrider's tables", error)
 }
 
-/// What the caller's own transaction, or the values, have brought about. Nothing of the server's
-/// error goes along: its details repeat the row that was refused, and rows hold payloads.
+/// Explains an append that failed because of the caller's transaction or values. The server's error
+/// is not kept as the cause, because its details repeat the refused row with its payload.
 fn append_refusal(
     code: &str,
     message: &str,
@@ -80,14 +79,14 @@ fn append_refusal(
 ) -> Option<Error> {
     let action = APPEND_ACTION;
     match code {
-        // A standby's refusal comes from another routine.
+        // A standby raises the same code, but from another routine of the server.
         "25006" if routine == Some("PreventCommandIfReadOnly") => Some(Error::permanent(format!(
             "{action}: the transaction is READ ONLY; begin it READ WRITE"
         ))),
         "25P02" => Some(Error::permanent(format!(
             "{action}: an earlier statement aborted the transaction; roll it back and retry it"
         ))),
-        // Also the server's answer to all others until the transactions that hold so many end.
+        // This may not be the caller's fault: every session gets it while the lock table is full.
         "53200" if routine == Some("LockAcquireExtended") => Some(Error::transient(format!(
             "{action}: the server's lock table is full, because open transactions hold too many \
              locks; try again, or raise max_locks_per_transaction"
@@ -105,10 +104,10 @@ fn append_refusal(
     }
 }
 
-/// [`own_error`] for statements that append.
+/// Converts the error of an append. Errors that are not special to appends go to [`own_error`].
 pub(crate) fn append_error(error: tokio_postgres::Error) -> Error {
     if error.code() == Some(&SqlState::INVALID_SQL_STATEMENT_NAME) {
-        // The next append prepares it again.
+        // The next append prepares the statement again.
         return Error::transient(format!(
             "{APPEND_ACTION}: the session has lost its prepared statement; retry the transaction, \
              and do not use keep_prepared behind a pooler"
@@ -120,7 +119,7 @@ pub(crate) fn append_error(error: tokio_postgres::Error) -> Error {
     refusal.unwrap_or_else(|| own_error(APPEND_ACTION, error))
 }
 
-/// [`own_error`] for the errors of `sqlx`.
+/// Converts an error of `sqlx` as [`own_error`] converts one of `tokio-postgres`.
 #[cfg(feature = "sqlx")]
 pub(crate) fn from_sqlx_error(action: &str, error: sqlx::Error) -> Error {
     let Some(cause) = sqlx_cause(&error) else {
@@ -131,7 +130,7 @@ pub(crate) fn from_sqlx_error(action: &str, error: sqlx::Error) -> Error {
     if is_refusal(cause.code()) { composed } else { composed.with_source(error) }
 }
 
-/// [`append_error`] for the errors of `sqlx`.
+/// Converts the error of an append through `sqlx`, as [`append_error`] does.
 #[cfg(feature = "sqlx")]
 pub(crate) fn append_sqlx_error(error: sqlx::Error) -> Error {
     let refusal = sqlx_cause(&error)
@@ -157,7 +156,8 @@ mod tests {
         }
     }
 
-    /// A remedy at Postrider's own tables would mislead whoever has misspelt a table of his own.
+    /// A remedy about Postrider's tables would mislead users who have misspelt a table of their
+    /// own.
     #[test]
     fn errors_of_the_application_do_not_mention_postriders_tables() {
         use ErrorKind::{Permanent, Transient, Unsupported};

@@ -1,9 +1,7 @@
-//! The feed: the outbox's read side, a chain of ticks over snapshots.
+//! Reads each partition's pages from the shared chunks of the feed. See
+//! docs/design/postgres-feed.md.
 //!
-//! What lives here: `Feed` for the store, a partition's own view of the chunks. What does not:
-//! reading chunks (`chunks.rs`), making ticks (`head.rs`), and the cut itself, which is SQL
-//! (`routines/feed.sql`; why it is right: docs/design/postgres-feed.md).
-//! Invariant: a page ends at a place up to which every record of the partition was handed out.
+//! Invariant: every record of the partition up to a page's position has been returned.
 
 use std::sync::Arc;
 
@@ -23,7 +21,7 @@ use crate::partitions::{self, Partition};
 use crate::positions::FeedPosition;
 use crate::{PostgresStore, codes};
 
-/// The oldest and the newest tick.
+/// Reads the stamp and the last sequence number of the oldest and of the newest tick.
 const TICK_RANGE: &str = "SELECT (SELECT stamp FROM {schema}.{outbox_tick} ORDER BY stamp LIMIT 1),
         (SELECT seq_hi FROM {schema}.{outbox_tick} ORDER BY stamp LIMIT 1), t.stamp, t.seq_hi
     FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp DESC LIMIT 1";
@@ -33,13 +31,13 @@ struct Page {
     entries: Vec<Entry>,
     bytes: usize,
     limit: BatchLimit,
-    /// Up to where the partition's records are in it, or were passed over.
+    /// The page has all of the partition's records up to this position.
     at: FeedPosition,
 }
 
 /// Why a chunk adds no more to a page.
 enum ScanEnd {
-    /// It has no more.
+    /// The chunk has no more records of the partition.
     Exhausted,
     /// The page is full.
     Full,
@@ -112,10 +110,9 @@ impl PostgresStore {
     async fn read_tick_range(&self) -> Result<(FeedPosition, FeedPosition)> {
         let rows = self.query("read the oldest and newest tick", TICK_RANGE, &[]).await?;
         let Some(row) = rows.first() else {
-            return Err(Error::permanent(
-                "the outbox has no tick, as after TRUNCATE; run `postrider init` first",
-            )
-            .with_code(codes::SOURCE_SCHEMA));
+            return Err(Error::permanent("the outbox has no tick, as after TRUNCATE")
+                .with_remedy("run `postrider init` first")
+                .with_code(codes::SOURCE_SCHEMA));
         };
         Ok((
             FeedPosition { stamp: row.cell(0)?, seq: row.cell(1)? },
@@ -155,11 +152,11 @@ impl PostgresStore {
     /// # Errors
     /// `Permanent` for a number that is no such multiple or too large.
     pub async fn raise_partitions(&self, count: u32) -> Result<()> {
-        // What is committed by now is the old partitions'.
+        // This tick keeps all events that are committed by now in the old partitions.
         self.refresh_head().await?;
         partitions::raise(&self.inner.connections, &self.inner.names, count).await?;
         self.inner.partitions.refresh(&self.inner.connections, &self.inner.names).await?;
-        // The tick that tells readers.
+        // Readers learn of the new partitions from the first tick of the new generation.
         self.refresh_head().await.map(drop)
     }
 }
@@ -197,7 +194,8 @@ impl Feed for PostgresStore {
         let inner = &*self.inner;
         let mut partition = self.find_partition(id).await?;
         let mut start = FeedPosition::decode(after)?;
-        // A successor has nothing before its generation. Retention may have moved that place.
+        // A successor has no record before its generation's start. That start is read again,
+        // because retention may have moved it.
         if start == FeedPosition::default() && partition.generation.after != start {
             inner.partitions.refresh(&inner.connections, &inner.names).await?;
             partition = self.find_partition(id).await?;
@@ -206,8 +204,8 @@ impl Feed for PostgresStore {
         let mut page = Page { entries: Vec::new(), bytes: 0, limit, at: start };
         let mut last_empty_at = None;
         loop {
-            // Where a tick ends and no later one was known, looking comes first: it costs no more
-            // than to read in vain, and one look serves all readers.
+            // At the last known tick's end, check for a newer tick before reading. The check costs
+            // no more than an empty read, and all readers share it.
             if inner.chunks.is_end(page.at) && !self.is_more_after(page.at.stamp).await? {
                 break;
             }
@@ -228,10 +226,11 @@ impl Feed for PostgresStore {
                 }
                 ScanEnd::Exhausted if !page.entries.is_empty() => break,
                 ScanEnd::Exhausted if chunk.end > page.at => page.at = chunk.end,
-                // At the head, as far as is committed; is there more to come?
+                // The reader is at the head. It continues only if there is a newer tick.
                 ScanEnd::Exhausted => {
                     if last_empty_at.replace(page.at) == Some(page.at) {
-                        // The tick that this process knows of was lost in a restore.
+                        // Twice a newer tick was reported but not found, so a restore has removed
+                        // it.
                         self.refresh_head().await?;
                     }
                     if !self.is_more_after(page.at.stamp.max(chunk.end.stamp)).await? {
@@ -288,7 +287,8 @@ impl Feed for PostgresStore {
     }
 }
 
-/// Notes which file holds the ticks. A restore into the same database gives them another one.
+/// Records the file node of the table of ticks. A restore into the same database changes the file
+/// node, and is detected by that.
 pub(crate) async fn observe_ticks(connections: &Connections, names: &Names) -> Result<()> {
     let sql = names.fill("SELECT pg_relation_filenode(to_regclass({outbox_tick_text}))");
     let rows = connections.query("look for a restore", &sql, &[]).await?;
@@ -304,7 +304,9 @@ pub(crate) async fn read_identity(connections: &Connections, names: &Names) -> R
     let action = "read the outbox's identity";
     let rows = connections.query(action, &sql, &[(&names.outbox(), Type::TEXT)]).await?;
     let Some(row) = rows.first() else {
-        return Err(Error::permanent("the outbox is not registered; run `postrider init`"));
+        return Err(
+            Error::permanent("the outbox is not registered").with_remedy("run `postrider init`")
+        );
     };
     Ok(format!("postgres-{}", row.cell::<&str>(0)?))
 }

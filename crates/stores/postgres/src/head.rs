@@ -1,9 +1,7 @@
-//! The feed's head: creates ticks when there may be new events, and notifies readers.
+//! Creates a tick when there may be new events, and wakes the readers that wait for one.
 //!
-//! What lives here: the look at the head that all readers of a process share, and the watch that
-//! one waiting reader keeps for all of them. What does not: reading records.
-//! Invariant: the answer "nothing new" comes from a check that began after it asked; ticks are
-//! committed before anybody hears of them.
+//! Invariant: the answer "nothing new" comes from a refresh that began after the caller asked. A
+//! tick is committed before any reader learns of it.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex as StdMutex, PoisonError};
@@ -18,20 +16,23 @@ use tokio_postgres::types::Type;
 use crate::names::Names;
 use crate::stall::{StallCause, StallMonitor};
 
-/// The watch's shortest and longest pause. It starts at the ticks' interval, and each look without
-/// news adds half.
+/// The shortest and the longest pause between two polls for a new tick. The pause starts at the
+/// tick interval, and grows by half after each poll that finds nothing.
 const MIN_POLL_PAUSE: Duration = Duration::from_millis(5);
 const MAX_POLL_PAUSE: Duration = Duration::from_secs(1);
-/// Another session makes the tick at this moment: it commits within about this time.
+/// The pause before another attempt while a different session creates a tick. That session usually
+/// commits within this time.
 const TICK_LOCK_PAUSE: Duration = Duration::from_millis(3);
-/// The most attempts at one tick: 15 s or more, so a stall is reported first.
+/// The most attempts to create one tick. They take at least 15 s, so a stall is reported with its
+/// cause before this limit is reached.
 const MAX_TICK_ATTEMPTS: u32 = 5_000;
-/// A look that fails after this long also fails the calls behind it. Each would wait again.
+/// If a refresh fails after this long, the calls that were queued behind it fail too. Otherwise
+/// each of them would wait as long again.
 const SLOW_REFRESH: Duration = Duration::from_secs(5);
 
 const TICK: &str = "SELECT newest, outcome, wait_ms FROM {schema}.{outbox_tick}($1)";
 
-/// Tokio's timers ring up to this much too late, which would lengthen each interval.
+/// Tokio's timers fire up to this much too late, which would lengthen each tick interval.
 const TIMER_SLACK: Duration = Duration::from_millis(2);
 
 async fn sleep_exactly_until(due: Instant) {
@@ -40,7 +41,8 @@ async fn sleep_exactly_until(due: Instant) {
     }
     let rest = due.saturating_duration_since(Instant::now());
     if !rest.is_zero() {
-        // It fails only when the runtime ends, and the server checks the interval too.
+        // `spawn_blocking` fails only at shutdown. Waking early is harmless, because the server
+        // also checks the interval.
         let _ = tokio::task::spawn_blocking(move || std::thread::sleep(rest)).await;
     }
 }
@@ -49,24 +51,25 @@ async fn sleep_exactly_until(due: Instant) {
 pub(crate) struct FeedHead {
     interval: Duration,
     interval_ms: i32,
-    /// When this process asked for the last tick that it made. Counting from the answer would add
-    /// the time of each commit to the interval.
+    /// When this process requested the last tick that it created. Measuring from the answer instead
+    /// would add the time of each commit to the interval.
     last_tick_at: StdMutex<Option<Instant>>,
     /// The newest tick that this process knows to be committed, and the copy of the database that
     /// has it.
     newest: watch::Sender<(CopyNumber, i64)>,
-    /// Looks begun so far, and the number of the last one that ended well.
+    /// Refreshes are numbered. These are the last one that started and the last one that succeeded.
     last_started: AtomicU64,
     last_succeeded: AtomicU64,
-    /// The result of that last look.
+    /// The stamp of the newest tick that the last successful refresh found.
     last_stamp: AtomicI64,
-    /// Whether that look found nothing beyond the newest tick.
+    /// Whether the last attempt to create a tick found that no event waits for one.
     is_quiet: AtomicBool,
-    /// Held during a look. Keeps when the last slow look failed, and why.
+    /// Held during a refresh. Its value is the time and the error of the last slow failure.
     refresh_lock: Mutex<Option<(Instant, Notice)>>,
-    /// The watch's present pause; held by the reader that keeps the watch.
+    /// The current pause between polls. The waiting reader that holds this lock polls for all
+    /// readers.
     poll_pause: Mutex<Duration>,
-    /// Rung by this process's own commits.
+    /// Notified when this process commits an append, so that the next poll happens at once.
     wakeup: Notify,
     stall: StallMonitor,
 }
@@ -77,8 +80,8 @@ impl FeedHead {
         Self { interval, interval_ms, poll_pause: Mutex::new(MIN_POLL_PAUSE), ..Self::default() }
     }
 
-    /// Makes a tick if anything may have come, and returns the newest one. Calls that come while
-    /// one looks share the next look.
+    /// Creates a tick if there may be new events, and returns the newest tick's stamp. Calls that
+    /// arrive during a refresh share the next refresh.
     pub(crate) async fn refresh(&self, connections: &Connections, names: &Names) -> Result<i64> {
         let started_before = self.last_started.load(Ordering::SeqCst);
         let asked_at = Instant::now();
@@ -100,7 +103,8 @@ impl FeedHead {
         self.last_succeeded.store(number, Ordering::SeqCst);
         let copy = connections.copies().number();
         self.newest.send_if_modified(|known| {
-            // Looks take turns, so an older tick means that the tables were restored.
+            // Refreshes run one at a time, so an older tick means that the tables were restored. It
+            // replaces the known tick too.
             let moved = copy > known.0 || newest != known.1;
             if moved {
                 *known = (copy, newest);
@@ -121,13 +125,13 @@ impl FeedHead {
     ) -> Result<i64> {
         let mut newest = self.newest.subscribe();
         let is_newer = |known: &(CopyNumber, i64)| {
-            // Another copy of the database may have less than the one before.
+            // A stamp from an earlier copy of the database may not exist in the current copy.
             known.0 == connections.copies().number() && known.1 > stamp
         };
         tokio::select! {
             biased;
             Ok(known) = newest.wait_for(is_newer) => Ok(known.1),
-            // Dropped only while another look is under way: this one would be what it waits for.
+            // This refresh is cancelled only if another one has just found a newer tick.
             found = self.refresh(connections, names) => {
                 let found = found?;
                 if found <= stamp {
@@ -159,7 +163,7 @@ impl FeedHead {
 
     async fn create_tick(&self, connections: &Connections, names: &Names) -> Result<i64> {
         let sql = names.fill(TICK);
-        // Before that the server would only answer that it is too early.
+        // Until the interval has passed, the server would only answer that it is too early.
         let last_tick_at = *self.last_tick_at.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(due) =
             last_tick_at.and_then(|last_tick_at| last_tick_at.checked_add(self.interval))
@@ -203,9 +207,9 @@ impl FeedHead {
         Err(Error::transient("create a tick: other sessions kept holding the tick lock; retrying"))
     }
 
-    /// Waits until there is a tick after `stamp`. One of all waiting readers looks for it, more and
-    /// more seldom while nothing comes. Returns early when a look fails: the reader meets the fault
-    /// itself.
+    /// Waits until there is a tick after `stamp`. One waiting reader polls for all, with a pause
+    /// that grows while nothing arrives. Returns early if a poll fails; the caller's next read then
+    /// reports the error.
     pub(crate) async fn wait_beyond(&self, stamp: i64, connections: &Connections, names: &Names) {
         let mut newest = self.newest.subscribe();
         let mut pause = tokio::select! {
@@ -217,7 +221,7 @@ impl FeedHead {
         loop {
             tokio::select! {
                 biased;
-                // Another reader looked.
+                // Another reader's refresh has found a newer tick.
                 _ = newest.wait_for(|(_, newest)| *newest > stamp) => break,
                 () = self.wakeup.notified() => *pause = MIN_POLL_PAUSE,
                 () = tokio::time::sleep(*pause) => {}
@@ -234,7 +238,7 @@ impl FeedHead {
         *pause = MIN_POLL_PAUSE;
     }
 
-    /// Lets the watch look at once.
+    /// Makes the reader that polls for new ticks poll at once.
     pub(crate) fn wake(&self) {
         self.wakeup.notify_one();
     }

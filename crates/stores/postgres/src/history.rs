@@ -1,6 +1,5 @@
 //! The history of operators' actions.
 //!
-//! What lives here: access to the table `history`. What does not: what an entry means.
 //! Invariant: a number is written once; the primary key decides between two writers.
 
 use async_trait::async_trait;
@@ -13,7 +12,8 @@ use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
 
-/// Waits for another writer of the same number, and then writes nothing.
+/// Inserts an entry and deletes expired ones. If another transaction writes the same number, this
+/// waits for it and then inserts nothing.
 const INSERT: &str = "WITH expired AS (
         DELETE FROM {schema}.history WHERE outbox = {outbox_text} AND number <= $3)
     INSERT INTO {schema}.history (outbox, number, entry) VALUES ({outbox_text}, $1, $2)

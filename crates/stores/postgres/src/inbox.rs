@@ -1,7 +1,5 @@
 //! The inbox: an event's effect exactly once, however often it is delivered.
 //!
-//! What lives here: "seen before?" inside the handler's own transaction, and its expiry. What does
-//! not: receiving messages.
 //! Invariant: an id is forgotten only when the broker can no longer deliver it again.
 
 use futures_util::future::BoxFuture;
@@ -16,12 +14,13 @@ use crate::driver::{Driver, OutboxTransaction};
 use crate::error::failed;
 use crate::outbox::Outbox;
 
-/// Of two deliveries at once the second waits for the end of the first one's transaction, and then
-/// sees its note or takes its place.
+/// Records an event's id, and returns a row if the id is new. If two deliveries run at once, the
+/// second waits for the first one's transaction, and inserts only if that transaction rolls back.
 const FIRST_TIME: &str = "INSERT INTO {schema}.inbox (consumer, id) VALUES ($1, $2)
     ON CONFLICT (consumer, id) DO NOTHING RETURNING 1";
 
-/// An id that a handler notes again at this moment is not there to be forgotten.
+/// Deletes up to `$4` old ids. It does not see an id that an open transaction is inserting, so that
+/// id stays.
 const PRUNE: &str = "WITH old AS (
         DELETE FROM {schema}.inbox WHERE (consumer, id) IN (
             SELECT consumer, id FROM {schema}.inbox
@@ -38,7 +37,7 @@ impl Outbox {
     /// Records in `tx` that `consumer` handles the event, and returns whether this is the first
     /// time. If not, skip the handler and commit.
     ///
-    /// Waits while another transaction that noted the same event is open.
+    /// Waits while another transaction that recorded the same event is open.
     ///
     /// # Errors
     /// `Transient` when the connection was lost or the wait was cut short.
@@ -85,9 +84,8 @@ impl PostgresInbox {
         Ok(Self { store, options })
     }
 
-    /// Runs `handler` once per event: its writes, the events that it appends and the note that
-    /// the event was seen share one transaction, which the store's `statement_timeout` bounds as a
-    /// whole.
+    /// Runs `handler` once per event. Its writes, the events that it appends and the inbox entry
+    /// share one transaction. The store's `statement_timeout` limits that whole transaction.
     ///
     /// # Errors
     /// Those of `handler`, after which the event counts as not handled, and the store's own. If the

@@ -1,7 +1,5 @@
-//! Moving, counting and finding the events that wait for their time.
-//!
-//! What lives here: the relay's calls. What does not: their order and locks (`routines/due.sql`),
-//! appending and cancelling (`append.rs`).
+//! Moves, counts and finds the events that wait for their time. The locking is in
+//! `routines/due.sql`.
 
 use async_trait::async_trait;
 use postrider_core::store::{RowDecoder, to_duration, to_timestamp};
@@ -11,14 +9,16 @@ use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
 
-/// So many keys fit in one transaction's share of the server's lock table.
+/// The most events that one transaction moves. It locks each event's key, and this many locks fit
+/// in one transaction's share of the server's lock table.
 const MAX_EVENTS_PER_MOVE: u64 = 50;
 
 /// Locks nothing unless an event is due.
 const MOVE: &str = "SELECT moved, wait_ms, busy_key FROM {schema}.{outbox_move_due}($1, $2)";
 
-/// Locks nothing. Above 10,000 events it takes the server's count, which a crash resets, or else
-/// the planner's.
+/// Counts the waiting events and finds the next due time. Locks nothing. Above 10,000 events the
+/// count is an estimate: from the server's statistics, or from the planner's if a crash has reset
+/// those.
 const COUNT: &str = "SELECT CASE WHEN l.events <= 10000 THEN l.events ELSE (
             SELECT CASE WHEN live > 10000 THEN live ELSE greatest(c.reltuples::bigint, l.events) END
             FROM pg_class AS c, pg_stat_get_live_tuples(c.oid) AS live
@@ -34,7 +34,9 @@ const FIND: &str = "SELECT ceil(extract(epoch FROM not_before) * 1000)::bigint, 
     FROM {schema}.{outbox_later} WHERE id = $1";
 
 impl PostgresStore {
-    /// Also returns a key that writers have kept from the move. It queues for `busy_key` first.
+    /// Moves up to `limit` due events. Also returns a key whose events could not move because
+    /// writers keep it locked. Given that key as `busy_key`, the call waits for its lock and moves
+    /// only its events.
     async fn move_once(
         &self,
         limit: u64,
@@ -59,7 +61,8 @@ impl PostgresStore {
 #[async_trait]
 impl LaterEvents for PostgresStore {
     async fn move_due(&self, limit: u32) -> Result<Moved> {
-        // Every relay makes this call regularly, and no command that only reads does.
+        // A pending upgrade is finished here, because every relay calls this regularly, and
+        // commands that only read never do.
         self.inner.upgrade.finish(&self.inner.connections, &self.inner.names).await?;
         let mut events = 0;
         let mut key_to_await = None;

@@ -1,9 +1,8 @@
-//! Leases, the list of live relays, and the fence that every write under a lease passes.
+//! Stores leases and the list of live relays, and fences every write under a lease.
 //!
-//! What lives here: access to the tables `lease` and `relay`. What does not: when to renew.
 //! Invariant: each acquisition raises the epoch, and only the newest, unreleased epoch may write.
-//! The writing statement checks it under a lock that a take-over has to wait for. Only the
-//! database's clock decides expiry. Pruning checks without the lock (`retention.rs`).
+//! The writing statement checks the epoch under a lock that a take-over has to wait for; only
+//! pruning checks without that lock. Only the database's clock decides expiry.
 
 use std::time::Duration;
 
@@ -19,13 +18,13 @@ use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
 
-/// The fence of a write under a lease, as the first part of its `WITH`; its values are `$1` to `$4`
-/// (`bind_lease`). It has one row while the lease is the newest, else none, and the write
-/// must take its rows from it.
+/// Expands to the first `WITH` query of a write under a lease. `$1` to `$4` are the lease's group,
+/// partition, holder and epoch. `fence` has one row while the lease is the newest, and none
+/// otherwise, so the write must join its rows with `fence`.
 ///
-/// FOR SHARE waits for a take-over that is under way and then looks at the row again, whatever the
-/// statement's snapshot says; and a take-over has to wait until the write has committed. SHARE is
-/// enough, and lets the sinks of one partition write beside each other.
+/// `FOR SHARE` waits for a take-over in progress and then checks the row again, whatever the
+/// statement's snapshot shows. A later take-over has to wait until the write has committed. A
+/// shared lock is enough, and lets the sinks of one partition write at the same time.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __fence {
@@ -38,8 +37,9 @@ macro_rules! __fence {
 }
 pub use __fence as fence;
 
-/// Waits for another relay's attempt at the same row. Of two that find it free, the second finds it
-/// taken once it has the row's lock, because ON CONFLICT looks at the row as it is then.
+/// Acquires a lease and returns its epoch, or returns the current holder and its remaining time. If
+/// two relays find the lease free, the second waits for the row's lock and then finds the lease
+/// taken, because `ON CONFLICT` checks the row's latest version.
 const ACQUIRE: &str = "WITH taken AS (
         INSERT INTO {schema}.lease AS l
             (outbox, group_name, partition, holder, epoch, released, expires_at)
@@ -57,10 +57,12 @@ const ACQUIRE: &str = "WITH taken AS (
     WHERE l.outbox = {outbox_text} AND l.group_name = $1 AND l.partition = $2
         AND NOT EXISTS (SELECT FROM taken)";
 
-/// All leases of one relay in one statement. Locks their rows, and the relay's own, which stays
-/// alive with them; a relay that has left the list is not put back on it. Each lease is compared
-/// again once its row's lock is there. What else it tells is read as of its beginning. It lists no
-/// relay after the clock was set back, so that the caller runs [`JOIN`].
+/// Renews all leases of one relay, and its row in the list of relays unless it has left the group.
+/// Locks these rows, and checks each lease again under its lock.
+///
+/// It also returns, as of the statement's start, the live relays, whether a dead letter is
+/// requeued, and the newest history number. If the clock was set back, it lists no relay, so that
+/// the caller runs [`JOIN`].
 const RENEW: &str = "WITH asked AS (
         SELECT * FROM unnest($1::text[], $2::text[], $3::text[], $4::bigint[])
             WITH ORDINALITY AS a (group_name, partition, holder, epoch, place)),
@@ -91,8 +93,9 @@ const RENEW: &str = "WITH asked AS (
         (SELECT coalesce(max(h.number), 0) FROM {schema}.history AS h
             WHERE h.outbox = {outbox_text})";
 
-/// Writes only when less than half of the relay's time is left: a relay that renews leases keeps
-/// its row alive by that. Whoever writes also removes the rows that have run out.
+/// Registers a relay and returns the live relays. It writes only if less than half of the relay's
+/// time to live is left, since renewing leases also extends that time. When it writes, it also
+/// deletes the rows of expired relays.
 ///
 /// A relay is `ahead` if the clock was set back since its last renewal. It and its leases then get
 /// their time to live from now, or a dead relay would keep them until the clock has caught up.
@@ -133,7 +136,7 @@ const RELAYS: &str = "SELECT relay FROM {schema}.relay
 const LEAVE: &str = "DELETE FROM {schema}.relay
     WHERE outbox = {outbox_text} AND group_name = $1 AND relay = $2";
 
-/// The row stays, because its epoch must never repeat.
+/// Marks a lease as released. The row stays, because its epoch must never repeat.
 const RELEASE: &str = "UPDATE {schema}.lease SET released = true
     WHERE outbox = {outbox_text} AND group_name = $1 AND partition = $2 AND holder = $3
         AND epoch = $4";
@@ -142,8 +145,9 @@ const LIST: &str = "SELECT partition, holder, epoch, CASE WHEN released THEN 0
         ELSE (extract(epoch FROM expires_at - clock_timestamp()) * 1000)::bigint END
     FROM {schema}.lease WHERE outbox = {outbox_text} AND group_name = $1 ORDER BY partition";
 
-/// Locks the consumer's row, and reads the clock under that lock. The commit does not wait for the
-/// disk: a crash forgets at most a moment's reservations.
+/// Reserves sending time for a rate-limited sink. Locks the consumer's row, and reads the clock
+/// under that lock. The commit does not wait for the disk, so a crash loses the latest
+/// reservations.
 const RESERVE_RATE: &str = "INSERT INTO {schema}.sink_rate AS r (outbox, consumer, at_us, ahead_us)
     VALUES ({outbox_text}, $1, extract(epoch FROM clock_timestamp()) * 1000000, $2)
     ON CONFLICT (outbox, consumer) DO UPDATE SET (at_us, ahead_us) = (
@@ -151,10 +155,10 @@ const RESERVE_RATE: &str = "INSERT INTO {schema}.sink_rate AS r (outbox, consume
         FROM int8(extract(epoch FROM clock_timestamp()) * 1000000) AS now_us)
     RETURNING ahead_us, set_config('synchronous_commit', 'off', true)";
 
-/// How often an acquisition looks again whose row came or went under its eyes.
+/// How often [`ACQUIRE`] is tried. It returns no row if another relay inserts the lease meanwhile.
 const ACQUIRE_TRIES: usize = 3;
 
-/// Returns the values of [`fence!`], followed by a statement's own.
+/// Returns the four parameters of [`fence!`], followed by the statement's `own` parameters.
 pub(crate) fn bind_lease<'a>(key: &'a LeaseKey<'_>, own: &[Param<'a>]) -> Vec<Param<'a>> {
     let mut params: Vec<Param<'a>> = vec![
         (&key.group, Type::TEXT),
@@ -174,7 +178,7 @@ pub(crate) fn check_fence(rows: &[Row], lease: &HeldLease) -> Result<()> {
     }
 }
 
-/// A time to live in milliseconds. Of type float8 in SQL, where it multiplies an interval.
+/// Converts a time to live to milliseconds, as a float, because SQL multiplies an interval by it.
 fn ttl_ms(ttl: Duration) -> f64 {
     ttl.as_secs_f64() * 1_000.0
 }
@@ -238,7 +242,7 @@ impl Leases for PostgresStore {
             let since = copies.number();
             let rows = self.query_urgently(action, ACQUIRE, &params).await?;
             let Some(row) = rows.first() else {
-                // Another relay made the row after this statement's snapshot.
+                // Another relay inserted the lease after this statement took its snapshot.
                 continue;
             };
             if let Some(epoch) = row.cell::<Option<i64>>(0)? {
@@ -282,7 +286,7 @@ impl Leases for PostgresStore {
         let rows = self.query_urgently("renew the leases", RENEW, &params).await?;
         let row = only_row(&rows)?;
         let renewed: Vec<i64> = row.cell(0)?;
-        // One that another copy of the database granted is not to be relied on.
+        // A lease counts as lost if an earlier copy of the database granted it.
         let copies = self.inner.connections.copies();
         let answer = |(ordinal, lease): (i64, &&HeldLease)| {
             if renewed.contains(&ordinal) && !copies.is_stale(lease) {
@@ -293,7 +297,7 @@ impl Leases for PostgresStore {
         };
         let renewals: Vec<_> = (1..).zip(leases).map(answer).collect();
         if renewals.contains(&Renewal::Lost) {
-            // A reset ends the leases, and deletes events that were read ahead.
+            // The cause may be a reset of the outbox, which also deletes events that are cached.
             self.inner.chunks.clear();
         }
         let relays = row.cell::<Vec<&str>>(1)?.into_iter().map(RelayId::new);

@@ -1,6 +1,5 @@
 //! Converts dead letters from rows, and to the parameters of a statement.
 //!
-//! What lives here: both forms. What does not: any statement (`dead_letters.rs`).
 //! Invariant: a letter reads back as it was written, an unreadable one with its bytes as found.
 
 use postrider_core::store::RowDecoder;
@@ -8,7 +7,7 @@ use postrider_core::{DeadLetter, Result};
 use postrider_postgres_session::RowCells;
 use tokio_postgres::Row;
 
-/// A letter `d`, in the order in which [`read_dead_letters`] takes it.
+/// Expands to the columns of the dead letter `d`, in the order that [`read_dead_letters`] reads.
 macro_rules! letter_columns {
     () => {
         "d.number, d.consumer, d.partition, d.position, d.state, d.reason, d.attempts::bigint,
@@ -19,7 +18,7 @@ macro_rules! letter_columns {
 }
 pub(crate) use letter_columns;
 
-/// PostgreSQL's texts hold any character but NUL, which a broker's answer may bring.
+/// Replaces NUL, which PostgreSQL's `text` can't hold but a broker's error message may contain.
 pub(crate) fn replace_nul(reason: &str) -> String {
     reason.replace('\0', "\u{fffd}")
 }

@@ -1,8 +1,7 @@
-//! Outbox, feed and everything a relay keeps, in PostgreSQL.
+//! Outbox, feed and everything a relay keeps, in PostgreSQL 14 and newer.
 //!
-//! What lives here: the store for PostgreSQL 14 and newer. What does not: sinks and the relay.
-//! Invariant: the feed is a chain of ticks over snapshots (docs/design/postgres-feed.md): nothing
-//! committed is skipped, whatever order transactions commit in and however long they stay open.
+//! Invariant: the feed skips nothing that was committed, whatever order transactions commit in and
+//! however long they stay open. See docs/design/postgres-feed.md.
 
 mod adopted;
 mod advice;
@@ -79,7 +78,7 @@ impl PostgresStore {
     /// `Transient` when the server can't be reached.
     #[inline(never)]
     pub fn open(options: PostgresConfig) -> BoxFuture<'static, Result<Self>> {
-        // Boxed, so that it is compiled here and not in each caller.
+        // The future is boxed, so that it is compiled here and not in each caller.
         Box::pin(async move {
             options.check()?;
             let connections = Arc::new(Connections::new(&options)?);

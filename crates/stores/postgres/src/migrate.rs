@@ -1,7 +1,5 @@
 //! Creates and upgrades the tables, and refuses a database on which the feed would be unsafe.
 //!
-//! What lives here: which versions a database has, and the transaction that upgrades them. What
-//! does not: the SQL and its order (`scripts.rs`).
 //! Invariant: each transaction upgrades a schema with all its outboxes, and tables of a newer
 //! version are never migrated.
 
@@ -22,10 +20,10 @@ use crate::repair::{self, EmptiedSchema};
 use crate::scripts::{self, BEFORE_REVOKE, VERSION};
 use crate::substitutes::{SUFFIX, Substitutes};
 
-/// The oldest server that has what the migrations use: SQL-standard function bodies.
+/// PostgreSQL 14, the first version with the SQL-standard function bodies that the migrations use.
 const OLDEST_SERVER: i32 = 140_000;
 
-/// Refuses an adopted table that was dropped, and with it its view.
+/// Raises an error if the view of an adopted table is gone, because the table was dropped.
 const CHECK_VIEW: &str =
     "SELECT {schema}.{outbox_check}(NULL) WHERE to_regclass({outbox_table_text}) IS NULL";
 
@@ -35,23 +33,24 @@ struct SchemaState {
     of_schema: i32,
     of_outbox: i32,
     payload: Option<PayloadType>,
-    /// The sequence of an application's own table that was adopted.
+    /// The name of the table's sequence, if the outbox is an adopted table.
     adopted: Option<String>,
     /// Set if the tables have lost the rows that describe them.
     emptied: Option<EmptiedSchema>,
     substitutes: Substitutes,
 }
 
-/// The owner of the shared tables, and what the connected role is to it.
+/// The role that owns the shared tables, and whether the connected role is its member and has its
+/// privileges.
 struct Owner {
     name: String,
     is_member: bool,
     has_privileges: bool,
 }
 
-/// What opening found and did.
+/// The result of opening the tables.
 pub(crate) struct Opened {
-    /// With the payload type that the outbox has.
+    /// The outbox's names, with the payload type that the database has.
     pub(crate) names: Names,
     pub(crate) upgraded_version_12: bool,
     /// A sentence for each upgrade and repair.
@@ -60,7 +59,8 @@ pub(crate) struct Opened {
     can_repair: bool,
 }
 
-/// Also gives `names` the payload type and the substitutes that the database has.
+/// Reads which tables exist, and their versions. Also updates `names` with the payload type and the
+/// substitute names that the database has.
 async fn read_schema_state(tx: &Transaction<'_>, names: &mut Names) -> Result<SchemaState> {
     let action = "read the schema version";
     let mut found = SchemaState::default();
@@ -94,7 +94,7 @@ async fn read_schema_state(tx: &Transaction<'_>, names: &mut Names) -> Result<Sc
         }
     }
     if found.adopted.is_some() {
-        // adopt_table made what it has, and makes it anew.
+        // An adopted table has no migrations of its own: the schema's upgrade rebuilds its objects.
         found.of_outbox = VERSION;
     }
     if found.of_outbox > 0 {
@@ -123,7 +123,8 @@ async fn read_owner(tx: &Transaction<'_>, names: &Names) -> Result<Option<Owner>
     Ok(Some(Owner { name: row.cell(0)?, is_member: row.cell(1)?, has_privileges: row.cell(2)? }))
 }
 
-/// Says what `init` has to do. With `owner`, the connected role may not do that.
+/// Returns the error for tables that need `postrider init`. `owner` is the role that must run it,
+/// if the connected role may not.
 fn outdated_error(options: &PostgresConfig, found: &SchemaState, owner: Option<&str>) -> Error {
     let cause = if found.emptied.is_some() {
         "Postrider's tables are empty, as after TRUNCATE or a copy without data".to_owned()
@@ -131,13 +132,11 @@ fn outdated_error(options: &PostgresConfig, found: &SchemaState, owner: Option<&
         let PostgresConfig { outbox, schema, .. } = options;
         format!("outbox {outbox:?} in schema {schema:?} is missing or of an older version")
     };
-    Error::permanent(match owner {
-        Some(owner) => format!(
-            "{cause}, and only the tables' owner may change that; run `postrider init` as role \
-             {owner:?}"
-        ),
-        None => format!("{cause}; run `postrider init`"),
-    })
+    match owner {
+        Some(owner) => Error::permanent(cause + ", and only the tables' owner may change that")
+            .with_remedy(format!("run `postrider init` as role {owner:?}")),
+        None => Error::permanent(cause).with_remedy("run `postrider init`"),
+    }
     .with_code(codes::SOURCE_SCHEMA)
 }
 
@@ -149,7 +148,8 @@ async fn read_adopted_sequence(tx: &Transaction<'_>, names: &Names) -> Result<Op
     rows.first().map(|row| row.cell(0)).transpose()
 }
 
-/// Refuses newer tables that this program may not run on, or would have to add an outbox to.
+/// Refuses tables of a newer version if they are incompatible with this program, or if it would
+/// have to add the outbox to them.
 async fn check_versions(tx: &Transaction<'_>, names: &Names, found: &SchemaState) -> Result<()> {
     let version = found.of_schema.max(found.of_outbox);
     if version <= VERSION {
@@ -162,10 +162,11 @@ async fn check_versions(tx: &Transaction<'_>, names: &Names, found: &SchemaState
     check_compatible(version.into(), oldest.into(), VERSION.into())?;
     if !is_current(found) {
         return Err(Error::corrupt(format!(
-            "can't create outbox {:?}: the tables have version {version}, but this program knows \
-             versions only up to {VERSION}; install the newer program",
+            "can't create outbox {:?}: the tables have version {version}, but this program \
+             knows versions only up to {VERSION}",
             names.outbox()
         ))
+        .with_remedy("install the newer program")
         .with_code(codes::SOURCE_NEWER_SCHEMA));
     }
     Ok(())
@@ -176,7 +177,7 @@ fn is_current(found: &SchemaState) -> bool {
     found.of_schema >= VERSION && found.of_outbox >= VERSION && found.emptied.is_none()
 }
 
-/// Refuses a server on which the feed would lose events or could not be made.
+/// Refuses a server that is too old, or a database that is not in UTF-8.
 async fn check_server(tx: &Transaction<'_>) -> Result<()> {
     let sql = "SELECT current_setting('server_version_num')::integer,
         current_setting('server_encoding'), current_setting('server_version')";
@@ -187,22 +188,22 @@ async fn check_server(tx: &Transaction<'_>) -> Result<()> {
     let encoding: &str = row.cell(1)?;
     let text: &str = row.cell(2)?;
     if number < OLDEST_SERVER {
-        return Err(Error::permanent(format!(
-            "the server is PostgreSQL {text}; Postrider needs 14 or newer"
-        ))
-        .with_code(codes::POSTGRES_VERSION));
+        return Err(Error::permanent(format!("the server is PostgreSQL {text}"))
+            .with_remedy("Postrider needs 14 or newer")
+            .with_code(codes::POSTGRES_VERSION));
     }
     if encoding != "UTF8" {
-        return Err(Error::permanent(format!(
-            "the database's encoding is {encoding}; Postrider needs UTF8: create the database \
-             with ENCODING 'UTF8' TEMPLATE template0"
-        ))
-        .with_code(codes::POSTGRES_ENCODING));
+        return Err(Error::permanent(format!("the database's encoding is {encoding}"))
+            .with_remedy(
+                "Postrider needs UTF8: create the database with ENCODING 'UTF8' TEMPLATE template0",
+            )
+            .with_code(codes::POSTGRES_ENCODING));
     }
     Ok(())
 }
 
-/// Refuses a sequence that hands out numbers in another order than they are drawn.
+/// Refuses a sequence that caches numbers, cycles, or does not count up by one. The feed would skip
+/// events.
 async fn check_sequence(tx: &Transaction<'_>, sequence: &str) -> Result<()> {
     let sql = "SELECT s.seqcache, s.seqincrement, s.seqcycle FROM pg_sequence s
          WHERE s.seqrelid = $1::text::regclass";
@@ -216,9 +217,9 @@ async fn check_sequence(tx: &Transaction<'_>, sequence: &str) -> Result<()> {
         return Ok(());
     }
     Err(Error::permanent(format!(
-        "the outbox's sequence has CACHE {cache} INCREMENT {increment}, which can lose events; \
-         run ALTER SEQUENCE {sequence} CACHE 1 INCREMENT 1 NO CYCLE"
+        "the outbox's sequence has CACHE {cache} INCREMENT {increment}, which can lose events"
     ))
+    .with_remedy(format!("run ALTER SEQUENCE {sequence} CACHE 1 INCREMENT 1 NO CYCLE"))
     .with_code(codes::POSTGRES_SEQUENCE))
 }
 
@@ -249,7 +250,8 @@ pub(crate) fn open<'a>(
     })
 }
 
-/// If the upgrade continues in another transaction, returns the names and the changes so far.
+/// Opens the outbox in one transaction, and upgrades it if that is allowed. If the upgrade needs
+/// another transaction, returns `Continue` with the names and the changes so far.
 async fn open_in(
     tx: &Transaction<'_>,
     options: PostgresConfig,
@@ -287,7 +289,7 @@ async fn open_in(
             }
         }
     }
-    // An upgrade from version 12 ends with the transaction that began at this version.
+    // An upgrade from version 12 takes two transactions. The second one finds `BEFORE_REVOKE`.
     let upgraded_version_12 = present.of_schema == BEFORE_REVOKE;
     if (1..VERSION).contains(&present.of_schema) {
         let from = present.of_schema - i32::from(upgraded_version_12);

@@ -1,8 +1,6 @@
-//! The names of an outbox's tables and functions, and SQL texts with them filled in.
+//! Fills the names of an outbox's tables and functions into SQL texts.
 //!
-//! What lives here: the placeholders of the migrations and statements. What does not:
-//! any statement. Invariant: a name from outside reaches SQL only through `identifier` or
-//! `literal`.
+//! Invariant: a name from outside reaches SQL only through `quote_identifier` or `quote_literal`.
 
 use std::borrow::Cow;
 
@@ -15,12 +13,12 @@ use crate::config::PayloadType;
 use crate::excerpts::{find_horizon_functions, find_tick_table};
 use crate::substitutes::{self, Substitutes};
 
-/// What one record costs of a page's byte budget beside its payload, in bytes: an estimate of its
-/// texts.
+/// The estimated size of a record without its payload, in bytes. SQL counts it against a page's
+/// limit.
 const RECORD_BYTES: usize = 256;
 
-/// What an adopted table's feed is made from: parts of an ordinary outbox's migrations, so that
-/// both are the same, and what differs. Their placeholders are filled by SQL.
+/// Returns a template from which SQL builds an adopted table's feed, and fills in its placeholders.
+/// Most templates are an ordinary outbox's own SQL, so that both feeds behave alike.
 fn find_template(name: &str) -> Option<&'static str> {
     Some(match name {
         "ticks_template_text" => find_tick_table(),
@@ -82,8 +80,8 @@ impl Names {
         self.payload
     }
 
-    /// The number under which this outbox takes advisory locks: FNV-1a of its name, because two
-    /// outboxes of one database must not wait for each other.
+    /// Returns the class of this outbox's advisory locks. It is the FNV-1a hash of the schema's and
+    /// the outbox's names, so that two outboxes of one database do not wait for each other.
     pub(crate) fn lock_class(&self) -> i32 {
         let name = format!("postrider\0{}\0{}", self.schema, self.outbox);
         let hash = name
@@ -92,7 +90,8 @@ impl Names {
         i32::from_be_bytes(hash.to_be_bytes())
     }
 
-    /// Fills the placeholders of a SQL text: see the heads of the migrations.
+    /// Replaces placeholders such as `{schema}` and `{outbox_tick}` with quoted names. Unknown
+    /// placeholders stay. `migrations/0001_outbox.sql` explains them.
     pub fn fill(&self, sql: &str) -> String {
         let mut text = String::with_capacity(sql.len() + sql.len() / 4);
         let sql = self.protect_quoting(sql);
@@ -112,8 +111,9 @@ impl Names {
         text
     }
 
-    /// Rewrites a SQL text so that these names cannot end one of its comments or quoted bodies.
-    /// Comment lines go, and each dollar tag becomes longer than the names.
+    /// Rewrites a SQL text so that a `$` or a line break in the names cannot end a comment or a
+    /// dollar-quoted body. It removes comment lines, and makes each dollar tag longer than the
+    /// names.
     fn protect_quoting<'a>(&self, sql: &'a str) -> Cow<'a, str> {
         if ![&self.schema, &self.outbox].iter().any(|name| name.contains(['$', '\n', '\r'])) {
             return Cow::Borrowed(sql);
@@ -139,7 +139,7 @@ impl Names {
             "schema_text" => quote_literal(&self.schema),
             "schema_ident_text" => quote_literal(&schema),
             "outbox_text" => quote_literal(&self.outbox),
-            // The outbox itself, for a cast to regclass.
+            // The outbox table's qualified name as a literal, for a cast to regclass.
             "outbox_table_text" => {
                 quote_literal(&format!("{schema}.{}", quote_identifier(&self.outbox)))
             }
@@ -153,7 +153,8 @@ impl Names {
             "content_type_text" if json => quote_literal("application/json"),
             "content_type_text" => quote_literal("application/octet-stream"),
             "record_bytes" => RECORD_BYTES.to_string(),
-            // Clauses of a function, so they also hold behind a pooler and for readers in SQL.
+            // These are `SET` clauses of a function, so they also apply behind a pooler and to
+            // readers that use plain SQL.
             "text_settings" => format_text_settings(" SET ", ""),
             "row_security" => "off".to_owned(),
             "lock_class" => self.lock_class().to_string(),
@@ -167,7 +168,7 @@ impl Names {
                     return None;
                 }
                 match rest.strip_suffix("_text") {
-                    // A relation's name, for a cast to regclass.
+                    // The relation's qualified name as a literal, for a cast to regclass.
                     Some(rest) => {
                         quote_literal(&format!("{schema}.{}", quote_identifier(&part(rest))))
                     }

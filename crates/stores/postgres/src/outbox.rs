@@ -1,6 +1,5 @@
 //! The handle with which an application appends events in its own transactions.
 //!
-//! What lives here: `Outbox`. What does not: the statements (`append.rs`, `inbox.rs`).
 //! Invariant: it holds no connection; it writes only through the transaction that it is given.
 
 use futures_util::future::BoxFuture;
@@ -26,7 +25,7 @@ use crate::names::Names;
 /// use postrider_store_postgres::Outbox;
 ///
 /// let mut tx = client.transaction().await?;
-/// // … the change that the event tells of, in the same transaction …
+/// // … the change that the event reports, in the same transaction …
 /// Outbox::default().append(&mut tx, &[event]).await?;
 /// tx.commit().await?;
 /// # Ok(()) }
@@ -134,7 +133,7 @@ impl<'a> Driver<'a> {
     ) -> BoxFuture<'a, Result<Vec<EventId>>> {
         match self {
             Self::TokioPostgres(tx, cache) => {
-                let cache = cache.filter(|_| *keeps_prepared);
+                let cache = if *keeps_prepared { cache } else { None };
                 let session = Session { client: tx.client(), cache };
                 Box::pin(append_in(session, names, events, on_duplicate))
             }

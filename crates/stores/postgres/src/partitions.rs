@@ -1,9 +1,7 @@
-//! Partitions and their generations.
+//! Lists the partitions and their generations, and raises their number.
 //!
-//! What lives here: which partitions exist, which a consumer has to read, where a generation ends,
-//! and raising their number. What does not: the choice of a record's partition (`feed.rs`).
-//! Invariant: every tick belongs to one generation, in order, so that a key's records are read
-//! under one number of partitions up to a tick, and under the next one from there on.
+//! Invariant: each tick belongs to one generation, and generations follow each other. So a key's
+//! records are in one partition up to a tick, and in that partition's successor after it.
 
 use std::sync::{PoisonError, RwLock};
 
@@ -17,12 +15,12 @@ use crate::codes;
 use crate::names::Names;
 use crate::positions::FeedPosition;
 
-/// A number of partitions that was in force for a while.
+/// A period in which the number of partitions is fixed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Generation {
     pub(crate) number: i32,
     pub(crate) count: u32,
-    /// The last place of the generation before, or the oldest kept one if that was pruned.
+    /// The last position of the previous generation, or the retention horizon if that is later.
     pub(crate) after: FeedPosition,
 }
 
@@ -31,7 +29,7 @@ pub(crate) struct Generation {
 pub(crate) struct Partition {
     pub(crate) index: u32,
     pub(crate) generation: Generation,
-    /// Present once the partitions were raised.
+    /// The following generation, if the number of partitions has been raised since.
     pub(crate) next: Option<Generation>,
 }
 
@@ -49,13 +47,13 @@ impl Partition {
         next: None,
     };
 
-    /// Returns whether it has a record of this generation whose key has this hash.
+    /// Returns whether a record with this generation and key hash belongs to the partition.
     pub(crate) fn has(&self, generation: i32, hash: u32) -> bool {
         generation == self.generation.number && hash % self.generation.count == self.index
             || *self == Self::WHOLE
     }
 
-    /// Returns where the partition ended, if it has.
+    /// Returns the partition's last position, or `None` if it has not ended.
     pub(crate) fn end_position(&self) -> Option<FeedPosition> {
         self.next.map(|next| next.after)
     }
@@ -75,15 +73,16 @@ impl Partition {
     }
 }
 
-/// Each generation with the end of the one before; the oldest tick stands in for a pruned one.
+/// Reads each generation with the last tick of the previous one. If that tick was pruned, the
+/// oldest tick is returned instead.
 const GENERATIONS: &str = "SELECT g.number, g.partitions, t.stamp, t.seq_hi
     FROM {schema}.generation AS g
     LEFT JOIN LATERAL (SELECT t.stamp, t.seq_hi FROM {schema}.{outbox_tick} AS t
         WHERE t.stamp >= g.after_stamp ORDER BY t.stamp LIMIT 1) AS t ON g.number > 0
     WHERE g.outbox = $1 ORDER BY g.number";
 
-/// What a consumer has to read: the first generation, and every successor that it has begun,
-/// without those it has finished.
+/// Lists the partitions that a consumer has to read: those of the first generation and the
+/// successors that it has started, except those that it has finished.
 const OF_CONSUMER: &str = "SELECT i, g.partitions FROM {schema}.generation AS g
     CROSS JOIN LATERAL generate_series(0, g.partitions - 1) AS i
     LEFT JOIN {schema}.checkpoint AS c ON c.outbox = g.outbox AND c.consumer = $2
@@ -92,7 +91,7 @@ const OF_CONSUMER: &str = "SELECT i, g.partitions FROM {schema}.generation AS g
         AND (g.number = 0 OR c.position IS NOT NULL)
     ORDER BY g.number, i";
 
-/// The generations as last seen; they only ever grow in number.
+/// A cache of the outbox's generations. Generations are only ever added.
 #[derive(Default)]
 pub(crate) struct Partitions {
     known: RwLock<Vec<Generation>>,
@@ -111,7 +110,8 @@ impl Partitions {
         known.iter().map(|generation| generation.count).collect()
     }
 
-    /// Reads the generations anew: after a raise by another process.
+    /// Reads the generations again, because another process may have raised the number of
+    /// partitions.
     pub(crate) async fn refresh(&self, connections: &Connections, names: &Names) -> Result<()> {
         let sql = names.fill(GENERATIONS);
         let rows = connections
@@ -152,14 +152,14 @@ impl Partitions {
 /// The most partitions that the table `generation` accepts.
 const MAX_STORED_PARTITIONS: u32 = 65_536;
 
-/// Returns the server's number of partitions, if it is possible and includes `index`.
+/// Checks that a stored number of partitions is within the limit and greater than `index`.
 fn check_count(index: u32, count: i32) -> Result<u32> {
     match u32::try_from(count) {
         Ok(count) if index < count && count <= MAX_STORED_PARTITIONS => Ok(count),
         _ => Err(Error::corrupt(format!(
-            "list the partitions: there is no partition {index} of {count}; check the table \
-             `generation`"
-        ))),
+            "list the partitions: there is no partition {index} of {count}"
+        ))
+        .with_remedy("check the table `generation`")),
     }
 }
 
@@ -173,11 +173,12 @@ pub(crate) async fn list_for_consumer(
     let params: [Param<'_>; 2] = [(&names.outbox(), Type::TEXT), (&consumer.as_str(), Type::TEXT)];
     let rows = connections.query("list the partitions", &sql, &params).await?;
     if rows.is_empty() {
-        // A relay would have nothing to do, and report that it is ready.
+        // With an empty list, a relay would deliver nothing and still report that it is ready.
         return Err(Error::permanent(
             "list the partitions: Postrider's tables are empty, as after TRUNCATE or a copy \
-             without data; run `postrider init`",
+             without data",
         )
+        .with_remedy("run `postrider init`")
         .with_code(codes::SOURCE_SCHEMA));
     }
     let id = |row: &tokio_postgres::Row| {
@@ -187,16 +188,14 @@ pub(crate) async fn list_for_consumer(
     rows.iter().map(id).collect()
 }
 
-/// Raises the number of partitions. The rule stands in the database's own function; the check here
-/// spares the driver's text.
+/// Raises the number of partitions. The SQL function checks that `count` is a larger multiple; only
+/// the upper limit is checked here.
 pub(crate) async fn raise(connections: &Connections, names: &Names, count: u32) -> Result<()> {
-    let too_many =
-        || Error::permanent(format!("can't use {count} partitions; the limit is {MAX_PARTITIONS}"));
-    let count =
-        i32::try_from(count).ok().filter(|_| count <= MAX_PARTITIONS).ok_or_else(too_many)?;
+    if count > MAX_PARTITIONS {
+        let text = format!("can't use {count} partitions; the limit is {MAX_PARTITIONS}");
+        return Err(Error::permanent(text));
+    }
     let sql = names.fill("SELECT {schema}.{outbox_raise}($1)");
-    connections
-        .query("raise the number of partitions", &sql, &[(&count, Type::INT4)])
-        .await
-        .map(drop)
+    let params: [Param<'_>; 1] = [(&count.cast_signed(), Type::INT4)];
+    connections.query("raise the number of partitions", &sql, &params).await.map(drop)
 }

@@ -1,4 +1,7 @@
-//! The step of an upgrade that a migration tool's script leaves to the relay: it locks the outbox.
+//! Runs the last step of an upgrade that was made by a migration tool's script.
+//!
+//! The step locks the outbox. Inside the tool's transaction, that lock would stop all appends until
+//! the commit, so the script leaves the step to the relay.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,10 +11,10 @@ use tokio::time::Instant;
 
 use crate::names::Names;
 
-/// Each try can stop appends for 25 ms.
+/// The pause between attempts. Each attempt can block appends for 25 ms.
 const RETRY_SECONDS: u64 = 10;
 
-/// Reads only the catalogue.
+/// Asks whether the step is still missing and this session can run it. Reads only the catalogue.
 const IS_PENDING: &str = "SELECT NOT pg_is_in_recovery()
     AND has_function_privilege({schema_ident_text} || '.finish_upgrade()', 'EXECUTE')
     AND NOT EXISTS (SELECT FROM pg_trigger
@@ -19,7 +22,7 @@ const IS_PENDING: &str = "SELECT NOT pg_is_in_recovery()
 
 pub(crate) struct PendingUpgrade {
     opened_at: Instant,
-    /// When to look next, in seconds after `opened`.
+    /// When to check next, in seconds after `opened_at`.
     next: AtomicU64,
 }
 

@@ -1,22 +1,21 @@
-//! Positions in the feed, and their encoding.
+//! Encodes a tick's stamp and a sequence number as a position in the feed.
 //!
-//! What lives here: a place (a tick's stamp and a sequence number) and its ULID. What does not: the
-//! check of a place, which the database makes where it reads.
-//! Invariant: the order of places is the bytewise order of their positions.
+//! Invariant: encoded positions compare bytewise in the same order as the values that they encode.
 
 use postrider_core::store::to_i64;
 use postrider_core::ulid::Ulid;
 use postrider_core::{Error, Position, Result, Timestamp};
 
-/// Bits of a stamp below its milliseconds: the number of a tick within its millisecond.
+/// The low bits of a stamp, which number the ticks within one millisecond.
 const STAMP_MS_SHIFT: u32 = 16;
 
 /// The position of a record; `Default` is the start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct FeedPosition {
-    /// The upper half of the ULID: its tick. Milliseconds << 16 | number within them.
+    /// The stamp of the record's tick: milliseconds << 16 | a counter. It is the ULID's upper half.
     pub(crate) stamp: i64,
-    /// The lower half. 0 with a plain stamp names a time.
+    /// The record's sequence number, which is the ULID's lower half. It is 0 in a position that
+    /// only names a time.
     pub(crate) seq: i64,
 }
 
@@ -28,14 +27,15 @@ impl FeedPosition {
         Ulid::from_bytes(bytes).into()
     }
 
-    /// The place that a position names, not checked to exist.
+    /// Decodes a position. It does not check that the position exists in the feed.
     pub(crate) fn decode(position: &Position) -> Result<Self> {
         let bytes = position.to_ulid()?.to_bytes();
         let (halves, _) = bytes.as_chunks();
         let decoded =
             Self { stamp: i64::from_be_bytes(halves[0]), seq: i64::from_be_bytes(halves[1]) };
         if decoded.stamp < 0 || decoded.seq < 0 {
-            // Neither the year 6429 nor a sequence above 2^63: nothing of ours.
+            // This store never sets a top bit: that would mean the year 6429, or a number above
+            // 2^63.
             return Err(Error::permanent(format!(
                 "position {position} is beyond the head; it comes from another kind of source"
             )));
@@ -43,7 +43,7 @@ impl FeedPosition {
         Ok(decoded)
     }
 
-    /// Before everything appended at or after `time`.
+    /// Returns the position before all events that were appended at or after `time`.
     pub(crate) fn from_time(time: Timestamp) -> Self {
         let milliseconds = to_i64(time.as_millis());
         let stamp = milliseconds.checked_shl(STAMP_MS_SHIFT).filter(|stamp| *stamp >= 0);

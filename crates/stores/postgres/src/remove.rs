@@ -1,7 +1,5 @@
 //! Removing an outbox, for `postrider init --remove`.
 //!
-//! What lives here: the script and its transaction. What does not: the slot and the publication
-//! (the log source), and the question whether events are still undelivered (the binary).
 //! Invariant: a removal that fails changes nothing.
 
 use futures_util::future::BoxFuture;
@@ -28,15 +26,16 @@ const HAS_SCHEMA: &str = "SELECT count(*) = 2 FROM pg_class
 
 const HAS_OUTBOX: &str = "SELECT EXISTS (SELECT FROM {schema}.feed WHERE outbox = $1)";
 
-/// An adopted table is read through a view, and keeps its rows.
+/// Asks whether the outbox is Postrider's own table. An adopted table is read through a view, and a
+/// removal keeps its rows.
 const HAS_OWN_TABLE: &str = "SELECT EXISTS (SELECT FROM pg_class
     WHERE relnamespace = to_regnamespace({schema_ident_text}) AND relname = {outbox_text}
         AND relkind = 'p')";
 
 const COUNT_ROWS: &str = "SELECT count(*) FROM {schema}.{outbox}";
 
-/// Describes the slots that nobody reads, and the publication `$1`. It gives no statement that
-/// drops them, because nothing shows that they are unused.
+/// Describes the slots that have no reader, and the publication `$1`. The texts suggest no `DROP`
+/// statement, because nothing proves that these objects are unused.
 const LEFTOVERS: &str = "SELECT format('replication slot %s has no reader and keeps the server''s \
         log from being deleted; find out whose it is, because a stopped reader still needs it',
         slot_name)
@@ -68,7 +67,7 @@ impl Removal {
         [SETTINGS, &names.fill(check), &self.before, &own, &self.after].concat()
     }
 
-    /// Names a publication to warn about if it stays.
+    /// Names a publication that `run` warns about if it still exists after the removal.
     #[must_use]
     pub fn with_publication(self, name: &str) -> Self {
         Self { publication: name.to_owned(), ..self }
@@ -111,7 +110,8 @@ impl Removal {
         })
     }
 
-    /// Runs the script, unless the rows differ from `counted`. Returns warnings about what stays.
+    /// Removes the outbox, unless its number of rows differs from `counted`. Returns warnings about
+    /// the slots and the publication that remain.
     #[inline(never)]
     pub fn run(&self, counted: Option<i64>) -> BoxFuture<'_, Result<Vec<String>>> {
         Box::pin(async move {

@@ -1,8 +1,7 @@
-//! Repairs what copies of a database and `TRUNCATE` leave behind. `Migrate` runs it.
+//! Repairs the tables after a copy of the database or a `TRUNCATE`, when they are opened with
+//! `Migrate`.
 //!
-//! What lives here: recognising tables without their rows, and the order of the repairs. What does
-//! not: the repairs themselves (`routines/repair.sql`), and upgrades (`migrate.rs`).
-//! Invariant: a repair deletes no event, and opening sound tables changes nothing.
+//! Invariant: a repair deletes no event, and opening intact tables changes nothing.
 
 use postrider_core::{Error, Result};
 use postrider_postgres_session::{Connections, ReadCell, only_row, query_rows};
@@ -46,7 +45,8 @@ pub(crate) struct EmptiedSchema {
 }
 
 impl EmptiedSchema {
-    /// Looks at a schema that has no `recorded` version, or no row for the outbox.
+    /// Checks whether the tables exist but have lost their rows. Call it if the schema has no
+    /// `recorded` version, or no row for the outbox.
     pub(crate) async fn find(
         tx: &Transaction<'_>,
         names: &Names,
@@ -76,15 +76,17 @@ impl EmptiedSchema {
         if version > VERSION {
             return Err(Error::corrupt(format!(
                 "can't repair the empty tables: they have version {version}, but this program \
-                 knows versions only up to {VERSION}; install the newer program"
+                 knows versions only up to {VERSION}"
             ))
+            .with_remedy("install the newer program")
             .with_code(codes::SOURCE_NEWER_SCHEMA));
         }
         if version < BEFORE_SAVED_SETUP { Err(too_old_error(names)) } else { Ok(version) }
     }
 
-    /// Writes the rows again, within an upgrade. It replaces all routines, which also tells them
-    /// from those of other programs in the same schema.
+    /// Writes the lost rows again, inside an upgrade's transaction. It also replaces all of
+    /// Postrider's functions, which identifies them among other programs' functions in the same
+    /// schema.
     pub(crate) async fn refill(
         &self,
         tx: &Transaction<'_>,
@@ -116,17 +118,18 @@ impl EmptiedSchema {
 
 fn too_old_error(names: &Names) -> Error {
     Error::permanent(format!(
-        "can't repair the empty tables of outbox {:?}: their version kept its setup only in rows; \
-         run `postrider init` on the original database, and copy that again",
+        "can't repair the empty tables of outbox {:?}: their version kept its setup only in \
+         rows",
         names.outbox()
     ))
+    .with_remedy("run `postrider init` on the original database, and copy that again")
 }
 
 /// Repairs privileges, ticks and sequences, and returns a sentence for each repair.
 pub(crate) async fn repair(connections: &Connections, names: &Names) -> Result<Vec<String>> {
     let sql = names.fill("SELECT {schema}.repair($1)");
     let rows = connections.query(ACTION, &sql, &[(&names.outbox(), Type::TEXT)]).await?;
-    // In a transaction of its own, so that it holds its lock only for a moment.
+    // This is a separate transaction, so that it holds its lock only for a moment.
     connections.query(ACTION, &names.fill("SELECT {schema}.renew_default_segments()"), &[]).await?;
     rows.iter().map(|row| Ok(format!("repaired: {}", row.cell::<&str>(0)?))).collect()
 }

@@ -1,8 +1,7 @@
-//! Retention: forgetting whole segments of events that every consumer has passed.
+//! Prunes whole segments of events that every consumer has passed.
 //!
-//! What lives here: a few calls of the database's own functions, each in a transaction of its own.
-//! What does not: the rules, which are SQL (`routines/retention.sql`), and when to prune.
-//! Invariant: nothing is decided here; a call that is cut short has done a smaller step.
+//! Invariant: the functions in `routines/retention.sql` make every decision. Each call is a
+//! transaction of its own, so an interrupted pruning has only done less.
 
 use std::time::Duration;
 
@@ -17,25 +16,27 @@ use crate::leases::bind_lease;
 use crate::positions::FeedPosition;
 use crate::{PostgresStore, documents};
 
-/// Checks the lease without locking its row: a relay renews all its leases in one statement, and
-/// that would wait for the whole call. A call that a take-over overtakes does no harm. Anybody may
-/// prune without a lease, and the functions delete only what every consumer has passed.
+/// Checks the lease without locking its row. A relay renews all its leases in one statement, which
+/// would otherwise wait for the pruning. A take-over during the call does no harm: pruning needs no
+/// lease, and deletes only what every consumer has passed.
 const FENCE: &str = "WITH fence AS MATERIALIZED (SELECT 1 AS held FROM {schema}.lease
     WHERE outbox = {outbox_text} AND group_name = $1 AND partition = $2 AND holder = $3
         AND epoch = $4 AND NOT released)";
 const NO_FENCE: &str = "WITH fence AS MATERIALIZED (SELECT 1 AS held)";
 
-/// Locks only rows that nobody holds, and only briefly.
+/// The function that moves the retention horizon. It locks only rows that no other session holds,
+/// and only briefly.
 const PRUNE: &str = "outbox_prune";
 
-/// ACCESS EXCLUSIVE on one segment that writers do not choose any more, waited for 25 ms at most.
+/// The function that empties a segment that writers no longer use. It waits at most 25 ms for an
+/// ACCESS EXCLUSIVE lock on that segment.
 const EMPTY: &str = "outbox_empty";
 
-/// Takes no lock.
+/// The function that counts what could be pruned. It takes no lock.
 const PRUNABLE: &str = "outbox_prunable";
 
-/// So often is a segment tried that somebody is reading: a page takes a few milliseconds, and one
-/// that is read for longer is tried again when pruning is due next.
+/// How often emptying a segment is tried while another session uses it. Reading a page takes a few
+/// milliseconds. A segment that stays in use is left for the next pruning.
 const ATTEMPTS: u32 = 3;
 const BETWEEN_ATTEMPTS: Duration = Duration::from_millis(50);
 
@@ -45,9 +46,9 @@ fn to_horizon(stamp: i64, seq: i64) -> Option<Position> {
 }
 
 impl PostgresStore {
-    /// Calls one of the outbox's functions in a transaction of its own; `Fenced` when the lease is
-    /// not the newest. The number 1 that each argument is multiplied by comes from the fence: no
-    /// plan can make the call before it, or without it.
+    /// Calls one of the outbox's functions in a transaction of its own. Fails with `Fenced` if the
+    /// lease is not the newest. Each argument is multiplied by `fence.held`, which is 1, so that no
+    /// query plan can call the function without checking the lease first.
     async fn call(
         &self,
         action: &'static str,
@@ -73,7 +74,7 @@ impl PostgresStore {
         }
     }
 
-    /// Empties one segment, unless somebody stays at work in it.
+    /// Empties one segment and returns its number of events, or 0 if other sessions keep using it.
     async fn empty_segment(&self, lease: Option<&HeldLease>, segment: i32) -> Result<u64> {
         for attempt in 0..ATTEMPTS {
             if attempt > 0 {
@@ -91,17 +92,18 @@ impl PostgresStore {
     }
 }
 
-/// Pruning here means: the horizon moves to the newest tick that every consumer has passed and that
-/// is older than `keep`, and whole segments below it are emptied. A segment is closed once its
-/// oldest event has an eighth of `keep`, so events lie in the table for up to that much longer than
-/// they can be read.
+/// Pruning moves the horizon to the newest tick that every consumer has passed and that is older
+/// than `keep`. It then empties whole segments below the horizon. A segment takes no more events
+/// once its oldest is an eighth of `keep` old, so events stay in the table up to that much longer
+/// than they can be read.
 ///
-/// `batch` bounds what is deleted row by row in one transaction (ticks, ids that callers gave,
-/// documents); a segment is emptied as a whole, one a call: its files are freed when that commits,
-/// at up to 0.3 s of a processor for each gigabyte, and the caller can pause in between.
-/// `Pruned::events` is exact for a segment of up to 100,000 events and an estimate from the
-/// planner's statistics above. `more` does not speak of a segment that somebody is reading, or that
-/// a writer has open: it is tried again when pruning is due next, and never waited for.
+/// `batch` limits the rows that one transaction deletes singly: ticks, ids that callers chose, and
+/// documents. Each call empties at most one segment, so that the caller can pause in between:
+/// freeing a segment's files takes up to 0.3 s of CPU time per gigabyte.
+///
+/// `Pruned::events` is exact for a segment of up to 100,000 events, and otherwise an estimate from
+/// the planner's statistics. `more` ignores a segment that a reader or writer is using. Such a
+/// segment is not waited for, but tried again at the next pruning.
 #[async_trait]
 impl Retention for PostgresStore {
     async fn prune(&self, lease: Option<&HeldLease>, policy: &RetentionPolicy) -> Result<Pruned> {
@@ -119,7 +121,7 @@ impl Retention for PostgresStore {
         let most = i32::try_from(policy.batch.max(1)).unwrap_or(i32::MAX);
         let params: [Param<'_>; 2] = [(&keep_ms, Type::INT8), (&most, Type::INT4)];
         let row = self.call("move the retention horizon", lease, PRUNE, &params).await?;
-        // What was read below the horizon must not be handed out any more.
+        // Cached records may now be below the horizon, and must not be returned any more.
         self.inner.chunks.clear();
         let Some(row) = row else { return Ok(pruned) };
         pruned.horizon = to_horizon(row.cell(0)?, row.cell(1)?);
@@ -136,7 +138,8 @@ impl Retention for PostgresStore {
             }
         }
         if !pruned.more {
-            // Last, so that a failure keeps no segment full; after the calls that check the lease.
+            // Documents come last: a failure here must not keep a segment full, and the calls above
+            // have checked the lease.
             let batch = policy.batch.max(1);
             let removed = documents::remove_expired(self, batch).await?;
             pruned.more = removed >= u64::from(batch);

@@ -11,8 +11,8 @@ use crate::names::Names;
 /// The version that an upgrade gives to the schema and to each of its outboxes.
 pub(crate) const VERSION: i32 = 21;
 
-/// An upgrade from an older version commits this one first. The next version revokes rights that
-/// the replaced functions needed, so their running calls must get the time to finish.
+/// An upgrade from an older version first commits this version. The next version revokes privileges
+/// that the old functions need, so calls of those functions must finish in between.
 pub(crate) const BEFORE_REVOKE: i32 = 13;
 
 /// The version of the tables that this program writes and reads, for `status`.
@@ -21,11 +21,13 @@ pub const SCHEMA_VERSION: i64 = VERSION as i64;
 const CURSOR_TABLE: &str = include_str!("../migrations/0021_inbox_cursor.sql");
 const INBOX_ROUTINES: &str = include_str!("../routines/inbox.sql");
 
-/// Is true until the inbox is complete. `init --sql --inbox` makes it before all other tables.
+/// A SQL condition that is true until the inbox's tables exist. The script of `init --sql --inbox`
+/// may create them before any other table.
 pub(crate) const IS_INBOX_DUE: &str =
     "to_regclass({schema_ident_text} || '.inbox_cursor_of_a_consumer') IS NULL";
 
-/// What all outboxes of a schema share. Each file runs when an upgrade passes its version.
+/// The migrations of the tables that all outboxes of a schema share. Each file runs when an upgrade
+/// passes its version.
 const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (1, SHARED_TABLES),
     (2, include_str!("../migrations/0002_feed_row.sql")),
@@ -113,19 +115,22 @@ const OUTBOX_ROUTINES: &[&str] = &[
     include_str!("../routines/retention.sql"),
 ];
 
-/// Begins every upgrade, and waits for another one of the same schema.
+/// Begins every upgrade. It waits for a concurrent upgrade of the same schema.
 pub(crate) const BEGIN: &str = concat!(
     include_str!("../migrations/begin.sql"),
     include_str!("../migrations/check_owners.sql")
 );
 
-/// Begins a script that was made without the database.
+/// Refuses a schema that has substitute names. It begins each printed script, because such a script
+/// is made without connecting and uses the usual names.
 pub(crate) const CHECK_SUBSTITUTES: &str = include_str!("../migrations/check_substitutes.sql");
 
-/// Runs before the versions are read. [`BEGIN`] repeats it for objects that came meanwhile.
+/// Refuses a schema whose objects belong to an untrusted role. It runs before the versions are
+/// read, and [`BEGIN`] repeats it for objects that were created meanwhile.
 pub(crate) const CHECK_OWNERS: &str = include_str!("../migrations/check_owners.sql");
 
-/// Comes before [`FINISH`] if the schema had an older version.
+/// Refuses an upgrade if one of its new functions could receive the application's calls. It runs
+/// before [`FINISH`].
 pub(crate) const CHECK_OVERLOADS: &str = include_str!("../migrations/check_overloads.sql");
 
 /// Ends every upgrade.

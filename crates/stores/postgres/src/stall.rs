@@ -1,7 +1,5 @@
-//! Notices that ticks do not come, and finds the session that prevents them.
+//! Detects that no tick can be created, and finds the session that prevents it.
 //!
-//! What lives here: the timer that all readers of a process share. What does not: making ticks
-//! (`head.rs`), and readiness, which the relay derives from failed reads.
 //! Invariant: a stall is reported only while the same tick stays the newest one.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,10 +11,12 @@ use tokio::time::Instant;
 
 use crate::names::Names;
 
-/// How long ticks may be prevented before reads fail. The server ends an idle holder after 5 s.
+/// How long ticks may be blocked before reads fail. The server ends an idle session that holds the
+/// tick lock after 5 s.
 const REPORT_AFTER: Duration = Duration::from_secs(10);
 
-/// A session that only waits for the lock keeps others out, too. Always one row; takes no lock.
+/// Describes the session that holds the tick lock, or else one that waits for it, which also blocks
+/// others. Always returns one row, and takes no lock.
 const TICK_LOCK_HOLDER: &str = "SELECT 'the tick lock is blocked by ' || coalesce((
     SELECT {schema}.describe_holder(l.pid)
     FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
@@ -24,7 +24,7 @@ const TICK_LOCK_HOLDER: &str = "SELECT 'the tick lock is blocked by ' || coalesc
         AND l.mode NOT IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock')
     ORDER BY l.granted DESC LIMIT 1), 'another session; look for it in pg_locks')";
 
-/// The oldest open writer, if committed rows wait for it. Takes no lock that a writer would meet.
+/// Describes the oldest open writer, if committed rows wait for it. Blocks no writer.
 const OPEN_WRITER: &str = "SELECT 'events wait for the open transaction of '
         || {schema}.describe_holder(l.pid)
     FROM unnest({schema}.{outbox_drawing}()) AS d (id)

@@ -14,12 +14,13 @@ use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
 
-/// A standby reports every ten seconds, unless its `wal_receiver_status_interval` says otherwise.
+/// How long to wait for the standbys' next reports. By default (`wal_receiver_status_interval`), a
+/// standby reports every ten seconds.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(12);
 const POLL: Duration = Duration::from_millis(100);
 
-/// The connected standbys, each with the oldest transaction that its queries need, if it tells.
-/// Every role may see these columns.
+/// Lists the connected standbys. `oldest` is the oldest transaction that a standby's queries need,
+/// or NULL without `hot_standby_feedback`. Every role may see these columns.
 const STANDBYS: &str = "WITH standby AS (
         SELECT r.application_name AS name, coalesce(r.backend_xmin, s.xmin) AS oldest
         FROM pg_stat_replication AS r JOIN pg_stat_activity AS a USING (pid)
@@ -27,20 +28,23 @@ const STANDBYS: &str = "WITH standby AS (
         WHERE a.datid IS NULL)";
 
 impl PostgresStore {
-    /// A service may withhold the function behind `pg_stat_replication`. Retention must still work.
+    /// Returns whether the role may read `pg_stat_replication`. A hosted service may forbid that,
+    /// and retention must then work without it.
     async fn can_see_standbys(&self) -> Result<bool> {
         let sql =
             "SELECT has_function_privilege('pg_catalog.pg_stat_get_wal_senders()', 'EXECUTE')";
         only_row(&self.query("check the right to list standbys", sql, &[]).await?)?.cell(0)
     }
 
-    /// Returns whether no standby has a query that began before this call.
+    /// Waits until no standby has a query that began before this call. Returns `false` on a
+    /// timeout.
     pub(crate) async fn wait_for_standbys(&self) -> Result<bool> {
         if !self.can_see_standbys().await? {
             return Ok(true);
         }
         let action = "look for queries on standbys";
-        // A standby's report passes this id only when all queries from before have ended.
+        // Draw a new transaction id. A standby reports a later one only after all its older queries
+        // have ended.
         let sql = format!(
             "{STANDBYS} SELECT pg_current_xact_id()::xid::text FROM standby
             WHERE oldest IS NOT NULL"
@@ -67,7 +71,7 @@ impl PostgresStore {
         }
     }
 
-    /// Names the standbys whose queries the primary cannot know of.
+    /// Returns a notice for each standby that does not report its queries to the primary.
     #[cfg(feature = "kind")]
     pub(crate) async fn list_silent_standbys(&self) -> Result<Vec<postrider_core::Notice>> {
         if !self.can_see_standbys().await? {

@@ -1,7 +1,5 @@
 //! The store and the state that its clones share.
 //!
-//! What lives here: the type. What does not: opening it (`lib.rs`), and each trait implementation,
-//! which has a file of its own.
 //! Invariant: all clones use the same connections and the same cache of the feed.
 
 use std::sync::Arc;
@@ -21,10 +19,10 @@ pub(crate) struct Inner {
     pub(crate) connections: Arc<Connections>,
     pub(crate) names: Names,
     pub(crate) identity: String,
-    /// Whether opening it upgraded the schema from version 12.
+    /// Whether opening the store upgraded the schema from version 12.
     pub(crate) upgraded_version_12: bool,
     pub(crate) is_adopted: bool,
-    /// What opening it upgraded and repaired.
+    /// A sentence for each upgrade and repair that opening the store made.
     pub(crate) changes: Vec<String>,
     pub(crate) chunks: chunks::ChunkCache,
     pub(crate) head: head::FeedHead,

@@ -16,21 +16,22 @@ use tokio_postgres::types::Type;
 
 use crate::error::failed;
 
-/// It is short enough to follow the longest name of an outbox's table.
+/// Marks a substitute name. It is short enough to fit after the longest name of an outbox's table.
 pub(crate) const SUFFIX: &str = "$pr";
 
 /// The shared tables that schema version 20 added.
 const TABLES: &str =
     "allowance change_setup id_mark key_digest key_lock log_origin rewind sink_rate";
 
-/// The table that schema version 21 added, or the script for the inbox alone.
+/// The table that schema version 21 added. The script of `init --sql --inbox` also creates it.
 const CURSOR_TABLE: &str = "inbox_cursor";
 
-/// What follows an outbox's name in the relations that were added after schema version 19.
+/// The name endings of an outbox's relations that were added after schema version 19.
 const OUTBOX_TABLES: &str = "_later _later_by_id _later_by_time _later_lock _later_seq";
 
-/// The shared functions that were added after schema version 19. It leaves out those that programs
-/// call without reading the catalogue first; `migrations/check_overloads.sql` guards these.
+/// The shared functions that were added after schema version 19 and can get a substitute name.
+/// Functions that programs call without reading the catalogue first must keep their names, so they
+/// are not listed; `migrations/check_overloads.sql` guards those.
 const FUNCTIONS: &str = "\
     allow append_at append_changes_in_session append_json append_json_at appended apply_rewinds \
     begin_id_epoch can_prune cancel check_event_ids check_mapped_columns check_view_exists \
@@ -62,14 +63,15 @@ pub(crate) const LIST: &str = "SELECT DISTINCT left(o.name, -3) FROM (
             AND d.refobjid = (SELECT to_regnamespace(quote_ident($1)))) AS o (name)
     WHERE right(o.name, 3) = '$pr'";
 
-/// Which of the names `$2` a relation or a type of the schema `$1` has.
+/// Returns those of the names `$2` that a relation or a type in the schema `$1` already has.
 const TAKEN_TABLES: &str = "SELECT o.name FROM (
         SELECT relname::text, relnamespace FROM pg_class
         UNION ALL SELECT typname::text, typnamespace FROM pg_type) AS o (name, home)
     WHERE o.home = to_regnamespace(quote_ident($1)) AND o.name = ANY ($2)";
 
-/// Which of the names `$2` a function of the schema `$1` has. With `$3`, the functions of every
-/// schema count, except other installations of ours: any of them may share a `search_path` with it.
+/// Returns those of the names `$2` that a function in the schema `$1` already has. If `$3` is true,
+/// it searches all schemas except other Postrider installations, because any schema may share a
+/// `search_path` with `$1`.
 const TAKEN_FUNCTIONS: &str = "SELECT p.proname::text FROM pg_proc AS p
     WHERE p.proname = ANY ($2::name[]) AND (p.pronamespace = to_regnamespace(quote_ident($1))
         OR $3 AND p.pronamespace NOT IN (
@@ -89,7 +91,7 @@ async fn list_names(
 }
 
 impl Substitutes {
-    /// Reads those that the schema has.
+    /// Reads the usual names of the objects that already have a substitute in `schema`.
     pub(crate) async fn read(tx: &Transaction<'_>, schema: &str) -> Result<Self> {
         list_names(tx, LIST, &[(&schema, Type::TEXT)]).await.map(Self)
     }
@@ -112,8 +114,8 @@ impl Substitutes {
         self.add_tables(tx, schema, vec![CURSOR_TABLE.to_owned()]).await
     }
 
-    /// Adds the functions whose names are taken. `list_own` is the query for the names of ours,
-    /// if there are any.
+    /// Adds the functions whose names are taken. `list_own` is the query that lists Postrider's
+    /// existing functions; it is `None` for a new schema.
     pub(crate) async fn add_functions(
         &mut self,
         tx: &Transaction<'_>,
@@ -154,7 +156,7 @@ impl Substitutes {
         Ok(())
     }
 
-    /// Returns the name of the object of an outbox that usually has this ending.
+    /// Returns the outbox's name followed by `ending`, and by [`SUFFIX`] if that name is taken.
     pub(crate) fn name_part(&self, outbox: &str, ending: &str) -> String {
         let usual = format!("{outbox}{ending}");
         let is_taken = self.0.contains(&usual) && OUTBOX_TABLES.split(' ').any(|one| one == ending);

@@ -20,7 +20,7 @@ pub use crate::names::Names;
 pub use crate::remove::Removal;
 use crate::{PostgresConfig, PostgresStore, codes};
 
-/// Tables in which a relay keeps what it knows, and this role may not.
+/// Lists the relay's tables that the connected role may not fully read and write.
 const DENIED_TABLES: &str = "SELECT string_agg(c.relname::text, ', ' ORDER BY c.relname),
         current_user::text
     FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
@@ -53,7 +53,7 @@ impl Database {
         self.0.query(action, sql, params).await
     }
 
-    /// Does the same for a statement that reads the outbox's rows.
+    /// Runs a statement that reads the outbox's rows, which may be those of an adopted table.
     pub async fn query_events(
         &self,
         action: &'static str,
@@ -63,8 +63,8 @@ impl Database {
         self.0.query_events(action, sql, params).await
     }
 
-    /// Does the same under a lease, with `params` from `$5` on. `Fenced` if the lease is no longer
-    /// held, or another copy of the database granted it.
+    /// Runs a statement under a lease, with `params` from `$5` on. Fails with `Fenced` if the lease
+    /// is no longer held, or another copy of the database granted it.
     pub async fn query_under(
         &self,
         action: &'static str,
@@ -85,7 +85,8 @@ impl Database {
         self.0.inner.changes.clone()
     }
 
-    /// Returns what needs a statement now, if opening this store upgraded version 12.
+    /// Returns the statements that an operator must run, if opening this store upgraded schema
+    /// version 12.
     pub async fn upgrade_notes(&self) -> Result<Vec<Notice>> {
         if !self.0.inner.upgraded_version_12 {
             return Ok(Vec::new());
@@ -117,9 +118,10 @@ pub async fn check_relay_rights(connections: &Connections, names: &Names) -> Res
     let row = only_row(&rows)?;
     let Some(tables) = row.cell::<Option<&str>>(0)? else { return Ok(()) };
     let grant = names.fill("{schema}.grant_relay");
-    Err(Error::permanent(format!(
-        "the role may not read and write {tables}; as the outbox's owner run SELECT {grant}({})",
-        quote_literal(row.cell(1)?)
-    ))
-    .with_code(codes::POSTGRES_RIGHTS))
+    Err(Error::permanent(format!("the role may not read and write {tables}"))
+        .with_remedy(format!(
+            "as the outbox's owner run SELECT {grant}({})",
+            quote_literal(row.cell(1)?)
+        ))
+        .with_code(codes::POSTGRES_RIGHTS))
 }

@@ -1,8 +1,6 @@
-//! One statement, or one transaction, on the store's connections.
+//! Runs one statement, or one transaction, on the store's connections.
 //!
-//! What lives here: filling a statement's names in, and a transaction whose work has an error of
-//! its own. What does not: connections and their bounds.
-//! Invariant: work that failed has left nothing.
+//! Invariant: a transaction whose work fails is rolled back.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -17,7 +15,7 @@ use crate::PostgresStore;
 use crate::leases::{bind_lease, check_fence};
 
 impl PostgresStore {
-    /// One statement in a transaction of its own.
+    /// Fills in the names of one statement, and runs it in a transaction of its own.
     pub(crate) async fn query(
         &self,
         action: &'static str,
@@ -28,7 +26,7 @@ impl PostgresStore {
         inner.connections.query(action, &inner.names.fill(sql), params).await
     }
 
-    /// [`Self::query`] on rows that the application's policies filter.
+    /// Like [`Self::query`], but the application's row security policies may filter the rows.
     pub(crate) async fn query_with_policies(
         &self,
         action: &'static str,
@@ -39,8 +37,9 @@ impl PostgresStore {
         inner.connections.query_with_policies(action, &inner.names.fill(sql), params).await
     }
 
-    /// [`Self::query`] for a statement with a fence; `params` begin at `$5`. `Fenced` also when
-    /// another copy of the database answers than the one that granted the lease.
+    /// Like [`Self::query`], for a statement that begins with `fence!`; `params` start at `$5`.
+    /// Fails with `Fenced` if the lease is no longer held, or another copy of the database granted
+    /// it.
     pub(crate) async fn query_under(
         &self,
         action: &'static str,
@@ -56,9 +55,11 @@ impl PostgresStore {
         check_fence(&rows, lease).map(|()| rows)
     }
 
-    /// Runs `work` in one transaction on a connection of the store's own, commits it when `work`
-    /// succeeds and wakes this process's readers: the place for a business row and its event. The
-    /// store's `statement_timeout` bounds it as a whole. `work` has the role's usual `search_path`.
+    /// Runs `work` in one transaction on one of the store's connections. If `work` succeeds,
+    /// commits and wakes this process's readers. Use it to save a business row with its event.
+    ///
+    /// The store's `statement_timeout` limits the whole transaction. `work` has the role's usual
+    /// `search_path`.
     ///
     /// ```no_run
     /// # use postrider_core::{NewEvent, Result};
@@ -79,8 +80,8 @@ impl PostgresStore {
     /// ```
     ///
     /// # Errors
-    /// Those of `work`, after which nothing is left, and the store's own. When the connection is
-    /// lost during the commit, whether it was committed is unknown.
+    /// Those of `work`, after which the transaction is rolled back, and the store's own. If the
+    /// connection is lost during the commit, the outcome is unknown.
     ///
     /// # Cancellation
     /// A dropped call rolls back, unless the commit was sent.
@@ -100,7 +101,8 @@ impl PostgresStore {
         E: From<Error> + Send + 'static,
         F: for<'a> FnOnce(&'a Transaction<'_>) -> BoxFuture<'a, Result<T, E>> + Send + 'static,
     {
-        // The pool's errors are core's; the work's own goes around it.
+        // The pool can only return an `Error`, so the error of `work` is passed back through this
+        // cell.
         let failure: Arc<Mutex<Option<E>>> = Arc::default();
         let failure_here = Arc::clone(&failure);
         let done = self.inner.connections.transaction_with("run a transaction", path, move |tx| {

@@ -1,8 +1,8 @@
-//! Measures this store by itself: the cost of an event beside its business row, the cost of a
-//! row read from the feed, and that of waiting. Prints one line for each figure.
+//! Measures this store without a relay: the cost of an event beside its business row, of a row read
+//! from the feed, and of waiting. Prints one line for each figure.
 //!
-//! `cargo run --release -p postrider-store-sqlite --example measure [folder]`; the folder should
-//! be on a real disk. What it does not measure: a relay.
+//! Run `cargo run --release -p postrider-store-sqlite --example measure [folder]`, with a folder on
+//! a real disk.
 
 use std::time::{Duration, Instant};
 
@@ -30,7 +30,7 @@ fn event(number: usize) -> NewEvent {
     .expect("within the limits")
 }
 
-/// Transactions of one business row, with or without its event; the time for all of them.
+/// Times [`TRANSACTIONS`] transactions that each write one business row, with or without an event.
 fn write(
     connection: &mut Connection,
     with_event: bool,

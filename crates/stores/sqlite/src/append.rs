@@ -1,9 +1,7 @@
-//! Appending events inside the caller's own transaction.
+//! Appends events inside the caller's own transaction, with `rusqlite` or `sqlx`.
 //!
-//! What lives here: `append` for `rusqlite` and, with the feature, for `sqlx`. What does not:
-//! reading, and waking readers (`SqliteStore::ring`).
-//! Invariant: the first statement is a write, so that it takes SQLite's one write lock before
-//! `seq` and `at_ms` are chosen: the order of writing is the order of the feed.
+//! Invariant: the first statement is a write, so it takes SQLite's only write lock before `seq` and
+//! `at_ms` are chosen. The order of writing is therefore the order of the feed.
 
 use postrider_core::store::{check_append_count, encode_headers, to_i64};
 use postrider_core::{Error, EventId, NewEvent, OnDuplicate, Result, key_hash};
@@ -13,17 +11,17 @@ use uuid::Uuid;
 use crate::error::{is_duplicate, is_unseeded, map_error, sqlite_error};
 use crate::seed::SEED;
 
-/// Takes the write lock if it is not held, then chooses: `seq` is one above the largest (the
-/// largest row is never deleted), `at_ms` never falls behind the last one, and the partition is
-/// of the generation that is current under this lock.
+/// Inserts an event under the write lock. Its `seq` is one above the largest, whose row is never
+/// deleted. Its `at_ms` is never below the previous event's, and its partition belongs to the
+/// current generation.
 pub(crate) const APPEND: &str = "INSERT INTO main.postrider_outbox
         (partition, id, key, topic, type, content_type, headers, payload, at_ms)
     VALUES ((SELECT first_partition + ?1 % partition_count FROM main.postrider_state),
         ?2, ?3, ?4, ?5, ?6, ?7, ?8,
         max(?9, ifnull((SELECT at_ms FROM main.postrider_outbox ORDER BY seq DESC LIMIT 1), 0)))";
 
-/// Takes the write lock, and the parameters of [`APPEND`] with the event's own time as the last.
-/// Inserts nothing if the outbox has the id.
+/// Inserts an event for later under the write lock, unless the outbox has its id. It takes the
+/// parameters of [`APPEND`], with the due time as the last.
 const APPEND_LATER: &str = "INSERT INTO main.postrider_later
         (id, key, topic, type, content_type, headers, payload, not_before_ms)
     SELECT ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9
@@ -48,7 +46,7 @@ pub(crate) fn append_at(
         ));
     }
     if events.len() < 2 {
-        // One statement is undone by SQLite itself when it fails.
+        // A single event needs no savepoint, because SQLite undoes a failed statement by itself.
         return insert_all(tx, events, on_duplicate, now_ms);
     }
     let action = "append events";
@@ -128,7 +126,7 @@ pub(crate) async fn append_sqlx(
     use crate::error::convert_sqlx_error;
     check_append_count(events)?;
     let action = "append events";
-    // A savepoint, so that a failure in the middle leaves nothing; undone when dropped.
+    // This is a savepoint that is rolled back when dropped, so a failure appends no event at all.
     let mut part = tx.begin().await.map_err(|error| convert_sqlx_error(action, error))?;
     let mut ids = Vec::with_capacity(events.len());
     for event in events {

@@ -1,9 +1,7 @@
-//! Checkpoints and the totals that prove that nothing was lost.
+//! Stores each consumer's checkpoints and totals, and counts its pending events.
 //!
-//! What lives here: the store's methods on `postrider_checkpoint`. What does not: dead letters,
-//! whose number is counted where they stand.
-//! Invariant: a checkpoint never moves back; it moves in the same IMMEDIATE transaction that has
-//! checked its lease; published + filtered + parked + dropped + pending = appended.
+//! Invariant: a checkpoint never moves back, and moves in the IMMEDIATE transaction that has
+//! checked its lease. Also, published + filtered + parked + dropped + pending = appended.
 
 use std::collections::BTreeMap;
 
@@ -56,8 +54,8 @@ fn find(tx: &Connection, consumer: &str, partition: &str) -> Result<Option<Check
     }))
 }
 
-/// The lease is checked and the checkpoint compared under the write lock, so that neither can
-/// change in between.
+/// Moves a checkpoint. The lease is checked and the checkpoint compared under the write lock, so
+/// neither can change in between.
 fn advance(
     tx: &Transaction<'_>,
     lease: &HeldLease,

@@ -1,9 +1,7 @@
-//! The store's two clocks: the wall clock, and a monotonic one.
+//! The store's wall clock and monotonic clock, and an offset by which tests move them.
 //!
-//! What lives here: reading both, and an offset by which tests move them. What does not: deciding
-//! what has expired. Invariant: leases use only `LeaseTime`, which on Linux counts since boot, goes
-//! on during suspend and is the same for all processes of the machine; a time of another boot has
-//! passed.
+//! Invariant: leases use only `LeaseTime`. On Linux it counts from boot, continues during suspend
+//! and is the same for all processes. A lease from an earlier boot has expired.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};

@@ -1,6 +1,5 @@
 //! How to open the store.
 //!
-//! What lives here: the options, their defaults and their checks. What does not: opening.
 //! Invariant: every default is safe; impossible values are refused before any file is touched.
 
 use std::path::PathBuf;

@@ -1,9 +1,8 @@
-//! The connections: one that writes, several that read.
+//! Opens one connection that writes and several that read, and runs work on them off the async
+//! runtime.
 //!
-//! What lives here: opening them with their settings, and running work on them off the async
-//! runtime. What does not: any SQL statement of the store.
-//! Invariant: work that was begun runs to its end in a transaction that is committed or rolled
-//! back, also when the future that asked for it is dropped.
+//! Invariant: once work has begun, it runs until its transaction commits or rolls back, even if the
+//! caller's future is dropped.
 
 use std::any::Any;
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
@@ -20,12 +19,12 @@ use crate::error::map_error;
 use crate::file_watch::FileWatch;
 use crate::replacement::{check_same_outbox, end_leases};
 
-/// Prepared statements kept per connection: all of this crate's, with room to spare.
+/// How many prepared statements each connection caches. This is more than the crate has.
 const STATEMENTS: usize = 128;
 
-/// A connection's page cache in KiB, negated as SQLite wants it: a quarter of SQLite's default.
-/// Readers go through the outbox once, and a cache for each of them would be the larger part of a
-/// small relay's memory; the operating system's own cache is shared.
+/// A connection's page cache: 512 KiB, a quarter of SQLite's default. A negative value means KiB.
+/// Readers pass through the outbox only once, and with the default their caches would be most of a
+/// small relay's memory. The operating system's cache is shared among them.
 const CACHE_SIZE: i64 = -512;
 
 /// Opens a connection with the store's settings.
@@ -57,7 +56,8 @@ pub(crate) fn connect_to_read(options: &SqliteConfig) -> Result<Connection> {
     Ok(connection)
 }
 
-/// Takes an empty database from mode 0644 to 0640. Its `-wal` and `-shm` files inherit that.
+/// Removes other users' access to an empty database file, usually from mode 0644 to 0640. Its
+/// `-wal` and `-shm` files inherit the mode.
 ///
 /// Creating the file ourselves is not safe: closing it would drop SQLite's locks in this process.
 fn hide_from_other_users(connection: &Connection) {
@@ -149,7 +149,8 @@ fn follow_file(writer: &mut Connection, options: &SqliteConfig, file: &FileWatch
         file.describe(problem).with_source(error)
     })?;
     file.accept_new_file()?;
-    // When SQLite closes a file that has moved, it leaves the log at that path alone.
+    // This closes the old file. SQLite notices that it has moved, and leaves the new `-wal` file
+    // alone.
     *writer = new;
     tracing::warn!(
         event = "sqlite_file_replaced", path = %file.path.display(),
@@ -161,7 +162,7 @@ fn follow_file(writer: &mut Connection, options: &SqliteConfig, file: &FileWatch
 
 fn open_replacement(former: &Connection, options: &SqliteConfig) -> Result<Connection> {
     let mut new = Connection::open(&options.path).map_err(map_error("open the database"))?;
-    // Before anything is written: the file may still be empty or half copied.
+    // Check before anything is written, because the new file may still be empty or half copied.
     check_same_outbox(former, &new)?;
     configure(&new, options)?;
     end_leases(former, &mut new).map_err(map_error("end the leases of the replaced file"))?;

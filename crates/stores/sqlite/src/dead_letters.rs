@@ -1,8 +1,6 @@
-//! Dead letters, each with its whole event, so that retention may forget the original.
+//! Stores dead letters, each with its whole event, so that retention may delete the original.
 //!
-//! What lives here: the store's methods on `postrider_dead_letter`. What does not: the decision to
-//! park.
-//! Invariant: numbers only grow, and within a key dead letters leave in the order of their numbers.
+//! Invariant: numbers only grow, and a key's dead letters leave in the order of their numbers.
 
 use async_trait::async_trait;
 use postrider_core::store::{RowDecoder, StateChange, encode_headers, to_i64};
@@ -71,7 +69,7 @@ fn build_clause(filter: &DeadLetterFilter) -> (String, Vec<String>) {
     let mut text = String::from("1 = 1");
     let mut values = Vec::new();
     if !filter.ids.is_empty() {
-        // One value however many numbers: SQLite limits how many a statement may have.
+        // The ids are passed as one JSON array, because SQLite limits the number of parameters.
         let numbers: Vec<i64> = filter.ids.iter().map(|id| to_i64(id.get())).collect();
         let numbers = serde_json::to_string(&numbers).expect("numbers always serialise");
         text.push_str(" AND d.number IN (SELECT value FROM json_each(?))");
@@ -99,7 +97,7 @@ fn build_page_clause(
     (format!("{clause} AND d.number > {after} ORDER BY d.number LIMIT {}", to_i64(limit)), values)
 }
 
-/// Runs in an IMMEDIATE transaction: what matched cannot change before it is moved.
+/// Changes the state of the matching dead letters, under the write lock, and returns how many.
 fn change_state(
     tx: &Transaction<'_>,
     filter: &DeadLetterFilter,
@@ -133,8 +131,9 @@ fn discard(tx: &Transaction<'_>, filter: &DeadLetterFilter, now_ms: i64) -> Resu
     Ok(dropped.len() as u64)
 }
 
-/// For each key, the dead letters before its first parked one, up to the checkpoint. Leaves out
-/// unreadable ones, and keys that have a dead letter up to number `?4`.
+/// Selects the dead letters that may be sent again: for each key, those before its first parked one
+/// and not beyond the checkpoint. Leaves out unreadable letters, and keys that have a letter up to
+/// number `?4`.
 const RELEASED: &str = "d.consumer = ?1 AND d.partition = ?2 AND d.state IN ('waiting', 'requeued')
         AND d.malformed IS NULL AND d.number > ?4
         AND d.position <= (SELECT c.position FROM main.postrider_checkpoint c
@@ -199,7 +198,7 @@ impl DeadLetters for SqliteStore {
             fence(tx, &lease)?;
             let consumer = consumer.as_str();
             let partition = lease.partition().as_str();
-            // From its first dead letter on, the consumer is known and pins retention.
+            // This creates the consumer's checkpoint row, which holds back retention.
             checkpoints::count(tx, consumer, partition, 0, 0, now_ms)?;
             let mut added = 0;
             for (at, letter) in letters.iter().enumerate() {
@@ -336,7 +335,7 @@ impl DeadLetters for SqliteStore {
             fence(tx, &lease)?;
             let number = to_i64(id.get());
             let partition = lease.partition().as_str();
-            // A person who gave it up meanwhile has the last word.
+            // If an operator has skipped the letter meanwhile, it stays skipped.
             let sql = "UPDATE main.postrider_dead_letter SET
                     state = CASE state WHEN 'skipped' THEN state ELSE ?3 END,
                     reason = ?4, attempts = min(attempts + ?5, 4294967295), updated_ms = ?6,

@@ -1,8 +1,7 @@
-//! Documents with ETags beside the outbox, and their events in the same transaction.
+//! Stores documents with ETags, in one transaction with their events.
 //!
-//! What lives here: the store's methods on `postrider_document`. What does not: entities.
-//! Invariant: a version is given once in the life of a database, so that no ETag ever returns, not
-//! even after a document was deleted and created again.
+//! Invariant: a database never reuses a version, so an ETag never returns, even for a document that
+//! is deleted and created again.
 
 use async_trait::async_trait;
 use postrider_core::store::{Pager, check_version, format_etag, to_timestamp};
@@ -18,7 +17,7 @@ use crate::error::map_error;
 use crate::statements::prepare;
 
 const COLUMNS: &str = "id, partition_key, type, data, ttl, deleted, version, written_ms, number";
-/// Not past its time to live at the moment `?1`.
+/// The SQL condition that a document has not expired at the time `?1`.
 const ALIVE: &str = "(ttl < 0 OR written_ms + ttl * 1000 > ?1)";
 
 fn from_row(row: &Row<'_>) -> rusqlite::Result<(Document, i64)> {
@@ -36,7 +35,7 @@ fn from_row(row: &Row<'_>) -> rusqlite::Result<(Document, i64)> {
     Ok((document, row.get(8)?))
 }
 
-/// Called by retention, under its write lock.
+/// Deletes up to `most` expired documents. Retention calls it under the write lock.
 pub(crate) fn remove_expired(tx: &Transaction<'_>, most: u32, now_ms: i64) -> Result<usize> {
     let sql = "DELETE FROM main.postrider_document WHERE number IN (
             SELECT number FROM main.postrider_document
@@ -54,7 +53,8 @@ fn read(tx: &Connection, partition_key: &str, id: &str, now_ms: i64) -> Result<O
         .map(|found| found.map(|(document, _)| document))
 }
 
-/// Returns a document's version and row number, under the write lock. Removes it if it has expired.
+/// Returns a document's version and row number, under the write lock. An expired document is
+/// deleted, and counts as missing.
 fn read_current_version(
     tx: &Transaction<'_>,
     partition_key: &str,
@@ -152,7 +152,8 @@ fn apply(
     Ok(SavedDocument { id: id.clone(), etag: format_etag(version) })
 }
 
-/// Both the documents' versions and the events' ids are checked under the one write lock.
+/// Writes a batch. The documents' versions and the events' ids are checked under the same write
+/// lock.
 fn commit(
     tx: &Transaction<'_>,
     batch: &DocumentBatch,

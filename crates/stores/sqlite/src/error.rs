@@ -1,7 +1,6 @@
-//! Maps SQLite's result codes to error kinds. No other file of this crate does.
+//! Maps SQLite's result codes to error kinds and remedies. No other file of this crate does.
 //!
-//! What lives here: the mapping, with a remedy for each row. What does not: what is refused before
-//! SQLite is asked. Invariant: matched by number, never by SQLite's text, but for a missing table,
+//! Invariant: errors are matched by number, not by SQLite's text. The exception is a missing table,
 //! which has no number of its own.
 
 use postrider_core::{Error, ErrorKind};
@@ -9,7 +8,8 @@ use rusqlite::ffi;
 
 use crate::codes;
 
-/// SQLite has no result code for a missing table.
+/// The start of SQLite's message for a missing table of Postrider's. There is no result code for
+/// it.
 const NO_OWN_TABLE: &str = "no such table: main.postrider_";
 
 /// Returns the error kind and the remedy for an extended result code.
@@ -26,7 +26,7 @@ fn classify(code: i32, message: &str) -> (ErrorKind, &'static str) {
         "the disk is full or the database has reached its size limit, so nothing was saved; free \
          some space",
     );
-    // The file of shared memory beside the database could not grow.
+    // The `-shm` file beside the database could not grow.
     if code == ffi::SQLITE_IOERR_SHMSIZE {
         return full;
     }
@@ -82,18 +82,17 @@ fn compose(action: &str, code: i32, message: &str) -> Error {
     })
 }
 
-/// Turns SQLite's error into an [`Error`]; `place` is a verb and an object.
+/// Converts SQLite's error into an [`Error`] of the right kind. `action` says what failed, such as
+/// "insert the order".
 pub fn sqlite_error(action: &str, error: rusqlite::Error) -> Error {
     let code = match &error {
         rusqlite::Error::SqliteFailure(cause, _)
         | rusqlite::Error::SqlInputError { error: cause, .. } => cause.extended_code,
-        // All others of the driver's say that a value could not be read as what it should be.
+        // The driver's other errors mean that a value could not be converted to the expected type.
         _ => {
-            let context = format!(
-                "{action}: a stored value has an unexpected format; check whether another \
-                     program writes to Postrider's tables"
-            );
-            return Error::corrupt(context).with_source(error);
+            return Error::corrupt(format!("{action}: a stored value has an unexpected format"))
+                .with_remedy("check whether another program writes to Postrider's tables")
+                .with_source(error);
         }
     };
     compose(action, code, &error.to_string()).with_source(error)
@@ -137,8 +136,8 @@ pub(crate) fn convert_sqlx_error(action: &str, error: sqlx::Error) -> Error {
 mod tests {
     use super::*;
 
-    /// Rows that no test can bring about on a healthy disk; the others are met for real in
-    /// `tests/it/errors.rs`.
+    /// No test can cause these codes on a healthy disk. `tests/it/errors.rs` causes the other codes
+    /// with real files.
     #[test]
     fn rare_codes_have_their_reactions() {
         for (code, kind, says) in [

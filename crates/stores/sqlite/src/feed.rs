@@ -1,9 +1,7 @@
-//! The feed: the outbox's read side.
+//! Reads each partition's pages from the outbox.
 //!
-//! What lives here: `Feed` for the store. What does not: the check of positions
-//! (`positions.rs`) and waiting (`wakeup.rs`).
-//! Invariant: a page is read from one snapshot, together with the head and the horizon that judge
-//! it, and rows are written in `seq` order only, so nothing can appear behind the reader.
+//! Invariant: a page, the head and the horizon are read from one snapshot. Rows are written only in
+//! `seq` order, so no row can appear behind a reader.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -23,11 +21,12 @@ use crate::positions::{self, IF_EMPTIED};
 use crate::row::RowCells;
 use crate::row_position::{RowPosition, read_head};
 
-/// Takes no lock that a writer would meet: a snapshot of the write-ahead log.
+/// Expands to the statement that reads a page. It reads a snapshot, and blocks no writer.
 ///
-/// `octet_length` does not load a value, so one over its limit (?4, ?5) never enters memory.
-/// `substr` would load it, which is why such a payload is parked without its head.
-/// With a bare parameter as its limit, SQLite would compile the statement again for each page.
+/// `octet_length` does not load a value, so a payload over ?4 bytes or headers over ?5 bytes never
+/// enter memory. `substr` would load the whole value, so an oversized payload is parked without
+/// even its first bytes. Without the `+` in `LIMIT +?3`, SQLite would compile the statement again
+/// for each page.
 macro_rules! select_page {
     ($partition:literal) => {
         concat!(
@@ -48,7 +47,8 @@ const READ_WHOLE: &str = select_page!("?1 < 0");
 /// The name under which all partitions are read as one.
 const WHOLE: &str = "*";
 
-/// Returns the partition of that name. [`WHOLE`] is complete only above the highest horizon.
+/// Returns the partition of that name. [`WHOLE`] gets the highest horizon of all partitions,
+/// because some of its events below that position are pruned.
 fn find_partition(tx: &Connection, id: &PartitionId) -> Result<Partition> {
     if id.as_str() != WHOLE {
         return partitions::find(tx, id);

@@ -1,9 +1,7 @@
-//! Notices that the database's path no longer names the files that are open.
+//! Detects that the database's path no longer names the files that are open.
 //!
-//! What lives here: the files' identities, and when a new file may be opened. What does not:
-//! connections (`connections.rs`), and the new file's content (`replacement.rs`).
 //! Invariant: no file is opened here, because closing it would drop SQLite's locks. The writer
-//! keeps the known files open, so no other file can get their identities.
+//! keeps the known files open, so no other file can get their inodes.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,11 +11,13 @@ use std::time::{Duration, Instant};
 use postrider_core::{Error, Result};
 use rusqlite::Connection;
 
-/// Far below a lease's time to live, and rare enough to cost a busy writer nothing.
+/// How often the files are checked. This is far below a lease's time to live, and rare enough not
+/// to slow a busy writer.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// How long a new file is left alone, so that the script that put it there can finish.
 const SETTLE_FOR: Duration = Duration::from_secs(1);
-/// How long readers may still come with positions of the former file: several of their backoffs.
+/// How long after a replacement a reader may still pass a position of the former file. This covers
+/// several of its retries.
 const OLD_READERS_FOR: Duration = Duration::from_secs(30);
 
 /// A device and an inode.
@@ -29,7 +29,7 @@ fn identify(path: &Path) -> io::Result<FileId> {
     std::fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
-/// Other systems do not let anybody replace an open database.
+/// Always fails, which turns the watch off. On other systems, an open database can't be replaced.
 #[cfg(not(unix))]
 fn identify(_: &Path) -> io::Result<FileId> {
     Err(io::ErrorKind::Unsupported.into())
@@ -38,7 +38,7 @@ fn identify(_: &Path) -> io::Result<FileId> {
 #[derive(Clone, Copy)]
 struct Files {
     database: FileId,
-    /// `-wal` and `-shm`.
+    /// The `-wal` and `-shm` files, if they exist.
     logs: [Option<FileId>; 2],
 }
 
@@ -65,9 +65,9 @@ impl Files {
 
 #[derive(Default)]
 struct State {
-    /// `None` for a database that has no file.
+    /// The files that the writer has open; `None` for a database that has no file.
     open: Option<Files>,
-    /// Set while the last check found the open files.
+    /// The time of the last check, if it found that the path still names the open files.
     confirmed_at: Option<Instant>,
     /// The new file, and when it was first seen.
     candidate: Option<(FileId, Instant)>,
@@ -83,7 +83,8 @@ pub(crate) struct FileWatch {
 impl FileWatch {
     /// Watches the files of `writer`, which must have read from them.
     pub(crate) fn new(configured: &Path, writer: &Connection) -> Self {
-        // SQLite's own path has its links resolved, and would hide a link that is changed.
+        // Prefer the configured path. SQLite's own path has symbolic links resolved, so it would
+        // not show that a link was changed.
         let path = match std::path::absolute(configured) {
             Ok(path) if path.exists() => path,
             _ => PathBuf::from(writer.path().unwrap_or_default()),
@@ -96,7 +97,8 @@ impl FileWatch {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns when the writer last moved to a new file. Older connections are of no use.
+    /// Returns when the writer last moved to a new file. Connections from before then read the old
+    /// file.
     pub(crate) fn get_replaced_at(&self) -> Option<Instant> {
         self.lock().replaced_at
     }
@@ -106,7 +108,7 @@ impl FileWatch {
         self.get_replaced_at().is_some_and(|at| at.elapsed() < OLD_READERS_FOR)
     }
 
-    /// Returns whether the open files are in place, or were a moment ago.
+    /// Returns whether the path still names the open files. The answer may be [`CHECK_EVERY`] old.
     pub(crate) fn is_unchanged(&self) -> bool {
         let confirmed_at = self.lock().confirmed_at;
         confirmed_at.is_some_and(|at| at.elapsed() < CHECK_EVERY)

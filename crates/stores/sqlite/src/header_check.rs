@@ -1,7 +1,7 @@
-//! Keeps one check of version 1 out of the outbox's definition.
+//! Removes the first migration's CHECK constraint on `headers` from the outbox's definition.
 //!
-//! With `trusted_schema = OFF`, SQLite 3.38 to 3.41 refuses a whole file in which a table's check
-//! calls a JSON function. A trigger does the same check, and concerns only those who append.
+//! With `trusted_schema = OFF`, SQLite 3.38 to 3.41 refuses a whole file in which a constraint
+//! calls a JSON function. A trigger makes the same check, and affects only connections that append.
 
 use postrider_core::Result;
 use rusqlite::{Connection, Transaction};
@@ -11,7 +11,7 @@ use crate::error::map_error;
 const ACTION: &str = "remove a check from the outbox's definition";
 const CHECK: &str = "    CHECK (headers IS NULL OR json_type(headers) = 'object')";
 
-/// Returns a migration as a new database gets it.
+/// Returns a migration without the constraint, so that a new database never gets it.
 pub(crate) fn leave_out(migration: &str) -> String {
     migration.replace(CHECK, "")
 }

@@ -1,6 +1,5 @@
 //! The history of operators' actions.
 //!
-//! What lives here: the store's methods on `postrider_history`. What does not: what an entry means.
 //! Invariant: a number is written once; the primary key decides between two writers.
 
 use async_trait::async_trait;

@@ -1,7 +1,5 @@
 //! The inbox: an event's effect exactly once, however often it is delivered.
 //!
-//! What lives here: "seen before?" inside the handler's own transaction, and its expiry. What does
-//! not: receiving messages.
 //! Invariant: an id is forgotten only when the broker can no longer deliver it again.
 
 use postrider_core::{ConsumerName, Error, EventId, Handled, InboxOptions, Result, Timestamp};
@@ -12,7 +10,8 @@ use crate::clock::to_ms;
 use crate::positions::timestamp_to_ms;
 use crate::statements::prepare;
 
-/// Takes the write lock, so that of two deliveries at once one waits and then sees the other's.
+/// Records an event's id, unless it is there. It takes the write lock, so the second of two
+/// concurrent deliveries waits and then finds the id.
 const FIRST_TIME: &str =
     "INSERT INTO main.postrider_inbox (consumer, id, seen_ms) VALUES (?1, ?2, ?3)
     ON CONFLICT (consumer, id) DO NOTHING";

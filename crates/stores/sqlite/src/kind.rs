@@ -1,4 +1,4 @@
-//! `kind = "sqlite"`.
+//! The source kind `sqlite`.
 //!
 //! Invariant: only `init` creates a missing database.
 
@@ -30,15 +30,15 @@ fn read_config(section: &Section) -> Result<SqliteConfig> {
     let config = SqliteConfig::read(section);
     let url = config.path.to_string_lossy();
     // Another database's URL may hold a password, so no error repeats it.
+    let refuse = |problem: &'static str| Error::permanent(problem).with_key("url");
     if url.contains("://") && !url.starts_with("sqlite://") {
-        return Err(Error::permanent(
-            "url: is not a SQLite address; use a path or sqlite:PATH; for another database, set \
-             `kind` in the configuration file",
+        return Err(refuse("url: is not a SQLite address").with_remedy(
+            "use a path or sqlite:PATH; for another database, set `kind` in the configuration file",
         ));
     }
     if url.ends_with(":memory:") {
-        let text = "url: other processes cannot read an in-memory database; use a file";
-        return Err(Error::permanent(text));
+        let error = refuse("url: other processes cannot read an in-memory database");
+        return Err(error.with_remedy("use a file"));
     }
     let path = url.strip_prefix("sqlite://").or(url.strip_prefix("sqlite:")).unwrap_or(&url);
     let path = if is_uri(path) { PathBuf::from(path) } else { section.folder.join(path) };
@@ -75,7 +75,8 @@ impl SourceAdapter for SqliteKind {
 
     fn list_weak_settings(&self, section: &Section) -> Vec<Notice> {
         let Ok(config) = read_config(section) else { return Vec::new() };
-        // The newest events are in the write-ahead log, which keeps its mode while it is open.
+        // Check the `-wal` file too: it has the newest events, and keeps its old mode while it is
+        // open.
         let mut log = config.path.clone().into_os_string();
         log.push("-wal");
         let files = [config.path, log.into()];
@@ -101,9 +102,9 @@ impl SourceAdapter for SqliteKind {
 
     fn locate(&self, section: &Section) -> Option<Location> {
         let path = read_config(section).ok()?.path;
-        // The log lies beside the file that a link leads to.
+        // Resolve symbolic links, because the `-wal` file lies beside a link's target.
         let path = path.canonicalize().or_else(|_| std::path::absolute(&path)).ok()?;
-        // Creating the file must not change its location.
+        // Resolve the folder too, so that a missing file has the same location once it is created.
         let folder = path.parent().and_then(|folder| folder.canonicalize().ok());
         let real = folder.zip(path.file_name()).map(|(folder, name)| folder.join(name));
         let path = real.unwrap_or(path);
@@ -116,7 +117,7 @@ impl SourceAdapter for SqliteKind {
     }
 
     fn count_connections(&self, section: &Section, _sinks: usize) -> usize {
-        // One more writes, and one polls for commits.
+        // Besides the readers, one connection writes and one polls for commits.
         SqliteConfig::read(section).readers + 2
     }
 
@@ -137,8 +138,8 @@ impl SourceAdapter for SqliteKind {
     async fn open(&self, opening: Opening<'_>) -> Result<OpenSource> {
         let config = read_config(opening.section)?.on_open(opening.schema);
         if opening.schema == SchemaOnOpen::Require && is_missing(&config.path) {
-            let text = "there is no such file; run postrider init, or correct the path";
-            return Err(Error::permanent(text).with_code(codes::SOURCE_SCHEMA));
+            let error = Error::permanent("there is no such file").with_code(codes::SOURCE_SCHEMA);
+            return Err(error.with_remedy("run postrider init, or correct the path"));
         }
         let store = SqliteStore::open(config).await?;
         // Nothing in the file shows how applications use it, so only `init` says this.
@@ -231,7 +232,7 @@ async fn examine_journal(checklist: &mut Checklist, path: PathBuf) -> bool {
             checklist.record_error(codes::SOURCE_OPEN, &error);
             return false;
         }
-        // Opening fails in the same way, and says more.
+        // Opening the store will fail for the same reason, with a better message.
         Ok(Err(_)) => return true,
         Err(error) => {
             checklist.record_error(codes::SOURCE_OPEN, &error);

@@ -1,9 +1,7 @@
-//! Events for later: cancelling them, and moving those that are due into the outbox.
+//! Cancels events for later, and moves those that are due into the outbox.
 //!
-//! What lives here: the store's methods on `postrider_later`. What does not: appending to it
-//! (`append.rs`).
-//! Invariant: a move and a cancellation both delete the row under SQLite's one write lock, so only
-//! one of them finds it.
+//! Invariant: a move and a cancellation both delete the event's row under SQLite's only write lock,
+//! so only one of them finds the row.
 
 use async_trait::async_trait;
 use postrider_core::store::{RowDecoder, to_duration, to_timestamp};
@@ -21,13 +19,14 @@ use crate::statements::prepare;
 
 const ACTION: &str = "move the events that are due";
 
-/// A move ends after so many bytes, because the application's writes wait for it.
+/// One move ends after this many bytes, because the application's writes wait for its lock.
 const MAX_MOVE_BYTES: usize = 4 * 1024 * 1024;
 
 /// Takes the write lock if it is not held.
 const CANCEL: &str = "DELETE FROM main.postrider_later WHERE id = ?1";
 
-/// Runs under the write lock. The columns are the parameters 2 to 8 of [`APPEND`].
+/// Deletes and returns the earliest due event, under the write lock. The columns are the parameters
+/// 2 to 8 of [`APPEND`].
 const TAKE_NEXT: &str = "DELETE FROM main.postrider_later
     WHERE number = (SELECT number FROM main.postrider_later
         WHERE not_before_ms <= ?1 ORDER BY not_before_ms, number LIMIT 1)
@@ -50,8 +49,8 @@ pub(crate) fn read_next_due_ms(tx: &Connection) -> Result<Option<i64>> {
     prepare(tx, "look for events that are due", sql)?.read_row([], |row| row.get(0))
 }
 
-/// Appends a row of [`TAKE_NEXT`] and returns its bytes. The values are copied undecoded, so that
-/// an unreadable event becomes a dead letter like any other.
+/// Appends a row of [`TAKE_NEXT`] and returns its size in bytes. The values are copied undecoded,
+/// so that an unreadable event becomes a dead letter like any other.
 fn append_row(tx: &Connection, row: &Row<'_>, now_ms: i64) -> rusqlite::Result<usize> {
     let key = row.get_ref(1)?.as_str().ok().and_then(|key| Key::new(key).ok());
     let mut values = vec![ValueRef::Integer(key.as_ref().map_or(0, key_hash).into())];
@@ -78,7 +77,7 @@ fn move_rows(tx: &Connection, limit: u32, now_ms: i64) -> Result<u64> {
             let id = Uuid::from_bytes(row.get(0).unwrap_or_default());
             sqlite_error(&format!("move event {id} from postrider_later"), error)
         })?;
-        // Ends the statement, so that a failure there is not lost.
+        // Step the DELETE to its end, so that an error in its last step is not lost.
         rows.next().map_err(map_error(ACTION))?;
         count += 1;
     }
@@ -90,7 +89,7 @@ impl LaterEvents for SqliteStore {
     async fn move_due(&self, limit: u32) -> Result<Moved> {
         let clock = self.inner.clock.clone();
         let mut events = 0;
-        // An idle relay must not take the write lock.
+        // Check with a read first, because an idle relay must not take the write lock.
         let mut next_ms = self.read_tx(|tx| read_next_due_ms(tx)).await?;
         if next_ms.is_some_and(|due_ms| due_ms <= clock.wall_ms()) {
             let moving = self.write_tx(move |tx| {

@@ -1,8 +1,7 @@
-//! Leases, the list of live relays, and the fence that every write under a lease passes.
+//! Stores leases and the list of live relays, and fences every write under a lease.
 //!
-//! What lives here: the store's methods on `postrider_lease` and `postrider_relay`. What does not:
-//! when to renew. Invariant: each acquisition raises the epoch; only the newest epoch, unreleased,
-//! may write; expiry is decided by `LeaseTime` alone, never by the wall clock.
+//! Invariant: each acquisition raises the epoch, and only the newest, unreleased epoch may write.
+//! Only `LeaseTime` decides expiry.
 
 use std::time::Duration;
 
@@ -46,8 +45,9 @@ struct LeaseRow {
     boot_id: String,
 }
 
-/// Where leases use the wall clock, it can be set back. A relay whose expiry shows that, and its
-/// leases, then get their time to live from now.
+/// Shortens the leases and the row of each relay that would expire more than its time to live from
+/// now. That happens if leases use the wall clock, as they do outside Linux, and the clock is set
+/// back.
 const CUT_EXPIRIES: [&str; 2] = [
     "UPDATE main.postrider_lease AS l SET expires_ms = min(l.expires_ms, ?2 + r.ttl_ms)
         FROM main.postrider_relay AS r
@@ -87,7 +87,7 @@ fn find(tx: &Connection, group: &str, partition: &str) -> Result<Option<LeaseRow
     prepare(tx, "read the lease", &sql)?.find_row((group, partition), LeaseRow::read)
 }
 
-/// Returns whether the lease still runs.
+/// Returns whether the lease is held and has not expired.
 pub(crate) fn is_lease_active(
     tx: &Connection,
     group: &str,
@@ -157,7 +157,8 @@ impl Leases for SqliteStore {
         let clock = self.inner.clock.clone();
         self.write_tx(move |tx| {
             let action = "join the group";
-            // Read under the write lock: the wait for it must not eat into the time to live.
+            // Read the clock under the write lock, so that waiting for the lock does not shorten
+            // the time to live.
             let time = clock.lease_time();
             let sql = "DELETE FROM main.postrider_relay
                 WHERE group_name = ?1 AND (expires_ms <= ?2 OR boot_id <> ?3)";
@@ -284,10 +285,12 @@ impl Leases for SqliteStore {
     ) -> Result<Option<Duration>> {
         let consumer = consumer.clone();
         let clock = self.inner.clock.clone();
-        // A quarter of the range each, so that their sum fits an integer.
+        // Each value is limited to a quarter of the `i64` range, so that the sums in SQL can't
+        // overflow.
         let [cost_us, max_us] = [cost, max_ahead].map(|time| to_i64(time.as_micros()).min(1 << 61));
         self.write_tx(move |tx| {
-            // Read under the write lock, so that the wait for it is not counted twice.
+            // Read the clock under the write lock, so that the wait for the lock is not counted
+            // twice.
             let time = clock.lease_time();
             let sql = "INSERT INTO main.postrider_rate (consumer, boot_id, until_us)
                 VALUES (?1, ?2, ?3 + ?4)

@@ -1,7 +1,6 @@
-//! Outbox, feed and everything a relay keeps, in SQLite.
+//! Outbox, feed and everything a relay keeps, in a SQLite file that any number of threads and
+//! processes of one machine may share.
 //!
-//! What lives here: the store for databases that applications embed; any number of threads and
-//! processes of one machine may share a file. What does not: sinks and the relay.
 //! Invariant: SQLite has one writer at a time, so the order of writing under its lock is the order
 //! of the feed; nothing is ordered by a clock.
 
@@ -101,7 +100,7 @@ impl SqliteStore {
     /// `Transient` when the database stays locked or the disk is full.
     #[inline(never)]
     pub fn open(options: SqliteConfig) -> Pin<Box<dyn Future<Output = Result<Self>> + Send>> {
-        // Boxed, so that it is compiled here and not in each caller.
+        // The future is boxed, so that it is compiled here and not in each caller.
         Box::pin(async move {
             options.check()?;
             let opening = options.clone();

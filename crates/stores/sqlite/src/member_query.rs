@@ -12,7 +12,7 @@ use crate::config::SqliteConfig;
 use crate::connections::connect_to_read;
 use crate::error::sqlite_error;
 
-/// Far more than the longest allowed list takes.
+/// The time limit of the query. Listing the largest allowed number of members takes far less.
 const TIME_LIMIT: Duration = Duration::from_secs(10);
 const REFUSED: &str = "run the query: SQLite refused it; write one SELECT that only reads";
 

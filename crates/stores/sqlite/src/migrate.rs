@@ -1,8 +1,6 @@
-//! Creating and upgrading the tables.
+//! Creates and upgrades the tables.
 //!
-//! What lives here: the embedded migrations and their versions. What does not: the SQL itself,
-//! which stands in `migrations/`.
-//! Invariant: migrations only ever grow, run under the write lock, and tables of a newer
+//! Invariant: migrations are only ever added, and run under the write lock. Tables of a newer
 //! version are never migrated.
 
 use postrider_core::store::{check_compatible, check_current};
@@ -14,7 +12,7 @@ use crate::error::map_error;
 use crate::statements::prepare;
 use crate::{codes, header_check, repair, seed};
 
-/// In order; a version is the place in this list, counted from 1.
+/// The migrations in order. The first has version 1, the second version 2, and so on.
 pub(crate) const MIGRATIONS: &[&str] = &[
     include_str!("../migrations/0001_outbox.sql"),
     include_str!("../migrations/0002_append_by_sql.sql"),
@@ -41,15 +39,16 @@ pub fn schema_sql() -> String {
     [VERSIONS_TABLE, &adapt(&MIGRATIONS.join("\n")), &seed::format_trigger_sql()].join("\n")
 }
 
-/// Returns a migration as it runs today. `init --sql --inbox` may have made the inbox before.
+/// Adapts a released migration before it runs. It removes the constraint on `headers`, and
+/// tolerates an inbox that the script of `init --sql --inbox` has already created.
 pub(crate) fn adapt(migration: &str) -> String {
     header_check::leave_out(migration)
         .replace("CREATE TABLE postrider_inbox", "CREATE TABLE IF NOT EXISTS postrider_inbox")
         .replace("CREATE INDEX postrider_inbox", "CREATE INDEX IF NOT EXISTS postrider_inbox")
 }
 
-/// The recorded version. Where a copy of the schema or a DELETE has left no record, the newest
-/// object of each version tells it. Takes no lock.
+/// Reads the recorded version. If a copy of the schema or a DELETE has left no record, the version
+/// is derived from the objects that each migration created. Takes no lock.
 const READ_VERSION: &str = "SELECT coalesce((SELECT max(version) FROM main.postrider_migration),
     (SELECT max(CASE name WHEN 'postrider_check_members' THEN 5 WHEN 'postrider_appended' THEN 4
         WHEN 'postrider_compatibility' THEN 3
@@ -86,7 +85,8 @@ fn read_usable_version(connection: &Connection) -> Result<i64> {
 
 /// Brings the tables to [`VERSION`] and repairs them. Several processes may call it at once.
 pub(crate) fn migrate(connection: &mut Connection, partition_count: u32) -> Result<()> {
-    // Looked at without the write lock first: opening a finished database waits for no writer.
+    // Check without the write lock first, so that opening an up-to-date database waits for no
+    // writer.
     let action = "create Postrider's tables";
     let snapshot = connection.transaction().map_err(map_error(action))?;
     let found = read_usable_version(&snapshot)?;
@@ -105,15 +105,15 @@ pub(crate) fn migrate(connection: &mut Connection, partition_count: u32) -> Resu
     tx.commit().map_err(map_error(action))
 }
 
-/// The tables' checks count bytes, and would refuse every event in UTF-16.
+/// Refuses a file that is not in UTF-8. The tables' constraints count bytes, and would refuse every
+/// event in UTF-16.
 fn check_encoding(connection: &Connection) -> Result<()> {
     let encoding = connection.pragma_query_value(None, "encoding", |row| row.get::<_, String>(0));
     match encoding.map_err(map_error("read the file's encoding"))?.as_str() {
         "UTF-8" => Ok(()),
-        other => {
-            let text = format!("the file's text is {other}; {}", codes::SQLITE_ENCODING.remedy);
-            Err(Error::permanent(text).with_code(codes::SQLITE_ENCODING))
-        }
+        other => Err(Error::permanent(format!("the file's text is {other}"))
+            .with_remedy(codes::SQLITE_ENCODING.remedy)
+            .with_code(codes::SQLITE_ENCODING)),
     }
 }
 

@@ -1,6 +1,5 @@
 //! The handle with which an application appends events in its own transactions.
 //!
-//! What lives here: `Outbox`. What does not: the statements (`append.rs`, `inbox.rs`).
 //! Invariant: it holds no connection; it writes only through the transaction that it is given.
 
 use postrider_core::{ConsumerName, EventId, NewEvent, OnDuplicate};

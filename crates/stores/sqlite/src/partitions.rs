@@ -1,9 +1,7 @@
-//! Partitions and their generations.
+//! Creates and lists the partitions, and raises their number.
 //!
-//! What lives here: the first partitions, raising their number, and what each consumer has to
-//! read. What does not: reading records.
-//! Invariant: a key's records lie in one partition of each generation, and those of a generation
-//! all come before those of the next.
+//! Invariant: a key's records lie in one partition of each generation, and all records of a
+//! generation come before those of the next.
 
 use postrider_core::store::{check_raise, unknown_partition_error};
 use postrider_core::{ConsumerName, PartitionId, Result, Successor};
@@ -22,7 +20,7 @@ pub(crate) struct Partition {
     pub(crate) generation: i64,
     /// The head when the partition ended; `None` while it accepts events.
     pub(crate) ended: Option<RowPosition>,
-    /// The newest of its events that retention has deleted; the start if there is none.
+    /// The position of the partition's newest pruned event, or the start if none was pruned.
     pub(crate) horizon: RowPosition,
 }
 
@@ -32,7 +30,7 @@ impl Partition {
     }
 }
 
-/// Called under the write lock, for tables that have no partitions.
+/// Creates the first generation of partitions. Call it under the write lock, if there is none.
 pub(crate) fn create_first(tx: &Transaction<'_>, count: u32) -> Result<()> {
     tx.execute(
         "INSERT INTO main.postrider_state
@@ -105,8 +103,8 @@ pub(crate) fn find(tx: &Connection, id: &PartitionId) -> Result<Partition> {
     prepare(tx, "find the partition", &sql)?.find_row((index, count), from_row)?.ok_or_else(unknown)
 }
 
-/// Returns the successors of `partition`, and where a consumer starts in them: at its end, or at
-/// the horizon if retention has passed that.
+/// Returns the successors of `partition`. A consumer starts each of them at the end of `partition`,
+/// or at the successor's horizon if that is later.
 pub(crate) fn find_successors(tx: &Connection, partition: &Partition) -> Result<Vec<Successor>> {
     let Some(end) = partition.ended else { return Ok(Vec::new()) };
     let action = "find the successor partitions";
@@ -123,8 +121,8 @@ pub(crate) fn find_successors(tx: &Connection, partition: &Partition) -> Result<
     Ok(rows.into_iter().map(successor).collect())
 }
 
-/// What a consumer has to read: the first generation, and every successor that it has begun,
-/// without those it has finished.
+/// Lists the partitions that a consumer has to read: those of the first generation and the
+/// successors that it has started, except those that it has finished.
 const OF_CONSUMER: &str = "SELECT p.number, p.index_no, p.count_no, p.generation, p.ended_ms,
         p.ended_seq, ifnull(p.horizon_ms, 0), ifnull(p.horizon_seq, 0)
     FROM main.postrider_partition p

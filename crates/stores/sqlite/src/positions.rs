@@ -1,9 +1,7 @@
-//! Finding and checking positions in the feed.
+//! Finds positions in the feed, and checks those that callers pass.
 //!
-//! What lives here: the horizon, the search by time, and the check of a position from outside.
-//! What does not: reading records.
-//! Invariant: `seq` and `at_ms` both only grow along the outbox, so that a time is found by
-//! halving and a position is computed, never stored.
+//! Invariant: `seq` and `at_ms` never decrease along the outbox, so a time is found by binary
+//! search.
 
 use postrider_core::store::to_i64;
 use postrider_core::ulid::Ulid;
@@ -47,12 +45,12 @@ pub(crate) fn find_last_before(tx: &Connection, at_ms: i64) -> Result<i64> {
     Ok(low.max(0))
 }
 
-/// Returns the `seq` after which a stored checkpoint continues. A stale one has passed nothing.
+/// Returns the `seq` after which a stored checkpoint continues. Returns 0 for a checkpoint from
+/// before the outbox was emptied.
 pub(crate) fn decode_stored_seq(tx: &Connection, position: &[u8]) -> Result<i64> {
     let bytes: [u8; 16] = position.try_into().map_err(|_| {
-        Error::corrupt(
-            "a stored checkpoint is not 16 bytes long; check the table postrider_checkpoint",
-        )
+        Error::corrupt("a stored checkpoint is not 16 bytes long")
+            .with_remedy("check the table postrider_checkpoint")
     })?;
     let ulid = Ulid::from_bytes(bytes);
     if ulid.is_plain_time() {
@@ -76,7 +74,7 @@ pub(crate) fn is_stale(tx: &Connection, stored: RowPosition) -> Result<bool> {
         || find_last_to(tx, stored.seq)?.is_some_and(|below| below.at_ms > stored.at_ms))
 }
 
-/// The remedy for a stale position.
+/// The remedy for a position from before the outbox was emptied.
 pub(crate) const IF_EMPTIED: &str = "If postrider_outbox was emptied, run `postrider init`";
 
 pub(crate) fn timestamp_to_ms(time: Timestamp) -> i64 {
@@ -85,7 +83,7 @@ pub(crate) fn timestamp_to_ms(time: Timestamp) -> i64 {
 
 /// Checks a caller's position in `partition`, and returns the `seq` after which it continues.
 ///
-/// A refusal is `Permanent`: beyond the head, below the horizon, or naming nothing that exists.
+/// Fails with `Permanent` for a position beyond the head, below the horizon, or of no event.
 pub(crate) fn resolve(
     tx: &Connection,
     partition: &Partition,
@@ -142,7 +140,7 @@ fn is_event_position(tx: &Connection, named: RowPosition) -> Result<bool> {
         && next.is_none_or(|next| next.at_ms >= named.at_ms))
 }
 
-/// Returns the error for something that is too old to be read.
+/// Returns the error for a position or a time below the retention horizon. `what` names it.
 pub(crate) fn below_horizon_error(what: &str, horizon: RowPosition) -> Error {
     Error::permanent(format!(
         "{what} is below the retention horizon {}: older events were deleted; start at the oldest \

@@ -1,7 +1,5 @@
 //! Removing Postrider's tables, for `postrider init --remove`.
 //!
-//! What lives here: the statements, and what forbids them. What does not: the question whether
-//! events are still undelivered (the binary).
 //! Invariant: a removal that fails changes nothing, and no object of the application breaks.
 
 use std::collections::HashSet;
@@ -23,7 +21,7 @@ fn list_objects(schema: &str) -> Vec<(&str, &str)> {
         Some((words.next()?, words.find(|word| word.starts_with("postrider_"))?))
     });
     let mut objects: Vec<_> = objects.collect();
-    // A trigger is created twice.
+    // The schema creates one trigger twice, because `seed.rs` replaces it.
     let mut seen = HashSet::new();
     objects.retain(|object| seen.insert(*object));
     objects
@@ -38,8 +36,9 @@ pub fn removal_sql() -> String {
     drops.collect::<Vec<_>>().concat()
 }
 
-/// Refuses a view, trigger, index or table of the application that names one of our objects. SQLite
-/// would drop ours without a word, and the application's statements would fail later.
+/// Fails if a view, trigger, index or table of the application names one of Postrider's objects.
+/// SQLite would drop that object without an error, and the application's statements would fail
+/// later.
 fn check_dependants(tx: &Transaction<'_>) -> Result<()> {
     let schema = schema_sql();
     let objects = list_objects(&schema);
@@ -49,7 +48,9 @@ fn check_dependants(tx: &Transaction<'_>) -> Result<()> {
     for row in statement.query_map([], |row| row.try_into()).map_err(map_error(ACTION))? {
         let (kind, name, sql): (String, String, String) = row.map_err(map_error(ACTION))?;
         let mut words = sql.split(|c: char| !c.is_alphanumeric() && c != '_');
-        if let Some(used) = words.find(|word| is_ours(word)).filter(|_| !is_ours(&name)) {
+        if !is_ours(&name)
+            && let Some(used) = words.find(|word| is_ours(word))
+        {
             return Err(Error::permanent(format!(
                 "{kind} {name:?} depends on {used}; drop or change that object first"
             )));
@@ -76,7 +77,8 @@ fn check_unused(tx: &Transaction<'_>, now_ms: i64, boot_id: &str) -> Result<()> 
     Ok(())
 }
 
-/// Every append raises this number, because the newest row is never deleted.
+/// Returns the newest event's `seq`, or 0. Every append raises it, because the newest row is never
+/// deleted.
 fn read_last_seq(tx: &Transaction<'_>) -> Result<i64> {
     Ok(crate::row_position::read_head(tx)?.map_or(0, |head| head.seq))
 }

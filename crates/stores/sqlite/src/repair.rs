@@ -1,7 +1,5 @@
-//! What `init` repairs after a copy of the schema alone, or after rows were deleted.
+//! Repairs the tables after a copy of the schema alone, or after rows were deleted.
 //!
-//! What lives here: finding what is missing or stale, and repairing it. What does not: creating the
-//! tables (`migrate.rs`).
 //! Invariant: a repair deletes no event. A checkpoint that fits no event goes back to the start.
 
 use postrider_core::{Position, Result};
@@ -21,7 +19,7 @@ const HAS_ROWS: &str = "SELECT EXISTS (SELECT 1 FROM main.postrider_state)
     AND EXISTS (SELECT 1 FROM main.postrider_migration)
     AND EXISTS (SELECT 1 FROM main.postrider_compatibility)";
 
-/// Runs under the write lock. The rows are those that the migrations write.
+/// Restores the version rows that the migrations write. Runs under the write lock.
 const RECORD_VERSIONS: &str = "INSERT OR IGNORE INTO main.postrider_migration (version, applied_ms)
         SELECT column1, unixepoch() * 1000 FROM (VALUES (1), (2), (3), (4), (5));
     INSERT OR IGNORE INTO main.postrider_compatibility VALUES (3, 3), (4, 3), (5, 3);";
@@ -51,7 +49,7 @@ pub(crate) fn repair(tx: &Transaction<'_>, partition_count: u32) -> Result<()> {
         forget_position(tx, *position).map_err(map_error(ACTION))?;
     }
     if !stale.is_empty() {
-        // Running relays must begin again at the checkpoints.
+        // A new epoch fences the running relays, so they restart at the repaired checkpoints.
         let sql = "UPDATE main.postrider_lease SET epoch = epoch + 1";
         tx.execute(sql, []).map_err(map_error(ACTION))?;
     }

@@ -1,7 +1,5 @@
 //! Prepares a file that has replaced the open database.
 //!
-//! What lives here: whether it holds the same outbox, and ending the former file's leases in it.
-//! What does not: noticing the replacement (`file_watch.rs`).
 //! Invariant: no lease of the former file is valid in the new one. Otherwise its holder could move
 //! a checkpoint past events that only the new file has.
 
@@ -12,13 +10,14 @@ use rusqlite::{Connection, OptionalExtension, TransactionBehavior, params_from_i
 use crate::error::map_error;
 use crate::{codes, migrate};
 
-/// Reads the former file's leases, each with an epoch that it never granted. Takes no lock.
+/// Reads the former file's leases, each with its epoch raised by one. Takes no lock.
 const READ_LEASES: &str =
     "SELECT group_name, partition, holder, epoch + 1, released, expires_ms, boot_id
     FROM main.postrider_lease";
 
-/// Runs under the write lock. It changes nothing if another process has already done this. Holder
-/// and expiry are kept, so that other relays still wait for the holder to stop publishing.
+/// Writes a lease into the new file, under the write lock, unless another process has already done
+/// so. Holder and expiry are kept, so that other relays still wait for the holder to stop
+/// publishing.
 const WRITE_LEASE: &str = "INSERT INTO main.postrider_lease
         (group_name, partition, holder, epoch, released, expires_ms, boot_id)
     VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)
@@ -27,7 +26,7 @@ const WRITE_LEASE: &str = "INSERT INTO main.postrider_lease
         boot_id = excluded.boot_id
     WHERE epoch < excluded.epoch";
 
-/// Returns the name that the outbox got when it was created. Its copies have the same.
+/// Returns the identity that the outbox got when it was created. A copy of the file has the same.
 pub(crate) fn read_identity(connection: &Connection) -> Result<String> {
     connection
         .query_row("SELECT identity FROM main.postrider_state", [], |row| row.get(0))
@@ -35,9 +34,10 @@ pub(crate) fn read_identity(connection: &Connection) -> Result<String> {
         .map_err(map_error("read the outbox's identity"))?
         .ok_or_else(|| {
             Error::permanent(
-                "Postrider's tables are empty, as after a copy of the schema alone or a DELETE of \
-                 all rows; run `postrider init` first",
+                "Postrider's tables are empty, as after a copy of the schema alone or a DELETE \
+                 of all rows",
             )
+            .with_remedy("run `postrider init` first")
             .with_code(codes::SOURCE_SCHEMA)
         })
 }

@@ -1,13 +1,11 @@
-//! Notices that a backup was restored into the open file, or that its outbox was emptied.
+//! Detects that a backup was restored into the open file, or that its outbox was emptied.
 //!
-//! What lives here: what this process has seen, and ending the leases when that is gone. What does
-//! not: another file at the same path (`file_watch.rs`).
+//! There are two signs. One is that the newest event is gone. The other is that the relays'
+//! progress has fallen while `schema_version` changed, which SQLite's backup API always raises. If
+//! progress falls without that change, a consumer was only removed.
+//!
 //! Invariant: no lease from before a restore writes after it. Otherwise its holder could move a
 //! checkpoint past new events, or past dead letters that the backup does not have.
-//!
-//! There are two signs. The newest event is gone. Or the relays' progress has fallen while
-//! `schema_version` changed, which SQLite's backup API always raises; without that change, a
-//! consumer was removed.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -18,21 +16,22 @@ use crate::error::map_error;
 
 const ACTION: &str = "look for a restored backup";
 
-/// The newest event. This and the next two take no lock.
+/// Reads the newest event. Takes no lock.
 const HEAD: &str = "SELECT seq, id FROM main.postrider_outbox ORDER BY seq DESC LIMIT 1";
 
-/// Whether an event is still there, or retention has deleted it.
+/// Asks whether the event with `seq` ?1 still has the id ?2, or was pruned. Takes no lock.
 const HAS_EVENT: &str = "SELECT ifnull((SELECT id = ?2 FROM main.postrider_outbox WHERE seq = ?1),
     ?1 <= (SELECT ifnull(max(horizon_seq), 0) FROM main.postrider_partition))";
 
-/// A number that grows with each event that is delivered, filtered or parked; the highest epoch.
+/// Reads a number that grows with each delivered, filtered or parked event, and the highest lease
+/// epoch. Takes no lock.
 const PROGRESS: &str = "SELECT
     (SELECT total(published) + total(dropped) + total(filtered) FROM main.postrider_checkpoint)
         + (SELECT total(seq) FROM main.sqlite_sequence WHERE name = 'postrider_dead_letter'),
     (SELECT ifnull(max(epoch), 0) FROM main.postrider_lease)";
 
-/// Runs under the write lock. Holder and expiry are kept, so that other relays still wait for the
-/// holder to stop publishing.
+/// Fences all lease holders by raising each epoch above ?1, under the write lock. Holder and expiry
+/// are kept, so that other relays still wait for the holder to stop publishing.
 const END_LEASES: &str = "UPDATE main.postrider_lease SET epoch = max(epoch, ?1) + 1";
 
 #[derive(Default)]
@@ -42,7 +41,7 @@ struct WatchState {
     progress: f64,
     epoch: i64,
     restores: u64,
-    /// The restores after which the leases have ended.
+    /// How many of the `restores` have been answered by ending the leases.
     handled: u64,
 }
 
@@ -62,7 +61,8 @@ impl WatchState {
         tx.prepare_cached(HAS_EVENT)?.query_row((seq, id), |row| row.get(0)).map(|has: bool| !has)
     }
 
-    /// A damaged outbox is left to its readers, so that checkpoints and dead letters stay in reach.
+    /// Checks for a restore. It ignores a damaged outbox, which the feed's readers report, so that
+    /// checkpoints and dead letters stay accessible.
     fn check(&mut self, tx: &Connection) -> Result<()> {
         match self.update(tx).map_err(map_error(ACTION)) {
             Err(error) if error.kind() == ErrorKind::Corrupt => Ok(()),
@@ -96,8 +96,8 @@ impl RestoreWatch {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Must come first in `tx`: its snapshot then begins under the mutex, so none is older than the
-    /// one before.
+    /// Checks for a restore. It must be the first read in `tx`: snapshots then begin under the
+    /// mutex, so an older snapshot is never mistaken for a restore.
     pub(crate) fn begin_read(&self, tx: &Connection) -> Result<()> {
         self.lock().check(tx)
     }
@@ -112,9 +112,9 @@ impl RestoreWatch {
         Ok(state.restores)
     }
 
-    /// Remembers what `tx` has written.
+    /// Records the progress and the highest epoch after the writes of `tx`.
     pub(crate) fn end_write(&self, tx: &Connection) {
-        // After a removal there are no tables.
+        // Errors are ignored, because `tx` may have removed the tables.
         if let Ok((progress, epoch)) = read_progress(tx) {
             let mut state = self.lock();
             state.progress = progress;
@@ -122,7 +122,7 @@ impl RestoreWatch {
         }
     }
 
-    /// Records that the leases have ended after so many restores.
+    /// Records that a committed write has ended the leases for the first `restores` restores.
     pub(crate) fn confirm(&self, restores: u64) {
         let mut state = self.lock();
         state.handled = state.handled.max(restores);

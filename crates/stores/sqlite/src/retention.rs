@@ -1,8 +1,8 @@
-//! Retention: deleting events that every consumer has passed, and expired documents.
+//! Deletes expired documents, and events that every consumer has passed.
 //!
-//! What lives here: one batch of pruning. What does not: when to prune.
-//! Invariant: the slowest consumer's checkpoint bounds everything; one that has none in a
-//! partition yet pins all of it; the newest event stays, because its `seq` and time seed the next.
+//! Invariant: no event beyond the slowest consumer's checkpoint is deleted, and a consumer without
+//! a checkpoint in a partition keeps all of that partition. The newest event stays, because the
+//! next event's `seq` and time are derived from it.
 
 use async_trait::async_trait;
 use postrider_core::{HeldLease, Pruned, Result, Retention, RetentionPolicy};
@@ -41,7 +41,8 @@ fn find_slowest(tx: &Connection, partition: &Partition) -> Result<Option<i64>> {
     Ok(slowest)
 }
 
-/// Counts a partition's oldest events up to `to`, at most `most`, and returns the last of them.
+/// Counts up to `most` of a partition's oldest events, up to the `seq` `to`. Also returns the
+/// position of the last one counted.
 fn count_oldest(
     tx: &Connection,
     partition: &Partition,
@@ -56,7 +57,8 @@ fn count_oldest(
     })
 }
 
-/// The deletion is bounded by a `seq` that was found under the same write lock.
+/// Deletes a partition's events up to `last`, and makes `last` its horizon. `last` must have been
+/// found under the same write lock.
 fn delete_events(tx: &Transaction<'_>, partition: &Partition, last: RowPosition) -> Result<()> {
     let action = "prune the outbox";
     let sql = "DELETE FROM main.postrider_outbox WHERE partition = ?1 AND seq <= ?2";
@@ -70,7 +72,7 @@ fn delete_events(tx: &Transaction<'_>, partition: &Partition, last: RowPosition)
 pub(crate) fn prune(tx: &Transaction<'_>, policy: &RetentionPolicy, now_ms: i64) -> Result<Pruned> {
     let mut pruned = Pruned::default();
     let newest = read_head(tx)?.unwrap_or_default();
-    // Older than `keep`, and never the newest.
+    // An event may be pruned if it is older than `keep` and is not the newest.
     let old = positions::find_last_before(tx, now_ms.saturating_sub(to_ms(policy.keep)) + 1)?;
     let old = old.min(newest.seq - 1);
     let mut left = i64::from(policy.batch.max(1));

@@ -1,8 +1,6 @@
-//! The cells of a SQLite row.
+//! Gives the shared decoder of events access to the cells of a SQLite row.
 //!
-//! What lives here: reading a value as the type that its column should have. What does not: the
-//! decoder of events, which all SQL stores share.
-//! Invariant: SQLite lets any column hold any type, so every read checks it.
+//! Invariant: SQLite lets any column hold any type, so every read checks the type.
 
 use postrider_core::store::Cells;
 use postrider_core::{Error, Result};

@@ -1,7 +1,6 @@
 //! An event's position in the outbox: its time and sequence number.
 //!
-//! What lives here: the place and the newest one. What does not: checking a position.
-//! Invariant: a position is computed from a place, never stored with the event.
+//! Invariant: a position is computed from these two columns, and never stored with the event.
 
 use postrider_core::store::{to_i64, to_timestamp};
 use postrider_core::ulid::Ulid;
@@ -18,7 +17,7 @@ pub(crate) struct RowPosition {
 }
 
 impl RowPosition {
-    /// Reads a stored checkpoint. A plain time has `seq` 0.
+    /// Decodes a stored checkpoint. A position that only names a time has `seq` 0.
     pub(crate) fn from_bytes(bytes: [u8; 16]) -> Self {
         let ulid = Ulid::from_bytes(bytes);
         Self { at_ms: to_i64(ulid.time().as_millis()), seq: to_i64(ulid.low()) }

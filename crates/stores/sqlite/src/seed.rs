@@ -1,7 +1,5 @@
-//! Puts back the rows that an append reads.
+//! Recreates the rows that an append reads, if they are missing.
 //!
-//! What lives here: the statements, for Rust and for the view's trigger. What does not: the rest of
-//! what `init` repairs (`repair.rs`).
 //! Invariant: an append works on empty tables, and Rust and SQL give a key the same partition.
 
 use postrider_core::Result;
@@ -12,11 +10,13 @@ use crate::error::map_error;
 /// Creates the state and the partitions where they are missing.
 pub(crate) const SEED: &str = include_str!("seed.sql");
 
-/// Has the released trigger, and the constants that it reads.
+/// The released migration that has the trigger of the view `postrider_append`, and the SHA-256
+/// constants that the trigger reads.
 const APPEND_BY_SQL: &str = include_str!("../migrations/0002_append_by_sql.sql");
 
-/// Returns the view's trigger, which first puts back what it reads. Without that, it would insert
-/// nothing and report success. It keeps its name, so earlier programs can remove it.
+/// Returns the released trigger, extended so that it first recreates any missing rows that it
+/// reads. Without those rows, it would insert nothing and report success. It keeps its name, so
+/// that earlier releases can remove it.
 fn format_trigger() -> String {
     let cut = |text: &'static str, at| text.split_once(at).expect("a released script is fixed");
     let (constants, _) = cut(cut(APPEND_BY_SQL, "(t, k) VALUES").1, ";");
@@ -35,7 +35,7 @@ pub(crate) fn format_trigger_sql() -> String {
     format!("DROP TRIGGER IF EXISTS main.postrider_append_by_sql;\n{}\n", format_trigger())
 }
 
-/// Returns whether the view's trigger puts its rows back.
+/// Returns whether the view `postrider_append` has the trigger of [`format_trigger`].
 pub(crate) fn has_seeding_trigger(connection: &Connection) -> Result<bool> {
     let sql = "SELECT instr(sql, 'last_version') > 0 FROM main.sqlite_schema
         WHERE type = 'trigger' AND name = 'postrider_append_by_sql'";

@@ -1,4 +1,4 @@
-//! Watches the files of sleeping members, and checks one for work.
+//! Watches the files of a fleet's sleeping members, and checks a member for work.
 //!
 //! Invariant: the watch opens no file, because closing it would drop SQLite's locks.
 
@@ -21,14 +21,15 @@ use crate::{later, migrate, positions, replacement, retention};
 
 const ACTION: &str = "check for work";
 
-/// A commit is visible only after its write was synced, and two writes can get the same file time.
-/// So a mark changes again when the last write reaches each of these ages.
+/// A file's activity mark also changes when its last write reaches each of these ages. One check
+/// could miss a commit: it is visible only after its write is synced, and two writes can get the
+/// same file time.
 const RECHECK_AT_MS: [i64; 3] = [200, 2_500, 10_000];
 
 struct FileTimes;
 
 fn read_mark(path: &str, now_ms: i64) -> Option<ActivityMark> {
-    // A reader creates an empty log.
+    // An empty `-wal` file is ignored, because a reader creates one without writing anything.
     let log = std::fs::metadata(format!("{path}-wal")).ok().filter(|log| log.len() > 0);
     let mut hasher = DefaultHasher::new();
     for file in [std::fs::metadata(path).ok()?].into_iter().chain(log) {
@@ -54,7 +55,8 @@ fn has_work(tx: &Connection, sink: &ConsumerName, partition: &Partition) -> Resu
         WHERE consumer = ?1 AND partition = ?2 AND position IS NOT NULL";
     let position: Option<Vec<u8>> =
         prepare(tx, ACTION, sql)?.find_row([sink.as_str(), id.as_str()], |row| row.get(0))?;
-    let Some(position) = position.filter(|_| partition.ended.is_none()) else { return Ok(true) };
+    let position = if partition.ended.is_none() { position } else { None };
+    let Some(position) = position else { return Ok(true) };
     let seq = positions::decode_stored_seq(tx, &position)?;
     let sql = "SELECT 1 FROM main.postrider_outbox WHERE partition = ?3 AND seq > ?4
         UNION ALL SELECT 1 FROM main.postrider_dead_letter d
@@ -73,7 +75,7 @@ fn can_prune(tx: &Transaction<'_>, keep: Duration, now_ms: i64) -> Result<bool> 
         || prepare(tx, ACTION, sql)?.has_row([now_ms])?)
 }
 
-/// Reads one snapshot, and also returns the history's newest entry.
+/// Checks a member for work in one snapshot. Also returns the history's newest entry.
 fn read_work(
     config: &SqliteConfig,
     sinks: &[ConsumerName],

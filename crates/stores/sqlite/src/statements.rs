@@ -1,4 +1,4 @@
-//! Runs a statement from the connection's cache, and gives its error a kind and a `place`.
+//! Runs a statement from the connection's cache, and converts its errors.
 
 use postrider_core::Result;
 use rusqlite::{CachedStatement, Connection, OptionalExtension, Params, Row};

@@ -8,7 +8,8 @@ use postrider_core::Result;
 use crate::migrate::{MIGRATIONS, VERSION, VERSIONS_TABLE, adapt};
 use crate::seed::format_trigger_sql;
 
-/// Most drivers take one statement at a time. This is Drizzle's separator, and a comment.
+/// Separates statements, because most drivers take one at a time. Drizzle splits at this line, and
+/// to other tools it is a SQL comment.
 const SEPARATOR: &str = "--> statement-breakpoint\n";
 
 /// Returns the statements that upgrade the tables from version `from`, without comment lines.
@@ -24,7 +25,7 @@ fn list_statements(from: usize) -> Vec<String> {
     sql += &format_trigger_sql();
     let mut statements: Vec<String> = Vec::new();
     for line in sql.split_inclusive('\n').filter(|line| !line.trim_start().starts_with("--")) {
-        // The statements within a trigger are indented.
+        // Only a top-level statement starts a line, because those within a trigger are indented.
         let is_start =
             ["ALTER ", "CREATE ", "DROP ", "INSERT "].iter().any(|verb| line.starts_with(verb));
         match statements.last_mut() {

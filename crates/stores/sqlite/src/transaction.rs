@@ -1,6 +1,5 @@
-//! The transactions that an [`Outbox`](crate::Outbox) writes in.
+//! The kinds of transaction that an [`Outbox`](crate::Outbox) can write in.
 //!
-//! What lives here: one trait over the drivers. What does not: the statements (`append.rs`).
 //! Invariant: a plain connection is not a transaction, so appending on one does not compile.
 
 use postrider_core::{ConsumerName, EventId, NewEvent, OnDuplicate, Result};

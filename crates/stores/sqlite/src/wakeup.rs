@@ -1,8 +1,6 @@
-//! Telling readers that there may be something new.
+//! Wakes waiting readers when this process or another connection has appended events.
 //!
-//! What lives here: the bell that this process rings, and the look-out for other writers' commits,
-//! which one waiting reader keeps for all. What does not: polling by readers.
-//! Invariant: only a hint. Whoever misses it still polls.
+//! Invariant: a wake-up is only a hint. A reader that misses one still polls.
 
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 use std::time::Duration;
@@ -19,8 +17,8 @@ use crate::row_position::read_head;
 /// The poller's first and longest pause. Each poll without a change doubles it.
 const MIN_POLL_PAUSE: Duration = Duration::from_millis(4);
 const MAX_POLL_PAUSE: Duration = Duration::from_millis(32);
-/// A reader that polled just before a notification was not waiting yet. One that arrives within
-/// this time polls once more.
+/// A reader that starts to wait within this time after a notification may have missed it. Such a
+/// reader waits only this long, and then polls again.
 const REPOLL_WINDOW: Duration = Duration::from_millis(4);
 
 pub(crate) struct Wakeup {
@@ -113,18 +111,18 @@ impl Wakeup {
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(MAX_POLL_PAUSE);
             let is_current =
-                guard.as_ref().is_some_and(|current| current.reader.is_current(&self.file));
+                guard.as_ref().is_some_and(|poller| poller.reader.is_current(&self.file));
             if is_current && guard.as_mut().is_some_and(|poller| !poller.has_new_commit()) {
                 continue;
             }
-            let current = guard.take();
+            let mut previous = guard.take();
             let options = self.options.clone();
             let file = Arc::clone(&self.file);
             let poll = tokio::task::spawn_blocking(move || {
-                let mut poller = match current.filter(|_| is_current) {
-                    Some(poller) => poller,
-                    None => ChangePoller::open(&options, &file).ok()?,
-                };
+                if !is_current {
+                    previous = None;
+                }
+                let mut poller = previous.or_else(|| ChangePoller::open(&options, &file).ok())?;
                 let has_moved = poller.has_head_moved().unwrap_or(false);
                 Some((poller, has_moved))
             });

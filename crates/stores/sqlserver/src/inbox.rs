@@ -1,7 +1,5 @@
 //! The inbox: an event's effect exactly once, however often it is delivered.
 //!
-//! What lives here: "seen before?" inside the handler's own transaction, and its expiry. What does
-//! not: receiving messages.
 //! Invariant: an id is forgotten only when the broker can no longer deliver it again.
 
 use futures_util::future::BoxFuture;
@@ -20,7 +18,7 @@ use crate::{Outbox, SqlServerClient, SqlServerStore, sql};
 
 const ACTION: &str = "mark the event as handled";
 
-/// How long one of two deliveries at once waits for the other, in milliseconds.
+/// How long a delivery waits for a concurrent delivery of the same event, in milliseconds.
 const LOCK_TIMEOUT_MS: i32 = 30_000;
 
 /// Returns the name of the application lock that serialises two deliveries of one event.

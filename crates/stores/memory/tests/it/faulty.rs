@@ -1,7 +1,5 @@
 //! The faulty wrappers over a memory store and its feed.
 //!
-//! What lives here: that a caller who tries again ends where one without faults would. What does
-//! not: the sink's wrapper.
 //! Invariant: every test sees faults strike, or it fails.
 
 use std::future::Future;

@@ -1,6 +1,5 @@
 //! The memory store's harness.
 //!
-//! What lives here: how the suites set up and write to a memory store. What does not: tests.
 //! Invariant: the application's row is a document of the same transaction.
 
 use std::sync::Arc;

@@ -1,6 +1,5 @@
 //! The memory store under the shared suites, and what is particular to it.
 //!
-//! What lives here: the harness and the list of files. What does not: behaviours of every store.
 //! Invariant: time moves by hand, so that no test waits for a clock.
 
 mod faulty;

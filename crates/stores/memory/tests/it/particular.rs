@@ -1,8 +1,5 @@
-//! What is particular to the memory store.
-//!
-//! What lives here: races at commit, clocks that are set back, repeatable seeds, bounded memory,
-//! waking up. What does not: behaviours of every store.
-//! Invariant: each test is about a way in which only this store could break a promise.
+//! What is particular to the memory store: races at commit, clocks that are set back, repeatable
+//! seeds, bounded memory and waking readers.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -21,7 +21,8 @@ use crate::error::failed;
 
 const ACTION: &str = "read the server's statistics";
 
-/// Takes no lock and needs no privilege. Behind a pooler, the session lacks our setting.
+/// Reads the counters of each database. Takes no lock and needs no privilege. The setting
+/// `postrider.session` is missing behind a pooler, which is how a pooler is detected.
 const STATISTICS: &str = "CASE WHEN pg_catalog.current_setting('track_counts')::boolean
         THEN datname END,
     tup_inserted, tup_updated, tup_deleted, datid, stats_reset,
@@ -30,7 +31,8 @@ const STATISTICS: &str = "CASE WHEN pg_catalog.current_setting('track_counts')::
     numbackends, sessions, session_time
     FROM pg_catalog.pg_stat_database";
 
-/// The server logs each refused login to the database `postgres`.
+/// How long to wait after a refused login to the database `postgres`, because the server logs each
+/// refusal.
 const RETRY_REFUSED_AFTER: Duration = Duration::from_secs(600);
 
 pub(super) struct StatisticsWatch {
@@ -71,7 +73,8 @@ impl StatisticsWatch {
     }
 }
 
-/// Leaves out the counts of reads and transactions, which our own checks raise.
+/// Hashes a database's write counters and its number of hints. Reads and transactions are left out,
+/// because Postrider's own checks raise those counters.
 fn compute_mark(row: &Row, hints: u64) -> Result<ActivityMark> {
     let writes: [i64; 3] = [row.cell(2)?, row.cell(3)?, row.cell(4)?];
     let since: [Option<SystemTime>; 2] = [row.cell(6)?, row.cell(7)?];
@@ -89,7 +92,8 @@ impl ServerWatch for StatisticsWatch {
         }
         let mut by_database = HashMap::new();
         for (name, row) in databases.iter().filter_map(|name| by_name.get_key_value(name)) {
-            // A pooler's sessions outlast our checks, so each check would cause another.
+            // Behind a pooler there are no hints. Its sessions stay open after a check, so each
+            // check would cause a hint and thereby another check.
             if row.cell(8)? {
                 let open = row.cell(9)?;
                 by_database

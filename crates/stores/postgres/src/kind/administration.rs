@@ -1,4 +1,5 @@
-//! Another login for `init`, the grants that follow it, and the slots that members have left.
+//! Administers a fleet's server: logs in as another user for `init`, grants roles, and lists the
+//! replication slots that have no reader.
 
 use async_trait::async_trait;
 use postrider_adapter::{IdleSlot, ServerAdministration};
@@ -13,7 +14,8 @@ use super::member_query::query_members;
 use crate::PostgresConfig;
 use crate::error::failed;
 
-/// Needs no privilege. A lost slot keeps no log, but still counts towards the server's limit.
+/// Lists the `pgoutput` slots that have no reader. Needs no privilege. It includes invalidated
+/// slots, which keep no log but still count towards the server's limit.
 const IDLE_SLOTS: &str = "SELECT slot_name, database, pg_catalog.format(
         'keeps %s of log; to drop it, run SELECT pg_drop_replication_slot(%L)',
         pg_catalog.pg_size_pretty(coalesce(pg_catalog.pg_current_wal_lsn() - restart_lsn, 0)),

@@ -1,7 +1,5 @@
 //! The checks of a PostgreSQL server that only `doctor` runs.
 //!
-//! What lives here: the login, the server's settings, its clock and old transactions. What does
-//! not: what `run` and `status` look at, too (the store's and the log's `advice.rs`).
 //! Invariant: every statement only reads, and needs no privilege beyond a relay's.
 
 use std::time::Duration;
@@ -23,14 +21,16 @@ use tokio_postgres::types::Type;
 use crate::tables::{Names, build_names, check_relay_rights};
 use crate::{PostgresConfig, PostgresStore, codes};
 
-/// Clocks that are kept by NTP differ by far less.
+/// A larger difference between the server's clock and this host's is reported. With NTP, clocks
+/// differ by far less.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(5);
-/// A relay that has just stopped holds its slot for a moment, and a report of the log is reused for
-/// a second.
+/// How long to wait before checking a slot's reader again. A relay that has just stopped holds its
+/// slot for a moment, and the log's status is cached for a second.
 const SLOT_RELEASE: Duration = Duration::from_millis(1_500);
 
-/// The role, the time, and how many connections the role may still open, this one included. Takes
-/// no lock. The type of other roles' sessions is hidden, so clients are known by role and database.
+/// Reads the role, the server's time, the free connections (including this one) and the role's
+/// connection limit. Takes no lock. The server hides the type of other roles' sessions, so every
+/// session with a role and a database counts as a client.
 const SESSION: &str = "SELECT current_user::text, r.rolsuper,
         (extract(epoch FROM clock_timestamp()) * 1000)::bigint,
         current_setting('max_connections')::bigint + 1
@@ -41,15 +41,15 @@ const SESSION: &str = "SELECT current_user::text, r.rolsuper,
         CASE WHEN NOT r.rolsuper THEN nullif(r.rolconnlimit, -1)::bigint END
     FROM pg_roles AS r WHERE r.rolname = current_user";
 
-/// A setting that should not be off, and the command that sets it where it comes from. Takes no
-/// lock.
+/// Returns a row if the setting `$1` is off. The row has the `ALTER` command for the database or
+/// role that turned it off, or NULL if it is off for the whole server. Takes no lock.
 const SWITCH: &str = "SELECT CASE s.source
         WHEN 'database' THEN format('ALTER DATABASE %I', current_database())
         WHEN 'user' THEN format('ALTER ROLE %I', current_user)
         WHEN 'database user'
             THEN format('ALTER ROLE %I IN DATABASE %I', current_user, current_database()) END
     FROM pg_settings AS s WHERE s.name = $1 AND s.setting = 'off'";
-/// Checks, each with the setting that must not be off.
+/// The server settings that must not be off, each with the code of its check.
 const SWITCHES: [(&Code, &str); 3] = [
     (codes::POSTGRES_FSYNC, "fsync"),
     (codes::POSTGRES_SYNCHRONOUS_COMMIT, "synchronous_commit"),
@@ -109,7 +109,8 @@ pub async fn examine_database(
     Some(store)
 }
 
-/// Looks for relays of another kind in the group, and for a stranger that reads its slot.
+/// Checks for relays of another source kind in the group, and for another program that reads the
+/// group's replication slot.
 pub(super) async fn examine_group(
     opened: &OpenSource,
     group: &GroupName,
@@ -122,8 +123,8 @@ pub(super) async fn examine_group(
     };
     let held = list_held().await?;
     let group = group.as_str();
-    // Every kind of relay also takes a lease for retention, which is not a partition of either
-    // kind.
+    // Every kind of relay also takes a lease for retention, so only the partitions of the feed and
+    // of the log show a relay's kind.
     let is_of_other_kind = |partition: &PartitionId| match opened.log {
         Some(_) => partition.to_numbers().is_some(),
         None => partition.as_str() == PARTITION,
@@ -134,7 +135,8 @@ pub(super) async fn examine_group(
         let remedy = "stop that relay, or give all relays of the group the same [source] kind";
         checklist.record(codes::RELAYS_KIND, Some(Finding::new(found, remedy)));
     }
-    let Some(log) = opened.log.as_ref().filter(|_| held.is_empty()) else { return Ok(()) };
+    let log = if held.is_empty() { opened.log.as_ref() } else { None };
+    let Some(log) = log else { return Ok(()) };
     let Some(reader) = log.read_status().await?.reader else { return Ok(()) };
     tokio::time::sleep(SLOT_RELEASE).await;
     let status = log.read_status().await?;
@@ -245,8 +247,8 @@ async fn examine_session(
     Ok(())
 }
 
-/// Compares the server's time with the span of the call, so a slow answer does not count as a
-/// difference.
+/// Reports a server time that lies too far outside this host's times before and after the query. A
+/// slow answer therefore does not count as a difference.
 fn check_clock(server_ms: u64, before_ms: u64, after_ms: u64) -> Option<Finding> {
     let difference = server_ms.saturating_sub(after_ms).max(before_ms.saturating_sub(server_ms));
     let difference = Duration::from_millis(difference);

@@ -1,8 +1,10 @@
-//! Guesses where a commit may be missing from the server's statistics.
+//! Guesses which databases may have a commit that the server's statistics do not show yet.
 //!
-//! A session reports at most once a second, and then holds its counts back for 10 s or longer. So
-//! such a commit lies within a second after a report of a session that is still connected.
-//! Invariant: a hint only makes a check come earlier. No guarantee rests on it.
+//! A session reports its counters at most once a second. If it commits within a second after a
+//! report, it holds the new counts back for 10 s or longer. So a database gets a hint one second
+//! after a report by a session that is still connected, and the hint causes a check for work.
+//!
+//! Invariant: a hint only makes a check come earlier. No guarantee depends on it.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,7 +13,8 @@ use tokio::time::Instant;
 
 /// PostgreSQL's shortest time between two reports of a session.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Bounds the checks that applications cause on one server when they only read.
+/// The most hints per second on one server. Applications that only read also cause hints, and each
+/// hint costs a check for work.
 const MAX_HINTS_PER_INTERVAL: usize = 4;
 
 /// The sessions of one database.
@@ -19,16 +22,17 @@ const MAX_HINTS_PER_INTERVAL: usize = 4;
 pub(super) struct Sessions {
     pub(super) open: i32,
     pub(super) total: i64,
-    /// Grows with each report of a client's session.
+    /// The total time of all sessions. It grows whenever a client's session reports its counters.
     pub(super) time: f64,
 }
 
-/// The reports that no hint has followed yet.
+/// The times of the first and last statistics reports that have not caused a hint yet.
 #[derive(Clone, Copy)]
 struct Reports {
     first: Instant,
     last: Instant,
-    /// The open sessions at the first. With fewer, the one that reported has probably ended.
+    /// The number of open sessions at the first report. If fewer are open later, the session that
+    /// reported has probably ended.
     open: i32,
 }
 
@@ -44,7 +48,7 @@ impl DatabaseHints {
     fn observe(&mut self, new: Sessions, now: Instant) {
         let Some(old) = self.sessions.replace(new) else { return };
         self.reports.take_if(|reports| new.open < reports.open);
-        // Our own checks are sessions that begin and end.
+        // Ignore sessions that began and ended, because Postrider's own checks are such sessions.
         let stays = new.open > old.open || (new.open == old.open && new.total == old.total);
         if stays && new.open > 0 && new.time > old.time {
             let first = Reports { first: now, last: now, open: new.open };
@@ -72,7 +76,7 @@ impl Hints {
         let spent = self.0.values().filter(|one| one.hinted_at.is_some_and(is_recent)).count();
         let mut due: Vec<_> = self.0.values_mut().collect();
         due.retain(|one| one.reports.is_some_and(|reports| !is_recent(reports.first)));
-        // A database that was quiet goes before the busy ones.
+        // The database that has gone longest without a hint gets one first.
         due.sort_by_key(|one| one.hinted_at);
         for one in due.into_iter().take(MAX_HINTS_PER_INTERVAL.saturating_sub(spent)) {
             one.count += 1;
@@ -87,7 +91,8 @@ impl Hints {
 mod tests {
     use super::*;
 
-    /// Returns all hints so far after each step of half a second, which all databases take.
+    /// Applies each step to all databases, half a second apart. Returns the total number of hints
+    /// after each step.
     fn count_hints(names: &[&str], steps: &[(i32, i64, f64)]) -> Vec<u64> {
         let mut hints = Hints::default();
         let mut now = Instant::now();

@@ -7,8 +7,9 @@ use postrider_postgres_session::{IS_PRIMARY, LightConnector, LightQuery, ReadCel
 
 use crate::PostgresConfig;
 
-/// Makes the server send each row as an array of texts, whatever its types, after one with the
-/// names of the columns. The line breaks end a comment.
+/// Wraps the operator's query so that each row arrives as an array of texts, whatever its types.
+/// The first row has the names of the columns. The line breaks around `sql` end a trailing `--`
+/// comment.
 fn wrap_query(sql: &str) -> String {
     let is_blank = |line: &str| line.trim().is_empty() || line.trim().starts_with("--");
     let mut ends = sql.match_indices(';').map(|(at, _)| at);
@@ -26,7 +27,7 @@ fn wrap_query(sql: &str) -> String {
     )
 }
 
-/// The usual remedies are about Postrider's own statements.
+/// Like [`classify`], with remedies for the operator's query instead of for Postrider's statements.
 fn classify_query_error(code: &str) -> (ErrorKind, &'static str) {
     match code {
         "42501" => (ErrorKind::Permanent, "the role lacks a privilege; grant it SELECT"),

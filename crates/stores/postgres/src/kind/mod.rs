@@ -1,4 +1,5 @@
-//! `kind = "postgres-feed"`, and what the kinds that read the log share with it.
+//! The source kind `postgres-feed`, and the functions that the write-ahead log's kinds share with
+//! it.
 //!
 //! Invariant: the URL is never shown, because it may hold a password.
 
@@ -79,7 +80,7 @@ impl SourceAdapter for FeedKind {
     }
 
     fn list_member_defaults(&self) -> &'static [(&'static str, i64)] {
-        // With one, a large read would hold up the renewal of leases.
+        // With one connection, a large read would delay the renewal of leases.
         &[("connections", 2)]
     }
 
@@ -168,7 +169,8 @@ impl SourceAdapter for FeedKind {
     async fn remove_probe(&self, section: &Section, name: &str) -> Result<()> {
         let connections = Connections::new(&PostgresConfig::read(section))?;
         let run = async |action, sql: String| connections.query(action, &sql, &[]).await;
-        // The slot comes first: it is the one thing that does harm if it stays.
+        // The slot is dropped first, because a slot that is left behind keeps the server's log
+        // growing.
         let of_slot =
             format!("FROM pg_replication_slots WHERE slot_name = {}", quote_literal(name));
         let drop_slot = format!(
@@ -232,7 +234,7 @@ pub fn describe_outbox(kind: &str, config: &PostgresConfig) -> String {
     format!("{kind} {}.{}", escape(&config.schema), escape(&config.outbox))
 }
 
-/// Wraps the store as a feed, with what opening it has upgraded and repaired.
+/// Wraps the store as an open source, which reports the upgrades and repairs made while opening.
 pub fn wrap_store<F: Future<Output = Result<Advice>> + Send + 'static>(
     store: PostgresStore,
     opening: Opening<'_>,
@@ -243,7 +245,7 @@ pub fn wrap_store<F: Future<Output = Result<Advice>> + Send + 'static>(
     OpenSource { changes, ..OpenSource::from_feed(store, poll, opening, SCHEMA_VERSION, advise) }
 }
 
-/// Returns `payload` if the file names it.
+/// Returns the setting `payload`, or `None` if the configuration file leaves it out.
 pub fn read_given_payload(section: &Section) -> Option<PayloadType> {
     section.place_of("payload").map(|_| PostgresConfig::read(section).payload)
 }
@@ -274,7 +276,8 @@ pub async fn collect_advice(
     Ok(Advice { attention, weaker })
 }
 
-/// Adds what needs a statement after the upgrade that opening the store has made.
+/// Adds to `attention` the statements that an operator must run because opening the store has
+/// upgraded schema version 12.
 pub async fn add_upgrade_notes(store: &PostgresStore, attention: &mut Vec<Notice>) -> Result<()> {
     for note in Database(store.clone()).upgrade_notes().await? {
         if attention.iter().all(|known| known.text != note.text) {

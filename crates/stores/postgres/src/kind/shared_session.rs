@@ -1,7 +1,9 @@
-//! Lets the members of one database check for work on one connection.
+//! Lets the fleet members of one database share one connection when they check for work.
 //!
-//! A write to that database makes all of them look at once. Each hands the session to the next.
-//! Invariant: the session is open only while a look runs or waits for it.
+//! A write to that database makes all its members check at once, so each passes the session to the
+//! next.
+//!
+//! Invariant: the session is open only while a check runs or waits for it.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,7 +15,8 @@ use postrider_postgres_session::{Answer, LightConnector, LightQuery, LightSessio
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-/// After this long, a look takes its own connection, because one that hangs may be before it.
+/// After waiting this long for the shared session, a check opens its own connection, because the
+/// check before it may hang.
 const LONGEST_WAIT: Duration = Duration::from_secs(1);
 
 /// The server, the database and the user.
@@ -28,7 +31,8 @@ pub(super) struct SharedSession {
     checks: AtomicUsize,
 }
 
-/// Counts one look. The last one drops a session that was left for a look that was cancelled.
+/// Counts a check until it is dropped. The last guard drops the session, which may have been kept
+/// open for a check that was then cancelled.
 struct CheckGuard<'a>(&'a SharedSession);
 
 impl Drop for CheckGuard<'_> {

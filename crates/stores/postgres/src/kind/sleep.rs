@@ -1,4 +1,4 @@
-//! Where a fleet's member is, and whether it has work. The rules are in `routines/sleep.sql`.
+//! Locates a fleet's member, and checks whether it has work. The rules are in `routines/sleep.sql`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,19 +21,20 @@ use crate::PostgresConfig;
 use crate::error::failed;
 use crate::names::Names;
 
-/// Takes no lock that a writer would meet.
+/// The part after `SELECT` of the query that checks a member for work. Blocks no writer.
 const FIND_WORK: &str = "consumers, partitions, due_ms, can_prune, parked, history, entry
     FROM {schema}.find_work({outbox_text}::pg_catalog.text, $1, $2)";
 
 const READ_HOLDER: &str = "holder FROM {schema}.lease
     WHERE outbox = {outbox_text} AND group_name = $1 AND partition = $2";
 
-/// Returns where the outbox of these settings is.
+/// Returns the server, the database and the name of the outbox that `config` names.
 pub fn locate_outbox(config: &PostgresConfig) -> Option<Location> {
     let servers = config.address().ok()?.places;
     let login = &servers.first()?.config;
     let mut hosts = to_column(&servers, |server| match server.config.get_ports() {
-        // One folder can hold the sockets of several servers.
+        // A Unix socket's name is only its folder, which several servers can share, so add the
+        // port.
         [port] if !server.name.contains(':') => format!("{}:{port}", server.name),
         _ => server.name.clone(),
     });
@@ -86,7 +87,7 @@ impl FeedWorkFinder {
 }
 
 async fn parse_work(row: &Row) -> Result<Option<FoundWork>> {
-    // A standby gives no answer.
+    // On a standby, `find_work` returns NULL.
     let Some(sinks) = row.cell::<Option<Vec<&str>>>(1)? else { return Ok(None) };
     let mut pending = Vec::new();
     for (sink, partition) in sinks.into_iter().zip(row.cell::<Vec<&str>>(2)?) {

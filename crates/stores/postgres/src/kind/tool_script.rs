@@ -1,8 +1,8 @@
-//! The steps of `scripts.rs` as one statement, for the application's own migration tool.
+//! Prints the steps of `scripts.rs` as one statement, for the application's own migration tool.
 //!
 //! Invariant: the statement is atomic with or without a transaction around it. It skips the steps
-//! that a database has, leaves no setting behind, and has no character that a tool would replace.
-//! It locks no outbox: see `pending_upgrade.rs`.
+//! that the database has already had, leaves no setting changed, and has no character that a tool
+//! would replace. It locks no outbox: see `pending_upgrade.rs`.
 
 use postrider_adapter::Migration;
 use postrider_core::{Error, Result};
@@ -13,7 +13,8 @@ use crate::scripts::{self, BEFORE_REVOKE, SCHEMA_VERSION, VERSION};
 
 const ESCAPE_NOTE: &str = "-- Characters that tools would replace are escaped.";
 
-/// `names` has every setting that a step may change.
+/// The start of each script. It saves every setting that a step may change, for
+/// [`RESTORE_SETTINGS`].
 const OPENING: &str = "\
 DO $postrider$
 DECLARE
@@ -36,11 +37,12 @@ const RESTORE_SETTINGS: &str =
 
 const CHECK_VERSIONS: &str = include_str!("../../routines/check_versions.sql");
 
-/// This and the next run under the upgrade's lock.
+/// Asks whether the shared tables still need the upgrade. Runs under the upgrade's lock.
 const IS_SCHEMA_DUE: &str =
     "SELECT NOT EXISTS (SELECT FROM {schema}.migration WHERE part = '' AND version >= {to})";
 
-/// An adopted table is upgraded with the schema.
+/// Asks whether the outbox still needs the upgrade. Runs under the upgrade's lock. An adopted table
+/// never does, because it is upgraded with the shared tables.
 const IS_OUTBOX_DUE: &str = "SELECT NOT EXISTS (
     SELECT FROM {schema}.migration WHERE part = {outbox_text} AND version >= {to}
     UNION ALL SELECT FROM {schema}.adopted WHERE outbox = {outbox_text})";
@@ -83,7 +85,8 @@ pub fn format_tool_script(config: &PostgresConfig, migration: Migration<'_>) -> 
     }
     script += RESTORE_SETTINGS;
     for statement in migration.statements {
-        // A second run finds its publication. The relay checks what that has.
+        // If the script runs twice, the publication exists already. The relay checks its tables
+        // later.
         let step = format_execute(statement);
         script += &format!("BEGIN\n{step};\nEXCEPTION WHEN duplicate_object THEN NULL;\nEND;\n");
     }
@@ -113,7 +116,8 @@ fn format_execute(sql: &str) -> String {
     )
 }
 
-/// Escapes, for `unistr`, the placeholders of drivers and tools, our own tags, and all but ASCII.
+/// Escapes `sql` for `unistr`: characters that drivers and tools take for placeholders, the
+/// script's own dollar tags, and everything but printable ASCII and line feeds.
 fn escape(sql: &str) -> String {
     let mut text = String::with_capacity(sql.len());
     for (at, letter) in sql.char_indices() {

@@ -1,7 +1,5 @@
 //! An application's own table as an outbox, with added columns and without.
 //!
-//! What lives here: adoption, what both modes promise under a race and under faults, unreadable
-//! rows, retention. What does not: the ordinary outbox's own tests.
 //! Invariant: every committed row is read once, and a replay gives the same.
 
 #![expect(clippy::disallowed_methods, reason = "sessions and writers end with their test")]

@@ -1,8 +1,5 @@
 //! Any table as a feed.
 //!
-//! What lives here: set-up and its refusals, what the triggers append, the warnings about those
-//! that no longer see every change, reading joined back, and all of it under faults. What does not:
-//! the outbox itself.
 //! Invariant: every change that is committed has one event, and a key's events come in order.
 
 #![expect(clippy::disallowed_methods, reason = "sessions and writers end with their test")]

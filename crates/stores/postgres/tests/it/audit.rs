@@ -1,7 +1,4 @@
 //! Changes to an adopted table that would make the feed skip rows, and ordinary ones that do not.
-//!
-//! What lives here: each alarm and its remedy, with added columns and without. What does not: row
-//! security (`table_trust.rs`), and restores (`restore.rs`).
 
 use postrider_servers::postgres::Version;
 use tokio_postgres::Client;

@@ -1,7 +1,5 @@
 //! Following a feed by SQL alone.
 //!
-//! What lives here: the walk-through of the guide, run by `psql`, and the edges of `tick` and
-//! `read_feed`. What does not: the cut itself (`cut.rs`).
 //! Invariant: what the guide shows is what the server answers.
 
 #![expect(clippy::disallowed_methods, reason = "sessions and writers end with their test")]

@@ -1,7 +1,5 @@
 //! Connections that break, hang or are given up in the middle.
 //!
-//! What lives here: the pool against a server that restarts, a network that swallows everything and
-//! callers that go away. What does not: TLS, poolers and fail-over, which have files of their own.
 //! Invariant: each call ends in bounded time, and the one after it works.
 
 use std::collections::HashSet;

@@ -1,7 +1,5 @@
 //! Copies of a database that share its system identifier, or lack some of its state.
 //!
-//! What lives here: real dumps with their options, and what opening with `Migrate` repairs. What
-//! does not: positions after a dump into another cluster (`restore.rs`).
 //! Invariant: appends work before any repair, and every pending event is read after it.
 
 use std::process::Command;

@@ -1,9 +1,7 @@
-//! The cut: what makes a tick right, each part shown by what is lost without it.
+//! Each part of the algorithm that makes a tick, shown by the events that are lost without it.
 //!
-//! What lives here: schedules of a few transactions against the tables as they are, and against the
-//! same tables with one part of the algorithm taken out. What does not: races (`race.rs`).
-//! Invariant: whatever is committed is read once, at the first or a later tick; a schedule that
-//! reads all of it from mutilated tables as well would prove nothing, and fails.
+//! Invariant: every committed event is read once. A schedule must also lose an event when the part
+//! is removed; otherwise it proves nothing, and fails.
 
 use std::sync::Arc;
 use std::time::Duration;

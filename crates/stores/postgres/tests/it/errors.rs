@@ -1,8 +1,6 @@
-//! What errors say, where only a server can tell whether they mislead.
+//! Error messages that only a real server can check.
 //!
-//! What lives here: whose statement it was. What does not: the table of codes, which is tested in
-//! `src/error.rs`.
-//! Invariant: a remedy at Postrider's own tables is given for Postrider's own statements alone.
+//! Invariant: only Postrider's own statements get a remedy about Postrider's tables.
 
 use postrider_core::{Error, ErrorKind, Result};
 use postrider_servers::postgres::Version;

@@ -1,8 +1,5 @@
 //! Another copy of the database takes over.
 //!
-//! What lives here: a standby that is promoted behind a fixed address, also with a pooler in
-//! between, and a primary that takes no more writes. What does not: the relay, which is tested
-//! where relays are.
 //! Invariant: a copy may lack what was acknowledged, so nothing goes on under a lease of the old
 //! one.
 

@@ -1,8 +1,5 @@
 //! PgBouncer in transaction mode, which gives each transaction the next free server connection.
 //!
-//! What lives here: that the store opens and works through it, that its time-outs hold, and that
-//! nothing of it stays in a session that the next client gets. What does not: the store's behaviour
-//! as a whole.
 //! Invariant: a bound on time that a pooler refuses at the start of a session is set for each
 //! transaction, and ends with it.
 

@@ -1,7 +1,5 @@
 //! Appends by a prepared statement.
 //!
-//! What lives here: which sessions prepare, and a statement that is removed. What does not: that
-//! nothing is prepared behind a pooler (`pooler.rs`).
 //! Invariant: the server itself lists the statements and counts their runs.
 
 use postrider_core::{Error, ErrorKind, Result};

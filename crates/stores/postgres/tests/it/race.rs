@@ -1,6 +1,5 @@
 //! The race: many writers, few keys, long holds, rollbacks, readers of different speed.
 //!
-//! What lives here: the run and its judgement. What does not: single holes by schedule (`cut.rs`).
 //! Invariant: what was committed, and in which order for each key, is recorded in a table of the
 //! test's own that is written in the same transactions; all readers and a replay agree with it.
 //!

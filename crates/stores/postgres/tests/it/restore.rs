@@ -1,8 +1,6 @@
 //! Restored databases: the feed goes on where it was, in a cluster whose transaction ids are
 //! others.
 //!
-//! What lives here: dump and restore into a fresh cluster, read on and pruned there. What does not:
-//! copies that keep the cluster's identity (`failover.rs`).
 //! Invariant: what was committed before the dump is read once by every consumer, before or after;
 //! what was read keeps its place for ever; what is appended there is no more lost than elsewhere.
 

@@ -1,10 +1,7 @@
-//! Retention: no schedule of commits, stalls and prunes deletes an unsent row.
+//! No schedule of commits, stalls and prunes deletes an unsent row.
 //!
-//! What lives here: single holes by schedule, each shown by what is lost from tables without the
-//! rule in question, and random schedules of everything at once. What does not: what every store
-//! promises of retention (the conformance suite), and restored databases (`restore.rs`).
-//! Invariant: everything goes through the functions that a relay calls; a schedule that loses
-//! nothing on mutilated tables as well would prove nothing, and fails.
+//! Invariant: everything goes through the functions that a relay calls. A schedule for one rule
+//! must lose a row when that rule is removed; otherwise it proves nothing, and fails.
 
 #![expect(clippy::disallowed_methods, reason = "sessions and writers end with their test")]
 

@@ -1,6 +1,4 @@
 //! Row security on Postrider's own tables stops whoever would miss a row, and nothing is lost.
-//!
-//! What does not live here: row security on an adopted table (`table_trust.rs`).
 
 use std::time::Duration;
 

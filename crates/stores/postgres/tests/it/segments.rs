@@ -1,8 +1,6 @@
 //! Emptying segments one by one.
 //!
-//! What lives here: what `prune` returns between them. What does not: which segment may be emptied
-//! (`retention.rs`).
-//! Invariant: nothing is said to be left that the next call would not take.
+//! Invariant: `prune` reports more work only if the next call would do it.
 
 use std::time::Duration;
 

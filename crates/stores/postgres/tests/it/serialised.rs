@@ -1,7 +1,5 @@
 //! Serialised writers: ULIDs drawn under a lock, and the table that is read by them.
 //!
-//! What lives here: the allocator against its vectors, the race of writers and readers, a client
-//! that vanishes. What does not: the guide (`by_sql.rs`).
 //! Invariant: a reader that keeps the largest ULID it has seen in a partition misses nothing.
 
 #![expect(clippy::disallowed_methods, reason = "sessions and writers end with their test")]

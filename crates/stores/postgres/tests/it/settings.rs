@@ -1,7 +1,4 @@
 //! Settings of the database or role that must not change what the store does.
-//!
-//! What lives here: string syntax and time-outs. What does not: the text of adopted rows, which the
-//! log source's tests compare across all readers.
 
 use postrider_servers::postgres::Version;
 use postrider_store_postgres::{PostgresConfig, PostgresStore};

@@ -1,7 +1,5 @@
 //! TLS against a server with a certificate of a private authority.
 //!
-//! What lives here: each mode of `sslmode` against a right and a wrong certificate, and what the
-//! refusals say. What does not: which mode a host gets, which needs no server (`address.rs`).
 //! Invariant: nothing but a named `require` or `disable` lets a stranger's certificate pass.
 
 use std::path::Path;

@@ -1,8 +1,5 @@
 //! Retention and consumers of the log: what one has not had stays, what all have had goes.
 //!
-//! What lives here: schedules in which bases are written as a checkpoint writes them, each rule
-//! shown by what is lost, or kept for ever, without it. What does not: consumers of the feed alone
-//! (`retention.rs`).
 //! Invariant: a row that no base sees is never deleted, whatever commits or stays open meanwhile.
 
 use std::collections::BTreeMap;

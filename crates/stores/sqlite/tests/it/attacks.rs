@@ -1,6 +1,5 @@
-//! Attacks through a connection or a row.
+//! Tables that shadow Postrider's, and rows over the limits.
 //!
-//! What lives here: tables that shadow ours, and rows over the limits. What does not: file modes.
 //! Invariant: a committed event is in the main database, and no row is read whole unless it fits.
 
 use postrider_core::*;
