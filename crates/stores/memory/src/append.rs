@@ -11,7 +11,7 @@ use postrider_core::{
     SavedDocument, key_hash,
 };
 
-use crate::{Inner, MemoryStore};
+use crate::MemoryStore;
 
 struct StagedEvent {
     event: Event,
@@ -186,10 +186,7 @@ impl MemoryTransaction {
             outbox.push(staged.event, staged.key_hash, now, random);
         }
         drop(outbox);
-        let saved = match &mut documents {
-            Some(documents) => documents.apply(plan),
-            None => Vec::new(),
-        };
+        let saved = documents.as_mut().map(|documents| documents.apply(plan)).unwrap_or_default();
         drop(documents);
         if has_events {
             inner.wakeup.notify_waiters();
@@ -214,11 +211,4 @@ fn remove_duplicates(
 
 fn duplicate_error(id: EventId) -> Error {
     Error::permanent(format!("event {id} was appended before; ignore repetitions or drop the id"))
-}
-
-impl Inner {
-    /// Whether an event with this id is kept.
-    pub(crate) fn has_event(&self, id: EventId) -> bool {
-        self.outbox().ids.contains(&id)
-    }
 }

@@ -50,8 +50,8 @@ impl DocumentStore for MemoryStore {
     }
 
     async fn commit(&self, batch: DocumentBatch) -> Result<Vec<SavedDocument>, DocumentError> {
-        let given = batch.events.iter().filter_map(NewEvent::id);
-        if let Some(id) = given.into_iter().find(|id| self.inner.has_event(*id)) {
+        let mut given = batch.events.iter().filter_map(NewEvent::id);
+        if let Some(id) = given.find(|id| self.inner.outbox().ids.contains(id)) {
             return Err(DocumentError::Conflict { id: id.to_string() });
         }
         let mut transaction = self.begin();

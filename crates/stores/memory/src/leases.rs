@@ -64,12 +64,8 @@ impl Leases for MemoryStore {
         }
         let row = LeaseRow { holder: relay.clone(), epoch, until: Some(now + ttl) };
         leases.insert(partition.clone(), row);
-        Ok(Acquired::Held(HeldLease::granted(
-            group.clone(),
-            partition.clone(),
-            relay.clone(),
-            epoch,
-        )))
+        let lease = HeldLease::granted(group.clone(), partition.clone(), relay.clone(), epoch);
+        Ok(Acquired::Held(lease))
     }
 
     async fn renew(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>> {

@@ -46,12 +46,8 @@ impl Retention for MemoryStore {
                 remove_rows(&mut outbox, index, count, &mut removed);
             }
         }
-        pruned.horizon = outbox
-            .partitions
-            .iter()
-            .filter_map(|partition| partition.horizon)
-            .min()
-            .map(Into::into);
+        let horizons = outbox.partitions.iter().filter_map(|partition| partition.horizon);
+        pruned.horizon = horizons.min().map(Into::into);
         drop(outbox);
         drop(tables);
         drop(removed);

@@ -89,11 +89,6 @@ impl LeaseRow {
 }
 
 impl RelayTables {
-    pub(crate) fn find_lease(&self, lease: &HeldLease) -> Option<&LeaseRow> {
-        let row = self.leases.get(lease.group())?.get(lease.partition())?;
-        row.is_held_as(lease).then_some(row)
-    }
-
     pub(crate) fn find_lease_mut(&mut self, lease: &HeldLease) -> Option<&mut LeaseRow> {
         let row = self.leases.get_mut(lease.group())?.get_mut(lease.partition())?;
         row.is_held_as(lease).then_some(row)
@@ -101,10 +96,8 @@ impl RelayTables {
 
     /// Refuses a write under a lease that is no longer the newest.
     pub(crate) fn fence(&self, lease: &HeldLease) -> Result<()> {
-        match self.find_lease(lease) {
-            Some(_) => Ok(()),
-            None => Err(fenced_error(lease)),
-        }
+        let row = self.leases.get(lease.group()).and_then(|rows| rows.get(lease.partition()));
+        if row.is_some_and(|row| row.is_held_as(lease)) { Ok(()) } else { Err(fenced_error(lease)) }
     }
 
     /// Returns whether the lease of this epoch is held and has not expired.

@@ -101,7 +101,6 @@ impl Chunk {
     }
 
     fn from_rows(after: FeedPosition, rows: &[Row], mut decoder: Decoder) -> Result<Self> {
-        let read = failed("read the feed");
         let mut chunk =
             Self { after, end: after, records: Vec::new(), ticks: Vec::new(), bytes: 0 };
         let mut each = |row: &Row| -> std::result::Result<(), tokio_postgres::Error> {
@@ -131,7 +130,7 @@ impl Chunk {
             chunk.records.push(ChunkRecord { position, generation, hash, entry });
             Ok(())
         };
-        rows.iter().try_for_each(&mut each).map_err(read)?;
+        rows.iter().try_for_each(&mut each).map_err(failed("read the feed"))?;
         if !chunk.records.is_sorted_by_key(|record| record.position) {
             return Err(Error::corrupt("read the feed: records are out of order"));
         }

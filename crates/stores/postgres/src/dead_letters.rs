@@ -232,8 +232,7 @@ impl PostgresStore {
     async fn change_state(&self, filter: &DeadLetterFilter, change: StateChange) -> Result<u64> {
         let from = change.from.map(DeadLetterState::as_str);
         let to = change.to.as_str();
-        let from = from.as_slice();
-        let own: [Param<'_>; 2] = [(&from, Type::TEXT_ARRAY), (&to, Type::TEXT)];
+        let own: [Param<'_>; 2] = [(&from.as_slice(), Type::TEXT_ARRAY), (&to, Type::TEXT)];
         let rows = self
             .query_matching("change the dead letters' state", CHANGE_STATE, filter, &own)
             .await?;

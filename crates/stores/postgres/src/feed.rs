@@ -74,11 +74,8 @@ impl Page {
             }
             self.at = record.position;
         }
-        let later = chunk.ticks.iter().any(|(_, generation)| *generation > own);
-        if later {
-            return ScanEnd::Ended;
-        }
-        ScanEnd::Exhausted
+        let has_ended = chunk.ticks.iter().any(|(_, generation)| *generation > own);
+        if has_ended { ScanEnd::Ended } else { ScanEnd::Exhausted }
     }
 }
 
@@ -220,9 +217,8 @@ impl Feed for PostgresStore {
                 ScanEnd::Ended => {
                     let (partition, end) = self.find_ended_partition(id).await?;
                     let at = if page.entries.is_empty() { end.max(start) } else { page.at };
-                    let entries = page.entries;
                     let ended = partition.successors();
-                    return Ok(FeedPage { entries, position: at.encode(), ended });
+                    return Ok(FeedPage { entries: page.entries, position: at.encode(), ended });
                 }
                 ScanEnd::Exhausted if !page.entries.is_empty() => break,
                 ScanEnd::Exhausted if chunk.end > page.at => page.at = chunk.end,

@@ -44,10 +44,7 @@ impl PostgresStore {
     ) -> Result<(Moved, Option<String>)> {
         let most = i32::try_from(limit).unwrap_or(i32::MAX);
         let params: [Param<'_>; 2] = [(&most, Type::INT4), (&busy_key, Type::TEXT)];
-        let sql = self.inner.names.fill(MOVE);
-        let pool = &self.inner.connections;
-        let rows =
-            pool.query_with("move due events", None, &sql, &params, Frequency::Often).await?;
+        let rows = self.query_with("move due events", MOVE, &params, Frequency::Often).await?;
         let row = only_row(&rows)?;
         let events = u64::from(row.cell::<i32>(0)?.unsigned_abs());
         if events > 0 {

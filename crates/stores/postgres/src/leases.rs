@@ -12,7 +12,8 @@ use postrider_core::{
     Acquired, ConsumerName, Epoch, Error, GroupName, Heartbeat, HeldLease, LeaseInfo, Leases, News,
     PartitionId, RelayId, Renewal, Result,
 };
-use postrider_postgres_session::{Frequency, Param, ReadCell, only_row, to_column};
+use postrider_postgres_session::Frequency::{Often, Urgent};
+use postrider_postgres_session::{Param, ReadCell, only_row, to_column};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -183,19 +184,6 @@ fn ttl_ms(ttl: Duration) -> f64 {
     ttl.as_secs_f64() * 1_000.0
 }
 
-impl PostgresStore {
-    /// Behind the statements of all partitions, a lease could expire on a slow server.
-    async fn query_urgently(
-        &self,
-        action: &'static str,
-        sql: &str,
-        params: &[Param<'_>],
-    ) -> Result<Vec<Row>> {
-        let sql = self.inner.names.fill(sql);
-        self.inner.connections.query_with(action, None, &sql, params, Frequency::Urgent).await
-    }
-}
-
 #[async_trait]
 impl Leases for PostgresStore {
     async fn join(
@@ -209,7 +197,7 @@ impl Leases for PostgresStore {
             (&relay.as_str(), Type::TEXT),
             (&ttl_ms(ttl), Type::FLOAT8),
         ];
-        let rows = self.query_urgently("join the group", JOIN, &params).await?;
+        let rows = self.query_with("join the group", JOIN, &params, Urgent).await?;
         rows.iter().map(|row| RelayId::new(row.cell::<&str>(0)?)).collect()
     }
 
@@ -240,7 +228,7 @@ impl Leases for PostgresStore {
         for _ in 0..ACQUIRE_TRIES {
             let copies = self.inner.connections.copies();
             let since = copies.number();
-            let rows = self.query_urgently(action, ACQUIRE, &params).await?;
+            let rows = self.query_with(action, ACQUIRE, &params, Urgent).await?;
             let Some(row) = rows.first() else {
                 // Another relay inserted the lease after this statement took its snapshot.
                 continue;
@@ -283,7 +271,7 @@ impl Leases for PostgresStore {
             (&ttl_ms(ttl), Type::FLOAT8),
             (&group.as_str(), Type::TEXT),
         ];
-        let rows = self.query_urgently("renew the leases", RENEW, &params).await?;
+        let rows = self.query_with("renew the leases", RENEW, &params, Urgent).await?;
         let row = only_row(&rows)?;
         let renewed: Vec<i64> = row.cell(0)?;
         // A lease counts as lost if an earlier copy of the database granted it.
@@ -320,10 +308,7 @@ impl Leases for PostgresStore {
         let [cost, max_ahead] = [cost, max_ahead].map(|time| to_i64(time.as_micros()));
         let params: [Param<'_>; 3] =
             [(&consumer.as_str(), Type::TEXT), (&cost, Type::INT8), (&max_ahead, Type::INT8)];
-        let sql = self.inner.names.fill(RESERVE_RATE);
-        let pool = &self.inner.connections;
-        let rows =
-            pool.query_with("reserve the rate", None, &sql, &params, Frequency::Often).await?;
+        let rows = self.query_with("reserve the rate", RESERVE_RATE, &params, Often).await?;
         Ok(Some(Duration::from_micros(only_row(&rows)?.cell::<i64>(0)?.unsigned_abs())))
     }
 

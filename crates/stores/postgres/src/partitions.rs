@@ -62,14 +62,8 @@ impl Partition {
     pub(crate) fn successors(&self) -> Option<Vec<Successor>> {
         let next = self.next?;
         let indexes = (self.index..next.count).step_by(self.generation.count as usize);
-        Some(
-            indexes
-                .map(|index| Successor {
-                    partition: PartitionId::numbered(index, next.count),
-                    from: next.after.encode(),
-                })
-                .collect(),
-        )
+        let ids = indexes.map(|index| PartitionId::numbered(index, next.count));
+        Some(ids.map(|partition| Successor { partition, from: next.after.encode() }).collect())
     }
 }
 

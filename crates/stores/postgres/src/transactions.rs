@@ -26,6 +26,19 @@ impl PostgresStore {
         inner.connections.query(action, &inner.names.fill(sql), params).await
     }
 
+    /// Like [`Self::query`], for a statement that runs often or is urgent. A lease's statements are
+    /// urgent, because on a slow server the lease could expire while they wait for a connection.
+    pub(crate) async fn query_with(
+        &self,
+        action: &'static str,
+        sql: &str,
+        params: &[Param<'_>],
+        frequency: Frequency,
+    ) -> Result<Vec<Row>> {
+        let sql = self.inner.names.fill(sql);
+        self.inner.connections.query_with(action, None, &sql, params, frequency).await
+    }
+
     /// Like [`Self::query`], but the application's row security policies may filter the rows.
     pub(crate) async fn query_with_policies(
         &self,

@@ -15,12 +15,10 @@ use postrider_core::{
 };
 use rusqlite::{Connection, Transaction};
 
-use crate::SqliteStore;
 use crate::error::map_error;
 use crate::leases::{copy, fence, is_lease_active};
-use crate::partitions;
-use crate::positions::{self};
 use crate::statements::prepare;
+use crate::{SqliteStore, partitions, positions};
 
 /// Adds to a consumer's totals, whether it has a position yet or not.
 pub(crate) fn count(

@@ -103,16 +103,12 @@ fn use_write_ahead_log(connection: &Connection, timeout: Duration) -> Result<()>
     loop {
         let switched = connection
             .pragma_update_and_check(None, "journal_mode", "WAL", |row| row.get::<_, String>(0));
-        match switched {
-            Ok(_) => return Ok(()),
-            Err(error) => {
-                let busy = error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy);
-                if !busy || started_at.elapsed() >= timeout {
-                    return Err(map_error("switch to the write-ahead log")(error));
-                }
-                std::thread::sleep(Duration::from_millis(5));
-            }
+        let Err(error) = switched else { return Ok(()) };
+        let is_busy = error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy);
+        if !is_busy || started_at.elapsed() >= timeout {
+            return Err(map_error("switch to the write-ahead log")(error));
         }
+        std::thread::sleep(Duration::from_millis(5));
     }
 }
 

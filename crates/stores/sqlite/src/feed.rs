@@ -148,10 +148,8 @@ fn read_page(
         Some(found) => found.to_position(),
         None => pick_later(after, find_quiet_position(tx, &partition)?)?,
     };
-    let ended = match partition.ended {
-        Some(_) if reached_end => Some(partitions::find_successors(tx, &partition)?),
-        Some(_) | None => None,
-    };
+    let has_ended = reached_end && partition.ended.is_some();
+    let ended = has_ended.then(|| partitions::find_successors(tx, &partition)).transpose()?;
     Ok(FeedPage { entries, position, ended })
 }
 

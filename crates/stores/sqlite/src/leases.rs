@@ -23,11 +23,8 @@ pub(crate) fn fence(tx: &Connection, lease: &HeldLease) -> Result<()> {
     let sql = "SELECT 1 FROM main.postrider_lease
         WHERE group_name = ?1 AND partition = ?2 AND holder = ?3 AND epoch = ?4
             AND released = 0";
-    let newest = prepare(tx, "check the lease", sql)?.has_row(to_params(lease))?;
-    if newest {
-        return Ok(());
-    }
-    Err(fenced_error(lease))
+    let is_newest = prepare(tx, "check the lease", sql)?.has_row(to_params(lease))?;
+    if is_newest { Ok(()) } else { Err(fenced_error(lease)) }
 }
 
 fn to_params(lease: &HeldLease) -> (&str, &str, &str, i64) {

@@ -12,11 +12,6 @@ use crate::partitions::Partition;
 use crate::row_position::{RowPosition, read_head, read_row_position};
 use crate::statements::prepare;
 
-/// Returns the oldest event that is kept.
-pub(crate) fn find_oldest(tx: &Connection) -> Result<Option<RowPosition>> {
-    find_first_from(tx, i64::MIN)
-}
-
 /// Returns the largest `seq` that retention has deleted in any partition; 0 if there is none.
 fn read_pruned_seq(tx: &Connection) -> Result<i64> {
     let sql = "SELECT ifnull(max(horizon_seq), 0) FROM main.postrider_partition";
@@ -31,7 +26,8 @@ fn find_first_from(tx: &Connection, seq: i64) -> Result<Option<RowPosition>> {
 
 /// Returns the largest `seq` whose event is older than `at_ms`; 0 if there is none.
 pub(crate) fn find_last_before(tx: &Connection, at_ms: i64) -> Result<i64> {
-    let (Some(oldest), Some(newest)) = (find_oldest(tx)?, read_head(tx)?) else { return Ok(0) };
+    let oldest = find_first_from(tx, i64::MIN)?;
+    let (Some(oldest), Some(newest)) = (oldest, read_head(tx)?) else { return Ok(0) };
     // Invariant: every event at or below `low` is older, every one above `high` is not.
     let mut low = oldest.seq - 1;
     let mut high = newest.seq;

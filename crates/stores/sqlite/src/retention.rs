@@ -8,14 +8,12 @@ use async_trait::async_trait;
 use postrider_core::{HeldLease, Pruned, Result, Retention, RetentionPolicy};
 use rusqlite::{Connection, Transaction};
 
-use crate::SqliteStore;
 use crate::clock::to_ms;
-use crate::documents;
 use crate::leases::{copy, fence};
 use crate::partitions::{self, Partition};
-use crate::positions::{self};
 use crate::row_position::{RowPosition, read_head};
 use crate::statements::prepare;
+use crate::{SqliteStore, documents, positions};
 
 /// Each known consumer's checkpoint in one partition. A consumer without a row has not started
 /// there.
