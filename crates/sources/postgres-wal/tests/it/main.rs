@@ -25,6 +25,6 @@ mod wal_quiet;
 mod wal_recorder;
 mod wal_recovery;
 mod wal_schedules;
+mod wal_slot_faults;
 mod wal_support;
-mod wal_trouble;
 mod wal_upgrade;

@@ -103,7 +103,7 @@ async fn what_others_write_is_not_kept(version: Version) {
 
 /// A major upgrade repeats the events of listed transactions. The guide says to wait 30 s for that.
 async fn an_idle_consumer_moves_its_slot_and_lists_no_transactions(version: Version) {
-    let (cluster, mut recorder, session) = crate::wal_trouble::start_streaming(version).await;
+    let (cluster, mut recorder, session) = crate::wal_slot_faults::start_streaming(version).await;
     cluster.append(&[("k", "last")]).await;
     recorder.confirm_until("last", PATIENCE).await;
     let end: String = query_value(&session, "SELECT pg_current_wal_insert_lsn()::text").await;

@@ -12,8 +12,8 @@ use tokio::time::sleep;
 
 use crate::support::*;
 use crate::wal_recorder::*;
+use crate::wal_slot_faults::start_streaming;
 use crate::wal_support::*;
-use crate::wal_trouble::start_streaming;
 
 on_both_versions! {
     a_catch_up_replaces_a_snapshot_whose_exporter_ended
