@@ -9,14 +9,14 @@ use postrider_postgres_connect::codes;
 use postrider_postgres_connect::error::{ServerError, classify, compose, is_refusal};
 
 /// Turns what a server says to replication into a reaction; `place` is a verb and an object.
-pub(crate) fn replication_error(place: &str, error: ServerError) -> Error {
+pub(crate) fn replication_error(action: &str, error: ServerError) -> Error {
     let code = error.code.as_str();
     if is_refusal(code) {
-        return compose(place, code, &error.message, None);
+        return compose(action, code, &error.message, None);
     }
     let composed = match find_replication_remedy(code) {
-        Some(remedy) => Error::new(classify(code).0, format!("{place}: {remedy}")),
-        None => compose(place, code, &error.message, None),
+        Some(remedy) => Error::new(classify(code).0, format!("{action}: {remedy}")),
+        None => compose(action, code, &error.message, None),
     };
     let own = match code {
         "42501" => Some(codes::WAL_REPLICATION_RIGHT),

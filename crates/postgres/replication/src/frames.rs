@@ -85,10 +85,10 @@ pub(crate) enum FrameError {
 
 impl FrameError {
     /// Converts it into an error; `place` names the action that failed.
-    pub(crate) fn into_error(self, place: &str) -> Error {
+    pub(crate) fn into_error(self, action: &str) -> Error {
         match self {
             Self::Io(error) => {
-                let text = format!("{place}: the connection failed; try again");
+                let text = format!("{action}: the connection failed; try again");
                 Error::transient(text).with_source(error)
             }
             Self::Corrupt(error) => error,

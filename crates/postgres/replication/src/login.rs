@@ -86,25 +86,25 @@ async fn start_session(
     };
     let texts = format_text_settings(" -c ", "");
     let options = format!("{} {SETTINGS}{check}{texts}", config.get_options().unwrap_or_default());
-    let mut words = vec![
+    let mut parameters = vec![
         ("user", user.as_str()),
         ("client_encoding", "UTF8"),
         ("replication", "database"),
         ("options", options.as_str()),
     ];
-    words.extend(config.get_dbname().map(|name| ("database", name)));
-    words.extend(config.get_application_name().map(|name| ("application_name", name)));
+    parameters.extend(config.get_dbname().map(|name| ("database", name)));
+    parameters.extend(config.get_application_name().map(|name| ("application_name", name)));
     let mut session = Handshake {
         name,
         config,
         user: &user,
-        closed: channel.is_local || channel.has_tls,
+        is_private: channel.is_local || channel.has_tls,
         certificate: channel.certificate_hash,
         tls: channel.has_tls,
         frames: FramedStream::new(channel.stream),
     };
     session.frames.allow_bytes(frames::MAX_LOGIN_BYTES);
-    session.send(|output| frontend::startup_message(words, output)).await?;
+    session.send(|output| frontend::startup_message(parameters, output)).await?;
     session.authenticate().await?;
     session.read_greeting().await
 }
@@ -123,7 +123,7 @@ struct Handshake<'a> {
     name: &'a str,
     config: &'a Config,
     user: &'a str,
-    closed: bool,
+    is_private: bool,
     certificate: Option<Vec<u8>>,
     tls: bool,
     frames: FramedStream<Box<dyn Stream>>,
@@ -193,7 +193,7 @@ impl Handshake<'_> {
         match kind {
             3 => {
                 self.check_binding_optional()?;
-                if !self.closed {
+                if !self.is_private {
                     return Err(Error::permanent(format!(
                         "connect to {}: the server asks for the password in clear text, and the \
                          connection is not encrypted; use TLS (sslmode=verify-full), or set \

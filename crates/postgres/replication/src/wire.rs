@@ -29,7 +29,7 @@ use crate::lsn::Lsn;
 const ROWS_MAX: usize = 1_000;
 /// For the server's last word after ours; data that is still under way comes before it.
 const FINISH_WITHIN: Duration = Duration::from_secs(5);
-const PLACE: &str = "read the log";
+const ACTION: &str = "read the log";
 
 /// A replication connection. Dropping it closes the socket. Once the server notices, it ends the
 /// session and drops its temporary slots.
@@ -77,8 +77,8 @@ impl Walsender {
 
     async fn connect_to(hosts: &Hosts, host: &Host) -> Result<Self> {
         let AuthenticatedConnection { frames, version, pid } = login::log_in(host).await?;
-        let mut made = Self { wire: Wire::new(frames), version, pid };
-        match made.identify().await {
+        let mut walsender = Self { wire: Wire::new(frames), version, pid };
+        match walsender.identify().await {
             Err(error) if is_replication_unsupported(&error) => {
                 return Err(pooler_error(&host.place.name).with_source(error));
             }
@@ -87,11 +87,11 @@ impl Walsender {
         if version >= 170_000 {
             // An exported snapshot is a long transaction. Older servers would refuse a login
             // with this setting.
-            made.query("SET transaction_timeout = 0").await?;
+            walsender.query("SET transaction_timeout = 0").await?;
         }
-        let answer = made.query("SELECT pg_catalog.pg_is_in_recovery()").await?;
+        let answer = walsender.query("SELECT pg_catalog.pg_is_in_recovery()").await?;
         hosts.check_writable(host, read_cell(&answer, 0)? == "f")?;
-        Ok(made)
+        Ok(walsender)
     }
 
     /// Returns the cluster's identity, and the LSN up to which its log is flushed.
@@ -263,7 +263,7 @@ impl Walsender {
 enum WireState {
     Ready,
     /// An answer is under way that nobody may wait for any more.
-    Asked,
+    AwaitingAnswer,
     Streaming,
     /// The server ended the stream, or the connection.
     Ended,
@@ -274,12 +274,12 @@ struct Wire<S> {
     frames: FramedStream<S>,
     state: WireState,
     /// The newest status, while an older one is still on its way out.
-    waiting: Option<(Lsn, bool)>,
+    queued_status: Option<(Lsn, bool)>,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     fn new(frames: FramedStream<S>) -> Self {
-        Self { frames, state: WireState::Ready, waiting: None }
+        Self { frames, state: WireState::Ready, queued_status: None }
     }
 
     async fn send_query(&mut self, sql: &str) -> Result<()> {
@@ -289,20 +289,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                  connection",
             ));
         }
-        self.state = WireState::Asked;
+        self.state = WireState::AwaitingAnswer;
         self.frames.allow_bytes(frames::MAX_ANSWER_BYTES);
         if frontend::query(sql, self.frames.output()).is_err() {
             self.state = WireState::Ready;
             return Err(Error::permanent("read the log: a name contains a zero byte"));
         }
-        self.frames.flush().await.map_err(|error| FrameError::from(error).into_error(PLACE))
+        self.frames.flush().await.map_err(|error| FrameError::from(error).into_error(ACTION))
     }
 
     async fn read_message(&mut self) -> Result<Message> {
         let message = self.frames.read_message().await;
         message.map_err(|broken| {
             self.state = WireState::Ended;
-            broken.into_error(PLACE)
+            broken.into_error(ACTION)
         })
     }
 
@@ -368,7 +368,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
             if let Some(frame) = self.handle_message(message)? {
                 return Ok(frame);
             }
-            self.put_waiting();
+            self.put_queued_status();
         }
     }
 
@@ -376,7 +376,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         match self.state {
             WireState::Streaming => {}
             WireState::Ended => return Ok(Some(Frame::End)),
-            WireState::Ready | WireState::Asked => {
+            WireState::Ready | WireState::AwaitingAnswer => {
                 return Err(Error::transient(
                     "read the log: replication was not started on this connection",
                 ));
@@ -417,9 +417,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     }
 
     /// Lets the newest status out once the one before is gone.
-    fn put_waiting(&mut self) {
+    fn put_queued_status(&mut self) {
         if self.frames.output().is_empty()
-            && let Some((flushed, ask)) = self.waiting.take()
+            && let Some((flushed, ask)) = self.queued_status.take()
         {
             frames::put_status(self.frames.output(), flushed, 0, ask);
         }
@@ -427,20 +427,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 
     async fn send_status(&mut self, flushed: Lsn, ask: bool) -> Result<()> {
         // A question that has not gone out yet is still asked.
-        let ask = ask || self.waiting.is_some_and(|(_, asked)| asked);
-        self.waiting = Some((flushed, ask));
+        let ask = ask || self.queued_status.is_some_and(|(_, asked)| asked);
+        self.queued_status = Some((flushed, ask));
         // Once for the rest of the one before, once for this one.
         for _ in 0..2 {
-            self.put_waiting();
+            self.put_queued_status();
             let sent = self.frames.try_flush().await;
-            sent.map_err(|error| FrameError::from(error).into_error(PLACE))?;
+            sent.map_err(|error| FrameError::from(error).into_error(ACTION))?;
         }
         Ok(())
     }
 
     /// Sends statuses, unless earlier bytes still wait for the server; whether it did.
     async fn send_positions(&mut self, statuses: &[[Lsn; 3]], ask: bool) -> Result<bool> {
-        let failed = |error| FrameError::from(error).into_error(PLACE);
+        let failed = |error| FrameError::from(error).into_error(ACTION);
         self.frames.try_flush().await.map_err(failed)?;
         if !self.frames.output().is_empty() {
             return Ok(false);
@@ -463,13 +463,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     async fn finish(mut self, flushed: Lsn) -> Result<()> {
         let end = async {
             if self.state == WireState::Streaming {
-                self.waiting = None;
+                self.queued_status = None;
                 frames::put_status(self.frames.output(), flushed, 0, false);
                 frontend::copy_done(self.frames.output());
                 while self.read_message().await?.0 != frames::READY {}
             }
             frontend::terminate(self.frames.output());
-            self.frames.flush().await.map_err(|error| FrameError::from(error).into_error(PLACE))
+            self.frames.flush().await.map_err(|error| FrameError::from(error).into_error(ACTION))
         };
         let late = || Error::transient("read the log: the server did not end the stream in time");
         tokio::time::timeout(FINISH_WITHIN, end).await.unwrap_or_else(|_| Err(late()))
@@ -478,7 +478,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
 
 fn parse_error_response(body: &[u8]) -> Error {
     match frames::parse_server_error(body) {
-        Ok(error) => replication_error(PLACE, error),
+        Ok(error) => replication_error(ACTION, error),
         Err(error) => error,
     }
 }

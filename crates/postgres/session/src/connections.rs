@@ -104,9 +104,9 @@ impl Connections {
 
     async fn wait_for_connection(
         &self,
-        repeat: Frequency,
+        frequency: Frequency,
     ) -> Result<Object<Connector>, PoolError<Error>> {
-        if repeat == Frequency::Urgent {
+        if frequency == Frequency::Urgent {
             return self.pool.get().await;
         }
         let began = Instant::now();
@@ -120,14 +120,14 @@ impl Connections {
     /// [`Self::finish_call`]. A call that is dropped leaves the mark.
     fn take<'a>(
         &'a self,
-        place: &'static str,
+        action: &'static str,
         lease: Option<&'a HeldLease>,
-        repeat: Frequency,
+        frequency: Frequency,
     ) -> BoxFuture<'a, Result<Object<Connector>>> {
         Box::pin(async move {
             let mut connection = loop {
-                let waited = self.wait_for_connection(repeat).await;
-                let mut connection = waited.map_err(|error| self.pool_error(place, error))?;
+                let waited = self.wait_for_connection(frequency).await;
+                let mut connection = waited.map_err(|error| self.pool_error(action, error))?;
                 let servers = self.pool.manager();
                 // Not in the pool's own check: a caller that goes away there costs the connection.
                 let whole = !connection.unfinished || servers.try_reset(&mut connection).await;
@@ -137,7 +137,7 @@ impl Connections {
                 drop(Object::take(connection));
             };
             if let Some(lease) = lease {
-                self.copies.check(place, lease)?;
+                self.copies.check(action, lease)?;
             }
             connection.unfinished = true;
             connection.wire.limit.set(AnswerSize::current());
@@ -166,17 +166,17 @@ impl Connections {
         self.pool.manager().invalidate_all(like);
     }
 
-    fn pool_error(&self, place: &'static str, error: PoolError<Error>) -> Error {
+    fn pool_error(&self, action: &'static str, error: PoolError<Error>) -> Error {
         let text = match error {
             PoolError::Backend(error) => return error,
             PoolError::Timeout(TimeoutType::Wait) => format!(
-                "{place}: all {} connections were busy; raise the option `connections`",
+                "{action}: all {} connections were busy; raise the option `connections`",
                 self.max_size()
             ),
             PoolError::Timeout(TimeoutType::Create | TimeoutType::Recycle)
             | PoolError::Closed
             | PoolError::NoRuntimeSpecified
-            | PoolError::PostCreateHook(_) => format!("{place}: no connection"),
+            | PoolError::PostCreateHook(_) => format!("{action}: no connection"),
         };
         Error::transient(text)
     }
@@ -184,7 +184,7 @@ impl Connections {
     /// Ends a call: gives a whole connection back, and drops a broken one.
     fn finish_call<T>(
         &self,
-        place: &'static str,
+        action: &'static str,
         mut connection: Object<Connector>,
         answer: Result<Result<T, CallError>, tokio::time::error::Elapsed>,
     ) -> Result<T, CallError> {
@@ -193,7 +193,7 @@ impl Connections {
         let Ok(answer) = answer else {
             self.pool.manager().invalidate_all(&connection);
             drop(Object::take(connection));
-            let text = format!("{place}: no answer in time; reconnecting");
+            let text = format!("{action}: no answer in time; reconnecting");
             return Err(CallError::Failed(Error::transient(text).with_code(codes::NET_CONNECT)));
         };
         match &answer {
@@ -224,20 +224,20 @@ impl Connections {
     /// A dropped call may or may not have been done.
     pub fn query<'a>(
         &'a self,
-        place: &'static str,
+        action: &'static str,
         sql: &'a str,
         params: &'a [Param<'_>],
     ) -> BoxFuture<'a, Result<Vec<Row>>> {
-        self.query_with(place, None, sql, params, Frequency::Seldom)
+        self.query_with(action, None, sql, params, Frequency::Seldom)
     }
 
     /// Runs one statement on a separate connection, which keeps the server's own settings.
     pub fn query_plainly<'a>(
         &'a self,
-        place: &'static str,
+        action: &'static str,
         sql: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Row>>> {
-        self.pool.manager().query_without_settings(place, sql)
+        self.pool.manager().query_without_settings(action, sql)
     }
 
     /// Runs one statement as [`Self::query`] does, optionally under a lease of this process.
@@ -246,67 +246,67 @@ impl Connections {
     /// `Fenced` when another copy of the database answers than the one that granted the lease.
     pub fn query_with<'a>(
         &'a self,
-        place: &'static str,
+        action: &'static str,
         lease: Option<&'a HeldLease>,
         sql: &'a str,
         params: &'a [Param<'_>],
-        repeat: Frequency,
+        frequency: Frequency,
     ) -> BoxFuture<'a, Result<Vec<Row>>> {
-        self.query_on(SearchPath::Pinned, place, lease, sql, params, repeat)
+        self.query_on(SearchPath::Pinned, action, lease, sql, params, frequency)
     }
 
     /// Runs one statement as [`Self::query`] does, on rows that the application's policies filter.
     pub fn query_with_policies<'a>(
         &'a self,
-        place: &'static str,
+        action: &'static str,
         sql: &'a str,
         params: &'a [Param<'_>],
     ) -> BoxFuture<'a, Result<Vec<Row>>> {
-        self.query_on(SearchPath::PinnedWithPolicies, place, None, sql, params, Frequency::Seldom)
+        self.query_on(SearchPath::PinnedWithPolicies, action, None, sql, params, Frequency::Seldom)
     }
 
     #[inline(never)]
     fn query_on<'a>(
         &'a self,
         path: SearchPath,
-        place: &'static str,
+        action: &'static str,
         lease: Option<&'a HeldLease>,
         sql: &'a str,
         params: &'a [Param<'_>],
-        repeat: Frequency,
+        frequency: Frequency,
     ) -> BoxFuture<'a, Result<Vec<Row>>> {
         Box::pin(async move {
             let mut moved = false;
             loop {
-                let mut connection = self.take(place, lease, repeat).await?;
+                let mut connection = self.take(action, lease, frequency).await?;
                 let within = self.timeout + GRACE;
                 let answer = timeout(
                     within,
-                    self.run_statement(path, place, &mut connection, sql, params, repeat),
+                    self.run_statement(path, action, &mut connection, sql, params, frequency),
                 )
                 .await;
-                match self.finish_call(place, connection, answer) {
+                match self.finish_call(action, connection, answer) {
                     Ok(rows) => return Ok(rows),
                     Err(CallError::Moved) if !moved => moved = true,
-                    Err(CallError::Moved) => return Err(self.server_changed_error(place)),
+                    Err(CallError::Moved) => return Err(self.server_changed_error(action)),
                     Err(CallError::Failed(error)) => return Err(error),
                 }
             }
         })
     }
 
-    fn server_changed_error(&self, place: &'static str) -> Error {
-        Error::transient(format!("{place}: the server behind the pooler keeps changing; retrying"))
+    fn server_changed_error(&self, action: &'static str) -> Error {
+        Error::transient(format!("{action}: the server behind the pooler keeps changing; retrying"))
     }
 
     async fn run_statement(
         &self,
         path: SearchPath,
-        place: &'static str,
+        action: &'static str,
         connection: &mut Connection,
         sql: &str,
         params: &[Param<'_>],
-        repeat: Frequency,
+        frequency: Frequency,
     ) -> Result<Vec<Row>, CallError> {
         let client = &connection.client;
         let rows = if connection.pooled {
@@ -316,12 +316,12 @@ impl Connections {
             let (begun, rows, committed) =
                 join3(client.batch_execute(&begin), statement, client.batch_execute("COMMIT"))
                     .await;
-            begun.map_err(|error| classify_begin_error(place, error))?;
+            begun.map_err(|error| classify_begin_error(action, error))?;
             rows.and_then(|rows| committed.map(|()| rows))
         } else {
             let pin = switch_path(client, connection.path.take(), path);
             let statement = async {
-                match repeat {
+                match frequency {
                     Frequency::Often => connection.query_prepared(sql, params).await,
                     Frequency::Seldom | Frequency::Urgent => query_rows(client, sql, params).await,
                 }
@@ -330,7 +330,7 @@ impl Connections {
             connection.path = pinned.is_ok().then_some(path);
             pinned.and(rows)
         };
-        let rows = rows.map_err(|error| CallError::Failed(failed(place)(error)))?;
+        let rows = rows.map_err(|error| CallError::Failed(failed(action)(error)))?;
         self.observe(connection).await;
         Ok(rows)
     }
@@ -379,62 +379,62 @@ impl Connections {
     /// A call that is dropped rolls back, unless it was committing: then it is unknown.
     pub async fn transaction<T: Send>(
         &self,
-        place: &'static str,
+        action: &'static str,
         work: impl for<'a> FnOnce(&'a Transaction<'_>) -> BoxFuture<'a, Result<T>> + Send,
     ) -> Result<T> {
-        self.transaction_with(place, SearchPath::Pinned, work).await
+        self.transaction_with(action, SearchPath::Pinned, work).await
     }
 
     /// Runs [`Self::transaction`] with a choice of the search path.
     pub async fn transaction_with<T: Send>(
         &self,
-        place: &'static str,
+        action: &'static str,
         path: SearchPath,
         work: impl for<'a> FnOnce(&'a Transaction<'_>) -> BoxFuture<'a, Result<T>> + Send,
     ) -> Result<T> {
         let mut work = TypedWork { work: Some(work), value: None };
-        self.run_transaction(place, path, &mut work).await?;
+        self.run_transaction(action, path, &mut work).await?;
         Ok(work.value.expect("committed work has left its value"))
     }
 
     #[inline(never)]
     fn run_transaction<'a>(
         &'a self,
-        place: &'static str,
+        action: &'static str,
         path: SearchPath,
         work: &'a mut dyn TransactionWork,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let mut moved = false;
             loop {
-                let mut connection = self.take(place, None, Frequency::Seldom).await?;
+                let mut connection = self.take(action, None, Frequency::Seldom).await?;
                 let bounds = connection.pooled.then(|| self.begin_sql("", path, &connection));
                 let before = if connection.pooled { Some(path) } else { connection.path.take() };
-                let kept = (!connection.pooled).then(|| Arc::clone(&connection.kept));
+                let prepared = (!connection.pooled).then(|| Arc::clone(&connection.prepared));
                 let whole = async {
                     let level = IsolationLevel::ReadCommitted;
                     let begin = connection.client.build_transaction().isolation_level(level);
                     let tx =
-                        begin.start().await.map_err(|error| classify_begin_error(place, error))?;
+                        begin.start().await.map_err(|error| classify_begin_error(action, error))?;
                     if let Some(bounds) = bounds {
                         tx.batch_execute(&bounds)
                             .await
-                            .map_err(|error| classify_begin_error(place, error))?;
+                            .map_err(|error| classify_begin_error(action, error))?;
                     }
                     let switch = switch_path(tx.client(), before, path);
-                    let working = offer_statements(tx.client(), kept, work.run(&tx));
+                    let working = offer_statements(tx.client(), prepared, work.run(&tx));
                     let (switched, done) = join(switch, working).await;
-                    switched.map_err(|error| classify_begin_error(place, error))?;
+                    switched.map_err(|error| classify_begin_error(action, error))?;
                     done.map_err(CallError::Failed)?;
-                    tx.commit().await.map_err(|error| CallError::Failed(failed(place)(error)))?;
+                    tx.commit().await.map_err(|error| CallError::Failed(failed(action)(error)))?;
                     connection.path = Some(path);
                     Ok(())
                 };
                 let answer = timeout(self.timeout + GRACE, whole).await;
-                match self.finish_call(place, connection, answer) {
+                match self.finish_call(action, connection, answer) {
                     Ok(()) => return Ok(()),
                     Err(CallError::Moved) if !moved => moved = true,
-                    Err(CallError::Moved) => return Err(self.server_changed_error(place)),
+                    Err(CallError::Moved) => return Err(self.server_changed_error(action)),
                     Err(CallError::Failed(error)) => return Err(error),
                 }
             }
@@ -473,10 +473,10 @@ where
 }
 
 /// Classifies the failure to begin a transaction.
-fn classify_begin_error(place: &'static str, error: tokio_postgres::Error) -> CallError {
+fn classify_begin_error(action: &'static str, error: tokio_postgres::Error) -> CallError {
     match error.code() {
         // Nothing else in `bounds` is cast from a text.
         Some(code) if *code == SqlState::INVALID_TEXT_REPRESENTATION => CallError::Moved,
-        _ => CallError::Failed(failed(place)(error)),
+        _ => CallError::Failed(failed(action)(error)),
     }
 }

@@ -183,14 +183,14 @@ impl DatabaseCopies {
     ///
     /// # Errors
     /// `Fenced`.
-    pub fn check(&self, place: &str, lease: &HeldLease) -> Result<()> {
-        if self.is_stale(lease) { Err(self.replaced_error(place)) } else { Ok(()) }
+    pub fn check(&self, action: &str, lease: &HeldLease) -> Result<()> {
+        if self.is_stale(lease) { Err(self.replaced_error(action)) } else { Ok(()) }
     }
 
-    fn replaced_error(&self, place: &str) -> Error {
+    fn replaced_error(&self, action: &str) -> Error {
         let change = self.state().change.map(|change| format!(" ({change})")).unwrap_or_default();
         Error::fenced(format!(
-            "{place}: the database was replaced by another copy{change}; reading again from its \
+            "{action}: the database was replaced by another copy{change}; reading again from its \
              checkpoint"
         ))
     }
@@ -207,9 +207,9 @@ impl DatabaseCopies {
 
     /// What a refused position means: `Fenced` where the copy before knew it, for the copy that
     /// answers now does not, and its own checkpoint does not name it either.
-    pub fn classify_position_error(&self, place: &str, stamp: i64, error: Error) -> Error {
+    pub fn classify_position_error(&self, action: &str, stamp: i64, error: Error) -> Error {
         if is_unknown_position(&error) && self.is_lost(stamp) {
-            self.replaced_error(place).with_source(error)
+            self.replaced_error(action).with_source(error)
         } else {
             error
         }

@@ -45,9 +45,9 @@ pub async fn select_bounded_event(
             return column.to_owned();
         }
         // A shortened name is still too long, so it is never delivered.
-        let kept = 2 * limit;
+        let max_bytes = 2 * limit;
         format!(
-            "CASE WHEN octet_length({column}) > {kept} THEN left({column}, {limit} + 1)
+            "CASE WHEN octet_length({column}) > {max_bytes} THEN left({column}, {limit} + 1)
             ELSE {column} END"
         )
     };
@@ -135,14 +135,14 @@ impl LargeEvent {
     /// # Errors
     /// `Corrupt` if the row does not hold the next piece.
     pub fn add_piece(&mut self, row: &Row) -> Result<Option<Entry>> {
-        const PLACE: &str = "read a large payload";
+        const ACTION: &str = "read a large payload";
         let at = row.len().saturating_sub(2);
-        let start: i32 = row.try_get(at).map_err(failed(PLACE))?;
-        let bytes: &[u8] = row.try_get(at + 1).map_err(failed(PLACE))?;
+        let start: i32 = row.try_get(at).map_err(failed(ACTION))?;
+        let bytes: &[u8] = row.try_get(at + 1).map_err(failed(ACTION))?;
         let missing = self.length - self.payload.len();
         if usize::try_from(start) != Ok(self.payload.len()) || bytes.len() > missing {
             return Err(Error::corrupt(format!(
-                "{PLACE}: the server returned parts that do not add up to the whole payload"
+                "{ACTION}: the server returned parts that do not add up to the whole payload"
             )));
         }
         if self.payload.is_empty() {

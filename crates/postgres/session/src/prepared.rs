@@ -65,10 +65,10 @@ pub(crate) fn is_lost(error: &Error) -> bool {
 /// Runs `work`. Its appends on `client` use `kept`, if there is one.
 pub(crate) fn offer_statements<F: Future>(
     client: &Client,
-    kept: Option<Arc<PreparedStatements>>,
+    prepared: Option<Arc<PreparedStatements>>,
     work: F,
 ) -> impl Future<Output = F::Output> + use<F> {
-    CURRENT.scope(kept.map(|kept| (to_address(client), kept)), work)
+    CURRENT.scope(prepared.map(|prepared| (to_address(client), prepared)), work)
 }
 
 /// The connection of a transaction that appends.
@@ -95,8 +95,8 @@ impl Session<'_> {
         }
         match CURRENT.try_with(Clone::clone) {
             // The work may also append in a transaction of another connection.
-            Ok(Some((address, kept))) if address == to_address(client) => {
-                kept.query(client, sql, params).await
+            Ok(Some((address, prepared))) if address == to_address(client) => {
+                prepared.query(client, sql, params).await
             }
             _ => query_rows(client, sql, params).await,
         }

@@ -63,7 +63,7 @@ pub struct Connection {
     pub(crate) copy: CopyNumber,
     pub(crate) observation: CopyObservation,
     /// See [`Connector::invalidate_all`].
-    pub(crate) era: u64,
+    pub(crate) generation: u64,
     /// The session may be another's before and after each transaction.
     pub(crate) pooled: bool,
     /// The server knows `transaction_timeout`.
@@ -73,7 +73,7 @@ pub struct Connection {
     /// A call was given up before its answer came.
     pub(crate) unfinished: bool,
     /// Stays empty behind a pooler.
-    pub(crate) kept: Arc<PreparedStatements>,
+    pub(crate) prepared: Arc<PreparedStatements>,
 }
 
 impl Connection {
@@ -89,7 +89,7 @@ impl Connection {
         sql: &str,
         params: &[Param<'_>],
     ) -> std::result::Result<Vec<Row>, tokio_postgres::Error> {
-        match self.kept.query(&self.client, sql, params).await {
+        match self.prepared.query(&self.client, sql, params).await {
             Err(error) if is_lost(&error) => query_rows(&self.client, sql, params).await,
             answer => answer,
         }
@@ -105,7 +105,7 @@ pub(crate) struct Connector {
     settings_refused: AtomicBool,
     /// The server takes all of them but [`CLIENT_CHECK`].
     check_refused: AtomicBool,
-    era: AtomicU64,
+    generation: AtomicU64,
     copies: Arc<DatabaseCopies>,
 }
 
@@ -129,7 +129,7 @@ impl Connector {
             settings,
             settings_refused: AtomicBool::new(false),
             check_refused: AtomicBool::new(false),
-            era: AtomicU64::new(0),
+            generation: AtomicU64::new(0),
             copies,
         })
     }
@@ -137,10 +137,10 @@ impl Connector {
     /// Has every connection that is as old as this one dropped before its next use: a silent
     /// network or a fail-over rarely strikes one alone, and each would cost a whole time-out.
     pub(crate) fn invalidate_all(&self, like: &Connection) {
-        let old = like.era;
-        let new = like.era + 1;
+        let old = like.generation;
+        let new = like.generation + 1;
         // Whoever came first has done it; the connections made since are not to blame.
-        let _ = self.era.compare_exchange(old, new, Ordering::AcqRel, Ordering::Acquire);
+        let _ = self.generation.compare_exchange(old, new, Ordering::AcqRel, Ordering::Acquire);
     }
 
     /// Makes a connection whose last call failed or was given up ready again, unless it is of no
@@ -196,7 +196,7 @@ impl Connector {
     }
 
     async fn connect(&self, host: &Host) -> Result<Connection> {
-        let era = self.era.load(Ordering::Acquire);
+        let generation = self.generation.load(Ordering::Acquire);
         // Any of the other settings could be the server's own, too.
         let own = Uuid::new_v4().to_string();
         let (client, wire) =
@@ -217,12 +217,12 @@ impl Connector {
             wire,
             copy,
             observation,
-            era,
+            generation,
             pooled,
             has_transaction_timeout,
             path: None,
             unfinished: false,
-            kept: Arc::default(),
+            prepared: Arc::default(),
         })
     }
 
@@ -230,7 +230,7 @@ impl Connector {
     /// own are visible.
     pub(crate) fn query_without_settings<'a>(
         &'a self,
-        what: &'static str,
+        action: &'static str,
         sql: &'a str,
     ) -> BoxFuture<'a, Result<Vec<Row>>> {
         Box::pin(async move {
@@ -240,7 +240,7 @@ impl Connector {
                     connected.map_err(|error| connect_error(&host.place.name, error))
                 };
                 let (client, _wire) = host.log_in(attempt).await?;
-                query_pinned(&client, sql, &[]).await.map_err(failed(what))
+                query_pinned(&client, sql, &[]).await.map_err(failed(action))
             };
             self.hosts.connect_first(|host| ask(host).boxed()).await
         })
@@ -264,7 +264,7 @@ impl deadpool::managed::Manager for Connector {
     }
 
     async fn recycle(&self, connection: &mut Connection, _: &Metrics) -> RecycleResult<Error> {
-        let old = connection.era != self.era.load(Ordering::Acquire)
+        let old = connection.generation != self.generation.load(Ordering::Acquire)
             || connection.copy != self.copies.number();
         if connection.client.is_closed() || old {
             return Err(Error::transient("the connection is no longer usable").into());

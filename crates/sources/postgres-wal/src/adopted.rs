@@ -17,7 +17,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::codes;
-use crate::id_watch::IdMark;
+use crate::id_watch::IdState;
 use crate::mapped::RowMapper;
 use crate::mapping::{Mapping, MappingError, TypeCatalog};
 use crate::time_zone::ZoneOffsets;
@@ -79,7 +79,7 @@ pub(crate) struct AdoptedTable {
     ids_renewed_at: Option<Timestamp>,
     id_epochs: Vec<(i64, String)>,
     /// As the present mapping was written.
-    written: String,
+    mapping_json: String,
     /// The present one, and those of before.
     mappings: Vec<Mapping>,
     types: TypeCatalog,
@@ -88,7 +88,7 @@ pub(crate) struct AdoptedTable {
     /// Another one after each change.
     pub(crate) version: String,
     /// Only for a stream, and only if the ids come from a sequence.
-    pub(crate) id_mark: Option<IdMark>,
+    pub(crate) id_state: Option<IdState>,
 }
 
 /// Loads the adopted table of an outbox, or `None` if Postrider created the outbox.
@@ -116,8 +116,8 @@ impl AdoptedTable {
     /// Returns whether rows stay until every consumer has received them, which holds if Postrider
     /// deletes them. Otherwise the application may delete them at once, and only the log has them.
     pub(crate) fn keeps_rows(&self) -> bool {
-        let written = serde_json::from_str::<serde_json::Value>(&self.written);
-        written.is_ok_and(|mapping| mapping["delete"] == serde_json::Value::Bool(true))
+        let mapping_json = serde_json::from_str::<serde_json::Value>(&self.mapping_json);
+        mapping_json.is_ok_and(|mapping| mapping["delete"] == serde_json::Value::Bool(true))
     }
 
     /// Loads the mapping's time zone. It takes the server a moment, and only a stream needs it.
@@ -130,7 +130,7 @@ impl AdoptedTable {
 
     fn from_row(row: &Row, names: &Names, is_from_version_12: bool) -> Result<Self> {
         let source: String = row.cell(0)?;
-        let written: String = row.cell(2)?;
+        let mapping_json: String = row.cell(2)?;
         let oid = row
             .cell::<Option<u32>>(6)?
             .ok_or_else(|| table_missing_error(names.outbox(), &source))?;
@@ -142,13 +142,13 @@ impl AdoptedTable {
                 Error::corrupt("the adopted table's previous mappings can't be read")
                     .with_source(error)
             })?;
-        let mut mappings = vec![Mapping::parse(&written)?];
+        let mut mappings = vec![Mapping::parse(&mapping_json)?];
         for mapping in earlier {
             mappings.push(Mapping::parse(&mapping.to_string())?);
         }
         let domains: HashMap<_, _> =
             row.cell::<Vec<u32>>(7)?.into_iter().zip(row.cell::<Vec<u32>>(8)?).collect();
-        let unlike: HashSet<_> = row.cell::<Vec<u32>>(9)?.into_iter().collect();
+        let unreadable: HashSet<_> = row.cell::<Vec<u32>>(9)?.into_iter().collect();
         Ok(Self {
             schema: names.schema().to_owned(),
             outbox: names.outbox().to_owned(),
@@ -164,12 +164,12 @@ impl AdoptedTable {
                 Error::corrupt("the epochs of the adopted table's ids can't be read")
                     .with_source(error)
             })?,
-            written,
+            mapping_json,
             mappings,
-            types: TypeCatalog { domains, unlike },
+            types: TypeCatalog { domains, unreadable },
             zone: ZoneOffsets::default(),
             version: row.cell(4)?,
-            id_mark: None,
+            id_state: None,
         })
     }
 
@@ -227,7 +227,7 @@ impl AdoptedTable {
                 "the view of outbox {:?} on {} was dropped; recreate it: {}",
                 self.outbox,
                 self.source,
-                self.adopt(&self.written)
+                self.adopt(&self.mapping_json)
             ))
             .with_code(codes::WAL_COLUMNS)),
         }
@@ -246,10 +246,10 @@ impl AdoptedTable {
     }
 
     fn describe_mismatch(&self, mismatch: &MappingError, columns: &[Column]) -> String {
-        let Self { source, outbox, written, .. } = self;
+        let Self { source, outbox, mapping_json, .. } = self;
         let names: Vec<_> = columns.iter().map(|column| quote_identifier(&column.name)).collect();
         let (field, what) = match mismatch {
-            MappingError::Unlike(field, column) => {
+            MappingError::Unreadable(field, column) => {
                 return format!(
                     "column {} of {source} (field {field:?} of outbox {outbox:?}) has a type that \
                      can't be read as text from the log; map another column, or use kind = \
@@ -268,7 +268,7 @@ impl AdoptedTable {
                 (field, format!("has no column for field {field:?} of outbox {outbox:?}"))
             }
         };
-        let mut mapping: serde_json::Value = serde_json::from_str(written).unwrap_or_default();
+        let mut mapping: serde_json::Value = serde_json::from_str(mapping_json).unwrap_or_default();
         if let Some(object) = mapping.as_object_mut().filter(|_| field != "headers") {
             object.insert(field.clone(), "a_column".into());
         }

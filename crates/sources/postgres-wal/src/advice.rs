@@ -22,7 +22,7 @@ const SOON: Duration = Duration::from_secs(3600);
 
 /// Settings come as the server's own people read them. A walsender that reads a logical slot is no
 /// standby.
-const LOOK: &str = ", current_setting('max_slot_wal_keep_size'),
+const SETTINGS: &str = ", current_setting('max_slot_wal_keep_size'),
         current_setting('wal_sender_timeout'),
         nullif(current_setting('idle_replication_slot_timeout', true), '0'),
         current_setting('synchronized_standby_slots', true),
@@ -63,7 +63,7 @@ struct ServerSettings {
     /// 17 and newer, of a slot that is there.
     failover: Option<bool>,
     standbys: bool,
-    spilled: Option<i64>,
+    spill_txns: Option<i64>,
 }
 
 impl ServerSettings {
@@ -78,7 +78,7 @@ impl ServerSettings {
             work_mem: text(5)?.unwrap_or_default(),
             failover: row.cell(6)?,
             standbys: row.cell(7)?,
-            spilled: row.cell(8)?,
+            spill_txns: row.cell(8)?,
         })
     }
 }
@@ -117,17 +117,17 @@ impl PostgresWal {
         lost_in: Option<Duration>,
     ) -> Result<Advice> {
         let store = &self.wal.store;
-        let sql = store.names().fill(&format!("SELECT {UNLOGGED}{LOOK}"));
+        let sql = store.names().fill(&format!("SELECT {UNLOGGED}{SETTINGS}"));
         let params = [(&self.slot() as _, Type::TEXT)];
         let rows = store.connections().query("check the server's settings", &sql, &params).await?;
         let row = only_row(&rows)?;
         let found = ServerSettings::from_row(row)?;
         let halts = self.wal.options.recover == Recover::Halt;
-        let judged = AdviceBuilder { slot: self.slot(), report, lost_in, found: &found, halts };
+        let builder = AdviceBuilder { slot: self.slot(), report, lost_in, found: &found, halts };
         let mut weaker = store.adopted_warnings().await?;
-        weaker.extend(judged.list_warnings());
+        weaker.extend(builder.list_warnings());
         weaker.extend(advise_on_standby_names(store.connections()).await?);
-        let mut advice = Advice { attention: judged.list_problems(), weaker };
+        let mut advice = Advice { attention: builder.list_problems(), weaker };
         if self.wal.options.messages.is_some() {
             self.check_emit_rights(&mut advice).await?;
         }
@@ -245,31 +245,31 @@ impl AdviceBuilder<'_> {
     }
 
     fn list_warnings(&self) -> Vec<Notice> {
-        let Self { slot, found: has, .. } = self;
+        let Self { slot, found: settings, .. } = self;
         let mut found = Vec::new();
         if !self.halts {
             found.extend(self.describe_passed_consumers().map(|it| codes::SLOT_PASSED.notice(it)));
         }
-        if has.keep == "-1" {
+        if settings.keep == "-1" {
             found.push(codes::WAL_KEEP_SIZE.notice(
                 "max_slot_wal_keep_size is -1, so WAL can fill the server's disk while no relay \
                  reads; set a limit with ALTER SYSTEM. If the slot exceeds the limit, the relay \
                  catches up from the table",
             ));
         }
-        if has.sender_timeout == "0" {
+        if settings.sender_timeout == "0" {
             found.push(codes::WAL_SENDER_TIMEOUT.notice(
                 "wal_sender_timeout is 0: if a relay's host dies, its slot stays in use until TCP \
                  times out; set it, for example to the default of 60s",
             ));
         }
-        if let Some(timeout) = &has.idle_timeout {
+        if let Some(timeout) = &settings.idle_timeout {
             found.push(codes::SLOT_IDLE_TIMEOUT.notice(format!(
                 "idle_replication_slot_timeout is {timeout}: the server invalidates a slot that \
                  is idle for that long, and the relay must then catch up from the table"
             )));
         }
-        if has.standbys && has.failover == Some(false) {
+        if settings.standbys && settings.failover == Some(false) {
             found.push(codes::SLOT_FAILOVER.notice(format!(
                 "replication slot {slot} is not synchronized to the standbys, so the relay must \
                  catch up from the table after a failover; stop the relay, connect with psql \
@@ -277,19 +277,19 @@ impl AdviceBuilder<'_> {
                  (FAILOVER true)"
             )));
         }
-        let unsynchronized = has.synchronized.as_deref() == Some("");
-        if has.standbys && has.failover == Some(true) && unsynchronized {
+        let unsynchronized = settings.synchronized.as_deref() == Some("");
+        if settings.standbys && settings.failover == Some(true) && unsynchronized {
             found.push(codes::SLOT_FAILOVER.notice(
                 "synchronized_standby_slots is empty, so a failover can lose rows whose events \
                  were already sent; list the standbys' physical slots in that setting",
             ));
         }
-        if let Some(times) = has.spilled {
+        if let Some(times) = settings.spill_txns {
             found.push(codes::WAL_SPILLS.notice(format!(
                 "the server has spilled {times} transactions to disk because they exceeded \
                  logical_decoding_work_mem ({}); raise it for the relay's role: ALTER ROLE … \
                  SET logical_decoding_work_mem",
-                has.work_mem
+                settings.work_mem
             )));
         }
         found

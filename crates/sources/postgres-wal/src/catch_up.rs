@@ -30,7 +30,7 @@ use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSql, Type};
 
-use crate::delivery::{Base, DeliveryState};
+use crate::delivery::{Baseline, DeliveryState};
 use crate::hub::BorrowedSnapshot;
 use crate::shared::{SharedTracker, Wal};
 use crate::{codes, slot};
@@ -38,7 +38,7 @@ use crate::{codes, slot};
 mod early;
 mod resume;
 
-pub(crate) use early::EARLY_EVERY;
+pub(crate) use early::EARLY_PASS_EVERY;
 
 /// Most rows, and bytes of payload, that are handed on at once; two such pages may wait.
 const PAGE_ROWS: usize = 512;
@@ -47,21 +47,21 @@ const PAGE_BYTES: usize = 1024 * 1024;
 const IMPORT_WITHIN: Duration = Duration::from_secs(10);
 
 /// A row that the consumer has not received.
-pub(crate) struct MissedRow {
-    pub(crate) place: WalPosition,
+pub(crate) struct PositionedEntry {
+    pub(crate) position: WalPosition,
     pub(crate) xid: Option<u64>,
     pub(crate) seq: i64,
     pub(crate) entry: Entry,
 }
 
 /// The messages of a catch-up, in the order in which it sends them.
-pub(crate) enum Page {
+pub(crate) enum CatchUpItem {
     /// Why there is no snapshot yet. The catch-up continues.
     Waiting(Error),
     /// The snapshot that is read, and where the stream goes on; the place before the first row.
     /// Each early pass begins with one, too. Only the last one comes to an end.
-    Begun(Base, WalPosition),
-    Rows(Vec<MissedRow>),
+    Start(Baseline, WalPosition),
+    Rows(Vec<PositionedEntry>),
     /// All was read.
     End,
 }
@@ -82,16 +82,16 @@ pub(crate) enum CatchUpScope {
 pub(crate) struct CatchUpPlan {
     /// The cluster that answers.
     pub(crate) system: u64,
-    pub(crate) wanted: CatchUpScope,
+    pub(crate) scope: CatchUpScope,
     /// Whether it reads while it waits for a slot. Needs a table that keeps its rows.
-    pub(crate) is_early: bool,
+    pub(crate) reads_early: bool,
     /// Where the slot begins, if the table may lack events that the slot has.
-    pub(crate) resumes_from: Option<Lsn>,
+    pub(crate) min_resume_lsn: Option<Lsn>,
 }
 
 /// A running catch-up. Dropping it cancels it.
 pub(crate) struct CatchUp {
-    pages: mpsc::Receiver<Result<Page>>,
+    items: mpsc::Receiver<Result<CatchUpItem>>,
     _task: JoinSet<()>,
 }
 
@@ -99,7 +99,7 @@ impl CatchUp {
     /// Starts reading the rows that `tracker` does not count as delivered.
     pub(crate) fn begin(wal: Arc<Wal>, tracker: Arc<SharedTracker>, plan: CatchUpPlan) -> Self {
         wal.counts.count_catch_up();
-        let (sender, pages) = mpsc::channel(2);
+        let (sender, items) = mpsc::channel(2);
         let mut task = JoinSet::new();
         task.spawn(async move {
             if let Err(error) = run(&wal, &tracker, plan, &sender).await {
@@ -107,18 +107,18 @@ impl CatchUp {
                 let _ = sender.send(Err(error)).await;
             }
         });
-        Self { pages, _task: task }
+        Self { items, _task: task }
     }
 
     /// Returns the next page. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Result<Page> {
-        self.pages.recv().await.unwrap_or_else(|| Err(Error::transient("the catch-up ended early")))
+    pub(crate) async fn next(&mut self) -> Result<CatchUpItem> {
+        self.items.recv().await.unwrap_or_else(|| Err(Error::transient("the catch-up ended early")))
     }
 }
 
 /// Holds the snapshot until it is imported.
 enum Exporter<'a> {
-    Main(BorrowedSnapshot<'a>),
+    Permanent(BorrowedSnapshot<'a>),
     /// Its slot goes with the connection.
     Temporary {
         _walsender: Box<Walsender>,
@@ -129,7 +129,7 @@ enum Exporter<'a> {
 impl Exporter<'_> {
     fn slot_snapshot(&self) -> &SlotSnapshot {
         match self {
-            Self::Main(borrowed) => &borrowed.exported,
+            Self::Permanent(borrowed) => &borrowed.exported,
             Self::Temporary { exported, .. } => exported,
         }
     }
@@ -141,23 +141,23 @@ async fn create_temporary_slot(
     wal: &Wal,
     walsender: &mut Walsender,
     name: &str,
-    notices: Option<&mpsc::Sender<Result<Page>>>,
+    notices: Option<&mpsc::Sender<Result<CatchUpItem>>>,
 ) -> Result<SlotSnapshot> {
     let pid = i32::try_from(walsender.pid()).unwrap_or_default();
-    let making = walsender.create_slot(name, SlotKind::Temporary);
-    let mut making = pin!(watch_backend(wal.store.connections(), pid, making));
+    let creation = walsender.create_slot(name, SlotKind::Temporary);
+    let mut creation = pin!(watch_backend(wal.store.connections(), pid, creation));
     loop {
-        if let Ok(made) = timeout(SILENCE, &mut making).await {
-            return made;
+        if let Ok(created) = timeout(SILENCE, &mut creation).await {
+            return created;
         }
         // The reader backs off after each notice, so they must not pile up.
-        if let Some(pages) = notices.filter(|pages| pages.capacity() == pages.max_capacity()) {
+        if let Some(items) = notices.filter(|items| items.capacity() == items.max_capacity()) {
             // Without it the sentence still says what is the matter.
             let who = describe_oldest_writer(wal.store.connections()).await.unwrap_or_default();
             let notice = Error::transient(format!(
                 "a catch-up from the table waits for open write transactions to end{who}"
             ));
-            let _ = pages.try_send(Ok(Page::Waiting(notice)));
+            let _ = items.try_send(Ok(CatchUpItem::Waiting(notice)));
         }
     }
 }
@@ -191,38 +191,38 @@ fn select_events(columns: &str, rows: &str) -> String {
 }
 
 /// Rows of transactions that the base did not see, written before it was taken.
-const LATE: &str = " WHERE l.seq <= $1 AND (l.xid >= $2::text::xid8
+const LATE_COMMITS: &str = " WHERE l.seq <= $1 AND (l.xid >= $2::text::xid8
         OR l.xid = ANY ($3::text[]::xid8[])) ORDER BY l.seq";
 /// Rows written since. All of them are of transactions that the base did not see.
-const SINCE: &str = " WHERE l.seq > $1 ORDER BY l.seq";
+const NEWER_ROWS: &str = " WHERE l.seq > $1 ORDER BY l.seq";
 /// What has no number comes last.
-const EVERYTHING: &str = " ORDER BY l.seq";
+const ALL_ROWS: &str = " ORDER BY l.seq";
 
 /// The work of one catch-up.
 struct CatchUpTask<'a> {
     wal: &'a Wal,
     tracker: &'a SharedTracker,
     plan: CatchUpPlan,
-    pages: &'a mpsc::Sender<Result<Page>>,
+    items: &'a mpsc::Sender<Result<CatchUpItem>>,
     /// One for all passes, so that all read the same copy of the database.
     connection: Connection,
     columns: String,
     is_from_version_12: bool,
     delivered: DeliveryState,
     /// The last early pass. All that its snapshot shows is delivered.
-    early: Option<Base>,
+    early_pass: Option<Baseline>,
     /// The base of the interrupted catch-up that this one resumes.
-    resumed: Option<Base>,
+    resumed: Option<Baseline>,
 }
 
 async fn run(
     wal: &Wal,
     tracker: &SharedTracker,
     plan: CatchUpPlan,
-    pages: &mpsc::Sender<Result<Page>>,
+    items: &mpsc::Sender<Result<CatchUpItem>>,
 ) -> Result<()> {
     let delivered = tracker.lock().delivered().clone();
-    if delivered.base.as_ref().is_some_and(|base| base.system != plan.system) {
+    if delivered.baseline.as_ref().is_some_and(|baseline| baseline.system != plan.system) {
         // A tick of this cluster tells which rows came with the dump.
         wal.store.tick().await?;
     }
@@ -236,27 +236,27 @@ async fn run(
         wal,
         tracker,
         plan,
-        pages,
+        items,
         connection,
         columns,
         is_from_version_12,
         delivered,
-        early: None,
+        early_pass: None,
         resumed: None,
     };
-    let (base, pid) = match task.resume().await? {
+    let (baseline, pid) = match task.resume().await? {
         Some(resumed) => resumed,
         None => {
             let exporter = task.find_exporter().await?;
-            let (base, pid) = task.begin_transaction(Some(&exporter)).await?;
-            (Base { lsn: exporter.slot_snapshot().consistent, ..base }, pid)
+            let (baseline, pid) = task.begin_transaction(Some(&exporter)).await?;
+            (Baseline { lsn: exporter.slot_snapshot().consistent, ..baseline }, pid)
         }
     };
-    let mut reading = task.begin_reading(base, pid);
-    if reading.announce().await {
-        reading.read_wanted().await?;
+    let mut scan = task.begin_scan(baseline, pid);
+    if scan.send_start().await {
+        scan.read_scope().await?;
         // Nobody listens any more: then nobody needs to know.
-        let _ = pages.send(Ok(Page::End)).await;
+        let _ = items.send(Ok(CatchUpItem::End)).await;
     }
     Ok(())
 }
@@ -266,36 +266,36 @@ impl<'a> CatchUpTask<'a> {
         let wal = self.wal;
         let slot = wal.slot.as_str();
         self.wait_for_slot(slot, wal.hub.wait_until_created()).await?;
-        let stands = self.delivered.place.map(|place| place.lsn);
+        let checkpoint = self.delivered.checkpoint.map(|position| position.lsn);
         if let Some(borrowed) = wal.hub.borrow_snapshot()
             // Otherwise that snapshot was read to its end already, and something came after it.
-            && stands.is_none_or(|stands| stands < borrowed.exported.consistent)
+            && checkpoint.is_none_or(|checkpoint| checkpoint < borrowed.exported.consistent)
         {
-            return Ok(Exporter::Main(borrowed));
+            return Ok(Exporter::Permanent(borrowed));
         }
         let mut walsender = Walsender::connect(wal.store.connections().hosts()).await?;
         // The random part is only there so that two of them differ.
         let name =
             format!("{}_{:08x}", &slot[..slot.len().min(50)], uuid::Uuid::new_v4().as_fields().0);
-        let notices = (!self.plan.is_early).then_some(self.pages);
-        let making = create_temporary_slot(wal, &mut walsender, &name, notices);
-        let exported = self.wait_for_slot(&name, making).await??;
+        let notices = (!self.plan.reads_early).then_some(self.items);
+        let creation = create_temporary_slot(wal, &mut walsender, &name, notices);
+        let exported = self.wait_for_slot(&name, creation).await??;
         Ok(Exporter::Temporary { _walsender: Box::new(walsender), exported })
     }
 
     /// Returns the transaction's base, and the process of the server that reads it.
-    async fn begin_transaction(&self, exporter: Option<&Exporter<'_>>) -> Result<(Base, i32)> {
+    async fn begin_transaction(&self, exporter: Option<&Exporter<'_>>) -> Result<(Baseline, i32)> {
         let Self { wal, connection, .. } = self;
         let imported = timeout(IMPORT_WITHIN, async {
-            import(connection, exporter, self.is_from_version_12).await?;
-            let found = read_base_and_pid(connection, wal).await?;
-            if self.plan.wanted != CatchUpScope::Nothing {
+            begin_with_snapshot(connection, exporter, self.is_from_version_12).await?;
+            let found = read_baseline_and_pid(connection, wal).await?;
+            if self.plan.scope != CatchUpScope::Nothing {
                 check_adopted_table(connection, wal, exporter).await?;
             }
             Ok(found)
         });
         match imported.await {
-            Ok(Ok((Some(base), pid))) => Ok((base, pid)),
+            Ok(Ok((Some(baseline), pid))) => Ok((baseline, pid)),
             Ok(Ok((None, _))) => Err(Error::transient(
                 "the publication leaves out rows of the outbox; run \
                      postrider status for details",
@@ -306,13 +306,13 @@ impl<'a> CatchUpTask<'a> {
         }
     }
 
-    fn begin_reading(&self, base: Base, pid: i32) -> SnapshotScan<'_> {
-        let Base { system, timeline, lsn, .. } = base;
-        let place =
+    fn begin_scan(&self, baseline: Baseline, pid: i32) -> SnapshotScan<'_> {
+        let Baseline { system, timeline, lsn, .. } = baseline;
+        let position =
             start_position(&self.delivered, WalPosition { system, timeline, lsn, ordinal: 0 });
-        let begun = Some(Page::Begun(base, place));
+        let start_item = Some(CatchUpItem::Start(baseline, position));
         let decoder = Decoder::new(self.is_from_version_12);
-        SnapshotScan { task: self, pid, begun, decoder, place }
+        SnapshotScan { task: self, pid, start_item, decoder, position }
     }
 }
 
@@ -321,15 +321,16 @@ impl<'a> CatchUpTask<'a> {
 /// from it.
 fn start_position(delivered: &DeliveryState, end: WalPosition) -> WalPosition {
     let start = WalPosition { lsn: Lsn(end.lsn.0 - 1), ..end };
-    let stands =
-        delivered.place.filter(|place| (place.system, place.lsn) == (end.system, start.lsn));
-    WalPosition { ordinal: stands.map_or(0, |place| place.ordinal), ..start }
+    let checkpoint = delivered
+        .checkpoint
+        .filter(|position| (position.system, position.lsn) == (end.system, start.lsn));
+    WalPosition { ordinal: checkpoint.map_or(0, |position| position.ordinal), ..start }
 }
 
 /// Begins a transaction that sees what the exporter saw, or the present without one. Texts are as
 /// the log has them. It may last: nothing bounds it but its reader, and rows are read in the order
 /// of their index, so that the first ones come at once.
-async fn import(
+async fn begin_with_snapshot(
     connection: &Connection,
     exporter: Option<&Exporter<'_>>,
     keeps_time_zone: bool,
@@ -350,7 +351,7 @@ async fn import(
     imported.map_err(|error| match error.code().map(SqlState::code) {
         // It went with the connection that held it: not found, or not there to be found.
         Some("42704" | "22023" | "55000") => {
-            if let Some(Exporter::Main(borrowed)) = exporter {
+            if let Some(Exporter::Permanent(borrowed)) = exporter {
                 borrowed.discard();
             }
             let text = "the snapshot was lost with its connection; taking a new one";
@@ -392,23 +393,29 @@ async fn check_adopted_table(
     if rewritten.map_err(failed("catch up"))?.is_empty() {
         return Ok(());
     }
-    if let Some(Exporter::Main(borrowed)) = exporter {
+    if let Some(Exporter::Permanent(borrowed)) = exporter {
         borrowed.discard();
     }
     Err(Error::transient("the table was rewritten after the snapshot; taking a new one"))
 }
 
 /// Reads the imported snapshot as a base, and the id of the server process that holds it.
-async fn read_base_and_pid(connection: &Connection, wal: &Wal) -> Result<(Option<Base>, i32)> {
+async fn read_baseline_and_pid(
+    connection: &Connection,
+    wal: &Wal,
+) -> Result<(Option<Baseline>, i32)> {
     let publication: [Param<'_>; 1] = [(&wal.options.publication, Type::TEXT)];
-    let sql = wal.base_sql();
-    let place = "read the imported snapshot";
+    let sql = wal.baseline_sql();
+    let action = "read the imported snapshot";
     let found = query_rows(&connection.client, &sql, &publication).await;
-    let rows = found.map_err(failed(place))?;
-    let base = rows.first().map(slot::parse_base).transpose()?.flatten();
+    let rows = found.map_err(failed(action))?;
+    let baseline = rows.first().map(slot::parse_baseline).transpose()?.flatten();
     let found = query_rows(&connection.client, "SELECT pg_backend_pid()", &[]).await;
-    let pid = found.map_err(failed(place))?.first().map(|row| row.cell(0)).transpose()?;
-    Ok((base, pid.ok_or_else(|| Error::corrupt("the server returned no row for a status query"))?))
+    let pid = found.map_err(failed(action))?.first().map(|row| row.cell(0)).transpose()?;
+    Ok((
+        baseline,
+        pid.ok_or_else(|| Error::corrupt("the server returned no row for a status query"))?,
+    ))
 }
 
 /// One pass over one snapshot.
@@ -416,52 +423,52 @@ struct SnapshotScan<'a> {
     task: &'a CatchUpTask<'a>,
     pid: i32,
     /// The page that goes before all rows, until it is sent.
-    begun: Option<Page>,
+    start_item: Option<CatchUpItem>,
     decoder: Decoder,
-    place: WalPosition,
+    position: WalPosition,
 }
 
 impl SnapshotScan<'_> {
     /// Sends the first page unless that was done. Returns whether anybody listens.
-    async fn announce(&mut self) -> bool {
-        let Some(begun) = self.begun.take() else { return true };
-        self.task.pages.send(Ok(begun)).await.is_ok()
+    async fn send_start(&mut self) -> bool {
+        let Some(start_item) = self.start_item.take() else { return true };
+        self.task.items.send(Ok(start_item)).await.is_ok()
     }
 
     /// Returns whether anybody listens.
-    async fn send(&mut self, rows: Vec<MissedRow>) -> bool {
-        self.announce().await && self.task.pages.send(Ok(Page::Rows(rows))).await.is_ok()
+    async fn send(&mut self, rows: Vec<PositionedEntry>) -> bool {
+        self.send_start().await && self.task.items.send(Ok(CatchUpItem::Rows(rows))).await.is_ok()
     }
 
-    async fn read_wanted(&mut self) -> Result<()> {
-        match self.task.plan.wanted {
+    async fn read_scope(&mut self) -> Result<()> {
+        match self.task.plan.scope {
             CatchUpScope::Missing => self.read_missing().await,
-            CatchUpScope::Everything => self.read(EVERYTHING, &[]).await,
+            CatchUpScope::Everything => self.read(ALL_ROWS, &[]).await,
             CatchUpScope::Nothing => Ok(()),
         }
     }
 
     /// Reads what the consumer has not had.
     async fn read_missing(&mut self) -> Result<()> {
-        let CatchUpTask { plan, delivered, early, .. } = self.task;
-        let mut floor = i64::MIN;
-        if let Some(base) = early.as_ref().or(delivered.base.as_ref()) {
-            floor = base.seq;
+        let CatchUpTask { plan, delivered, early_pass, .. } = self.task;
+        let mut last_seq = i64::MIN;
+        if let Some(baseline) = early_pass.as_ref().or(delivered.baseline.as_ref()) {
+            last_seq = baseline.last_seq;
             let ids = |ids: &[u64]| ids.iter().map(u64::to_string).collect::<Vec<_>>();
-            let end = base.snapshot.xmax().to_string();
-            let open = ids(base.snapshot.open());
+            let end = baseline.snapshot.xmax().to_string();
+            let xip = ids(baseline.snapshot.open());
             // Of another system, ids say nothing: all rows of before are looked at.
-            let (end, open) =
-                if base.system == plan.system { (end, open) } else { ("0".into(), vec![]) };
+            let (end, xip) =
+                if baseline.system == plan.system { (end, xip) } else { ("0".into(), vec![]) };
             let params: [Param<'_>; 3] =
-                [(&floor, Type::INT8), (&end, Type::TEXT), (&open, Type::TEXT_ARRAY)];
-            self.read(LATE, &params).await?;
+                [(&last_seq, Type::INT8), (&end, Type::TEXT), (&xip, Type::TEXT_ARRAY)];
+            self.read(LATE_COMMITS, &params).await?;
         }
-        self.read(SINCE, &[(&floor, Type::INT8)]).await
+        self.read(NEWER_ROWS, &[(&last_seq, Type::INT8)]).await
     }
 
     async fn read(&mut self, selection: &str, params: &[Param<'_>]) -> Result<()> {
-        let CatchUpTask { wal, delivered, pages, connection, columns, .. } = self.task;
+        let CatchUpTask { wal, delivered, items, connection, columns, .. } = self.task;
         let sql = wal.store.names().fill(&select_events(columns, selection));
         let rows = connection.client.query_typed_raw(&sql, params.to_vec()).await;
         let mut rows = pin!(rows.map_err(failed("catch up"))?);
@@ -479,13 +486,15 @@ impl SnapshotScan<'_> {
             let Some(row) = row else { break };
             let xid = row.cell::<Option<Xid>>(0)?.map(|xid| xid.0);
             let seq = row.cell(1)?;
-            if delivered.has(self.place.system, xid, seq) || self.task.is_in_stream(xid, seq) {
+            if delivered.is_delivered(self.position.system, xid, seq)
+                || self.task.is_in_stream(xid, seq)
+            {
                 continue;
             }
             let Some(entry) = self.read_entry(&row, &mut large)? else { continue };
             let cost = entry.cost_bytes();
             bytes += cost;
-            page.push(MissedRow { place: self.place, xid, seq, entry });
+            page.push(PositionedEntry { position: self.position, xid, seq, entry });
             if page.len() >= PAGE_ROWS || bytes >= PAGE_BYTES {
                 bytes = 0;
                 if !self.send(std::mem::take(&mut page)).await {
@@ -494,7 +503,7 @@ impl SnapshotScan<'_> {
             }
             if cost > PAGE_BYTES {
                 // Waits until the channel is empty, so that only one large event is read ahead.
-                drop(pages.reserve_many(pages.max_capacity()).await);
+                drop(items.reserve_many(items.max_capacity()).await);
             }
         }
         if large.is_some() {
@@ -526,13 +535,13 @@ impl SnapshotScan<'_> {
     }
 
     fn begin_event(&mut self, row: &Row) -> Result<RowEvent> {
-        self.place.ordinal = self.place.ordinal.checked_add(1).ok_or_else(|| {
+        self.position.ordinal = self.position.ordinal.checked_add(1).ok_or_else(|| {
             Error::permanent("the outbox has too many rows for one catch-up; prune it")
         })?;
         let at: SystemTime = row.cell(2)?;
         let millis = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
         let at = Timestamp::from_millis(u64::try_from(millis).unwrap_or(u64::MAX));
-        let position = self.place.encode()?;
+        let position = self.position.encode()?;
         self.decoder.read(row, 3, position, at).map_err(failed("catch up"))
     }
 }

@@ -17,7 +17,9 @@ use postrider_store_postgres::tables::{
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::delivery::{Base, CheckpointStep, DeliveryState, PartialTransaction, Recovery};
+use crate::delivery::{
+    Baseline, CheckpointWrite, DeliveryState, PartialCatchUp, PartialTransaction,
+};
 use crate::xids::Xids;
 
 /// What is delivered to consumer `k`, in the order in which [`read_delivered`] takes it. All of it
@@ -44,7 +46,7 @@ macro_rules! delivered {
 /// How many columns [`to_delivered!`] has.
 const DELIVERED_COLUMNS: usize = 15;
 
-macro_rules! tracker {
+macro_rules! join_state {
     () => {
         "LEFT JOIN {schema}.checkpoint AS c ON c.outbox = {outbox_text}
             AND c.consumer = k.consumer AND c.partition = 'wal'
@@ -53,7 +55,7 @@ macro_rules! tracker {
 }
 
 const LOAD: &str =
-    concat!("SELECT ", delivered!(), " FROM (SELECT $1::text AS consumer) AS k ", tracker!());
+    concat!("SELECT ", delivered!(), " FROM (SELECT $1::text AS consumer) AS k ", join_state!());
 
 /// Locks the lease's row against a take-over, then the checkpoint's, which is compared as it is
 /// under its lock; nothing else is written unless that one was. A place of another cluster or
@@ -130,7 +132,7 @@ const ADVANCE: &str = concat!(
         (SELECT count(*) FROM based) + (SELECT count(*) FROM parted)"
 );
 
-const PLACES: &str = "SELECT c.consumer, c.position FROM {schema}.checkpoint AS c
+const POSITIONS: &str = "SELECT c.consumer, c.position FROM {schema}.checkpoint AS c
     WHERE c.outbox = {outbox_text} AND c.partition = 'wal' AND c.position IS NOT NULL
     ORDER BY c.consumer";
 
@@ -141,7 +143,7 @@ const READ_PROGRESS: &str = concat!(
     progress_columns!(),
     ", (SELECT s.system_identifier FROM pg_control_system() AS s)
     FROM {schema}.checkpoint AS k ",
-    tracker!(),
+    join_state!(),
     " WHERE k.outbox = {outbox_text} AND k.partition = 'wal' AND k.position IS NOT NULL
     ORDER BY k.consumer"
 );
@@ -190,16 +192,16 @@ fn parse_xid(xid: &str) -> Result<u64> {
     xid.parse().map_err(|_| Error::corrupt("a stored transaction id is not a number"))
 }
 
-fn read_base(row: &Row) -> Result<Option<Base>> {
+fn read_baseline(row: &Row) -> Result<Option<Baseline>> {
     let Some(snapshot) = row.cell::<Option<&str>>(1)? else { return Ok(None) };
-    Ok(Some(Base {
+    Ok(Some(Baseline {
         snapshot: Snapshot::parse(snapshot)?,
         lsn: Lsn::parse(row.cell(2)?)?,
-        seq: row.cell(3)?,
+        last_seq: row.cell(3)?,
         system: i64::cast_unsigned(row.cell(4)?),
         timeline: row.cell::<i32>(5)?.unsigned_abs(),
         publication: row.cell(6)?,
-        floor: row.cell(9)?,
+        restored_seq: row.cell(9)?,
     }))
 }
 
@@ -209,21 +211,21 @@ fn read_delivered(row: &Row) -> Result<DeliveryState> {
     let partial = |xid: &str| -> Result<PartialTransaction> {
         Ok(PartialTransaction { xid: parse_xid(xid)?, seq: row.cell(8)? })
     };
-    let mut after = Xids::default();
+    let mut complete_xids = Xids::default();
     for (block, bytes) in row.cell::<Vec<i64>>(10)?.iter().zip(row.cell::<Vec<&[u8]>>(11)?) {
-        after.take_in(block.unsigned_abs(), bytes)?;
+        complete_xids.decode_block(block.unsigned_abs(), bytes)?;
     }
-    let recovery = |((snapshot, floor), seq): ((&str, i64), i64)| {
-        Ok(Recovery { snapshot: Snapshot::parse(snapshot)?, floor, seq })
+    let catch_up = |((snapshot, restored_seq), seq): ((&str, i64), i64)| {
+        Ok(PartialCatchUp { snapshot: Snapshot::parse(snapshot)?, restored_seq, seq })
     };
-    let recoveries = row.cell::<Vec<&str>>(12)?.into_iter().zip(row.cell::<Vec<i64>>(13)?);
-    let recoveries = recoveries.zip(row.cell::<Vec<i64>>(14)?);
+    let partial_catch_ups = row.cell::<Vec<&str>>(12)?.into_iter().zip(row.cell::<Vec<i64>>(13)?);
+    let partial_catch_ups = partial_catch_ups.zip(row.cell::<Vec<i64>>(14)?);
     Ok(DeliveryState {
-        place: position.as_ref().map(WalPosition::decode).transpose()?,
-        base: read_base(row)?,
-        after,
+        checkpoint: position.as_ref().map(WalPosition::decode).transpose()?,
+        baseline: read_baseline(row)?,
+        complete_xids,
         partial: row.cell::<Option<&str>>(7)?.map(partial).transpose()?,
-        recoveries: recoveries.map(recovery).collect::<Result<_>>()?,
+        partial_catch_ups: partial_catch_ups.map(catch_up).collect::<Result<_>>()?,
     })
 }
 
@@ -249,42 +251,42 @@ pub(crate) async fn advance(
     lease: &HeldLease,
     consumer: &ConsumerName,
     from: Option<WalPosition>,
-    step: &CheckpointStep,
+    write: &CheckpointWrite,
     tally: Tally,
     filtered: u64,
 ) -> Result<()> {
     // After a dump, the stored place may be of either cluster: an earlier try may have been done.
-    let from = from.filter(|from| from.system == step.to.system);
+    let from = from.filter(|from| from.system == write.to.system);
     let from = from.map(|from| from.encode()).transpose()?;
     let from = from.as_ref().map(Position::as_bytes);
-    let position = step.to.encode()?;
+    let position = write.to.encode()?;
     let timeline = |number: u32| i32::try_from(number).unwrap_or(i32::MAX);
-    let base = step.base.as_ref();
-    let recovery = step.recovery.as_ref();
+    let baseline = write.baseline.as_ref();
+    let catch_up = write.catch_up.as_ref();
     let (numbers, blocks): (Vec<i64>, Vec<&[u8]>) =
-        step.blocks.iter().map(|(number, bytes)| (to_i64(*number), bytes.as_slice())).unzip();
+        write.blocks.iter().map(|(number, bytes)| (to_i64(*number), bytes.as_slice())).unzip();
     let params: [Param<'_>; 23] = [
         (&consumer.as_str(), Type::TEXT),
         (&position.as_bytes(), Type::BYTEA),
         (&to_i64(tally.published), Type::INT8),
-        (&step.to.system.cast_signed(), Type::INT8),
-        (&timeline(step.to.timeline), Type::INT4),
-        (&step.to.lsn.to_string(), Type::TEXT),
-        (&base.map(|base| base.snapshot.to_string()), Type::TEXT),
-        (&base.map(|base| base.lsn.to_string()), Type::TEXT),
-        (&base.map(|base| base.seq), Type::INT8),
-        (&base.map(|base| timeline(base.timeline)), Type::INT4),
-        (&base.map(|base| base.publication.as_str()), Type::TEXT),
-        (&step.partial.map(|part| part.xid.to_string()), Type::TEXT),
-        (&step.partial.map(|part| part.seq), Type::INT8),
-        (&step.moves_partial, Type::BOOL),
+        (&write.to.system.cast_signed(), Type::INT8),
+        (&timeline(write.to.timeline), Type::INT4),
+        (&write.to.lsn.to_string(), Type::TEXT),
+        (&baseline.map(|baseline| baseline.snapshot.to_string()), Type::TEXT),
+        (&baseline.map(|baseline| baseline.lsn.to_string()), Type::TEXT),
+        (&baseline.map(|baseline| baseline.last_seq), Type::INT8),
+        (&baseline.map(|baseline| timeline(baseline.timeline)), Type::INT4),
+        (&baseline.map(|baseline| baseline.publication.as_str()), Type::TEXT),
+        (&write.partial.map(|part| part.xid.to_string()), Type::TEXT),
+        (&write.partial.map(|part| part.seq), Type::INT8),
+        (&write.stores_partial, Type::BOOL),
         (&numbers, Type::INT8_ARRAY),
         (&blocks, Type::BYTEA_ARRAY),
-        (&i32::try_from(step.recoveries_kept).unwrap_or(i32::MAX), Type::INT4),
-        (&recovery.map(|one| one.snapshot.to_string()), Type::TEXT),
-        (&recovery.map(|one| one.seq), Type::INT8),
-        (&base.map(|base| base.floor), Type::INT8),
-        (&recovery.map(|one| one.floor), Type::INT8),
+        (&i32::try_from(write.catch_ups_kept).unwrap_or(i32::MAX), Type::INT4),
+        (&catch_up.map(|one| one.snapshot.to_string()), Type::TEXT),
+        (&catch_up.map(|one| one.seq), Type::INT8),
+        (&baseline.map(|baseline| baseline.restored_seq), Type::INT8),
+        (&catch_up.map(|one| one.restored_seq), Type::INT8),
         (&from, Type::BYTEA),
         (&to_i64(filtered), Type::INT8),
     ];
@@ -299,7 +301,7 @@ pub(crate) async fn advance(
     if row.cell::<i64>(2)? == 0 {
         return Err(moved_back_error(consumer.as_str(), lease.partition(), &position));
     }
-    if step.moves_partial && row.cell::<i64>(3)? == 0 {
+    if write.stores_partial && row.cell::<i64>(3)? == 0 {
         return Err(Error::corrupt(format!(
             "consumer {consumer} has no row in the table `wal_base`; check whether Postrider's \
              tables were changed by hand"
@@ -310,30 +312,33 @@ pub(crate) async fn advance(
 
 /// Reads the position of each consumer of the log.
 pub(crate) async fn read_positions(store: &Database) -> Result<Vec<(ConsumerName, WalPosition)>> {
-    let rows = store.query("read the consumers' positions", PLACES, &[]).await?;
-    let place = |row: &Row| {
+    let rows = store.query("read the consumers' positions", POSITIONS, &[]).await?;
+    let parse = |row: &Row| {
         let position = Position::from_bytes(row.cell(1)?)?;
         Ok((ConsumerName::new(row.cell::<&str>(0)?)?, WalPosition::decode(&position)?))
     };
-    rows.iter().map(place).collect()
+    rows.iter().map(parse).collect()
 }
 
 /// Counts what is pending for one consumer of this cluster.
 async fn count(store: &Database, delivered: &DeliveryState, system: u64) -> Result<Row> {
-    let base = delivered.base.as_ref();
-    let here = base.is_some_and(|base| base.system == system);
-    let snapshot = base.map(|base| base.snapshot.to_string());
-    let (seq, floor) = base.map_or((i64::MIN, i64::MIN), |base| (base.seq, base.floor));
-    let numbers = if here { delivered.after.block_numbers() } else { Vec::new() };
+    let baseline = delivered.baseline.as_ref();
+    let is_same_cluster = baseline.is_some_and(|baseline| baseline.system == system);
+    let snapshot = baseline.map(|baseline| baseline.snapshot.to_string());
+    let (seq, restored_seq) = baseline
+        .map_or((i64::MIN, i64::MIN), |baseline| (baseline.last_seq, baseline.restored_seq));
+    let numbers =
+        if is_same_cluster { delivered.complete_xids.block_numbers() } else { Vec::new() };
     let bitmaps: Vec<Option<Vec<u8>>> =
-        numbers.iter().map(|number| delivered.after.bitmap(*number)).collect();
+        numbers.iter().map(|number| delivered.complete_xids.bitmap(*number)).collect();
     let numbers: Vec<i64> = numbers.into_iter().map(to_i64).collect();
-    let partial = delivered.partial.filter(|_| here);
+    let partial = delivered.partial.filter(|_| is_same_cluster);
     let partial_xid = partial.map(|part| part.xid.to_string());
     let partial_seq = partial.map(|part| part.seq);
-    let recoveries = delivered.recoveries.iter();
-    let (snapshots, (seqs, floors)): (Vec<String>, (Vec<i64>, Vec<i64>)) =
-        recoveries.map(|one| (one.snapshot.to_string(), (one.seq, one.floor))).unzip();
+    let partial_catch_ups = delivered.partial_catch_ups.iter();
+    let (snapshots, (seqs, floors)): (Vec<String>, (Vec<i64>, Vec<i64>)) = partial_catch_ups
+        .map(|one| (one.snapshot.to_string(), (one.seq, one.restored_seq)))
+        .unzip();
     let params: [Param<'_>; 11] = [
         (&snapshot, Type::TEXT),
         (&seq, Type::INT8),
@@ -344,7 +349,7 @@ async fn count(store: &Database, delivered: &DeliveryState, system: u64) -> Resu
         (&snapshots, Type::TEXT_ARRAY),
         (&seqs, Type::INT8_ARRAY),
         (&floors, Type::INT8_ARRAY),
-        (&floor, Type::INT8),
+        (&restored_seq, Type::INT8),
         (&COUNTED, Type::INT8),
     ];
     let rows = store.query_events("count pending events", PENDING, &params).await?;
@@ -355,15 +360,15 @@ async fn count(store: &Database, delivered: &DeliveryState, system: u64) -> Resu
 
 /// Reads the progress of each consumer of the log, with its pending events.
 pub(crate) async fn read_progress(store: &Database) -> Result<Vec<ConsumerProgress>> {
-    let mut standings = Vec::new();
+    let mut progress = Vec::new();
     for row in store.query("read the consumers' progress", READ_PROGRESS, &[]).await? {
         let system = row.cell::<i64>(DELIVERED_COLUMNS + 8)?.cast_unsigned();
         let pending = count(store, &read_delivered(&row)?, system).await?;
-        standings.push(ConsumerProgress {
+        progress.push(ConsumerProgress {
             pending: pending.cell::<i64>(0)?.unsigned_abs(),
             oldest_pending_at: pending.cell::<Option<i64>>(1)?.map(to_timestamp),
             ..parse_progress(&row, DELIVERED_COLUMNS)?
         });
     }
-    Ok(standings)
+    Ok(progress)
 }

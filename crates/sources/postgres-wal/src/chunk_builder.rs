@@ -52,7 +52,7 @@ pub(crate) enum EventFilter {
 impl EventFilter {
     /// Whether messages of this prefix are.
     fn has(&self, prefix: &str) -> bool {
-        matches!(self, Self::Messages(wanted) if wanted == prefix)
+        matches!(self, Self::Messages(expected) if expected == prefix)
     }
 
     /// How the rows of a table are read, if they are wanted.
@@ -75,24 +75,24 @@ impl EventFilter {
 
 /// Builds chunks from the messages of one connection.
 pub(crate) struct ChunkBuilder {
-    wanted: EventFilter,
+    filter: EventFilter,
     system: u64,
     timeline: u32,
     /// By the server's number; none for a table that is not the outbox.
     layouts: HashMap<u32, Option<Layout>>,
     decoder: Decoder,
     /// Where the open transaction's commit record begins, and its events so far.
-    open: Option<(Lsn, u32)>,
+    transaction: Option<(Lsn, u32)>,
     /// When it was committed.
     committed_at: Timestamp,
     events: Vec<StreamEvent>,
     bytes: usize,
     end: (Lsn, u32),
     /// Messages of a kind that this program does not know.
-    pub(crate) unknown: u64,
+    pub(crate) unknown_messages: u64,
     /// The outbox's id and the limits of its columns, if it was just described. That happens
     /// before its first row and after each change of the publication.
-    pub(crate) described: Option<(u32, Vec<usize>)>,
+    pub(crate) new_limits: Option<(u32, Vec<usize>)>,
     /// Whether the stream ended at a row that the server or this program cannot decode.
     pub(crate) is_undecodable: bool,
     /// Only for a table whose ids come from a sequence.
@@ -103,26 +103,26 @@ pub(crate) struct ChunkBuilder {
 const MAX_LAYOUTS: usize = 4_096;
 
 impl ChunkBuilder {
-    pub(crate) fn new(wanted: EventFilter, system: u64, timeline: u32, start: Lsn) -> Self {
+    pub(crate) fn new(filter: EventFilter, system: u64, timeline: u32, start: Lsn) -> Self {
         let is_from_version_12 =
-            matches!(&wanted, EventFilter::Adopted(table) if table.is_from_version_12);
-        let ids = match &wanted {
-            EventFilter::Adopted(table) => table.id_mark.clone().map(IdWatch::new),
+            matches!(&filter, EventFilter::Adopted(table) if table.is_from_version_12);
+        let ids = match &filter {
+            EventFilter::Adopted(table) => table.id_state.clone().map(IdWatch::new),
             EventFilter::Own { .. } | EventFilter::Messages(_) => None,
         };
         Self {
-            wanted,
+            filter,
             system,
             timeline,
             layouts: HashMap::new(),
             decoder: Decoder::new(is_from_version_12),
-            open: None,
+            transaction: None,
             committed_at: Timestamp::default(),
             events: Vec::new(),
             bytes: 0,
             end: (start, 0),
-            unknown: 0,
-            described: None,
+            unknown_messages: 0,
+            new_limits: None,
             is_undecodable: false,
             ids,
         }
@@ -136,21 +136,21 @@ impl ChunkBuilder {
     pub(crate) fn handle_message(&mut self, payload: Bytes) -> Result<()> {
         match pgoutput::decode(payload, false)? {
             Message::Begin { commit, at, .. } => {
-                if self.open.is_some() {
+                if self.transaction.is_some() {
                     return Err(Error::corrupt(
                         "the log has a transaction that begins inside another one",
                     ));
                 }
-                self.open = Some((commit, 0));
+                self.transaction = Some((commit, 0));
                 self.committed_at = events::to_timestamp(at);
             }
             Message::Commit { end, .. } => {
-                self.open = None;
+                self.transaction = None;
                 self.end = (end, 0);
             }
             Message::Relation { relation, .. } => self.describe(&relation)?,
             Message::Insert { relation, new, .. } => self.insert(relation, &new)?,
-            Message::Logical { lsn, prefix, content, oversize, .. } if self.wanted.has(&prefix) => {
+            Message::Logical { lsn, prefix, content, oversize, .. } if self.filter.has(&prefix) => {
                 self.handle_logical_message(lsn, &content, oversize)?;
             }
             Message::Unknown(tag) | Message::TwoPhase(tag) => self.skip(tag),
@@ -166,8 +166,8 @@ impl ChunkBuilder {
 
     /// Counts a message that protocol 1 does not have, and logs the first one.
     fn skip(&mut self, tag: u8) {
-        self.unknown += 1;
-        if self.unknown == 1 {
+        self.unknown_messages += 1;
+        if self.unknown_messages == 1 {
             tracing::warn!(
                 event = "wal_message_skipped",
                 tag,
@@ -178,10 +178,10 @@ impl ChunkBuilder {
 
     fn describe(&mut self, relation: &Relation) -> Result<()> {
         let layout =
-            self.wanted.find_layout(relation).inspect_err(|_| self.is_undecodable = true)?;
+            self.filter.find_layout(relation).inspect_err(|_| self.is_undecodable = true)?;
         if let Some(layout) = &layout {
             let limits = (0..relation.columns.len()).map(|index| layout.column_limit(index));
-            self.described = Some((relation.id, limits.collect()));
+            self.new_limits = Some((relation.id, limits.collect()));
         }
         if self.layouts.len() >= MAX_LAYOUTS {
             self.layouts.retain(|_, layout| layout.is_some());
@@ -197,7 +197,7 @@ impl ChunkBuilder {
 
     fn insert(&mut self, relation: u32, tuple: &Tuple) -> Result<()> {
         let Some(Some(layout)) = self.layouts.get(&relation) else { return Ok(()) };
-        let Some((lsn, ordinal)) = &mut self.open else {
+        let Some((lsn, ordinal)) = &mut self.transaction else {
             return Err(Error::corrupt("the log has a row outside any transaction"));
         };
         *ordinal = next_ordinal(*ordinal)?;
@@ -217,18 +217,18 @@ impl ChunkBuilder {
     /// A message of a transaction counts as its rows would; one of none stands for itself.
     fn handle_logical_message(
         &mut self,
-        own: Lsn,
+        record_end: Lsn,
         content: &Bytes,
         oversize: Option<u32>,
     ) -> Result<()> {
-        let (lsn, ordinal) = match &mut self.open {
+        let (lsn, ordinal) = match &mut self.transaction {
             Some((lsn, ordinal)) => {
                 *ordinal = next_ordinal(*ordinal)?;
                 (*lsn, *ordinal)
             }
             // `own` is the end of its record. A commit can begin there, and that transaction's
             // first event must have a later position.
-            None => (Lsn(own.0.saturating_sub(1)), 1),
+            None => (Lsn(record_end.0.saturating_sub(1)), 1),
         };
         let Self { system, timeline, .. } = *self;
         let position = WalPosition { system, timeline, lsn, ordinal }.encode()?;
@@ -246,7 +246,7 @@ impl ChunkBuilder {
 
     /// Hears how far the server has read: nothing is open below that.
     pub(crate) fn advance_if_idle(&mut self, lsn: Lsn) {
-        if self.open.is_none() && lsn > self.end.0 {
+        if self.transaction.is_none() && lsn > self.end.0 {
             self.end = (lsn, 0);
         }
     }
@@ -267,7 +267,7 @@ impl ChunkBuilder {
 
     /// Whether the rest of the open transaction could show that these events repeat ids.
     pub(crate) fn is_awaiting_ids(&self) -> bool {
-        self.ids.is_some() && self.open.is_some()
+        self.ids.is_some() && self.transaction.is_some()
     }
 
     /// What has come since the last call.
@@ -293,6 +293,6 @@ mod tests {
         for message in [&b"A\0\0\0\x01\0\0\0\x02"[..], b"E", b"P", b"?"] {
             builder.handle_message(Bytes::from_static(message)).unwrap();
         }
-        assert_eq!((builder.unknown, builder.end()), (4, (Lsn(8), 0)));
+        assert_eq!((builder.unknown_messages, builder.end()), (4, (Lsn(8), 0)));
     }
 }

@@ -60,43 +60,45 @@ pub(crate) enum TimelineRelation {
     /// On one before, below the point at which the next one branched off.
     Shared,
     /// Not on the way; why.
-    Astray(String),
+    Diverged(String),
 }
 
 /// Compares a place and the history of its own timeline with the present timeline and its history.
 pub(crate) fn compare_timelines(
-    place: &WalPosition,
+    checkpoint: &WalPosition,
     past: &[Branch],
     now: u32,
     present: &[Branch],
 ) -> TimelineRelation {
-    let own = place.timeline;
+    let own = checkpoint.timeline;
     if own == now {
         return if past == present {
             TimelineRelation::SameTimeline
         } else {
-            TimelineRelation::Astray(format!(
+            TimelineRelation::Diverged(format!(
                 "timeline {now} has a different history in the mirror and in the database"
             ))
         };
     }
     let Some(at) = present.iter().position(|branch| branch.timeline == own) else {
-        return TimelineRelation::Astray(format!(
+        return TimelineRelation::Diverged(format!(
             "timeline {own} is not in the history of timeline {now}"
         ));
     };
     if present[..at] != *past {
-        return TimelineRelation::Astray(format!(
+        return TimelineRelation::Diverged(format!(
             "timeline {own} has a different history in the mirror and in the database"
         ));
     }
     // A commit record that begins at the end itself was never replayed: of its transaction nothing
     // may count.
     let end = present[at].end;
-    if place.key() <= (end, 0) {
+    if checkpoint.key() <= (end, 0) {
         return TimelineRelation::Shared;
     }
-    TimelineRelation::Astray(format!("timeline {own} ended at {end}, before the mirror's position"))
+    TimelineRelation::Diverged(format!(
+        "timeline {own} ended at {end}, before the mirror's position"
+    ))
 }
 
 #[cfg(test)]
@@ -126,23 +128,23 @@ mod tests {
         assert_eq!(way(position(1, 96, 7), &[]), TimelineRelation::Shared);
         assert_eq!(way(position(1, 100, 0), &[]), TimelineRelation::Shared);
         assert!(
-            matches!(way(position(1, 100, 1), &[]), TimelineRelation::Astray(_)),
+            matches!(way(position(1, 100, 1), &[]), TimelineRelation::Diverged(_)),
             "its record is not there"
         );
-        assert!(matches!(way(position(1, 101, 0), &[]), TimelineRelation::Astray(_)));
+        assert!(matches!(way(position(1, 101, 0), &[]), TimelineRelation::Diverged(_)));
         assert_eq!(way(position(2, 150, 1), &history[..1]), TimelineRelation::Shared);
-        assert!(matches!(way(position(2, 250, 0), &history[..1]), TimelineRelation::Astray(_)));
+        assert!(matches!(way(position(2, 250, 0), &history[..1]), TimelineRelation::Diverged(_)));
         assert!(
-            matches!(way(position(2, 150, 1), &[branch(1, 90)]), TimelineRelation::Astray(_)),
+            matches!(way(position(2, 150, 1), &[branch(1, 90)]), TimelineRelation::Diverged(_)),
             "another 2"
         );
         assert_eq!(way(position(3, 900, 1), &history), TimelineRelation::SameTimeline);
         assert!(
-            matches!(way(position(3, 900, 1), &history[..1]), TimelineRelation::Astray(_)),
+            matches!(way(position(3, 900, 1), &history[..1]), TimelineRelation::Diverged(_)),
             "another 3"
         );
         assert!(
-            matches!(way(position(4, 150, 1), &history), TimelineRelation::Astray(_)),
+            matches!(way(position(4, 150, 1), &history), TimelineRelation::Diverged(_)),
             "of the future"
         );
     }

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use crate::adopted::AdoptedTable;
 use crate::chunk_builder::Chunk;
-use crate::delivery::Base;
+use crate::delivery::Baseline;
 
 /// Bytes of events kept for readers; the server is not read from while there are more.
 const BUFFER_BYTES: usize = 8 * 1024 * 1024;
@@ -38,10 +38,10 @@ const REWIND_BYTES: u64 = 64 * 1024 * 1024;
 /// What readers need to know about the current replication session.
 #[derive(Debug, Clone)]
 pub(crate) struct SessionInfo {
-    pub(crate) session: u64,
-    pub(crate) system: System,
+    pub(crate) number: u64,
+    pub(crate) server: System,
     /// All from here on comes in this session.
-    pub(crate) start: Lsn,
+    pub(crate) confirmed_flush_lsn: Lsn,
     /// Under which the stream was begun.
     pub(crate) publication: String,
     pub(crate) table: TableCapabilities,
@@ -51,20 +51,20 @@ pub(crate) struct SessionInfo {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TableCapabilities {
     /// It tells which of its rows a consumer has had.
-    pub(crate) exact: bool,
+    pub(crate) has_xids: bool,
     /// A row stays until every consumer has had it, so that a consumer may be left behind by the
     /// stream on purpose, and go on from the table.
-    pub(crate) lasting: bool,
+    pub(crate) allows_exact_catch_up: bool,
 }
 
 impl TableCapabilities {
     /// An outbox of Postrider's own.
-    pub(crate) const OWN: Self = Self { exact: true, lasting: true };
+    pub(crate) const OWN: Self = Self { has_xids: true, allows_exact_catch_up: true };
 
     pub(crate) fn from_adopted(adopted: Option<&AdoptedTable>) -> Self {
         adopted.map_or(Self::OWN, |adopted| Self {
-            exact: adopted.columns,
-            lasting: adopted.columns && adopted.keeps_rows(),
+            has_xids: adopted.columns,
+            allows_exact_catch_up: adopted.columns && adopted.keeps_rows(),
         })
     }
 }
@@ -80,7 +80,7 @@ impl BorrowedSnapshot<'_> {
     /// Stops lending this snapshot, because the connection that exported it has ended.
     pub(crate) fn discard(&self) {
         let mut state = self.hub.state();
-        if let Some(session) = state.session.as_mut().filter(|s| s.info.session == self.session) {
+        if let Some(session) = state.session.as_mut().filter(|s| s.info.number == self.session) {
             session.exported = None;
         }
     }
@@ -89,21 +89,21 @@ impl BorrowedSnapshot<'_> {
 impl Drop for BorrowedSnapshot<'_> {
     fn drop(&mut self) {
         let mut state = self.hub.state();
-        if let Some(session) = state.session.as_mut().filter(|s| s.info.session == self.session) {
-            session.importing -= 1;
+        if let Some(session) = state.session.as_mut().filter(|s| s.info.number == self.session) {
+            session.importers -= 1;
         }
         drop(state);
-        self.hub.task.notify_one();
+        self.hub.wake_session.notify_one();
     }
 }
 
 /// How a reader continues after it asks to enter the stream.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum ResumeMode {
+pub(crate) enum JoinOutcome {
     /// In the stream.
-    Stream,
+    Joined,
     /// The stream begins again where this reader needs it: ask again.
-    Again,
+    Restarting,
     /// The stream has passed it, or would cost the others too much.
     Behind,
 }
@@ -112,33 +112,33 @@ struct Session {
     info: SessionInfo,
     /// Of a slot just made; gone once the stream begins.
     exported: Option<SlotSnapshot>,
-    importing: usize,
-    streaming: bool,
+    importers: usize,
+    is_streaming: bool,
     chunks: VecDeque<Arc<Chunk>>,
     /// Number of the front chunk, and how far the one before it went.
-    first: u64,
-    dropped: (Lsn, u32),
+    first_index: u64,
+    buffer_start: (Lsn, u32),
     bytes: usize,
     /// How far the last chunk goes.
-    end: (Lsn, u32),
+    buffer_end: (Lsn, u32),
     /// The highest LSN that the server has reported.
     received: Lsn,
-    rewind: bool,
+    must_restart: bool,
 }
 
 impl Session {
     /// Returns the index of the reader's next chunk: the first one, if it is about to enter.
     fn next_chunk_index(&self, reader: &ReaderState) -> Option<u64> {
-        match reader.at {
-            Some((session, index)) if session == self.info.session => Some(index),
-            _ => (reader.wants && reader.left.is_none()).then_some(self.first),
+        match reader.cursor {
+            Some((session, index)) if session == self.info.number => Some(index),
+            _ => (reader.wants_stream && reader.absent_since.is_none()).then_some(self.first_index),
         }
     }
 
     /// Returns whether the reader is in the stream and has read all of it.
     fn has_nothing_for(&self, reader: &ReaderState) -> bool {
-        let end = self.first + self.chunks.len() as u64;
-        reader.at.is_some_and(|(session, index)| session == self.info.session && index >= end)
+        let end = self.first_index + self.chunks.len() as u64;
+        reader.cursor.is_some_and(|(session, index)| session == self.info.number && index >= end)
     }
 }
 
@@ -146,17 +146,17 @@ impl Session {
 struct ReaderState {
     /// Of the reader that sits there.
     id: u64,
-    acked: Lsn,
+    checkpoint_lsn: Lsn,
     /// Where the checkpoint stood when that was last heard of.
-    durable: Option<WalPosition>,
+    checkpoint: Option<WalPosition>,
     /// The session and the chunk that it reads next; none outside the stream.
-    at: Option<(u64, u64)>,
+    cursor: Option<(u64, u64)>,
     /// It wants to be in the stream.
-    wants: bool,
+    wants_stream: bool,
     /// Since when it waits for a chunk.
-    waits: Option<Instant>,
+    waiting_since: Option<Instant>,
     /// Since when nobody sits there.
-    left: Option<Instant>,
+    absent_since: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -164,16 +164,16 @@ struct HubState {
     readers: HashMap<ConsumerName, ReaderState>,
     session: Option<Session>,
     /// The server, while its slot is being made and consumers may read the table meanwhile.
-    forming: Option<System>,
+    creating_slot: Option<System>,
     /// What keeps the stream from flowing, and its number.
     problem: Option<(u64, ErrorKind, Notice)>,
     /// Grows when another copy of the database answers.
     copy_number: u64,
     /// The copy of the database that answered last, with the highest LSN that it reported.
-    seen: Option<System>,
-    candidate: Option<(u64, Arc<Base>)>,
+    last_server: Option<System>,
+    candidate: Option<(u64, Arc<Baseline>)>,
     /// The last number given to a reader, a session, a problem or a candidate.
-    numbers: u64,
+    last_number: u64,
 }
 
 /// Shares one replication stream between all consumers of an outbox.
@@ -184,7 +184,7 @@ pub(crate) struct Hub {
     /// Wakes readers.
     wake_readers: Notify,
     /// Wakes the session.
-    pub(crate) task: Notify,
+    pub(crate) wake_session: Notify,
 }
 
 impl Hub {
@@ -199,12 +199,12 @@ impl Hub {
     }
 
     /// Waits until `look` finds what it wants.
-    async fn wait_until<T>(&self, mut look: impl FnMut(&mut HubState) -> Option<T>) -> T {
+    async fn wait_until<T>(&self, mut find: impl FnMut(&mut HubState) -> Option<T>) -> T {
         loop {
             let changed = self.wake_readers.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if let Some(found) = look(&mut self.state()) {
+            if let Some(found) = find(&mut self.state()) {
                 return found;
             }
             changed.await;
@@ -215,65 +215,65 @@ impl Hub {
     async fn wait_as<T>(
         &self,
         reader: &mut ReaderHandle,
-        look: impl Fn(&mut HubState, &ReaderHandle) -> Option<T>,
+        find: impl Fn(&mut HubState, &ReaderHandle) -> Option<T>,
     ) -> Result<T> {
-        self.wait_until(|state| state.check(reader).map(|()| look(state, reader)).transpose()).await
+        self.wait_until(|state| state.check(reader).map(|()| find(state, reader)).transpose()).await
     }
 }
 
 /// For readers. All waits are cancel-safe.
 impl Hub {
     /// Registers a consumer's reader. A later reader of the same consumer replaces it.
-    pub(crate) fn register(&self, consumer: &ConsumerName, acked: Lsn) -> ReaderHandle {
+    pub(crate) fn register(&self, consumer: &ConsumerName, checkpoint_lsn: Lsn) -> ReaderHandle {
         let mut state = self.state();
         let id = state.next_number();
-        let reader = ReaderState { id, acked, ..ReaderState::default() };
+        let reader = ReaderState { id, checkpoint_lsn, ..ReaderState::default() };
         state.readers.insert(consumer.clone(), reader);
         // An earlier failure may be mended by now, so the reader waits for the next attempt.
-        let view = ReaderHandle {
+        let handle = ReaderHandle {
             consumer: consumer.clone(),
             id,
             copy_number: state.copy_number,
             last_problem: id,
         };
         drop(state);
-        self.task.notify_one();
-        view
+        self.wake_session.notify_one();
+        handle
     }
 
     /// Unregisters a reader. The slot still keeps the consumer's log for a while.
     pub(crate) fn unregister(&self, reader: &ReaderHandle) {
         let mut state = self.state();
         if let Some(reader) = state.reader_mut(reader) {
-            reader.at = None;
-            reader.wants = false;
-            reader.left = Some(Instant::now());
+            reader.cursor = None;
+            reader.wants_stream = false;
+            reader.absent_since = Some(Instant::now());
         }
         state.trim();
         drop(state);
-        self.task.notify_one();
+        self.wake_session.notify_one();
     }
 
     /// Holds the slot for a consumer that is known and has no reader yet.
-    pub(crate) fn expect(&self, consumer: ConsumerName, acked: Lsn) {
+    pub(crate) fn expect_consumer(&self, consumer: ConsumerName, checkpoint_lsn: Lsn) {
         let mut state = self.state();
-        let left = Some(Instant::now());
-        let reader = ReaderState { acked, left, ..ReaderState::default() };
+        let absent_since = Some(Instant::now());
+        let reader = ReaderState { checkpoint_lsn, absent_since, ..ReaderState::default() };
         state.readers.entry(consumer).or_insert(reader);
     }
 
     /// Records that the consumer's checkpoint is at `place`.
-    pub(crate) fn acknowledge(&self, reader: &ReaderHandle, place: WalPosition) {
+    pub(crate) fn record_checkpoint(&self, reader: &ReaderHandle, position: WalPosition) {
         let mut state = self.state();
         if let Some(reader) = state.reader_mut(reader) {
-            reader.acked = reader.acked.max(place.lsn);
-            let is_older = |known: WalPosition| known.key() <= place.key();
-            if reader.durable.is_none_or(is_older) {
-                reader.durable = Some(place);
+            reader.checkpoint_lsn = reader.checkpoint_lsn.max(position.lsn);
+            let is_older = |known: WalPosition| known.key() <= position.key();
+            if reader.checkpoint.is_none_or(is_older) {
+                reader.checkpoint = Some(position);
             }
         }
         drop(state);
-        self.task.notify_one();
+        self.wake_session.notify_one();
     }
 
     /// Waits for a replication session, and returns its description.
@@ -287,12 +287,12 @@ impl Hub {
 
     /// Waits until the slot is being made and the table may be read meanwhile. Returns the server.
     pub(crate) async fn wait_until_creating(&self) -> System {
-        self.wait_until(|state| state.forming).await
+        self.wait_until(|state| state.creating_slot).await
     }
 
     /// Waits until the slot is no longer being made.
     pub(crate) async fn wait_until_created(&self) {
-        self.wait_until(|state| state.forming.is_none().then_some(())).await;
+        self.wait_until(|state| state.creating_slot.is_none().then_some(())).await;
     }
 
     /// Waits for the session after `known`, which begins again for this reader.
@@ -306,43 +306,43 @@ impl Hub {
     ) -> Result<()> {
         self.wait_as(reader, |state, _| {
             let session = state.session.as_ref()?;
-            (session.info.session != known.session).then_some(())
+            (session.info.number != known.number).then_some(())
         })
         .await
     }
 
     /// Asks to read the stream from `place` on.
-    pub(crate) fn enter(
+    pub(crate) fn join_stream(
         &self,
         reader: &ReaderHandle,
-        place: &WalPosition,
+        position: &WalPosition,
         may_leave: bool,
-    ) -> ResumeMode {
+    ) -> JoinOutcome {
         let mut state = self.state();
         let alone = !state
             .readers
             .iter()
-            .any(|(consumer, other)| *consumer != reader.consumer && other.at.is_some());
-        let Some(session) = state.session.as_mut() else { return ResumeMode::Again };
-        if place.lsn < session.info.start {
-            return ResumeMode::Behind;
+            .any(|(consumer, other)| *consumer != reader.consumer && other.cursor.is_some());
+        let Some(session) = state.session.as_mut() else { return JoinOutcome::Restarting };
+        if position.lsn < session.info.confirmed_flush_lsn {
+            return JoinOutcome::Behind;
         }
-        let entrance = if place.key() >= session.dropped || !session.streaming {
-            ResumeMode::Stream
-        } else if alone || !may_leave || session.end.0.0 - place.lsn.0 < REWIND_BYTES {
-            session.rewind = true;
-            ResumeMode::Again
+        let outcome = if position.key() >= session.buffer_start || !session.is_streaming {
+            JoinOutcome::Joined
+        } else if alone || !may_leave || session.buffer_end.0.0 - position.lsn.0 < REWIND_BYTES {
+            session.must_restart = true;
+            JoinOutcome::Restarting
         } else {
-            ResumeMode::Behind
+            JoinOutcome::Behind
         };
-        let at = (session.info.session, session.first);
+        let cursor = (session.info.number, session.first_index);
         if let Some(reader) = state.reader_mut(reader) {
-            reader.wants = entrance != ResumeMode::Behind;
-            reader.at = (entrance == ResumeMode::Stream).then_some(at);
+            reader.wants_stream = outcome != JoinOutcome::Behind;
+            reader.cursor = (outcome == JoinOutcome::Joined).then_some(cursor);
         }
         drop(state);
-        self.task.notify_one();
-        entrance
+        self.wake_session.notify_one();
+        outcome
     }
 
     /// Borrows the snapshot of a new slot, if it can still be imported.
@@ -350,8 +350,8 @@ impl Hub {
         let mut state = self.state();
         let session = state.session.as_mut()?;
         let exported = session.exported.clone()?;
-        session.importing += 1;
-        Some(BorrowedSnapshot { hub: self, session: session.info.session, exported })
+        session.importers += 1;
+        Some(BorrowedSnapshot { hub: self, session: session.info.number, exported })
     }
 
     /// Returns the reader's next chunk, or `None` if it has to enter the stream again.
@@ -362,18 +362,18 @@ impl Hub {
         self.wait_as(reader, |state, reader| {
             let session = state.session.as_ref();
             let own = state.readers.get_mut(&reader.consumer).filter(|own| own.id == reader.id)?;
-            let (Some((number, index)), Some(session)) = (own.at, session) else {
+            let (Some((number, index)), Some(session)) = (own.cursor, session) else {
                 return Some(None);
             };
-            if number != session.info.session || index < session.first {
-                own.at = None;
+            if number != session.info.number || index < session.first_index {
+                own.cursor = None;
                 return Some(None);
             }
-            let offset = usize::try_from(index - session.first).unwrap_or(usize::MAX);
+            let offset = usize::try_from(index - session.first_index).unwrap_or(usize::MAX);
             let chunk = session.chunks.get(offset).map(Arc::clone);
-            own.waits = match chunk {
+            own.waiting_since = match chunk {
                 Some(_) => None,
-                None => own.waits.or_else(|| Some(Instant::now())),
+                None => own.waiting_since.or_else(|| Some(Instant::now())),
             };
             chunk.map(Some)
         })
@@ -383,7 +383,8 @@ impl Hub {
     /// Moves the reader past its current chunk.
     pub(crate) fn finish_chunk(&self, reader: &ReaderHandle) {
         let mut state = self.state();
-        if let Some((_, index)) = state.reader_mut(reader).and_then(|reader| reader.at.as_mut()) {
+        if let Some((_, index)) = state.reader_mut(reader).and_then(|reader| reader.cursor.as_mut())
+        {
             *index += 1;
         }
         let was_full = state.is_full();
@@ -391,12 +392,12 @@ impl Hub {
         let woken = was_full && !state.is_full();
         drop(state);
         if woken {
-            self.task.notify_one();
+            self.wake_session.notify_one();
         }
     }
 
     /// Returns the newest base candidate after number `seen`.
-    pub(crate) fn candidate_after(&self, seen: u64) -> Option<(u64, Arc<Base>)> {
+    pub(crate) fn candidate_after(&self, seen: u64) -> Option<(u64, Arc<Baseline>)> {
         let state = self.state();
         state.candidate.as_ref().filter(|(number, _)| *number > seen).cloned()
     }
@@ -413,12 +414,12 @@ pub(crate) struct ReaderHandle {
 
 impl HubState {
     fn next_number(&mut self) -> u64 {
-        self.numbers += 1;
-        self.numbers
+        self.last_number += 1;
+        self.last_number
     }
 
-    fn reader_mut(&mut self, view: &ReaderHandle) -> Option<&mut ReaderState> {
-        self.readers.get_mut(&view.consumer).filter(|reader| reader.id == view.id)
+    fn reader_mut(&mut self, handle: &ReaderHandle) -> Option<&mut ReaderState> {
+        self.readers.get_mut(&handle.consumer).filter(|reader| reader.id == handle.id)
     }
 
     fn check(&self, reader: &mut ReaderHandle) -> Result<()> {
@@ -442,13 +443,13 @@ impl HubState {
     /// Drops the chunks that every reader in the stream has.
     fn trim(&mut self) {
         let Some(session) = &mut self.session else { return };
-        let at = |reader: &ReaderState| session.next_chunk_index(reader);
-        let lowest = self.readers.values().filter_map(at).min().unwrap_or(u64::MAX);
-        while session.first < lowest {
+        let cursor = |reader: &ReaderState| session.next_chunk_index(reader);
+        let lowest = self.readers.values().filter_map(cursor).min().unwrap_or(u64::MAX);
+        while session.first_index < lowest {
             let Some(chunk) = session.chunks.pop_front() else { break };
-            session.first += 1;
+            session.first_index += 1;
             session.bytes -= chunk.bytes;
-            session.dropped = chunk.end;
+            session.buffer_start = chunk.end;
         }
     }
 

@@ -228,7 +228,7 @@ impl RowMapper {
         let headers = self.read_headers(&texts);
         let content_type = resolved.content_type.as_ref().and_then(part);
         // The payload is either part of the row or made from it.
-        let (in_row, made) = match &resolved.payload {
+        let (in_row, converted) = match &resolved.payload {
             PayloadSource::Bytes(index) => (None, texts.raw(*index).and_then(decode_hex)),
             PayloadSource::Text(FieldSource::Column { index, form: TextFormat::Same }) => {
                 (texts.raw(*index), None)
@@ -237,19 +237,19 @@ impl RowMapper {
                 (None, texts.text(part).map(|text| text.into_owned().into_bytes()))
             }
         };
-        let made = made.map(Bytes::from);
+        let converted = converted.map(Bytes::from);
         let columns = Columns {
             id: id.and_then(|text| self.parse_id(&text, committed_at)),
             key: key.as_deref(),
             topic: topic.as_deref(),
             event_type: event_type.as_deref(),
-            content_type: Some(content_type.as_deref().unwrap_or(resolved.usual_content_type)),
+            content_type: Some(content_type.as_deref().unwrap_or(resolved.default_content_type)),
             headers: headers.as_deref(),
-            payload: made.as_deref().or(in_row),
+            payload: converted.as_deref().or(in_row),
         };
         let number = |column: Option<usize>| texts.column(column?);
         let at = self.read_timestamp(&texts).unwrap_or(committed_at);
-        let share = |payload: &[u8]| made.clone().unwrap_or_else(|| tuple.share(payload));
+        let share = |payload: &[u8]| converted.clone().unwrap_or_else(|| tuple.share(payload));
         DecodedRow {
             id_number,
             xid: number(resolved.xid).and_then(|text| text.parse().ok()),

@@ -22,7 +22,7 @@ pub(crate) struct TypeCatalog {
     /// Of each domain, the type beneath.
     pub(crate) domains: HashMap<u32, u32>,
     /// As a text, values of these are other ones than the log shows.
-    pub(crate) unlike: HashSet<u32>,
+    pub(crate) unreadable: HashSet<u32>,
 }
 
 /// How a value's text differs from what the log shows, if it does.
@@ -82,7 +82,7 @@ pub(crate) struct ResolvedMapping {
     pub(crate) payload: PayloadSource,
     pub(crate) content_type: Option<FieldSource>,
     /// Where a row has none.
-    pub(crate) usual_content_type: &'static str,
+    pub(crate) default_content_type: &'static str,
     pub(crate) at: TimestampSource,
     pub(crate) headers: HeadersSource,
     /// The columns that `adopt_table` adds.
@@ -96,7 +96,7 @@ pub(crate) enum MappingError {
     /// A field's column is not there; its name, if the mapping says one.
     Missing(String, Option<String>),
     /// A field's column is of a type whose text is not in the log.
-    Unlike(String, String),
+    Unreadable(String, String),
 }
 
 impl Mapping {
@@ -121,8 +121,8 @@ impl Mapping {
         types: &TypeCatalog,
     ) -> Result<ResolvedMapping, MappingError> {
         let fit = ColumnResolver { columns, types };
-        let needed = |field: &str, usual: &[&str]| {
-            let found = fit.resolve_field(field, self.0.get(field), usual)?;
+        let needed = |field: &str, defaults: &[&str]| {
+            let found = fit.resolve_field(field, self.0.get(field), defaults)?;
             found.ok_or_else(|| MappingError::Missing(field.to_owned(), None))
         };
         let given = |field: &'static str| fit.resolve_field(field, self.0.get(field), &[field]);
@@ -131,7 +131,7 @@ impl Mapping {
         let is = |part: &FieldSource, types: &[Type]| {
             fit.column_type(part).is_some_and(|found| types.contains(&found))
         };
-        let (payload, usual_content_type) = match payload {
+        let (payload, default_content_type) = match payload {
             FieldSource::Column { index, .. } if is(&payload, &[Type::BYTEA]) => {
                 (PayloadSource::Bytes(index), "application/octet-stream")
             }
@@ -158,7 +158,7 @@ impl Mapping {
             event_type: needed("type", &["type"])?,
             payload,
             content_type: given("content_type")?,
-            usual_content_type,
+            default_content_type,
             at,
             headers: self.resolve_headers(&fit)?,
             xid: own("postrider_xid"),
@@ -201,11 +201,11 @@ impl ColumnResolver<'_> {
         &self,
         field: &str,
         wanted: Option<&Value>,
-        usual: &[&str],
+        defaults: &[&str],
     ) -> Result<Option<FieldSource>, MappingError> {
-        let place = |name: &str| self.columns.iter().position(|column| column.name == name);
+        let find_index = |name: &str| self.columns.iter().position(|column| column.name == name);
         let index = match wanted {
-            None => match usual.iter().find_map(|name| place(name)) {
+            None => match defaults.iter().find_map(|name| find_index(name)) {
                 Some(index) => index,
                 None => return Ok(None),
             },
@@ -214,15 +214,16 @@ impl ColumnResolver<'_> {
                     return Ok(Some(FieldSource::Constant(text.clone())));
                 }
                 let name = wanted.as_str().map_or_else(|| wanted.to_string(), str::to_owned);
-                place(&name).ok_or_else(|| MappingError::Missing(field.to_owned(), Some(name)))?
+                find_index(&name)
+                    .ok_or_else(|| MappingError::Missing(field.to_owned(), Some(name)))?
             }
         };
         let column = &self.columns[index];
-        let base = self.types.domains.get(&column.type_id).copied().unwrap_or(column.type_id);
-        if self.types.unlike.contains(&base) {
-            return Err(MappingError::Unlike(field.to_owned(), column.name.clone()));
+        let base_type = self.types.domains.get(&column.type_id).copied().unwrap_or(column.type_id);
+        if self.types.unreadable.contains(&base_type) {
+            return Err(MappingError::Unreadable(field.to_owned(), column.name.clone()));
         }
-        let form = match Type::from_oid(base) {
+        let form = match Type::from_oid(base_type) {
             Some(Type::BOOL) => TextFormat::Bool,
             Some(Type::BPCHAR) => TextFormat::Padded,
             Some(Type::INET) => TextFormat::Inet,
@@ -276,7 +277,7 @@ mod tests {
             (same(2), same(1), same(3))
         );
         assert_eq!(resolved.payload, PayloadSource::Text(same(4)));
-        assert_eq!(resolved.usual_content_type, "application/json");
+        assert_eq!(resolved.default_content_type, "application/json");
         assert_eq!((resolved.id, resolved.id_is_number), (same(0), false));
         assert_eq!(
             (resolved.at, resolved.headers),
@@ -339,9 +340,11 @@ mod tests {
         few.remove(2);
         let mismatch = Mapping::parse("{}").expect("an object").resolve(&few, &none);
         assert_eq!(mismatch, Err(missing("key", "")));
-        let unlike =
-            TypeCatalog { unlike: HashSet::from([Type::JSONB.oid()]), ..TypeCatalog::default() };
-        let mismatch = MappingError::Unlike("payload".to_owned(), "payload".to_owned());
-        assert_eq!(fit("{}", &unlike), mismatch);
+        let unreadable = TypeCatalog {
+            unreadable: HashSet::from([Type::JSONB.oid()]),
+            ..TypeCatalog::default()
+        };
+        let mismatch = MappingError::Unreadable("payload".to_owned(), "payload".to_owned());
+        assert_eq!(fit("{}", &unreadable), mismatch);
     }
 }

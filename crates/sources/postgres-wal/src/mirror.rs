@@ -49,17 +49,17 @@ const LAST_WITHIN: Duration = Duration::from_secs(3);
 struct NextWrite {
     tracker: Arc<SharedTracker>,
     lease: Arc<HeldLease>,
-    moves: u64,
+    move_count: u64,
 }
 
 /// A copy whose seal is in the source's database, and which is not written yet.
 struct PendingWrite {
     consumer: ConsumerName,
     tracker: Arc<SharedTracker>,
-    moves: u64,
+    move_count: u64,
     began: Instant,
     owner: Owner,
-    kept: MirrorEntry,
+    entry: MirrorEntry,
 }
 
 /// Which stored copy may be replaced even if it is ahead.
@@ -78,8 +78,8 @@ struct ConsumerState {
     /// Under which its checkpoint was written last.
     lease: Option<Arc<HeldLease>>,
     /// Since when its checkpoint is further than the copy, and how often it moved.
-    since: Option<Instant>,
-    moves: u64,
+    behind_since: Option<Instant>,
+    move_count: u64,
     /// The copy has one of these seals: the first is known to be written.
     seals: Vec<Uuid>,
     replace: ReplacePolicy,
@@ -89,12 +89,12 @@ struct ConsumerState {
 struct Mirror {
     name: String,
     /// Where it is, without secrets.
-    place: String,
+    location: String,
     target: MirrorStorage,
     tag: MirrorTag,
     /// The tags of the other mirrors, whose seals this one leaves in place.
     other_tags: Vec<String>,
-    due: Mutex<HashMap<ConsumerName, ConsumerState>>,
+    consumers: Mutex<HashMap<ConsumerName, ConsumerState>>,
     /// Why the last check or write of the target failed.
     failure: Mutex<Option<String>>,
     changed: Notify,
@@ -107,16 +107,16 @@ struct Mirror {
 impl Mirror {
     /// Creates a mirror. `tags` are those of all mirrors.
     fn new(name: String, config: MirrorTarget, tags: &[MirrorTag]) -> Result<Self> {
-        let (target, place) = MirrorStorage::new(config)?;
+        let (target, location) = MirrorStorage::new(config)?;
         let tag = MirrorTag::from_name(&name);
         let others = tags.iter().filter(|other| **other != tag);
         Ok(Self {
             name,
-            place,
+            location,
             target,
             tag,
             other_tags: others.map(|other| other.to_hex()).collect(),
-            due: Mutex::default(),
+            consumers: Mutex::default(),
             failure: Mutex::default(),
             changed: Notify::new(),
             writing: tokio::sync::Mutex::default(),
@@ -124,8 +124,8 @@ impl Mirror {
         })
     }
 
-    fn due(&self) -> MutexGuard<'_, HashMap<ConsumerName, ConsumerState>> {
-        self.due.lock().unwrap_or_else(PoisonError::into_inner)
+    fn consumers(&self) -> MutexGuard<'_, HashMap<ConsumerName, ConsumerState>> {
+        self.consumers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn failure(&self) -> MutexGuard<'_, Option<String>> {
@@ -144,13 +144,13 @@ impl Mirror {
 
     /// Returns its name and place, without secrets.
     fn describe(&self) -> String {
-        format!("mirror {} ({})", self.name, self.place)
+        format!("mirror {} ({})", self.name, self.location)
     }
 
     /// Removes the consumer's copy, and returns whether there was one.
     async fn forget(&self, owner: Owner, consumer: &ConsumerName) -> Result<bool> {
         let _alone = self.writing.lock().await;
-        self.due().remove(consumer);
+        self.consumers().remove(consumer);
         self.target.forget(owner, consumer.as_str().to_owned()).await
     }
 
@@ -158,7 +158,7 @@ impl Mirror {
     /// previous copy.
     async fn discard_pending(&self) {
         self.histories.lock().await.clear();
-        self.due().values_mut().for_each(|due| due.since = None);
+        self.consumers().values_mut().for_each(|state| state.behind_since = None);
     }
 
     /// Records that the consumer's stored checkpoint has moved.
@@ -169,35 +169,37 @@ impl Mirror {
         lease: &HeldLease,
     ) {
         {
-            let mut all = self.due();
-            let Some(due) = all.get_mut(consumer).filter(|due| Arc::ptr_eq(&due.tracker, tracker))
+            let mut all = self.consumers();
+            let Some(state) =
+                all.get_mut(consumer).filter(|state| Arc::ptr_eq(&state.tracker, tracker))
             else {
                 return;
             };
-            if due.lease.as_deref() != Some(lease) {
+            if state.lease.as_deref() != Some(lease) {
                 let group = lease.group().clone();
                 let partition = lease.partition().clone();
                 let holder = lease.holder().clone();
                 let epoch = lease.epoch();
                 let own = HeldLease::granted(group, partition, holder, epoch);
-                due.lease = Some(Arc::new(own));
+                state.lease = Some(Arc::new(own));
             }
-            due.moves += 1;
-            due.since.get_or_insert_with(Instant::now);
+            state.move_count += 1;
+            state.behind_since.get_or_insert_with(Instant::now);
         }
         self.changed.notify_one();
     }
 
     /// Returns how far the mirror is behind, for each consumer of this process.
     fn measure_lag(&self) -> Vec<(ConsumerName, Duration)> {
-        let all = self.due();
-        let behind =
-            |due: &ConsumerState| due.since.map_or(Duration::ZERO, |since| since.elapsed());
-        all.iter().map(|(consumer, due)| (consumer.clone(), behind(due))).collect()
+        let all = self.consumers();
+        let behind = |state: &ConsumerState| {
+            state.behind_since.map_or(Duration::ZERO, |behind_since| behind_since.elapsed())
+        };
+        all.iter().map(|(consumer, state)| (consumer.clone(), behind(state))).collect()
     }
 
     fn is_due(&self) -> bool {
-        self.due().values().any(|due| due.since.is_some())
+        self.consumers().values().any(|state| state.behind_since.is_some())
     }
 
     /// Writes what is durable now, of all consumers whose copy is behind.
@@ -224,23 +226,30 @@ impl Mirror {
         let mut histories = self.histories.lock().await;
         let mut pending = Vec::new();
         for consumer in self.list_due() {
-            let Some(NextWrite { tracker, lease, moves }) = self.next_write(&consumer) else {
+            let Some(NextWrite { tracker, lease, move_count }) = self.next_write(&consumer) else {
                 continue;
             };
             let delivered = tracker.lock().delivered().clone();
-            let Some(place) = delivered.place else { continue };
-            let history = match histories.entry(place.timeline) {
+            let Some(checkpoint) = delivered.checkpoint else { continue };
+            let history = match histories.entry(checkpoint.timeline) {
                 Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(free) => free.insert(history::read(wal, place.timeline).await?),
+                Entry::Vacant(free) => free.insert(history::read(wal, checkpoint.timeline).await?),
             };
-            let Some(kept) = MirrorEntry::from_delivered(&delivered, history, self.tag) else {
+            let Some(entry) = MirrorEntry::from_delivered(&delivered, history, self.tag) else {
                 continue;
             };
             let began = Instant::now();
-            match self.write_seal(wal, &consumer, &tracker, &lease, &kept).await {
+            match self.write_seal(wal, &consumer, &tracker, &lease, &entry).await {
                 Ok((seal, owner)) => {
-                    let kept = kept.complete(seal);
-                    pending.push(PendingWrite { consumer, tracker, moves, began, owner, kept });
+                    let entry = entry.complete(seal);
+                    pending.push(PendingWrite {
+                        consumer,
+                        tracker,
+                        move_count,
+                        began,
+                        owner,
+                        entry,
+                    });
                 }
                 // Another relay's checkpoints are that one's to copy.
                 Err(error) if error.kind() == ErrorKind::Fenced => {
@@ -257,14 +266,18 @@ impl Mirror {
         let mut entries = Vec::new();
         for one in pending {
             let consumer = one.consumer.as_str().to_owned();
-            let kept = one.kept.clone();
-            entries.push(MirrorUpdate { consumer, kept, over: self.find_replaceable(one).await? });
+            let entry = one.entry.clone();
+            entries.push(MirrorUpdate {
+                consumer,
+                entry,
+                replaces: self.find_replaceable(one).await?,
+            });
         }
-        let left = self.target.write(first.owner.clone(), entries).await?;
-        for (_, one) in pending.iter().enumerate().filter(|(at, _)| !left.contains(at)) {
+        let refused = self.target.write(first.owner.clone(), entries).await?;
+        for (_, one) in pending.iter().enumerate().filter(|(at, _)| !refused.contains(at)) {
             self.finish_write(one);
         }
-        match left.first().and_then(|at| pending.get(*at)) {
+        match refused.first().and_then(|at| pending.get(*at)) {
             None => Ok(()),
             Some(one) => Err(Error::permanent(format!(
                 "the mirror has a newer checkpoint for {} than this relay; another relay wrote to \
@@ -276,49 +289,54 @@ impl Mirror {
 
     /// Returns the seal of a stored copy that no longer counts.
     async fn find_replaceable(&self, new: &PendingWrite) -> Result<Option<Uuid>> {
-        let replace = self.due().get(&new.consumer).map(|due| due.replace);
+        let replace = self.consumers().get(&new.consumer).map(|state| state.replace);
         Ok(match replace {
             None | Some(ReplacePolicy::Nothing) => None,
             Some(ReplacePolicy::Sealed(seal)) => Some(seal),
             Some(ReplacePolicy::Unread) => {
                 let mut stored = self.target.list(&new.owner).await?.into_iter();
-                let own = stored.find(|(name, kept)| {
-                    name == new.consumer.as_str() && kept.system == new.kept.system
+                let own = stored.find(|(name, entry)| {
+                    name == new.consumer.as_str() && entry.system == new.entry.system
                 });
-                own.map(|(_, kept)| kept.seal)
+                own.map(|(_, entry)| entry.seal)
             }
         })
     }
 
     fn list_due(&self) -> Vec<ConsumerName> {
-        let all = self.due();
-        let behind = all.iter().filter(|(_, due)| due.since.is_some());
+        let all = self.consumers();
+        let behind = all.iter().filter(|(_, state)| state.behind_since.is_some());
         behind.map(|(consumer, _)| consumer.clone()).collect()
     }
 
     fn next_write(&self, consumer: &ConsumerName) -> Option<NextWrite> {
-        let all = self.due();
-        let due = all.get(consumer)?;
-        let tracker = Arc::clone(&due.tracker);
-        let lease = Arc::clone(due.lease.as_ref()?);
-        Some(NextWrite { tracker, lease, moves: due.moves })
+        let all = self.consumers();
+        let state = all.get(consumer)?;
+        let tracker = Arc::clone(&state.tracker);
+        let lease = Arc::clone(state.lease.as_ref()?);
+        Some(NextWrite { tracker, lease, move_count: state.move_count })
     }
 
     fn abandon_write(&self, consumer: &ConsumerName, tracker: &Arc<SharedTracker>) {
-        let mut all = self.due();
-        if let Some(due) = all.get_mut(consumer).filter(|due| Arc::ptr_eq(&due.tracker, tracker)) {
-            due.since = None;
+        let mut all = self.consumers();
+        if let Some(state) =
+            all.get_mut(consumer).filter(|state| Arc::ptr_eq(&state.tracker, tracker))
+        {
+            state.behind_since = None;
         }
     }
 
     fn finish_write(&self, written: &PendingWrite) {
-        let PendingWrite { consumer, tracker, moves, began, kept, .. } = written;
-        let mut all = self.due();
-        if let Some(due) = all.get_mut(consumer).filter(|due| Arc::ptr_eq(&due.tracker, tracker)) {
+        let PendingWrite { consumer, tracker, move_count, began, entry, .. } = written;
+        let mut all = self.consumers();
+        if let Some(state) =
+            all.get_mut(consumer).filter(|state| Arc::ptr_eq(&state.tracker, tracker))
+        {
             // It stays `None` if another copy of the database has answered meanwhile.
-            due.since = due.since.and((due.moves != *moves).then_some(*began));
-            due.seals = vec![kept.seal];
-            due.replace = ReplacePolicy::Nothing;
+            state.behind_since =
+                state.behind_since.and((state.move_count != *move_count).then_some(*began));
+            state.seals = vec![entry.seal];
+            state.replace = ReplacePolicy::Nothing;
         }
     }
 

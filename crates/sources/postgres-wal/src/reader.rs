@@ -15,10 +15,10 @@ use postrider_core::{
 use postrider_postgres_session::log::WalPosition;
 
 use crate::Recover;
-use crate::catch_up::{CatchUp, CatchUpPlan, CatchUpScope, MissedRow, Page};
+use crate::catch_up::{CatchUp, CatchUpItem, CatchUpPlan, CatchUpScope, PositionedEntry};
 use crate::chunk_builder::Chunk;
-use crate::delivery::Base;
-use crate::hub::{ReaderHandle, ResumeMode, SessionInfo};
+use crate::delivery::Baseline;
+use crate::hub::{JoinOutcome, ReaderHandle, SessionInfo};
 use crate::shared::{SharedTracker, Wal};
 use crate::slot::allow_retry;
 use crate::start::StartPosition;
@@ -59,7 +59,7 @@ enum ReadMode {
     Deciding,
     CatchUp {
         rows: CatchUp,
-        page: VecDeque<MissedRow>,
+        page: VecDeque<PositionedEntry>,
         /// Where the stream goes on, once it has begun.
         end: Option<WalPosition>,
     },
@@ -75,12 +75,12 @@ pub(crate) struct WalReader {
     handle: ReaderHandle,
     tracker: Arc<SharedTracker>,
     /// Up to where all was handed out.
-    place: WalPosition,
+    position: WalPosition,
     /// The publication under which all before that was read.
     publication: Option<String>,
     mode: ReadMode,
     /// Where it begins is not handed out yet.
-    begins: bool,
+    checkpoints_first: bool,
     /// As [`StartPosition::needs_slot`].
     needs_slot: bool,
     /// Whether the consumer was there before.
@@ -104,18 +104,25 @@ impl WalReader {
         tracker: Arc<SharedTracker>,
         at: StartPosition,
     ) -> Self {
-        let StartPosition { place, publication, is_known, begins, needs_slot, durable } = at;
-        let handle = wal.hub.register(&consumer, durable);
-        let whole = tracker.lock().delivered().recoveries.is_empty();
+        let StartPosition {
+            position,
+            publication,
+            is_known,
+            checkpoints_first,
+            needs_slot,
+            stored_lsn,
+        } = at;
+        let handle = wal.hub.register(&consumer, stored_lsn);
+        let whole = tracker.lock().delivered().partial_catch_ups.is_empty();
         Self {
             wal,
             consumer,
             handle,
             tracker,
-            place,
+            position,
             mode: ReadMode::Deciding,
-            from_now: begins && !is_known && publication.is_some(),
-            begins,
+            from_now: checkpoints_first && !is_known && publication.is_some(),
+            checkpoints_first,
             needs_slot,
             publication,
             is_known,
@@ -128,9 +135,10 @@ impl WalReader {
 
     /// Returns the reason if the stream does not have the reader's next events.
     fn find_gap(&self, session: &SessionInfo) -> Option<String> {
-        let based = self.tracker.lock().delivered().base.as_ref().map(|base| base.system);
-        let elsewhere = based.is_some_and(|system| system != session.system.system);
-        if self.place.system != session.system.system || self.handed.is_none() && elsewhere {
+        let based =
+            self.tracker.lock().delivered().baseline.as_ref().map(|baseline| baseline.system);
+        let elsewhere = based.is_some_and(|system| system != session.server.system);
+        if self.position.system != session.server.system || self.handed.is_none() && elsewhere {
             return Some(
                 "the database was restored from a dump, or is in another cluster".to_owned(),
             );
@@ -145,15 +153,20 @@ impl WalReader {
         if !self.whole {
             return Some("an earlier catch-up did not finish".to_owned());
         }
-        (self.place.lsn < session.start).then(|| {
-            format!("the slot begins at {}, the checkpoint is at {}", session.start, self.place.lsn)
+        (self.position.lsn < session.confirmed_flush_lsn).then(|| {
+            format!(
+                "the slot begins at {}, the checkpoint is at {}",
+                session.confirmed_flush_lsn, self.position.lsn
+            )
         })
     }
 
     /// Returns whether the reader may be sent to the table just so that others need not wait.
     fn can_leave_stream(&self, session: &SessionInfo) -> bool {
         let options = &self.wal.options;
-        options.messages.is_none() && session.table.lasting && options.recover == Recover::Auto
+        options.messages.is_none()
+            && session.table.allows_exact_catch_up
+            && options.recover == Recover::Auto
     }
 
     /// Returns which rows a catch-up has to read.
@@ -161,7 +174,7 @@ impl WalReader {
         if self.wal.options.messages.is_some() {
             return CatchUpScope::Nothing;
         }
-        match (session.table.exact, self.is_known, self.from_now) {
+        match (session.table.has_xids, self.is_known, self.from_now) {
             (true, ..) => CatchUpScope::Missing,
             // Nothing was promised yet, and it is unknown which rows existed before.
             (false, false, true) => CatchUpScope::Nothing,
@@ -180,9 +193,9 @@ impl WalReader {
             server = self.wal.hub.wait_until_creating(), if may_recover => {
                 let plan = CatchUpPlan {
                     system: server.system,
-                    wanted: CatchUpScope::Missing,
-                    is_early: true,
-                    resumes_from: None,
+                    scope: CatchUpScope::Missing,
+                    reads_early: true,
+                    min_resume_lsn: None,
                 };
                 self.begin_catch_up("the slot is being created", plan).await;
                 return Ok(());
@@ -191,24 +204,27 @@ impl WalReader {
         let gap = match self.find_gap(&session) {
             Some(gap) => gap,
             None => {
-                match self.wal.hub.enter(&self.handle, &self.place, self.can_leave_stream(&session))
-                {
-                    ResumeMode::Stream => {
+                match self.wal.hub.join_stream(
+                    &self.handle,
+                    &self.position,
+                    self.can_leave_stream(&session),
+                ) {
+                    JoinOutcome::Joined => {
                         // From here on it has something to lose.
                         self.is_known = true;
                         // What is below a promotion is the same on both sides of it.
-                        self.place.timeline = session.system.timeline;
+                        self.position.timeline = session.server.timeline;
                         self.mode = ReadMode::Stream { chunk: None };
                         return Ok(());
                     }
-                    ResumeMode::Again => {
+                    JoinOutcome::Restarting => {
                         return self
                             .wal
                             .hub
                             .wait_for_next_session(&mut self.handle, &session)
                             .await;
                     }
-                    ResumeMode::Behind => "the sink fell behind the other sinks".to_owned(),
+                    JoinOutcome::Behind => "the sink fell behind the other sinks".to_owned(),
                 }
             }
         };
@@ -216,7 +232,7 @@ impl WalReader {
             return Err(Error::corrupt(format!(
                 "messages for {0} after {1} were lost ({gap}); to accept the loss, run `postrider \
                  consumers remove {0}` and start with from = \"now\"",
-                self.consumer, self.place.lsn
+                self.consumer, self.position.lsn
             )));
         }
         if !may_recover {
@@ -226,20 +242,21 @@ impl WalReader {
                 self.consumer
             )));
         }
-        let wanted = self.catch_up_scope(&session);
-        let is_early = wanted == CatchUpScope::Missing && session.table.lasting;
+        let scope = self.catch_up_scope(&session);
+        let reads_early = scope == CatchUpScope::Missing && session.table.allows_exact_catch_up;
         // Messages since a catch-up that was interrupted are only in the slot.
-        let needs_log =
-            !session.table.lasting || !self.whole && self.wal.options.messages.is_some();
-        let resumes_from = needs_log.then_some(session.start);
-        let plan = CatchUpPlan { system: session.system.system, wanted, is_early, resumes_from };
+        let needs_log = !session.table.allows_exact_catch_up
+            || !self.whole && self.wal.options.messages.is_some();
+        let min_resume_lsn = needs_log.then_some(session.confirmed_flush_lsn);
+        let plan =
+            CatchUpPlan { system: session.server.system, scope, reads_early, min_resume_lsn };
         self.begin_catch_up(&gap, plan).await;
         Ok(())
     }
 
     async fn begin_catch_up(&mut self, gap: &str, plan: CatchUpPlan) {
         if self.is_known {
-            let what = match plan.wanted {
+            let what = match plan.scope {
                 CatchUpScope::Missing | CatchUpScope::Nothing => {
                     "the events that the slot does \
                      not have"
@@ -248,13 +265,13 @@ impl WalReader {
             };
             tracing::warn!(
                 event = "wal_catch_up_started",
-                sink = %self.consumer, position = %self.place.lsn, gap,
+                sink = %self.consumer, position = %self.position.lsn, gap,
                 "reading from the table: {what}"
             );
         }
         // What is under way would be read again otherwise.
-        if let Some(place) = self.handed {
-            self.tracker.wait_for_checkpoint(place).await;
+        if let Some(position) = self.handed {
+            self.tracker.wait_for_checkpoint(position).await;
         }
         let rows = CatchUp::begin(Arc::clone(&self.wal), Arc::clone(&self.tracker), plan);
         self.tally = CatchUpProgress::start();
@@ -269,13 +286,13 @@ impl WalReader {
         let mut entries = Vec::with_capacity(events.len());
         {
             let mut delivery = self.tracker.lock();
-            for (place, xid, seq, entry) in events {
-                delivery.record_pending(place, xid, seq);
+            for (position, xid, seq, entry) in events {
+                delivery.record_pending(position, xid, seq);
                 entries.push(entry);
-                self.place = place;
+                self.position = position;
             }
         }
-        Ok(ReadOutcome::Batch(Batch { entries, position: self.place.encode()? }))
+        Ok(ReadOutcome::Batch(Batch { entries, position: self.position.encode()? }))
     }
 
     /// Returns the catch-up's next batch, or `None` when it is over.
@@ -287,20 +304,20 @@ impl WalReader {
                     self.mode = ReadMode::Deciding;
                     return Err(error);
                 }
-                Ok(Page::Waiting(notice)) => return Err(notice),
-                Ok(Page::Begun(base, place)) => {
-                    let Base { system, timeline, lsn, .. } = base;
+                Ok(CatchUpItem::Waiting(notice)) => return Err(notice),
+                Ok(CatchUpItem::Start(baseline, position)) => {
+                    let Baseline { system, timeline, lsn, .. } = baseline;
                     *end = Some(WalPosition { system, timeline, lsn, ordinal: 0 });
-                    self.place = place;
-                    self.publication = Some(base.publication.clone());
+                    self.position = position;
+                    self.publication = Some(baseline.publication.clone());
                     self.whole = false;
-                    self.tracker.lock().begin_catch_up(base);
+                    self.tracker.lock().begin_catch_up(baseline);
                     // Its beginning becomes durable before anything else, and only then may the
                     // slot move to where the stream goes on.
                     return self.build_batch(Vec::new()).map(Some);
                 }
-                Ok(Page::Rows(more)) => *page = more.into(),
-                Ok(Page::End) => {
+                Ok(CatchUpItem::Rows(more)) => *page = more.into(),
+                Ok(CatchUpItem::End) => {
                     let end = *end;
                     return self.finish_catch_up(end).map(Some);
                 }
@@ -308,7 +325,7 @@ impl WalReader {
         }
         let mut taken = BatchBuilder::new(limit);
         while let Some(row) = page.pop_front_if(|row| taken.try_reserve(&row.entry)) {
-            taken.events.push((row.place, row.xid, row.seq, row.entry));
+            taken.events.push((row.position, row.xid, row.seq, row.entry));
         }
         self.tally.add(taken.events.len(), &self.consumer);
         self.build_batch(taken.events).map(Some)
@@ -319,7 +336,7 @@ impl WalReader {
         self.mode = ReadMode::Deciding;
         let end =
             end.ok_or_else(|| Error::corrupt("internal error: a catch-up ended before it began"))?;
-        self.place = end;
+        self.position = end;
         self.whole = true;
         self.is_known = true;
         tracing::info!(
@@ -340,24 +357,24 @@ impl WalReader {
                     self.mode = ReadMode::Deciding;
                     return Ok(None);
                 };
-                self.offer_base();
-                let own = self.place.key();
+                self.offer_baseline();
+                let own = self.position.key();
                 let from = next.events.partition_point(|event| (event.lsn, event.ordinal) <= own);
                 self.mode = ReadMode::Stream { chunk: Some((Arc::clone(&next), from)) };
                 (next, from)
             }
         };
         let mut taken = BatchBuilder::new(limit);
-        let WalPosition { system, timeline, .. } = self.place;
+        let WalPosition { system, timeline, .. } = self.position;
         for event in &chunk.events[from..] {
             if !taken.try_reserve(&event.entry) {
                 break;
             }
-            let place = WalPosition { system, timeline, lsn: event.lsn, ordinal: event.ordinal };
-            taken.events.push((place, event.xid, event.seq, event.entry.clone()));
+            let position = WalPosition { system, timeline, lsn: event.lsn, ordinal: event.ordinal };
+            taken.events.push((position, event.xid, event.seq, event.entry.clone()));
         }
         let next = from + taken.events.len();
-        let before = self.place;
+        let before = self.position;
         let mut outcome = self.build_batch(taken.events)?;
         if next < chunk.events.len() {
             self.mode = ReadMode::Stream { chunk: Some((chunk, next)) };
@@ -365,20 +382,20 @@ impl WalReader {
         }
         self.mode = ReadMode::Stream { chunk: None };
         self.wal.hub.finish_chunk(&self.handle);
-        if chunk.end > self.place.key() {
-            self.place.lsn = chunk.end.0;
-            self.place.ordinal = chunk.end.1;
+        if chunk.end > self.position.key() {
+            self.position.lsn = chunk.end.0;
+            self.position.ordinal = chunk.end.1;
             if let ReadOutcome::Batch(batch) = &mut outcome {
-                batch.position = self.place.encode()?;
+                batch.position = self.position.encode()?;
             }
         }
-        Ok((self.place != before).then_some(outcome))
+        Ok((self.position != before).then_some(outcome))
     }
 
-    fn offer_base(&mut self) {
-        if let Some((number, base)) = self.wal.hub.candidate_after(self.candidate) {
+    fn offer_baseline(&mut self) {
+        if let Some((number, baseline)) = self.wal.hub.candidate_after(self.candidate) {
             self.candidate = number;
-            self.tracker.lock().offer_base(Arc::unwrap_or_clone(base));
+            self.tracker.lock().offer_baseline(Arc::unwrap_or_clone(baseline));
         }
     }
 }
@@ -411,19 +428,21 @@ impl BatchBuilder {
 impl Reader for WalReader {
     async fn next(&mut self, limit: BatchLimit) -> Result<ReadOutcome> {
         // A checkpoint promises every later commit, so the table or a slot must keep them.
-        if self.begins && self.needs_slot {
+        if self.checkpoints_first && self.needs_slot {
             let waited = self.wal.hub.wait_for_session(&mut self.handle).await;
             let session = waited.map_err(allow_retry)?;
-            if self.place.system == session.system.system && self.place.lsn < session.start {
+            if self.position.system == session.server.system
+                && self.position.lsn < session.confirmed_flush_lsn
+            {
                 // The first checkpoint is the catch-up's, from which a restart meets the stream.
-                self.tracker.lock().assume_first_base();
-                self.begins = false;
+                self.tracker.lock().assume_first_baseline();
+                self.checkpoints_first = false;
             }
         }
-        if self.begins {
-            self.begins = false;
-            self.handed = Some(self.place);
-            let position = self.place.encode()?;
+        if self.checkpoints_first {
+            self.checkpoints_first = false;
+            self.handed = Some(self.position);
+            let position = self.position.encode()?;
             return Ok(ReadOutcome::Batch(Batch { entries: Vec::new(), position }));
         }
         loop {
@@ -433,15 +452,15 @@ impl Reader for WalReader {
                 ReadMode::Stream { .. } => self.read_stream(limit).await,
             };
             if let Some(outcome) = found.map_err(allow_retry)? {
-                self.handed = Some(self.place);
+                self.handed = Some(self.position);
                 return Ok(outcome);
             }
         }
     }
 
     fn confirmed(&mut self, position: &Position) {
-        if let Ok(place) = WalPosition::decode(position) {
-            self.wal.hub.acknowledge(&self.handle, place);
+        if let Ok(position) = WalPosition::decode(position) {
+            self.wal.hub.record_checkpoint(&self.handle, position);
         }
     }
 }

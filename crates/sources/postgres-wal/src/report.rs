@@ -16,7 +16,8 @@ use crate::counts::WalCounts;
 use crate::{PostgresWal, checkpoints};
 
 /// Bytes are differences of places; `safe_wal_size` is NULL where nothing bounds what is kept.
-const LOOK: &str = "SELECT pg_current_wal_lsn()::text, s.system_identifier, r.restart_lsn::text,
+const SLOT_LAG: &str =
+    "SELECT pg_current_wal_lsn()::text, s.system_identifier, r.restart_lsn::text,
         r.confirmed_flush_lsn::text, r.safe_wal_size, r.wal_status
     FROM pg_control_system() AS s
     LEFT JOIN pg_replication_slots AS r ON r.slot_name = $1 AND r.database = current_database()";
@@ -86,7 +87,7 @@ pub struct WalReport {
     /// By name.
     pub consumers: Vec<WalConsumer>,
     written: u64,
-    taken: Instant,
+    taken_at: Instant,
 }
 
 impl WalReport {
@@ -96,13 +97,13 @@ impl WalReport {
     pub fn lost_in(&self, before: &Self) -> Option<Duration> {
         let safe = self.safe_bytes?;
         let written = self.written.checked_sub(before.written).filter(|written| *written > 0)?;
-        let passed = self.taken.checked_duration_since(before.taken)?;
-        forecast_slot_loss(safe, written, passed)
+        let elapsed = self.taken_at.checked_duration_since(before.taken_at)?;
+        forecast_slot_loss(safe, written, elapsed)
     }
 }
 
-fn forecast_slot_loss(safe: u64, written: u64, passed: Duration) -> Option<Duration> {
-    let nanos = passed.as_nanos().saturating_mul(u128::from(safe)).checked_div(written.into())?;
+fn forecast_slot_loss(safe: u64, written: u64, elapsed: Duration) -> Option<Duration> {
+    let nanos = elapsed.as_nanos().saturating_mul(u128::from(safe)).checked_div(written.into())?;
     Some(Duration::from_secs(u64::try_from(nanos / 1_000_000_000).unwrap_or(u64::MAX)))
 }
 
@@ -127,26 +128,27 @@ impl PostgresWal {
         // The slot before the consumers: it follows them, so that a checkpoint below it is one that
         // the slot has really passed.
         let state = read_slot_state(connections, slot).await?;
-        let rows = connections.query("check the log", LOOK, &params).await?;
+        let rows = connections.query("check the log", SLOT_LAG, &params).await?;
         let row = only_row(&rows)?;
         let head = Lsn::parse(row.cell(0)?)?;
-        let place = |number| row.cell::<Option<&str>>(number)?.map(Lsn::parse).transpose();
-        let behind = |place: Option<Lsn>| place.map(|place| head.0.saturating_sub(place.0));
-        let restart = place(2)?;
-        let confirmed = place(3)?;
+        let read_lsn = |number| row.cell::<Option<&str>>(number)?.map(Lsn::parse).transpose();
+        let behind = |lsn: Option<Lsn>| lsn.map(|lsn| head.0.saturating_sub(lsn.0));
+        let restart = read_lsn(2)?;
+        let confirmed = read_lsn(3)?;
         let system = row.cell::<i64>(1)?.cast_unsigned();
         let confirmed_now = match &state {
             SlotState::Ready { confirmed, .. } => Some(*confirmed),
             _ => None,
         };
         let mut consumers = Vec::new();
-        for (consumer, place) in checkpoints::read_positions(&self.wal.store).await? {
-            let here = place.system == system;
+        for (consumer, checkpoint) in checkpoints::read_positions(&self.wal.store).await? {
+            let is_same_cluster = checkpoint.system == system;
             consumers.push(WalConsumer {
                 consumer,
-                place: place.lsn.to_string(),
-                lag_bytes: here.then(|| head.0.saturating_sub(place.lsn.0)),
-                catches_up: !here || confirmed_now.is_none_or(|confirmed| place.lsn < confirmed),
+                place: checkpoint.lsn.to_string(),
+                lag_bytes: is_same_cluster.then(|| head.0.saturating_sub(checkpoint.lsn.0)),
+                catches_up: !is_same_cluster
+                    || confirmed_now.is_none_or(|confirmed| checkpoint.lsn < confirmed),
             });
         }
         Ok(WalReport {
@@ -158,7 +160,7 @@ impl PostgresWal {
             lag_bytes: behind(confirmed),
             consumers,
             written: head.0,
-            taken: Instant::now(),
+            taken_at: Instant::now(),
         })
     }
 }

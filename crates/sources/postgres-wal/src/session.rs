@@ -28,11 +28,11 @@ use crate::hub::TableCapabilities;
 use crate::mirror::Mirrors;
 use crate::origin::mark_copied_checkpoints;
 use crate::shared::Wal;
-use bases::{BaseObservation, BaseTracker, observe_on_control};
+use baselines::{BaselineSample, BaselineSampler, sample_on_control};
 use slots::{SessionHistory, find_slot, to_transient_slot_error};
 use undecodable::{FailureCounter, is_decoding_error};
 
-mod bases;
+mod baselines;
 mod slots;
 mod undecodable;
 
@@ -43,7 +43,7 @@ const CHUNK_BYTES: usize = 256 * 1024;
 const IDLE_BYTES: u64 = 1024 * 1024;
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// How often a base is taken while events come.
-const BASE_EVERY: Duration = Duration::from_secs(1);
+const BASELINE_EVERY: Duration = Duration::from_secs(1);
 /// How often the publication is looked at while none come.
 const CHECK_EVERY: Duration = Duration::from_secs(3);
 /// Longest time between two reports to the server; less where its own time-out asks for it.
@@ -53,12 +53,12 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_
 /// Readers may be gone for so long before the slot is given back: one of them may begin anew.
 const LINGER: Duration = Duration::from_millis(200);
 /// How long the server's farewell is waited for.
-pub(crate) const FAREWELL: Duration = Duration::from_secs(1);
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Longest wait for a slot that another one reads: its reader may end at any moment.
 const BUSY_WAIT: Duration = Duration::from_millis(250);
 /// A stream that lasted so long was in order: what comes after it is a first failure.
-const LASTED: Duration = Duration::from_secs(10);
+const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// Longest wait for an answer that the server has at hand.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// After so long without a word the server is asked for one.
@@ -70,7 +70,7 @@ pub(crate) async fn serve(wal: Arc<Wal>, mirrors: Arc<Mirrors>) {
     let mut past = SessionHistory::default();
     loop {
         // Another relay may replace the slot while this one stands by.
-        past.remake &= wal.hub.is_wanted();
+        past.must_recreate_slot &= wal.hub.is_wanted();
         wal.hub.wait_for_reader().await;
         let began = Instant::now();
         match run_session(&wal, &mirrors, &mut past, &mut backoff).await {
@@ -78,7 +78,7 @@ pub(crate) async fn serve(wal: Arc<Wal>, mirrors: Arc<Mirrors>) {
             Err(error) => {
                 wal.counts.count_reconnect();
                 wal.hub.close(Some(&error));
-                if began.elapsed() > LASTED {
+                if began.elapsed() > STABLE_AFTER {
                     backoff.reset();
                 }
                 let is_busy = code_of(&error) == Some("55006");
@@ -135,15 +135,15 @@ async fn run_session(
     with_answer_timeout(wal, Some(&control), wal.slot.choose(&wal.store)).await?;
     let (start, exported) = find_slot(wal, &mut walsender, system, past).await?;
     let adopted = with_answer_timeout(wal, Some(&control), wal.load_adopted_for_stream()).await?;
-    let BaseObservation { base, mapping } =
-        with_answer_timeout(wal, None, observe_on_control(wal, &control)).await?;
-    let Some(base) = base else {
+    let BaselineSample { baseline, mapping } =
+        with_answer_timeout(wal, None, sample_on_control(wal, &control)).await?;
+    let Some(baseline) = baseline else {
         return publication
             .ensure_while_running()
             .await
             .and(Err(Error::transient("the publication is being changed")));
     };
-    let publication = base.publication;
+    let publication = baseline.publication;
     wal.hub.open(
         system,
         start,
@@ -151,7 +151,7 @@ async fn run_session(
         TableCapabilities::from_adopted(adopted.as_ref()),
         exported,
     );
-    if !is_asked_for(wal, &control).await? {
+    if !wait_for_demand(wal, &control).await? {
         return Ok(());
     }
     let status_every = with_answer_timeout(wal, None, read_status_interval(&control)).await?;
@@ -167,23 +167,24 @@ async fn run_session(
         control: &control,
         heard_at: Instant::now(),
         received_bytes: 0,
-        looking: None,
+        liveness_check: None,
         builder,
-        bases: BaseTracker::new(publication, mapping),
+        baselines: BaselineSampler::new(publication, mapping),
         pushed: (start, 0),
         pushed_at: Instant::now(),
         events: false,
-        asked_at: Instant::now(),
-        asking: None,
+        sampled_at: Instant::now(),
+        sample_query: None,
         pacer: ReadPacer::new(Instant::now()),
     };
     let outcome = stream.run(&mut walsender, backoff).await;
     let undecodable_at = stream.builder.is_undecodable.then(|| stream.builder.end());
-    let mapping = stream.bases.mapping.take();
+    let mapping = stream.baselines.mapping.take();
     drop(stream);
     past.reader = Some(walsender.pid());
     let durable = wal.hub.lsn_to_acknowledge();
-    let _ = timeout(FAREWELL, walsender.finish(wal.store.connections(), &control, durable)).await;
+    let _ =
+        timeout(CLOSE_TIMEOUT, walsender.finish(wal.store.connections(), &control, durable)).await;
     record_outcome(wal, past, outcome, undecodable_at, mapping.as_deref()).await
 }
 
@@ -235,18 +236,19 @@ async fn record_outcome(
     if let Some(end) = undecodable_at {
         return Err(past.record_undecodable(wal, end, mapping, error).await);
     }
-    past.remake = is_publication_missing(&error) && wal.publication().check().await.is_ok();
+    past.must_recreate_slot =
+        is_publication_missing(&error) && wal.publication().check().await.is_ok();
     Err(to_transient_slot_error(wal.slot.as_str(), error))
 }
 
 /// Waits until somebody wants the stream, or nobody is there who could.
-async fn is_asked_for(wal: &Wal, control: &Connection) -> Result<bool> {
+async fn wait_for_demand(wal: &Wal, control: &Connection) -> Result<bool> {
     let mut linger = None;
     while !wal.hub.can_stream() {
-        if is_deserted(wal, &mut linger) {
+        if is_abandoned(wal, &mut linger) {
             return Ok(false);
         }
-        let _ = timeout(STATUS_EVERY.min(LINGER), wal.hub.task.notified()).await;
+        let _ = timeout(STATUS_EVERY.min(LINGER), wal.hub.wake_session.notified()).await;
         if control.client.is_closed() {
             return Err(Error::transient("the server ended the connection"));
         }
@@ -260,7 +262,7 @@ fn is_publication_missing(error: &Error) -> bool {
     code_of(error) == Some("42704")
 }
 
-fn is_deserted(wal: &Wal, since: &mut Option<Instant>) -> bool {
+fn is_abandoned(wal: &Wal, since: &mut Option<Instant>) -> bool {
     if wal.hub.is_wanted() {
         *since = None;
         return false;
@@ -312,18 +314,18 @@ async fn check_slot_unmoved(wal: &Wal, start: Lsn) -> Result<()> {
 
 /// Holds the slot for those that were here before and may come back.
 async fn expect_consumers(wal: &Wal) -> Result<()> {
-    let heard = wal.hub.list_checkpoints();
+    let known_before = wal.hub.list_checkpoints();
     mark_copied_checkpoints(&wal.store).await?;
     let known = checkpoints::read_positions(&wal.store).await?;
-    if wal.hub.compare_checkpoints(&heard, &known) {
+    if wal.hub.compare_checkpoints(&known_before, &known) {
         tracing::warn!(
             event = "wal_checkpoints_older",
             "the database was replaced by another copy with older checkpoints; reading again from \
              them"
         );
     }
-    for (consumer, place) in known {
-        wal.hub.expect(consumer, place.lsn);
+    for (consumer, position) in known {
+        wal.hub.expect_consumer(consumer, position.lsn);
     }
     Ok(())
 }
@@ -333,9 +335,9 @@ async fn read_status_interval(control: &Connection) -> Result<Duration> {
     let sql = "SELECT (extract(epoch FROM current_setting('wal_sender_timeout')::interval) * 1000)
         ::bigint";
     let rows = query_pinned(&control.client, sql, &[]).await.map_err(failed("read a setting"))?;
-    let patience = rows.first().map_or(Ok(0), |row| row.cell::<i64>(0))?;
-    Ok(match u64::try_from(patience) {
-        Ok(1..) => (Duration::from_millis(patience.unsigned_abs()) / 3).min(STATUS_EVERY),
+    let timeout_ms = rows.first().map_or(Ok(0), |row| row.cell::<i64>(0))?;
+    Ok(match u64::try_from(timeout_ms) {
+        Ok(1..) => (Duration::from_millis(timeout_ms.unsigned_abs()) / 3).min(STATUS_EVERY),
         _ => STATUS_EVERY,
     })
 }
@@ -345,17 +347,17 @@ struct Stream<'a> {
     wal: &'a Wal,
     control: &'a Connection,
     builder: ChunkBuilder,
-    bases: BaseTracker,
+    baselines: BaselineSampler,
     status_every: Duration,
     pushed: (Lsn, u32),
     pushed_at: Instant,
     /// Whether any came since the last base was asked for.
     events: bool,
-    asked_at: Instant,
-    asking: Option<BoxFuture<'a, Result<BaseObservation>>>,
+    sampled_at: Instant,
+    sample_query: Option<BoxFuture<'a, Result<BaselineSample>>>,
     /// When the server's process was last heard of, and a look at it.
     heard_at: Instant,
-    looking: Option<BoxFuture<'a, Result<()>>>,
+    liveness_check: Option<BoxFuture<'a, Result<()>>>,
     /// Bytes from the server when that was last checked.
     received_bytes: u64,
     pacer: ReadPacer,
@@ -385,36 +387,36 @@ impl<'a> Stream<'a> {
                 Box::pin(walsender.renew(self.wal.store.connections(), self.control)).await?;
                 self.heard_at = Instant::now();
             }
-            let rests = self.pacer.is_pausing();
+            let is_pausing = self.pacer.is_pausing();
             tokio::select! {
                 biased;
                 _ = status.tick() => {
                     self.run_periodic_work(walsender).await?;
-                    if is_deserted(self.wal, &mut linger) {
+                    if is_abandoned(self.wal, &mut linger) {
                         return Ok(());
                     }
                 }
-                () = self.wal.hub.task.notified() => {
-                    if self.wal.hub.is_rewound() || is_deserted(self.wal, &mut linger) {
+                () = self.wal.hub.wake_session.notified() => {
+                    if self.wal.hub.must_restart() || is_abandoned(self.wal, &mut linger) {
                         return Ok(());
                     }
                 }
-                seen = async { self.asking.as_mut().expect("guarded").await },
-                    if self.asking.is_some() =>
+                sample = async { self.sample_query.as_mut().expect("guarded").await },
+                    if self.sample_query.is_some() =>
                 {
-                    self.asking = None;
-                    self.bases.handle_observation(self.wal, seen)?;
+                    self.sample_query = None;
+                    self.baselines.handle_sample(self.wal, sample)?;
                 }
-                looked = async { self.looking.as_mut().expect("guarded").await },
-                    if self.looking.is_some() =>
+                outcome = async { self.liveness_check.as_mut().expect("guarded").await },
+                    if self.liveness_check.is_some() =>
                 {
-                    self.looking = None;
-                    self.handle_liveness_check(looked)?;
+                    self.liveness_check = None;
+                    self.handle_liveness_check(outcome)?;
                 }
-                () = self.pacer.wait_for_pause(), if rests => {}
-                frame = walsender.next(), if room && !rests => {
+                () = self.pacer.wait_for_pause(), if is_pausing => {}
+                frame = walsender.next(), if room && !is_pausing => {
                     let frame = self.check_decoding(frame)?;
-                    self.take(walsender, frame).await?;
+                    self.handle_frame(walsender, frame).await?;
                 }
             }
         }
@@ -424,7 +426,7 @@ impl<'a> Stream<'a> {
     async fn drain(&mut self, walsender: &mut SlotStream) -> Result<bool> {
         while self.builder.bytes() < CHUNK_BYTES {
             let Some(frame) = self.check_decoding(walsender.buffered())? else { break };
-            self.take(walsender, frame).await?;
+            self.handle_frame(walsender, frame).await?;
         }
         if self.builder.is_empty() || self.is_chunk_held() {
             return Ok(false);
@@ -446,8 +448,8 @@ impl<'a> Stream<'a> {
     async fn push(&mut self, flow: Flow) -> Result<()> {
         if let Some(ids) = &mut self.builder.ids {
             let report = with_answer_timeout(self.wal, None, ids.report(&self.wal.store));
-            if let Some(mark) = Box::pin(report).await? {
-                self.bases.check_mapping(Some(&mark.version))?;
+            if let Some(id_state) = Box::pin(report).await? {
+                self.baselines.check_mapping(Some(&id_state.version))?;
             }
         }
         let chunk = self.builder.take();
@@ -459,26 +461,26 @@ impl<'a> Stream<'a> {
         Ok(())
     }
 
-    async fn take(&mut self, walsender: &mut SlotStream, frame: Frame) -> Result<()> {
+    async fn handle_frame(&mut self, walsender: &mut SlotStream, frame: Frame) -> Result<()> {
         self.heard_at = Instant::now();
         match frame {
             Frame::Data { payload, .. } => {
                 self.builder.handle_message(payload)?;
-                if let Some((relation, limits)) = self.builder.described.take() {
+                if let Some((relation, limits)) = self.builder.new_limits.take() {
                     walsender.limit_columns(relation, limits);
-                    if self.bases.mapping.is_some() {
+                    if self.baselines.mapping.is_some() {
                         // The server describes a table again after each TRUNCATE.
                         with_answer_timeout(self.wal, None, self.wal.check_event_ids(Some(0)))
                             .await?;
                     }
                     // The rows that follow may come after some that were passed over.
-                    let seen = with_answer_timeout(
+                    let sample = with_answer_timeout(
                         self.wal,
                         None,
-                        observe_on_control(self.wal, self.control),
+                        sample_on_control(self.wal, self.control),
                     )
                     .await?;
-                    self.bases.check_unchanged(seen)?;
+                    self.baselines.check_unchanged(sample)?;
                 }
                 Ok(())
             }
@@ -514,9 +516,10 @@ impl<'a> Stream<'a> {
         }
         self.ping(walsender).await?;
         Box::pin(walsender.acknowledge(self.control, self.wal.hub.lsn_to_acknowledge())).await?;
-        self.wal.counts.record_unknown(self.builder.unknown);
-        if self.looking.is_none() && self.heard_at.elapsed() >= SILENCE {
-            self.looking = Some(check_backend(self.wal.store.connections(), walsender.pid()));
+        self.wal.counts.record_unknown(self.builder.unknown_messages);
+        if self.liveness_check.is_none() && self.heard_at.elapsed() >= SILENCE {
+            self.liveness_check =
+                Some(check_backend(self.wal.store.connections(), walsender.pid()));
         }
         let end = self.builder.end();
         let quiet = end.0.0.saturating_sub(self.pushed.0.0);
@@ -526,11 +529,11 @@ impl<'a> Stream<'a> {
         if is_due && !self.is_chunk_held() {
             self.push(walsender.flow()).await?;
         }
-        let due = if self.events { BASE_EVERY } else { CHECK_EVERY };
-        if self.asking.is_none() && self.asked_at.elapsed() >= due {
-            self.asked_at = Instant::now();
-            self.bases.news |= std::mem::take(&mut self.events);
-            self.asking = Some(bases::observe_on_pool(self.wal));
+        let due = if self.events { BASELINE_EVERY } else { CHECK_EVERY };
+        if self.sample_query.is_none() && self.sampled_at.elapsed() >= due {
+            self.sampled_at = Instant::now();
+            self.baselines.has_new_events |= std::mem::take(&mut self.events);
+            self.sample_query = Some(baselines::sample_on_pool(self.wal));
         }
         Ok(())
     }

@@ -12,9 +12,9 @@ use postrider_postgres_session::log::{LogMark, WalPosition};
 use postrider_store_postgres::tables::Database;
 use tokio::sync::Notify;
 
-use crate::delivery::{Base, DeliveryTracker};
+use crate::delivery::{Baseline, DeliveryTracker};
 use crate::hub::{Hub, TableCapabilities};
-use crate::id_watch::{IdMark, mark_ids};
+use crate::id_watch::{IdState, record_ids};
 use crate::slot_name::SlotName;
 use crate::{WalConfig, adopted, counts, slot};
 
@@ -35,7 +35,7 @@ impl Wal {
             connections: self.store.connections(),
             names: self.store.names(),
             name: &self.options.publication,
-            of_messages: self.options.messages.is_some(),
+            reads_messages: self.options.messages.is_some(),
         }
     }
 
@@ -48,10 +48,12 @@ impl Wal {
     }
 
     /// Returns whether the table is known to keep every event that no slot has.
-    pub(crate) async fn has_lasting_rows(&self) -> bool {
+    pub(crate) async fn allows_exact_catch_up(&self) -> bool {
         let adopted = self.load_adopted().await;
         self.options.messages.is_none()
-            && adopted.is_ok_and(|found| TableCapabilities::from_adopted(found.as_ref()).lasting)
+            && adopted.is_ok_and(|found| {
+                TableCapabilities::from_adopted(found.as_ref()).allows_exact_catch_up
+            })
     }
 
     /// Loads the adopted table with all that decoding its rows needs.
@@ -60,23 +62,23 @@ impl Wal {
             return Ok(None);
         }
         // The check may change the table's version, so the table is loaded again.
-        let id_mark = self.check_event_ids(Some(0)).await?;
+        let id_state = self.check_event_ids(Some(0)).await?;
         let Some(mut adopted) = self.load_adopted().await? else { return Ok(None) };
-        adopted.id_mark = id_mark;
+        adopted.id_state = id_state;
         adopted.load_zone(self.store.connections()).await?;
         Ok(Some(adopted))
     }
 
     /// Fails if new rows of the adopted table would get the ids of earlier events. `highest` is
-    /// as for [`mark_ids`].
-    pub(crate) async fn check_event_ids(&self, highest: Option<i64>) -> Result<Option<IdMark>> {
+    /// as for [`record_ids`].
+    pub(crate) async fn check_event_ids(&self, highest: Option<i64>) -> Result<Option<IdState>> {
         adopted::check_event_ids(self.store.connections(), self.store.names()).await?;
-        mark_ids(&self.store, highest, false).await
+        record_ids(&self.store, highest, false).await
     }
 
     /// The statement that takes a base; `$1` is the publication.
-    pub(crate) fn base_sql(&self) -> String {
-        slot::base_sql(self.store.names(), self.options.messages.is_some())
+    pub(crate) fn baseline_sql(&self) -> String {
+        slot::baseline_sql(self.store.names(), self.options.messages.is_some())
     }
 
     pub(crate) fn trackers(&self) -> MutexGuard<'_, HashMap<ConsumerName, Arc<SharedTracker>>> {
@@ -84,14 +86,14 @@ impl Wal {
     }
 
     /// Where the database stands now, unless the publication passes rows over.
-    pub(crate) async fn read_base(&self) -> Result<Base> {
+    pub(crate) async fn read_baseline(&self) -> Result<Baseline> {
         let publication = self.publication();
         publication.ensure_while_running().await?;
-        let sql = self.base_sql();
+        let sql = self.baseline_sql();
         let params = [(&self.options.publication.as_str() as _, tokio_postgres::types::Type::TEXT)];
         let rows = self.store.connections().query("take a snapshot", &sql, &params).await?;
-        let base = rows.first().map(slot::parse_base).transpose()?.flatten();
-        base.ok_or_else(|| Error::transient("the publication is being changed"))
+        let baseline = rows.first().map(slot::parse_baseline).transpose()?.flatten();
+        baseline.ok_or_else(|| Error::transient("the publication is being changed"))
     }
 }
 
@@ -107,13 +109,15 @@ impl SharedTracker {
     }
 
     /// Waits until the checkpoint stands at `place` or beyond. Cancel-safe.
-    pub(crate) async fn wait_for_checkpoint(&self, place: WalPosition) {
+    pub(crate) async fn wait_for_checkpoint(&self, position: WalPosition) {
         loop {
             let written = self.written.notified();
             tokio::pin!(written);
             written.as_mut().enable();
-            let stands = self.lock().delivered().place;
-            if stands.is_some_and(|at| at.system == place.system && at.key() >= place.key()) {
+            let checkpoint = self.lock().delivered().checkpoint;
+            if checkpoint
+                .is_some_and(|at| at.system == position.system && at.key() >= position.key())
+            {
                 return;
             }
             written.await;

@@ -14,7 +14,7 @@ use postrider_store_postgres::tables::Names;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::delivery::Base;
+use crate::delivery::Baseline;
 use crate::{adopted, codes};
 
 /// Whether membership `r` shows every row, and every column that events are made of. Only an
@@ -52,7 +52,7 @@ macro_rules! fingerprint {
 /// All that a base is made of, in one statement: its snapshot is taken before the list is worked
 /// out from left to right, so the commit record of every transaction that it sees lies below the
 /// second value, and every row above the third was written by a transaction that it does not see.
-const BASE: &str = concat!(
+const BASELINE: &str = concat!(
     "SELECT pg_current_snapshot()::text, pg_current_wal_insert_lsn()::text,
         {schema}.log_numbers({outbox_text}), s.system_identifier,
         ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer, ",
@@ -64,7 +64,7 @@ const BASE: &str = concat!(
 );
 
 /// The same where messages are read: they pass through any publication.
-const BASE_OF_MESSAGES: &str =
+const BASELINE_OF_MESSAGES: &str =
     "SELECT pg_current_snapshot()::text, pg_current_wal_insert_lsn()::text, 0::bigint,
         s.system_identifier,
         ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer,
@@ -73,18 +73,18 @@ const BASE_OF_MESSAGES: &str =
     FROM pg_control_system() AS s";
 
 /// Returns the statement that takes a base; `$1` is the publication.
-pub(crate) fn base_sql(names: &Names, of_messages: bool) -> String {
-    names.fill(if of_messages { BASE_OF_MESSAGES } else { BASE })
+pub(crate) fn baseline_sql(names: &Names, reads_messages: bool) -> String {
+    names.fill(if reads_messages { BASELINE_OF_MESSAGES } else { BASELINE })
 }
 
-/// Reads what [`base_sql`] returns: the base, unless the publication passes rows over.
-pub(crate) fn parse_base(row: &Row) -> Result<Option<Base>> {
+/// Reads what [`baseline_sql`] returns: the base, unless the publication passes rows over.
+pub(crate) fn parse_baseline(row: &Row) -> Result<Option<Baseline>> {
     let Some(publication) = row.cell::<Option<String>>(5)? else { return Ok(None) };
-    Ok(Some(Base {
+    Ok(Some(Baseline {
         snapshot: Snapshot::parse(row.cell(0)?)?,
         lsn: Lsn::parse(row.cell(1)?)?,
-        seq: row.cell(2)?,
-        floor: row.cell(6)?,
+        last_seq: row.cell(2)?,
+        restored_seq: row.cell(6)?,
         system: row.cell::<i64>(3)?.cast_unsigned(),
         timeline: row.cell::<i32>(4)?.cast_unsigned(),
         publication,
@@ -129,13 +129,13 @@ pub(crate) struct Publication<'a> {
     pub(crate) names: &'a Names,
     pub(crate) name: &'a str,
     /// Whether messages are read, and no table is needed in it.
-    pub(crate) of_messages: bool,
+    pub(crate) reads_messages: bool,
 }
 
 impl Publication<'_> {
     /// Returns the statement that creates the publication for a table.
     fn create_sql(&self, table: &str) -> String {
-        let table = (!self.of_messages).then_some(table);
+        let table = (!self.reads_messages).then_some(table);
         publication_sql(self.name, table)
     }
 
@@ -195,7 +195,7 @@ impl Publication<'_> {
         let alter = format!("ALTER PUBLICATION {}", quote_identifier(self.name));
         let inserts = format!("{alter} SET (publish = 'insert')");
         let member: &str = row.cell(7)?;
-        Ok(Some(if self.of_messages {
+        Ok(Some(if self.reads_messages {
             return Ok(None);
         } else if !is(2)? {
             // Published updates and deletes fail on a table without a replica identity.

@@ -93,8 +93,8 @@ impl Source for PostgresWal {
     ) -> Result<bool> {
         let stored = checkpoints::load(&self.wal.store, consumer).await?;
         // During a catch-up, the position is ahead of the rows that are still to be read.
-        let place = stored.place.filter(|_| stored.recoveries.is_empty());
-        if !place.map_or(Ok(false), |place| LogMark::is_covered(mark, place))? {
+        let checkpoint = stored.checkpoint.filter(|_| stored.partial_catch_ups.is_empty());
+        if !checkpoint.map_or(Ok(false), |checkpoint| LogMark::is_covered(mark, checkpoint))? {
             return Ok(false);
         }
         LogMark::wait_for_slot(self.wal.store.connections(), self.wal.slot.as_str(), mark).await?;
@@ -126,19 +126,19 @@ impl Source for PostgresWal {
             StartFrom::Now | StartFrom::Oldest => None,
         };
         // A copy counts only for one that goes on, or of which the database knows nothing.
-        let may_go_on = asked.is_some() || delivered.place.is_none();
-        let consulted = if may_go_on {
+        let consults_mirrors = asked.is_some() || delivered.checkpoint.is_none();
+        let decision = if consults_mirrors {
             Some(self.mirrors.choose_start(&self.wal, consumer, &delivered, &from).await?)
         } else {
             None
         };
-        let beginning = consulted.as_ref().map_or(&StartMode::Usual, |found| &found.beginning);
-        let (delivery, at) = self.wal.start(from, delivered, beginning).await?;
+        let mode = decision.as_ref().map_or(&StartMode::Usual, |found| &found.mode);
+        let (delivery, at) = self.wal.start(from, delivered, mode).await?;
         let delivery = Mutex::new(delivery);
         let tracker = Arc::new(SharedTracker { delivery, written: Notify::new() });
         self.wal.trackers().insert(consumer.clone(), Arc::clone(&tracker));
-        if let Some(consulted) = &consulted {
-            self.mirrors.begin(consumer, &tracker, consulted);
+        if let Some(decision) = &decision {
+            self.mirrors.begin(consumer, &tracker, decision);
         }
         let wal = Arc::clone(&self.wal);
         Ok(Box::new(WalReader::new(wal, consumer.clone(), tracker, at)))
@@ -151,14 +151,14 @@ fn check_start_position(
     position: &Position,
     known: &DeliveryState,
 ) -> Result<WalPosition> {
-    let Some(place) = known.place else {
+    let Some(checkpoint) = known.checkpoint else {
         return Err(Error::permanent(format!(
             "position {position}: {consumer} has no checkpoint in the log; set from = \"now\" or \
              \"oldest\""
         )));
     };
-    if WalPosition::decode(position)?.key() == place.key() {
-        Ok(place)
+    if WalPosition::decode(position)?.key() == checkpoint.key() {
+        Ok(checkpoint)
     } else {
         Err(Error::fenced(format!(
             "position {position} differs from the checkpoint of {consumer}; reading restarts at \

@@ -9,23 +9,23 @@ use postrider_postgres_replication::Lsn;
 use postrider_postgres_session::log::WalPosition;
 
 use crate::Recover;
-use crate::delivery::{Base, DeliveryState, DeliveryTracker};
+use crate::delivery::{Baseline, DeliveryState, DeliveryTracker};
 use crate::mirror::StartMode;
 use crate::shared::Wal;
 
 /// Where a reader begins.
 pub(crate) struct StartPosition {
-    pub(crate) place: WalPosition,
+    pub(crate) position: WalPosition,
     /// The publication under which all before that was read.
     pub(crate) publication: Option<String>,
     /// Whether the consumer was there before.
     pub(crate) is_known: bool,
     /// Whether the place is handed out first, so that it becomes durable.
-    pub(crate) begins: bool,
+    pub(crate) checkpoints_first: bool,
     /// Whether that waits for the slot, because no restart could read the next events elsewhere.
     pub(crate) needs_slot: bool,
     /// What the database has.
-    pub(crate) durable: Lsn,
+    pub(crate) stored_lsn: Lsn,
 }
 
 impl Wal {
@@ -34,48 +34,49 @@ impl Wal {
         &self,
         from: StartFrom,
         known: DeliveryState,
-        beginning: &StartMode,
+        mode: &StartMode,
     ) -> Result<(DeliveryTracker, StartPosition)> {
-        let durable = known.place.map(|place| place.lsn);
+        let stored_lsn = known.checkpoint.map(|position| position.lsn);
         // Without a base it has only begun, and has missed nothing yet. With messages, only a new
         // consumer catches up, and that has no rows.
         let is_at_start = self.options.messages.is_some()
-            && known.recoveries.iter().map(|one| one.seq).max() == Some(i64::MIN);
-        let is_known = known.base.is_some() && !is_at_start;
-        if let StartMode::Copied(copy) = beginning
-            && let Some(place) = copy.place
+            && known.partial_catch_ups.iter().map(|one| one.seq).max() == Some(i64::MIN);
+        let is_known = known.baseline.is_some() && !is_at_start;
+        if let StartMode::Copied(copy) = mode
+            && let Some(position) = copy.checkpoint
         {
-            let publication = copy.base.as_ref().map(|base| base.publication.clone());
+            let publication = copy.baseline.as_ref().map(|baseline| baseline.publication.clone());
             let delivery = DeliveryTracker::from_mirror(DeliveryState::clone(copy));
-            let durable = durable.unwrap_or_default();
-            let is_known = copy.base.is_some();
+            let stored_lsn = stored_lsn.unwrap_or_default();
+            let is_known = copy.baseline.is_some();
             let at = StartPosition {
-                place,
+                position,
                 publication,
                 is_known,
-                begins: true,
+                checkpoints_first: true,
                 needs_slot: false,
-                durable,
+                stored_lsn,
             };
             return Ok((delivery, at));
         }
         let fresh = || DeliveryTracker::new(DeliveryState::default());
-        let (place, publication, delivery, is_known) = match (from, known.place, beginning) {
-            (StartFrom::After(_), Some(place), _) => {
-                let publication = known.base.as_ref().map(|base| base.publication.clone());
-                (place, publication, DeliveryTracker::new(known), is_known)
+        let (position, publication, delivery, is_known) = match (from, known.checkpoint, mode) {
+            (StartFrom::After(_), Some(position), _) => {
+                let publication =
+                    known.baseline.as_ref().map(|baseline| baseline.publication.clone());
+                (position, publication, DeliveryTracker::new(known), is_known)
             }
             (StartFrom::Now, _, StartMode::Usual | StartMode::Copied(_)) => {
-                let base = self.read_base().await?;
-                let Base { system, timeline, lsn, .. } = base;
-                let publication = Some(base.publication.clone());
+                let baseline = self.read_baseline().await?;
+                let Baseline { system, timeline, lsn, .. } = baseline;
+                let publication = Some(baseline.publication.clone());
                 let mut delivery = fresh();
-                delivery.offer_base(base);
+                delivery.offer_baseline(baseline);
                 (WalPosition { system, timeline, lsn, ordinal: 0 }, publication, delivery, is_known)
             }
-            (_, _, beginning) => {
-                let Base { system, timeline, .. } = self.read_base().await?;
-                let is_known = match beginning {
+            (_, _, mode) => {
+                let Baseline { system, timeline, .. } = self.read_baseline().await?;
+                let is_known = match mode {
                     StartMode::Oldest { gap } => *gap,
                     StartMode::Usual | StartMode::Copied(_) => is_known,
                 };
@@ -83,10 +84,20 @@ impl Wal {
             }
         };
         // From the oldest on, it begins where the snapshot is that shows it.
-        let begins = !is_known && !is_at_start && publication.is_some();
+        let checkpoints_first = !is_known && !is_at_start && publication.is_some();
         let halts = self.options.recover == Recover::Halt;
-        let needs_slot = begins && (halts || !self.has_lasting_rows().await);
-        let durable = durable.unwrap_or(place.lsn);
-        Ok((delivery, StartPosition { place, publication, is_known, begins, needs_slot, durable }))
+        let needs_slot = checkpoints_first && (halts || !self.allows_exact_catch_up().await);
+        let stored_lsn = stored_lsn.unwrap_or(position.lsn);
+        Ok((
+            delivery,
+            StartPosition {
+                position,
+                publication,
+                is_known,
+                checkpoints_first,
+                needs_slot,
+                stored_lsn,
+            },
+        ))
     }
 }

@@ -17,7 +17,7 @@ use postrider_postgres_session::log::WalPosition;
 use tokio::time::{sleep, timeout};
 
 use crate::origin::mark_copied_checkpoints;
-use crate::session::FAREWELL;
+use crate::session::CLOSE_TIMEOUT;
 use crate::{PostgresWal, checkpoints};
 
 /// How long a cancelled task may take to drop its reader.
@@ -69,20 +69,36 @@ impl Checkpoints for PostgresWal {
                  not reading for it"
             ))
         })?;
-        let adoption = tracker.lock().adoption_steps();
-        for step in &adoption {
-            checkpoints::advance(&self.wal.store, lease, consumer, None, step, Tally::default(), 0)
-                .await?;
+        let adoption = tracker.lock().plan_adoption();
+        for write in &adoption {
+            checkpoints::advance(
+                &self.wal.store,
+                lease,
+                consumer,
+                None,
+                write,
+                Tally::default(),
+                0,
+            )
+            .await?;
         }
         if !adoption.is_empty() {
             tracker.lock().finish_adoption();
         }
-        let stands = tracker.lock().delivered().place;
-        if adoption.is_empty() || stands.is_none_or(|stands| stands.key() != to.key()) {
-            let step = tracker.lock().plan(to)?;
-            checkpoints::advance(&self.wal.store, lease, consumer, stands, &step, tally, filtered)
-                .await?;
-            tracker.lock().apply_step(step);
+        let checkpoint = tracker.lock().delivered().checkpoint;
+        if adoption.is_empty() || checkpoint.is_none_or(|checkpoint| checkpoint.key() != to.key()) {
+            let write = tracker.lock().plan(to)?;
+            checkpoints::advance(
+                &self.wal.store,
+                lease,
+                consumer,
+                checkpoint,
+                &write,
+                tally,
+                filtered,
+            )
+            .await?;
+            tracker.lock().apply(write);
         }
         tracker.written.notify_waiters();
         self.mirrors.record_checkpoint(consumer, &tracker, lease);
@@ -106,7 +122,7 @@ impl Checkpoints for PostgresWal {
         // Readers remain if another lease is released, such as that of retention.
         if !hub.is_wanted() {
             // The next holder needs the slot. If the server is slow, that holder retries.
-            let _ = timeout(FAREWELL, hub.end_stream()).await;
+            let _ = timeout(CLOSE_TIMEOUT, hub.end_stream()).await;
         }
     }
 

@@ -78,10 +78,10 @@ impl Block {
             Self::Many(words) => {
                 let mut list = Vec::with_capacity(MAX_LISTED);
                 for (at, word) in words.iter().enumerate() {
-                    let base = (at as u16) << 6;
+                    let offset = (at as u16) << 6;
                     let mut left = *word;
                     while left != 0 {
-                        list.push(base + left.trailing_zeros() as u16);
+                        list.push(offset + left.trailing_zeros() as u16);
                         left &= left - 1;
                     }
                 }
@@ -227,7 +227,7 @@ impl Xids {
     ///
     /// # Errors
     /// `Corrupt` for bytes that no block has.
-    pub(crate) fn take_in(&mut self, number: u64, bytes: &[u8]) -> Result<()> {
+    pub(crate) fn decode_block(&mut self, number: u64, bytes: &[u8]) -> Result<()> {
         if number > block_number(u64::MAX) {
             return Err(Error::corrupt(
                 "the checkpoint is damaged: a stored transaction id is out of range",
@@ -238,7 +238,7 @@ impl Xids {
     }
 
     /// Of these blocks a copy, to be changed.
-    pub(crate) fn copy_of(&self, numbers: &BTreeSet<u64>) -> Self {
+    pub(crate) fn copy_blocks(&self, numbers: &BTreeSet<u64>) -> Self {
         let copy = |number: &u64| self.blocks.get_key_value(number);
         let copies = numbers.iter().filter_map(copy);
         Self { blocks: copies.map(|(number, block)| (*number, block.clone())).collect() }
@@ -258,10 +258,10 @@ mod tests {
     }
 
     fn any_ids() -> impl Strategy<Value = BTreeSet<u64>> {
-        let base = prop_oneof![Just(0u64), Just(65_000), Just(u64::MAX - 70_000)];
-        let dense = (base.clone(), 1..9_000u64, 1..3u64)
+        let offset = prop_oneof![Just(0u64), Just(65_000), Just(u64::MAX - 70_000)];
+        let dense = (offset.clone(), 1..9_000u64, 1..3u64)
             .prop_map(|(from, count, step)| (0..count).map(|i| from + i * step).collect());
-        let sparse = (base, prop::collection::btree_set(0..70_000u64, 0..200))
+        let sparse = (offset, prop::collection::btree_set(0..70_000u64, 0..200))
             .prop_map(|(from, ids)| ids.into_iter().map(|id| from + id).collect());
         prop_oneof![dense, sparse]
     }
@@ -274,7 +274,7 @@ mod tests {
             for number in set.block_numbers() {
                 let bytes = set.encode_block(number).expect("its own");
                 prop_assert!(bytes.len() <= BITMAP_BYTES + 1);
-                again.take_in(number, &bytes).expect("its own");
+                again.decode_block(number, &bytes).expect("its own");
             }
             for xid in ids.union(&others) {
                 prop_assert_eq!(set.contains(*xid), ids.contains(xid));
@@ -304,7 +304,7 @@ mod tests {
         #[test]
         fn bytes_of_any_kind_are_read_or_refused(bytes in prop::collection::vec(0..4u8, 0..40)) {
             let mut set = Xids::default();
-            if set.take_in(7, &bytes).is_ok() {
+            if set.decode_block(7, &bytes).is_ok() {
                 prop_assert!(set.encode_block(7).is_some_and(|written| written.len() > 1));
             }
         }

@@ -29,13 +29,13 @@ fn config() -> Config {
     config
 }
 
-fn start_handshake(config: &Config, closed: bool) -> (Handshake<'_>, DuplexStream) {
+fn start_handshake(config: &Config, is_private: bool) -> (Handshake<'_>, DuplexStream) {
     let (near, far) = duplex(1 << 16);
     let frames: FramedStream<Box<dyn Stream>> = FramedStream::new(Box::new(near));
     let name = "db:5432";
     let user = "me";
     let certificate = None;
-    (Handshake { name, config, user, closed, certificate, tls: false, frames }, far)
+    (Handshake { name, config, user, is_private, certificate, tls: false, frames }, far)
 }
 
 fn message(tag: u8, body: &[u8]) -> Vec<u8> {
@@ -79,13 +79,13 @@ fn versions_are_numbers() {
 
 #[tokio::test]
 async fn a_password_goes_out_in_clear_text_only_where_nobody_listens() {
-    for closed in [false, true] {
+    for is_private in [false, true] {
         let config = config();
-        let (mut session, mut far) = start_handshake(&config, closed);
+        let (mut session, mut far) = start_handshake(&config, is_private);
         far.write_all(&[auth_request(3, b""), auth_request(0, b"")].concat()).await.expect("room");
         let let_in = session.authenticate().await;
         let found = read_sent(&mut far);
-        if closed {
+        if is_private {
             let_in.expect("let in");
             assert_eq!(&found[..], message(b'p', b"s3cret\0"));
         } else {

@@ -251,9 +251,9 @@ proptest! {
         let samples = samples();
         let sample = which.get(&samples);
         let mut bytes = [&[u8::from(sample.streamed)][..], &sample.bytes].concat();
-        for (place, byte) in changes {
-            let place = place.index(bytes.len());
-            bytes[place] = byte;
+        for (index, byte) in changes {
+            let index = index.index(bytes.len());
+            bytes[index] = byte;
         }
         if !whole {
             bytes.truncate(cut.index(bytes.len()));

@@ -63,8 +63,8 @@ fn parse_statuses(mut bytes: &[u8]) -> Vec<(u64, bool)> {
 #[tokio::test]
 async fn a_server_that_does_not_read_blocks_no_status_and_gets_the_newest() {
     let (mut wire, mut far) = start_streaming(16).await;
-    for place in 1..=10_000 {
-        wire.send_status(Lsn(place), place == 5_000)
+    for lsn in 1..=10_000 {
+        wire.send_status(Lsn(lsn), lsn == 5_000)
             .now_or_never()
             .expect("it never waits")
             .expect("sent or kept");
@@ -164,8 +164,8 @@ async fn an_end_is_said_and_heard() {
     let (mut wire, mut far) = start_streaming(64).await;
     wire.send_status(Lsn(1), false).await.expect("sent");
     let serve = async {
-        for place in 0..100 {
-            far.write_all(&keepalive(place)).await.expect("read");
+        for lsn in 0..100 {
+            far.write_all(&keepalive(lsn)).await.expect("read");
         }
         let mut statuses = [0; 2 * STATUS_BYTES];
         far.read_exact(&mut statuses).await.expect("statuses");

@@ -22,14 +22,14 @@ pub const SILENCE: Duration = Duration::from_secs(4);
 /// Longest wait for an answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// What the server sent just before it was looked at is here by then.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RECHECK_AFTER: Duration = Duration::from_secs(1);
 
 /// So often, and in such distances, it is looked whether a process has ended: a second in all.
-const END_LOOKS: u32 = 50;
-const END_LOOK_EVERY: Duration = Duration::from_millis(20);
+const END_POLLS: u32 = 50;
+const END_POLL_EVERY: Duration = Duration::from_millis(20);
 
 /// Whether a process waits for its client, or for more log to send. Takes no locks.
-const LOOK: &str = "SELECT coalesce(a.wait_event_type, '') IN ('Client', 'Activity')
+const IS_WAITING: &str = "SELECT coalesce(a.wait_event_type, '') IN ('Client', 'Activity')
     FROM pg_stat_activity AS a WHERE a.pid = $1";
 
 /// Checks that the server process `pid`, from which data is expected, is alive.
@@ -42,7 +42,7 @@ pub fn check_backend(connections: &Connections, pid: i32) -> BoxFuture<'_, Resul
         let mut outcome = Err(lost());
         for is_last in [false, true] {
             let params = [(&pid as _, Type::INT4)];
-            let asked = connections.query("check a server process", LOOK, &params);
+            let asked = connections.query("check a server process", IS_WAITING, &params);
             outcome = match timeout(ANSWER_WITHIN, asked).await {
                 Err(_) => return Err(lost()),
                 Ok(Ok(rows)) => match rows.first().map(|row| row.cell::<bool>(0)).transpose()? {
@@ -52,7 +52,7 @@ pub fn check_backend(connections: &Connections, pid: i32) -> BoxFuture<'_, Resul
                 Ok(Err(error)) => Err(error),
             };
             if !is_last {
-                sleep(AGAIN_AFTER).await;
+                sleep(RECHECK_AFTER).await;
             }
         }
         outcome
@@ -76,7 +76,7 @@ pub async fn watch_backend<T>(
         tokio::select! {
             biased;
             done = &mut work => return done,
-            looked = check_backend(connections, pid) => looked?,
+            checked = check_backend(connections, pid) => checked?,
         }
     }
 }
@@ -87,11 +87,11 @@ pub async fn end_reader(connections: &Connections, slot: &str, pid: i32) -> Resu
     let sql = "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots
         WHERE slot_name = $1 AND active_pid = $2 AND database = current_database()";
     let params: [Param<'_>; 2] = [(&slot, Type::TEXT), (&pid, Type::INT4)];
-    for _ in 0..END_LOOKS {
+    for _ in 0..END_POLLS {
         if connections.query("end a lost connection", sql, &params).await?.is_empty() {
             break;
         }
-        tokio::time::sleep(END_LOOK_EVERY).await;
+        tokio::time::sleep(END_POLL_EVERY).await;
     }
     Ok(())
 }

@@ -16,12 +16,13 @@ use tokio::time::{Instant, sleep_until};
 /// Events are counted over at least this long.
 const WINDOW: Duration = Duration::from_millis(8);
 /// From so many events a millisecond on, that long a rest: some ten of them come meanwhile.
-const RESTS: [(u128, Duration); 2] = [(8, Duration::from_millis(4)), (4, Duration::from_millis(2))];
+const PAUSES: [(u128, Duration); 2] =
+    [(8, Duration::from_millis(4)), (4, Duration::from_millis(2))];
 /// The rest in a backlog. It lets TCP's window fill, so the server stops sending a packet for each
 /// row, which is about a third of its time.
-const LONG_REST: Duration = Duration::from_millis(40);
+const LONG_PAUSE: Duration = Duration::from_millis(40);
 /// The least events a millisecond at which those packets matter.
-const LONG_REST_RATE: u128 = 20;
+const LONG_PAUSE_RATE: u128 = 20;
 /// For so long a backlog's rate is measured. Each failure of long rests doubles the time without.
 const TRIAL: Duration = Duration::from_millis(250);
 const MAX_DOUBLINGS: u32 = 6;
@@ -38,7 +39,7 @@ pub enum Flow {
 }
 
 /// Keeps long rests only while they are no slower: behind small buffers they stall the server.
-struct RestTrial {
+struct PauseTrial {
     since: Instant,
     events: u128,
     /// The rate without long rests, while they are in use.
@@ -46,16 +47,16 @@ struct RestTrial {
     failures: u32,
 }
 
-impl RestTrial {
+impl PauseTrial {
     /// Counts a read. Returns whether rests are long.
     fn count(&mut self, events: usize, now: Instant) -> bool {
         self.events += events as u128;
-        let passed = now - self.since;
+        let elapsed = now - self.since;
         let doublings = if self.rate_before.is_some() { 0 } else { self.failures };
-        if passed >= TRIAL * 2_u32.pow(doublings) {
-            let rate = self.events / passed.as_millis();
+        if elapsed >= TRIAL * 2_u32.pow(doublings) {
+            let rate = self.events / elapsed.as_millis();
             match self.rate_before {
-                None => self.rate_before = (rate >= LONG_REST_RATE).then_some(rate),
+                None => self.rate_before = (rate >= LONG_PAUSE_RATE).then_some(rate),
                 // The margin is for noise.
                 Some(before) if rate >= before - before / 8 => self.failures = 0,
                 Some(_) => {
@@ -74,40 +75,40 @@ impl RestTrial {
 pub struct ReadPacer {
     since: Instant,
     events: u128,
-    rest: Option<Duration>,
+    pause: Option<Duration>,
     until: Option<Instant>,
     /// Set during a backlog.
-    trial: Option<RestTrial>,
+    trial: Option<PauseTrial>,
 }
 
 impl ReadPacer {
     /// Creates a pacer that is not pausing.
     pub fn new(now: Instant) -> Self {
-        Self { since: now, events: 0, rest: None, until: None, trial: None }
+        Self { since: now, events: 0, pause: None, until: None, trial: None }
     }
 
     /// Records that `events` events were read at once. Starts a pause if the rate is high, unless
     /// the read was full.
     pub fn read(&mut self, events: usize, was_full: bool, flow: Flow, now: Instant) {
         self.events += events as u128;
-        let passed = now - self.since;
-        if passed >= WINDOW {
-            let busy = |(rate, _): &&(u128, Duration)| self.events >= rate * passed.as_millis();
-            self.rest = RESTS.iter().find(busy).map(|(_, rest)| *rest);
+        let elapsed = now - self.since;
+        if elapsed >= WINDOW {
+            let busy = |(rate, _): &&(u128, Duration)| self.events >= rate * elapsed.as_millis();
+            self.pause = PAUSES.iter().find(busy).map(|(_, pause)| *pause);
             self.since = now;
             self.events = 0;
         }
-        let mut rest = self.rest;
+        let mut pause = self.pause;
         if flow == Flow::Live {
             self.trial = None;
         } else {
-            let first = RestTrial { since: now, events: 0, rate_before: None, failures: 0 };
+            let first = PauseTrial { since: now, events: 0, rate_before: None, failures: 0 };
             if self.trial.get_or_insert(first).count(events, now) {
-                rest = Some(LONG_REST);
+                pause = Some(LONG_PAUSE);
             }
         }
         let has_more = was_full || flow == Flow::ReaderBehind;
-        self.until = rest.filter(|_| !has_more).map(|rest| now + rest);
+        self.until = pause.filter(|_| !has_more).map(|pause| now + pause);
     }
 
     /// Returns whether reading is paused.
@@ -163,16 +164,16 @@ mod tests {
 
     /// Reads for a minute from a server that sends 100 events a millisecond into a buffer for
     /// `room` of them. Returns the share of the time in long rests.
-    fn measure_long_rests(flow: Flow, room: u128) -> f64 {
+    fn measure_long_pauses(flow: Flow, room: u128) -> f64 {
         let start = Instant::now();
         let mut pacer = ReadPacer::new(start);
         let mut now = start;
         let mut long = Duration::ZERO;
         while now - start < 60_000 * MS {
-            let rest = pacer.until.map_or(MS, |until| until - now);
-            long += if rest == LONG_REST { rest } else { Duration::ZERO };
-            now += rest;
-            let events = room.min(100 * rest.as_millis()).try_into().expect("few");
+            let pause = pacer.until.map_or(MS, |until| until - now);
+            long += if pause == LONG_PAUSE { pause } else { Duration::ZERO };
+            now += pause;
+            let events = room.min(100 * pause.as_millis()).try_into().expect("few");
             pacer.read(events, false, flow, now);
         }
         long.div_duration_f64(now - start)
@@ -180,10 +181,10 @@ mod tests {
 
     #[test]
     fn rests_are_long_only_in_a_backlog_that_they_do_not_slow() {
-        assert!(measure_long_rests(Flow::ServerBehind, 10_000) > 0.99);
-        assert!(measure_long_rests(Flow::ServerBehind, 500) < 0.05);
-        assert!(measure_long_rests(Flow::ReaderBehind, 10_000) <= 0.0);
-        assert!(measure_long_rests(Flow::Live, 10_000) <= 0.0);
+        assert!(measure_long_pauses(Flow::ServerBehind, 10_000) > 0.99);
+        assert!(measure_long_pauses(Flow::ServerBehind, 500) < 0.05);
+        assert!(measure_long_pauses(Flow::ReaderBehind, 10_000) <= 0.0);
+        assert!(measure_long_pauses(Flow::Live, 10_000) <= 0.0);
     }
 
     #[tokio::test(start_paused = true)]

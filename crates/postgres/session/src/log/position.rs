@@ -90,26 +90,26 @@ mod tests {
 
     #[test]
     fn bytes_read_back_in_order() {
-        let places = [(7, 1, 0, 0), (7, 1, 255, 9), (7, 1, 256, 0), (7, 1, 256, 70_000)];
-        let places = places.map(|(system, timeline, lsn, ordinal)| WalPosition {
+        let decoded = [(7, 1, 0, 0), (7, 1, 255, 9), (7, 1, 256, 0), (7, 1, 256, 70_000)];
+        let decoded = decoded.map(|(system, timeline, lsn, ordinal)| WalPosition {
             system,
             timeline,
             lsn: Lsn(lsn),
             ordinal,
         });
-        let positions = places.map(|place| place.encode().expect("in bounds"));
+        let positions = decoded.map(|at| at.encode().expect("in bounds"));
         assert_eq!(
             positions.clone().map(|position| WalPosition::decode(&position).unwrap()),
-            places
+            decoded
         );
         assert!(positions.is_sorted_by_key(|position| position.as_bytes().to_vec()));
-        assert!(places.is_sorted_by_key(WalPosition::key));
+        assert!(decoded.is_sorted_by_key(WalPosition::key));
     }
 
     #[test]
     fn what_does_not_fit_is_refused() {
-        let place = WalPosition { system: 1, timeline: 1, lsn: Lsn(MAX_LSN + 1), ordinal: 0 };
-        assert!(place.encode().is_err());
+        let at = WalPosition { system: 1, timeline: 1, lsn: Lsn(MAX_LSN + 1), ordinal: 0 };
+        assert!(at.encode().is_err());
         assert!(WalPosition::decode(&Position::START).is_err());
     }
 }

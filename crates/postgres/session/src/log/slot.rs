@@ -33,7 +33,7 @@ pub enum SlotState {
     Foreign(String),
 }
 
-const LOOK: &str = "SELECT s.slot_type, coalesce(s.plugin, ''), coalesce(s.database, ''),
+const SLOT_STATE: &str = "SELECT s.slot_type, coalesce(s.plugin, ''), coalesce(s.database, ''),
         current_database()::text, s.active_pid, coalesce(s.wal_status, ''),
         s.restart_lsn::text, s.confirmed_flush_lsn::text,
         coalesce(to_jsonb(s) ->> 'invalidation_reason', ''), s.temporary
@@ -80,7 +80,7 @@ fn parse_state(name: &str, row: &Row) -> Result<SlotState> {
 
 /// Reads the state of the slot.
 pub async fn read_slot_state(connections: &Connections, slot: &str) -> Result<SlotState> {
-    let rows = connections.query("check the slot", LOOK, &[(&slot, Type::TEXT)]).await?;
+    let rows = connections.query("check the slot", SLOT_STATE, &[(&slot, Type::TEXT)]).await?;
     rows.first().map_or(Ok(SlotState::Missing), |row| parse_state(slot, row))
 }
 

@@ -34,7 +34,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Meanwhile the server hears from the stream so often, whatever its `wal_sender_timeout` is.
 const PING_EVERY: Duration = Duration::from_millis(100);
 /// No frame is read during a look at the setting, so the next one waits this many times as long.
-const REST_FACTOR: u32 = 5;
+const CHECK_PAUSE_FACTOR: u32 = 5;
 /// A transaction that is sent so many microseconds after its commit is part of a backlog.
 const BACKLOG_US: i64 = 1_000_000;
 /// A read of fewer bytes has emptied the socket.
@@ -55,7 +55,7 @@ macro_rules! is_named {
 /// The setting can change right after the answer. The position then confirms no waiting commit:
 /// either none waited, or the checkpoint's own commit has waited for the real standbys. So where
 /// standbys are named and our commits don't wait for their disks, no position is given either.
-const LOOK: &str = concat!(
+const CHECK_STANDBY_NAMES: &str = concat!(
     "SELECT ",
     is_named!(),
     " OR current_setting('synchronous_standby_names') <> ''
@@ -100,7 +100,7 @@ pub struct StreamRequest {
 struct Renewal {
     to: Lsn,
     /// The oldest open transaction when it was planned.
-    oldest: String,
+    xmin: String,
     control_pid: i32,
 }
 
@@ -112,11 +112,11 @@ pub struct SlotStream {
     handed_out: Lsn,
     is_in_transaction: bool,
     acknowledged: Lsn,
-    next_look: Instant,
+    next_check: Instant,
     planned: Option<Renewal>,
     renewed_at: Option<Instant>,
     /// The oldest open transaction at each of the last two renewals.
-    oldest_seen: [String; 2],
+    recent_xmins: [String; 2],
     /// What earlier connections have received.
     earlier_bytes: u64,
     /// Whether the last transaction was part of a backlog.
@@ -138,10 +138,10 @@ impl SlotStream {
             handed_out: from,
             is_in_transaction: false,
             acknowledged: from,
-            next_look: Instant::now(),
+            next_check: Instant::now(),
             planned: None,
             renewed_at: None,
-            oldest_seen: Default::default(),
+            recent_xmins: Default::default(),
             earlier_bytes: 0,
             is_late: false,
             is_socket_empty: false,
@@ -229,15 +229,15 @@ impl SlotStream {
     /// about once a second.
     pub async fn acknowledge(&mut self, control: &Connection, durable: Lsn) -> Result<()> {
         let began = Instant::now();
-        if began < self.next_look {
+        if began < self.next_check {
             return Ok(());
         }
         let needed = self.acknowledge_in_stream(control, durable).await?;
-        self.next_look = Instant::now() + began.elapsed() * REST_FACTOR;
+        self.next_check = Instant::now() + began.elapsed() * CHECK_PAUSE_FACTOR;
         let Some(renewal) = needed else { return Ok(()) };
         // The server keeps and rereads the log from an open transaction's start. While that one
         // stays open, more renewals would take ever longer and free nothing.
-        let is_held = self.oldest_seen.iter().all(|seen| *seen == renewal.oldest);
+        let is_held = self.recent_xmins.iter().all(|seen| *seen == renewal.xmin);
         if !is_held && self.renewed_at.is_none_or(|at| at.elapsed() >= RENEW_EVERY) {
             self.planned = Some(renewal);
         }
@@ -254,9 +254,9 @@ impl SlotStream {
             return Ok(None);
         }
         let began = Instant::now();
-        let mut look = pin!(query_pinned(&control.client, LOOK, &[]));
+        let mut check = pin!(query_pinned(&control.client, CHECK_STANDBY_NAMES, &[]));
         let rows = loop {
-            match timeout(PING_EVERY, &mut look).await {
+            match timeout(PING_EVERY, &mut check).await {
                 Ok(rows) => break rows.map_err(failed("read a setting"))?,
                 Err(_) if began.elapsed() >= ANSWER_WITHIN => return Ok(None),
                 Err(_) => self.ping(false).await?,
@@ -264,7 +264,7 @@ impl SlotStream {
         };
         let row = only_row(&rows)?;
         if row.cell(0)? {
-            return Ok(Some(Renewal { to, oldest: row.cell(1)?, control_pid: row.cell(2)? }));
+            return Ok(Some(Renewal { to, xmin: row.cell(1)?, control_pid: row.cell(2)? }));
         }
         if self.walsender.acknowledge(to).await? {
             self.acknowledged = to;
@@ -293,8 +293,8 @@ impl SlotStream {
                 .with_code(error.code())
         })?;
         self.renewed_at = Some(Instant::now());
-        self.oldest_seen.swap(0, 1);
-        self.oldest_seen[1] = renewal.oldest;
+        self.recent_xmins.swap(0, 1);
+        self.recent_xmins[1] = renewal.xmin;
         Ok(())
     }
 

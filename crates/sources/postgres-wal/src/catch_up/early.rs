@@ -20,7 +20,7 @@ use super::{CatchUpTask, IMPORT_WITHIN};
 use crate::codes;
 
 /// The pause before each pass. A slot that waits for nobody is made sooner.
-pub(crate) const EARLY_EVERY: Duration = Duration::from_millis(500);
+pub(crate) const EARLY_PASS_EVERY: Duration = Duration::from_millis(500);
 
 /// Returns a row if slot `$1` waits for a transaction that is open now. The lock alone does not
 /// prove that: a transaction releases it after its end. Takes no lock that a writer would meet.
@@ -35,34 +35,35 @@ impl CatchUpTask<'_> {
     pub(super) async fn wait_for_slot<T>(
         &mut self,
         slot: &str,
-        making: impl Future<Output = T>,
+        creation: impl Future<Output = T>,
     ) -> Result<T> {
-        if !self.plan.is_early {
-            return Ok(making.await);
+        if !self.plan.reads_early {
+            return Ok(creation.await);
         }
-        let mut making = pin!(maybe_done(making));
-        while timeout(EARLY_EVERY, &mut making).await.is_err() {
+        let mut creation = pin!(maybe_done(creation));
+        while timeout(EARLY_PASS_EVERY, &mut creation).await.is_err() {
             // `making` must go on meanwhile: it can hold a connection that the checkpoint needs.
             let mut pass = pin!(self.read_early(slot));
             tokio::select! {
                 read = &mut pass => read?,
-                () = &mut making => pass.await?,
+                () = &mut creation => pass.await?,
             }
         }
-        Ok(making.take_output().expect("the loop ends when it is done"))
+        Ok(creation.take_output().expect("the loop ends when it is done"))
     }
 
     /// Reads what was committed since the last pass, and waits until the checkpoint covers it.
     async fn read_early(&mut self, slot: &str) -> Result<()> {
-        let (base, pid) = self.begin_transaction(None).await?;
+        let (baseline, pid) = self.begin_transaction(None).await?;
         let params: [Param<'_>; 1] = [(&slot, Type::TEXT)];
         let client = &self.connection.client;
-        let waits = answer(query_rows(client, SLOT_WAITS, &params)).await?;
-        let stands = self.delivered.place.filter(|place| place.system == base.system);
-        if waits.is_empty() || stands.is_some_and(|place| place.lsn >= base.lsn) {
-            return answer(client.batch_execute("COMMIT")).await;
+        let waits = with_timeout(query_rows(client, SLOT_WAITS, &params)).await?;
+        let checkpoint =
+            self.delivered.checkpoint.filter(|position| position.system == baseline.system);
+        if waits.is_empty() || checkpoint.is_some_and(|position| position.lsn >= baseline.lsn) {
+            return with_timeout(client.batch_execute("COMMIT")).await;
         }
-        if self.early.is_none() {
+        if self.early_pass.is_none() {
             let who =
                 describe_oldest_writer(self.wal.store.connections()).await.unwrap_or_default();
             tracing::warn!(
@@ -71,21 +72,21 @@ impl CatchUpTask<'_> {
                 "reading from the table while a new slot waits for open transactions{who}"
             );
         }
-        let mut reading = self.begin_reading(base.clone(), pid);
-        reading.read_wanted().await?;
-        let last = reading.begun.is_none().then_some(reading.place);
-        answer(client.batch_execute("COMMIT")).await?;
+        let mut scan = self.begin_scan(baseline.clone(), pid);
+        scan.read_scope().await?;
+        let last = scan.start_item.is_none().then_some(scan.position);
+        with_timeout(client.batch_execute("COMMIT")).await?;
         if let Some(last) = last {
             self.tracker.wait_for_checkpoint(last).await;
             self.delivered = self.tracker.lock().delivered().clone();
         }
-        self.early = Some(base);
+        self.early_pass = Some(baseline);
         Ok(())
     }
 }
 
 /// Waits for a short statement. The catch-up's connection has no time-out of its own.
-pub(super) async fn answer<T>(
+pub(super) async fn with_timeout<T>(
     statement: impl Future<Output = Result<T, tokio_postgres::Error>>,
 ) -> Result<T> {
     match timeout(IMPORT_WITHIN, statement).await {

@@ -9,8 +9,8 @@ use postrider_postgres_session::{Param, ReadCell, query_rows};
 use tokio_postgres::types::Type;
 
 use super::CatchUpTask;
-use super::early::answer;
-use crate::delivery::{Base, MAX_RECOVERIES};
+use super::early::with_timeout;
+use crate::delivery::{Baseline, MAX_PARTIAL_CATCH_UPS};
 
 /// The transactions that last changed publication `$1`, the table's membership, and its mapping.
 /// Takes no lock that a writer would meet.
@@ -26,34 +26,45 @@ const LAST_CHANGES: &str = "SELECT greatest(x::text::bigint + age(x::xid) - age(
 impl CatchUpTask<'_> {
     /// Begins a transaction for the rest of the interrupted catch-up, if it can be resumed.
     /// Returns that catch-up's base, and the process of the server that reads.
-    pub(super) async fn resume(&mut self) -> Result<Option<(Base, i32)>> {
-        let recoveries = &self.delivered.recoveries;
+    pub(super) async fn resume(&mut self) -> Result<Option<(Baseline, i32)>> {
+        let partial_catch_ups = &self.delivered.partial_catch_ups;
         // A full list may lack the latest one.
-        let last = recoveries.last().filter(|_| recoveries.len() < MAX_RECOVERIES);
-        let (Some(last), Some(place)) = (last, self.delivered.place) else { return Ok(None) };
+        let last =
+            partial_catch_ups.last().filter(|_| partial_catch_ups.len() < MAX_PARTIAL_CATCH_UPS);
+        let (Some(last), Some(checkpoint)) = (last, self.delivered.checkpoint) else {
+            return Ok(None);
+        };
         // The positions of a catch-up lie just below its end.
-        let end = Lsn(place.lsn.0 + 1);
-        if self.plan.resumes_from.is_none_or(|start| end < start) {
+        let consistent_point = Lsn(checkpoint.lsn.0 + 1);
+        if self.plan.min_resume_lsn.is_none_or(|min_lsn| consistent_point < min_lsn) {
             return Ok(None);
         }
         let (now, pid) = self.begin_transaction(None).await?;
         let client = &self.connection.client;
         let params: [Param<'_>; 1] = [(&self.wal.options.publication, Type::TEXT)];
         let sql = self.wal.store.names().fill(LAST_CHANGES);
-        let mut is_same = (now.system, now.timeline) == (place.system, place.timeline);
-        for row in answer(query_rows(client, &sql, &params)).await? {
+        let mut is_same = (now.system, now.timeline) == (checkpoint.system, checkpoint.timeline);
+        for row in with_timeout(query_rows(client, &sql, &params)).await? {
             is_same &= last.snapshot.sees(row.cell::<i64>(0)?.cast_unsigned());
         }
         if !is_same {
-            return answer(client.batch_execute("COMMIT")).await.map(|()| None);
+            return with_timeout(client.batch_execute("COMMIT")).await.map(|()| None);
         }
-        let base = Base { snapshot: last.snapshot.clone(), floor: last.floor, lsn: end, ..now };
-        self.resumed = Some(base.clone());
-        Ok(Some((base, pid)))
+        let baseline = Baseline {
+            snapshot: last.snapshot.clone(),
+            restored_seq: last.restored_seq,
+            lsn: consistent_point,
+            ..now
+        };
+        self.resumed = Some(baseline.clone());
+        Ok(Some((baseline, pid)))
     }
 
     /// Returns whether the row came after a resumed catch-up's snapshot, so that the stream has it.
     pub(super) fn is_in_stream(&self, xid: Option<u64>, seq: i64) -> bool {
-        self.resumed.as_ref().zip(xid).is_some_and(|(base, xid)| !base.has(base.system, xid, seq))
+        self.resumed
+            .as_ref()
+            .zip(xid)
+            .is_some_and(|(baseline, xid)| !baseline.covers(baseline.system, xid, seq))
     }
 }

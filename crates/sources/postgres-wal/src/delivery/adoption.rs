@@ -5,7 +5,7 @@
 //! Invariant: until these steps are durable nothing else is; each of them alone claims no more than
 //! the whole does.
 
-use super::{CheckpointStep, DeliveryState, DeliveryTracker, XidsUpdate, encode_blocks};
+use super::{CheckpointWrite, DeliveryState, DeliveryTracker, XidsUpdate, encode_blocks};
 
 impl DeliveryTracker {
     /// Creates a tracker that starts at `delivered`, which is not in the database yet.
@@ -14,30 +14,31 @@ impl DeliveryTracker {
     }
 
     /// What has to be written first, one after the other; nothing once that was done.
-    pub(crate) fn adoption_steps(&self) -> Vec<CheckpointStep> {
+    pub(crate) fn plan_adoption(&self) -> Vec<CheckpointWrite> {
         let old = &self.delivered;
-        let Some(to) = old.place.filter(|_| self.adopting) else { return Vec::new() };
-        let whole = CheckpointStep {
+        let Some(to) = old.checkpoint.filter(|_| self.adopting) else { return Vec::new() };
+        let whole = CheckpointWrite {
             to,
-            base: old.base.clone(),
-            after: XidsUpdate::Becomes(old.after.clone()),
-            blocks: encode_blocks(&old.after),
+            baseline: old.baseline.clone(),
+            after: XidsUpdate::Becomes(old.complete_xids.clone()),
+            blocks: encode_blocks(&old.complete_xids),
             partial: old.partial,
-            moves_partial: old.base.is_some(),
-            recoveries_kept: 0,
-            recovery: old.recoveries.first().cloned(),
+            stores_partial: old.baseline.is_some(),
+            catch_ups_kept: 0,
+            catch_up: old.partial_catch_ups.first().cloned(),
         };
-        let more =
-            old.recoveries.iter().enumerate().skip(1).map(|(number, recovery)| CheckpointStep {
+        let more = old.partial_catch_ups.iter().enumerate().skip(1).map(|(number, catch_up)| {
+            CheckpointWrite {
                 to,
-                base: None,
+                baseline: None,
                 after: XidsUpdate::Gains(Vec::new()),
                 blocks: Vec::new(),
                 partial: old.partial,
-                moves_partial: false,
-                recoveries_kept: number,
-                recovery: Some(recovery.clone()),
-            });
+                stores_partial: false,
+                catch_ups_kept: number,
+                catch_up: Some(catch_up.clone()),
+            }
+        });
         std::iter::once(whole).chain(more).collect()
     }
 

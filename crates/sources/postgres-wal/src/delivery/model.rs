@@ -48,7 +48,7 @@ pub(super) struct Server {
     /// Rows that came with a dump of another cluster, with the ids that they had there.
     dumped: Vec<(u64, i64)>,
     /// All numbers up to this one are settled: a tick that came after the dump says so.
-    floor: i64,
+    restored_seq: i64,
     transactions: Vec<Transaction>,
     next_xid: u64,
     last_seq: i64,
@@ -63,7 +63,7 @@ impl Server {
         Self {
             system: 7,
             dumped: Vec::new(),
-            floor: 0,
+            restored_seq: 0,
             transactions: Vec::new(),
             next_xid: 100,
             last_seq: 0,
@@ -85,7 +85,7 @@ impl Server {
     /// A tick waits for all writers and tells that up to here all is settled.
     fn tick(&mut self) {
         if !self.transactions.iter().any(Transaction::is_running) {
-            self.floor = self.last_seq;
+            self.restored_seq = self.last_seq;
         }
     }
 
@@ -171,13 +171,13 @@ impl Server {
         )
     }
 
-    fn base(&self, snapshot: Snapshot) -> Base {
+    fn baseline(&self, snapshot: Snapshot) -> Baseline {
         let lsn = Lsn(self.end);
         let seq = self.last_seq;
         let publication = "p".to_owned();
-        let floor = self.floor;
+        let restored_seq = self.restored_seq;
         let system = self.system;
-        Base { snapshot, lsn, seq, floor, system, timeline: 1, publication }
+        Baseline { snapshot, lsn, last_seq: seq, restored_seq, system, timeline: 1, publication }
     }
 
     /// Transactions with a commit record at or after a place, in the order of the log.
@@ -209,9 +209,9 @@ struct Reader {
     delivery: DeliveryTracker,
     mode: Mode,
     /// Up to where all was handed out.
-    place: WalPosition,
+    position: WalPosition,
     /// What was handed out and is not durable, with the place behind each.
-    handed: Vec<(WalPosition, i64)>,
+    pending: Vec<(WalPosition, i64)>,
     /// The furthest place that a write was tried for.
     tried: (Lsn, u32),
 }
@@ -262,15 +262,16 @@ impl Model {
             return;
         }
         let delivered = self.tables.load();
-        let place = delivered.place.unwrap_or_else(|| Self::position(self.server.system, 0, 0));
-        let whole = !force_catch_up && delivered.recoveries.is_empty();
+        let position =
+            delivered.checkpoint.unwrap_or_else(|| Self::position(self.server.system, 0, 0));
+        let whole = !force_catch_up && delivered.partial_catch_ups.is_empty();
         let here = whole
-            && place.system == self.server.system
-            && self.server.slot.is_some_and(|slot| slot <= place.lsn.0);
+            && position.system == self.server.system
+            && self.server.slot.is_some_and(|slot| slot <= position.lsn.0);
         let delivery = DeliveryTracker::new(delivered);
         let mode = Mode::Stream;
-        let handed = Vec::new();
-        self.reader = Some(Reader { delivery, mode, place, handed, tried: (Lsn(0), 0) });
+        let pending = Vec::new();
+        self.reader = Some(Reader { delivery, mode, position, pending, tried: (Lsn(0), 0) });
         if !here {
             self.begin_catch_up();
         }
@@ -279,33 +280,33 @@ impl Model {
     fn begin_catch_up(&mut self) {
         let Some(reader) = &mut self.reader else { return };
         // Making a slot writes to the log; but one snapshot may be read twice.
-        let stands = reader.delivery.delivered().place.map(|place| place.lsn.0);
-        if stands != Some(self.server.end - 1) {
+        let checkpoint = reader.delivery.delivered().checkpoint.map(|position| position.lsn.0);
+        if checkpoint != Some(self.server.end - 1) {
             self.server.write(1);
         }
         let slot_start = self.server.end;
         // A slot that is there lends another one's snapshot.
         self.server.slot.get_or_insert(slot_start);
-        let base = self.server.base(self.server.slot_snapshot());
+        let baseline = self.server.baseline(self.server.slot_snapshot());
         let mut rows = self.server.committed_rows();
         self.by_created_at.recover(&rows);
         let delivered = reader.delivery.delivered();
-        rows.retain(|(xid, seq)| !delivered.has(base.system, Some(*xid), *seq));
+        rows.retain(|(xid, seq)| !delivered.is_delivered(baseline.system, Some(*xid), *seq));
         rows.reverse();
-        let start = Self::position(base.system, slot_start - 1, 0);
-        let stands = delivered.place.filter(|place| place.lsn == start.lsn);
-        let stands = stands.filter(|place| place.system == start.system);
-        reader.place = stands.unwrap_or(start);
-        reader.tried = reader.place.key();
-        reader.delivery.begin_catch_up(base);
+        let start = Self::position(baseline.system, slot_start - 1, 0);
+        let checkpoint = delivered.checkpoint.filter(|position| position.lsn == start.lsn);
+        let checkpoint = checkpoint.filter(|position| position.system == start.system);
+        reader.position = checkpoint.unwrap_or(start);
+        reader.tried = reader.position.key();
+        reader.delivery.begin_catch_up(baseline);
         reader.mode = Mode::CatchUp(rows, slot_start);
     }
 
     /// The stream goes on without the reader: it catches up once all that it was handed is durable.
     pub(super) fn fall_behind(&mut self) {
         let settled = |reader: &Reader| {
-            let stands = reader.delivery.delivered().place.map(|place| place.key());
-            reader.handed.is_empty() && stands >= Some(reader.tried)
+            let checkpoint = reader.delivery.delivered().checkpoint.map(|position| position.key());
+            reader.pending.is_empty() && checkpoint >= Some(reader.tried)
         };
         if self.reader.as_ref().is_some_and(settled) {
             self.begin_catch_up();
@@ -331,8 +332,8 @@ impl Model {
             let again = self.durable.contains(&seq) && !self.server.is_dumped(seq);
             assert!(!again, "row {seq} comes again");
             let reader = self.reader.as_mut().expect("it is open");
-            reader.delivery.record_pending(reader.place, Some(xid), seq);
-            reader.handed.push((reader.place, seq));
+            reader.delivery.record_pending(reader.position, Some(xid), seq);
+            reader.pending.push((reader.position, seq));
         }
     }
 
@@ -341,23 +342,23 @@ impl Model {
         let reader = self.reader.as_mut()?;
         if let Mode::CatchUp(rows, slot_start) = &mut reader.mode {
             if let Some(row) = rows.pop() {
-                reader.place.ordinal += 1;
+                reader.position.ordinal += 1;
                 return Some(row);
             }
-            reader.place = Self::position(reader.place.system, *slot_start, 0);
+            reader.position = Self::position(reader.position.system, *slot_start, 0);
             reader.mode = Mode::Stream;
         }
-        for (begin, at) in self.server.log_from(reader.place.lsn.0) {
+        for (begin, at) in self.server.log_from(reader.position.lsn.0) {
             let one = &self.server.transactions[at];
-            if reader.place.lsn.0 < begin {
-                reader.place = Self::position(reader.place.system, begin, 0);
+            if reader.position.lsn.0 < begin {
+                reader.position = Self::position(reader.position.system, begin, 0);
             }
-            if let Some(seq) = one.rows.get(reader.place.ordinal as usize) {
-                reader.place.ordinal += 1;
+            if let Some(seq) = one.rows.get(reader.position.ordinal as usize) {
+                reader.position.ordinal += 1;
                 self.by_created_at.send(*seq);
                 return Some((one.xid, *seq));
             }
-            reader.place = Self::position(reader.place.system, begin + 16, 0);
+            reader.position = Self::position(reader.position.system, begin + 16, 0);
         }
         None
     }
@@ -366,8 +367,9 @@ impl Model {
     /// stands.
     pub(super) fn write_checkpoint(&mut self, which: usize, outcome: Outcome) {
         let Some(reader) = &mut self.reader else { return };
-        let places = reader.handed.iter().map(|(place, _)| *place).chain([reader.place]);
-        let places: Vec<WalPosition> = places.filter(|place| place.key() >= reader.tried).collect();
+        let places = reader.pending.iter().map(|(position, _)| *position).chain([reader.position]);
+        let places: Vec<WalPosition> =
+            places.filter(|position| position.key() >= reader.tried).collect();
         if places.is_empty() {
             return;
         }
@@ -378,12 +380,12 @@ impl Model {
             return;
         }
         self.tables.write(&step);
-        let behind = reader.handed.partition_point(|(place, _)| place.key() <= to.key());
-        self.durable.extend(reader.handed[..behind].iter().map(|(_, seq)| *seq));
+        let behind = reader.pending.partition_point(|(position, _)| position.key() <= to.key());
+        self.durable.extend(reader.pending[..behind].iter().map(|(_, seq)| *seq));
         if matches!(outcome, Outcome::Done) {
-            reader.delivery.apply_step(step);
-            assert!(reader.delivery.handed.len() == reader.handed.len() - behind);
-            reader.handed.drain(..behind);
+            reader.delivery.apply(step);
+            assert!(reader.delivery.pending.len() == reader.pending.len() - behind);
+            reader.pending.drain(..behind);
         }
         self.check();
     }
@@ -393,16 +395,16 @@ impl Model {
         let delivered = self.tables.load();
         let system = self.server.system;
         for (xid, seq) in &self.server.dumped {
-            let counts = delivered.has(system, Some(*xid), *seq);
+            let counts = delivered.is_delivered(system, Some(*xid), *seq);
             assert!(!counts || self.durable.contains(seq), "row {seq} of the dump");
             // Once all is caught up, the tick tells of all.
-            let here = delivered.base.as_ref().filter(|base| base.system == system);
-            let is_settled = here.is_some_and(|base| *seq <= base.floor);
+            let here = delivered.baseline.as_ref().filter(|baseline| baseline.system == system);
+            let is_settled = here.is_some_and(|baseline| *seq <= baseline.restored_seq);
             assert!(counts || !is_settled, "row {seq} of the dump would come again");
         }
         for one in &self.server.transactions {
             for seq in one.rows.iter().filter(|_| one.state != TransactionState::RolledBack) {
-                let counts = delivered.has(system, Some(one.xid), *seq);
+                let counts = delivered.is_delivered(system, Some(one.xid), *seq);
                 assert_eq!(counts, self.durable.contains(seq), "row {seq} of {one:?}");
             }
         }
@@ -412,19 +414,19 @@ impl Model {
         self.snapshot = Some(self.server.snapshot());
     }
 
-    pub(super) fn offer_base(&mut self) {
+    pub(super) fn offer_baseline(&mut self) {
         if let (Some(snapshot), Some(reader)) = (self.snapshot.take(), &mut self.reader) {
-            reader.delivery.offer_base(self.server.base(snapshot));
+            reader.delivery.offer_baseline(self.server.baseline(snapshot));
         }
     }
 
     /// The server may forget what is durable.
     pub(super) fn acknowledge(&mut self) {
-        if let (Some(slot), Some(place)) = (&mut self.server.slot, self.tables.place)
-            && self.tables.recoveries.is_empty()
-            && place.system == self.server.system
+        if let (Some(slot), Some(position)) = (&mut self.server.slot, self.tables.checkpoint)
+            && self.tables.partial_catch_ups.is_empty()
+            && position.system == self.server.system
         {
-            *slot = (*slot).max(place.lsn.0);
+            *slot = (*slot).max(position.lsn.0);
         }
     }
 
@@ -453,13 +455,13 @@ impl Model {
         self.read(usize::MAX, false);
         self.write_checkpoint(usize::MAX, Outcome::Done);
         self.take_snapshot();
-        self.offer_base();
+        self.offer_baseline();
         // Beyond the base's place.
         self.server.begin();
         self.server.record(0);
         self.server.end(0);
         self.read(usize::MAX, false);
-        let last = self.reader.as_ref().map_or(0, |reader| reader.handed.len());
+        let last = self.reader.as_ref().map_or(0, |reader| reader.pending.len());
         self.write_checkpoint(last, Outcome::Done);
         let rows: Vec<i64> = self.server.committed_rows().iter().map(|(_, seq)| *seq).collect();
         let missing = |sent: &BTreeSet<i64>| rows.iter().filter(|seq| !sent.contains(seq)).count();

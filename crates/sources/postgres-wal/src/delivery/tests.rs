@@ -40,7 +40,7 @@ impl Op {
             Self::RollBack(which) => model.server.roll_back(which),
             Self::Foreign(records) => model.server.write(records),
             Self::TakeSnapshot => model.take_snapshot(),
-            Self::OfferBase => model.offer_base(),
+            Self::OfferBase => model.offer_baseline(),
             Self::Read(most) => model.read(most, false),
             Self::Republish(most) => {
                 // What the stream passed over is read from the table; the slot stays.
@@ -102,7 +102,7 @@ proptest! {
         let mut model = Model::new();
         ops.iter().for_each(|op| op.run(&mut model));
         prop_assert_eq!(model.finish().0, 0);
-        prop_assert!(model.count_beyond_base() <= 1, "little is kept beyond a new base");
+        prop_assert!(model.count_beyond_baseline() <= 1, "little is kept beyond a new base");
     }
 }
 
@@ -165,85 +165,91 @@ fn run_on(model: &mut Model, ops: &[Op]) {
     ops.iter().for_each(|op| op.run(model));
 }
 
-fn base_at(lsn: u64, xmax: u64) -> Base {
+fn baseline_at(lsn: u64, xmax: u64) -> Baseline {
     let snapshot = Snapshot::parse(&format!("{xmax}:{xmax}:")).expect("a snapshot");
     let lsn = Lsn(lsn);
     let publication = "p".to_owned();
-    Base { snapshot, lsn, seq: 0, floor: 0, system: 7, timeline: 1, publication }
+    Baseline { snapshot, lsn, last_seq: 0, restored_seq: 0, system: 7, timeline: 1, publication }
 }
 
 fn position_at(lsn: u64, ordinal: u32) -> WalPosition {
     WalPosition { system: 7, timeline: 1, lsn: Lsn(lsn), ordinal }
 }
 
-fn caught_up_tracker(base: Base) -> DeliveryTracker {
+fn caught_up_tracker(baseline: Baseline) -> DeliveryTracker {
     let mut delivery = DeliveryTracker::new(DeliveryState::default());
-    let place = WalPosition { lsn: base.lsn, ..position_at(0, 0) };
-    delivery.begin_catch_up(base);
-    write(&mut delivery, place);
+    let position = WalPosition { lsn: baseline.lsn, ..position_at(0, 0) };
+    delivery.begin_catch_up(baseline);
+    write(&mut delivery, position);
     delivery
 }
 
 fn write(delivery: &mut DeliveryTracker, to: WalPosition) {
     let step = delivery.plan(to).expect("planned");
-    delivery.apply_step(step);
+    delivery.apply(step);
 }
 
 /// A consumer that drains a backlog is far behind each base that is offered. New ones come all the
 /// time; one of them must stay until it is passed.
 #[test]
 fn a_slow_consumer_comes_to_a_new_base() {
-    let mut delivery = caught_up_tracker(base_at(800, 100));
+    let mut delivery = caught_up_tracker(baseline_at(800, 100));
     for n in 1..1_000u64 {
-        delivery.offer_base(base_at(800 + n * 800, 100 + n));
+        delivery.offer_baseline(baseline_at(800 + n * 800, 100 + n));
         delivery.record_pending(position_at(800 + n * 8, 1), Some(100 + n), n as i64);
         write(&mut delivery, position_at(800 + n * 8 + 8, 0));
         assert!(delivery.candidates.len() <= MAX_CANDIDATES);
     }
-    let base = delivery.delivered().base.as_ref().expect("one");
-    assert!(base.lsn > Lsn(1_600), "still the base of the beginning");
+    let baseline = delivery.delivered().baseline.as_ref().expect("one");
+    assert!(baseline.lsn > Lsn(1_600), "still the base of the beginning");
 }
 
 /// Repeated interrupted catch-ups, each stopping earlier than the one before, are tracked up to a
 /// limit. Beyond it, a new one is recorded only once it gets further than another.
 #[test]
 fn interrupted_catch_ups_are_bounded() {
-    let mut delivered = caught_up_tracker(base_at(800, 2)).delivered().clone();
+    let mut delivered = caught_up_tracker(baseline_at(800, 2)).delivered().clone();
     for n in 0..200u64 {
         let mut delivery = DeliveryTracker::new(delivered);
-        delivery.begin_catch_up(base_at(8_000 + n * 800, 100 + n));
-        let place = position_at(8_000 + n * 800 - 1, 1);
-        delivery.record_pending(place, Some(5), 1_000 - n as i64);
-        write(&mut delivery, place);
+        delivery.begin_catch_up(baseline_at(8_000 + n * 800, 100 + n));
+        let position = position_at(8_000 + n * 800 - 1, 1);
+        delivery.record_pending(position, Some(5), 1_000 - n as i64);
+        write(&mut delivery, position);
         delivered = delivery.delivered().clone();
-        assert!(delivered.recoveries.len() <= MAX_RECOVERIES);
+        assert!(delivered.partial_catch_ups.len() <= MAX_PARTIAL_CATCH_UPS);
     }
-    assert!(delivered.has(7, Some(5), 1_000) && !delivered.has(7, Some(5), 1_001));
-    assert!(delivered.has(7, Some(162), 1_000 - 63) && !delivered.has(7, Some(163), 1));
+    assert!(
+        delivered.is_delivered(7, Some(5), 1_000) && !delivered.is_delivered(7, Some(5), 1_001)
+    );
+    assert!(
+        delivered.is_delivered(7, Some(162), 1_000 - 63)
+            && !delivered.is_delivered(7, Some(163), 1)
+    );
     // One that comes further than all of them takes their place.
     let mut delivery = DeliveryTracker::new(delivered);
-    delivery.begin_catch_up(base_at(900_000, 500));
-    let place = position_at(899_999, 1);
-    delivery.record_pending(place, Some(5), 2_000);
-    write(&mut delivery, place);
-    assert_eq!(delivery.delivered().recoveries.len(), 1);
+    delivery.begin_catch_up(baseline_at(900_000, 500));
+    let position = position_at(899_999, 1);
+    delivery.record_pending(position, Some(5), 2_000);
+    write(&mut delivery, position);
+    assert_eq!(delivery.delivered().partial_catch_ups.len(), 1);
     // The stream alone would leave out what it has not read.
     let mut delivery = DeliveryTracker::new(delivery.delivered().clone());
     assert!(delivery.plan(position_at(900_800, 0)).is_err());
-    delivery.begin_catch_up(base_at(900_800, 500));
+    delivery.begin_catch_up(baseline_at(900_800, 500));
     write(&mut delivery, position_at(900_800, 0));
-    assert_eq!(delivery.delivered().recoveries, []);
+    assert_eq!(delivery.delivered().partial_catch_ups, []);
 }
 
 /// What was passed over while another publication was in force is not in the stream.
 #[test]
 fn a_base_of_another_publication_is_not_adopted() {
-    let mut delivery = caught_up_tracker(base_at(800, 100));
-    delivery.offer_base(Base { publication: "other".to_owned(), ..base_at(1_600, 200) });
+    let mut delivery = caught_up_tracker(baseline_at(800, 100));
+    delivery
+        .offer_baseline(Baseline { publication: "other".to_owned(), ..baseline_at(1_600, 200) });
     write(&mut delivery, position_at(2_400, 0));
-    assert_eq!(delivery.delivered().base, Some(base_at(800, 100)));
-    delivery.offer_base(base_at(2_400, 300));
+    assert_eq!(delivery.delivered().baseline, Some(baseline_at(800, 100)));
+    delivery.offer_baseline(baseline_at(2_400, 300));
     write(&mut delivery, position_at(2_400, 0));
-    assert_eq!(delivery.delivered().base, Some(base_at(2_400, 300)));
+    assert_eq!(delivery.delivered().baseline, Some(baseline_at(2_400, 300)));
     assert!(delivery.plan(position_at(2_399, 9)).is_err(), "back");
 }

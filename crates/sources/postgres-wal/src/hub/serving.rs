@@ -13,7 +13,7 @@ use postrider_postgres_session::log::WalPosition;
 
 use super::{Hub, HubState, ReaderState, STARVED_AFTER, Session, SessionInfo, TableCapabilities};
 use crate::chunk_builder::Chunk;
-use crate::delivery::Base;
+use crate::delivery::Baseline;
 
 /// For the session.
 impl Hub {
@@ -28,7 +28,7 @@ impl Hub {
     /// Waits until anybody sits.
     pub(crate) async fn wait_for_reader(&self) {
         loop {
-            let woken = self.task.notified();
+            let woken = self.wake_session.notified();
             if self.is_wanted() {
                 return;
             }
@@ -38,36 +38,36 @@ impl Hub {
 
     /// Returns whether any reader is registered.
     pub(crate) fn is_wanted(&self) -> bool {
-        self.state().readers.values().any(|reader| reader.left.is_none())
+        self.state().readers.values().any(|reader| reader.absent_since.is_none())
     }
 
     /// Opens a session: from now on readers know where the slot stands.
     pub(crate) fn open(
         &self,
-        system: System,
+        server: System,
         start: Lsn,
         publication: String,
         table: TableCapabilities,
         exported: Option<SlotSnapshot>,
     ) {
         let mut state = self.state();
-        let session = state.next_number();
-        let info = SessionInfo { session, system, start, publication, table };
+        let number = state.next_number();
+        let info = SessionInfo { number, server, confirmed_flush_lsn: start, publication, table };
         state.session = Some(Session {
             info,
             exported,
-            importing: 0,
-            streaming: false,
+            importers: 0,
+            is_streaming: false,
             chunks: VecDeque::new(),
-            first: 0,
-            dropped: (start, 0),
+            first_index: 0,
+            buffer_start: (start, 0),
             bytes: 0,
-            end: (start, 0),
+            buffer_end: (start, 0),
             received: start,
-            rewind: false,
+            must_restart: false,
         });
         state.problem = None;
-        state.forming = None;
+        state.creating_slot = None;
         drop(state);
         self.wake_readers.notify_waiters();
     }
@@ -76,12 +76,12 @@ impl Hub {
     pub(crate) fn close(&self, problem: Option<&Error>) {
         let mut state = self.state();
         if let Some(session) = state.session.take()
-            && let Some(seen) = &mut state.seen
+            && let Some(last_server) = &mut state.last_server
         {
-            seen.flushed = seen.flushed.max(session.received);
+            last_server.flushed = last_server.flushed.max(session.received);
         }
         state.candidate = None;
-        state.forming = None;
+        state.creating_slot = None;
         if let Some(error) = problem {
             // Each failed attempt is reported once.
             state.problem = Some((state.next_number(), error.kind(), error.to_notice()));
@@ -91,8 +91,8 @@ impl Hub {
     }
 
     /// Lets readers use the table until the session opens or ends.
-    pub(crate) fn set_forming(&self, system: System) {
-        self.state().forming = Some(system);
+    pub(crate) fn report_slot_creation(&self, system: System) {
+        self.state().creating_slot = Some(system);
         self.wake_readers.notify_waiters();
     }
 
@@ -108,10 +108,12 @@ impl Hub {
     /// returns true.
     pub(crate) fn observe_server(&self, now: &System) -> bool {
         let mut state = self.state();
-        let other = state.seen.as_ref().is_some_and(|seen| {
-            seen.system != now.system || seen.timeline != now.timeline || now.flushed < seen.flushed
+        let other = state.last_server.as_ref().is_some_and(|last_server| {
+            last_server.system != now.system
+                || last_server.timeline != now.timeline
+                || now.flushed < last_server.flushed
         });
-        state.seen = Some(*now);
+        state.last_server = Some(*now);
         if other {
             self.fence_readers(state);
         }
@@ -121,9 +123,10 @@ impl Hub {
     /// Lists the checkpoints that the hub knows. Call it before reading them from the database.
     pub(crate) fn list_checkpoints(&self) -> Vec<(ConsumerName, WalPosition)> {
         let state = self.state();
-        let durable =
-            |(name, reader): (&ConsumerName, &ReaderState)| Some((name.clone(), reader.durable?));
-        state.readers.iter().filter_map(durable).collect()
+        let checkpoint = |(name, reader): (&ConsumerName, &ReaderState)| {
+            Some((name.clone(), reader.checkpoint?))
+        };
+        state.readers.iter().filter_map(checkpoint).collect()
     }
 
     /// Compares the checkpoints that the database has with what was heard of them, and fences
@@ -131,15 +134,18 @@ impl Hub {
     /// it has been written to since, so that nothing else tells. Returns whether that is so.
     pub(crate) fn compare_checkpoints(
         &self,
-        heard: &[(ConsumerName, WalPosition)],
-        found: &[(ConsumerName, WalPosition)],
+        known_before: &[(ConsumerName, WalPosition)],
+        stored: &[(ConsumerName, WalPosition)],
     ) -> bool {
         let state = self.state();
-        let is_behind = |(consumer, durable): &(ConsumerName, WalPosition)| {
-            let here = found.iter().find(|(known, _)| known == consumer).map(|(_, place)| place);
-            here.is_none_or(|place| place.system != durable.system || place.key() < durable.key())
+        let is_behind = |(consumer, checkpoint): &(ConsumerName, WalPosition)| {
+            let stored_at =
+                stored.iter().find(|(known, _)| known == consumer).map(|(_, position)| position);
+            stored_at.is_none_or(|position| {
+                position.system != checkpoint.system || position.key() < checkpoint.key()
+            })
         };
-        let other = heard.iter().any(is_behind);
+        let other = known_before.iter().any(is_behind);
         if other {
             self.fence_readers(state);
         }
@@ -150,12 +156,15 @@ impl Hub {
     /// snapshot, which starting would invalidate.
     pub(crate) fn can_stream(&self) -> bool {
         let mut state = self.state();
-        let wanted = state.readers.values().any(|reader| reader.wants && reader.left.is_none());
+        let wanted = state
+            .readers
+            .values()
+            .any(|reader| reader.wants_stream && reader.absent_since.is_none());
         let Some(session) = state.session.as_mut() else { return false };
-        let may = wanted && session.importing == 0;
+        let may = wanted && session.importers == 0;
         if may {
             session.exported = None;
-            session.streaming = true;
+            session.is_streaming = true;
         }
         may
     }
@@ -164,20 +173,20 @@ impl Hub {
     pub(crate) async fn end_stream(&self) {
         let number = {
             let mut state = self.state();
-            let Some(session) = state.session.as_mut().filter(|s| s.streaming) else { return };
-            session.rewind = true;
-            session.info.session
+            let Some(session) = state.session.as_mut().filter(|s| s.is_streaming) else { return };
+            session.must_restart = true;
+            session.info.number
         };
-        self.task.notify_one();
+        self.wake_session.notify_one();
         self.wait_until(|state| {
-            state.session.as_ref().is_none_or(|s| s.info.session != number).then_some(())
+            state.session.as_ref().is_none_or(|s| s.info.number != number).then_some(())
         })
         .await;
     }
 
     /// Returns whether the session has to restart for a reader that fell behind.
-    pub(crate) fn is_rewound(&self) -> bool {
-        self.state().session.as_ref().is_none_or(|session| session.rewind)
+    pub(crate) fn must_restart(&self) -> bool {
+        self.state().session.as_ref().is_none_or(|session| session.must_restart)
     }
 
     /// Returns whether more may be read from the server. A slow reader that fills the buffer while
@@ -190,7 +199,7 @@ impl Hub {
         // One that has a chunk to read is no longer waiting, though it may not have come for it.
         let starved = state.readers.values().any(|reader| {
             state.session.as_ref().is_some_and(|session| session.has_nothing_for(reader))
-                && reader.waits.is_some_and(|since| since.elapsed() > STARVED_AFTER)
+                && reader.waiting_since.is_some_and(|since| since.elapsed() > STARVED_AFTER)
         });
         if !starved {
             return false;
@@ -207,8 +216,8 @@ impl Hub {
                 sink = %name,
                 "a slow sink will catch up from the table, so that the other sinks can continue"
             );
-            reader.at = None;
-            reader.wants = false;
+            reader.cursor = None;
+            reader.wants_stream = false;
         }
         state.trim();
         drop(state);
@@ -221,7 +230,7 @@ impl Hub {
         let mut state = self.state();
         if let Some(session) = &mut state.session {
             session.bytes += chunk.bytes;
-            session.end = chunk.end;
+            session.buffer_end = chunk.end;
             session.received = session.received.max(chunk.end.0);
             session.chunks.push_back(Arc::new(chunk));
         }
@@ -241,22 +250,23 @@ impl Hub {
     pub(crate) fn lsn_to_acknowledge(&self) -> Lsn {
         let mut state = self.state();
         // Who comes back later is given what the table still has.
-        let lasting = state.session.as_ref().is_some_and(|session| session.info.table.lasting);
-        if let Some(held_for) = self.held_for.filter(|_| lasting) {
-            state
-                .readers
-                .retain(|_, reader| reader.left.is_none_or(|left| left.elapsed() < held_for));
+        let allows_exact_catch_up =
+            state.session.as_ref().is_some_and(|session| session.info.table.allows_exact_catch_up);
+        if let Some(held_for) = self.held_for.filter(|_| allows_exact_catch_up) {
+            state.readers.retain(|_, reader| {
+                reader.absent_since.is_none_or(|absent_since| absent_since.elapsed() < held_for)
+            });
         }
-        let lowest = state.readers.values().map(|reader| reader.acked).min().unwrap_or_default();
-        state
-            .session
-            .as_ref()
-            .map_or(Lsn(0), |session| lowest.clamp(session.info.start, session.received))
+        let lowest =
+            state.readers.values().map(|reader| reader.checkpoint_lsn).min().unwrap_or_default();
+        state.session.as_ref().map_or(Lsn(0), |session| {
+            lowest.clamp(session.info.confirmed_flush_lsn, session.received)
+        })
     }
 
-    pub(crate) fn offer_base(&self, base: Base) {
+    pub(crate) fn offer_baseline(&self, baseline: Baseline) {
         let mut state = self.state();
         let number = state.next_number();
-        state.candidate = Some((number, Arc::new(base)));
+        state.candidate = Some((number, Arc::new(baseline)));
     }
 }

@@ -10,7 +10,8 @@ use super::*;
 const SYSTEM: System = System { system: 7, timeline: 1, flushed: Lsn(100) };
 
 /// An application deletes its rows as it likes.
-const NOT_LASTING: TableCapabilities = TableCapabilities { exact: true, lasting: false };
+const DELETES_ROWS: TableCapabilities =
+    TableCapabilities { has_xids: true, allows_exact_catch_up: false };
 
 fn consumer(name: &str) -> ConsumerName {
     ConsumerName::new(name).expect("valid")
@@ -34,7 +35,7 @@ fn open_hub(start: u64) -> Hub {
 /// Enters the stream, which begins with that.
 fn enter_stream(hub: &Hub, name: &str, at: u64) -> ReaderHandle {
     let handle = hub.register(&consumer(name), Lsn(at));
-    assert_eq!(hub.enter(&handle, &position(at), true), ResumeMode::Stream);
+    assert_eq!(hub.join_stream(&handle, &position(at), true), JoinOutcome::Joined);
     handle
 }
 
@@ -45,13 +46,13 @@ fn the_lowest_durable_place_of_all_is_acknowledged_and_nothing_beyond_what_was_s
     let second = enter_stream(&hub, "second", 150);
     hub.record_received(Lsn(200));
     assert_eq!(hub.lsn_to_acknowledge(), Lsn(100));
-    hub.acknowledge(&first, position(180));
+    hub.record_checkpoint(&first, position(180));
     assert_eq!(hub.lsn_to_acknowledge(), Lsn(150));
-    hub.acknowledge(&second, position(900));
+    hub.record_checkpoint(&second, position(900));
     assert_eq!(hub.lsn_to_acknowledge(), Lsn(180));
-    hub.acknowledge(&first, position(900));
+    hub.record_checkpoint(&first, position(900));
     assert_eq!(hub.lsn_to_acknowledge(), Lsn(200), "this server has sent no more");
-    hub.acknowledge(&first, position(120));
+    hub.record_checkpoint(&first, position(120));
     assert_eq!(hub.lsn_to_acknowledge(), Lsn(200), "never back");
 }
 
@@ -60,9 +61,9 @@ async fn the_slot_is_held_for_one_that_went_away_but_not_for_ever() {
     let hub = open_hub(100);
     let here = enter_stream(&hub, "here", 100);
     let gone = enter_stream(&hub, "gone", 100);
-    hub.expect(consumer("expected"), Lsn(130));
+    hub.expect_consumer(consumer("expected"), Lsn(130));
     hub.record_received(Lsn(500));
-    hub.acknowledge(&here, position(400));
+    hub.record_checkpoint(&here, position(400));
     hub.unregister(&gone);
     assert_eq!(hub.lsn_to_acknowledge(), Lsn(100));
     tokio::time::advance(HELD_FOR).await;
@@ -73,11 +74,11 @@ async fn the_slot_is_held_for_one_that_went_away_but_not_for_ever() {
 #[tokio::test(start_paused = true)]
 async fn the_slot_is_held_for_ever_where_rows_need_not_stay() {
     let hub = Hub::new(Some(HELD_FOR));
-    hub.open(SYSTEM, Lsn(100), "p".to_owned(), NOT_LASTING, None);
+    hub.open(SYSTEM, Lsn(100), "p".to_owned(), DELETES_ROWS, None);
     let here = enter_stream(&hub, "here", 100);
     let gone = enter_stream(&hub, "gone", 100);
     hub.record_received(Lsn(500));
-    hub.acknowledge(&here, position(400));
+    hub.record_checkpoint(&here, position(400));
     hub.unregister(&gone);
     tokio::time::advance(HELD_FOR * 2).await;
     assert_eq!(hub.lsn_to_acknowledge(), Lsn(100));
@@ -89,7 +90,7 @@ fn a_later_reader_of_the_same_consumer_is_not_shown_out_by_the_earlier_one() {
     let earlier = enter_stream(&hub, "one", 100);
     let _later = enter_stream(&hub, "one", 100);
     hub.unregister(&earlier);
-    hub.acknowledge(&earlier, position(300));
+    hub.record_checkpoint(&earlier, position(300));
     assert!(hub.is_wanted());
     hub.record_received(Lsn(500));
     assert_eq!(hub.lsn_to_acknowledge(), Lsn(100));
@@ -109,18 +110,22 @@ async fn a_chunk_is_kept_until_everybody_has_it() {
         hub.finish_chunk(&first);
     }
     let third = hub.register(&consumer("third"), Lsn(100));
-    assert_eq!(hub.enter(&third, &position(100), true), ResumeMode::Stream, "all is still there");
+    assert_eq!(
+        hub.join_stream(&third, &position(100), true),
+        JoinOutcome::Joined,
+        "all is still there"
+    );
     hub.unregister(&third);
     let kept = hub.next_chunk(&mut second).await.expect("no trouble").expect("in the stream");
     assert_eq!(kept.end.0, Lsn(110));
     hub.finish_chunk(&second);
     let third = hub.register(&consumer("third"), Lsn(100));
     assert_eq!(
-        hub.enter(&third, &position(100), true),
-        ResumeMode::Again,
+        hub.join_stream(&third, &position(100), true),
+        JoinOutcome::Restarting,
         "the first chunk is gone"
     );
-    assert!(hub.is_rewound());
+    assert!(hub.must_restart());
 }
 
 #[test]
@@ -151,8 +156,8 @@ async fn who_holds_a_full_buffer_against_one_that_waits_is_left_behind() {
     assert!(next.is_none(), "it has to enter again");
     hub.push(chunk(110 + REWIND_BYTES, 1));
     assert_eq!(
-        hub.enter(&slow, &position(100), true),
-        ResumeMode::Behind,
+        hub.join_stream(&slow, &position(100), true),
+        JoinOutcome::Behind,
         "others would wait long"
     );
 }
@@ -186,7 +191,7 @@ async fn a_reader_that_waited_and_then_stays_away_keeps_its_place() {
 fn a_place_that_the_slot_has_passed_is_behind() {
     let hub = open_hub(100);
     let handle = hub.register(&consumer("one"), Lsn(99));
-    assert_eq!(hub.enter(&handle, &position(99), true), ResumeMode::Behind);
+    assert_eq!(hub.join_stream(&handle, &position(99), true), JoinOutcome::Behind);
 }
 
 #[tokio::test]
@@ -240,10 +245,10 @@ async fn each_problem_is_reported_once_to_each_reader() {
 fn a_checkpoint_written_while_the_database_was_asked_tells_of_no_other_copy() {
     let hub = open_hub(100);
     let handle = enter_stream(&hub, "one", 100);
-    hub.acknowledge(&handle, position(150));
+    hub.record_checkpoint(&handle, position(150));
     let heard = hub.list_checkpoints();
     // The answer is on its way.
-    hub.acknowledge(&handle, position(180));
+    hub.record_checkpoint(&handle, position(180));
     assert!(!hub.compare_checkpoints(&heard, &[(consumer("one"), position(150))]));
 }
 
@@ -254,7 +259,7 @@ async fn where_no_table_stands_in_the_slot_is_held_for_ever() {
     let here = enter_stream(&hub, "here", 100);
     let gone = enter_stream(&hub, "gone", 100);
     hub.record_received(Lsn(500));
-    hub.acknowledge(&here, position(400));
+    hub.record_checkpoint(&here, position(400));
     hub.unregister(&gone);
     tokio::time::advance(HELD_FOR * 100).await;
     assert_eq!(hub.lsn_to_acknowledge(), Lsn(100));
@@ -270,7 +275,7 @@ fn a_checkpoint_that_is_gone_or_went_back_tells_of_another_copy() {
             !hub.compare_checkpoints(&hub.list_checkpoints(), &[]),
             "nothing was heard to be durable"
         );
-        hub.acknowledge(&handle, position(180));
+        hub.record_checkpoint(&handle, position(180));
         assert!(!hub.compare_checkpoints(&hub.list_checkpoints(), &found(180)));
         assert!(
             !hub.compare_checkpoints(&hub.list_checkpoints(), &found(190)),

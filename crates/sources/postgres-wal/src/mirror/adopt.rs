@@ -51,11 +51,11 @@ enum Finding {
         is_proven: bool,
     },
     /// A copy beyond the database's checkpoint, of the same history.
-    Further(Box<MirrorEntry>, WalPosition),
+    Ahead(Box<MirrorEntry>, WalPosition),
     /// A copy beyond the database's checkpoint that must not count.
     Refused {
         seal: Uuid,
-        place: WalPosition,
+        position: WalPosition,
         why: String,
     },
     /// A copy of an earlier outbox of the same name.
@@ -71,7 +71,7 @@ impl Finding {
 
 /// Where a consumer begins, and what each mirror had.
 pub(crate) struct StartDecision {
-    pub(crate) beginning: StartMode,
+    pub(crate) mode: StartMode,
     findings: Vec<Finding>,
 }
 
@@ -80,7 +80,7 @@ struct OpenRequest<'a> {
     wal: &'a Wal,
     consumer: &'a ConsumerName,
     /// The database's own checkpoint.
-    stands: Option<WalPosition>,
+    checkpoint: Option<WalPosition>,
     is_from_now: bool,
     facts: SourceInfo,
 }
@@ -92,23 +92,23 @@ fn find_own_entry(
     facts: &SourceInfo,
 ) -> Option<MirrorEntry> {
     let of_it = list.into_iter().filter(|(name, _)| name == consumer.as_str());
-    let mut found: Vec<MirrorEntry> = of_it.map(|(_, kept)| kept).collect();
-    found.retain(|kept| kept.system == facts.system || kept.identity == facts.identity);
-    found.sort_by_key(|kept| (kept.system == facts.system, kept.written_ms));
+    let mut found: Vec<MirrorEntry> = of_it.map(|(_, entry)| entry).collect();
+    found.retain(|entry| entry.system == facts.system || entry.identity == facts.identity);
+    found.sort_by_key(|entry| (entry.system == facts.system, entry.written_ms));
     found.pop()
 }
 
 /// Returns the reason if the mirror's entry must not be used in this database.
 async fn find_objection(
     wal: &Wal,
-    kept: &MirrorEntry,
+    entry: &MirrorEntry,
     facts: &SourceInfo,
 ) -> Result<Option<String>> {
-    if kept.system != facts.system {
-        return Ok(Some(format!("the mirror's copy belongs to another cluster, {}", kept.system)));
+    if entry.system != facts.system {
+        return Ok(Some(format!("the mirror's copy belongs to another cluster, {}", entry.system)));
     }
-    let place = kept.position()?;
-    let past = kept.history()?;
+    let position = entry.position()?;
+    let past = entry.history()?;
     let present = match history::read(wal, facts.timeline).await {
         Ok(present) => present,
         Err(error) if error.is_retryable() => return Err(error),
@@ -119,31 +119,34 @@ async fn find_objection(
             )));
         }
     };
-    if let TimelineRelation::Astray(why) =
-        history::compare_timelines(&place, &past, facts.timeline, &present)
+    if let TimelineRelation::Diverged(why) =
+        history::compare_timelines(&position, &past, facts.timeline, &present)
     {
         return Ok(Some(why));
     }
-    if !facts.has(kept.seal) {
+    if !facts.has(entry.seal) {
         return Ok(Some(
             "the mirror does not match this database; the database or its tables were restored \
              from an older backup, or a standby took over before it had the last checkpoint"
                 .to_owned(),
         ));
     }
-    if place.lsn > facts.logged {
+    if position.lsn > facts.insert_lsn {
         return Ok(Some(format!(
             "the database's log ends at {}, before the mirror's position",
-            facts.logged
+            facts.insert_lsn
         )));
     }
-    let base = kept.to_delivered()?.base;
+    let baseline = entry.to_delivered()?.baseline;
     let has_table = wal.options.messages.is_none();
-    let came = has_table && facts.ticks_of.is_some_and(|system| system != facts.system);
-    let differs = base
-        .is_some_and(|base| base.system != place.system || has_table && base.floor != facts.floor);
+    let has_foreign_tick =
+        has_table && facts.tick_system.is_some_and(|system| system != facts.system);
+    let differs = baseline.is_some_and(|baseline| {
+        baseline.system != position.system
+            || has_table && baseline.restored_seq != facts.restored_seq
+    });
     let why = || "the outbox was restored from a dump of another cluster".to_owned();
-    Ok((came || differs).then(why))
+    Ok((has_foreign_tick || differs).then(why))
 }
 
 impl OpenRequest<'_> {
@@ -155,25 +158,25 @@ impl OpenRequest<'_> {
             Ok(list) => list,
             Err(error) => return Ok(Finding::Unreadable(error)),
         };
-        let Some(kept) = find_own_entry(list, self.consumer, facts) else {
+        let Some(entry) = find_own_entry(list, self.consumer, facts) else {
             // The empty folder of a volume that is not mounted can usually not be written.
             let checked = mirror.target.check(facts).await;
             return Ok(checked.map_or_else(Finding::Unreadable, |()| Finding::Nothing));
         };
-        let seal = kept.seal;
-        let place = kept.position()?;
-        if kept.system == facts.system && kept.identity != facts.identity {
+        let seal = entry.seal;
+        let position = entry.position()?;
+        if entry.system == facts.system && entry.identity != facts.identity {
             return Ok(Finding::OutboxRecreated);
         }
-        if let Some(stands) = self.stands {
-            let is_here = stands.system == facts.system;
-            if !is_here || stands.key() >= place.key() {
+        if let Some(checkpoint) = self.checkpoint {
+            let is_here = checkpoint.system == facts.system;
+            if !is_here || checkpoint.key() >= position.key() {
                 return Ok(Finding::Reached { seal, is_proven: is_here && facts.has(seal) });
             }
         }
-        Ok(match find_objection(self.wal, &kept, facts).await? {
-            Some(why) => Finding::Refused { seal, place, why },
-            None => Finding::Further(Box::new(kept), place),
+        Ok(match find_objection(self.wal, &entry, facts).await? {
+            Some(why) => Finding::Refused { seal, position, why },
+            None => Finding::Ahead(Box::new(entry), position),
         })
     }
 
@@ -182,10 +185,10 @@ impl OpenRequest<'_> {
     /// One of those may be the only one that knows the consumer. Beginning now would then pass
     /// over the events since its copy, and messages may be lost without a word.
     fn can_begin<'a>(&self, mut findings: impl Iterator<Item = &'a Finding>) -> bool {
-        self.stands.is_some()
+        self.checkpoint.is_some()
             || findings.any(|finding| match finding {
                 Finding::Unreadable(_) => false,
-                Finding::Further(..) => true,
+                Finding::Ahead(..) => true,
                 _ if self.wal.options.messages.is_some() => false,
                 _ => finding.knows_consumer() || !self.is_from_now,
             })
@@ -194,23 +197,24 @@ impl OpenRequest<'_> {
     /// Chooses the furthest copy that counts; without one, the database or the oldest event.
     fn choose(&self, findings: &[(&Mirror, &Finding)]) -> Result<StartMode> {
         let further = findings.iter().filter_map(|(mirror, finding)| match finding {
-            Finding::Further(kept, place) => Some((mirror, kept, place)),
+            Finding::Ahead(entry, position) => Some((mirror, entry, position)),
             _ => None,
         });
-        if let Some((mirror, kept, place)) = further.max_by_key(|(.., place)| place.key()) {
+        if let Some((mirror, entry, position)) = further.max_by_key(|(.., position)| position.key())
+        {
             tracing::info!(
                 event = "wal_mirror_used",
-                sink = %self.consumer, position = %place.lsn, timeline = place.timeline,
-                age_seconds = kept.age(self.facts.now_ms).as_secs(),
+                sink = %self.consumer, position = %position.lsn, timeline = position.timeline,
+                age_seconds = entry.age(self.facts.now_ms).as_secs(),
                 "{} is ahead of the database's checkpoint; continuing from the mirror's position",
                 mirror.describe()
             );
-            let mut delivered = kept.to_delivered()?;
+            let mut delivered = entry.to_delivered()?;
             // What is below a promotion is the same on both sides of it.
-            delivered.place = Some(WalPosition { timeline: self.facts.timeline, ..*place });
+            delivered.checkpoint = Some(WalPosition { timeline: self.facts.timeline, ..*position });
             return Ok(StartMode::Copied(Box::new(delivered)));
         }
-        if self.stands.is_some() || !findings.iter().any(|(_, one)| one.knows_consumer()) {
+        if self.checkpoint.is_some() || !findings.iter().any(|(_, one)| one.knows_consumer()) {
             return Ok(StartMode::Usual);
         }
         let refusal = findings.iter().find_map(|(_, finding)| match finding {
@@ -256,9 +260,9 @@ impl OpenRequest<'_> {
                     sink = %self.consumer, error = error.chain(), code = error.code_id(),
                     "{} can't be read; the sink starts without this mirror", mirror.describe()
                 ),
-                Finding::Refused { place, why, .. } => tracing::warn!(
+                Finding::Refused { position, why, .. } => tracing::warn!(
                     event = "wal_mirror_refused",
-                    sink = %self.consumer, position = %place.lsn, timeline = place.timeline, why,
+                    sink = %self.consumer, position = %position.lsn, timeline = position.timeline, why,
                     "{} is ahead of the database but can't be used; events may be delivered again",
                     mirror.describe()
                 ),
@@ -284,11 +288,12 @@ impl Mirrors {
     ) -> BoxFuture<'a, Result<StartDecision>> {
         Box::pin(async move {
             if self.is_empty() {
-                return Ok(StartDecision { beginning: StartMode::Usual, findings: Vec::new() });
+                return Ok(StartDecision { mode: StartMode::Usual, findings: Vec::new() });
             }
             let facts = SourceInfo::read(wal, consumer.as_str()).await?;
             let is_from_now = matches!(from, StartFrom::Now);
-            let opening = OpenRequest { wal, consumer, stands: known.place, is_from_now, facts };
+            let opening =
+                OpenRequest { wal, consumer, checkpoint: known.checkpoint, is_from_now, facts };
             let calls = self.prepare_calls(|mirror| opening.compare(mirror));
             let is_enough = |answers: &[Option<Result<Finding>>]| {
                 opening.can_begin(answers.iter().flatten().flatten())
@@ -297,7 +302,7 @@ impl Mirrors {
             for answer in self.gather(calls, &is_enough).await {
                 findings.push(answer.unwrap_or_else(|| Ok(Finding::Unreadable(report_timeout())))?);
             }
-            Ok(StartDecision { beginning: opening.decide(self, &findings)?, findings })
+            Ok(StartDecision { mode: opening.decide(self, &findings)?, findings })
         })
     }
 
@@ -307,27 +312,27 @@ impl Mirrors {
         &self,
         consumer: &ConsumerName,
         tracker: &Arc<SharedTracker>,
-        consulted: &StartDecision,
+        decision: &StartDecision,
     ) {
-        for (mirror, finding) in self.iter().zip(&consulted.findings) {
+        for (mirror, finding) in self.iter().zip(&decision.findings) {
             let (proven, replace) = match *finding {
                 Finding::Unreadable(_) => (None, ReplacePolicy::Unread),
                 Finding::Nothing | Finding::OutboxRecreated => (None, ReplacePolicy::Nothing),
                 Finding::Reached { seal, is_proven } => {
                     (is_proven.then_some(seal), ReplacePolicy::Sealed(seal))
                 }
-                Finding::Further(ref kept, _) => (Some(kept.seal), ReplacePolicy::Nothing),
+                Finding::Ahead(ref entry, _) => (Some(entry.seal), ReplacePolicy::Nothing),
                 Finding::Refused { seal, .. } => (None, ReplacePolicy::Sealed(seal)),
             };
-            let due = ConsumerState {
+            let state = ConsumerState {
                 tracker: Arc::clone(tracker),
                 lease: None,
-                since: None,
-                moves: 0,
+                behind_since: None,
+                move_count: 0,
                 seals: proven.into_iter().collect(),
                 replace,
             };
-            mirror.due().insert(consumer.clone(), due);
+            mirror.consumers().insert(consumer.clone(), state);
         }
     }
 }

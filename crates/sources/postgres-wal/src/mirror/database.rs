@@ -41,7 +41,7 @@ const FORMAT: i32 = 1;
 const WITHIN: Duration = Duration::from_secs(5);
 
 /// What is there, and whether this role may use it.
-const LOOK: &str = "SELECT s.system_identifier, current_database()::text, t.oid IS NOT NULL,
+const TABLE_INFO: &str = "SELECT s.system_identifier, current_database()::text, t.oid IS NOT NULL,
         has_schema_privilege(t.relnamespace, 'USAGE') AND has_table_privilege(t.oid, 'SELECT')
         AND has_table_privilege(t.oid, 'INSERT') AND has_table_privilege(t.oid, 'UPDATE')
         AND has_table_privilege(t.oid, 'DELETE')
@@ -69,7 +69,7 @@ const FORGET: &str = "DELETE FROM postrider.wal_checkpoint_mirror
 
 pub(crate) struct MirrorDatabase {
     connections: Connections,
-    pub(super) shown: String,
+    pub(super) location: String,
 }
 
 impl MirrorDatabase {
@@ -78,15 +78,15 @@ impl MirrorDatabase {
     pub(crate) fn new(options: &PostgresConfig) -> Result<Self> {
         let options = options.clone().connections(2).statement_timeout(WITHIN);
         let options = options.connect_timeout(WITHIN);
-        let names = parse_address(&options)?.places.into_iter().map(|place| place.name);
-        let shown = format!("the database at {}", names.collect::<Vec<_>>().join(", "));
-        Ok(Self { connections: Connections::new(&options)?, shown })
+        let names = parse_address(&options)?.places.into_iter().map(|host| host.name);
+        let location = format!("the database at {}", names.collect::<Vec<_>>().join(", "));
+        Ok(Self { connections: Connections::new(&options)?, location })
     }
 
     /// Makes the table unless it is there.
     pub(crate) async fn ensure_table(&self, owner: &Owner, system: u64) -> Result<()> {
-        let place = "check the mirror's table";
-        let row = self.read_table_info(place).await?;
+        let action = "check the mirror's table";
+        let row = self.read_table_info(action).await?;
         let its_system: i64 = row.cell(0)?;
         let its_database: &str = row.cell(1)?;
         if (its_system.cast_unsigned(), its_database) == (system, owner.database.as_str()) {
@@ -97,7 +97,7 @@ impl MirrorDatabase {
         }
         let mut usable = row.cell::<Option<bool>>(3)?.unwrap_or(false);
         if !row.cell::<bool>(2)? {
-            let made = self
+            let created = self
                 .connections
                 .transaction("create the mirror's table", |tx| {
                     Box::pin(async move {
@@ -105,11 +105,11 @@ impl MirrorDatabase {
                     })
                 })
                 .await;
-            usable = match made {
+            usable = match created {
                 Ok(()) => true,
                 // Another was quicker.
                 Err(error) if matches!(code_of(&error), Some("42P07" | "42P06" | "23505")) => {
-                    self.read_table_info(place).await?.cell::<Option<bool>>(3)?.unwrap_or(false)
+                    self.read_table_info(action).await?.cell::<Option<bool>>(3)?.unwrap_or(false)
                 }
                 Err(error) => return Err(error),
             };
@@ -125,8 +125,8 @@ impl MirrorDatabase {
         }
     }
 
-    async fn read_table_info(&self, place: &'static str) -> Result<tokio_postgres::Row> {
-        let rows = self.connections.query(place, LOOK, &[]).await?;
+    async fn read_table_info(&self, action: &'static str) -> Result<tokio_postgres::Row> {
+        let rows = self.connections.query(action, TABLE_INFO, &[]).await?;
         rows.into_iter()
             .next()
             .ok_or_else(|| Error::corrupt("the server returned no row for a status query"))
@@ -142,7 +142,7 @@ impl MirrorDatabase {
             Err(error) if is_missing(&error) => return Ok(Vec::new()),
             listed => listed?,
         };
-        let kept = |row: &tokio_postgres::Row| {
+        let entry = |row: &tokio_postgres::Row| {
             let consumer: String = row.cell(0)?;
             let wrong = |why: String| {
                 Error::permanent(format!(
@@ -154,51 +154,51 @@ impl MirrorDatabase {
                 FORMAT => {}
                 other => return Err(wrong(format!("has format {other}, not {FORMAT}"))),
             }
-            let kept: MirrorEntry = serde_json::from_str(row.cell(2)?)
+            let entry: MirrorEntry = serde_json::from_str(row.cell(2)?)
                 .map_err(|error| wrong(format!("can't be read: {error}")))?;
-            if !kept.is_intact() {
+            if !entry.is_intact() {
                 return Err(wrong("is damaged".to_owned()));
             }
-            Ok((consumer, kept))
+            Ok((consumer, entry))
         };
-        rows.iter().map(kept).collect()
+        rows.iter().map(entry).collect()
     }
 
     /// As `MirrorFile::write`.
     pub(crate) async fn write(
         &self,
         owner: &Owner,
-        entries: &[MirrorUpdate],
+        updates: &[MirrorUpdate],
     ) -> Result<Vec<usize>> {
-        let mut left = Vec::new();
-        for (at, entry) in entries.iter().enumerate() {
-            if !self.write_one(owner, entry).await? {
-                left.push(at);
+        let mut refused = Vec::new();
+        for (at, update) in updates.iter().enumerate() {
+            if !self.write_one(owner, update).await? {
+                refused.push(at);
             }
         }
-        Ok(left)
+        Ok(refused)
     }
 
-    async fn write_one(&self, owner: &Owner, entry: &MirrorUpdate) -> Result<bool> {
-        let kept = &entry.kept;
-        let place = entry.kept.position()?;
-        let timeline = i32::try_from(place.timeline).unwrap_or(i32::MAX);
-        let standing = serde_json::to_string(kept)
+    async fn write_one(&self, owner: &Owner, update: &MirrorUpdate) -> Result<bool> {
+        let entry = &update.entry;
+        let position = update.entry.position()?;
+        let timeline = i32::try_from(position.timeline).unwrap_or(i32::MAX);
+        let json = serde_json::to_string(entry)
             .map_err(|error| Error::corrupt("write the mirror").with_source(error))?;
         let params: [Param<'_>; 13] = [
-            (&place.system.cast_signed(), Type::INT8),
+            (&position.system.cast_signed(), Type::INT8),
             (&owner.database, Type::TEXT),
             (&owner.schema, Type::TEXT),
             (&owner.outbox, Type::TEXT),
-            (&entry.consumer, Type::TEXT),
-            (&kept.identity, Type::TEXT),
-            (&kept.seal.to_string(), Type::TEXT),
+            (&update.consumer, Type::TEXT),
+            (&entry.identity, Type::TEXT),
+            (&entry.seal.to_string(), Type::TEXT),
             (&timeline, Type::INT4),
-            (&place.lsn.to_string(), Type::TEXT),
-            (&i64::from(place.ordinal), Type::INT8),
+            (&position.lsn.to_string(), Type::TEXT),
+            (&i64::from(position.ordinal), Type::INT8),
             (&FORMAT, Type::INT4),
-            (&standing, Type::TEXT),
-            (&entry.over.map(|seal| seal.to_string()), Type::TEXT),
+            (&json, Type::TEXT),
+            (&update.replaces.map(|seal| seal.to_string()), Type::TEXT),
         ];
         let rows = self.connections.query("write the mirror", WRITE, &params).await?;
         Ok(!rows.is_empty())

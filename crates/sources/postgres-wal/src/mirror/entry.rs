@@ -13,7 +13,7 @@ use postrider_postgres_session::log::{Snapshot, WalPosition};
 use serde::{Deserialize, Serialize};
 use uuid::{Builder, Uuid};
 
-use crate::delivery::{Base, DeliveryState, PartialTransaction, Recovery};
+use crate::delivery::{Baseline, DeliveryState, PartialCatchUp, PartialTransaction};
 use crate::history::{Branch, History};
 use crate::xids::Xids;
 
@@ -88,7 +88,7 @@ struct StoredRecovery {
 pub(crate) struct Seal {
     pub(crate) identity: String,
     pub(crate) written_ms: u64,
-    pub(crate) parked_by: Lsn,
+    pub(crate) insert_lsn: Lsn,
 }
 
 /// The first bytes of a seal, which identify its mirror.
@@ -136,52 +136,52 @@ impl MirrorEntry {
         history: &[Branch],
         tag: MirrorTag,
     ) -> Option<Self> {
-        let place = delivered.place?;
+        let position = delivered.checkpoint?;
         let history = history
             .iter()
             .map(|branch| StoredBranch { timeline: branch.timeline, end: branch.end.to_string() });
         let block = |number: u64| {
-            let xids = encode_hex(&delivered.after.encode_block(number)?);
+            let xids = encode_hex(&delivered.complete_xids.encode_block(number)?);
             Some(StoredBlock { block: number, xids })
         };
-        let recovery = |one: &Recovery| StoredRecovery {
+        let recovery = |one: &PartialCatchUp| StoredRecovery {
             snapshot: one.snapshot.to_string(),
-            floor: one.floor,
+            floor: one.restored_seq,
             seq: one.seq,
         };
-        let mut kept = Self {
+        let mut entry = Self {
             identity: String::new(),
             seal: Uuid::nil(),
             written_ms: 0,
-            system: place.system,
-            timeline: place.timeline,
+            system: position.system,
+            timeline: position.timeline,
             history: history.collect(),
-            lsn: place.lsn.to_string(),
-            ordinal: place.ordinal,
+            lsn: position.lsn.to_string(),
+            ordinal: position.ordinal,
             parked_by: String::new(),
-            base: delivered.base.as_ref().map(StoredBase::from_base),
-            after: delivered.after.block_numbers().into_iter().filter_map(block).collect(),
+            base: delivered.baseline.as_ref().map(StoredBase::from_baseline),
+            after: delivered.complete_xids.block_numbers().into_iter().filter_map(block).collect(),
             partial: delivered.partial.map(|part| StoredPartial { xid: part.xid, seq: part.seq }),
-            recoveries: delivered.recoveries.iter().map(recovery).collect(),
+            recoveries: delivered.partial_catch_ups.iter().map(recovery).collect(),
         };
         let mut seal = Uuid::new_v4().into_bytes();
         seal[..4].copy_from_slice(&tag.0);
-        seal[12..].copy_from_slice(&kept.compute_checksum());
-        kept.seal = Builder::from_custom_bytes(seal).into_uuid();
-        Some(kept)
+        seal[12..].copy_from_slice(&entry.compute_checksum());
+        entry.seal = Builder::from_custom_bytes(seal).into_uuid();
+        Some(entry)
     }
 
     /// Adds what the database answered to the seal.
-    pub(super) fn complete(self, under: Seal) -> Self {
-        let Seal { identity, written_ms, parked_by } = under;
-        Self { identity, written_ms, parked_by: parked_by.to_string(), ..self }
+    pub(super) fn complete(self, seal: Seal) -> Self {
+        let Seal { identity, written_ms, insert_lsn } = seal;
+        Self { identity, written_ms, parked_by: insert_lsn.to_string(), ..self }
     }
 
     /// Covers all that says which events were delivered. Stored copies depend on its form.
     fn compute_checksum(&self) -> [u8; 4] {
-        let place = (self.system, self.timeline, &self.history, &self.lsn, self.ordinal);
+        let position = (self.system, self.timeline, &self.history, &self.lsn, self.ordinal);
         let rows = (&self.base, &self.after, &self.partial, &self.recoveries);
-        hash(&serde_json::to_vec(&(place, rows)).expect("texts and numbers are valid JSON"))
+        hash(&serde_json::to_vec(&(position, rows)).expect("texts and numbers are valid JSON"))
     }
 
     /// Returns whether its values can be read, and fit the checksum in its seal.
@@ -220,7 +220,8 @@ impl MirrorEntry {
         if (&self.identity, self.system) != (&other.identity, other.system) {
             return Ok(true);
         }
-        let key = |kept: &Self| kept.position().map(|place| (place.timeline, place.key()));
+        let key =
+            |entry: &Self| entry.position().map(|position| (position.timeline, position.key()));
         Ok(key(self)? <= key(other)?)
     }
 
@@ -234,49 +235,49 @@ impl MirrorEntry {
     /// # Errors
     /// `Corrupt` for what can't have been written.
     pub(crate) fn to_delivered(&self) -> Result<DeliveryState> {
-        let mut after = Xids::default();
+        let mut complete_xids = Xids::default();
         for one in &self.after {
-            after.take_in(one.block, &decode_hex(&one.xids)?)?;
+            complete_xids.decode_block(one.block, &decode_hex(&one.xids)?)?;
         }
         let recovery = |one: &StoredRecovery| {
-            Ok(Recovery {
+            Ok(PartialCatchUp {
                 snapshot: Snapshot::parse(&one.snapshot)?,
-                floor: one.floor,
+                restored_seq: one.floor,
                 seq: one.seq,
             })
         };
         Ok(DeliveryState {
-            place: Some(self.position()?),
-            base: self.base.as_ref().map(StoredBase::to_base).transpose()?,
-            after,
+            checkpoint: Some(self.position()?),
+            baseline: self.base.as_ref().map(StoredBase::to_baseline).transpose()?,
+            complete_xids,
             partial: self
                 .partial
                 .as_ref()
                 .map(|part| PartialTransaction { xid: part.xid, seq: part.seq }),
-            recoveries: self.recoveries.iter().map(recovery).collect::<Result<_>>()?,
+            partial_catch_ups: self.recoveries.iter().map(recovery).collect::<Result<_>>()?,
         })
     }
 }
 
 impl StoredBase {
-    fn from_base(base: &Base) -> Self {
+    fn from_baseline(baseline: &Baseline) -> Self {
         Self {
-            snapshot: base.snapshot.to_string(),
-            lsn: base.lsn.to_string(),
-            seq: base.seq,
-            floor: base.floor,
-            system: base.system,
-            timeline: base.timeline,
-            publication: base.publication.clone(),
+            snapshot: baseline.snapshot.to_string(),
+            lsn: baseline.lsn.to_string(),
+            seq: baseline.last_seq,
+            floor: baseline.restored_seq,
+            system: baseline.system,
+            timeline: baseline.timeline,
+            publication: baseline.publication.clone(),
         }
     }
 
-    fn to_base(&self) -> Result<Base> {
-        Ok(Base {
+    fn to_baseline(&self) -> Result<Baseline> {
+        Ok(Baseline {
             snapshot: Snapshot::parse(&self.snapshot)?,
             lsn: Lsn::parse(&self.lsn)?,
-            seq: self.seq,
-            floor: self.floor,
+            last_seq: self.seq,
+            restored_seq: self.floor,
             system: self.system,
             timeline: self.timeline,
             publication: self.publication.clone(),
@@ -288,14 +289,14 @@ impl StoredBase {
 #[derive(Debug, Clone)]
 pub(crate) struct MirrorUpdate {
     pub(super) consumer: String,
-    pub(super) kept: MirrorEntry,
+    pub(super) entry: MirrorEntry,
     /// The seal of a copy that counts no more, however far it is.
-    pub(super) over: Option<Uuid>,
+    pub(super) replaces: Option<Uuid>,
 }
 
 impl MirrorUpdate {
     pub(super) fn can_replace(&self, known: &MirrorEntry) -> Result<bool> {
-        Ok(self.over == Some(known.seal) || known.is_replaceable_by(&self.kept)?)
+        Ok(self.replaces == Some(known.seal) || known.is_replaceable_by(&self.entry)?)
     }
 }
 
@@ -304,40 +305,45 @@ pub(super) mod tests {
     use super::*;
 
     pub(in crate::mirror) fn mirror_entry(timeline: u32, lsn: u64) -> MirrorEntry {
-        let mut after = Xids::default();
-        [70_001, 70_002, 140_000].into_iter().for_each(|xid| after.insert(xid));
+        let mut complete_xids = Xids::default();
+        [70_001, 70_002, 140_000].into_iter().for_each(|xid| complete_xids.insert(xid));
         let snapshot = Snapshot::parse("10:70000:11,12").expect("a snapshot");
         let delivered = DeliveryState {
-            place: Some(WalPosition { system: u64::MAX - 1, timeline, lsn: Lsn(lsn), ordinal: 3 }),
-            base: Some(Base {
+            checkpoint: Some(WalPosition {
+                system: u64::MAX - 1,
+                timeline,
+                lsn: Lsn(lsn),
+                ordinal: 3,
+            }),
+            baseline: Some(Baseline {
                 snapshot: snapshot.clone(),
                 lsn: Lsn(5),
-                seq: 9,
-                floor: 1,
+                last_seq: 9,
+                restored_seq: 1,
                 system: u64::MAX - 1,
                 timeline: 1,
                 publication: "16384:9".to_owned(),
             }),
-            after,
+            complete_xids,
             partial: Some(PartialTransaction { xid: 140_001, seq: 77 }),
-            recoveries: vec![Recovery { snapshot, floor: 0, seq: i64::MIN }],
+            partial_catch_ups: vec![PartialCatchUp { snapshot, restored_seq: 0, seq: i64::MIN }],
         };
         let history = [Branch { timeline: 1, end: Lsn(3) }];
-        let seal = Seal { identity: "i".to_owned(), written_ms: 1_000, parked_by: Lsn(4) };
-        let kept = MirrorEntry::from_delivered(&delivered, &history, MirrorTag::from_name("a"))
+        let seal = Seal { identity: "i".to_owned(), written_ms: 1_000, insert_lsn: Lsn(4) };
+        let entry = MirrorEntry::from_delivered(&delivered, &history, MirrorTag::from_name("a"))
             .expect("it stands somewhere");
-        let kept = kept.complete(seal);
-        assert_eq!(kept.to_delivered().expect("its own"), delivered);
-        assert_eq!(kept.history().expect("its own"), history);
-        assert_eq!(kept.age(3_000), Duration::from_secs(2));
-        kept
+        let entry = entry.complete(seal);
+        assert_eq!(entry.to_delivered().expect("its own"), delivered);
+        assert_eq!(entry.history().expect("its own"), history);
+        assert_eq!(entry.age(3_000), Duration::from_secs(2));
+        entry
     }
 
     #[test]
     fn a_standing_reads_back_whole() {
-        let kept = mirror_entry(2, 4_096);
-        let text = serde_json::to_string(&kept).expect("JSON");
-        assert_eq!(serde_json::from_str::<MirrorEntry>(&text).expect("its own"), kept);
+        let entry = mirror_entry(2, 4_096);
+        let text = serde_json::to_string(&entry).expect("JSON");
+        assert_eq!(serde_json::from_str::<MirrorEntry>(&text).expect("its own"), entry);
     }
 
     #[test]
@@ -359,11 +365,11 @@ pub(super) mod tests {
         assert_ne!(good.seal, mirror_entry(2, 4_096).seal);
         assert_eq!(encode_hex(&good.compute_checksum()), "27045913", "stored copies have this one");
         let changes: [fn(&mut MirrorEntry); 5] = [
-            |kept| kept.lsn = "0/2000".to_owned(),
-            |kept| kept.after[0].block += 5,
-            |kept| kept.base.as_mut().expect("a base").snapshot = "10:90000:".to_owned(),
-            |kept| kept.partial.as_mut().expect("a part").seq += 1,
-            |kept| kept.recoveries[0].seq = 5,
+            |entry| entry.lsn = "0/2000".to_owned(),
+            |entry| entry.after[0].block += 5,
+            |entry| entry.base.as_mut().expect("a base").snapshot = "10:90000:".to_owned(),
+            |entry| entry.partial.as_mut().expect("a part").seq += 1,
+            |entry| entry.recoveries[0].seq = 5,
         ];
         for change in changes {
             let mut changed = good.clone();

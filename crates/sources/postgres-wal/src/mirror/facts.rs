@@ -50,12 +50,12 @@ pub(super) struct SourceInfo {
     pub(super) timeline: u32,
     pub(super) seals: Vec<String>,
     /// Of the newest tick: rows that came with a dump of another cluster have its ids.
-    pub(super) ticks_of: Option<u64>,
-    pub(super) floor: i64,
+    pub(super) tick_system: Option<u64>,
+    pub(super) restored_seq: i64,
     /// The time, in milliseconds since 1970.
     pub(super) now_ms: u64,
     /// Nothing was ever written beyond.
-    pub(super) logged: Lsn,
+    pub(super) insert_lsn: Lsn,
 }
 
 impl SourceInfo {
@@ -69,10 +69,10 @@ impl SourceInfo {
             system: row.cell::<i64>(2)?.cast_unsigned(),
             timeline: row.cell::<i32>(3)?.cast_unsigned(),
             seals: row.cell(4)?,
-            ticks_of: row.cell::<Option<i64>>(5)?.map(i64::cast_unsigned),
-            floor: row.cell(6)?,
+            tick_system: row.cell::<Option<i64>>(5)?.map(i64::cast_unsigned),
+            restored_seq: row.cell(6)?,
             now_ms: row.cell::<i64>(7)?.unsigned_abs(),
-            logged: Lsn::parse(row.cell(8)?)?,
+            insert_lsn: Lsn::parse(row.cell(8)?)?,
         })
     }
 

@@ -104,7 +104,7 @@ impl MirrorFile {
                 "it belongs to outbox {outbox:?} in schema {schema:?} of database {database:?}"
             )));
         }
-        if let Some((name, _)) = content.consumers.iter().find(|(_, kept)| !kept.is_intact()) {
+        if let Some((name, _)) = content.consumers.iter().find(|(_, entry)| !entry.is_intact()) {
             return Err(self.foreign_file_error(&format!("the copy of {name:?} is damaged")));
         }
         Ok(content.consumers)
@@ -118,30 +118,30 @@ impl MirrorFile {
     pub(crate) fn check_access(&self, owner: &Owner) -> Result<()> {
         self.read_all(owner)?;
         let probe = self.sibling_path("probe");
-        let made = create(&probe).and_then(|mut file| {
+        let created = create(&probe).and_then(|mut file| {
             file.write_all(b"{}")?;
             file.sync_all()
         });
         let removed = std::fs::remove_file(&probe);
-        made.map_err(self.map_io_error("write"))?;
+        created.map_err(self.map_io_error("write"))?;
         removed.map_err(self.map_io_error("write"))
     }
 
     /// Replaces what is there of these consumers, and returns those whose copy is further: they are
     /// left as they are.
-    pub(crate) fn write(&self, owner: &Owner, entries: &[MirrorUpdate]) -> Result<Vec<usize>> {
+    pub(crate) fn write(&self, owner: &Owner, updates: &[MirrorUpdate]) -> Result<Vec<usize>> {
         let mut consumers = self.read_all(owner)?;
-        let mut left = Vec::new();
-        for (at, entry) in entries.iter().enumerate() {
-            let known = consumers.get(&entry.consumer);
-            let gives_way = known.map(|known| entry.can_replace(known)).transpose()?;
+        let mut refused = Vec::new();
+        for (at, update) in updates.iter().enumerate() {
+            let known = consumers.get(&update.consumer);
+            let gives_way = known.map(|known| update.can_replace(known)).transpose()?;
             match gives_way {
-                Some(false) => left.push(at),
-                _ => drop(consumers.insert(entry.consumer.clone(), entry.kept.clone())),
+                Some(false) => refused.push(at),
+                _ => drop(consumers.insert(update.consumer.clone(), update.entry.clone())),
             }
         }
         self.replace(owner, consumers)?;
-        Ok(left)
+        Ok(refused)
     }
 
     pub(crate) fn forget(&self, owner: &Owner, consumer: &str) -> Result<bool> {
@@ -222,8 +222,8 @@ mod tests {
         Owner { database: name("shop"), schema: name("postrider"), outbox: name("outbox") }
     }
 
-    fn entry(consumer: &str, lsn: u64) -> MirrorUpdate {
-        MirrorUpdate { consumer: consumer.to_owned(), kept: mirror_entry(1, lsn), over: None }
+    fn update(consumer: &str, lsn: u64) -> MirrorUpdate {
+        MirrorUpdate { consumer: consumer.to_owned(), entry: mirror_entry(1, lsn), replaces: None }
     }
 
     #[test]
@@ -232,18 +232,18 @@ mod tests {
         let file = MirrorFile::new(folder.path().join("copy.json"));
         file.check_access(&owner()).expect("it can be written");
         assert_eq!(file.list(&owner()).expect("readable"), []);
-        let low = entry("a", 8);
-        let high = entry("a", 16);
+        let low = update("a", 8);
+        let high = update("a", 16);
         let none: [usize; 0] = [];
-        assert_eq!(file.write(&owner(), &[low.clone(), entry("b", 8)]).expect("written"), none);
+        assert_eq!(file.write(&owner(), &[low.clone(), update("b", 8)]).expect("written"), none);
         assert_eq!(file.write(&owner(), std::slice::from_ref(&high)).expect("written"), none);
         assert_eq!(file.write(&owner(), std::slice::from_ref(&low)).expect("left"), [0]);
         let list = file.list(&owner()).expect("readable");
-        assert_eq!(list[0], ("a".to_owned(), high.kept.clone()));
+        assert_eq!(list[0], ("a".to_owned(), high.entry.clone()));
         assert_eq!(list.len(), 2);
-        let refused = MirrorUpdate { over: Some(high.kept.seal), ..low };
+        let refused = MirrorUpdate { replaces: Some(high.entry.seal), ..low };
         assert_eq!(file.write(&owner(), std::slice::from_ref(&refused)).expect("written"), none);
-        assert_eq!(file.list(&owner()).expect("readable")[0].1, refused.kept);
+        assert_eq!(file.list(&owner()).expect("readable")[0].1, refused.entry);
         assert!(file.forget(&owner(), "a").expect("written"));
         assert!(!file.forget(&owner(), "a").expect("nothing"));
         let names: Vec<_> = std::fs::read_dir(folder.path()).expect("a folder").collect();
@@ -261,7 +261,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("copy.json");
         let file = MirrorFile::new(path.clone());
-        file.write(&owner(), &[entry("a", 8)]).expect("written");
+        file.write(&owner(), &[update("a", 8)]).expect("written");
         let good = std::fs::read_to_string(&path).expect("text");
         let other = Owner { outbox: "other".to_owned(), ..owner() };
         let refused = |owner: &Owner, says: &str| {
@@ -270,7 +270,7 @@ mod tests {
             for part in [says, "copy.json", "move the file away"] {
                 assert!(text.contains(part), "{text}");
             }
-            assert!(file.write(owner, &[entry("a", 8)]).is_err(), "it is left as it is");
+            assert!(file.write(owner, &[update("a", 8)]).is_err(), "it is left as it is");
         };
         refused(
             &other,

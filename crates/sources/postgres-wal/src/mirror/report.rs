@@ -59,13 +59,13 @@ impl Mirror {
     async fn list_consumers(&self, wal: &Wal) -> Result<Vec<MirroredConsumer>> {
         let facts = SourceInfo::read(wal, "").await?;
         let mut consumers = Vec::new();
-        for (consumer, kept) in self.target.list(&facts.owner).await? {
-            let place = kept.position()?;
+        for (consumer, entry) in self.target.list(&facts.owner).await? {
+            let position = entry.position()?;
             consumers.push(MirroredConsumer {
                 consumer,
-                place: place.lsn.to_string(),
-                timeline: place.timeline,
-                age: kept.age(facts.now_ms),
+                place: position.lsn.to_string(),
+                timeline: position.timeline,
+                age: entry.age(facts.now_ms),
             });
         }
         Ok(consumers)
@@ -80,7 +80,7 @@ impl Mirror {
         };
         let trouble = listed.as_ref().err().cloned();
         let name = self.name.clone();
-        let place = self.place.clone();
+        let place = self.location.clone();
         MirrorReport { name, place, consumers: listed.unwrap_or_default(), trouble }
     }
 }
@@ -98,7 +98,7 @@ impl PostgresWal {
     pub fn mirror_states(&self) -> Vec<MirrorState> {
         let describe = |mirror: &Mirror| MirrorState {
             name: mirror.name.clone(),
-            place: mirror.place.clone(),
+            place: mirror.location.clone(),
             behind: mirror.measure_lag(),
             trouble: mirror.failure().clone(),
         };

@@ -54,21 +54,21 @@ impl Mirror {
         consumer: &ConsumerName,
         tracker: &Arc<SharedTracker>,
         lease: &HeldLease,
-        kept: &MirrorEntry,
+        entry: &MirrorEntry,
     ) -> Result<(Seal, Owner)> {
-        let seal = kept.seal;
+        let seal = entry.seal;
         let mut seals = vec![seal.to_string()];
-        if let Some(due) =
-            self.due().get_mut(consumer).filter(|due| Arc::ptr_eq(&due.tracker, tracker))
+        if let Some(state) =
+            self.consumers().get_mut(consumer).filter(|state| Arc::ptr_eq(&state.tracker, tracker))
         {
-            seals.extend(due.seals.iter().map(Uuid::to_string));
-            if due.seals.len() == MAX_SEALS {
+            seals.extend(state.seals.iter().map(Uuid::to_string));
+            if state.seals.len() == MAX_SEALS {
                 // Never the first.
-                due.seals.remove(1);
+                state.seals.remove(1);
             }
-            due.seals.push(seal);
+            state.seals.push(seal);
         }
-        let position = kept.position()?.encode()?;
+        let position = entry.position()?.encode()?;
         let params: [Param<'_>; 4] = [
             (&consumer.as_str(), Type::TEXT),
             (&seals, Type::TEXT_ARRAY),
@@ -86,7 +86,7 @@ impl Mirror {
         let seal = Seal {
             identity: identity.ok_or_else(|| Error::permanent("the outbox no longer exists"))?,
             written_ms: row.cell::<i64>(3)?.unsigned_abs(),
-            parked_by: Lsn::parse(row.cell(5)?)?,
+            insert_lsn: Lsn::parse(row.cell(5)?)?,
         };
         Ok((seal, Owner::new(wal, row.cell(1)?)))
     }

@@ -31,13 +31,13 @@ impl MirrorStorage {
     pub(super) fn new(config: MirrorTarget) -> Result<(Self, String)> {
         Ok(match config {
             MirrorTarget::File(path) => {
-                let place = format!("file {}", path.display());
-                (Self::File(Arc::new(Mutex::new(MirrorFile::new(path)))), place)
+                let location = format!("file {}", path.display());
+                (Self::File(Arc::new(Mutex::new(MirrorFile::new(path)))), location)
             }
             MirrorTarget::Database(config) => {
                 let database = MirrorDatabase::new(&config)?;
-                let place = database.shown.clone();
-                (Self::Database(database), place)
+                let location = database.location.clone();
+                (Self::Database(database), location)
             }
         })
     }

@@ -14,7 +14,7 @@ use postrider_postgres_session::log::{
 use tokio::time::sleep;
 
 use super::undecodable::{FailureCounter, Remedy, choose_remedy};
-use crate::catch_up::EARLY_EVERY;
+use crate::catch_up::EARLY_PASS_EVERY;
 use crate::codes;
 use crate::shared::Wal;
 
@@ -22,7 +22,7 @@ use crate::shared::Wal;
 #[derive(Default)]
 pub(super) struct SessionHistory {
     /// The slot can't be read: it is older than its publication, or its log can't be decoded.
-    pub(super) remake: bool,
+    pub(super) must_recreate_slot: bool,
     /// The server's process that read the slot for this one, and may not know that it is left.
     pub(super) reader: Option<i32>,
     pub(super) failures: FailureCounter,
@@ -45,8 +45,8 @@ impl SessionHistory {
             Err(error) => return error,
         };
         let error = remedy.explain(wal.slot.as_str(), cause);
-        self.remake = matches!(remedy, Remedy::ReplaceSlot);
-        if self.remake {
+        self.must_recreate_slot = matches!(remedy, Remedy::ReplaceSlot);
+        if self.must_recreate_slot {
             // A reader that is backing off would miss this error.
             tracing::warn!(
                 event = "wal_decoding_failed",
@@ -88,17 +88,17 @@ pub(super) async fn find_slot(
     let mut found = read_slot_state(connections, slot).await?;
     if found == SlotState::Forming {
         // The process that makes it can outlive the relay that asked for it.
-        let formed = async {
+        let creation = async {
             while found == SlotState::Forming {
-                sleep(EARLY_EVERY).await;
+                sleep(EARLY_PASS_EVERY).await;
                 found = read_slot_state(connections, slot).await?;
             }
             Ok(())
         };
-        wait_for_slot(wal, system, formed).await?;
+        wait_for_slot(wal, system, creation).await?;
     }
     match found {
-        SlotState::Ready { confirmed, reader } if !past.remake => {
+        SlotState::Ready { confirmed, reader } if !past.must_recreate_slot => {
             if let Some(reader) = reader.filter(|reader| past.reader == Some(*reader)) {
                 tracing::info!(
                     event = "wal_connection_closed",
@@ -137,7 +137,7 @@ pub(super) async fn find_slot(
         SlotState::Missing | SlotState::Forming => {}
     }
     let exported = create_slot(wal, walsender, system).await?;
-    past.remake = false;
+    past.must_recreate_slot = false;
     Ok((exported.consistent, Some(exported)))
 }
 
@@ -146,12 +146,12 @@ async fn create_slot(wal: &Wal, walsender: &mut Walsender, system: System) -> Re
     let slot = wal.slot.as_str();
     let pid = i32::try_from(walsender.pid()).unwrap_or_default();
     let failover = walsender.version() >= 170_000;
-    let making = watch_backend(
+    let creation = watch_backend(
         wal.store.connections(),
         pid,
         walsender.create_slot(slot, SlotKind::Permanent { failover }),
     );
-    let exported = wait_for_slot(wal, system, making)
+    let exported = wait_for_slot(wal, system, creation)
         .await
         .map_err(|error| to_transient_slot_error(slot, error))?;
     tracing::info!(
@@ -168,12 +168,12 @@ async fn create_slot(wal: &Wal, walsender: &mut Walsender, system: System) -> Re
 async fn wait_for_slot<T>(
     wal: &Wal,
     system: System,
-    making: impl Future<Output = Result<T>>,
+    creation: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let report = async {
-        sleep(EARLY_EVERY).await;
-        if wal.has_lasting_rows().await {
-            wal.hub.set_forming(system);
+        sleep(EARLY_PASS_EVERY).await;
+        if wal.allows_exact_catch_up().await {
+            wal.hub.report_slot_creation(system);
         }
         loop {
             sleep(SILENCE).await;
@@ -188,7 +188,7 @@ async fn wait_for_slot<T>(
     };
     tokio::select! {
         biased;
-        made = making => made,
+        created = creation => created,
         never = report => never,
     }
 }

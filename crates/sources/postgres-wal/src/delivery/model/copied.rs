@@ -15,26 +15,26 @@ impl Model {
     pub(in crate::delivery) fn adopt(&mut self) {
         let copy = self.tables.load();
         let here = |system: u64| system == self.server.system;
-        let is_one = copy.place.is_some_and(|place| here(place.system))
-            && copy.base.as_ref().is_none_or(|base| here(base.system))
-            && self.earlier.place.is_none_or(|place| here(place.system));
+        let is_one = copy.checkpoint.is_some_and(|position| here(position.system))
+            && copy.baseline.as_ref().is_none_or(|baseline| here(baseline.system))
+            && self.earlier.checkpoint.is_none_or(|position| here(position.system));
         if !is_one {
             return;
         }
         self.crash();
         self.tables = std::mem::take(&mut self.earlier);
         let mut delivery = DeliveryTracker::from_mirror(copy.clone());
-        for step in delivery.adoption_steps() {
+        for step in delivery.plan_adoption() {
             self.tables.write(&step);
         }
         delivery.finish_adoption();
-        assert!(delivery.adoption_steps().is_empty());
+        assert!(delivery.plan_adoption().is_empty());
         assert_eq!(self.tables.load(), copy);
         self.check();
     }
 
     /// How much is kept beyond the base.
-    pub(in crate::delivery) fn count_beyond_base(&self) -> usize {
-        self.tables.blocks.len() + self.tables.recoveries.len()
+    pub(in crate::delivery) fn count_beyond_baseline(&self) -> usize {
+        self.tables.blocks.len() + self.tables.partial_catch_ups.len()
     }
 }

@@ -7,49 +7,54 @@ use std::collections::BTreeMap;
 
 use postrider_postgres_session::log::WalPosition;
 
-use crate::delivery::{Base, CheckpointStep, DeliveryState, PartialTransaction, Recovery};
+use crate::delivery::{
+    Baseline, CheckpointWrite, DeliveryState, PartialCatchUp, PartialTransaction,
+};
 use crate::xids::Xids;
 
 /// The tables, written as the statement writes them.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Tables {
-    pub(super) place: Option<WalPosition>,
-    pub(super) base: Option<Base>,
+    pub(super) checkpoint: Option<WalPosition>,
+    pub(super) baseline: Option<Baseline>,
     pub(super) blocks: BTreeMap<u64, Vec<u8>>,
     pub(super) partial: Option<PartialTransaction>,
-    pub(super) recoveries: BTreeMap<usize, Recovery>,
+    pub(super) partial_catch_ups: BTreeMap<usize, PartialCatchUp>,
 }
 
 impl Tables {
-    pub(super) fn write(&mut self, step: &CheckpointStep) {
-        let place = self.place.filter(|place| place.system == step.to.system);
-        assert!(place.is_none_or(|place| place.key() <= step.to.key()), "the place moves back");
-        self.place = Some(step.to);
-        if let Some(base) = &step.base {
-            self.base = Some(base.clone());
+    pub(super) fn write(&mut self, step: &CheckpointWrite) {
+        let checkpoint = self.checkpoint.filter(|checkpoint| checkpoint.system == step.to.system);
+        assert!(
+            checkpoint.is_none_or(|checkpoint| checkpoint.key() <= step.to.key()),
+            "the place moves back"
+        );
+        self.checkpoint = Some(step.to);
+        if let Some(baseline) = &step.baseline {
+            self.baseline = Some(baseline.clone());
             self.blocks.clear();
         }
         self.blocks.extend(step.blocks.iter().cloned());
-        if step.moves_partial {
+        if step.stores_partial {
             self.partial = step.partial;
         }
-        let kept = step.recoveries_kept;
-        self.recoveries.extend(step.recovery.iter().map(|own| (kept, own.clone())));
-        let end = kept + usize::from(step.recovery.is_some());
-        self.recoveries.retain(|number, _| *number < end);
+        let kept = step.catch_ups_kept;
+        self.partial_catch_ups.extend(step.catch_up.iter().map(|own| (kept, own.clone())));
+        let end = kept + usize::from(step.catch_up.is_some());
+        self.partial_catch_ups.retain(|number, _| *number < end);
     }
 
     pub(super) fn load(&self) -> DeliveryState {
-        let mut after = Xids::default();
+        let mut complete_xids = Xids::default();
         for (number, bytes) in &self.blocks {
-            after.take_in(*number, bytes).expect("as it was written");
+            complete_xids.decode_block(*number, bytes).expect("as it was written");
         }
         DeliveryState {
-            place: self.place,
-            base: self.base.clone(),
-            after,
+            checkpoint: self.checkpoint,
+            baseline: self.baseline.clone(),
+            complete_xids,
             partial: self.partial,
-            recoveries: self.recoveries.values().cloned().collect(),
+            partial_catch_ups: self.partial_catch_ups.values().cloned().collect(),
         }
     }
 }

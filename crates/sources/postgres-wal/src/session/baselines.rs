@@ -12,99 +12,100 @@ use postrider_postgres_session::{Connection, ReadCell, only_row, query_pinned};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::delivery::Base;
+use crate::delivery::Baseline;
 use crate::shared::Wal;
 use crate::slot;
 
 /// So many bases in a row may fail to come before the connection counts as broken.
-const MAX_FAILED_BASES: u32 = 5;
+const MAX_FAILED_SAMPLES: u32 = 5;
 
 /// A base and the version of the mapping, read at the same moment.
-pub(super) struct BaseObservation {
+pub(super) struct BaselineSample {
     /// None while the publication passes rows over.
-    pub(super) base: Option<Base>,
+    pub(super) baseline: Option<Baseline>,
     /// Names the mapping of an adopted table.
     pub(super) mapping: Option<String>,
 }
 
-impl BaseObservation {
+impl BaselineSample {
     fn from_rows(rows: &[Row]) -> Result<Self> {
         let row = only_row(rows)?;
-        Ok(Self { base: slot::parse_base(row)?, mapping: row.cell(slot::MAPPING_COLUMN)? })
+        Ok(Self { baseline: slot::parse_baseline(row)?, mapping: row.cell(slot::MAPPING_COLUMN)? })
     }
 }
 
 /// Takes a base on the stream's control connection.
-pub(super) async fn observe_on_control(wal: &Wal, control: &Connection) -> Result<BaseObservation> {
-    let sql = wal.base_sql();
+pub(super) async fn sample_on_control(wal: &Wal, control: &Connection) -> Result<BaselineSample> {
+    let sql = wal.baseline_sql();
     let params = [(&wal.options.publication.as_str() as _, Type::TEXT)];
     let rows =
         query_pinned(&control.client, &sql, &params).await.map_err(failed("take a snapshot"))?;
-    BaseObservation::from_rows(&rows)
+    BaselineSample::from_rows(&rows)
 }
 
 /// Takes a base on a pooled connection.
-pub(super) fn observe_on_pool(wal: &Wal) -> BoxFuture<'_, Result<BaseObservation>> {
+pub(super) fn sample_on_pool(wal: &Wal) -> BoxFuture<'_, Result<BaselineSample>> {
     async move {
-        let sql = wal.base_sql();
+        let sql = wal.baseline_sql();
         let params = [(&wal.options.publication.as_str() as _, Type::TEXT)];
         let rows = wal.store.connections().query("take a snapshot", &sql, &params).await?;
-        BaseObservation::from_rows(&rows)
+        BaselineSample::from_rows(&rows)
     }
     .boxed()
 }
 
 /// The publication and mapping at the stream's start, and the count of failed bases since.
-pub(super) struct BaseTracker {
+pub(super) struct BaselineSampler {
     publication: String,
     /// By which an adopted table's rows are read.
     pub(super) mapping: Option<String>,
     /// Whether events have come that no offered base covers.
-    pub(super) news: bool,
-    failed_bases: u32,
+    pub(super) has_new_events: bool,
+    failed_samples: u32,
 }
 
-impl BaseTracker {
+impl BaselineSampler {
     pub(super) fn new(publication: String, mapping: Option<String>) -> Self {
-        Self { publication, mapping, news: false, failed_bases: 0 }
+        Self { publication, mapping, has_new_events: false, failed_samples: 0 }
     }
 
     /// Offers a base, if nothing was passed over since the stream began.
-    pub(super) fn handle_observation(
+    pub(super) fn handle_sample(
         &mut self,
         wal: &Wal,
-        seen: Result<BaseObservation>,
+        sample: Result<BaselineSample>,
     ) -> Result<()> {
-        let seen = match seen {
-            Ok(seen) => seen,
+        let sample = match sample {
+            Ok(sample) => sample,
             // The next one will do: the stream itself is in order.
             Err(error)
-                if error.kind() == ErrorKind::Transient && self.failed_bases < MAX_FAILED_BASES =>
+                if error.kind() == ErrorKind::Transient
+                    && self.failed_samples < MAX_FAILED_SAMPLES =>
             {
-                self.failed_bases += 1;
+                self.failed_samples += 1;
                 return Ok(());
             }
             Err(error) => return Err(error),
         };
-        self.failed_bases = 0;
-        let base = self.check_unchanged(seen)?;
-        if std::mem::take(&mut self.news) {
-            wal.hub.offer_base(base);
+        self.failed_samples = 0;
+        let baseline = self.check_unchanged(sample)?;
+        if std::mem::take(&mut self.has_new_events) {
+            wal.hub.offer_baseline(baseline);
         }
         Ok(())
     }
 
     /// Returns the base if the publication and the mapping are unchanged since the stream began.
     /// Only then is it certain that no row was left out.
-    pub(super) fn check_unchanged(&self, seen: BaseObservation) -> Result<Base> {
-        let base = seen.base.filter(|base| base.publication == self.publication);
-        let base = base.ok_or_else(|| {
+    pub(super) fn check_unchanged(&self, sample: BaselineSample) -> Result<Baseline> {
+        let baseline = sample.baseline.filter(|baseline| baseline.publication == self.publication);
+        let baseline = baseline.ok_or_else(|| {
             Error::transient(
                 "the publication was changed during reading; reading the missed rows from the \
                  table",
             )
         })?;
-        self.check_mapping(seen.mapping.as_ref()).map(|()| base)
+        self.check_mapping(sample.mapping.as_ref()).map(|()| baseline)
     }
 
     /// Fails if the adopted table has another version than at the stream's start.
