@@ -227,10 +227,10 @@ async fn run(
         wal.store.tick().await?;
     }
     let names = wal.store.names();
-    let columns =
-        select_bounded_event(wal.store.connections(), names.schema(), names.outbox()).await?;
-    let is_from_version_12 = is_from_version_12(wal.store.connections(), wal.store.names()).await?;
-    let connection = wal.store.connections().connect_dedicated().await?;
+    let connections = wal.store.connections();
+    let columns = select_bounded_event(connections, names.schema(), names.outbox()).await?;
+    let is_from_version_12 = is_from_version_12(connections, names).await?;
+    let connection = connections.connect_dedicated().await?;
     connection.allow_streaming();
     let mut task = CatchUpTask {
         wal,
@@ -266,17 +266,17 @@ impl<'a> CatchUpTask<'a> {
         let wal = self.wal;
         let slot = wal.slot.as_str();
         self.wait_for_slot(slot, wal.hub.wait_until_created()).await?;
-        let checkpoint = self.delivered.checkpoint.map(|position| position.lsn);
+
         if let Some(borrowed) = wal.hub.borrow_snapshot()
             // Otherwise that snapshot was read to its end already, and something came after it.
-            && checkpoint.is_none_or(|checkpoint| checkpoint < borrowed.exported.consistent)
+            && self.delivered.checkpoint.is_none_or(|at| at.lsn < borrowed.exported.consistent)
         {
             return Ok(Exporter::Permanent(borrowed));
         }
         let mut walsender = Walsender::connect(wal.store.connections().hosts()).await?;
         // The random part is only there so that two of them differ.
-        let name =
-            format!("{}_{:08x}", &slot[..slot.len().min(50)], uuid::Uuid::new_v4().as_fields().0);
+        let random = uuid::Uuid::new_v4().as_fields().0;
+        let name = format!("{}_{random:08x}", &slot[..slot.len().min(50)]);
         let notices = (!self.plan.reads_early).then_some(self.items);
         let creation = create_temporary_slot(wal, &mut walsender, &name, notices);
         let exported = self.wait_for_slot(&name, creation).await??;
@@ -307,24 +307,18 @@ impl<'a> CatchUpTask<'a> {
     }
 
     fn begin_scan(&self, baseline: Baseline, pid: i32) -> SnapshotScan<'_> {
-        let Baseline { system, timeline, lsn, .. } = baseline;
-        let position =
-            start_position(&self.delivered, WalPosition { system, timeline, lsn, ordinal: 0 });
+        let mut position = WalPosition { lsn: Lsn(baseline.lsn.0 - 1), ..baseline.position() };
+        // After a failure, the same snapshot may be read again. The checkpoint must not move back,
+        // so the rows are numbered on from it.
+        if let Some(checkpoint) = self.delivered.checkpoint
+            && (checkpoint.system, checkpoint.lsn) == (position.system, position.lsn)
+        {
+            position.ordinal = checkpoint.ordinal;
+        }
         let start_item = Some(CatchUpItem::Start(baseline, position));
         let decoder = Decoder::new(self.is_from_version_12);
         SnapshotScan { task: self, pid, start_item, decoder, position }
     }
-}
-
-/// Returns the position before the first row of a catch-up that ends at `end`. After a failure the
-/// same snapshot may be read again; the checkpoint is then already there, and positions continue
-/// from it.
-fn start_position(delivered: &DeliveryState, end: WalPosition) -> WalPosition {
-    let start = WalPosition { lsn: Lsn(end.lsn.0 - 1), ..end };
-    let checkpoint = delivered
-        .checkpoint
-        .filter(|position| (position.system, position.lsn) == (end.system, start.lsn));
-    WalPosition { ordinal: checkpoint.map_or(0, |position| position.ordinal), ..start }
 }
 
 /// Begins a transaction that sees what the exporter saw, or the present without one. Texts are as
@@ -412,10 +406,8 @@ async fn read_baseline_and_pid(
     let baseline = rows.first().map(slot::parse_baseline).transpose()?.flatten();
     let found = query_rows(&connection.client, "SELECT pg_backend_pid()", &[]).await;
     let pid = found.map_err(failed(action))?.first().map(|row| row.cell(0)).transpose()?;
-    Ok((
-        baseline,
-        pid.ok_or_else(|| Error::corrupt("the server returned no row for a status query"))?,
-    ))
+    let pid = pid.ok_or_else(|| Error::corrupt("the server returned no row for a status query"))?;
+    Ok((baseline, pid))
 }
 
 /// One pass over one snapshot.
@@ -451,20 +443,20 @@ impl SnapshotScan<'_> {
     /// Reads what the consumer has not had.
     async fn read_missing(&mut self) -> Result<()> {
         let CatchUpTask { plan, delivered, early_pass, .. } = self.task;
-        let mut last_seq = i64::MIN;
-        if let Some(baseline) = early_pass.as_ref().or(delivered.baseline.as_ref()) {
-            last_seq = baseline.last_seq;
-            let ids = |ids: &[u64]| ids.iter().map(u64::to_string).collect::<Vec<_>>();
-            let end = baseline.snapshot.xmax().to_string();
-            let xip = ids(baseline.snapshot.open());
-            // Of another system, ids say nothing: all rows of before are looked at.
-            let (end, xip) =
-                if baseline.system == plan.system { (end, xip) } else { ("0".into(), vec![]) };
-            let params: [Param<'_>; 3] =
-                [(&last_seq, Type::INT8), (&end, Type::TEXT), (&xip, Type::TEXT_ARRAY)];
-            self.read(LATE_COMMITS, &params).await?;
-        }
-        self.read(NEWER_ROWS, &[(&last_seq, Type::INT8)]).await
+        let Some(baseline) = early_pass.as_ref().or(delivered.baseline.as_ref()) else {
+            return self.read(NEWER_ROWS, &[(&i64::MIN, Type::INT8)]).await;
+        };
+        // A snapshot of another cluster says nothing about this cluster's transactions, so an
+        // `xmax` of 0 selects every row.
+        let Baseline { snapshot, last_seq, system, .. } = baseline;
+        let (xmax, xip) =
+            if *system == plan.system { (snapshot.xmax(), snapshot.open()) } else { (0, &[][..]) };
+        let xmax = xmax.to_string();
+        let xip: Vec<String> = xip.iter().map(u64::to_string).collect();
+        let params: [Param<'_>; 3] =
+            [(last_seq, Type::INT8), (&xmax, Type::TEXT), (&xip, Type::TEXT_ARRAY)];
+        self.read(LATE_COMMITS, &params).await?;
+        self.read(NEWER_ROWS, &[(last_seq, Type::INT8)]).await
     }
 
     async fn read(&mut self, selection: &str, params: &[Param<'_>]) -> Result<()> {
@@ -486,9 +478,8 @@ impl SnapshotScan<'_> {
             let Some(row) = row else { break };
             let xid = row.cell::<Option<Xid>>(0)?.map(|xid| xid.0);
             let seq = row.cell(1)?;
-            if delivered.is_delivered(self.position.system, xid, seq)
-                || self.task.is_in_stream(xid, seq)
-            {
+            let system = self.position.system;
+            if delivered.is_delivered(system, xid, seq) || self.task.is_in_stream(xid, seq) {
                 continue;
             }
             let Some(entry) = self.read_entry(&row, &mut large)? else { continue };

@@ -10,7 +10,7 @@ use postrider_core::store::{moved_back_error, to_i64, to_timestamp};
 use postrider_core::{ConsumerName, ConsumerProgress, Error, HeldLease, Position, Result, Tally};
 use postrider_postgres_replication::Lsn;
 use postrider_postgres_session::log::{Snapshot, WalPosition};
-use postrider_postgres_session::{Param, ReadCell, only_row};
+use postrider_postgres_session::{Param, ReadCell, only_row, to_column};
 use postrider_store_postgres::tables::{
     COUNTED, Database, fence, parse_progress, progress_columns,
 };
@@ -323,22 +323,21 @@ pub(crate) async fn read_positions(store: &Database) -> Result<Vec<(ConsumerName
 /// Counts what is pending for one consumer of this cluster.
 async fn count(store: &Database, delivered: &DeliveryState, system: u64) -> Result<Row> {
     let baseline = delivered.baseline.as_ref();
-    let is_same_cluster = baseline.is_some_and(|baseline| baseline.system == system);
     let snapshot = baseline.map(|baseline| baseline.snapshot.to_string());
-    let (seq, restored_seq) = baseline
-        .map_or((i64::MIN, i64::MIN), |baseline| (baseline.last_seq, baseline.restored_seq));
-    let numbers =
-        if is_same_cluster { delivered.complete_xids.block_numbers() } else { Vec::new() };
-    let bitmaps: Vec<Option<Vec<u8>>> =
-        numbers.iter().map(|number| delivered.complete_xids.bitmap(*number)).collect();
+    let seq = baseline.map_or(i64::MIN, |baseline| baseline.last_seq);
+    let restored_seq = baseline.map_or(i64::MIN, |baseline| baseline.restored_seq);
+    let xids = &delivered.complete_xids;
+    let (numbers, partial) = match baseline {
+        Some(baseline) if baseline.system == system => (xids.block_numbers(), delivered.partial),
+        _ => (Vec::new(), None),
+    };
+    let bitmaps: Vec<Option<Vec<u8>>> = numbers.iter().map(|number| xids.bitmap(*number)).collect();
     let numbers: Vec<i64> = numbers.into_iter().map(to_i64).collect();
-    let partial = delivered.partial.filter(|_| is_same_cluster);
     let partial_xid = partial.map(|part| part.xid.to_string());
     let partial_seq = partial.map(|part| part.seq);
-    let partial_catch_ups = delivered.partial_catch_ups.iter();
-    let (snapshots, (seqs, floors)): (Vec<String>, (Vec<i64>, Vec<i64>)) = partial_catch_ups
-        .map(|one| (one.snapshot.to_string(), (one.seq, one.restored_seq)))
-        .unzip();
+    let snapshots = to_column(&delivered.partial_catch_ups, |one| one.snapshot.to_string());
+    let seqs = to_column(&delivered.partial_catch_ups, |one| one.seq);
+    let restored_seqs = to_column(&delivered.partial_catch_ups, |one| one.restored_seq);
     let params: [Param<'_>; 11] = [
         (&snapshot, Type::TEXT),
         (&seq, Type::INT8),
@@ -348,14 +347,13 @@ async fn count(store: &Database, delivered: &DeliveryState, system: u64) -> Resu
         (&partial_seq, Type::INT8),
         (&snapshots, Type::TEXT_ARRAY),
         (&seqs, Type::INT8_ARRAY),
-        (&floors, Type::INT8_ARRAY),
+        (&restored_seqs, Type::INT8_ARRAY),
         (&restored_seq, Type::INT8),
         (&COUNTED, Type::INT8),
     ];
     let rows = store.query_events("count pending events", PENDING, &params).await?;
-    rows.into_iter()
-        .next()
-        .ok_or_else(|| Error::corrupt("the count of pending events returned no row"))
+    let row = rows.into_iter().next();
+    row.ok_or_else(|| Error::corrupt("the count of pending events returned no row"))
 }
 
 /// Reads the progress of each consumer of the log, with its pending events.

@@ -131,7 +131,7 @@ impl Session {
     fn next_chunk_index(&self, reader: &ReaderState) -> Option<u64> {
         match reader.cursor {
             Some((session, index)) if session == self.info.number => Some(index),
-            _ => (reader.wants_stream && reader.absent_since.is_none()).then_some(self.first_index),
+            _ => reader.is_asking_for_stream().then_some(self.first_index),
         }
     }
 
@@ -157,6 +157,12 @@ struct ReaderState {
     waiting_since: Option<Instant>,
     /// Since when nobody sits there.
     absent_since: Option<Instant>,
+}
+
+impl ReaderState {
+    fn is_asking_for_stream(&self) -> bool {
+        self.wants_stream && self.absent_since.is_none()
+    }
 }
 
 #[derive(Default)]
@@ -229,16 +235,12 @@ impl Hub {
         let id = state.next_number();
         let reader = ReaderState { id, checkpoint_lsn, ..ReaderState::default() };
         state.readers.insert(consumer.clone(), reader);
-        // An earlier failure may be mended by now, so the reader waits for the next attempt.
-        let handle = ReaderHandle {
-            consumer: consumer.clone(),
-            id,
-            copy_number: state.copy_number,
-            last_problem: id,
-        };
+
+        let copy_number = state.copy_number;
         drop(state);
         self.wake_session.notify_one();
-        handle
+        // The cause of an earlier failure may be gone, so only newer problems reach this reader.
+        ReaderHandle { consumer: consumer.clone(), id, copy_number, last_problem: id }
     }
 
     /// Unregisters a reader. The slot still keeps the consumer's log for a while.
@@ -256,10 +258,9 @@ impl Hub {
 
     /// Holds the slot for a consumer that is known and has no reader yet.
     pub(crate) fn expect_consumer(&self, consumer: ConsumerName, checkpoint_lsn: Lsn) {
-        let mut state = self.state();
         let absent_since = Some(Instant::now());
         let reader = ReaderState { checkpoint_lsn, absent_since, ..ReaderState::default() };
-        state.readers.entry(consumer).or_insert(reader);
+        self.state().readers.entry(consumer).or_insert(reader);
     }
 
     /// Records that the consumer's checkpoint is at `place`.
@@ -319,10 +320,8 @@ impl Hub {
         may_leave: bool,
     ) -> JoinOutcome {
         let mut state = self.state();
-        let alone = !state
-            .readers
-            .iter()
-            .any(|(consumer, other)| *consumer != reader.consumer && other.cursor.is_some());
+        let mut others = state.readers.iter().filter(|(name, _)| **name != reader.consumer);
+        let alone = others.all(|(_, other)| other.cursor.is_none());
         let Some(session) = state.session.as_mut() else { return JoinOutcome::Restarting };
         if position.lsn < session.info.confirmed_flush_lsn {
             return JoinOutcome::Behind;

@@ -168,34 +168,25 @@ impl Mirror {
         tracker: &Arc<SharedTracker>,
         lease: &HeldLease,
     ) {
-        {
-            let mut all = self.consumers();
-            let Some(state) =
-                all.get_mut(consumer).filter(|state| Arc::ptr_eq(&state.tracker, tracker))
-            else {
-                return;
-            };
-            if state.lease.as_deref() != Some(lease) {
-                let group = lease.group().clone();
-                let partition = lease.partition().clone();
-                let holder = lease.holder().clone();
-                let epoch = lease.epoch();
-                let own = HeldLease::granted(group, partition, holder, epoch);
-                state.lease = Some(Arc::new(own));
-            }
-            state.move_count += 1;
-            state.behind_since.get_or_insert_with(Instant::now);
+        let mut all = self.consumers();
+        let Some(state) = find_state(&mut all, consumer, tracker) else { return };
+        if state.lease.as_deref() != Some(lease) {
+            let group = lease.group().clone();
+            let partition = lease.partition().clone();
+            let own = HeldLease::granted(group, partition, lease.holder().clone(), lease.epoch());
+            state.lease = Some(Arc::new(own));
         }
+        state.move_count += 1;
+        state.behind_since.get_or_insert_with(Instant::now);
+        drop(all);
         self.changed.notify_one();
     }
 
     /// Returns how far the mirror is behind, for each consumer of this process.
     fn measure_lag(&self) -> Vec<(ConsumerName, Duration)> {
         let all = self.consumers();
-        let behind = |state: &ConsumerState| {
-            state.behind_since.map_or(Duration::ZERO, |behind_since| behind_since.elapsed())
-        };
-        all.iter().map(|(consumer, state)| (consumer.clone(), behind(state))).collect()
+        let lag = |since: Option<Instant>| since.map_or(Duration::ZERO, |since| since.elapsed());
+        all.iter().map(|(consumer, state)| (consumer.clone(), lag(state.behind_since))).collect()
     }
 
     fn is_due(&self) -> bool {
@@ -242,14 +233,8 @@ impl Mirror {
             match self.write_seal(wal, &consumer, &tracker, &lease, &entry).await {
                 Ok((seal, owner)) => {
                     let entry = entry.complete(seal);
-                    pending.push(PendingWrite {
-                        consumer,
-                        tracker,
-                        move_count,
-                        began,
-                        owner,
-                        entry,
-                    });
+                    let write = PendingWrite { consumer, tracker, move_count, began, owner, entry };
+                    pending.push(write);
                 }
                 // Another relay's checkpoints are that one's to copy.
                 Err(error) if error.kind() == ErrorKind::Fenced => {
@@ -266,12 +251,8 @@ impl Mirror {
         let mut entries = Vec::new();
         for one in pending {
             let consumer = one.consumer.as_str().to_owned();
-            let entry = one.entry.clone();
-            entries.push(MirrorUpdate {
-                consumer,
-                entry,
-                replaces: self.find_replaceable(one).await?,
-            });
+            let replaces = self.find_replaceable(one).await?;
+            entries.push(MirrorUpdate { consumer, entry: one.entry.clone(), replaces });
         }
         let refused = self.target.write(first.owner.clone(), entries).await?;
         for (_, one) in pending.iter().enumerate().filter(|(at, _)| !refused.contains(at)) {
@@ -318,20 +299,14 @@ impl Mirror {
     }
 
     fn abandon_write(&self, consumer: &ConsumerName, tracker: &Arc<SharedTracker>) {
-        let mut all = self.consumers();
-        if let Some(state) =
-            all.get_mut(consumer).filter(|state| Arc::ptr_eq(&state.tracker, tracker))
-        {
+        if let Some(state) = find_state(&mut self.consumers(), consumer, tracker) {
             state.behind_since = None;
         }
     }
 
     fn finish_write(&self, written: &PendingWrite) {
         let PendingWrite { consumer, tracker, move_count, began, entry, .. } = written;
-        let mut all = self.consumers();
-        if let Some(state) =
-            all.get_mut(consumer).filter(|state| Arc::ptr_eq(&state.tracker, tracker))
-        {
+        if let Some(state) = find_state(&mut self.consumers(), consumer, tracker) {
             // It stays `None` if another copy of the database has answered meanwhile.
             state.behind_since =
                 state.behind_since.and((state.move_count != *move_count).then_some(*began));
@@ -356,6 +331,15 @@ impl Mirror {
             );
         }
     }
+}
+
+/// Returns the consumer's state, unless a newer reader with another tracker has replaced it.
+fn find_state<'a>(
+    all: &'a mut HashMap<ConsumerName, ConsumerState>,
+    consumer: &ConsumerName,
+    tracker: &Arc<SharedTracker>,
+) -> Option<&'a mut ConsumerState> {
+    all.get_mut(consumer).filter(|state| Arc::ptr_eq(&state.tracker, tracker))
 }
 
 /// Keeps the copy for ever; ends with the task.

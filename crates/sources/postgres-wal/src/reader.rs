@@ -1,8 +1,6 @@
-//! A consumer's reader. It reads from the stream, or from the table if the slot lacks events.
+//! A consumer's reader: it streams from the slot, and catches up from the table across a gap.
 //!
-//! What lives here: the choice between the two, and the batches. What does not: either source.
-//! Invariant: a reader is in the stream only from a position that the slot has not passed; each
-//! event is recorded in the consumer's tracker before it is handed out.
+//! `delivery.rs` shows the reader's states, and explains why no event is lost between them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,16 +15,15 @@ use postrider_postgres_session::log::WalPosition;
 use crate::Recover;
 use crate::catch_up::{CatchUp, CatchUpItem, CatchUpPlan, CatchUpScope, PositionedEntry};
 use crate::chunk_builder::Chunk;
-use crate::delivery::Baseline;
 use crate::hub::{JoinOutcome, ReaderHandle, SessionInfo};
 use crate::shared::{SharedTracker, Wal};
 use crate::slot::allow_retry;
-use crate::start::StartPosition;
+use crate::start::{FirstCheckpoint, StartPosition};
 
-/// How often a long catch-up logs how far it is.
+/// How often a long catch-up logs its progress.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
-/// How far a catch-up is, for the log.
+/// The progress of a catch-up, for log lines.
 struct CatchUpProgress {
     began: Instant,
     reported: Instant,
@@ -45,56 +42,58 @@ impl CatchUpProgress {
             let elapsed = self.began.elapsed();
             tracing::info!(
                 event = "wal_catch_up_progress",
-                %sink,
-                events = self.events,
-                ?elapsed,
+                %sink, events = self.events, ?elapsed,
                 "catching up from the table"
             );
         }
     }
 }
 
-enum ReadMode {
-    /// Which one, is to be seen.
-    Deciding,
-    CatchUp {
-        rows: CatchUp,
+enum State {
+    /// The reader has not returned its first batch.
+    Starting(FirstCheckpoint),
+    /// The reader must find out whether the slot has its next events.
+    Choosing,
+    CatchingUp {
+        catch_up: CatchUp,
+        /// The rows that the catch-up has read, and that no batch has taken yet.
         page: VecDeque<PositionedEntry>,
-        /// Where the stream goes on, once it has begun.
+        /// The position of the snapshot's consistent point, once there is a snapshot.
         end: Option<WalPosition>,
     },
-    Stream {
-        /// With the number of its events that were handed out.
+    Streaming {
+        /// A chunk that is partly returned, and the index of its next event.
         chunk: Option<(Arc<Chunk>, usize)>,
     },
 }
+
+/// The entries of the next batch, which ends at the reader's position. `None` means that there is
+/// no batch yet, and the reader takes another step in its current state.
+type Step = Option<Vec<Entry>>;
 
 pub(crate) struct WalReader {
     wal: Arc<Wal>,
     consumer: ConsumerName,
     handle: ReaderHandle,
     tracker: Arc<SharedTracker>,
-    /// Up to where all was handed out.
+    state: State,
+    /// The reader continues after this position.
     position: WalPosition,
-    /// The publication under which all before that was read.
+    /// The position of the last batch, or `None` before the first batch.
+    last_batch: Option<WalPosition>,
+    /// The fingerprint of the publication under which the events up to `position` were read. `None`
+    /// if the consumer has no baseline, and so needs every row of the table.
     publication: Option<String>,
-    mode: ReadMode,
-    /// Where it begins is not handed out yet.
-    checkpoints_first: bool,
-    /// As [`StartPosition::needs_slot`].
-    needs_slot: bool,
-    /// Whether the consumer was there before.
+    /// Whether `position` lies inside a catch-up whose rows were not all returned.
+    has_unfinished_catch_up: bool,
+    /// Whether the consumer has read before, so that a gap means that it has missed events.
     is_known: bool,
-    /// Where it begins, if it is new there: with what is committed from then on.
-    from_now: bool,
-    /// Number of the last base candidate.
-    candidate: u64,
-    /// The last position that was handed out.
-    handed: Option<WalPosition>,
-    /// Whether everything below the place was handed out: not so within a catch-up.
-    whole: bool,
-    /// Of the latest catch-up.
-    tally: CatchUpProgress,
+    /// Whether the consumer was new when the reader was opened, and has `from = "now"`.
+    starts_from_now: bool,
+    /// The hub's number for the last candidate baseline that this reader has offered to the
+    /// tracker.
+    last_candidate: u64,
+    progress: CatchUpProgress,
 }
 
 impl WalReader {
@@ -102,95 +101,56 @@ impl WalReader {
         wal: Arc<Wal>,
         consumer: ConsumerName,
         tracker: Arc<SharedTracker>,
-        at: StartPosition,
+        start: StartPosition,
     ) -> Self {
-        let StartPosition {
-            position,
-            publication,
-            is_known,
-            checkpoints_first,
-            needs_slot,
-            stored_lsn,
-        } = at;
+        let StartPosition { position, publication, is_known, first_checkpoint, stored_lsn } = start;
         let handle = wal.hub.register(&consumer, stored_lsn);
-        let whole = tracker.lock().delivered().partial_catch_ups.is_empty();
+        let has_unfinished_catch_up = tracker.lock().delivered().is_catching_up();
+        let is_new = !is_known && first_checkpoint != FirstCheckpoint::Skip;
         Self {
             wal,
             consumer,
             handle,
             tracker,
+            state: State::Starting(first_checkpoint),
             position,
-            mode: ReadMode::Deciding,
-            from_now: checkpoints_first && !is_known && publication.is_some(),
-            checkpoints_first,
-            needs_slot,
+            last_batch: None,
+            starts_from_now: is_new && publication.is_some(),
             publication,
+            has_unfinished_catch_up,
             is_known,
-            candidate: 0,
-            handed: None,
-            whole,
-            tally: CatchUpProgress::start(),
+            last_candidate: 0,
+            progress: CatchUpProgress::start(),
         }
     }
 
-    /// Returns the reason if the stream does not have the reader's next events.
-    fn find_gap(&self, session: &SessionInfo) -> Option<String> {
-        let based =
-            self.tracker.lock().delivered().baseline.as_ref().map(|baseline| baseline.system);
-        let elsewhere = based.is_some_and(|system| system != session.server.system);
-        if self.position.system != session.server.system || self.handed.is_none() && elsewhere {
-            return Some(
-                "the database was restored from a dump, or is in another cluster".to_owned(),
-            );
-        }
-        match &self.publication {
-            None => return Some("the sink starts at the oldest event".to_owned()),
-            Some(own) if *own != session.publication => {
-                return Some("the publication was changed".to_owned());
+    /// Returns an empty batch if the start position is to become the consumer's first checkpoint.
+    async fn start(&mut self, first_checkpoint: FirstCheckpoint) -> Result<Step> {
+        let mut returns_batch = first_checkpoint != FirstCheckpoint::Skip;
+        if first_checkpoint == FirstCheckpoint::AfterSlot {
+            let session = self.wal.hub.wait_for_session(&mut self.handle).await?;
+            let WalPosition { system, lsn, .. } = self.position;
+            if system == session.server.system && lsn < session.confirmed_flush_lsn {
+                // The slot begins after the start position. After a restart, a checkpoint there
+                // would look like a lost slot, so the catch-up gives the first checkpoint instead.
+                self.tracker.lock().assume_first_baseline();
+                returns_batch = false;
             }
-            Some(_) => {}
         }
-        if !self.whole {
-            return Some("an earlier catch-up did not finish".to_owned());
-        }
-        (self.position.lsn < session.confirmed_flush_lsn).then(|| {
-            format!(
-                "the slot begins at {}, the checkpoint is at {}",
-                session.confirmed_flush_lsn, self.position.lsn
-            )
-        })
+        self.state = State::Choosing;
+        Ok(returns_batch.then(Vec::new))
     }
 
-    /// Returns whether the reader may be sent to the table just so that others need not wait.
-    fn can_leave_stream(&self, session: &SessionInfo) -> bool {
-        let options = &self.wal.options;
-        options.messages.is_none()
-            && session.table.allows_exact_catch_up
-            && options.recover == Recover::Auto
-    }
-
-    /// Returns which rows a catch-up has to read.
-    fn catch_up_scope(&self, session: &SessionInfo) -> CatchUpScope {
-        if self.wal.options.messages.is_some() {
-            return CatchUpScope::Nothing;
-        }
-        match (session.table.has_xids, self.is_known, self.from_now) {
-            (true, ..) => CatchUpScope::Missing,
-            // Nothing was promised yet, and it is unknown which rows existed before.
-            (false, false, true) => CatchUpScope::Nothing,
-            (false, ..) => CatchUpScope::Everything,
-        }
-    }
-
-    async fn choose_mode(&mut self) -> Result<()> {
-        // A catch-up that has begun was allowed then, so a restart may finish it.
-        let may_recover =
-            !self.is_known || !self.whole || self.wal.options.recover == Recover::Auto;
+    /// Joins the stream if it has every event after the reader's position. Otherwise begins a
+    /// catch-up, or fails if none is allowed.
+    async fn choose_source(&mut self) -> Result<()> {
+        let hub = &self.wal.hub;
+        let may_catch_up = self.may_catch_up();
         let session = tokio::select! {
             biased;
-            session = self.wal.hub.wait_for_session(&mut self.handle) => session?,
+            session = hub.wait_for_session(&mut self.handle) => session?,
             // A new slot begins beyond every checkpoint, so a catch-up is due anyway.
-            server = self.wal.hub.wait_until_creating(), if may_recover => {
+            server = hub.wait_until_creating(), if may_catch_up => {
                 let plan = CatchUpPlan {
                     system: server.system,
                     scope: CatchUpScope::Missing,
@@ -203,65 +163,112 @@ impl WalReader {
         };
         let gap = match self.find_gap(&session) {
             Some(gap) => gap,
-            None => {
-                match self.wal.hub.join_stream(
-                    &self.handle,
-                    &self.position,
-                    self.can_leave_stream(&session),
-                ) {
-                    JoinOutcome::Joined => {
-                        // From here on it has something to lose.
-                        self.is_known = true;
-                        // What is below a promotion is the same on both sides of it.
-                        self.position.timeline = session.server.timeline;
-                        self.mode = ReadMode::Stream { chunk: None };
-                        return Ok(());
-                    }
-                    JoinOutcome::Restarting => {
-                        return self
-                            .wal
-                            .hub
-                            .wait_for_next_session(&mut self.handle, &session)
-                            .await;
-                    }
-                    JoinOutcome::Behind => "the sink fell behind the other sinks".to_owned(),
+            None => match hub.join_stream(&self.handle, &self.position, self.may_leave(&session)) {
+                JoinOutcome::Joined => {
+                    self.is_known = true;
+                    // After a promotion, the old and the new timeline share the log up to here.
+                    self.position.timeline = session.server.timeline;
+                    self.state = State::Streaming { chunk: None };
+                    return Ok(());
                 }
-            }
+                JoinOutcome::Restarting => {
+                    return hub.wait_for_next_session(&mut self.handle, &session).await;
+                }
+                JoinOutcome::Behind => "the sink fell behind the other sinks".to_owned(),
+            },
         };
-        if self.is_known && self.wal.options.messages.is_some() {
+        let plan = self.plan_catch_up(&session, &gap)?;
+        self.begin_catch_up(&gap, plan).await;
+        Ok(())
+    }
+
+    /// Returns the reason if the stream may lack events that the consumer has not received.
+    fn find_gap(&self, session: &SessionInfo) -> Option<String> {
+        let SessionInfo { server, confirmed_flush_lsn, .. } = *session;
+        let WalPosition { system, lsn, .. } = self.position;
+        let baseline_system = self.tracker.lock().delivered().baseline.as_ref().map(|it| it.system);
+        // Only a reader that has just started goes by the stored baseline. After a catch-up, that
+        // baseline stays the other cluster's until the next checkpoint is stored.
+        let has_foreign_baseline =
+            self.last_batch.is_none() && baseline_system.is_some_and(|it| it != server.system);
+        let reason = if system != server.system || has_foreign_baseline {
+            "the database was restored from a dump, or is in another cluster"
+        } else if self.publication.is_none() {
+            "the sink starts at the oldest event"
+        } else if self.publication.as_ref() != Some(&session.publication) {
+            "the publication was changed"
+        } else if self.has_unfinished_catch_up {
+            "an earlier catch-up did not finish"
+        } else if lsn < confirmed_flush_lsn {
+            &format!("the slot begins at {confirmed_flush_lsn}, the checkpoint is at {lsn}")
+        } else {
+            return None;
+        };
+        Some(reason.to_owned())
+    }
+
+    /// Returns whether the setting `recover` permits a catch-up. Even with `halt`, a new consumer
+    /// may catch up, and a catch-up that has begun may be finished.
+    fn may_catch_up(&self) -> bool {
+        !self.is_known || self.has_unfinished_catch_up || self.wal.options.recover == Recover::Auto
+    }
+
+    /// Returns whether the hub may send this reader to the table only to spare other readers a
+    /// wait.
+    fn may_leave(&self, session: &SessionInfo) -> bool {
+        let options = &self.wal.options;
+        options.messages.is_none()
+            && session.table.allows_exact_catch_up
+            && options.recover == Recover::Auto
+    }
+
+    /// Decides how a catch-up closes the gap. Fails if the table can't or may not be read for that.
+    fn plan_catch_up(&self, session: &SessionInfo, gap: &str) -> Result<CatchUpPlan> {
+        let reads_messages = self.wal.options.messages.is_some();
+        if self.is_known && reads_messages {
             return Err(Error::corrupt(format!(
                 "messages for {0} after {1} were lost ({gap}); to accept the loss, run `postrider \
                  consumers remove {0}` and start with from = \"now\"",
                 self.consumer, self.position.lsn
             )));
         }
-        if !may_recover {
+        if !self.may_catch_up() {
             return Err(Error::unsupported(format!(
                 "reading has halted for {} (recover = \"halt\"): {gap}. The events are still in \
                  the outbox; to deliver them, set recover = \"auto\" in [source] and restart",
                 self.consumer
             )));
         }
-        let scope = self.catch_up_scope(&session);
-        let reads_early = scope == CatchUpScope::Missing && session.table.allows_exact_catch_up;
-        // Messages since a catch-up that was interrupted are only in the slot.
-        let needs_log = !session.table.allows_exact_catch_up
-            || !self.whole && self.wal.options.messages.is_some();
-        let min_resume_lsn = needs_log.then_some(session.confirmed_flush_lsn);
-        let plan =
-            CatchUpPlan { system: session.server.system, scope, reads_early, min_resume_lsn };
-        self.begin_catch_up(&gap, plan).await;
-        Ok(())
+        let table = session.table;
+        let scope = if reads_messages {
+            CatchUpScope::Nothing
+        } else if table.has_xids {
+            CatchUpScope::Missing
+        } else if self.starts_from_now && !self.is_known {
+            // Without transaction ids, the rows from before "now" can't be told from later rows.
+            // No checkpoint has promised the later rows yet, so the consumer starts at the slot.
+            CatchUpScope::Nothing
+        } else {
+            CatchUpScope::Everything
+        };
+        // Deleted rows and messages are only in the slot. A new snapshot would skip those that were
+        // committed since an interrupted catch-up began.
+        let prefers_resume =
+            !table.allows_exact_catch_up || reads_messages && self.has_unfinished_catch_up;
+        Ok(CatchUpPlan {
+            system: session.server.system,
+            scope,
+            reads_early: scope == CatchUpScope::Missing && table.allows_exact_catch_up,
+            min_resume_lsn: prefers_resume.then_some(session.confirmed_flush_lsn),
+        })
     }
 
     async fn begin_catch_up(&mut self, gap: &str, plan: CatchUpPlan) {
         if self.is_known {
-            let what = match plan.scope {
-                CatchUpScope::Missing | CatchUpScope::Nothing => {
-                    "the events that the slot does \
-                     not have"
-                }
-                CatchUpScope::Everything => "all rows, because the table stores no transaction ids",
+            let what = if plan.scope == CatchUpScope::Everything {
+                "all rows, because the table stores no transaction ids"
+            } else {
+                "the events that the slot does not have"
             };
             tracing::warn!(
                 event = "wal_catch_up_started",
@@ -269,140 +276,127 @@ impl WalReader {
                 "reading from the table: {what}"
             );
         }
-        // What is under way would be read again otherwise.
-        if let Some(position) = self.handed {
+        // Events in flight do not count as delivered yet, so the catch-up would repeat them.
+        if let Some(position) = self.last_batch {
             self.tracker.wait_for_checkpoint(position).await;
         }
-        let rows = CatchUp::begin(Arc::clone(&self.wal), Arc::clone(&self.tracker), plan);
-        self.tally = CatchUpProgress::start();
-        self.mode = ReadMode::CatchUp { rows, page: VecDeque::new(), end: None };
+        let catch_up = CatchUp::begin(Arc::clone(&self.wal), Arc::clone(&self.tracker), plan);
+        self.progress = CatchUpProgress::start();
+        self.state = State::CatchingUp { catch_up, page: VecDeque::new(), end: None };
     }
 
-    /// Builds a batch of the events, and records them in the consumer's tracker.
-    fn build_batch(
-        &mut self,
-        events: Vec<(WalPosition, Option<u64>, i64, Entry)>,
-    ) -> Result<ReadOutcome> {
-        let mut entries = Vec::with_capacity(events.len());
-        {
-            let mut delivery = self.tracker.lock();
-            for (position, xid, seq, entry) in events {
-                delivery.record_pending(position, xid, seq);
-                entries.push(entry);
-                self.position = position;
-            }
-        }
-        Ok(ReadOutcome::Batch(Batch { entries, position: self.position.encode()? }))
-    }
-
-    /// Returns the catch-up's next batch, or `None` when it is over.
-    async fn read_catch_up(&mut self, limit: BatchLimit) -> Result<Option<ReadOutcome>> {
-        let ReadMode::CatchUp { rows, page, end } = &mut self.mode else { return Ok(None) };
+    /// Returns the catch-up's next rows. Its start and its end each give an empty batch, so that a
+    /// checkpoint is stored there.
+    async fn read_catch_up(&mut self, limit: BatchLimit) -> Result<Step> {
+        let State::CatchingUp { catch_up, page, end } = &mut self.state else { return Ok(None) };
         if page.is_empty() {
-            match rows.next().await {
-                Err(error) => {
-                    self.mode = ReadMode::Deciding;
-                    return Err(error);
-                }
+            match catch_up.next().await {
                 Ok(CatchUpItem::Waiting(notice)) => return Err(notice),
                 Ok(CatchUpItem::Start(baseline, position)) => {
-                    let Baseline { system, timeline, lsn, .. } = baseline;
-                    *end = Some(WalPosition { system, timeline, lsn, ordinal: 0 });
+                    *end = Some(baseline.position());
                     self.position = position;
                     self.publication = Some(baseline.publication.clone());
-                    self.whole = false;
+                    self.has_unfinished_catch_up = true;
                     self.tracker.lock().begin_catch_up(baseline);
-                    // Its beginning becomes durable before anything else, and only then may the
-                    // slot move to where the stream goes on.
-                    return self.build_batch(Vec::new()).map(Some);
+                    return Ok(Some(Vec::new()));
                 }
-                Ok(CatchUpItem::Rows(more)) => *page = more.into(),
+                Ok(CatchUpItem::Rows(rows)) => *page = rows.into(),
                 Ok(CatchUpItem::End) => {
                     let end = *end;
-                    return self.finish_catch_up(end).map(Some);
+                    return self.finish_catch_up(end).map(|()| Some(Vec::new()));
+                }
+                Err(error) => {
+                    self.state = State::Choosing;
+                    return Err(error);
                 }
             }
         }
-        let mut taken = BatchBuilder::new(limit);
-        while let Some(row) = page.pop_front_if(|row| taken.try_reserve(&row.entry)) {
-            taken.events.push((row.position, row.xid, row.seq, row.entry));
+        let mut batch = BatchBuilder::new(limit);
+        while let Some(row) = page.pop_front_if(|row| batch.try_reserve(&row.entry)) {
+            batch.events.push(row);
         }
-        self.tally.add(taken.events.len(), &self.consumer);
-        self.build_batch(taken.events).map(Some)
+        self.progress.add(batch.events.len(), &self.consumer);
+        Ok(Some(self.record_pending(batch)))
     }
 
-    /// Returns to the stream, after all rows of the snapshot were handed out.
-    fn finish_catch_up(&mut self, end: Option<WalPosition>) -> Result<ReadOutcome> {
-        self.mode = ReadMode::Deciding;
-        let end =
+    /// Moves the reader to the consistent point, after all rows of the snapshot were returned.
+    fn finish_catch_up(&mut self, end: Option<WalPosition>) -> Result<()> {
+        self.state = State::Choosing;
+        self.position =
             end.ok_or_else(|| Error::corrupt("internal error: a catch-up ended before it began"))?;
-        self.position = end;
-        self.whole = true;
+        self.has_unfinished_catch_up = false;
         self.is_known = true;
         tracing::info!(
             event = "wal_catch_up_finished",
-            sink = %self.consumer, position = %end.lsn, events = self.tally.events,
-            took = ?self.tally.began.elapsed(), "caught up; reading from the log again"
+            sink = %self.consumer, position = %self.position.lsn, events = self.progress.events,
+            took = ?self.progress.began.elapsed(), "caught up; reading from the log again"
         );
-        Ok(ReadOutcome::Batch(Batch { entries: Vec::new(), position: end.encode()? }))
+        Ok(())
     }
 
-    /// Returns the stream's next batch, or `None` if a chunk had nothing for this reader.
-    async fn read_stream(&mut self, limit: BatchLimit) -> Result<Option<ReadOutcome>> {
-        let ReadMode::Stream { chunk } = &mut self.mode else { return Ok(None) };
-        let (chunk, from) = match chunk {
-            Some((chunk, from)) => (Arc::clone(chunk), *from),
+    /// Returns the stream's next events after the reader's position.
+    async fn read_stream(&mut self, limit: BatchLimit) -> Result<Step> {
+        let State::Streaming { chunk } = &mut self.state else { return Ok(None) };
+        let (chunk, from) = match chunk.take() {
+            Some(current) => current,
             None => {
-                let Some(next) = self.wal.hub.next_chunk(&mut self.handle).await? else {
-                    self.mode = ReadMode::Deciding;
+                let Some(chunk) = self.wal.hub.next_chunk(&mut self.handle).await? else {
+                    self.state = State::Choosing;
                     return Ok(None);
                 };
                 self.offer_baseline();
+                // The shared stream starts at the slowest consumer, so this one skips what it has.
                 let own = self.position.key();
-                let from = next.events.partition_point(|event| (event.lsn, event.ordinal) <= own);
-                self.mode = ReadMode::Stream { chunk: Some((Arc::clone(&next), from)) };
-                (next, from)
+                let from = chunk.events.partition_point(|event| (event.lsn, event.ordinal) <= own);
+                (chunk, from)
             }
         };
-        let mut taken = BatchBuilder::new(limit);
-        let WalPosition { system, timeline, .. } = self.position;
+        let before = self.position;
+        let mut batch = BatchBuilder::new(limit);
         for event in &chunk.events[from..] {
-            if !taken.try_reserve(&event.entry) {
+            if !batch.try_reserve(&event.entry) {
                 break;
             }
-            let position = WalPosition { system, timeline, lsn: event.lsn, ordinal: event.ordinal };
-            taken.events.push((position, event.xid, event.seq, event.entry.clone()));
+            let position = WalPosition { lsn: event.lsn, ordinal: event.ordinal, ..before };
+            let entry = event.entry.clone();
+            batch.events.push(PositionedEntry { position, xid: event.xid, seq: event.seq, entry });
         }
-        let next = from + taken.events.len();
-        let before = self.position;
-        let mut outcome = self.build_batch(taken.events)?;
+        let entries = self.record_pending(batch);
+        let next = from + entries.len();
         if next < chunk.events.len() {
-            self.mode = ReadMode::Stream { chunk: Some((chunk, next)) };
-            return Ok(Some(outcome));
+            self.state = State::Streaming { chunk: Some((chunk, next)) };
+            return Ok(Some(entries));
         }
-        self.mode = ReadMode::Stream { chunk: None };
         self.wal.hub.finish_chunk(&self.handle);
-        if chunk.end > self.position.key() {
-            self.position.lsn = chunk.end.0;
-            self.position.ordinal = chunk.end.1;
-            if let ReadOutcome::Batch(batch) = &mut outcome {
-                batch.position = self.position.encode()?;
-            }
-        }
-        Ok((self.position != before).then_some(outcome))
+        // A chunk can end after its last event: after the commit record, or after unrelated log.
+        (self.position.lsn, self.position.ordinal) = self.position.key().max(chunk.end);
+        Ok((self.position != before).then_some(entries))
     }
 
+    /// Passes the session's newest snapshot to the tracker, as a candidate for the next baseline.
     fn offer_baseline(&mut self) {
-        if let Some((number, baseline)) = self.wal.hub.candidate_after(self.candidate) {
-            self.candidate = number;
+        if let Some((number, baseline)) = self.wal.hub.candidate_after(self.last_candidate) {
+            self.last_candidate = number;
             self.tracker.lock().offer_baseline(Arc::unwrap_or_clone(baseline));
         }
     }
+
+    /// Records the batch's events in the tracker, moves the reader past them, and returns them.
+    fn record_pending(&mut self, batch: BatchBuilder) -> Vec<Entry> {
+        let mut entries = Vec::with_capacity(batch.events.len());
+        let mut tracker = self.tracker.lock();
+        for PositionedEntry { position, xid, seq, entry } in batch.events {
+            tracker.record_pending(position, xid, seq);
+            entries.push(entry);
+            self.position = position;
+        }
+        entries
+    }
 }
 
-/// Collects events up to a limit; the first one always fits.
+/// Collects events up to a limit. The first event always fits.
 struct BatchBuilder {
-    events: Vec<(WalPosition, Option<u64>, i64, Entry)>,
+    events: Vec<PositionedEntry>,
     bytes: usize,
     limit: BatchLimit,
 }
@@ -413,13 +407,12 @@ impl BatchBuilder {
     }
 
     fn try_reserve(&mut self, entry: &Entry) -> bool {
-        let cost = entry.cost_bytes();
-        let full = self.events.len() >= self.limit.records.max(1)
-            || self.bytes.saturating_add(cost) > self.limit.bytes;
-        if full && !self.events.is_empty() {
+        let bytes = self.bytes.saturating_add(entry.cost_bytes());
+        let is_full = self.events.len() >= self.limit.records.max(1) || bytes > self.limit.bytes;
+        if is_full && !self.events.is_empty() {
             return false;
         }
-        self.bytes = self.bytes.saturating_add(cost);
+        self.bytes = bytes;
         true
     }
 }
@@ -427,33 +420,17 @@ impl BatchBuilder {
 #[async_trait]
 impl Reader for WalReader {
     async fn next(&mut self, limit: BatchLimit) -> Result<ReadOutcome> {
-        // A checkpoint promises every later commit, so the table or a slot must keep them.
-        if self.checkpoints_first && self.needs_slot {
-            let waited = self.wal.hub.wait_for_session(&mut self.handle).await;
-            let session = waited.map_err(allow_retry)?;
-            if self.position.system == session.server.system
-                && self.position.lsn < session.confirmed_flush_lsn
-            {
-                // The first checkpoint is the catch-up's, from which a restart meets the stream.
-                self.tracker.lock().assume_first_baseline();
-                self.checkpoints_first = false;
-            }
-        }
-        if self.checkpoints_first {
-            self.checkpoints_first = false;
-            self.handed = Some(self.position);
-            let position = self.position.encode()?;
-            return Ok(ReadOutcome::Batch(Batch { entries: Vec::new(), position }));
-        }
         loop {
-            let found = match &self.mode {
-                ReadMode::Deciding => self.choose_mode().await.map(|()| None),
-                ReadMode::CatchUp { .. } => self.read_catch_up(limit).await,
-                ReadMode::Stream { .. } => self.read_stream(limit).await,
+            let step = match self.state {
+                State::Starting(first_checkpoint) => self.start(first_checkpoint).await,
+                State::Choosing => self.choose_source().await.map(|()| None),
+                State::CatchingUp { .. } => self.read_catch_up(limit).await,
+                State::Streaming { .. } => self.read_stream(limit).await,
             };
-            if let Some(outcome) = found.map_err(allow_retry)? {
-                self.handed = Some(self.position);
-                return Ok(outcome);
+            if let Some(entries) = step.map_err(allow_retry)? {
+                let position = self.position.encode()?;
+                self.last_batch = Some(self.position);
+                return Ok(ReadOutcome::Batch(Batch { entries, position }));
             }
         }
     }

@@ -138,19 +138,12 @@ async fn run_session(
     let BaselineSample { baseline, mapping } =
         with_answer_timeout(wal, None, sample_on_control(wal, &control)).await?;
     let Some(baseline) = baseline else {
-        return publication
-            .ensure_while_running()
-            .await
-            .and(Err(Error::transient("the publication is being changed")));
+        publication.ensure_while_running().await?;
+        return Err(Error::transient("the publication is being changed"));
     };
     let publication = baseline.publication;
-    wal.hub.open(
-        system,
-        start,
-        publication.clone(),
-        TableCapabilities::from_adopted(adopted.as_ref()),
-        exported,
-    );
+    let table = TableCapabilities::from_adopted(adopted.as_ref());
+    wal.hub.open(system, start, publication.clone(), table, exported);
     if !wait_for_demand(wal, &control).await? {
         return Ok(());
     }
@@ -172,7 +165,7 @@ async fn run_session(
         baselines: BaselineSampler::new(publication, mapping),
         pushed: (start, 0),
         pushed_at: Instant::now(),
-        events: false,
+        has_new_events: false,
         sampled_at: Instant::now(),
         sample_query: None,
         pacer: ReadPacer::new(Instant::now()),
@@ -183,8 +176,8 @@ async fn run_session(
     drop(stream);
     past.reader = Some(walsender.pid());
     let durable = wal.hub.lsn_to_acknowledge();
-    let _ =
-        timeout(CLOSE_TIMEOUT, walsender.finish(wal.store.connections(), &control, durable)).await;
+    let finish = walsender.finish(wal.store.connections(), &control, durable);
+    let _ = timeout(CLOSE_TIMEOUT, finish).await;
     record_outcome(wal, past, outcome, undecodable_at, mapping.as_deref()).await
 }
 
@@ -352,7 +345,7 @@ struct Stream<'a> {
     pushed: (Lsn, u32),
     pushed_at: Instant,
     /// Whether any came since the last base was asked for.
-    events: bool,
+    has_new_events: bool,
     sampled_at: Instant,
     sample_query: Option<BoxFuture<'a, Result<BaselineSample>>>,
     /// When the server's process was last heard of, and a look at it.
@@ -432,7 +425,7 @@ impl<'a> Stream<'a> {
             return Ok(false);
         }
         self.push(walsender.flow()).await?;
-        self.events = true;
+        self.has_new_events = true;
         Ok(true)
     }
 
@@ -466,23 +459,20 @@ impl<'a> Stream<'a> {
         match frame {
             Frame::Data { payload, .. } => {
                 self.builder.handle_message(payload)?;
-                if let Some((relation, limits)) = self.builder.new_limits.take() {
-                    walsender.limit_columns(relation, limits);
-                    if self.baselines.mapping.is_some() {
-                        // The server describes a table again after each TRUNCATE.
-                        with_answer_timeout(self.wal, None, self.wal.check_event_ids(Some(0)))
-                            .await?;
-                    }
-                    // The rows that follow may come after some that were passed over.
-                    let sample = with_answer_timeout(
-                        self.wal,
-                        None,
-                        sample_on_control(self.wal, self.control),
-                    )
-                    .await?;
-                    self.baselines.check_unchanged(sample)?;
+                let Some((relation, limits)) = self.builder.new_limits.take() else {
+                    return Ok(());
+                };
+                walsender.limit_columns(relation, limits);
+                let wal = self.wal;
+                if self.baselines.mapping.is_some() {
+                    // The server describes a table again after each TRUNCATE, which may have
+                    // restarted the sequence of the event ids.
+                    with_answer_timeout(wal, None, wal.check_event_ids(Some(0))).await?;
                 }
-                Ok(())
+                // The server also describes a table again after a change of the publication, which
+                // may have left out rows before those that follow.
+                let sample = with_answer_timeout(wal, None, sample_on_control(wal, self.control));
+                self.baselines.check_unchanged(sample.await?).map(drop)
             }
             Frame::Keepalive { end, reply } => {
                 self.builder.advance_if_idle(end);
@@ -529,10 +519,10 @@ impl<'a> Stream<'a> {
         if is_due && !self.is_chunk_held() {
             self.push(walsender.flow()).await?;
         }
-        let due = if self.events { BASELINE_EVERY } else { CHECK_EVERY };
+        let due = if self.has_new_events { BASELINE_EVERY } else { CHECK_EVERY };
         if self.sample_query.is_none() && self.sampled_at.elapsed() >= due {
             self.sampled_at = Instant::now();
-            self.baselines.has_new_events |= std::mem::take(&mut self.events);
+            self.baselines.has_new_events |= std::mem::take(&mut self.has_new_events);
             self.sample_query = Some(baselines::sample_on_pool(self.wal));
         }
         Ok(())

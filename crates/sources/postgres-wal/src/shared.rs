@@ -49,11 +49,9 @@ impl Wal {
 
     /// Returns whether the table is known to keep every event that no slot has.
     pub(crate) async fn allows_exact_catch_up(&self) -> bool {
-        let adopted = self.load_adopted().await;
-        self.options.messages.is_none()
-            && adopted.is_ok_and(|found| {
-                TableCapabilities::from_adopted(found.as_ref()).allows_exact_catch_up
-            })
+        let Ok(adopted) = self.load_adopted().await else { return false };
+        let table = TableCapabilities::from_adopted(adopted.as_ref());
+        self.options.messages.is_none() && table.allows_exact_catch_up
     }
 
     /// Loads the adopted table with all that decoding its rows needs.
@@ -87,8 +85,7 @@ impl Wal {
 
     /// Where the database stands now, unless the publication passes rows over.
     pub(crate) async fn read_baseline(&self) -> Result<Baseline> {
-        let publication = self.publication();
-        publication.ensure_while_running().await?;
+        self.publication().ensure_while_running().await?;
         let sql = self.baseline_sql();
         let params = [(&self.options.publication.as_str() as _, tokio_postgres::types::Type::TEXT)];
         let rows = self.store.connections().query("take a snapshot", &sql, &params).await?;
@@ -114,10 +111,8 @@ impl SharedTracker {
             let written = self.written.notified();
             tokio::pin!(written);
             written.as_mut().enable();
-            let checkpoint = self.lock().delivered().checkpoint;
-            if checkpoint
-                .is_some_and(|at| at.system == position.system && at.key() >= position.key())
-            {
+            let stored = self.lock().delivered().checkpoint;
+            if stored.is_some_and(|at| at.system == position.system && at.key() >= position.key()) {
                 return;
             }
             written.await;

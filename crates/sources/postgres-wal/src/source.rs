@@ -92,9 +92,10 @@ impl Source for PostgresWal {
         mark: &Position,
     ) -> Result<bool> {
         let stored = checkpoints::load(&self.wal.store, consumer).await?;
-        // During a catch-up, the position is ahead of the rows that are still to be read.
-        let checkpoint = stored.checkpoint.filter(|_| stored.partial_catch_ups.is_empty());
-        if !checkpoint.map_or(Ok(false), |checkpoint| LogMark::is_covered(mark, checkpoint))? {
+
+        let Some(checkpoint) = stored.checkpoint else { return Ok(false) };
+        // During a catch-up, the checkpoint is ahead of the rows that are still to be read.
+        if stored.is_catching_up() || !LogMark::is_covered(mark, checkpoint)? {
             return Ok(false);
         }
         LogMark::wait_for_slot(self.wal.store.connections(), self.wal.slot.as_str(), mark).await?;
@@ -114,26 +115,23 @@ impl Source for PostgresWal {
         }
         mark_copied_checkpoints(&self.wal.store).await?;
         let delivered = checkpoints::load(&self.wal.store, consumer).await?;
-        let asked = match &from {
-            StartFrom::After(position) => {
-                Some(self::check_start_position(consumer, position, &delivered)?)
-            }
+        match &from {
+            StartFrom::After(position) => check_start_position(consumer, position, &delivered)?,
             StartFrom::Time(_) => {
                 return Err(Error::permanent(
                     "the log can't be read from a point in time; set from = \"now\" or \"oldest\"",
                 ));
             }
-            StartFrom::Now | StartFrom::Oldest => None,
-        };
+            StartFrom::Now | StartFrom::Oldest => {}
+        }
         // A copy counts only for one that goes on, or of which the database knows nothing.
-        let consults_mirrors = asked.is_some() || delivered.checkpoint.is_none();
-        let decision = if consults_mirrors {
+        let decision = if matches!(from, StartFrom::After(_)) || delivered.checkpoint.is_none() {
             Some(self.mirrors.choose_start(&self.wal, consumer, &delivered, &from).await?)
         } else {
             None
         };
         let mode = decision.as_ref().map_or(&StartMode::Usual, |found| &found.mode);
-        let (delivery, at) = self.wal.start(from, delivered, mode).await?;
+        let (delivery, start) = self.wal.start(from, delivered, mode).await?;
         let delivery = Mutex::new(delivery);
         let tracker = Arc::new(SharedTracker { delivery, written: Notify::new() });
         self.wal.trackers().insert(consumer.clone(), Arc::clone(&tracker));
@@ -141,7 +139,7 @@ impl Source for PostgresWal {
             self.mirrors.begin(consumer, &tracker, decision);
         }
         let wal = Arc::clone(&self.wal);
-        Ok(Box::new(WalReader::new(wal, consumer.clone(), tracker, at)))
+        Ok(Box::new(WalReader::new(wal, consumer.clone(), tracker, start)))
     }
 }
 
@@ -150,7 +148,7 @@ fn check_start_position(
     consumer: &ConsumerName,
     position: &Position,
     known: &DeliveryState,
-) -> Result<WalPosition> {
+) -> Result<()> {
     let Some(checkpoint) = known.checkpoint else {
         return Err(Error::permanent(format!(
             "position {position}: {consumer} has no checkpoint in the log; set from = \"now\" or \
@@ -158,7 +156,7 @@ fn check_start_position(
         )));
     };
     if WalPosition::decode(position)?.key() == checkpoint.key() {
-        Ok(checkpoint)
+        Ok(())
     } else {
         Err(Error::fenced(format!(
             "position {position} differs from the checkpoint of {consumer}; reading restarts at \

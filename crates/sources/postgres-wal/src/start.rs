@@ -1,103 +1,99 @@
-//! Chooses a reader's start position and its delivery tracker.
-//!
-//! What lives here: the place for a checkpoint, for a copy of one, and for each `from`. What does
-//! not: whether a copy counts (`mirror/adopt.rs`), and reading (`reader.rs`).
-//! Invariant: the slot is held at what the database has, whatever a copy says beyond it.
+//! Chooses the position at which a reader starts, and creates its delivery tracker.
 
 use postrider_core::{Result, StartFrom};
 use postrider_postgres_replication::Lsn;
 use postrider_postgres_session::log::WalPosition;
 
 use crate::Recover;
-use crate::delivery::{Baseline, DeliveryState, DeliveryTracker};
+use crate::delivery::{DeliveryState, DeliveryTracker};
 use crate::mirror::StartMode;
 use crate::shared::Wal;
 
-/// Where a reader begins.
+/// Whether a reader first returns an empty batch, so that its start becomes a stored checkpoint.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FirstCheckpoint {
+    /// The start is stored already, or a catch-up will give the first checkpoint.
+    Skip,
+    Immediately,
+    /// The slot must exist first. A checkpoint promises every later commit, and after a restart no
+    /// catch-up could or may read those commits from the table.
+    AfterSlot,
+}
+
+/// Where and how a reader starts.
 pub(crate) struct StartPosition {
     pub(crate) position: WalPosition,
-    /// The publication under which all before that was read.
+    /// The fingerprint of the publication under which the earlier events were read. `None` if the
+    /// consumer has no baseline, and so needs every row of the table.
     pub(crate) publication: Option<String>,
-    /// Whether the consumer was there before.
+    /// Whether the consumer has read before, so that a gap means that it has missed events.
     pub(crate) is_known: bool,
-    /// Whether the place is handed out first, so that it becomes durable.
-    pub(crate) checkpoints_first: bool,
-    /// Whether that waits for the slot, because no restart could read the next events elsewhere.
-    pub(crate) needs_slot: bool,
-    /// What the database has.
+    pub(crate) first_checkpoint: FirstCheckpoint,
+    /// The slot may be acknowledged up to this LSN until the reader reports a checkpoint. A mirror
+    /// that is ahead of the database does not raise it.
     pub(crate) stored_lsn: Lsn,
 }
 
+fn copy_publication(state: &DeliveryState) -> Option<String> {
+    state.baseline.as_ref().map(|baseline| baseline.publication.clone())
+}
+
 impl Wal {
-    /// Where a consumer begins of which the database has `known`.
+    /// Chooses a reader's start from the setting `from`, the state that is `stored` in the
+    /// database, and the `mode` that the mirrors call for.
     pub(crate) async fn start(
         &self,
         from: StartFrom,
-        known: DeliveryState,
+        stored: DeliveryState,
         mode: &StartMode,
     ) -> Result<(DeliveryTracker, StartPosition)> {
-        let stored_lsn = known.checkpoint.map(|position| position.lsn);
-        // Without a base it has only begun, and has missed nothing yet. With messages, only a new
-        // consumer catches up, and that has no rows.
-        let is_at_start = self.options.messages.is_some()
-            && known.partial_catch_ups.iter().map(|one| one.seq).max() == Some(i64::MIN);
-        let is_known = known.baseline.is_some() && !is_at_start;
+        let stored_lsn = stored.checkpoint.map(|checkpoint| checkpoint.lsn);
         if let StartMode::Copied(copy) = mode
             && let Some(position) = copy.checkpoint
         {
-            let publication = copy.baseline.as_ref().map(|baseline| baseline.publication.clone());
-            let delivery = DeliveryTracker::from_mirror(DeliveryState::clone(copy));
-            let stored_lsn = stored_lsn.unwrap_or_default();
-            let is_known = copy.baseline.is_some();
-            let at = StartPosition {
+            let start = StartPosition {
                 position,
-                publication,
-                is_known,
-                checkpoints_first: true,
-                needs_slot: false,
-                stored_lsn,
+                publication: copy_publication(copy),
+                is_known: copy.baseline.is_some(),
+                first_checkpoint: FirstCheckpoint::Immediately,
+                stored_lsn: stored_lsn.unwrap_or_default(),
             };
-            return Ok((delivery, at));
+            return Ok((DeliveryTracker::from_mirror(DeliveryState::clone(copy)), start));
         }
-        let fresh = || DeliveryTracker::new(DeliveryState::default());
-        let (position, publication, delivery, is_known) = match (from, known.checkpoint, mode) {
-            (StartFrom::After(_), Some(position), _) => {
-                let publication =
-                    known.baseline.as_ref().map(|baseline| baseline.publication.clone());
-                (position, publication, DeliveryTracker::new(known), is_known)
+        // With `messages`, only a new consumer catches up, and its catch-up has no rows. If that
+        // catch-up was interrupted, the consumer is still new and has missed nothing.
+        let is_in_first_catch_up = self.options.messages.is_some()
+            && stored.partial_catch_ups.iter().map(|one| one.seq).max() == Some(i64::MIN);
+        let mut is_known = stored.baseline.is_some() && !is_in_first_catch_up;
+        let mut tracker = DeliveryTracker::new(DeliveryState::default());
+        let (position, publication) = match (from, stored.checkpoint, mode) {
+            (StartFrom::After(_), Some(checkpoint), _) => {
+                tracker = DeliveryTracker::new(stored);
+                (checkpoint, copy_publication(tracker.delivered()))
             }
             (StartFrom::Now, _, StartMode::Usual | StartMode::Copied(_)) => {
                 let baseline = self.read_baseline().await?;
-                let Baseline { system, timeline, lsn, .. } = baseline;
-                let publication = Some(baseline.publication.clone());
-                let mut delivery = fresh();
-                delivery.offer_baseline(baseline);
-                (WalPosition { system, timeline, lsn, ordinal: 0 }, publication, delivery, is_known)
+                let now = (baseline.position(), Some(baseline.publication.clone()));
+                tracker.offer_baseline(baseline);
+                now
             }
-            (_, _, mode) => {
-                let Baseline { system, timeline, .. } = self.read_baseline().await?;
-                let is_known = match mode {
-                    StartMode::Oldest { gap } => *gap,
-                    StartMode::Usual | StartMode::Copied(_) => is_known,
-                };
-                (WalPosition { system, timeline, lsn: Lsn(0), ordinal: 0 }, None, fresh(), is_known)
+            // The consumer starts at the oldest event, with a catch-up over the whole table.
+            _ => {
+                if let StartMode::Oldest { gap } = mode {
+                    is_known = *gap;
+                }
+                (WalPosition { lsn: Lsn(0), ..self.read_baseline().await?.position() }, None)
             }
         };
-        // From the oldest on, it begins where the snapshot is that shows it.
-        let checkpoints_first = !is_known && !is_at_start && publication.is_some();
-        let halts = self.options.recover == Recover::Halt;
-        let needs_slot = checkpoints_first && (halts || !self.allows_exact_catch_up().await);
+        let first_checkpoint = if is_known || is_in_first_catch_up || publication.is_none() {
+            FirstCheckpoint::Skip
+        } else if self.options.recover == Recover::Halt || !self.allows_exact_catch_up().await {
+            FirstCheckpoint::AfterSlot
+        } else {
+            FirstCheckpoint::Immediately
+        };
         let stored_lsn = stored_lsn.unwrap_or(position.lsn);
-        Ok((
-            delivery,
-            StartPosition {
-                position,
-                publication,
-                is_known,
-                checkpoints_first,
-                needs_slot,
-                stored_lsn,
-            },
-        ))
+        let start = StartPosition { position, publication, is_known, first_checkpoint, stored_lsn };
+        Ok((tracker, start))
     }
 }

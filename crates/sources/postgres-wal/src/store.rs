@@ -69,35 +69,19 @@ impl Checkpoints for PostgresWal {
                  not reading for it"
             ))
         })?;
+        let store = &self.wal.store;
         let adoption = tracker.lock().plan_adoption();
         for write in &adoption {
-            checkpoints::advance(
-                &self.wal.store,
-                lease,
-                consumer,
-                None,
-                write,
-                Tally::default(),
-                0,
-            )
-            .await?;
+            checkpoints::advance(store, lease, consumer, None, write, Tally::default(), 0).await?;
         }
         if !adoption.is_empty() {
             tracker.lock().finish_adoption();
         }
-        let checkpoint = tracker.lock().delivered().checkpoint;
-        if adoption.is_empty() || checkpoint.is_none_or(|checkpoint| checkpoint.key() != to.key()) {
+        let from = tracker.lock().delivered().checkpoint;
+        // The mirror's state may have brought the checkpoint to `to` already.
+        if adoption.is_empty() || from.is_none_or(|from| from.key() != to.key()) {
             let write = tracker.lock().plan(to)?;
-            checkpoints::advance(
-                &self.wal.store,
-                lease,
-                consumer,
-                checkpoint,
-                &write,
-                tally,
-                filtered,
-            )
-            .await?;
+            checkpoints::advance(store, lease, consumer, from, &write, tally, filtered).await?;
             tracker.lock().apply(write);
         }
         tracker.written.notify_waiters();

@@ -196,14 +196,17 @@ impl Xids {
         block.insert(low_bits(xid));
     }
 
+    pub(crate) fn extend(&mut self, xids: impl IntoIterator<Item = u64>) {
+        xids.into_iter().for_each(|xid| self.insert(xid));
+    }
+
     /// Those that the snapshot does not see: it may have far fewer of them than this set.
     pub(crate) fn filter_invisible(&self, snapshot: &Snapshot) -> Self {
         let mut left = Self::default();
-        let open = snapshot.open().iter().copied().filter(|xid| self.contains(*xid));
-        open.for_each(|xid| left.insert(xid));
+        left.extend(snapshot.open().iter().copied().filter(|xid| self.contains(*xid)));
         for (number, block) in self.blocks.range(block_number(snapshot.xmax())..) {
             let ids = block.list().into_iter().map(|low| number << BLOCK_BITS | u64::from(low));
-            ids.filter(|xid| *xid >= snapshot.xmax()).for_each(|xid| left.insert(xid));
+            left.extend(ids.filter(|xid| *xid >= snapshot.xmax()));
         }
         left
     }
@@ -213,9 +216,9 @@ impl Xids {
         self.blocks.keys().copied().collect()
     }
 
-    /// A block as it is stored; at most 8 KiB and a byte.
-    pub(crate) fn encode_block(&self, number: u64) -> Option<Vec<u8>> {
-        self.blocks.get(&number).map(Block::to_bytes)
+    /// Returns each block's number and its stored form, which has at most 8 KiB and one byte.
+    pub(crate) fn encode_blocks(&self) -> Vec<(u64, Vec<u8>)> {
+        self.blocks.iter().map(|(number, block)| (*number, block.to_bytes())).collect()
     }
 
     /// A block as SQL's `get_bit` looks into it: 8 KiB.
@@ -271,8 +274,7 @@ mod tests {
         fn a_set_is_what_was_put_in_and_reads_back(ids in any_ids(), others in any_ids()) {
             let set = set(ids.iter().copied());
             let mut again = Xids::default();
-            for number in set.block_numbers() {
-                let bytes = set.encode_block(number).expect("its own");
+            for (number, bytes) in set.encode_blocks() {
                 prop_assert!(bytes.len() <= BITMAP_BYTES + 1);
                 again.decode_block(number, &bytes).expect("its own");
             }
@@ -305,7 +307,8 @@ mod tests {
         fn bytes_of_any_kind_are_read_or_refused(bytes in prop::collection::vec(0..4u8, 0..40)) {
             let mut set = Xids::default();
             if set.decode_block(7, &bytes).is_ok() {
-                prop_assert!(set.encode_block(7).is_some_and(|written| written.len() > 1));
+                let blocks = set.encode_blocks();
+                prop_assert!(matches!(&blocks[..], [(7, written)] if written.len() > 1));
             }
         }
     }
@@ -315,7 +318,7 @@ mod tests {
         let dense = set(5_000_000..6_000_000);
         let many = dense.blocks.values().filter(|block| matches!(block, Block::Many(_))).count();
         assert!(dense.blocks.len() <= 17 && many >= 15, "{} blocks", dense.blocks.len());
-        let bytes = |number| dense.encode_block(number).expect("its own").len();
-        assert!(dense.block_numbers().into_iter().map(bytes).sum::<usize>() < 100, "a run each");
+        let bytes: usize = dense.encode_blocks().iter().map(|(_, bytes)| bytes.len()).sum();
+        assert!(bytes < 100, "a run each");
     }
 }

@@ -58,9 +58,9 @@ impl CatchUpTask<'_> {
         let params: [Param<'_>; 1] = [(&slot, Type::TEXT)];
         let client = &self.connection.client;
         let waits = with_timeout(query_rows(client, SLOT_WAITS, &params)).await?;
-        let checkpoint =
-            self.delivered.checkpoint.filter(|position| position.system == baseline.system);
-        if waits.is_empty() || checkpoint.is_some_and(|position| position.lsn >= baseline.lsn) {
+        let checkpoint = self.delivered.checkpoint.filter(|at| at.system == baseline.system);
+        // The rows get positions just below the snapshot's LSN, and a checkpoint can't move back.
+        if waits.is_empty() || checkpoint.is_some_and(|at| at.lsn >= baseline.lsn) {
             return with_timeout(client.batch_execute("COMMIT")).await;
         }
         if self.early_pass.is_none() {
@@ -74,6 +74,7 @@ impl CatchUpTask<'_> {
         }
         let mut scan = self.begin_scan(baseline.clone(), pid);
         scan.read_scope().await?;
+        // A pass without rows has sent nothing, so no checkpoint will come for it.
         let last = scan.start_item.is_none().then_some(scan.position);
         with_timeout(client.batch_execute("COMMIT")).await?;
         if let Some(last) = last {

@@ -10,7 +10,7 @@ use tokio_postgres::types::Type;
 
 use super::CatchUpTask;
 use super::early::with_timeout;
-use crate::delivery::{Baseline, MAX_PARTIAL_CATCH_UPS};
+use crate::delivery::{Baseline, MAX_PARTIAL_CATCH_UPS, PartialCatchUp};
 
 /// The transactions that last changed publication `$1`, the table's membership, and its mapping.
 /// Takes no lock that a writer would meet.
@@ -27,12 +27,11 @@ impl CatchUpTask<'_> {
     /// Begins a transaction for the rest of the interrupted catch-up, if it can be resumed.
     /// Returns that catch-up's base, and the process of the server that reads.
     pub(super) async fn resume(&mut self) -> Result<Option<(Baseline, i32)>> {
-        let partial_catch_ups = &self.delivered.partial_catch_ups;
-        // A full list may lack the latest one.
-        let last =
-            partial_catch_ups.last().filter(|_| partial_catch_ups.len() < MAX_PARTIAL_CATCH_UPS);
-        let (Some(last), Some(checkpoint)) = (last, self.delivered.checkpoint) else {
-            return Ok(None);
+        let catch_ups = &self.delivered.partial_catch_ups;
+        let (last, checkpoint) = match (catch_ups.last(), self.delivered.checkpoint) {
+            // A full list may lack the latest catch-up.
+            (Some(last), Some(at)) if catch_ups.len() < MAX_PARTIAL_CATCH_UPS => (last, at),
+            _ => return Ok(None),
         };
         // The positions of a catch-up lie just below its end.
         let consistent_point = Lsn(checkpoint.lsn.0 + 1);
@@ -50,21 +49,15 @@ impl CatchUpTask<'_> {
         if !is_same {
             return with_timeout(client.batch_execute("COMMIT")).await.map(|()| None);
         }
-        let baseline = Baseline {
-            snapshot: last.snapshot.clone(),
-            restored_seq: last.restored_seq,
-            lsn: consistent_point,
-            ..now
-        };
+        let PartialCatchUp { snapshot, restored_seq, .. } = last.clone();
+        let baseline = Baseline { snapshot, restored_seq, lsn: consistent_point, ..now };
         self.resumed = Some(baseline.clone());
         Ok(Some((baseline, pid)))
     }
 
     /// Returns whether the row came after a resumed catch-up's snapshot, so that the stream has it.
     pub(super) fn is_in_stream(&self, xid: Option<u64>, seq: i64) -> bool {
-        self.resumed
-            .as_ref()
-            .zip(xid)
-            .is_some_and(|(baseline, xid)| !baseline.covers(baseline.system, xid, seq))
+        let (Some(resumed), Some(xid)) = (&self.resumed, xid) else { return false };
+        !resumed.covers(resumed.system, xid, seq)
     }
 }

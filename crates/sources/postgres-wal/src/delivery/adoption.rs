@@ -1,49 +1,32 @@
-//! Takes over the delivery state that a mirror holds.
+//! Copies the delivery state that a mirror holds into the database.
 //!
-//! What lives here: the steps that write such a standing as a whole, by the statement of every
-//! checkpoint. What does not: whether it may be taken over (`mirror/adopt.rs`).
-//! Invariant: until these steps are durable nothing else is; each of them alone claims no more than
-//! the whole does.
+//! Invariant: these writes are stored before any new checkpoint, and none of them counts a row as
+//! delivered that the mirror's state does not.
 
-use super::{CheckpointWrite, DeliveryState, DeliveryTracker, XidsUpdate, encode_blocks};
+use super::{CheckpointWrite, DeliveryState, DeliveryTracker};
 
 impl DeliveryTracker {
     /// Creates a tracker that starts at `delivered`, which is not in the database yet.
     pub(crate) fn from_mirror(delivered: DeliveryState) -> Self {
-        Self { adopting: true, ..Self::new(delivered) }
+        Self { is_adopting: true, ..Self::new(delivered) }
     }
 
-    /// What has to be written first, one after the other; nothing once that was done.
+    /// Plans the writes that store the mirror's state, in order. One write can add only one partial
+    /// catch-up, so there may be several. Returns none if the database has the state already.
     pub(crate) fn plan_adoption(&self) -> Vec<CheckpointWrite> {
-        let old = &self.delivered;
-        let Some(to) = old.checkpoint.filter(|_| self.adopting) else { return Vec::new() };
-        let whole = CheckpointWrite {
-            to,
-            baseline: old.baseline.clone(),
-            after: XidsUpdate::Becomes(old.complete_xids.clone()),
-            blocks: encode_blocks(&old.complete_xids),
-            partial: old.partial,
-            stores_partial: old.baseline.is_some(),
-            catch_ups_kept: 0,
-            catch_up: old.partial_catch_ups.first().cloned(),
+        let state = &self.delivered;
+        let (true, Some(to)) = (self.is_adopting, state.checkpoint) else { return Vec::new() };
+        let write = |index: usize| CheckpointWrite {
+            catch_ups_kept: index,
+            catch_up: state.partial_catch_ups.get(index).cloned(),
+            ..CheckpointWrite::new(to, state.partial)
         };
-        let more = old.partial_catch_ups.iter().enumerate().skip(1).map(|(number, catch_up)| {
-            CheckpointWrite {
-                to,
-                baseline: None,
-                after: XidsUpdate::Gains(Vec::new()),
-                blocks: Vec::new(),
-                partial: old.partial,
-                stores_partial: false,
-                catch_ups_kept: number,
-                catch_up: Some(catch_up.clone()),
-            }
-        });
-        std::iter::once(whole).chain(more).collect()
+        let first = write(0).with_baseline(state.baseline.clone(), state.complete_xids.clone());
+        std::iter::once(first).chain((1..state.partial_catch_ups.len()).map(write)).collect()
     }
 
-    /// Takes note that it is durable.
+    /// Records that the database has stored all writes of [`Self::plan_adoption`].
     pub(crate) fn finish_adoption(&mut self) {
-        self.adopting = false;
+        self.is_adopting = false;
     }
 }

@@ -108,10 +108,8 @@ impl Hub {
     /// returns true.
     pub(crate) fn observe_server(&self, now: &System) -> bool {
         let mut state = self.state();
-        let other = state.last_server.as_ref().is_some_and(|last_server| {
-            last_server.system != now.system
-                || last_server.timeline != now.timeline
-                || now.flushed < last_server.flushed
+        let other = state.last_server.as_ref().is_some_and(|last| {
+            last.system != now.system || last.timeline != now.timeline || now.flushed < last.flushed
         });
         state.last_server = Some(*now);
         if other {
@@ -123,10 +121,8 @@ impl Hub {
     /// Lists the checkpoints that the hub knows. Call it before reading them from the database.
     pub(crate) fn list_checkpoints(&self) -> Vec<(ConsumerName, WalPosition)> {
         let state = self.state();
-        let checkpoint = |(name, reader): (&ConsumerName, &ReaderState)| {
-            Some((name.clone(), reader.checkpoint?))
-        };
-        state.readers.iter().filter_map(checkpoint).collect()
+        let readers = state.readers.iter();
+        readers.filter_map(|(name, reader)| Some((name.clone(), reader.checkpoint?))).collect()
     }
 
     /// Compares the checkpoints that the database has with what was heard of them, and fences
@@ -138,14 +134,10 @@ impl Hub {
         stored: &[(ConsumerName, WalPosition)],
     ) -> bool {
         let state = self.state();
-        let is_behind = |(consumer, checkpoint): &(ConsumerName, WalPosition)| {
-            let stored_at =
-                stored.iter().find(|(known, _)| known == consumer).map(|(_, position)| position);
-            stored_at.is_none_or(|position| {
-                position.system != checkpoint.system || position.key() < checkpoint.key()
-            })
-        };
-        let other = known_before.iter().any(is_behind);
+        let other = known_before.iter().any(|(consumer, known)| {
+            let found = stored.iter().find(|(name, _)| name == consumer);
+            found.is_none_or(|(_, at)| at.system != known.system || at.key() < known.key())
+        });
         if other {
             self.fence_readers(state);
         }
@@ -156,10 +148,7 @@ impl Hub {
     /// snapshot, which starting would invalidate.
     pub(crate) fn can_stream(&self) -> bool {
         let mut state = self.state();
-        let wanted = state
-            .readers
-            .values()
-            .any(|reader| reader.wants_stream && reader.absent_since.is_none());
+        let wanted = state.readers.values().any(ReaderState::is_asking_for_stream);
         let Some(session) = state.session.as_mut() else { return false };
         let may = wanted && session.importers == 0;
         if may {
@@ -248,20 +237,18 @@ impl Hub {
 
     /// Returns the highest LSN that may be acknowledged to the slot.
     pub(crate) fn lsn_to_acknowledge(&self) -> Lsn {
-        let mut state = self.state();
-        // Who comes back later is given what the table still has.
-        let allows_exact_catch_up =
-            state.session.as_ref().is_some_and(|session| session.info.table.allows_exact_catch_up);
-        if let Some(held_for) = self.held_for.filter(|_| allows_exact_catch_up) {
-            state.readers.retain(|_, reader| {
-                reader.absent_since.is_none_or(|absent_since| absent_since.elapsed() < held_for)
-            });
+        let HubState { readers, session, .. } = &mut *self.state();
+        let Some(Session { info, received, .. }) = session else { return Lsn(0) };
+        // A consumer that stays away stops holding the slot, but only if it can catch up later.
+        if let Some(held_for) = self.held_for
+            && info.table.allows_exact_catch_up
+        {
+            readers
+                .retain(|_, reader| reader.absent_since.is_none_or(|at| at.elapsed() < held_for));
         }
-        let lowest =
-            state.readers.values().map(|reader| reader.checkpoint_lsn).min().unwrap_or_default();
-        state.session.as_ref().map_or(Lsn(0), |session| {
-            lowest.clamp(session.info.confirmed_flush_lsn, session.received)
-        })
+        let lowest = readers.values().map(|reader| reader.checkpoint_lsn).min().unwrap_or_default();
+        // The server would silently skip the commits up to an LSN that it has not sent yet.
+        lowest.clamp(info.confirmed_flush_lsn, *received)
     }
 
     pub(crate) fn offer_baseline(&self, baseline: Baseline) {

@@ -91,8 +91,8 @@ fn find_own_entry(
     consumer: &ConsumerName,
     facts: &SourceInfo,
 ) -> Option<MirrorEntry> {
-    let of_it = list.into_iter().filter(|(name, _)| name == consumer.as_str());
-    let mut found: Vec<MirrorEntry> = of_it.map(|(_, entry)| entry).collect();
+    let own = list.into_iter().filter(|(name, _)| name == consumer.as_str());
+    let mut found: Vec<MirrorEntry> = own.map(|(_, entry)| entry).collect();
     found.retain(|entry| entry.system == facts.system || entry.identity == facts.identity);
     found.sort_by_key(|entry| (entry.system == facts.system, entry.written_ms));
     found.pop()
@@ -113,10 +113,8 @@ async fn find_objection(
         Ok(present) => present,
         Err(error) if error.is_retryable() => return Err(error),
         Err(error) => {
-            return Ok(Some(format!(
-                "the server's timeline history is not available ({})",
-                error.chain()
-            )));
+            let cause = error.chain();
+            return Ok(Some(format!("the server's timeline history is not available ({cause})")));
         }
     };
     if let TimelineRelation::Diverged(why) =
@@ -132,10 +130,8 @@ async fn find_objection(
         ));
     }
     if position.lsn > facts.insert_lsn {
-        return Ok(Some(format!(
-            "the database's log ends at {}, before the mirror's position",
-            facts.insert_lsn
-        )));
+        let end = facts.insert_lsn;
+        return Ok(Some(format!("the database's log ends at {end}, before the mirror's position")));
     }
     let baseline = entry.to_delivered()?.baseline;
     let has_table = wal.options.messages.is_none();
@@ -196,12 +192,11 @@ impl OpenRequest<'_> {
 
     /// Chooses the furthest copy that counts; without one, the database or the oldest event.
     fn choose(&self, findings: &[(&Mirror, &Finding)]) -> Result<StartMode> {
-        let further = findings.iter().filter_map(|(mirror, finding)| match finding {
+        let ahead = findings.iter().filter_map(|(mirror, finding)| match finding {
             Finding::Ahead(entry, position) => Some((mirror, entry, position)),
             _ => None,
         });
-        if let Some((mirror, entry, position)) = further.max_by_key(|(.., position)| position.key())
-        {
+        if let Some((mirror, entry, position)) = ahead.max_by_key(|(.., at)| at.key()) {
             tracing::info!(
                 event = "wal_mirror_used",
                 sink = %self.consumer, position = %position.lsn, timeline = position.timeline,
@@ -262,7 +257,8 @@ impl OpenRequest<'_> {
                 ),
                 Finding::Refused { position, why, .. } => tracing::warn!(
                     event = "wal_mirror_refused",
-                    sink = %self.consumer, position = %position.lsn, timeline = position.timeline, why,
+                    sink = %self.consumer, position = %position.lsn, timeline = position.timeline,
+                    why,
                     "{} is ahead of the database but can't be used; events may be delivered again",
                     mirror.describe()
                 ),

@@ -126,10 +126,8 @@ impl MirrorDatabase {
     }
 
     async fn read_table_info(&self, action: &'static str) -> Result<tokio_postgres::Row> {
-        let rows = self.connections.query(action, TABLE_INFO, &[]).await?;
-        rows.into_iter()
-            .next()
-            .ok_or_else(|| Error::corrupt("the server returned no row for a status query"))
+        let row = self.connections.query(action, TABLE_INFO, &[]).await?.into_iter().next();
+        row.ok_or_else(|| Error::corrupt("the server returned no row for a status query"))
     }
 
     pub(crate) async fn list(&self, owner: &Owner) -> Result<Vec<(String, MirrorEntry)>> {

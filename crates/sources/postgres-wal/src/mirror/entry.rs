@@ -69,7 +69,7 @@ struct StoredBlock {
     xids: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct StoredPartial {
     xid: u64,
@@ -140,10 +140,7 @@ impl MirrorEntry {
         let history = history
             .iter()
             .map(|branch| StoredBranch { timeline: branch.timeline, end: branch.end.to_string() });
-        let block = |number: u64| {
-            let xids = encode_hex(&delivered.complete_xids.encode_block(number)?);
-            Some(StoredBlock { block: number, xids })
-        };
+        let block = |(block, xids): (u64, Vec<u8>)| StoredBlock { block, xids: encode_hex(&xids) };
         let recovery = |one: &PartialCatchUp| StoredRecovery {
             snapshot: one.snapshot.to_string(),
             floor: one.restored_seq,
@@ -160,7 +157,7 @@ impl MirrorEntry {
             ordinal: position.ordinal,
             parked_by: String::new(),
             base: delivered.baseline.as_ref().map(StoredBase::from_baseline),
-            after: delivered.complete_xids.block_numbers().into_iter().filter_map(block).collect(),
+            after: delivered.complete_xids.encode_blocks().into_iter().map(block).collect(),
             partial: delivered.partial.map(|part| StoredPartial { xid: part.xid, seq: part.seq }),
             recoveries: delivered.partial_catch_ups.iter().map(recovery).collect(),
         };
@@ -220,8 +217,7 @@ impl MirrorEntry {
         if (&self.identity, self.system) != (&other.identity, other.system) {
             return Ok(true);
         }
-        let key =
-            |entry: &Self| entry.position().map(|position| (position.timeline, position.key()));
+        let key = |entry: &Self| entry.position().map(|at| (at.timeline, at.key()));
         Ok(key(self)? <= key(other)?)
     }
 
@@ -240,20 +236,14 @@ impl MirrorEntry {
             complete_xids.decode_block(one.block, &decode_hex(&one.xids)?)?;
         }
         let recovery = |one: &StoredRecovery| {
-            Ok(PartialCatchUp {
-                snapshot: Snapshot::parse(&one.snapshot)?,
-                restored_seq: one.floor,
-                seq: one.seq,
-            })
+            let snapshot = Snapshot::parse(&one.snapshot)?;
+            Ok(PartialCatchUp { snapshot, restored_seq: one.floor, seq: one.seq })
         };
         Ok(DeliveryState {
             checkpoint: Some(self.position()?),
             baseline: self.base.as_ref().map(StoredBase::to_baseline).transpose()?,
             complete_xids,
-            partial: self
-                .partial
-                .as_ref()
-                .map(|part| PartialTransaction { xid: part.xid, seq: part.seq }),
+            partial: self.partial.map(|StoredPartial { xid, seq }| PartialTransaction { xid, seq }),
             partial_catch_ups: self.recoveries.iter().map(recovery).collect::<Result<_>>()?,
         })
     }

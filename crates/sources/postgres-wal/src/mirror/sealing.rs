@@ -14,9 +14,9 @@ use postrider_store_postgres::tables::fence;
 use tokio_postgres::types::Type;
 use uuid::Uuid;
 
-use super::Mirror;
 use super::entry::{MirrorEntry, Seal};
 use super::facts::Owner;
+use super::{Mirror, find_state};
 use crate::shared::{SharedTracker, Wal};
 
 /// So many seals in a row may be of copies of which it is not known whether they were written.
@@ -58,9 +58,7 @@ impl Mirror {
     ) -> Result<(Seal, Owner)> {
         let seal = entry.seal;
         let mut seals = vec![seal.to_string()];
-        if let Some(state) =
-            self.consumers().get_mut(consumer).filter(|state| Arc::ptr_eq(&state.tracker, tracker))
-        {
+        if let Some(state) = find_state(&mut self.consumers(), consumer, tracker) {
             seals.extend(state.seals.iter().map(Uuid::to_string));
             if state.seals.len() == MAX_SEALS {
                 // Never the first.

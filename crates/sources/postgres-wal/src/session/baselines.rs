@@ -4,7 +4,6 @@
 //! (`../delivery.rs`).
 //! Invariant: a base is offered only if nothing was passed over since the stream began.
 
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, ErrorKind, Result};
 use postrider_postgres_connect::error::failed;
@@ -45,13 +44,12 @@ pub(super) async fn sample_on_control(wal: &Wal, control: &Connection) -> Result
 
 /// Takes a base on a pooled connection.
 pub(super) fn sample_on_pool(wal: &Wal) -> BoxFuture<'_, Result<BaselineSample>> {
-    async move {
+    Box::pin(async move {
         let sql = wal.baseline_sql();
         let params = [(&wal.options.publication.as_str() as _, Type::TEXT)];
         let rows = wal.store.connections().query("take a snapshot", &sql, &params).await?;
         BaselineSample::from_rows(&rows)
-    }
-    .boxed()
+    })
 }
 
 /// The publication and mapping at the stream's start, and the count of failed bases since.
@@ -75,18 +73,13 @@ impl BaselineSampler {
         wal: &Wal,
         sample: Result<BaselineSample>,
     ) -> Result<()> {
-        let sample = match sample {
-            Ok(sample) => sample,
-            // The next one will do: the stream itself is in order.
-            Err(error)
-                if error.kind() == ErrorKind::Transient
-                    && self.failed_samples < MAX_FAILED_SAMPLES =>
-            {
-                self.failed_samples += 1;
-                return Ok(());
-            }
-            Err(error) => return Err(error),
-        };
+        let is_transient = sample.as_ref().is_err_and(|error| error.kind() == ErrorKind::Transient);
+        if is_transient && self.failed_samples < MAX_FAILED_SAMPLES {
+            // The stream itself works, so it continues until the next sample.
+            self.failed_samples += 1;
+            return Ok(());
+        }
+        let sample = sample?;
         self.failed_samples = 0;
         let baseline = self.check_unchanged(sample)?;
         if std::mem::take(&mut self.has_new_events) {

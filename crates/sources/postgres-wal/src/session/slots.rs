@@ -85,6 +85,7 @@ pub(super) async fn find_slot(
 ) -> Result<(Lsn, Option<SlotSnapshot>)> {
     let connections = wal.store.connections();
     let slot = wal.slot.as_str();
+    let to_transient = |error| to_transient_slot_error(slot, error);
     let mut found = read_slot_state(connections, slot).await?;
     if found == SlotState::Forming {
         // The process that makes it can outlive the relay that asked for it.
@@ -118,8 +119,7 @@ pub(super) async fn find_slot(
                 slot,
                 "the slot cannot be read; recreating it"
             );
-            let dropped = drop_slot(connections, slot).await;
-            dropped.map_err(|error| to_transient_slot_error(slot, error))?;
+            drop_slot(connections, slot).await.map_err(to_transient)?;
         }
         SlotState::Lost(why) => {
             tracing::warn!(
@@ -128,8 +128,7 @@ pub(super) async fn find_slot(
                 why,
                 "the server invalidated the slot; recreating it"
             );
-            let dropped = drop_slot(connections, slot).await;
-            dropped.map_err(|error| to_transient_slot_error(slot, error))?;
+            drop_slot(connections, slot).await.map_err(to_transient)?;
         }
         SlotState::Foreign(text) => {
             return Err(Error::transient(text).with_code(codes::SLOT_FOREIGN));
@@ -146,14 +145,10 @@ async fn create_slot(wal: &Wal, walsender: &mut Walsender, system: System) -> Re
     let slot = wal.slot.as_str();
     let pid = i32::try_from(walsender.pid()).unwrap_or_default();
     let failover = walsender.version() >= 170_000;
-    let creation = watch_backend(
-        wal.store.connections(),
-        pid,
-        walsender.create_slot(slot, SlotKind::Permanent { failover }),
-    );
-    let exported = wait_for_slot(wal, system, creation)
-        .await
-        .map_err(|error| to_transient_slot_error(slot, error))?;
+    let creation = walsender.create_slot(slot, SlotKind::Permanent { failover });
+    let creation =
+        wait_for_slot(wal, system, watch_backend(wal.store.connections(), pid, creation));
+    let exported = creation.await.map_err(|error| to_transient_slot_error(slot, error))?;
     tracing::info!(
         event = "wal_slot_created",
         slot,
