@@ -1,14 +1,13 @@
 //! Maps server errors on a replication connection to error kinds and messages.
 //!
-//! What lives here: the codes whose remedy differs from that of a SQL statement. What does not: the
-//! other codes (`postrider-postgres-connect`).
 //! Invariant: errors are matched by code, never by the server's text.
 
 use postrider_core::Error;
 use postrider_postgres_connect::codes;
 use postrider_postgres_connect::error::{ServerError, classify, compose, is_refusal};
 
-/// Turns what a server says to replication into a reaction; `place` is a verb and an object.
+/// Converts a server's error on a replication connection. `action` says what failed, such as "read
+/// the log".
 pub(crate) fn replication_error(action: &str, error: ServerError) -> Error {
     let code = error.code.as_str();
     if is_refusal(code) {
@@ -27,7 +26,7 @@ pub(crate) fn replication_error(action: &str, error: ServerError) -> Error {
     composed.with_code(own).with_source(error)
 }
 
-/// Where a code means something else to replication than to a statement.
+/// Returns the message for a code that has another meaning in replication than in a SQL statement.
 fn find_replication_remedy(code: &str) -> Option<&'static str> {
     Some(match code {
         "42501" => "the role lacks a privilege; replication needs `ALTER ROLE … REPLICATION`",

@@ -1,9 +1,7 @@
 //! Splits the byte stream of one connection into the server's messages.
 //!
-//! What lives here: a message's tag, length and bytes, what a log's stream carries inside them, and
-//! what waits to be sent. What does not: which message is expected when (`wire.rs`, `login.rs`).
-//! Invariant: memory is bounded, whatever the server announces or sends; a call that is
-//! dropped loses nothing of either direction; and a peer that does not read holds up nobody.
+//! Invariant: memory is bounded, whatever the server announces or sends. A dropped call loses no
+//! bytes in either direction, and a server that does not read never blocks receiving.
 
 use std::future::poll_fn;
 use std::io;
@@ -18,20 +16,20 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use crate::lsn::Lsn;
 use crate::trim::{TrimRules, Trimmer};
 
-/// Room that is made for a read: one call of the system brings many rows.
+/// The buffer space that is reserved for a read, so that one system call returns many rows.
 const READ_BYTES: usize = 256 << 10;
-/// With less room left than this, a read would bring too little.
+/// More buffer space is reserved when less than this is left.
 const READ_BYTES_MIN: usize = 64 << 10;
-/// The server's own bound for anything that it holds in one piece: 1 GiB.
+/// The longest message: 1 GiB, which is PostgreSQL's own limit for one allocation.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 1 << 30;
-/// A message is trimmed once this many of its bytes wait in the buffer. Only copied data may be
-/// that long.
+/// A message is trimmed once this many of its bytes wait in the buffer. Only `CopyData` may be that
+/// long.
 const LONG_MESSAGE_BYTES: usize = 1 << 20;
 /// Most bytes from the server until the login is complete. A real login takes about 1 KiB.
 pub(crate) const MAX_LOGIN_BYTES: u64 = 256 << 10;
 /// Most bytes in the answer to one command.
 pub(crate) const MAX_ANSWER_BYTES: u64 = 4 << 20;
-/// A tag, and a length that counts itself.
+/// A message's header: its tag, and four bytes of length. The length includes those four bytes.
 const HEAD_BYTES: usize = 5;
 
 pub(crate) const COPY_BOTH: u8 = b'W';
@@ -58,14 +56,15 @@ pub enum Frame {
         start: Lsn,
         /// The end of the log, as the server reports it.
         end: Lsn,
-        /// By the server's clock, in microseconds since 2000.
+        /// When the server sent the data, by its own clock, in microseconds since 2000.
         sent_at: i64,
-        /// Keeps the whole piece that was read alive, up to 256 KiB: copy what is kept for long.
+        /// The plugin's message. It keeps the whole read buffer of up to 256 KiB alive, so copy any
+        /// part that is kept for long.
         payload: Bytes,
     },
     /// The server is alive.
     Keepalive {
-        /// Everything up to here was looked at and sent.
+        /// The server has decoded and sent the log up to this LSN.
         end: Lsn,
         /// The server wants a status at once.
         reply: bool,
@@ -79,17 +78,17 @@ pub enum Frame {
 pub(crate) enum FrameError {
     /// The connection failed or ended.
     Io(io::Error),
-    /// What came is no message.
+    /// The received bytes are not a valid message.
     Corrupt(Error),
 }
 
 impl FrameError {
-    /// Converts it into an error; `place` names the action that failed.
+    /// Converts the failure into an [`Error`]. `action` says what failed, such as "read the log".
     pub(crate) fn into_error(self, action: &str) -> Error {
         match self {
             Self::Io(error) => {
-                let text = format!("{action}: the connection failed; try again");
-                Error::transient(text).with_source(error)
+                let text = format!("{action}: the connection failed");
+                Error::transient(text).with_remedy("try again").with_source(error)
             }
             Self::Corrupt(error) => error,
         }
@@ -152,10 +151,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
     /// Returns the next message as soon as it is complete.
     ///
     /// # Errors
-    /// The stream's own; `UnexpectedEof` when it ends.
+    /// Any error of the byte stream; `UnexpectedEof` when the stream ends.
     ///
     /// # Cancellation
-    /// Safe: what came stays, and what was to be sent is sent by a later call.
+    /// Safe: received bytes stay in the buffer, and a later call sends the pending output.
     pub(crate) async fn read_message(&mut self) -> Result<Message, FrameError> {
         loop {
             if let Some(message) = self.take_buffered()? {
@@ -192,7 +191,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
         Ok(Some((COPY_DATA, body)))
     }
 
-    /// Sends all that is to be sent.
+    /// Sends all pending output.
     ///
     /// # Cancellation
     /// Safe: a later call sends the rest.
@@ -200,7 +199,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
         poll_fn(|context| self.poll_flush(context)).await
     }
 
-    /// Sends what the peer takes without a wait.
+    /// Sends as much pending output as the socket accepts without waiting.
     pub(crate) async fn try_flush(&mut self) -> io::Result<()> {
         poll_fn(|context| match self.poll_flush(context) {
             Poll::Ready(done) => Poll::Ready(done),
@@ -219,10 +218,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
         Pin::new(&mut self.stream).poll_flush(context)
     }
 
-    /// Sends what the peer takes, and reads once.
+    /// Sends as much pending output as the socket accepts, and reads once.
     fn poll_exchange(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Poll::Ready(Err(error)) = self.poll_flush(context) {
-            // The peer may have said why before it hung up.
+            // The server may have sent an error before it closed the connection, so read that
+            // first.
             return match self.poll_read(context) {
                 Poll::Ready(Ok(())) => Poll::Ready(Ok(())),
                 Poll::Ready(Err(_)) | Poll::Pending => Poll::Ready(Err(error)),
@@ -247,14 +247,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
 }
 
 fn too_long_error() -> Error {
-    Error::corrupt("read the log: the server's answer is too long; check host and port")
+    Error::corrupt("read the log: the server's answer is too long")
+        .with_remedy("check host and port")
 }
 
-/// Cuts off the first message if it is whole.
+/// Removes the first message from `input` and returns it, if it has arrived completely.
 pub(crate) fn split(input: &mut BytesMut) -> Result<Option<Message>> {
     let Some(head) = input.first_chunk::<HEAD_BYTES>() else { return Ok(None) };
     let [tag, length @ ..] = *head;
-    // Longer than any bound on a machine whose addresses are shorter.
+    // A length that does not fit in `usize` is refused as too long.
     let length = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
     if !(HEAD_BYTES - 1..=MAX_MESSAGE_BYTES).contains(&length) {
         return Err(Error::corrupt(format!(
@@ -317,7 +318,7 @@ pub(crate) fn put_positions(output: &mut BytesMut, positions: [Lsn; 3], at: i64,
 /// Parses an error or a notice from the server.
 ///
 /// # Errors
-/// `Corrupt` if a field has no end.
+/// `Corrupt` if a field has no terminating zero byte.
 pub(crate) fn parse_server_error(mut body: &[u8]) -> Result<ServerError> {
     let mut error =
         ServerError { code: String::new(), message: String::new(), detail: None, hint: None };
@@ -365,7 +366,7 @@ mod tests {
         frames.read_message().now_or_never()
     }
 
-    /// Each read that is begun before the message is whole is dropped.
+    /// Each read that starts before the message is complete is cancelled.
     #[tokio::test]
     async fn messages_come_whole_byte_by_byte_and_dropped_calls_lose_nothing() {
         let (near, mut far) = duplex(64);

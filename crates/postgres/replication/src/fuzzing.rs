@@ -1,8 +1,7 @@
-//! The decoders as a fuzzer calls them, and the invariants that it looks for.
+//! The entry points through which a fuzzer calls the decoders.
 //!
-//! What lives here: one function for each decoder of bytes from a server. What does not: who calls
-//! them (`harness/fuzz/`, and the tests on random bytes).
-//! Invariant: for no bytes whatever do they panic, loop, or take memory beyond the bytes' own.
+//! Invariant: no input makes a decoder panic, loop, or allocate more memory than the input
+//! justifies.
 
 use bytes::{Bytes, BytesMut};
 
@@ -12,15 +11,17 @@ use crate::trim::{DATA_HEAD_BYTES, TrimRules, Trimmer};
 use crate::tuple::Value;
 use crate::wire::parse_row;
 
-/// Cuts one message of `pgoutput`; the first byte says whether it is streamed.
+/// Decodes one `pgoutput` message. The first byte of `bytes` says whether the message is streamed.
 ///
 /// # Panics
-/// If a part of the message is not inside it: that is what a fuzzer looks for.
+/// If a decoded part lies outside the message, which is the bug that the fuzzer looks for.
 pub fn pgoutput(bytes: &[u8]) {
     let Some((first, rest)) = bytes.split_first() else { return };
     let trimmed = trim(rest, *first);
     let Ok(message) = decode(Bytes::copy_from_slice(rest), first & 1 == 1) else { return };
-    if let Some(trimmed) = trimmed.filter(|_| rest.len() <= crate::VALUE_HEAD_BYTES) {
+    if let Some(trimmed) = trimmed
+        && rest.len() <= crate::VALUE_HEAD_BYTES
+    {
         assert_eq!(trimmed, message, "trimming leaves a short message as it is");
     }
     match message {
@@ -64,7 +65,7 @@ fn trim(message: &[u8], choice: u8) -> Option<Message> {
     None
 }
 
-/// Cuts a stream of the server's messages, and those that are made of parts.
+/// Splits the bytes into messages, and passes each message to every parser of message bodies.
 pub fn parse_frames(bytes: &[u8]) {
     let mut input = BytesMut::from(bytes);
     while let Ok(Some((_, body))) = split(&mut input) {

@@ -1,7 +1,6 @@
-//! A client for PostgreSQL's logical replication protocol and its `pgoutput` plugin.
+//! A client for PostgreSQL's logical replication protocol and its `pgoutput` plugin, for PostgreSQL
+//! 14 and newer.
 //!
-//! What lives here: login, slots, the stream, and decoding its messages and rows, for PostgreSQL 14
-//! and newer. What does not: outboxes, checkpoints and reconnecting.
 //! Invariant: no bytes from a server cause a panic, and no message takes more than 64 MiB.
 //!
 //! ```no_run

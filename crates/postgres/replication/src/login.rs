@@ -1,10 +1,7 @@
-//! Connects to a host and authenticates for replication.
+//! Connects to a host and authenticates for replication, which the SQL driver does not support.
 //!
-//! What lives here: the password, and what the server says of itself. What does
-//! not: the socket and TLS (`postrider-postgres-connect`), and what is asked
-//! afterwards (`wire.rs`).
-//! Invariant: a password leaves this program in clear text only where nobody is in between, and no
-//! error holds it. The driver does not speak of replication, so this is done here once more.
+//! Invariant: a password is sent in clear text only over TLS or a local connection, and no error
+//! contains it.
 
 use std::io;
 
@@ -25,36 +22,35 @@ use tokio_postgres::config::ChannelBinding as Binding;
 use crate::error::replication_error;
 use crate::frames::{self, FrameError, FramedStream, Message};
 
-/// What a session for replication starts with. The snapshot of a new slot lives in a transaction
-/// that is idle for as long as it is used, and values are read by their text. A client that has
-/// vanished is noticed; one that only does not read for a while stays, so there is no
-/// `tcp_user_timeout`.
+/// The settings of a replication session. Timeouts are off, because a new slot's snapshot lives in
+/// a transaction that stays idle while the snapshot is used. Keepalives notice a client that has
+/// vanished. There is no `tcp_user_timeout`, because a client may stop reading for a while.
 const SETTINGS: &str = "-c idle_session_timeout=0 \
     -c idle_in_transaction_session_timeout=0 -c statement_timeout=0 \
     -c lock_timeout=0 -c tcp_keepalives_idle=10 \
     -c tcp_keepalives_interval=5 -c tcp_keepalives_count=4 \
     -c search_path=pg_catalog,pg_temp";
 
-/// A server on Windows refuses this setting.
+/// Makes the server cancel a command whose client has vanished. A server on Windows refuses it.
 const CLIENT_CHECK: &str = " -c client_connection_check_interval=1000";
 const INVALID_SETTING: &str = "22023";
 
-/// More messages than this before the first prompt are no greeting.
+/// The most messages that a server may send between authentication and `ReadyForQuery`.
 const GREETING_MESSAGES_MAX: u32 = 1_000;
 
 /// A connection that has passed authentication.
 pub(crate) struct AuthenticatedConnection {
     pub(crate) frames: FramedStream<Box<dyn Stream>>,
-    /// As `server_version_num` has it.
+    /// The server's version, in the form of `server_version_num`.
     pub(crate) version: u32,
-    /// The server's process.
+    /// The id of the server process.
     pub(crate) pid: u32,
 }
 
-/// Connects, and is let in.
+/// Connects and authenticates.
 ///
 /// # Errors
-/// By the same table as the driver's; `Permanent` behind a pooler that knows no replication.
+/// The same errors as for a SQL connection, and `Permanent` behind a pooler without replication.
 pub(crate) async fn log_in(host: &Host) -> Result<AuthenticatedConnection> {
     let attempt = |config: Config| async move {
         match start_session(host, &config, CLIENT_CHECK).await {
@@ -78,9 +74,9 @@ async fn start_session(
         Some(user) => user.to_owned(),
         None => whoami::username().map_err(|error| {
             Error::permanent(
-                "url: the user is missing, and the operating system's user name is \
-                 unknown; add a user to the url",
+                "url: the user is missing, and the operating system's user name is unknown",
             )
+            .with_remedy("add a user to the url")
             .with_source(error)
         })?,
     };
@@ -112,9 +108,9 @@ async fn start_session(
 /// Returns the error for a pooler that does not support replication.
 pub(crate) fn pooler_error(name: &str) -> Error {
     Error::permanent(format!(
-        "connect to {name}: logical replication does not work through this pooler (PgBouncer?); \
-         connect to the server directly"
+        "connect to {name}: logical replication does not work through this pooler (PgBouncer?)"
     ))
+    .with_remedy("connect to the server directly")
     .with_code(codes::WAL_POOLER)
 }
 
@@ -123,6 +119,7 @@ struct Handshake<'a> {
     name: &'a str,
     config: &'a Config,
     user: &'a str,
+    /// Whether the connection is local or encrypted, so that a clear-text password may be sent.
     is_private: bool,
     certificate: Option<Vec<u8>>,
     tls: bool,
@@ -131,7 +128,7 @@ struct Handshake<'a> {
 
 impl Handshake<'_> {
     async fn send(&mut self, put: impl FnOnce(&mut BytesMut) -> io::Result<()>) -> Result<()> {
-        // The one thing that can't be written is a text with a zero byte inside.
+        // Encoding a message fails only if a text contains a zero byte.
         let unwritable = |error| {
             let text = format!("connect to {}: a value in the url contains a zero byte", self.name);
             Error::permanent(text).with_source(error)
@@ -157,9 +154,9 @@ impl Handshake<'_> {
 
     fn login_error(&self, error: ServerError) -> Error {
         match error.code.as_str() {
-            // PgBouncer's answer to words that it does not know.
+            // PgBouncer gives this code for an unknown startup parameter, such as `replication`.
             "08P01" => pooler_error(self.name).with_source(error),
-            // Neon passes that answer on with the code that it has for everything.
+            // Neon forwards PgBouncer's refusal, but with the code that it uses for every error.
             "XX000" if error.message.starts_with("unsupported startup parameter") => {
                 pooler_error(self.name).with_source(error)
             }
@@ -173,10 +170,10 @@ impl Handshake<'_> {
 
     fn protocol_error(&self) -> Error {
         Error::permanent(format!(
-            "connect to {}: the server does not answer like a supported PostgreSQL; check host \
-             and port",
+            "connect to {}: the server does not answer like a supported PostgreSQL",
             self.name
         ))
+        .with_remedy("check host and port")
     }
 
     fn auth_method_error(&self) -> Error {
@@ -196,10 +193,12 @@ impl Handshake<'_> {
                 if !self.is_private {
                     return Err(Error::permanent(format!(
                         "connect to {}: the server asks for the password in clear text, and the \
-                         connection is not encrypted; use TLS (sslmode=verify-full), or set \
-                         scram-sha-256 in pg_hba.conf",
+                         connection is not encrypted",
                         self.name
-                    )));
+                    ))
+                    .with_remedy(
+                        "use TLS (sslmode=verify-full), or set scram-sha-256 in pg_hba.conf",
+                    ));
                 }
                 self.send(|output| frontend::password_message(&password, output)).await?;
             }
@@ -226,7 +225,8 @@ impl Handshake<'_> {
         }
     }
 
-    /// Refuses to be let in without a binding to the channel where the address demands one.
+    /// Fails if the URL requires channel binding. Call it for each method that has no channel
+    /// binding.
     fn check_binding_optional(&self) -> Result<()> {
         match self.config.get_channel_binding() {
             Binding::Require => Err(self.auth_method_error()),
@@ -238,14 +238,15 @@ impl Handshake<'_> {
         let offered: Vec<_> = body.split(|byte| *byte == 0).collect();
         let offers = |mechanism: &str| offered.contains(&mechanism.as_bytes());
         let wanted = self.config.get_channel_binding() != Binding::Disable;
-        let certificate = self.certificate.take().filter(|_| wanted && self.tls);
-        let (mechanism, binding) = match certificate {
-            Some(hash) if offers(SCRAM_SHA_256_PLUS) => {
+        let can_bind = wanted && self.tls;
+        let (mechanism, binding) = match self.certificate.take() {
+            Some(hash) if can_bind && offers(SCRAM_SHA_256_PLUS) => {
                 (SCRAM_SHA_256_PLUS, ChannelBinding::tls_server_end_point(hash))
             }
-            // Tells the server, under the proof, that we would have: nobody took the offer away.
-            Some(_) => (SCRAM_SHA_256, ChannelBinding::unrequested()),
-            None => (SCRAM_SHA_256, ChannelBinding::unsupported()),
+            // This tells the server that the client supports channel binding. If an attacker has
+            // removed the server's offer, the server then refuses the login.
+            Some(_) if can_bind => (SCRAM_SHA_256, ChannelBinding::unrequested()),
+            _ => (SCRAM_SHA_256, ChannelBinding::unsupported()),
         };
         if !offers(mechanism) {
             return Err(self.auth_method_error());
@@ -270,10 +271,10 @@ impl Handshake<'_> {
 
     fn server_proof_error(&self, error: io::Error) -> Error {
         Error::permanent(format!(
-            "connect to {}: the server could not prove that it knows the password; check that \
-             this is the right server",
+            "connect to {}: the server could not prove that it knows the password",
             self.name
         ))
+        .with_remedy("check that this is the right server")
         .with_source(error)
     }
 
@@ -316,7 +317,8 @@ fn parse_version(text: &str) -> Option<u32> {
 
 /// Returns whether a login failed because the other side does not support replication.
 pub(crate) fn is_replication_unsupported(error: &Error) -> bool {
-    // A pooler that drops the word hands the command on as a statement.
+    // A pooler that drops the parameter `replication` passes the command on as SQL, which gives a
+    // syntax error.
     error.kind() == ErrorKind::Permanent && code_of(error) == Some("42601")
 }
 

@@ -1,7 +1,5 @@
-//! The log sequence number: a position in the write-ahead log.
-//!
-//! What lives here: the number and its text. What does not: what an event's position is made of.
-//! Invariant: two of them are compared only when they come from one system.
+//! The log sequence number: a position in the write-ahead log. LSNs of different clusters must not
+//! be compared.
 
 use std::fmt;
 

@@ -1,10 +1,8 @@
 //! Decodes the messages of `pgoutput`, in versions 1 to 4 of its protocol.
 //!
-//! What lives here: cutting a message into its parts. What does not: which table matters, and what
-//! a transaction's changes come to. Rows are in `tuple.rs`.
 //! Invariant: every length is checked against the bytes that are there, and nothing is allocated by
-//! an announced count; parts share the message's bytes. Errors name a tag and an offset, never what
-//! stands there.
+//! an announced count. Decoded parts share the message's bytes. Errors name a tag and an offset,
+//! never the content.
 
 use bytes::{Buf, Bytes};
 use postrider_core::{Error, Result};
@@ -19,7 +17,7 @@ pub(crate) const TRIMMED_FLAG: u8 = 0x80;
 
 /// One message. Times are the server's, in microseconds since 2000.
 ///
-/// `xid` of a change is there inside a streamed block alone, and may be a subtransaction's.
+/// A change has an `xid` only inside a streamed block, and that id may be a subtransaction's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
     /// A transaction begins.
@@ -35,7 +33,7 @@ pub enum Message {
     Commit {
         /// Where the commit's record begins.
         commit: Lsn,
-        /// Where it ends.
+        /// Where the commit's record ends.
         end: Lsn,
         /// The commit time.
         at: i64,
@@ -51,10 +49,10 @@ pub enum Message {
     Relation {
         /// The transaction's id, inside a streamed block.
         xid: Option<u32>,
-        /// The description.
+        /// The table's name and columns.
         relation: Relation,
     },
-    /// A type that is none of the server's own; only its name.
+    /// Announces a type that is not built in. Its `oid` and name are not kept.
     Type,
     /// A row was inserted.
     Insert {
@@ -88,10 +86,10 @@ pub enum Message {
     },
     /// Tables were truncated.
     Truncate {
-        /// Their [`Relation::id`]s.
+        /// The [`Relation::id`] of each truncated table.
         relations: Vec<u32>,
     },
-    /// Of `pg_logical_emit_message`.
+    /// A logical decoding message, written by `pg_logical_emit_message`.
     Logical {
         /// The transaction's id, inside a streamed block.
         xid: Option<u32>,
@@ -99,7 +97,7 @@ pub enum Message {
         transactional: bool,
         /// Where the message is in the log.
         lsn: Lsn,
-        /// The prefix that the sender gave. One longer than
+        /// The prefix that the sender gave. A prefix longer than
         /// [`VALUE_HEAD_BYTES`](crate::VALUE_HEAD_BYTES) may arrive empty.
         prefix: String,
         /// The bytes that the sender gave; only the first ones if `oversize` is set.
@@ -111,10 +109,10 @@ pub enum Message {
     StreamStart {
         /// The transaction's id.
         xid: u32,
-        /// The first block of this transaction.
+        /// Whether this is the transaction's first block.
         first: bool,
     },
-    /// The block ends.
+    /// A block of streamed changes ends.
     StreamStop,
     /// A streamed transaction is committed.
     StreamCommit {
@@ -131,10 +129,11 @@ pub enum Message {
     StreamAbort {
         /// The transaction's id.
         xid: u32,
-        /// What was rolled back: the transaction itself, or a part of it.
+        /// The id of the subtransaction that was rolled back; equal to `xid` for the whole
+        /// transaction.
         subxid: u32,
     },
-    /// A step of a two-phase commit, by its tag; nobody here asks for them.
+    /// A message of a two-phase commit, with its tag. Its content is not decoded.
     TwoPhase(u8),
     /// A message with an unknown tag.
     Unknown(u8),
@@ -145,7 +144,8 @@ pub enum Message {
 pub struct OldRow {
     /// The values of all columns.
     pub values: Tuple,
-    /// If not set, the columns outside the replica identity are null whatever they held.
+    /// Whether the row has all its old values. If not, the columns outside the replica identity are
+    /// null, whatever they held.
     pub is_full: bool,
 }
 
@@ -154,7 +154,7 @@ pub struct OldRow {
 pub struct Relation {
     /// The table's `oid`.
     pub id: u32,
-    /// Empty for `pg_catalog`.
+    /// The table's schema; empty for `pg_catalog`.
     pub namespace: String,
     /// The name, unquoted.
     pub name: String,
@@ -173,7 +173,7 @@ pub struct Column {
     pub type_id: u32,
     /// The type modifier, as in `pg_attribute.atttypmod`.
     pub modifier: i32,
-    /// Part of the replica identity.
+    /// Whether the column is part of the replica identity.
     pub key: bool,
 }
 
@@ -211,7 +211,7 @@ pub fn decode(payload: Bytes, streamed: bool) -> Result<Message> {
         b'A' => {
             let xid = parts.read_u32()?;
             let subxid = parts.read_u32()?;
-            // With `streaming = parallel` also where and when.
+            // With `streaming = parallel`, the abort's LSN and time follow.
             if !parts.rest.is_empty() {
                 parts.read_lsn()?;
                 parts.read_i64()?;
@@ -228,7 +228,7 @@ pub fn decode(payload: Bytes, streamed: bool) -> Result<Message> {
     }
 }
 
-/// The messages that have a transaction's id first when they are streamed.
+/// Decodes a message of a kind that begins with a transaction id inside a streamed block.
 fn change(parts: &mut MessageReader, streamed: bool) -> Result<Message> {
     let xid = if streamed { Some(parts.read_u32()?) } else { None };
     Ok(match parts.tag {
@@ -348,7 +348,7 @@ impl MessageReader {
         self.rest.try_get_u64().map(Lsn).map_err(|_| self.truncated_error())
     }
 
-    /// Up to a zero byte. The session's encoding is UTF-8.
+    /// Reads a text up to its zero byte. The session's encoding is UTF-8.
     fn read_text(&mut self) -> Result<String> {
         let end =
             self.rest.iter().position(|byte| *byte == 0).ok_or_else(|| self.truncated_error())?;

@@ -1,8 +1,7 @@
-//! Reads a long `pgoutput` message piece by piece and drops the values that are over their limit.
+//! Reads a long `pgoutput` message piece by piece, and drops the values that are over their limit.
 //!
-//! What lives here: the limits, and rewriting one message. What does not: decoding (`pgoutput.rs`).
 //! Invariant: a value's declared length is checked before its bytes are kept. A trimmed value is
-//! marked, so that no reader can mistake its head for the whole value.
+//! flagged, so that no reader can mistake its head for the whole value.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use postrider_core::limits::{MAX_HEADERS_JSON_BYTES, MAX_PAYLOAD_BYTES, OVERSIZE_HEAD_BYTES};
@@ -11,10 +10,11 @@ use postrider_core::{Error, Result};
 use crate::pgoutput::{MAX_COLUMNS, TRIMMED_FLAG};
 use crate::tuple::TRIMMED_KIND;
 
-/// Bytes that remain of a trimmed value; shorter values always stay whole. This fits a dead
-/// letter's head in the hex form of `bytea`.
+/// How many bytes remain of a trimmed value; shorter values are never trimmed. It is enough for the
+/// start of a payload that a dead letter keeps, in the hex form of `bytea`.
 pub const VALUE_HEAD_BYTES: usize = 2 + 2 * OVERSIZE_HEAD_BYTES;
-/// Longest content of a logical message, in bytes: payload, headers, and 64 KiB for the names.
+/// The longest content of a logical message, in bytes: an event's payload and headers, and 64 KiB
+/// for its key, topic and other names.
 const MAX_CONTENT_BYTES: usize = MAX_PAYLOAD_BYTES + MAX_HEADERS_JSON_BYTES + (64 << 10);
 /// Most bytes in the long values of one change, old and new. Hex doubles a payload's size.
 const MAX_ROW_BYTES: usize = MAX_CONTENT_BYTES + MAX_PAYLOAD_BYTES;
@@ -24,7 +24,8 @@ pub(crate) const DATA_HEAD_BYTES: usize = 25;
 /// What the trimmer must know about the stream.
 #[derive(Default)]
 pub(crate) struct TrimRules {
-    /// Changes begin with a transaction id.
+    /// Whether the stream is inside a streamed block, where each change begins with a transaction
+    /// id.
     pub(crate) is_streamed: bool,
     /// A table's id, and the longest value of each of its columns in bytes.
     pub(crate) columns: Option<(u32, Vec<usize>)>,
@@ -60,7 +61,7 @@ pub(crate) struct Trimmer {
 }
 
 impl Trimmer {
-    /// Begins copied data of `length` bytes.
+    /// Creates a trimmer for a `CopyData` body of `length` bytes.
     pub(crate) fn new(length: usize) -> Self {
         Self {
             output: Vec::new(),
@@ -76,8 +77,8 @@ impl Trimmer {
 
     /// Makes room for the whole result at once. A growing buffer would be copied several times.
     ///
-    /// A message over 4 MiB gets the largest room. glibc returns a freed block to the system for
-    /// certain only above 32 MiB, and pages that are never written cost no memory.
+    /// A message over 4 MiB gets [`MAX_ROW_BYTES`], because glibc reliably returns a freed block to
+    /// the system only above 32 MiB. Pages that are never written cost no memory.
     pub(crate) fn reserve(&mut self) {
         self.output.reserve_exact(if self.unread > 4 << 20 { MAX_ROW_BYTES } else { self.unread });
     }
@@ -85,7 +86,8 @@ impl Trimmer {
     /// Consumes the message's bytes from `input`, and returns the trimmed message after the last.
     ///
     /// # Errors
-    /// `Corrupt` if the message is no row change and no logical message, or its lengths disagree.
+    /// `Corrupt` if the message's lengths disagree, or if it is too long and of a kind that can't
+    /// be trimmed.
     pub(crate) fn read(
         &mut self,
         input: &mut BytesMut,
@@ -132,7 +134,8 @@ impl Trimmer {
                     None => return None,
                 }
             }
-            // Only its terminator is kept: a part of a prefix could equal another prefix.
+            // Of an overlong prefix only the zero byte is kept, because its beginning could equal
+            // another prefix.
             MessagePart::LongPrefix => {
                 let Ok(text) = std::ffi::CStr::from_bytes_until_nul(bytes) else {
                     return Some(Ok(bytes.len()));
@@ -181,7 +184,7 @@ impl Trimmer {
             }
             b'M' => {
                 self.flags_at = fields_at;
-                // The flags and the log position.
+                // The nine bytes are the message's flags and its LSN.
                 self.copy_until(fields_at + 9, MessagePart::Prefix);
             }
             _ if self.unread <= MAX_CONTENT_BYTES => self.copy_until(self.unread, MessagePart::End),
@@ -190,7 +193,7 @@ impl Trimmer {
         Some(Ok(0))
     }
 
-    /// Plans one column.
+    /// Plans whether to copy or to trim the next column's value, which may have `limit` bytes.
     fn read_column(&mut self, bytes: &[u8], limit: usize) -> Option<Result<usize>> {
         match bytes.first()? {
             b'n' | b'u' => self.copy = 1,
@@ -223,7 +226,7 @@ impl Trimmer {
         self.next = next;
     }
 
-    /// Replaces a value by one that holds its length (four bytes) and its head.
+    /// Plans a trimmed value: the original length in four bytes, and then the value's first bytes.
     fn trim(&mut self, length: u32) {
         let head = VALUE_HEAD_BYTES;
         self.output.put_u32(u32::try_from(4 + head).expect("a head is short"));

@@ -1,8 +1,7 @@
 //! One row of `pgoutput`, whose columns are read without copying.
 //!
-//! What lives here: where columns begin and end. What does not: what they mean.
-//! Invariant: a row is measured once, when it is cut from its message; whoever walks over it
-//! afterwards finds the columns that were counted, all of them inside its bytes.
+//! Invariant: a row is validated once, when it is split from its message. Iterating over it
+//! afterwards finds exactly the counted columns, all within its bytes.
 
 use bytes::Bytes;
 
@@ -10,7 +9,7 @@ use bytes::Bytes;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tuple {
     count: u16,
-    /// The columns, one behind the other.
+    /// The encoded columns, without the leading count.
     bytes: Bytes,
 }
 
@@ -21,30 +20,30 @@ pub enum Value<'a> {
     Null,
     /// A large value that an update left as it was; the server does not send it.
     Unchanged,
-    /// As the type's output function writes it, in UTF-8.
+    /// A value in text format, as the type's output function writes it, in UTF-8.
     Text(&'a [u8]),
-    /// As the type's send function writes it.
+    /// A value in binary format, as the type's send function writes it.
     Binary(&'a [u8]),
     /// A value over its limit: see [`Walsender::limit_columns`](crate::Walsender::limit_columns).
     Oversize {
         /// The length of the whole value as the server sent it, in bytes.
         length: u32,
-        /// Its first [`VALUE_HEAD_BYTES`](crate::VALUE_HEAD_BYTES).
+        /// The value's first [`VALUE_HEAD_BYTES`](crate::VALUE_HEAD_BYTES) bytes.
         head: &'a [u8],
     },
 }
 
 /// Marks a value that `trim.rs` has replaced. PostgreSQL uses only letters.
 pub(crate) const TRIMMED_KIND: u8 = 0x80;
-/// A tag and a length.
+/// The bytes before a value: one for its kind, and four for its length.
 const TAG_BYTES: usize = 5;
 
 impl Tuple {
-    /// How many columns the row at the beginning of `bytes` has, and how many bytes with their
-    /// count.
+    /// Returns the number of columns of the row at the start of `bytes`, and the row's length in
+    /// bytes, which includes the leading count.
     ///
     /// # Errors
-    /// The offset of the column that is cut short or of no known kind.
+    /// The offset of the first column that is incomplete or has an unknown kind.
     pub(crate) fn measure(bytes: &[u8]) -> Result<(u16, usize), usize> {
         let (count, mut rest) = bytes.split_first_chunk().ok_or(0usize)?;
         let count = u16::from_be_bytes(*count);
@@ -54,7 +53,7 @@ impl Tuple {
         Ok((count, bytes.len() - rest.len()))
     }
 
-    /// The row whose bytes were measured, its count included.
+    /// Creates a row from bytes that [`Self::measure`] has accepted, including the leading count.
     pub(crate) fn new(count: u16, bytes: Bytes) -> Self {
         Self { count, bytes: bytes.slice(size_of::<u16>()..) }
     }
@@ -73,7 +72,7 @@ impl Tuple {
     /// Returns a value of this row without copying it. The result keeps the whole message alive.
     ///
     /// # Panics
-    /// If it is none of this row's.
+    /// If `value` is not a slice of this row.
     pub fn share(&self, value: &[u8]) -> Bytes {
         self.bytes.slice_ref(value)
     }
@@ -96,7 +95,7 @@ impl<'a> Iterator for Values<'a> {
     }
 }
 
-/// The first column, and what follows it.
+/// Returns the first column's value, and the bytes after that column.
 #[inline]
 fn split_first_column(bytes: &[u8]) -> Option<(Value<'_>, &[u8])> {
     let (kind, rest) = bytes.split_first()?;

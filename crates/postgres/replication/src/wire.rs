@@ -1,10 +1,7 @@
 //! A replication connection: creates slots and streams the log.
 //!
-//! What lives here: commands and their answers, the stream, statuses, and an orderly end. What does
-//! not: being let in (`login.rs`), cutting bytes (`frames.rs`), what the stream's messages mean
-//! (`pgoutput.rs`), and when to do any of it.
-//! Invariant: a command that was given up leaves a connection that refuses the next one, rather
-//! than take one answer for another; and of the statuses only the newest waits to be sent.
+//! Invariant: after a cancelled command, the connection refuses further commands, so that no answer
+//! is taken for another command's. Only the newest status update waits to be sent.
 
 mod commands;
 
@@ -25,9 +22,9 @@ use crate::login::{
 };
 use crate::lsn::Lsn;
 
-/// No command of this crate has more rows.
+/// The most rows in an answer. No command of this crate returns more.
 const ROWS_MAX: usize = 1_000;
-/// For the server's last word after ours; data that is still under way comes before it.
+/// How long to wait for the server to end the stream. Data that is still in flight arrives first.
 const FINISH_WITHIN: Duration = Duration::from_secs(5);
 const ACTION: &str = "read the log";
 
@@ -46,23 +43,24 @@ pub struct System {
     pub system: u64,
     /// The timeline that the server writes.
     pub timeline: u32,
-    /// How far the log is on disk.
+    /// The LSN up to which the server has flushed its log.
     pub flushed: Lsn,
 }
 
 /// The LSN at which a new slot starts, and the snapshot exported at that point.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SlotSnapshot {
-    /// The stream has what is committed from here on, and the snapshot the rest.
+    /// The slot's consistent point. The stream has the transactions that commit from here on, and
+    /// the snapshot sees all earlier transactions.
     pub consistent: Lsn,
-    /// For `SET TRANSACTION SNAPSHOT`, until the next command on this connection. Whoever has
-    /// imported it by then keeps it.
+    /// The snapshot's name, for `SET TRANSACTION SNAPSHOT`. It can be imported until the next
+    /// command on this connection, and a transaction that has imported it keeps it.
     pub snapshot: String,
 }
 
 impl Walsender {
-    /// Connects to the first server that lets it in; one that takes no writes is passed over,
-    /// unless the address says `target_session_attrs=any`.
+    /// Connects to the first server that accepts the login. A read-only server is skipped, unless
+    /// the address says `target_session_attrs=any`.
     ///
     /// # Errors
     /// `Transient` if no server is reachable. `Permanent` if the login is refused, behind a pooler
@@ -85,8 +83,8 @@ impl Walsender {
             identified => identified?,
         };
         if version >= 170_000 {
-            // An exported snapshot is a long transaction. Older servers would refuse a login
-            // with this setting.
+            // An exported snapshot keeps a transaction open, which `transaction_timeout` would end.
+            // It is not set at login, because older servers would refuse the login.
             walsender.query("SET transaction_timeout = 0").await?;
         }
         let answer = walsender.query("SELECT pg_catalog.pg_is_in_recovery()").await?;
@@ -113,25 +111,27 @@ impl Walsender {
     /// text. The search path is `pg_catalog`, and the answer may have up to 4 MiB.
     ///
     /// # Errors
-    /// The server's by its code (`code_of`); `Permanent` for more than 1,000 rows; `Transient` when
-    /// the connection failed, or is in the middle of something else.
+    /// The server's error, whose SQLSTATE `code_of` returns. `Permanent` for more than 1,000 rows.
+    /// `Transient` if the connection failed, is streaming, or has an unfinished command.
     ///
     /// # Cancellation
-    /// The connection is of no more use, and whether the statement was done is unknown.
+    /// After a dropped call the connection is unusable, and it is unknown whether the statement
+    /// ran.
     pub async fn query(&mut self, sql: &str) -> Result<Vec<Vec<Option<String>>>> {
         self.wire.query(sql).await
     }
 
-    /// Creates a slot for `pgoutput` and exports the snapshot from which its stream goes on.
+    /// Creates a slot for `pgoutput`, and exports a snapshot at the slot's consistent point.
     ///
-    /// Waits for every transaction that writes at this moment; meanwhile the slot is listed and has
-    /// no confirmed place.
+    /// It waits for all open write transactions. Meanwhile the slot is listed in
+    /// `pg_replication_slots` without a `confirmed_flush_lsn`.
     ///
     /// # Errors
-    /// As [`Self::query`]: 42710 if there is one of that name, 53400 if there is none left.
+    /// As [`Self::query`]: 42710 if a slot of that name exists, 53400 if all slots are in use.
     ///
     /// # Cancellation
-    /// As [`Self::query`]. The server may go on waiting: end it by its process, [`Self::pid`].
+    /// As [`Self::query`]. The server process may keep waiting; terminate it by its id,
+    /// [`Self::pid`].
     pub async fn create_slot(&mut self, slot: &str, kind: SlotKind) -> Result<SlotSnapshot> {
         let rows = self.query(&create_slot_command(slot, kind, self.version)).await?;
         let consistent = Lsn::parse(read_cell(&rows, 1)?)?;
@@ -155,8 +155,8 @@ impl Walsender {
     /// wait while frames are buffered, so a loop over it should yield now and then.
     ///
     /// # Errors
-    /// The server's by its code; `Transient` when the connection failed; `Corrupt` for bytes that
-    /// are no message. The connection is of no more use then.
+    /// The server's error; `Transient` if the connection failed; `Corrupt` for a malformed message.
+    /// After any error, the connection is unusable.
     ///
     /// # Cancellation
     /// Safe.
@@ -204,8 +204,8 @@ impl Walsender {
     /// Moves the slot to `flushed`, and takes the flush position back in the same write. Returns
     /// `false`, and sends nothing, if the server is not reading.
     ///
-    /// The server handles the two one after the other. If `synchronous_standby_names` matches the
-    /// connection, it is a synchronous standby in between.
+    /// The server handles the two status updates one after the other. If
+    /// `synchronous_standby_names` matches the connection, it is a synchronous standby in between.
     ///
     /// # Errors
     /// `Transient` when the connection failed.
@@ -262,7 +262,8 @@ impl Walsender {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WireState {
     Ready,
-    /// An answer is under way that nobody may wait for any more.
+    /// A command was sent and its answer was not read to the end. A cancelled call leaves this
+    /// state.
     AwaitingAnswer,
     Streaming,
     /// The server ended the stream, or the connection.
@@ -273,7 +274,8 @@ enum WireState {
 struct Wire<S> {
     frames: FramedStream<S>,
     state: WireState,
-    /// The newest status, while an older one is still on its way out.
+    /// The newest status update (its LSN, and whether it asks for a reply), while older output is
+    /// unsent.
     queued_status: Option<(Lsn, bool)>,
 }
 
@@ -312,7 +314,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         loop {
             let (tag, body) = match self.read_message().await {
                 Ok(message) => message,
-                // After a fatal error the server hangs up, and the error is what counts.
+                // After a fatal error the server closes the connection. Its error says more than
+                // the failed read.
                 Err(broken) => return Err(answer.err().unwrap_or(broken)),
             };
             match (tag, &mut answer) {
@@ -402,7 +405,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
                 }
                 Ok(Some(frame))
             }
-            // A server that stops sends no end of the copy, but the end of the command.
+            // A server that shuts down sends `CommandComplete` without a `CopyDone` before it.
             frames::COPY_DONE | frames::COMMAND_COMPLETE => {
                 self.state = WireState::Ended;
                 Ok(Some(Frame::End))
@@ -416,7 +419,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         }
     }
 
-    /// Lets the newest status out once the one before is gone.
+    /// Moves the queued status update to the output buffer, if that buffer is empty.
     fn put_queued_status(&mut self) {
         if self.frames.output().is_empty()
             && let Some((flushed, ask)) = self.queued_status.take()
@@ -426,10 +429,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     }
 
     async fn send_status(&mut self, flushed: Lsn, ask: bool) -> Result<()> {
-        // A question that has not gone out yet is still asked.
+        // If the replaced status update asked for a reply, the new one must ask too.
         let ask = ask || self.queued_status.is_some_and(|(_, asked)| asked);
         self.queued_status = Some((flushed, ask));
-        // Once for the rest of the one before, once for this one.
+        // The first round sends the rest of the previous status update, and the second sends this
+        // one.
         for _ in 0..2 {
             self.put_queued_status();
             let sent = self.frames.try_flush().await;
@@ -438,7 +442,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         Ok(())
     }
 
-    /// Sends statuses, unless earlier bytes still wait for the server; whether it did.
+    /// Sends status updates, unless earlier output is still unsent. Returns whether it sent them.
     async fn send_positions(&mut self, statuses: &[[Lsn; 3]], ask: bool) -> Result<bool> {
         let failed = |error| FrameError::from(error).into_error(ACTION);
         self.frames.try_flush().await.map_err(failed)?;

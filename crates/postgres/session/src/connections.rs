@@ -1,10 +1,8 @@
 //! The connection pool. Every call has a time limit.
 //!
-//! What lives here: the pool, and one statement or one transaction on it, also under a lease. What
-//! does not: any SQL but what bounds a transaction; how a connection is made (`server.rs`).
-//! Invariant: where a pooler in transaction mode may stand in between, statements are unnamed and
-//! keep nothing in the session; a connection whose call was cut short is used again only
-//! once it has answered; no call goes on from one copy of the database into another.
+//! Invariants: behind a pooler in transaction mode, statements are unnamed and leave no state in
+//! the session. A connection whose call was cancelled is reused only after it has answered a test
+//! query. No call continues from one copy of the database in another.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -28,36 +26,37 @@ use crate::prepared::offer_statements;
 use crate::server::{Connection, Connector, PoolSettings};
 use crate::statement::{Param, SearchPath, query_rows};
 
-/// The server ends a statement itself; this much later nothing is expected of it any more.
+/// The server enforces `statement_timeout` itself. The client waits this much longer for its error.
 const GRACE: Duration = Duration::from_secs(1);
-/// How old the knowledge of how far the log is written may become while there is anything to do.
-/// A copy older than that is known for one even where its timeline is the same.
+/// How often a busy pool reads the server's LSN. A copy of the database from before the last
+/// reading is recognised, even if it has the same timeline.
 const OBSERVE_EVERY: Duration = Duration::from_secs(5);
 
 /// A pool of connections to one database.
 pub struct Connections {
     pool: Pool<Connector>,
-    /// Keeps the pool's own queue short for urgent calls, which need no permit.
+    /// Ordinary calls wait for a permit here, so that the pool's own queue stays short for urgent
+    /// calls.
     queue: Semaphore,
     copies: Arc<DatabaseCopies>,
     timeout: Duration,
     observed: Mutex<Instant>,
 }
 
-/// How often a statement comes.
+/// How often a statement is run, and how urgent it is.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Frequency {
-    /// The server parses and plans it each time.
+    /// The statement is rare, so the server parses and plans it each time.
     Seldom,
-    /// Many times a second: the session keeps it prepared.
+    /// The statement runs many times a second, so the session keeps it prepared.
     Often,
-    /// Seldom, and ahead of the calls that wait for a connection: a lease depends on it.
+    /// Like `Seldom`, but the call gets a connection before other waiting calls. It is for leases.
     Urgent,
 }
 
 /// Why a call on a connection failed.
 enum CallError {
-    /// The server behind the pooler is another one; nothing was done.
+    /// The pooler now leads to another server. The statement was not run.
     Moved,
     Failed(Error),
 }
@@ -84,22 +83,21 @@ impl Connections {
         &self.copies
     }
 
-    /// Says which facts about its cluster and its log the server withheld when it was last asked.
+    /// Describes what the server withheld when last asked: its system identifier, timeline or LSN.
     pub fn describe_withheld(&self) -> Option<String> {
         describe_withheld(self.copies.last_observation().0?.list_known())
     }
 
-    /// Refuses a server that has withheld what a reader of its log must know.
+    /// Fails if the server withholds a function that a reader of its log needs.
     ///
     /// # Errors
     /// `Permanent`, naming the functions.
     pub fn check_log_functions(&self) -> Result<()> {
         let Some(withheld) = self.describe_withheld() else { return Ok(()) };
-        Err(Error::permanent(format!(
-            "cannot read the log: {withheld}; grant the role these functions, or on Aurora set \
-             rds.logical_replication = 1. kind = \"postgres-feed\" works without them"
-        ))
-        .with_code(codes::WAL_FUNCTIONS))
+        let remedy = "grant the role these functions, or on Aurora set rds.logical_replication = \
+                      1. kind = \"postgres-feed\" works without them";
+        let error = Error::permanent(format!("cannot read the log: {withheld}"));
+        Err(error.with_remedy(remedy).with_code(codes::WAL_FUNCTIONS))
     }
 
     async fn wait_for_connection(
@@ -116,8 +114,8 @@ impl Connections {
         self.pool.timeout_get(&Timeouts { wait, ..self.pool.timeouts() }).await
     }
 
-    /// Takes a connection to the current copy of the database, and marks it as unfinished until
-    /// [`Self::finish_call`]. A call that is dropped leaves the mark.
+    /// Takes a connection to the current copy of the database. The connection counts as unfinished
+    /// until [`Self::finish_call`], and stays so if the call is dropped.
     fn take<'a>(
         &'a self,
         action: &'static str,
@@ -129,7 +127,8 @@ impl Connections {
                 let waited = self.wait_for_connection(frequency).await;
                 let mut connection = waited.map_err(|error| self.pool_error(action, error))?;
                 let servers = self.pool.manager();
-                // Not in the pool's own check: a caller that goes away there costs the connection.
+                // The reset is not part of `recycle`, because a caller that is cancelled there
+                // would cost the connection.
                 let whole = !connection.unfinished || servers.try_reset(&mut connection).await;
                 if whole && connection.copy == self.copies.number() {
                     break connection;
@@ -151,7 +150,7 @@ impl Connections {
         self.pool.manager().connect_first()
     }
 
-    /// Returns the most open connections.
+    /// Returns the maximum number of open connections.
     pub fn max_size(&self) -> usize {
         self.pool.status().max_size
     }
@@ -161,7 +160,8 @@ impl Connections {
         &self.pool.manager().hosts
     }
 
-    /// Drops every connection that is as old as `like` before its next use.
+    /// Drops every pooled connection of the same generation as `like` before its next use. Call it
+    /// when `like` seems dead, because the other connections then probably are too.
     pub fn invalidate_all(&self, like: &Connection) {
         self.pool.manager().invalidate_all(like);
     }
@@ -181,14 +181,15 @@ impl Connections {
         Error::transient(text)
     }
 
-    /// Ends a call: gives a whole connection back, and drops a broken one.
+    /// Ends a call: returns a healthy connection to the pool, and drops a broken connection.
     fn finish_call<T>(
         &self,
         action: &'static str,
         mut connection: Object<Connector>,
         answer: Result<Result<T, CallError>, tokio::time::error::Elapsed>,
     ) -> Result<T, CallError> {
-        // The driver also reads while the connection is idle.
+        // The driver also reads while the connection is idle, so the usual size limit must apply
+        // again.
         connection.wire.limit.set(AnswerSize::Bounded);
         let Ok(answer) = answer else {
             self.pool.manager().invalidate_all(&connection);
@@ -202,7 +203,8 @@ impl Connections {
                 self.pool.manager().invalidate_all(&connection);
                 drop(Object::take(connection));
             }
-            // Without the driver's error the work may hide one: it is asked again before its use.
+            // An error without the driver's cause may hide a broken connection. The connection then
+            // stays unfinished, and is tested before its next use.
             Err(CallError::Failed(error)) => {
                 if let Some(cause) = driver_error(error) {
                     connection.unfinished = false;
@@ -243,7 +245,7 @@ impl Connections {
     /// Runs one statement as [`Self::query`] does, optionally under a lease of this process.
     ///
     /// # Errors
-    /// `Fenced` when another copy of the database answers than the one that granted the lease.
+    /// `Fenced` if the lease was granted by another copy of the database than the one that answers.
     pub fn query_with<'a>(
         &'a self,
         action: &'static str,
@@ -312,7 +314,8 @@ impl Connections {
         let rows = if connection.pooled {
             let statement = query_rows(client, sql, params);
             let begin = self.begin_sql("BEGIN ISOLATION LEVEL READ COMMITTED;", path, connection);
-            // All are sent at once, in this order; after a failed one the others do nothing.
+            // The three are sent together, in this order. A failure aborts the transaction, so the
+            // later ones have no effect.
             let (begun, rows, committed) =
                 join3(client.batch_execute(&begin), statement, client.batch_execute("COMMIT"))
                     .await;
@@ -335,7 +338,8 @@ impl Connections {
         Ok(rows)
     }
 
-    /// Periodically reads how far the log is written. A failure is ignored; the next read will do.
+    /// Reads the server's identity and LSN, at most once in [`OBSERVE_EVERY`]. A failure is
+    /// ignored.
     async fn observe(&self, connection: &mut Connection) {
         {
             let Ok(mut last) = self.observed.try_lock() else { return };
@@ -345,7 +349,8 @@ impl Connections {
             *last = Instant::now();
         }
         let before = self.copies.last_observation();
-        // Asking again for what is withheld would fill the server's log. New connections do ask.
+        // Withheld functions are not called again, because each refusal is logged by the server.
+        // New connections still try them.
         if let Ok(now) = identify(&connection.client, connection.observation.list_known()).await {
             connection.observation = now.observation;
             self.copies.observe(before, now.observation);
@@ -376,7 +381,7 @@ impl Connections {
     /// Runs `work` in one READ COMMITTED transaction and commits it when `work` succeeds.
     ///
     /// # Cancellation
-    /// A call that is dropped rolls back, unless it was committing: then it is unknown.
+    /// A dropped call rolls back. If it was already committing, the outcome is unknown.
     pub async fn transaction<T: Send>(
         &self,
         action: &'static str,
@@ -475,7 +480,7 @@ where
 /// Classifies the failure to begin a transaction.
 fn classify_begin_error(action: &'static str, error: tokio_postgres::Error) -> CallError {
     match error.code() {
-        // Nothing else in `bounds` is cast from a text.
+        // In the SQL of `begin_sql`, only the check for another server can cause this error.
         Some(code) if *code == SqlState::INVALID_TEXT_REPRESENTATION => CallError::Moved,
         _ => CallError::Failed(failed(action)(error)),
     }

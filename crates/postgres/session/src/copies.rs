@@ -1,10 +1,7 @@
-//! Tracks which copy of the database answers, and which leases were acquired in it.
+//! Notices when another copy of the database answers: a promoted standby, a restored backup, an
+//! older data directory or a loaded dump.
 //!
-//! What lives here: noticing that another copy answers (a promoted standby, a restored backup, an
-//! older state of the same files, a dump that was loaded in place), and refusing writes under a
-//! lease of the previous copy.
-//! What does not: asking (`identity.rs`), and leases themselves.
-//! Invariant: the number of the copy only grows. A copy may lack writes that the previous one had
+//! Invariant: the copy's number only grows. A copy may lack writes that the previous copy had
 //! acknowledged. So every write under an earlier copy's lease is `Fenced`, and the relay acquires
 //! the lease and reads its checkpoint again.
 
@@ -17,20 +14,20 @@ use postrider_core::{Epoch, Error, ErrorKind, GroupName, HeldLease, PartitionId,
 
 use crate::error::{BEYOND_HEAD, NAMES_NOTHING, code_of};
 
-/// How many copies have answered before this one.
+/// Numbers the copies of the database that this process has seen, starting at 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct CopyNumber(u64);
 
 /// The cluster, timeline and log position that a server reports; `None` where it withholds one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CopyObservation {
-    /// Of the cluster; physical copies share it.
+    /// The cluster's system identifier. Physical copies share it.
     pub(crate) system: Option<i64>,
-    /// Each promotion and each recovery to a point in time begins a new one.
+    /// The timeline. Each promotion and each point-in-time recovery begins a new timeline.
     pub(crate) timeline: Option<i64>,
-    /// How far its log was written. On one timeline it goes back only by a loss.
+    /// The current LSN. On one timeline, it goes back only if data was lost.
     pub(crate) written: Option<i64>,
-    /// When the server was started.
+    /// When the server was started, in microseconds since 1970.
     pub(crate) started: i64,
 }
 
@@ -85,17 +82,19 @@ struct CopyState {
     leases: HashMap<(GroupName, PartitionId), (Epoch, CopyNumber)>,
 }
 
-/// The copies that this store has seen.
+/// Tracks which copy of the database answers, and which copy granted each lease.
 #[derive(Default)]
 pub struct DatabaseCopies {
     number: AtomicU64,
     seen: Mutex<CopyState>,
-    /// The greatest stamp handed out, and its value when the current copy first answered.
+    /// The highest tick stamp in any position that a reader was given.
     handed_out: AtomicI64,
+    /// The value of `handed_out` when the current copy first answered.
     handed_out_before: AtomicI64,
 }
 
-/// The last observation before a query was sent. The answer must not be behind it.
+/// The last observation before a query was sent. If the query reports a lower LSN, an older copy of
+/// the database has answered.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PriorObservation(pub(crate) Option<CopyObservation>);
 
@@ -140,7 +139,7 @@ impl DatabaseCopies {
         self.number()
     }
 
-    /// Records the file of the ticks' table.
+    /// Records the file node of the table of ticks. A change means that the tables were restored.
     pub fn observe_tick_file(&self, file: u32) {
         let mut seen = self.state();
         if seen.tick_file.replace(file).is_some_and(|before| before != file) {
@@ -195,7 +194,7 @@ impl DatabaseCopies {
         ))
     }
 
-    /// Says that a reader was given a position with this stamp.
+    /// Records that a reader was given a position with this tick stamp.
     pub fn record_stamp(&self, stamp: i64) {
         self.handed_out.fetch_max(stamp, Ordering::AcqRel);
     }
@@ -205,8 +204,8 @@ impl DatabaseCopies {
         stamp <= self.handed_out_before.load(Ordering::Acquire)
     }
 
-    /// What a refused position means: `Fenced` where the copy before knew it, for the copy that
-    /// answers now does not, and its own checkpoint does not name it either.
+    /// Turns the error for an unknown position into `Fenced`, if an earlier copy of the database
+    /// may have issued that position. The reader then restarts at the current copy's checkpoint.
     pub fn classify_position_error(&self, action: &str, stamp: i64, error: Error) -> Error {
         if is_unknown_position(&error) && self.is_lost(stamp) {
             self.replaced_error(action).with_source(error)
@@ -285,7 +284,7 @@ mod tests {
         copies.observe(copies.last_observation(), observation(7, 3, 100));
         copies.record_lease(&lease(5), copies.number());
         assert!(copies.check("advance", &lease(5)).is_ok());
-        // Requested from the old copy, and granted while the copy changed.
+        // The next lease is requested from the old copy, and granted while the copy changes.
         let since = copies.number();
         copies.observe(copies.last_observation(), observation(7, 4, 90));
         let error = copies.check("advance", &lease(5)).unwrap_err();

@@ -5,7 +5,7 @@ pub(crate) use postrider_postgres_connect::error::{
 };
 use tokio_postgres::error::SqlState;
 
-/// Whether the connection is of no more use after this error.
+/// Returns whether the connection is unusable after this error.
 pub(crate) fn breaks_connection(error: &tokio_postgres::Error) -> bool {
     match error.as_db_error() {
         None => !error.to_string().starts_with("error serializing"),
@@ -16,7 +16,7 @@ pub(crate) fn breaks_connection(error: &tokio_postgres::Error) -> bool {
     }
 }
 
-/// Whether other connections, made before, are likely to be of no use either.
+/// Returns whether the pool's other existing connections are probably unusable too.
 pub(crate) fn breaks_all_connections(error: &tokio_postgres::Error) -> bool {
     match error.code() {
         None => breaks_connection(error),

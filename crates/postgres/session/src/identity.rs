@@ -10,11 +10,12 @@ use crate::copies::CopyObservation;
 use crate::error::{breaks_connection, failed};
 use crate::statement::{ReadCell, only_row, query_rows};
 
-/// When the server was started, in microseconds. No copy of it has the same.
+/// The server's start time, in microseconds since 1970. It differs for every copy of the database.
 pub(crate) const STARTED: &str = "(extract(epoch FROM pg_catalog.pg_postmaster_start_time())
     OPERATOR(pg_catalog.*) 1000000::numeric)::bigint";
 
-/// What a server may withhold, for messages and as SQL, in the order of [`Facts`].
+/// The values that a server may withhold, in the order of [`Facts`]: a name for messages, and the
+/// SQL for a primary.
 const OPTIONAL: [(&str, &str); 3] = [
     ("system identifier (pg_control_system)", "(pg_catalog.pg_control_system()).system_identifier"),
     (
@@ -28,7 +29,8 @@ const OPTIONAL: [(&str, &str); 3] = [
     ),
 ];
 
-/// The same on a standby. In one `CASE`, a primary would need the right to call these too.
+/// The SQL for the values of [`OPTIONAL`] on a standby. If one `CASE` held both forms, a primary
+/// would need the privilege for these functions too.
 const ON_STANDBY: [&str; 3] = [
     OPTIONAL[0].1,
     "(pg_catalog.pg_control_checkpoint()).timeline_id",
@@ -42,9 +44,10 @@ pub(crate) type Facts = [bool; 3];
 pub(crate) struct Identity {
     pub(crate) observation: CopyObservation,
     pub(crate) is_writable: bool,
-    /// Which connection the session's settings are of: behind a pooler none, or another one.
+    /// The setting `postrider.session`, which each connection sets to a random value at login.
+    /// Behind a pooler it is missing, or holds another connection's value.
     pub(crate) session: Option<String>,
-    /// From PostgreSQL 17.
+    /// Whether the server has the setting `transaction_timeout`, which came with PostgreSQL 17.
     pub(crate) has_transaction_timeout: bool,
 }
 
@@ -100,13 +103,14 @@ fn format_question(facts: [&str; 3], is_standby: bool) -> String {
     )
 }
 
-/// Returns whether the server refused the statement for another reason than a passing one.
+/// Returns whether the server refused the statement for a lasting reason, such as a missing
+/// privilege.
 fn is_withheld(error: &tokio_postgres::Error) -> bool {
     let is_passing = |code: &str| ["40", "53", "57"].iter().any(|class| code.starts_with(class));
     !breaks_connection(error) && error.code().is_some_and(|code| !is_passing(code.code()))
 }
 
-/// Says which facts are not `known`, if any.
+/// Describes the values that the server withholds; `None` if all are `known`.
 pub(crate) fn describe_withheld(known: Facts) -> Option<String> {
     let missing = OPTIONAL.iter().zip(known).filter(|(_, is_known)| !is_known);
     let names: Vec<_> = missing.map(|((name, _), _)| *name).collect();

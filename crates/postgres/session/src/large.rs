@@ -1,7 +1,5 @@
 //! Reads an event's length before its bytes, and a large payload in pieces.
 //!
-//! What lives here: the SQL that bounds a row, and joining the pieces. What does not: which rows
-//! are read (the store's feed, and the catch-up of the log source).
 //! Invariant: an event with a large payload becomes an entry only when all its bytes have arrived.
 
 use bytes::Bytes;
@@ -17,12 +15,14 @@ use crate::connections::Connections;
 use crate::error::failed;
 use crate::statement::Param;
 
-/// Longest payload that comes with its row, in bytes: one page of the relay.
+/// The longest payload that is read together with its row, in bytes. It equals one page of the
+/// relay.
 const INLINE_BYTES: usize = 1 << 20;
 /// Bytes in one piece. The driver's buffer grows to the longest row and stays that large.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// Has a row if Postrider made the outbox; an adopted table is behind a view. Locks nothing.
+/// Returns a row if Postrider created the outbox, and none for an adopted table's view. Takes no
+/// locks.
 const FIND_OWN_TABLE: &str = "SELECT 1 FROM pg_class AS c
     JOIN pg_namespace AS n ON n.oid = c.relnamespace
     WHERE n.nspname = $1 AND c.relname = $2 AND c.relkind = 'p'";
@@ -44,7 +44,7 @@ pub async fn select_bounded_event(
             // The column's type limits its length already.
             return column.to_owned();
         }
-        // A shortened name is still too long, so it is never delivered.
+        // An overlong name is cut to one character over its limit, so its event is still refused.
         let max_bytes = 2 * limit;
         format!(
             "CASE WHEN octet_length({column}) > {max_bytes} THEN left({column}, {limit} + 1)
@@ -87,9 +87,9 @@ pub fn allocate_payload(length: usize) -> Vec<u8> {
     Vec::with_capacity(if length > LARGE_BYTES { ALWAYS_RETURNED_BYTES } else { length })
 }
 
-/// What a bounded row holds.
+/// The event in a row of [`select_bounded_event`].
 pub enum RowEvent {
-    /// An entry that needs nothing more.
+    /// An entry that arrived whole.
     Complete(Entry),
     /// An event whose payload must be read in pieces.
     Large(Box<LargeEvent>),
@@ -101,7 +101,7 @@ impl RowEvent {
         self.entry_so_far().key()
     }
 
-    /// Returns what it takes in memory now, as a budget counts it.
+    /// Returns the memory that the event takes so far, as a budget counts it.
     pub fn cost_bytes(&self) -> usize {
         self.entry_so_far().cost_bytes()
     }

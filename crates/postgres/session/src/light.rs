@@ -18,7 +18,7 @@ use crate::statement::{Param, ReadCell, only_row, query_rows};
 /// Whether the server is a primary. It must be the first column of a session's first statement.
 pub const IS_PRIMARY: &str = "NOT pg_catalog.pg_is_in_recovery()";
 
-/// How long a server gets to report its own time-out, or to hear that a session ends.
+/// How long to wait beyond `statement_timeout` for the server's error, and for a session to close.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// The rows of a statement, or the driver's error for the caller to classify.
@@ -27,11 +27,11 @@ pub type Answer = Result<Vec<Row>, tokio_postgres::Error>;
 /// One statement of a [`LightSession`].
 #[derive(Clone, Copy)]
 pub struct LightQuery<'a> {
-    /// Begins a transaction around it, which is then rolled back.
+    /// SQL that begins a transaction around the statement. That transaction is always rolled back.
     pub begin: Option<&'a str>,
-    /// Its text.
+    /// The statement's text.
     pub sql: &'a str,
-    /// Its values.
+    /// The statement's parameters.
     pub params: &'a [Param<'a>],
 }
 
@@ -95,7 +95,8 @@ impl LightSession {
             begun.and(rows)
         };
         timeout(self.timeout, answer).await.map_err(|_| {
-            Error::transient("the server did not answer within statement_timeout; check its load")
+            Error::transient("the server did not answer within statement_timeout")
+                .with_remedy("check its load")
                 .with_code(codes::NET_CONNECT)
         })
     }

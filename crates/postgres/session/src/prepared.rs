@@ -1,9 +1,7 @@
 //! Statements that a session keeps prepared, so that the server parses and plans them only once.
 //!
-//! What lives here: the store's cache for one session, and the choice of a cache for an append.
-//! What does not: finding out whether a pooler stands in between (`server.rs`).
 //! Invariant: a statement has a name only on a direct connection of the store, or on a `deadpool`
-//! connection whose owner asked for it.
+//! connection whose owner asked for that.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,18 +14,18 @@ use tokio_postgres::{Client, Error, Row, Statement};
 use crate::statement::{Param, query_rows};
 
 tokio::task_local! {
-    /// The store's session in whose transaction this task works: its client's address, and its
-    /// statements. The work gets only the driver's transaction, which has no place for them.
+    /// The client's address and the prepared statements of the pooled session whose transaction
+    /// this task runs. The work receives only the driver's `Transaction`, which can't carry them.
     static CURRENT: Option<(usize, Arc<PreparedStatements>)>;
 }
 
-/// What one session of the store keeps prepared, by text: a handful of statements.
+/// The few statements that one pooled session keeps prepared, by their SQL text.
 #[derive(Default)]
 pub(crate) struct PreparedStatements(Mutex<HashMap<String, Statement>>);
 
 impl PreparedStatements {
-    /// Runs a statement, and prepares it first if it is new, which costs one more round trip.
-    /// Forgets all statements when one [`is_lost`].
+    /// Runs a statement. A new statement is prepared first, which costs one more round trip. If the
+    /// session has lost a statement ([`is_lost`]), the whole cache is cleared.
     pub(crate) async fn query(
         &self,
         client: &Client,
@@ -55,14 +53,14 @@ impl PreparedStatements {
     }
 }
 
-/// Returns whether somebody removed the statement from the session or changed what it returns.
-/// The statement has then done nothing.
+/// Returns whether the prepared statement was deallocated, or its result type has changed. In both
+/// cases the statement was not run.
 pub(crate) fn is_lost(error: &Error) -> bool {
     let lost = [SqlState::INVALID_SQL_STATEMENT_NAME, SqlState::FEATURE_NOT_SUPPORTED];
     error.code().is_some_and(|code| lost.contains(code))
 }
 
-/// Runs `work`. Its appends on `client` use `kept`, if there is one.
+/// Runs `work`, and lets its appends on `client` use the `prepared` statements, if there are any.
 pub(crate) fn offer_statements<F: Future>(
     client: &Client,
     prepared: Option<Arc<PreparedStatements>>,

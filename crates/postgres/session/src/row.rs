@@ -1,7 +1,5 @@
-//! The cells of a PostgreSQL row, and events from them.
+//! Decodes PostgreSQL rows into events.
 //!
-//! What lives here: the driver's side of the decoder that all SQL stores share. What does not: any
-//! statement.
 //! Invariant: an invalid value makes an entry `Malformed`; a column of the wrong type is an error.
 
 use std::collections::HashMap;
@@ -19,8 +17,8 @@ use uuid::Uuid;
 use crate::error::failed;
 use crate::large::{LargeEvent, RowEvent};
 
-/// A payload of more bytes is not copied out of its message. A shorter one could keep a message
-/// alive that is many times its size.
+/// A larger payload shares the buffer of its message. A smaller payload is copied, because it could
+/// otherwise keep a buffer alive that is many times its size.
 const SHARE_ABOVE_BYTES: usize = 4 << 20;
 
 /// A row as the shared decoder reads it.
@@ -56,8 +54,8 @@ impl Default for Decoder {
     }
 }
 
-/// Gives header names that differ only in case the first one's spelling, so that the last value
-/// counts. Returns `None` for what is no JSON object.
+/// Gives all header names that differ only in case the spelling of the first, so that the last
+/// value counts. Returns `None` if the text is not a JSON object.
 fn unify_header_names(headers: &str) -> Option<String> {
     let by_name: HashMap<String, &RawValue> = serde_json::from_str(headers).ok()?;
     let mut pairs = Vec::from_iter(&by_name);
@@ -126,7 +124,7 @@ impl Decoder {
             bytes.map(|bytes| bytes.unwrap_or(0).unsigned_abs() as usize)
         };
         let headers = length(first + 7)?;
-        // NULL if the payload came whole, which is cheaper to send.
+        // The length column is NULL if the payload came whole, because NULL is cheaper to send.
         let payload = length(first + 8)?.max(columns.payload.map_or(0, <[u8]>::len));
         if headers > MAX_HEADERS_JSON_BYTES || payload > MAX_PAYLOAD_BYTES {
             let length = headers as u64 + payload as u64;

@@ -1,9 +1,7 @@
 //! Opens connections to a server, and checks them before they are reused.
 //!
-//! What lives here: what a session starts with. What does not:
-//! the pool and statements (`connections.rs`).
-//! Invariant: a connection is used again only while it is whole: not cut short, not of a server
-//! that has been replaced, and not older than the last sign that its like are dead.
+//! Invariant: a connection is not reused if its last call is still unanswered, if its server was
+//! replaced, or if a connection of its generation was found dead.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,15 +23,16 @@ use crate::identity::{Identity, identify};
 use crate::prepared::{PreparedStatements, is_lost};
 use crate::statement::{Param, SearchPath, query_pinned, query_rows};
 
-/// Ends the waiting statement of a client that has vanished. A server on Windows refuses it.
+/// Makes the server cancel a waiting statement whose client has vanished. A server on Windows
+/// refuses this setting.
 const CLIENT_CHECK: &str = "-c client_connection_check_interval=1000";
 
-/// Asked of a connection whose last call failed or was given up. Takes no locks.
+/// Tests a connection whose last call failed or was cancelled. Takes no locks.
 const TAKES_WRITES: &str =
     "SELECT NOT pg_catalog.current_setting('transaction_read_only')::boolean";
 
-/// How long an answer to a statement that was given up is waited for, before the connection is
-/// given up, too. Most come within a round trip.
+/// How long a connection may take to finish a cancelled call and answer [`TAKES_WRITES`], before it
+/// is dropped. Most connections need one round trip.
 const CLEAR_WITHIN: Duration = Duration::from_millis(250);
 
 /// Where a pool connects, and its limits.
@@ -58,21 +57,24 @@ pub struct PoolSettings<'a> {
 pub struct Connection {
     /// Runs statements.
     pub client: Client,
-    /// Moves the bytes; ends with this value.
+    /// The task that drives the socket. It ends when this value is dropped.
     pub(crate) wire: ClientTask,
     pub(crate) copy: CopyNumber,
     pub(crate) observation: CopyObservation,
-    /// See [`Connector::invalidate_all`].
+    /// The connector's generation when this connection was opened; see
+    /// [`Connector::invalidate_all`].
     pub(crate) generation: u64,
-    /// The session may be another's before and after each transaction.
+    /// Whether a pooler stands in between, so that other clients may use the session between
+    /// transactions.
     pub(crate) pooled: bool,
-    /// The server knows `transaction_timeout`.
+    /// Whether the server has the setting `transaction_timeout`.
     pub(crate) has_transaction_timeout: bool,
     /// The session's search path; `None` if a call that changed it may not have finished.
     pub(crate) path: Option<SearchPath>,
-    /// A call was given up before its answer came.
+    /// Whether the last call may not have finished, so that the connection must be tested before
+    /// reuse.
     pub(crate) unfinished: bool,
-    /// Stays empty behind a pooler.
+    /// The session's prepared statements. There are none behind a pooler.
     pub(crate) prepared: Arc<PreparedStatements>,
 }
 
@@ -99,11 +101,12 @@ impl Connection {
 /// Opens and checks the pool's connections.
 pub(crate) struct Connector {
     pub(crate) hosts: Hosts,
-    /// For the start of a session; the last setting wins.
+    /// The settings that are sent at login. They follow the URL's own options, and so override
+    /// them.
     settings: String,
-    /// Something in between takes no settings at the start of a session.
+    /// Whether a pooler or the server has refused settings at login.
     settings_refused: AtomicBool,
-    /// The server takes all of them but [`CLIENT_CHECK`].
+    /// Whether the server has refused [`CLIENT_CHECK`], so that later logins leave it out.
     check_refused: AtomicBool,
     generation: AtomicU64,
     copies: Arc<DatabaseCopies>,
@@ -114,9 +117,9 @@ impl Connector {
         let address = Address::parse_secret(options.url, options.tls)?
             .with_login(options.password, options.login)?;
         let milliseconds = options.statement_timeout.as_millis();
-        // The server ends what a client that vanished has left: an idle transaction by its
-        // time-out, a waiting statement within a second, a dead connection by TCP's own means.
-        // Compiling a plan for all segments takes longer than any of the statements.
+        // These settings make the server clean up after a client that has vanished: timeouts end an
+        // idle transaction, and TCP keepalives end a dead connection. JIT is off because compiling
+        // a plan for all segments takes longer than any of the statements.
         let settings = format!(
             "-c statement_timeout={milliseconds} -c lock_timeout={milliseconds} \
              -c idle_in_transaction_session_timeout={milliseconds} -c idle_session_timeout=0 \
@@ -134,20 +137,21 @@ impl Connector {
         })
     }
 
-    /// Has every connection that is as old as this one dropped before its next use: a silent
-    /// network or a fail-over rarely strikes one alone, and each would cost a whole time-out.
+    /// Starts a new generation, so that all connections of the generation of `like` are dropped
+    /// before their next use. A network failure or a failover usually breaks them all, and each
+    /// would otherwise cost a whole timeout.
     pub(crate) fn invalidate_all(&self, like: &Connection) {
         let old = like.generation;
         let new = like.generation + 1;
-        // Whoever came first has done it; the connections made since are not to blame.
+        // If another caller has already started a new generation, its connections stay valid.
         let _ = self.generation.compare_exchange(old, new, Ordering::AcqRel, Ordering::Acquire);
     }
 
-    /// Makes a connection whose last call failed or was given up ready again, unless it is of no
-    /// more use.
+    /// Tests a connection whose last call failed or was cancelled. Returns whether it can be
+    /// reused.
     ///
     /// # Cancellation
-    /// Safe: it stays unfinished.
+    /// Safe: the connection stays unfinished.
     pub(crate) async fn try_reset(&self, connection: &mut Connection) -> bool {
         let clear = query_rows(&connection.client, TAKES_WRITES, &[]);
         let Ok(Ok(rows)) = tokio::time::timeout(CLEAR_WITHIN, clear).await else { return false };
@@ -161,7 +165,7 @@ impl Connector {
         self.hosts.connect_first(|host| self.connect(host).boxed()).boxed()
     }
 
-    /// Logs in with as many of the settings as the other side takes.
+    /// Logs in with as many of the settings as the server or pooler accepts.
     pub(crate) async fn start_session(
         &self,
         host: &Host,
@@ -180,7 +184,8 @@ impl Connector {
             }
             let error = match open_client(host, &config).await? {
                 Ok(both) => {
-                    // Only a success shows that the settings were the cause.
+                    // A refusal is remembered only now: the successful login shows that the
+                    // settings caused it.
                     self.settings_refused.fetch_or(refused, Ordering::AcqRel);
                     self.check_refused.fetch_or(check_refused, Ordering::AcqRel);
                     return Ok(both);
@@ -197,7 +202,8 @@ impl Connector {
 
     async fn connect(&self, host: &Host) -> Result<Connection> {
         let generation = self.generation.load(Ordering::Acquire);
-        // Any of the other settings could be the server's own, too.
+        // A random value shows whether the login's settings reached the session. Any other setting
+        // could have the expected value by default.
         let own = Uuid::new_v4().to_string();
         let (client, wire) =
             host.log_in(|login| self.start_session(host, login, &own).boxed()).await?;
@@ -206,7 +212,7 @@ impl Connector {
             identify(&client, [true; 3]).await?;
         self.hosts.check_writable(host, is_writable)?;
         let pooled = session != Some(own);
-        // An older server would refuse this setting at the start of a session.
+        // This is not set at login, because a server before PostgreSQL 17 would refuse the login.
         if has_transaction_timeout && !pooled {
             let lifted = client.batch_execute("SET transaction_timeout = 0").await;
             lifted.map_err(failed("turn off transaction_timeout"))?;

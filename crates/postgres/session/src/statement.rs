@@ -1,7 +1,5 @@
-//! One statement with typed parameters, as the driver sends it.
+//! Runs one statement with typed parameters, and reads its rows.
 //!
-//! What lives here: the parameters' type, the call, and reading its rows. What does not: pools,
-//! time limits and errors (`connections.rs`).
 //! Invariant: the statement is unnamed and takes one round trip, so it works through a pooler.
 
 use std::panic::Location;
@@ -31,13 +29,14 @@ pub fn query_rows<'a>(
 /// Where the names of a statement are looked up, and whether row security may filter its rows.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum SearchPath {
-    /// Only in the system catalog, where no other role can add a better match. A policy that
-    /// would hide rows raises an error, also in a function that runs as its owner.
+    /// Names resolve only in the system catalog, where no other role can add a better match. A
+    /// policy that would hide rows raises an error, also in a function that runs as its owner.
     Pinned,
-    /// The same path, and policies apply. For the application's rows: documents, the inbox and an
-    /// adopted table.
+    /// Names resolve as with `Pinned`, but policies apply. For the application's rows: documents,
+    /// the inbox and an adopted table.
     PinnedWithPolicies,
-    /// As the role, the database and the URL say. For the application's own statements.
+    /// The settings of the role, the database and the URL apply. For the application's own
+    /// statements.
     Application,
 }
 
@@ -128,13 +127,14 @@ impl FromSql<'_> for CheckedArray {
     }
 }
 
-/// The caller's file and line identify the statement.
+/// Returns the error for a result of the wrong shape. The caller's file and line identify the
+/// statement.
 #[cold]
 fn describe_wrong_shape(what: &str, caller: &Location<'_>) -> postrider_core::Error {
     postrider_core::Error::corrupt(format!(
-        "read a query result ({caller}): the server returned {what}; check whether Postrider's \
-         tables or functions were changed by hand"
+        "read a query result ({caller}): the server returned {what}"
     ))
+    .with_remedy("check whether Postrider's tables or functions were changed by hand")
 }
 
 #[cfg(test)]

@@ -1,9 +1,7 @@
 //! Loads the description of an adopted table.
 //!
-//! What lives here: the table's mappings, and whether they fit what the log shows. What does not:
-//! resolving a mapping (`mapping.rs`), and rows (`mapped.rs`).
-//! Invariant: each row is read with a mapping that fits the columns it was written with. If none
-//! fits, the stream stops before the row and reports the remedy.
+//! Invariant: each row is read with a mapping that fits the columns it was written with. If no
+//! mapping fits, the stream stops before the row and reports the remedy.
 
 use std::collections::{HashMap, HashSet};
 
@@ -22,9 +20,12 @@ use crate::mapped::RowMapper;
 use crate::mapping::{Mapping, MappingError, TypeCatalog};
 use crate::time_zone::ZoneOffsets;
 
-/// Reads the catalogue; locks nothing. The types are those whose cast to text is a function of its
-/// own: all but boolean, "char", name, cidr, inet and character, whose are known. Last, whether the
-/// view reads the table that now has the name: a catch-up reads the one, the stream the other.
+/// Reads the table's description from the catalog, without locks.
+///
+/// Columns 7 and 8 list each domain and its base type. Column 9 lists the types whose cast to text
+/// may differ from their text in the log, except boolean, "char", name, cidr, inet and character,
+/// whose casts are known. Column 10 says whether the view still reads the table that has the
+/// adopted name: a catch-up reads the view, but the stream goes by the name.
 const LOAD: &str = "WITH RECURSIVE beneath (oid, base) AS (
         SELECT t.oid, t.typbasetype FROM pg_type AS t WHERE t.typtype = 'd'
         UNION ALL
@@ -50,14 +51,14 @@ const LOAD: &str = "WITH RECURSIVE beneath (oid, base) AS (
     FROM {schema}.adopted AS a JOIN {schema}.feed AS f ON f.outbox = a.outbox
     WHERE a.outbox = {outbox_text}";
 
-/// The columns that the log would show of table `$1`, through publication `$2`.
+/// Lists the columns of table `$1` that the log shows through publication `$2`.
 const COLUMNS: &str = "SELECT a.attname::text, a.atttypid FROM pg_attribute AS a
     WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped
         AND (a.attgenerated = '' OR EXISTS (SELECT FROM pg_publication AS p
             WHERE p.pubname = $2 AND to_jsonb(p) ->> 'pubgencols' = a.attgenerated::text))
     ORDER BY a.attnum";
 
-/// The columns of the view, without which nothing can be read from the table.
+/// Returns whether the outbox's view exists. A catch-up reads the table through this view.
 const VIEW: &str = "SELECT EXISTS (SELECT FROM pg_class AS c
     JOIN pg_namespace AS n ON n.oid = c.relnamespace
     WHERE n.nspname = {schema_text} AND c.relname = {outbox_text} AND c.relkind = 'v')";
@@ -67,34 +68,36 @@ const VIEW: &str = "SELECT EXISTS (SELECT FROM pg_class AS c
 pub(crate) struct AdoptedTable {
     schema: String,
     outbox: String,
-    /// Quoted, and with its schema.
+    /// The table's quoted name, with its schema.
     source: String,
-    /// The table's number; that of messages about it.
+    /// The table's `oid`, by which replication messages refer to it.
     pub(crate) oid: u32,
-    /// Whether its rows have transaction ids and numbers that identify them.
+    /// Whether the table has the columns `postrider_xid` and `postrider_seq`, which identify its
+    /// rows.
     pub(crate) columns: bool,
-    /// Whether its values are read in the session's time zone, and not in UTC.
+    /// Whether schema version 12 adopted the table. Its values are then read in the session's time
+    /// zone, not in UTC.
     pub(crate) is_from_version_12: bool,
     identity: String,
     ids_renewed_at: Option<Timestamp>,
     id_epochs: Vec<(i64, String)>,
-    /// As the present mapping was written.
+    /// The current mapping, as JSON text.
     mapping_json: String,
-    /// The present one, and those of before.
+    /// The current mapping, followed by the earlier mappings.
     mappings: Vec<Mapping>,
     types: TypeCatalog,
-    /// UTC until [`Self::load_zone`] is called.
+    /// The offsets of the mapping's time zone; UTC until [`Self::load_zone`] is called.
     zone: ZoneOffsets,
-    /// Another one after each change.
+    /// The `xmin` of the table's row in `adopted`, which changes whenever that row does.
     pub(crate) version: String,
-    /// Only for a stream, and only if the ids come from a sequence.
+    /// Set only when the table is loaded for a stream, and its event ids come from a sequence.
     pub(crate) id_state: Option<IdState>,
 }
 
 /// Loads the adopted table of an outbox, or `None` if Postrider created the outbox.
 ///
 /// # Errors
-/// `Transient` while the table is not there.
+/// `Transient` while the adopted table is missing.
 pub(crate) async fn load(connections: &Connections, names: &Names) -> Result<Option<AdoptedTable>> {
     let rows = connections.query("check an adopted table", &names.fill(LOAD), &[]).await?;
     let Some(row) = rows.first() else { return Ok(None) };
@@ -120,7 +123,8 @@ impl AdoptedTable {
         mapping_json.is_ok_and(|mapping| mapping["delete"] == serde_json::Value::Bool(true))
     }
 
-    /// Loads the mapping's time zone. It takes the server a moment, and only a stream needs it.
+    /// Loads the offsets of the mapping's time zone. The query is slow, and only a stream needs
+    /// them.
     pub(crate) async fn load_zone(&mut self, connections: &Connections) -> Result<()> {
         if let Some(zone) = self.mappings.first().and_then(Mapping::time_zone) {
             self.zone = ZoneOffsets::load(connections, zone).await?;
@@ -176,7 +180,7 @@ impl AdoptedTable {
     /// Resolves the newest mapping that fits these columns.
     ///
     /// # Errors
-    /// `Transient` with the remedy when none does: it goes on once one does.
+    /// `Transient` with the remedy if no mapping fits. Reading continues once a mapping does.
     pub(crate) fn resolve_mapping(&self, columns: &[Column]) -> Result<RowMapper> {
         let to_mapper = |resolved| RowMapper {
             resolved,
@@ -224,11 +228,10 @@ impl AdoptedTable {
         match rows.first() {
             Some(row) if row.cell::<bool>(0)? => Ok(()),
             _ => Err(Error::permanent(format!(
-                "the view of outbox {:?} on {} was dropped; recreate it: {}",
-                self.outbox,
-                self.source,
-                self.adopt(&self.mapping_json)
+                "the view of outbox {:?} on {} was dropped",
+                self.outbox, self.source
             ))
+            .with_remedy(format!("recreate it: {}", self.adopt(&self.mapping_json)))
             .with_code(codes::WAL_COLUMNS)),
         }
     }
@@ -269,7 +272,9 @@ impl AdoptedTable {
             }
         };
         let mut mapping: serde_json::Value = serde_json::from_str(mapping_json).unwrap_or_default();
-        if let Some(object) = mapping.as_object_mut().filter(|_| field != "headers") {
+        if field != "headers"
+            && let Some(object) = mapping.as_object_mut()
+        {
             object.insert(field.clone(), "a_column".into());
         }
         format!(
@@ -281,22 +286,25 @@ impl AdoptedTable {
     }
 }
 
-/// Returns the error for another table under the adopted table's name. The view still reads the
-/// adopted one.
+/// Returns the error for a table that has taken the adopted table's name. The view still reads the
+/// adopted table.
 fn table_replaced_error(outbox: &str, source: &str) -> Error {
     Error::transient(format!(
-        "the name {source} now belongs to another table, not to the table of outbox {outbox:?}; \
-         rename the adopted table back, and wait until its events are delivered. Then, in one \
-         transaction, swap the tables and call adopt_table again"
+        "the name {source} now belongs to another table, not to the table of outbox {outbox:?}"
     ))
+    .with_remedy(
+        "rename the adopted table back, and wait until its events are delivered. Then, in one \
+         transaction, swap the tables and call adopt_table again",
+    )
     .with_code(codes::ADOPTED_REPLACED)
 }
 
 /// Returns the error for a missing adopted table.
 pub(crate) fn table_missing_error(outbox: &str, source: &str) -> Error {
-    Error::transient(format!(
-        "there is no table {source}, which was adopted as outbox {outbox:?}; rename the table \
-         back. If it was dropped, call release_table, and adopt_table for a new one"
-    ))
-    .with_code(codes::ADOPTED_REPLACED)
+    Error::transient(format!("there is no table {source}, which was adopted as outbox {outbox:?}"))
+        .with_remedy(
+            "rename the table back. If it was dropped, call release_table, and adopt_table for a \
+             new one",
+        )
+        .with_code(codes::ADOPTED_REPLACED)
 }

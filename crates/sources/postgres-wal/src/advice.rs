@@ -1,8 +1,5 @@
-//! Finds problems and weak settings of an outbox that is read from the log.
-//!
-//! What lives here: the server's settings that matter, and a sentence with the remedy for each
-//! finding. What does not: the numbers (`report.rs`); what every outbox has (in the store).
-//! Invariant: reads only; what can't be seen from this role is left out.
+//! Finds problems and weak settings of an outbox that is read from the log. It only reads, and
+//! leaves out what this role may not see.
 
 use std::time::Duration;
 
@@ -17,11 +14,11 @@ use crate::report::{SlotStatus, WalReport};
 use crate::setup::{UNLOGGED, describe_unlogged};
 use crate::{PostgresWal, Recover, codes};
 
-/// A slot that will be lost sooner needs attention.
+/// A slot that will be lost within this time is reported as a problem.
 const SOON: Duration = Duration::from_secs(3600);
 
-/// Settings come as the server's own people read them. A walsender that reads a logical slot is no
-/// standby.
+/// The select list for [`ServerSettings`], after its first column. Settings come as text with their
+/// units. A walsender that reads a logical slot does not count as a standby.
 const SETTINGS: &str = ", current_setting('max_slot_wal_keep_size'),
         current_setting('wal_sender_timeout'),
         nullif(current_setting('idle_replication_slot_timeout', true), '0'),
@@ -36,8 +33,9 @@ const SETTINGS: &str = ", current_setting('max_slot_wal_keep_size'),
         (SELECT t.spill_txns FROM pg_stat_replication_slots AS t
             WHERE t.slot_name = $1 AND t.spill_txns > 0)";
 
-/// The signatures of `pg_logical_emit_message`, which depend on the server's version; the owner of
-/// `emit`; whether PUBLIC may call any of them; whether that owner may call the one for bytes.
+/// Returns the signatures of `pg_logical_emit_message`, which depend on the server's version; the
+/// owner of `emit`; whether PUBLIC may call any signature; and whether that owner may call the
+/// signature for `bytea`.
 const EMIT_RIGHTS: &str = "SELECT
         string_agg('pg_catalog.' || p.oid::regprocedure::text, ', ' ORDER BY p.oid),
         e.proowner::regrole::text, bool_or(has_function_privilege('public', p.oid, 'EXECUTE')),
@@ -55,12 +53,12 @@ struct ServerSettings {
     unlogged: Option<String>,
     keep: String,
     sender_timeout: String,
-    /// 18 and newer, unless it is off.
+    /// `idle_replication_slot_timeout`; `None` if it is off, and before PostgreSQL 18.
     idle_timeout: Option<String>,
-    /// 17 and newer.
+    /// `synchronized_standby_slots`; `None` before PostgreSQL 17.
     synchronized: Option<String>,
     work_mem: String,
-    /// 17 and newer, of a slot that is there.
+    /// Whether the slot is a failover slot; `None` without a slot, and before PostgreSQL 17.
     failover: Option<bool>,
     standbys: bool,
     spill_txns: Option<i64>,
@@ -86,9 +84,9 @@ impl ServerSettings {
 /// Problems and weak settings, one sentence each, with the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct WalAdvice {
-    /// Trouble now.
+    /// Problems that need attention now.
     pub attention: Vec<String>,
-    /// What is weaker than it could be, by the way in which the server is set up.
+    /// Guarantees that are weaker than they could be, because of how the server is set up.
     pub weaker: Vec<String>,
 }
 
@@ -170,7 +168,7 @@ impl AdviceBuilder<'_> {
         let mut found = Vec::new();
         found.extend(self.describe_unreadable_slot());
         if self.halts {
-            // Not `SLOT_PASSED`, which is only a warning.
+            // With `halt` this is a problem, so it must not get the warning's code `SLOT_PASSED`.
             found.extend(self.describe_passed_consumers().map(Notice::from));
         }
         if self.report.wal_status.as_deref() == Some("unreserved") {
@@ -195,7 +193,7 @@ impl AdviceBuilder<'_> {
         found
     }
 
-    /// Why nobody can read the slot as it is.
+    /// Describes why the slot can't be read, if that is so.
     fn describe_unreadable_slot(&self) -> Option<Notice> {
         let slot = self.slot;
         let next = if self.halts {
@@ -222,7 +220,8 @@ impl AdviceBuilder<'_> {
         }
     }
 
-    /// Consumers that the slot has passed. While there is no slot, all are.
+    /// Describes the consumers that the slot has passed. Without a usable slot it returns `None`,
+    /// because that is reported separately.
     fn describe_passed_consumers(&self) -> Option<String> {
         if !matches!(self.report.slot, SlotStatus::Active(_) | SlotStatus::Idle) {
             return None;

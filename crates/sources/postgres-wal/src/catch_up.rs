@@ -1,10 +1,6 @@
-//! Reads from the table the events that the slot no longer has.
+//! Reads from the table the rows that a consumer has not received and the slot no longer has.
 //!
-//! What lives here: a snapshot that meets the stream exactly, and the rows that it shows and a
-//! consumer has not had. What does not: when that is needed (`reader.rs`), which rows a consumer
-//! has had (`delivery.rs`), and reading before there is such a snapshot (`early.rs`).
-//! Invariant: what is read here and what the stream sends from the slot's start on, together, is
-//! everything once: the snapshot is imported before the slot that exported it sends anything.
+//! This is step 4 of the argument in `delivery.rs`.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -40,13 +36,13 @@ mod resume;
 
 pub(crate) use early::EARLY_PASS_EVERY;
 
-/// Most rows, and bytes of payload, that are handed on at once; two such pages may wait.
+/// A page is sent to the reader when it has this many rows or bytes. Two pages may wait for it.
 const PAGE_ROWS: usize = 512;
 const PAGE_BYTES: usize = 1024 * 1024;
-/// Longest wait for the server to take the snapshot over.
+/// The timeout for importing the snapshot, and for other short statements.
 const IMPORT_WITHIN: Duration = Duration::from_secs(10);
 
-/// A row that the consumer has not received.
+/// An entry with its position, and with the columns by which the delivery state identifies its row.
 pub(crate) struct PositionedEntry {
     pub(crate) position: WalPosition,
     pub(crate) xid: Option<u64>,
@@ -54,38 +50,40 @@ pub(crate) struct PositionedEntry {
     pub(crate) entry: Entry,
 }
 
-/// The messages of a catch-up, in the order in which it sends them.
+/// What a catch-up's task sends to the reader, in this order.
 pub(crate) enum CatchUpItem {
-    /// Why there is no snapshot yet. The catch-up continues.
+    /// Explains why there is no snapshot yet. The catch-up continues.
     Waiting(Error),
-    /// The snapshot that is read, and where the stream goes on; the place before the first row.
-    /// Each early pass begins with one, too. Only the last one comes to an end.
+    /// The snapshot whose rows follow, and the position before its first row. Each early pass that
+    /// finds rows also sends this item, but only the last snapshot is followed by `End`.
     Start(Baseline, WalPosition),
     Rows(Vec<PositionedEntry>),
-    /// All was read.
+    /// All rows of the slot's snapshot were sent.
     End,
 }
 
 /// Which rows a catch-up reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CatchUpScope {
-    /// What the consumer has not had.
+    /// The rows that do not count as delivered.
     Missing,
-    /// All rows, because they have nothing to tell them apart by.
+    /// All rows, because the table stores no transaction ids that would show which are delivered.
     Everything,
-    /// Nothing: it begins with what the stream brings.
+    /// No rows. The catch-up only moves the consumer to a consistent point.
     Nothing,
 }
 
 /// The parameters of a catch-up.
 #[derive(Clone, Copy)]
 pub(crate) struct CatchUpPlan {
-    /// The cluster that answers.
+    /// The system identifier of the cluster that the relay is connected to.
     pub(crate) system: u64,
     pub(crate) scope: CatchUpScope,
-    /// Whether it reads while it waits for a slot. Needs a table that keeps its rows.
+    /// Whether to read the table already while the new slot waits for open transactions
+    /// (`early.rs`). The table must keep its rows.
     pub(crate) reads_early: bool,
-    /// Where the slot begins, if the table may lack events that the slot has.
+    /// If set, an interrupted catch-up is resumed (`resume.rs`) unless its consistent point is
+    /// below this LSN, which is the slot's `confirmed_flush_lsn`.
     pub(crate) min_resume_lsn: Option<Lsn>,
 }
 
@@ -103,27 +101,25 @@ impl CatchUp {
         let mut task = JoinSet::new();
         task.spawn(async move {
             if let Err(error) = run(&wal, &tracker, plan, &sender).await {
-                // Nobody listens any more: then nobody needs to know.
+                // Sending fails only if the reader has dropped the catch-up.
                 let _ = sender.send(Err(error)).await;
             }
         });
         Self { items, _task: task }
     }
 
-    /// Returns the next page. Cancel-safe.
+    /// Returns the next item. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Result<CatchUpItem> {
         self.items.recv().await.unwrap_or_else(|| Err(Error::transient("the catch-up ended early")))
     }
 }
 
-/// Holds the snapshot until it is imported.
+/// The slot that has exported a snapshot. The snapshot can be imported only while this value lives.
 enum Exporter<'a> {
+    /// The outbox's own slot, which was just created and does not stream yet.
     Permanent(BorrowedSnapshot<'a>),
-    /// Its slot goes with the connection.
-    Temporary {
-        _walsender: Box<Walsender>,
-        exported: SlotSnapshot,
-    },
+    /// A slot that only supplies a snapshot. The server drops it when the connection closes.
+    Temporary { _walsender: Box<Walsender>, exported: SlotSnapshot },
 }
 
 impl Exporter<'_> {
@@ -135,8 +131,8 @@ impl Exporter<'_> {
     }
 }
 
-/// Makes a slot for its snapshot alone, which waits for every transaction that writes. `notices`
-/// gets the reason while that lasts.
+/// Creates a temporary slot, which waits for all open write transactions. During that wait,
+/// `notices` receives errors that name the oldest such transaction.
 async fn create_temporary_slot(
     wal: &Wal,
     walsender: &mut Walsender,
@@ -150,9 +146,9 @@ async fn create_temporary_slot(
         if let Ok(created) = timeout(SILENCE, &mut creation).await {
             return created;
         }
-        // The reader backs off after each notice, so they must not pile up.
+        // The reader backs off after each notice, so a notice is sent only if the channel is empty.
         if let Some(items) = notices.filter(|items| items.capacity() == items.max_capacity()) {
-            // Without it the sentence still says what is the matter.
+            // If this query fails, the notice is sent without the transaction's details.
             let who = describe_oldest_writer(wal.store.connections()).await.unwrap_or_default();
             let notice = Error::transient(format!(
                 "a catch-up from the table waits for open write transactions to end{who}"
@@ -162,7 +158,7 @@ async fn create_temporary_slot(
     }
 }
 
-/// A transaction's id, as the server sends it.
+/// Decodes a value of the type `xid8`.
 struct Xid(u64);
 
 impl<'a> FromSql<'a> for Xid {
@@ -175,9 +171,9 @@ impl<'a> FromSql<'a> for Xid {
     }
 }
 
-/// Builds the query for events. An adopted table may lack ids, numbers and times; the time is then
-/// that of the read. A large event takes one row for each piece of its payload; the join keeps the
-/// order of `rows`.
+/// Builds the query for events; `rows` holds its WHERE and ORDER BY clauses. An adopted table may
+/// lack `xid`, `seq` and `created_at`. A large event takes one result row for each piece of its
+/// payload, and the join keeps the order of `rows`.
 fn select_events(columns: &str, rows: &str) -> String {
     format!(
         "SELECT e.xid, coalesce(e.seq, 0), coalesce(e.created_at, now()), {columns},
@@ -190,12 +186,13 @@ fn select_events(columns: &str, rows: &str) -> String {
     )
 }
 
-/// Rows of transactions that the base did not see, written before it was taken.
+/// Selects the rows up to the baseline's `last_seq` (`$1`) that its snapshot does not see: their
+/// transaction id is at or above its `xmax` (`$2`), or in its list of open transactions (`$3`).
 const LATE_COMMITS: &str = " WHERE l.seq <= $1 AND (l.xid >= $2::text::xid8
         OR l.xid = ANY ($3::text[]::xid8[])) ORDER BY l.seq";
-/// Rows written since. All of them are of transactions that the base did not see.
+/// Selects the rows above the baseline's `last_seq` (`$1`). Its snapshot sees none of them.
 const NEWER_ROWS: &str = " WHERE l.seq > $1 ORDER BY l.seq";
-/// What has no number comes last.
+/// Selects all rows. Rows without a `seq` come last.
 const ALL_ROWS: &str = " ORDER BY l.seq";
 
 /// The work of one catch-up.
@@ -204,17 +201,20 @@ struct CatchUpTask<'a> {
     tracker: &'a SharedTracker,
     plan: CatchUpPlan,
     items: &'a mpsc::Sender<Result<CatchUpItem>>,
-    /// One for all passes, so that all read the same copy of the database.
+    /// All passes use this connection, so that they read the same copy of the database.
     connection: Connection,
+    /// The select list for an event's columns.
     columns: String,
     is_from_version_12: bool,
+    /// A copy of the consumer's stored state. Rows that it counts as delivered are skipped.
     delivered: DeliveryState,
-    /// The last early pass. All that its snapshot shows is delivered.
+    /// The snapshot of the last early pass. Every row that it sees is delivered.
     early_pass: Option<Baseline>,
-    /// The base of the interrupted catch-up that this one resumes.
+    /// The snapshot and consistent point of the interrupted catch-up, if this task resumes one.
     resumed: Option<Baseline>,
 }
 
+/// Runs one catch-up: imports a slot's snapshot, then sends `Start`, the rows and `End` to `items`.
 async fn run(
     wal: &Wal,
     tracker: &SharedTracker,
@@ -223,7 +223,7 @@ async fn run(
 ) -> Result<()> {
     let delivered = tracker.lock().delivered().clone();
     if delivered.baseline.as_ref().is_some_and(|baseline| baseline.system != plan.system) {
-        // A tick of this cluster tells which rows came with the dump.
+        // The database was restored from a dump. A tick in this cluster records the `restored_seq`.
         wal.store.tick().await?;
     }
     let names = wal.store.names();
@@ -249,32 +249,36 @@ async fn run(
         None => {
             let exporter = task.find_exporter().await?;
             let (baseline, pid) = task.begin_transaction(Some(&exporter)).await?;
+            // The stream must continue exactly at the consistent point. The current insert LSN is
+            // later, and would skip the commits in between.
             (Baseline { lsn: exporter.slot_snapshot().consistent, ..baseline }, pid)
         }
     };
     let mut scan = task.begin_scan(baseline, pid);
     if scan.send_start().await {
         scan.read_scope().await?;
-        // Nobody listens any more: then nobody needs to know.
+        // Sending fails only if the reader has dropped the catch-up.
         let _ = items.send(Ok(CatchUpItem::End)).await;
     }
     Ok(())
 }
 
 impl<'a> CatchUpTask<'a> {
+    /// Gets a snapshot from the outbox's slot if that slot is new, and otherwise from a temporary
+    /// slot.
     async fn find_exporter(&mut self) -> Result<Exporter<'a>> {
         let wal = self.wal;
         let slot = wal.slot.as_str();
         self.wait_for_slot(slot, wal.hub.wait_until_created()).await?;
 
         if let Some(borrowed) = wal.hub.borrow_snapshot()
-            // Otherwise that snapshot was read to its end already, and something came after it.
+            // A checkpoint at or after the consistent point has already passed this snapshot.
             && self.delivered.checkpoint.is_none_or(|at| at.lsn < borrowed.exported.consistent)
         {
             return Ok(Exporter::Permanent(borrowed));
         }
         let mut walsender = Walsender::connect(wal.store.connections().hosts()).await?;
-        // The random part is only there so that two of them differ.
+        // The random suffix keeps the slots of concurrent catch-ups apart.
         let random = uuid::Uuid::new_v4().as_fields().0;
         let name = format!("{}_{random:08x}", &slot[..slot.len().min(50)]);
         let notices = (!self.plan.reads_early).then_some(self.items);
@@ -283,7 +287,8 @@ impl<'a> CatchUpTask<'a> {
         Ok(Exporter::Temporary { _walsender: Box::new(walsender), exported })
     }
 
-    /// Returns the transaction's base, and the process of the server that reads it.
+    /// Begins a transaction with the exporter's snapshot, or with an ordinary snapshot if there is
+    /// no exporter. Returns that snapshot as a baseline, and the id of the server process.
     async fn begin_transaction(&self, exporter: Option<&Exporter<'_>>) -> Result<(Baseline, i32)> {
         let Self { wal, connection, .. } = self;
         let imported = timeout(IMPORT_WITHIN, async {
@@ -321,9 +326,10 @@ impl<'a> CatchUpTask<'a> {
     }
 }
 
-/// Begins a transaction that sees what the exporter saw, or the present without one. Texts are as
-/// the log has them. It may last: nothing bounds it but its reader, and rows are read in the order
-/// of their index, so that the first ones come at once.
+/// Begins a read-only transaction, and imports the exporter's snapshot if there is an exporter.
+///
+/// Values get the same text form as in the log. The transaction has no timeout, because the sink
+/// sets its pace. The planner must use the index order, so that the first rows arrive at once.
 async fn begin_with_snapshot(
     connection: &Connection,
     exporter: Option<&Exporter<'_>>,
@@ -343,7 +349,7 @@ async fn begin_with_snapshot(
     );
     let imported = connection.client.batch_execute(&sql).await;
     imported.map_err(|error| match error.code().map(SqlState::code) {
-        // It went with the connection that held it: not found, or not there to be found.
+        // The exporting connection has ended, so the snapshot no longer exists.
         Some("42704" | "22023" | "55000") => {
             if let Some(Exporter::Permanent(borrowed)) = exporter {
                 borrowed.discard();
@@ -355,16 +361,16 @@ async fn begin_with_snapshot(
     })
 }
 
-/// Has a row for each part of an adopted table that was rewritten after this transaction's
-/// snapshot: the query sees the old file in the catalogue, and the function the new one.
+/// Returns a row for each part of an adopted table that was rewritten after this transaction's
+/// snapshot: `pg_class` then shows the old file, and `pg_relation_filenode` the new file.
 const REWRITTEN: &str = "WITH RECURSIVE part (oid) AS (
         SELECT {schema}.log_table({outbox_text})
         UNION SELECT i.inhrelid FROM pg_inherits AS i JOIN part AS p ON p.oid = i.inhparent)
     SELECT 1 FROM part JOIN pg_class AS c USING (oid)
     WHERE c.relfilenode <> pg_relation_filenode(c.oid)";
 
-/// Fails if the catch-up would miss rows of an adopted table: by row security, or because a change
-/// of a column's type has rewritten it, which makes it look empty to an older snapshot.
+/// Fails if the catch-up would miss rows of an adopted table. Row security can hide rows, and a
+/// table that was rewritten (by a change of a column's type) looks empty to an older snapshot.
 ///
 /// The lock keeps the table as it is until the catch-up ends. Another connection checks the
 /// policies, because the imported snapshot would not show the newest ones.
@@ -379,7 +385,7 @@ async fn check_adopted_table(
     let names = wal.store.names();
     let lock = "LOCK TABLE {schema}.{outbox} IN ACCESS SHARE MODE; SET LOCAL row_security = on";
     let locked = connection.client.batch_execute(&names.fill(lock)).await;
-    // It also names the remedy if the view is gone.
+    // This check comes before the lock's error, because it names the remedy if the view is gone.
     wal.store.query("catch up", "SELECT {schema}.{outbox_check}(session_user)", &[]).await?;
     locked.map_err(failed("catch up"))?;
     wal.check_event_ids(None).await?;
@@ -393,7 +399,8 @@ async fn check_adopted_table(
     Err(Error::transient("the table was rewritten after the snapshot; taking a new one"))
 }
 
-/// Reads the imported snapshot as a base, and the id of the server process that holds it.
+/// Returns the transaction's snapshot as a baseline, and the id of the server process. There is no
+/// baseline while the publication leaves out rows.
 async fn read_baseline_and_pid(
     connection: &Connection,
     wal: &Wal,
@@ -410,24 +417,24 @@ async fn read_baseline_and_pid(
     Ok((baseline, pid))
 }
 
-/// One pass over one snapshot.
+/// Reads the rows of one snapshot, and gives each a position.
 struct SnapshotScan<'a> {
     task: &'a CatchUpTask<'a>,
     pid: i32,
-    /// The page that goes before all rows, until it is sent.
+    /// The `Start` item, until it is sent. An early pass sends it only if it finds a row.
     start_item: Option<CatchUpItem>,
     decoder: Decoder,
     position: WalPosition,
 }
 
 impl SnapshotScan<'_> {
-    /// Sends the first page unless that was done. Returns whether anybody listens.
+    /// Sends the `Start` item unless it was sent already. Returns false if the reader is gone.
     async fn send_start(&mut self) -> bool {
         let Some(start_item) = self.start_item.take() else { return true };
         self.task.items.send(Ok(start_item)).await.is_ok()
     }
 
-    /// Returns whether anybody listens.
+    /// Sends a page of rows. Returns false if the reader is gone.
     async fn send(&mut self, rows: Vec<PositionedEntry>) -> bool {
         self.send_start().await && self.task.items.send(Ok(CatchUpItem::Rows(rows))).await.is_ok()
     }
@@ -440,7 +447,9 @@ impl SnapshotScan<'_> {
         }
     }
 
-    /// Reads what the consumer has not had.
+    /// Reads the rows that the last early pass, or else the stored baseline, does not see. The two
+    /// queries together return them in `seq` order, which [`crate::delivery::PartialCatchUp`]
+    /// relies on.
     async fn read_missing(&mut self) -> Result<()> {
         let CatchUpTask { plan, delivered, early_pass, .. } = self.task;
         let Some(baseline) = early_pass.as_ref().or(delivered.baseline.as_ref()) else {
@@ -459,6 +468,8 @@ impl SnapshotScan<'_> {
         self.read(NEWER_ROWS, &[(last_seq, Type::INT8)]).await
     }
 
+    /// Runs one query, and sends the reader each row that is neither delivered nor left to the
+    /// stream.
     async fn read(&mut self, selection: &str, params: &[Param<'_>]) -> Result<()> {
         let CatchUpTask { wal, delivered, items, connection, columns, .. } = self.task;
         let sql = wal.store.names().fill(&select_events(columns, selection));
@@ -501,13 +512,14 @@ impl SnapshotScan<'_> {
             return Err(Error::corrupt("catch up: the end of a large payload is missing"));
         }
         if !page.is_empty() {
-            // Nobody listens any more: the next call finds the same.
+            // If the reader is gone, the next attempt to send notices that.
             self.send(page).await;
         }
         Ok(())
     }
 
-    /// Returns the entry that this row completes. `large` holds an event between its pieces.
+    /// Returns the entry that this result row completes. `large` holds an event whose payload has
+    /// arrived only in part.
     fn read_entry(
         &mut self,
         row: &Row,

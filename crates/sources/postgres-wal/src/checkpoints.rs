@@ -1,10 +1,6 @@
 //! Stores each consumer's delivery state in the database, and counts its pending events.
 //!
-//! What lives here: the tables `wal_base`, `wal_after` and `wal_recovery`, and the log's rows of
-//! `checkpoint`. What does not: the rule by which a row counts as delivered, and what a checkpoint
-//! changes (`delivery.rs`).
-//! Invariant: all that a checkpoint changes is written by the one statement that checks its lease,
-//! or nothing is.
+//! Invariant: one statement checks the lease and writes all that a checkpoint changes, or nothing.
 
 use postrider_core::store::{moved_back_error, to_i64, to_timestamp};
 use postrider_core::{ConsumerName, ConsumerProgress, Error, HeldLease, Position, Result, Tally};
@@ -22,9 +18,11 @@ use crate::delivery::{
 };
 use crate::xids::Xids;
 
-/// What is delivered to consumer `k`, in the order in which [`read_delivered`] takes it. All of it
-/// as of one snapshot. A base from the future of this cluster came with a dump of it, after the
-/// cluster was set back: its ids are drawn a second time, and it counts as another cluster's.
+/// The columns of consumer `k`'s delivery state, in the order that [`read_delivered`] expects.
+///
+/// A baseline whose `xmax` is above the cluster's own came with a dump, after the cluster was
+/// restored to an earlier state. Its transaction ids will be assigned again, so it gets the system
+/// identifier 0 and counts as another cluster's.
 macro_rules! delivered {
     () => {
         "c.position, b.snapshot::text, b.lsn::text, b.seq,
@@ -43,9 +41,10 @@ macro_rules! delivered {
                 WHERE r.outbox = {outbox_text} AND r.consumer = k.consumer ORDER BY r.number)"
     };
 }
-/// How many columns [`to_delivered!`] has.
+/// The number of columns in `delivered!`.
 const DELIVERED_COLUMNS: usize = 15;
 
+/// Joins the tables that `delivered!` reads to a consumer `k`.
 macro_rules! join_state {
     () => {
         "LEFT JOIN {schema}.checkpoint AS c ON c.outbox = {outbox_text}
@@ -57,10 +56,12 @@ macro_rules! join_state {
 const LOAD: &str =
     concat!("SELECT ", delivered!(), " FROM (SELECT $1::text AS consumer) AS k ", join_state!());
 
-/// Locks the lease's row against a take-over, then the checkpoint's, which is compared as it is
-/// under its lock; nothing else is written unless that one was. A place of another cluster or
-/// history, or beyond what was ever written here, was read before this database was replaced by
-/// another copy. That is also so if the stored place is below `$26`, which was durable before.
+/// Stores a [`CheckpointWrite`]. It locks the lease's row against a takeover, then the checkpoint's
+/// row, and writes the other tables only if the checkpoint did not move back.
+///
+/// It writes nothing if the position was read from another copy of the database (`known` is false).
+/// That is so if the position has another system identifier or timeline, or lies beyond the end of
+/// the log, or if the stored checkpoint is below `$26`, which was stored earlier.
 const ADVANCE: &str = concat!(
     "WITH ",
     fence!(),
@@ -148,12 +149,13 @@ const READ_PROGRESS: &str = concat!(
     ORDER BY k.consumer"
 );
 
-/// Counts what is not delivered to one consumer: the rows numbered after its base's moment, and the
-/// late ones below, whose transactions the base does not see; less what was delivered beyond the
-/// base. Ids are looked up as pairs (xid, seq): after a bulk load the planner believes that every
-/// row is of the transaction that it looks for. All are read by an index, in order and under a
-/// limit that the planner can't know: without statistics it would else read the whole table.
-/// Beyond the first `$11` rows the numbers drawn stand for them.
+/// Counts one consumer's undelivered rows, and finds the time of the oldest. It takes the rows that
+/// the baseline does not see, and leaves out those that the rest of the delivery state covers.
+/// Above the baseline's `last_seq` it counts only `$11` rows, and estimates the rest from `seq`.
+///
+/// Rows are looked up by the pair (xid, seq), because after a bulk load the planner expects every
+/// row to match a single `xid`. Each scan has an order and a limit that the planner can't evaluate,
+/// so that it uses the index even without statistics.
 const PENDING: &str = "WITH after AS MATERIALIZED (
         SELECT a.block, a.bits FROM unnest($3::bigint[], $4::bytea[]) AS a (block, bits)),
     recovery AS MATERIALIZED (
@@ -205,7 +207,7 @@ fn read_baseline(row: &Row) -> Result<Option<Baseline>> {
     }))
 }
 
-/// Reads the columns of [`to_delivered!`], which come first.
+/// Reads the columns of `delivered!`, which come first in the row.
 fn read_delivered(row: &Row) -> Result<DeliveryState> {
     let position = row.cell::<Option<&[u8]>>(0)?.map(Position::from_bytes).transpose()?;
     let partial = |xid: &str| -> Result<PartialTransaction> {
@@ -236,16 +238,16 @@ pub(crate) async fn load(store: &Database, consumer: &ConsumerName) -> Result<De
     rows.first().map_or_else(|| Ok(DeliveryState::default()), read_delivered)
 }
 
-/// Writes a step atomically and adds the tally, unless the checkpoint was already there. `from` is
-/// the stored position that the step's tracker expects.
+/// Stores `write` atomically, and adds the tally unless the checkpoint was already there. `from` is
+/// the stored checkpoint that the tracker expects.
 ///
 /// # Errors
-/// `Fenced` when the lease was taken over, or the place is of another copy of this database;
-/// `Permanent` when the checkpoint is beyond it.
+/// `Fenced` if the lease was taken over, or the position is from another copy of this database.
+/// `Permanent` if the stored checkpoint is beyond the position.
 ///
 /// # Cancellation
-/// A dropped call may or may not have been done. It can be made again, with the same step or one
-/// planned since.
+/// A dropped call may or may not have taken effect. It can be repeated, with the same write or with
+/// a write that was planned since.
 pub(crate) async fn advance(
     store: &Database,
     lease: &HeldLease,
@@ -255,7 +257,8 @@ pub(crate) async fn advance(
     tally: Tally,
     filtered: u64,
 ) -> Result<()> {
-    // After a dump, the stored place may be of either cluster: an earlier try may have been done.
+    // On the move to a new cluster after a dump, `from` is not checked: an earlier attempt with an
+    // unknown outcome may have replaced it.
     let from = from.filter(|from| from.system == write.to.system);
     let from = from.map(|from| from.encode()).transpose()?;
     let from = from.as_ref().map(Position::as_bytes);
@@ -320,7 +323,7 @@ pub(crate) async fn read_positions(store: &Database) -> Result<Vec<(ConsumerName
     rows.iter().map(parse).collect()
 }
 
-/// Counts what is pending for one consumer of this cluster.
+/// Counts one consumer's pending rows in the cluster `system`.
 async fn count(store: &Database, delivered: &DeliveryState, system: u64) -> Result<Row> {
     let baseline = delivered.baseline.as_ref();
     let snapshot = baseline.map(|baseline| baseline.snapshot.to_string());

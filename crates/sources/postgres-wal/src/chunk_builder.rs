@@ -1,9 +1,7 @@
-//! Groups replication messages into chunks of events, transaction by transaction.
+//! Groups replication messages into chunks of events.
 //!
-//! What lives here: which transaction is open, the number of each of its events, and where the
-//! stream stands. What does not: the connection, and who reads (`hub.rs`).
-//! Invariant: a chunk's end covers no event that is not in it or in an earlier chunk; an event's
-//! place is the same whenever the server sends it again.
+//! Invariant: every event up to a chunk's end is in that chunk or in an earlier one. An event gets
+//! the same position whenever the server sends it again.
 
 use std::collections::HashMap;
 
@@ -35,27 +33,26 @@ pub(crate) struct Chunk {
     pub(crate) bytes: usize,
 }
 
-/// What an event takes in the buffer besides its payload and texts: event, entry and positions by
-/// their sizes; a chunk takes as much. An estimate in bytes.
+/// The estimated memory that an event takes besides its payload and texts. A chunk counts as much.
 const EVENT_BYTES: usize = 512;
 
 /// Selects which changes or messages of the stream are events.
 pub(crate) enum EventFilter {
-    /// The rows of a table that `init` made.
+    /// The rows of an outbox table that `init` created.
     Own { schema: String, outbox: String },
-    /// The rows of one of the application's.
+    /// The rows of an adopted table.
     Adopted(Box<AdoptedTable>),
-    /// The messages of this prefix.
+    /// The logical decoding messages with this prefix.
     Messages(String),
 }
 
 impl EventFilter {
-    /// Whether messages of this prefix are.
+    /// Returns whether logical decoding messages with this prefix are events.
     fn has(&self, prefix: &str) -> bool {
         matches!(self, Self::Messages(expected) if expected == prefix)
     }
 
-    /// How the rows of a table are read, if they are wanted.
+    /// Returns the layout of a table's rows, or `None` if its rows are not events.
     fn find_layout(&self, relation: &Relation) -> Result<Option<Layout>> {
         match self {
             Self::Own { schema, outbox }
@@ -63,7 +60,7 @@ impl EventFilter {
             {
                 Layout::for_outbox(relation).map(Some)
             }
-            // By its number, which no change of its name changes.
+            // An adopted table is matched by its `oid`, which survives a rename.
             Self::Adopted(adopted) if relation.id == adopted.oid => {
                 let mapped = adopted.resolve_mapping(&relation.columns)?;
                 Ok(Some(Layout::Adopted(Box::new(mapped))))
@@ -78,28 +75,29 @@ pub(crate) struct ChunkBuilder {
     filter: EventFilter,
     system: u64,
     timeline: u32,
-    /// By the server's number; none for a table that is not the outbox.
+    /// The layout of each described table by its `oid`; `None` for a table that is not the outbox.
     layouts: HashMap<u32, Option<Layout>>,
     decoder: Decoder,
-    /// Where the open transaction's commit record begins, and its events so far.
+    /// The commit LSN of the transaction that is being received, and the number of its events so
+    /// far.
     transaction: Option<(Lsn, u32)>,
-    /// When it was committed.
+    /// The commit time of the transaction that is being received.
     committed_at: Timestamp,
     events: Vec<StreamEvent>,
     bytes: usize,
     end: (Lsn, u32),
-    /// Messages of a kind that this program does not know.
+    /// The number of skipped messages of an unknown kind.
     pub(crate) unknown_messages: u64,
-    /// The outbox's id and the limits of its columns, if it was just described. That happens
-    /// before its first row and after each change of the publication.
+    /// The outbox's `oid` and the size limit of each column, if the server has just described the
+    /// table. It does so before the table's first row, and after each change of the publication.
     pub(crate) new_limits: Option<(u32, Vec<usize>)>,
     /// Whether the stream ended at a row that the server or this program cannot decode.
     pub(crate) is_undecodable: bool,
-    /// Only for a table whose ids come from a sequence.
+    /// Set only for an adopted table whose event ids come from a sequence.
     pub(crate) ids: Option<IdWatch>,
 }
 
-/// Most tables whose layout is remembered; all are described again when there are more.
+/// The most tables that are remembered. At this limit, all tables but the outbox are forgotten.
 const MAX_LAYOUTS: usize = 4_096;
 
 impl ChunkBuilder {
@@ -128,11 +126,10 @@ impl ChunkBuilder {
         }
     }
 
-    /// Takes the next message.
+    /// Handles the next `pgoutput` message.
     ///
     /// # Errors
-    /// `Corrupt` for bytes that are no message, or come at the wrong place; `Permanent` for a table
-    /// that can't be read.
+    /// `Corrupt` for a malformed or misplaced message; `Permanent` for a table that can't be read.
     pub(crate) fn handle_message(&mut self, payload: Bytes) -> Result<()> {
         match pgoutput::decode(payload, false)? {
             Message::Begin { commit, at, .. } => {
@@ -154,7 +151,8 @@ impl ChunkBuilder {
                 self.handle_logical_message(lsn, &content, oversize)?;
             }
             Message::Unknown(tag) | Message::TwoPhase(tag) => self.skip(tag),
-            // Some servers send it in protocol 1 too, for a transaction that they never sent.
+            // Some servers send this abort in protocol 1 too, for a transaction that they never
+            // sent.
             Message::StreamAbort { .. } => self.skip(b'A'),
             Message::StreamStart { .. } => self.skip(b'S'),
             Message::StreamStop => self.skip(b'E'),
@@ -214,7 +212,8 @@ impl ChunkBuilder {
         Ok(())
     }
 
-    /// A message of a transaction counts as its rows would; one of none stands for itself.
+    /// Adds a logical decoding message as an event. Inside a transaction it is numbered like a row.
+    /// Outside of one, its position comes from its own WAL record.
     fn handle_logical_message(
         &mut self,
         record_end: Lsn,
@@ -226,8 +225,8 @@ impl ChunkBuilder {
                 *ordinal = next_ordinal(*ordinal)?;
                 (*lsn, *ordinal)
             }
-            // `own` is the end of its record. A commit can begin there, and that transaction's
-            // first event must have a later position.
+            // A commit record can begin at `record_end`, and that transaction's first event must
+            // have a later position than this message.
             None => (Lsn(record_end.0.saturating_sub(1)), 1),
         };
         let Self { system, timeline, .. } = *self;
@@ -244,19 +243,19 @@ impl ChunkBuilder {
         self.events.push(event);
     }
 
-    /// Hears how far the server has read: nothing is open below that.
+    /// Moves the end to the LSN of a keepalive, unless a transaction is being received.
     pub(crate) fn advance_if_idle(&mut self, lsn: Lsn) {
         if self.transaction.is_none() && lsn > self.end.0 {
             self.end = (lsn, 0);
         }
     }
 
-    /// Where the stream stands.
+    /// Returns the LSN and ordinal up to which the stream has been handled.
     pub(crate) fn end(&self) -> (Lsn, u32) {
         self.end
     }
 
-    /// Bytes of the events that wait to be taken.
+    /// Returns the estimated size of the events that were not taken yet.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -265,12 +264,12 @@ impl ChunkBuilder {
         self.events.is_empty()
     }
 
-    /// Whether the rest of the open transaction could show that these events repeat ids.
+    /// Returns whether the rest of the current transaction could show that its events reuse ids.
     pub(crate) fn is_awaiting_ids(&self) -> bool {
         self.ids.is_some() && self.transaction.is_some()
     }
 
-    /// What has come since the last call.
+    /// Returns the events since the last call as a chunk.
     pub(crate) fn take(&mut self) -> Chunk {
         let events = std::mem::take(&mut self.events);
         let bytes = EVENT_BYTES + std::mem::take(&mut self.bytes);

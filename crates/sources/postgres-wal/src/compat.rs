@@ -25,7 +25,7 @@ impl PostgresWal {
     }
 }
 
-/// Implements a trait by the store, so that `Arc<PostgresWal>` converts to a `RelayStore`.
+/// Implements a trait by calling the store, so that `Arc<PostgresWal>` converts to a `RelayStore`.
 macro_rules! delegate {
     ($name:ident { $($method:ident($($arg:ident: $ty:ty),*) -> $out:ty;)* } $($own:tt)*) => {
         #[doc(hidden)]

@@ -1,8 +1,4 @@
-//! The settings for reading the log.
-//!
-//! What lives here: the options, their defaults and their checks. What does not: the database's own
-//! options (the store's `config.rs`).
-//! Invariant: a slot's name is one that the server takes as it is.
+//! The settings for reading the log, and their checks.
 
 use std::path::PathBuf;
 
@@ -84,31 +80,37 @@ impl WalConfig {
             self.publication = format!("postrider_{outbox}");
         }
         if self.messages.as_deref().is_some_and(str::is_empty) {
-            return Err(Error::permanent(
-                "messages: the prefix is empty; set it to the prefix that you pass to emit",
-            ));
+            return Err(Error::permanent("messages: the prefix is empty")
+                .with_remedy("set it to the prefix that you pass to emit")
+                .with_key("messages"));
         }
         if self.messages.as_ref().is_some_and(|prefix| prefix.len() > MAX_PREFIX_BYTES) {
-            return Err(Error::permanent(format!(
-                "messages: the prefix is too long; use up to {MAX_PREFIX_BYTES} bytes"
-            )));
+            return Err(Error::permanent("messages: the prefix is too long")
+                .with_remedy(format!("use up to {MAX_PREFIX_BYTES} bytes"))
+                .with_key("messages"));
         }
         mirrors::check_mirrors(&self.list_mirrors())?;
         let legal = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_';
         if self.slot.len() > MAX_SLOT_NAME_BYTES || !self.slot.bytes().all(legal) {
             return Err(Error::permanent(format!(
-                "slot: {:?} is not a valid slot name; use up to {MAX_SLOT_NAME_BYTES} lower-case \
-                 letters, digits and _",
+                "slot: {:?} is not a valid slot name",
                 self.slot
-            )));
+            ))
+            .with_remedy(format!(
+                "use up to {MAX_SLOT_NAME_BYTES} lower-case letters, digits and _"
+            ))
+            .with_key("slot"));
         }
         let control = self.publication.chars().any(char::is_control);
         if self.publication.len() > MAX_SLOT_NAME_BYTES || control {
             return Err(Error::permanent(format!(
-                "publication: the name has {} bytes; up to {MAX_SLOT_NAME_BYTES} are allowed, \
-                 without control characters",
+                "publication: the name has {} bytes",
                 self.publication.len()
-            )));
+            ))
+            .with_remedy(format!(
+                "up to {MAX_SLOT_NAME_BYTES} are allowed, without control characters"
+            ))
+            .with_key("publication"));
         }
         Ok(self)
     }

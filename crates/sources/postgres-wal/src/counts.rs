@@ -1,18 +1,15 @@
 //! Counters of this process's replication stream.
-//!
-//! What lives here: the counters. What does not: what the server says of the slot (`report.rs`).
-//! Invariant: counting costs an atomic addition and waits for nobody.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Totals since the process began to read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct WalCounts {
-    /// Times that a consumer began to read from the table what the slot could not give it.
+    /// How often a consumer began to catch up from the table.
     pub catch_ups: u64,
-    /// Connections to the log that were lost or could not be made; each was tried again.
+    /// How often a replication connection was lost or could not be opened. Each was retried.
     pub reconnects: u64,
-    /// Messages of the server of a kind that this program does not know; they were skipped.
+    /// How many replication messages were skipped because their kind is unknown.
     pub unknown_messages: u64,
 }
 
@@ -34,8 +31,8 @@ impl Counters {
         self.reconnects.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Takes note of the present stream's total. A lower one than before is another stream's, which
-    /// began anew.
+    /// Records the current stream's total of unknown messages. A total below the previous one means
+    /// that a new stream has begun.
     pub(crate) fn record_unknown(&self, total: u64) {
         let before = self.unknown.swap(total, Ordering::Relaxed);
         if total < before {

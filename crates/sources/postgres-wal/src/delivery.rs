@@ -17,9 +17,10 @@
 //! ```
 //!
 //! 1. Each checkpoint is stored together with a [`DeliveryState`], in one statement
-//!    (`checkpoints.rs`). The state identifies rows by their columns `xid` and `seq`, so it stays
-//!    valid without the log. A `seq` or a time alone would not do: transactions commit out of
-//!    order.
+//!    (`checkpoints.rs`). The state holds a snapshot whose visible rows are all delivered (the
+//!    [`Baseline`]), and a list of the transactions that were delivered besides. It identifies rows
+//!    by their columns `xid` and `seq`, so it stays valid without the log. A `seq` or a time alone
+//!    would not do, because transactions commit out of order.
 //! 2. Retention deletes only rows that the baseline of every consumer sees. So the table still has
 //!    every row that is not delivered.
 //! 3. A reader streams only if the slot's `confirmed_flush_lsn` is not beyond the reader's
@@ -30,8 +31,8 @@
 //!    imports the snapshot and returns each visible row that is not delivered (`catch_up.rs`). The
 //!    reader then streams from the consistent point.
 //! 5. Every checkpoint inside a catch-up leaves a [`PartialCatchUp`] in the state, and only the
-//!    checkpoint at the catch-up's end removes it. After a crash, a reader that finds one catches
-//!    up again before it streams.
+//!    checkpoint at the catch-up's end removes it. After a crash, a reader that finds a partial
+//!    catch-up reads the table again before it streams.
 //!
 //! Step 2 does not hold for an adopted table whose rows the application deletes, nor for logical
 //! decoding messages. A lost slot can lose such events. An adopted table without `xid` and `seq`

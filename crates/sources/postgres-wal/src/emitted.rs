@@ -1,8 +1,6 @@
-//! Events that were written to the log alone, by the SQL function `emit`.
+//! Decodes the events that the SQL function `emit` writes only to the log.
 //!
-//! What lives here: reading the content of such a message. What does not: where it stands in the
-//! log (`chunk_builder.rs`), and writing it (`routines/emit.sql`).
-//! Invariant: a message that can't be read as an event is handed out as what it is.
+//! Invariant: a message that is not a valid event becomes a malformed entry.
 
 use bytes::Bytes;
 use postrider_core::{Entry, Position, Timestamp};
@@ -26,13 +24,14 @@ struct MessageHeader<'a> {
     at: Option<u64>,
 }
 
-/// The head's bytes and the payload's.
+/// Splits a message into its JSON header and its payload. The header's length comes first.
 fn split(content: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = content.split_first_chunk()?;
     rest.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).ok()?)
 }
 
-/// Reads one message. With `oversize`, its length in bytes, `content` is only its beginning.
+/// Decodes one message. If `oversize` is set, it is the message's length in bytes, and `content` is
+/// only the message's beginning.
 pub(crate) fn read(
     decoder: &mut Decoder,
     content: &Bytes,
@@ -54,7 +53,7 @@ pub(crate) fn read(
     let at = head.at.map(Timestamp::from_millis).unwrap_or_default();
     match oversize {
         Some(length) => columns.to_oversize(length.into(), position, at),
-        // Sharing would keep a padded head in memory, which no budget counts.
+        // Sharing the bytes would keep a large header in memory, which no budget counts.
         None if payload.len() < content.len() / 2 => {
             decoder.decode_entry(&columns, Bytes::copy_from_slice, position, at)
         }

@@ -1,9 +1,7 @@
 //! Decodes an outbox row in the log into an event.
 //!
-//! What lives here: which column is which, by the server's description of the table, and reading
-//! one row. What does not: the bytes of messages (`pgoutput`), transactions (`chunk_builder.rs`),
-//! tables of the application (`mapped.rs`).
-//! Invariant: a row that can't be read as an event is handed out as what it is; it stops nothing.
+//! Invariant: a row that is not a valid event becomes a malformed entry, and does not stop the
+//! stream.
 
 use postrider_core::limits::{MAX_HEADERS_JSON_BYTES, MAX_PAYLOAD_BYTES};
 use postrider_core::{Error, Position, Result, Timestamp};
@@ -48,15 +46,15 @@ const ROLES: [(&str, ColumnRole); 10] = [
 /// How the rows of the outbox are laid out at present.
 #[derive(Debug)]
 pub(crate) enum Layout {
-    /// A table that `init` made: what each column is for.
+    /// A table that `init` created, with the role of each column.
     Own(Vec<Option<ColumnRole>>),
-    /// One of the application's.
+    /// An adopted table.
     Adopted(Box<RowMapper>),
 }
 
 impl Layout {
     /// # Errors
-    /// `Permanent` when the table, or what the publication shows of it, lacks a column.
+    /// `Permanent` if the table or the publication lacks a column of the outbox.
     pub(crate) fn for_outbox(relation: &Relation) -> Result<Self> {
         let role = |name: &str| ROLES.iter().find(|(own, _)| *own == name).map(|(_, role)| *role);
         let roles: Vec<_> = relation.columns.iter().map(|column| role(&column.name)).collect();
@@ -71,7 +69,8 @@ impl Layout {
         Ok(Self::Own(roles))
     }
 
-    /// Returns the most bytes that an event can need of a column; 0 if a value's head is enough.
+    /// Returns the most bytes that an event can need of a column; 0 if the first bytes of a value,
+    /// which are always kept, are enough.
     pub(crate) fn column_limit(&self, index: usize) -> usize {
         match self {
             Self::Own(roles) => match roles.get(index) {
@@ -84,7 +83,7 @@ impl Layout {
     }
 }
 
-/// The values as they arrived.
+/// The values of a row, decoded from the binary format but not yet validated.
 #[derive(Default)]
 struct RowValues<'a> {
     xid: Option<u64>,
@@ -117,10 +116,11 @@ pub(crate) fn to_timestamp(micros_since_2000: i64) -> Timestamp {
     Timestamp::from_millis(u64::try_from(millis).unwrap_or(0))
 }
 
-/// Reads one row, which came in the binary format if the outbox is Postrider's own.
+/// Decodes one row. It is in the binary format for Postrider's own table, and text for an adopted
+/// table.
 ///
 /// # Errors
-/// `Corrupt` when the message is cut short, or the row has no number.
+/// `Corrupt` if a row of Postrider's own table has no `seq`.
 pub(crate) fn read(
     decoder: &mut Decoder,
     layout: &Layout,
@@ -135,7 +135,7 @@ pub(crate) fn read(
     let mut values = RowValues::default();
     let mut oversize = None;
     for (role, value) in roles.iter().zip(tuple.values()) {
-        // An inserted row has no unchanged column; a text only comes where binary was not asked.
+        // An insert has no unchanged values, and this stream asked for binary values, not text.
         match (role, value) {
             (Some(role), Value::Binary(value)) => values.take(*role, value),
             (Some(role), Value::Oversize { length, head }) => {

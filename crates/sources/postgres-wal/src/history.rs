@@ -1,8 +1,5 @@
-//! The history of a cluster's timelines: where each one ended and the next one began.
-//!
-//! What lives here: reading it from the server, and whether a place of one timeline lies on the way
-//! to another. What does not: who asks (`mirror/adopt.rs`).
-//! Invariant: a place counts as shared only if all of the log up to it is the same on both sides.
+//! Reads a cluster's timeline history, and decides whether a position belongs to the current
+//! timeline's past.
 
 use postrider_core::{Error, Result};
 use postrider_postgres_replication::{Lsn, Walsender};
@@ -10,20 +7,20 @@ use postrider_postgres_session::log::WalPosition;
 
 use crate::shared::Wal;
 
-/// Where a timeline ended, because the next one in the list branched off.
+/// A timeline, and the LSN at which the next timeline branched off from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Branch {
     pub(crate) timeline: u32,
     pub(crate) end: Lsn,
 }
 
-/// All timelines before one, the oldest first.
+/// The ancestors of a timeline, oldest first.
 pub(crate) type History = Vec<Branch>;
 
-/// Reads a history file: `1<tab>0/3000158<tab>reason` a line.
+/// Parses a timeline history file, whose lines have the form `1<tab>0/3000158<tab>reason`.
 ///
 /// # Errors
-/// `Corrupt` for a line that is none.
+/// `Corrupt` for a malformed line.
 pub(crate) fn parse(text: &str) -> Result<History> {
     let lines =
         text.lines().map(str::trim).filter(|line| !(line.is_empty() || line.starts_with('#')));
@@ -37,10 +34,10 @@ pub(crate) fn parse(text: &str) -> Result<History> {
     lines.map(branch).collect()
 }
 
-/// The history of a timeline, from the server. The first one has none, and no file either.
+/// Reads a timeline's history from the server. Timeline 1 has no history file.
 ///
 /// # Errors
-/// The server's: 58P01 where it has no file of that timeline.
+/// The server's error, which is 58P01 if it has no history file for that timeline.
 pub(crate) async fn read(wal: &Wal, timeline: u32) -> Result<History> {
     if timeline <= 1 {
         return Ok(History::new());
@@ -54,16 +51,17 @@ pub(crate) async fn read(wal: &Wal, timeline: u32) -> Result<History> {
 /// How an earlier position relates to the current timeline.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TimelineRelation {
-    /// On the same timeline: all before is the same, unless an older copy of the files went on
-    /// under the same number, which its history does not tell.
+    /// The position is on the current timeline. The log before it can still differ, if an older
+    /// copy of the data directory was started under the same timeline number.
     SameTimeline,
-    /// On one before, below the point at which the next one branched off.
+    /// The position is on an ancestor of the current timeline, before the branch point.
     Shared,
-    /// Not on the way; why.
+    /// The position is not in the current timeline's past. The text says why.
     Diverged(String),
 }
 
-/// Compares a place and the history of its own timeline with the present timeline and its history.
+/// Compares a checkpoint, whose timeline has the history `past`, with the timeline `now`, whose
+/// history is `present`.
 pub(crate) fn compare_timelines(
     checkpoint: &WalPosition,
     past: &[Branch],
@@ -90,8 +88,8 @@ pub(crate) fn compare_timelines(
             "timeline {own} has a different history in the mirror and in the database"
         ));
     }
-    // A commit record that begins at the end itself was never replayed: of its transaction nothing
-    // may count.
+    // A commit record that begins exactly at the branch point was never replayed, so no event of
+    // its transaction may count as delivered.
     let end = present[at].end;
     if checkpoint.key() <= (end, 0) {
         return TimelineRelation::Shared;

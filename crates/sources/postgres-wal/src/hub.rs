@@ -1,11 +1,7 @@
-//! One stream for all consumers of a process: who reads, how far each has come, and the part of the
-//! stream that is kept for them.
+//! Shares one replication stream between the readers of a process, through a bounded buffer.
 //!
-//! What lives here: the state that readers and the session share, and what a reader asks of it.
-//! What does not: the connection that fills it (`session.rs`), and a consumer's delivery state
-//! (`delivery.rs`).
-//! Invariant: the slot is acknowledged up to the lowest durable place of all consumers, and never
-//! beyond what the present server has sent; the buffer is bounded, whoever reads slowly.
+//! Invariant: the slot is acknowledged only up to the lowest checkpoint of the consumers that hold
+//! it, and never beyond what the current server has sent.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,18 +17,18 @@ use crate::adopted::AdoptedTable;
 use crate::chunk_builder::Chunk;
 use crate::delivery::Baseline;
 
-/// Bytes of events kept for readers; the server is not read from while there are more.
+/// The size of the buffer. While the buffer is full, nothing is read from the server.
 const BUFFER_BYTES: usize = 8 * 1024 * 1024;
-/// The same for a single consumer, which needs no room to run ahead of another.
+/// The size of the buffer for a single consumer, which needs no room to run ahead of another.
 const LONE_BUFFER_BYTES: usize = 2 * 1024 * 1024;
-/// A reader that has nothing to read, because another one holds the buffer, waits this long before
-/// that one is left behind: it reads again what it missed.
+/// If a slow reader keeps the buffer full while another reader has waited this long for a chunk,
+/// the slow reader is dropped from the stream and reads the missed events later.
 const STARVED_AFTER: Duration = Duration::from_millis(500);
 /// The slot is held this long for a consumer that went away, so that it need not catch up from the
 /// table when it comes back.
 pub(crate) const HELD_FOR: Duration = Duration::from_secs(300);
-/// A reader that was left behind by more log than this reads the table instead of making the others
-/// wait while the server sends it again. In bytes.
+/// A dropped reader that is this many bytes of log behind catches up from the table. Sending that
+/// log again would make the other readers wait too long.
 const REWIND_BYTES: u64 = 64 * 1024 * 1024;
 
 /// What readers need to know about the current replication session.
@@ -40,9 +36,10 @@ const REWIND_BYTES: u64 = 64 * 1024 * 1024;
 pub(crate) struct SessionInfo {
     pub(crate) number: u64,
     pub(crate) server: System,
-    /// All from here on comes in this session.
+    /// The slot's position when the session opened; for a new slot, its consistent point. The
+    /// stream has every transaction whose commit LSN is at or after it.
     pub(crate) confirmed_flush_lsn: Lsn,
-    /// Under which the stream was begun.
+    /// The publication's fingerprint when the session opened.
     pub(crate) publication: String,
     pub(crate) table: TableCapabilities,
 }
@@ -50,15 +47,15 @@ pub(crate) struct SessionInfo {
 /// Whether the table can replace the stream in a catch-up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TableCapabilities {
-    /// It tells which of its rows a consumer has had.
+    /// Whether the rows have `xid` and `seq`, which show whether a consumer has received them.
     pub(crate) has_xids: bool,
-    /// A row stays until every consumer has had it, so that a consumer may be left behind by the
-    /// stream on purpose, and go on from the table.
+    /// Whether the rows have `xid` and `seq`, and also stay until every consumer has received them.
+    /// Only then may a consumer be sent from the stream to the table on purpose.
     pub(crate) allows_exact_catch_up: bool,
 }
 
 impl TableCapabilities {
-    /// An outbox of Postrider's own.
+    /// The capabilities of an outbox that Postrider created.
     pub(crate) const OWN: Self = Self { has_xids: true, allows_exact_catch_up: true };
 
     pub(crate) fn from_adopted(adopted: Option<&AdoptedTable>) -> Self {
@@ -69,7 +66,8 @@ impl TableCapabilities {
     }
 }
 
-/// A snapshot that may be imported, for as long as this is held.
+/// A new slot's exported snapshot. Starting the stream would end the snapshot, so the stream waits
+/// until this value is dropped.
 pub(crate) struct BorrowedSnapshot<'a> {
     hub: &'a Hub,
     session: u64,
@@ -77,7 +75,7 @@ pub(crate) struct BorrowedSnapshot<'a> {
 }
 
 impl BorrowedSnapshot<'_> {
-    /// Stops lending this snapshot, because the connection that exported it has ended.
+    /// Stops lending this snapshot, because it can no longer be used.
     pub(crate) fn discard(&self) {
         let mut state = self.hub.state();
         if let Some(session) = state.session.as_mut().filter(|s| s.info.number == self.session) {
@@ -97,29 +95,31 @@ impl Drop for BorrowedSnapshot<'_> {
     }
 }
 
-/// How a reader continues after it asks to enter the stream.
+/// The answer to a reader that asks to join the stream.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum JoinOutcome {
-    /// In the stream.
+    /// The reader is in the stream.
     Joined,
-    /// The stream begins again where this reader needs it: ask again.
+    /// The stream restarts at the slot's position. The reader must ask again in the next session.
     Restarting,
-    /// The stream has passed it, or would cost the others too much.
+    /// The slot has passed the reader, or a restart would delay the other readers too long.
     Behind,
 }
 
 struct Session {
     info: SessionInfo,
-    /// Of a slot just made; gone once the stream begins.
+    /// The snapshot of a slot that this session created. It is `None` once the stream has started.
     exported: Option<SlotSnapshot>,
+    /// How many catch-ups have borrowed the exported snapshot.
     importers: usize,
     is_streaming: bool,
     chunks: VecDeque<Arc<Chunk>>,
-    /// Number of the front chunk, and how far the one before it went.
+    /// The index of the oldest buffered chunk, counted from the session's start.
     first_index: u64,
+    /// The buffer has all events after this LSN and ordinal.
     buffer_start: (Lsn, u32),
     bytes: usize,
-    /// How far the last chunk goes.
+    /// The LSN and ordinal at which the newest chunk ends.
     buffer_end: (Lsn, u32),
     /// The highest LSN that the server has reported.
     received: Lsn,
@@ -127,7 +127,8 @@ struct Session {
 }
 
 impl Session {
-    /// Returns the index of the reader's next chunk: the first one, if it is about to enter.
+    /// Returns the index of the reader's next chunk. A reader that is about to join holds the
+    /// oldest chunk.
     fn next_chunk_index(&self, reader: &ReaderState) -> Option<u64> {
         match reader.cursor {
             Some((session, index)) if session == self.info.number => Some(index),
@@ -144,18 +145,19 @@ impl Session {
 
 #[derive(Default)]
 struct ReaderState {
-    /// Of the reader that sits there.
+    /// The id of the consumer's newest reader, or 0 if the consumer has had none.
     id: u64,
+    /// The slot must not be acknowledged beyond this LSN.
     checkpoint_lsn: Lsn,
-    /// Where the checkpoint stood when that was last heard of.
+    /// The last checkpoint that the reader has reported as stored.
     checkpoint: Option<WalPosition>,
-    /// The session and the chunk that it reads next; none outside the stream.
+    /// The session's number and the index of the reader's next chunk; `None` outside the stream.
     cursor: Option<(u64, u64)>,
-    /// It wants to be in the stream.
+    /// Whether the reader has joined the stream, or waits for a restart to join it.
     wants_stream: bool,
-    /// Since when it waits for a chunk.
+    /// When the reader began to wait for a chunk.
     waiting_since: Option<Instant>,
-    /// Since when nobody sits there.
+    /// When the consumer's absence began; `None` while the consumer has a reader.
     absent_since: Option<Instant>,
 }
 
@@ -169,14 +171,15 @@ impl ReaderState {
 struct HubState {
     readers: HashMap<ConsumerName, ReaderState>,
     session: Option<Session>,
-    /// The server, while its slot is being made and consumers may read the table meanwhile.
+    /// Set while the slot is being created on this server, and readers may use the table meanwhile.
     creating_slot: Option<System>,
-    /// What keeps the stream from flowing, and its number.
+    /// The latest reason why there is no stream, with a number by which each reader gets it once.
     problem: Option<(u64, ErrorKind, Notice)>,
     /// Grows when another copy of the database answers.
     copy_number: u64,
     /// The copy of the database that answered last, with the highest LSN that it reported.
     last_server: Option<System>,
+    /// The newest candidate baseline, with a number by which each reader takes it once.
     candidate: Option<(u64, Arc<Baseline>)>,
     /// The last number given to a reader, a session, a problem or a candidate.
     last_number: u64,
@@ -187,9 +190,7 @@ struct HubState {
 pub(crate) struct Hub {
     state: Mutex<HubState>,
     held_for: Option<Duration>,
-    /// Wakes readers.
     wake_readers: Notify,
-    /// Wakes the session.
     pub(crate) wake_session: Notify,
 }
 
@@ -204,7 +205,7 @@ impl Hub {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until `look` finds what it wants.
+    /// Waits until `find` returns a value. It is called again whenever the readers are woken.
     async fn wait_until<T>(&self, mut find: impl FnMut(&mut HubState) -> Option<T>) -> T {
         loop {
             let changed = self.wake_readers.notified();
@@ -227,7 +228,7 @@ impl Hub {
     }
 }
 
-/// For readers. All waits are cancel-safe.
+/// The methods that readers call. All waits are cancel-safe.
 impl Hub {
     /// Registers a consumer's reader. A later reader of the same consumer replaces it.
     pub(crate) fn register(&self, consumer: &ConsumerName, checkpoint_lsn: Lsn) -> ReaderHandle {
@@ -263,7 +264,8 @@ impl Hub {
         self.state().readers.entry(consumer).or_insert(reader);
     }
 
-    /// Records that the consumer's checkpoint is at `place`.
+    /// Records that the consumer's checkpoint at `position` is stored, so that the slot may move
+    /// there.
     pub(crate) fn record_checkpoint(&self, reader: &ReaderHandle, position: WalPosition) {
         let mut state = self.state();
         if let Some(reader) = state.reader_mut(reader) {
@@ -280,23 +282,24 @@ impl Hub {
     /// Waits for a replication session, and returns its description.
     ///
     /// # Errors
-    /// Each problem that prevents a session, once; `Fenced` if the database was replaced by another
-    /// copy since the reader registered.
+    /// Each failure to open a session is returned once. `Fenced` if the database was replaced by
+    /// another copy since the reader registered, or if the consumer has a newer reader.
     pub(crate) async fn wait_for_session(&self, reader: &mut ReaderHandle) -> Result<SessionInfo> {
         self.wait_as(reader, |state, _| Some(state.session.as_ref()?.info.clone())).await
     }
 
-    /// Waits until the slot is being made and the table may be read meanwhile. Returns the server.
+    /// Waits until the slot is being created and the table may be read meanwhile. Returns the
+    /// server.
     pub(crate) async fn wait_until_creating(&self) -> System {
         self.wait_until(|state| state.creating_slot).await
     }
 
-    /// Waits until the slot is no longer being made.
+    /// Waits until the slot is no longer being created.
     pub(crate) async fn wait_until_created(&self) {
         self.wait_until(|state| state.creating_slot.is_none().then_some(())).await;
     }
 
-    /// Waits for the session after `known`, which begins again for this reader.
+    /// Waits until another session than `known` is open.
     ///
     /// # Errors
     /// As [`Self::wait_for_session`].
@@ -312,7 +315,9 @@ impl Hub {
         .await
     }
 
-    /// Asks to read the stream from `place` on.
+    /// Asks to read the stream after `position`. If the buffer no longer has those events, the
+    /// stream restarts. With `may_leave`, a reader that is far behind the others gets `Behind`
+    /// instead.
     pub(crate) fn join_stream(
         &self,
         reader: &ReaderHandle,
@@ -353,7 +358,7 @@ impl Hub {
         Some(BorrowedSnapshot { hub: self, session: session.info.number, exported })
     }
 
-    /// Returns the reader's next chunk, or `None` if it has to enter the stream again.
+    /// Returns the reader's next chunk, or `None` if the reader has to join the stream again.
     ///
     /// # Errors
     /// As [`Self::wait_for_session`].
@@ -395,7 +400,7 @@ impl Hub {
         }
     }
 
-    /// Returns the newest base candidate after number `seen`.
+    /// Returns the newest candidate baseline and its number, if that number is above `seen`.
     pub(crate) fn candidate_after(&self, seen: u64) -> Option<(u64, Arc<Baseline>)> {
         let state = self.state();
         state.candidate.as_ref().filter(|(number, _)| *number > seen).cloned()
@@ -421,6 +426,7 @@ impl HubState {
         self.readers.get_mut(&handle.consumer).filter(|reader| reader.id == handle.id)
     }
 
+    /// Fails if the reader is fenced, or if there is a problem that it has not been given yet.
     fn check(&self, reader: &mut ReaderHandle) -> Result<()> {
         if reader.copy_number < self.copy_number {
             return Err(Error::fenced(
@@ -439,7 +445,7 @@ impl HubState {
         }
     }
 
-    /// Drops the chunks that every reader in the stream has.
+    /// Drops the chunks that every reader in the stream has finished.
     fn trim(&mut self) {
         let Some(session) = &mut self.session else { return };
         let cursor = |reader: &ReaderState| session.next_chunk_index(reader);

@@ -1,9 +1,8 @@
-//! Notices integer ids of an adopted table that were drawn twice. The log does not show `setval`.
+//! Notices when an adopted table's sequence gives the same event id twice. The log does not show
+//! `setval`.
 //!
-//! What lives here: the ids of a stream's recent rows, and reporting them to the database. What
-//! does not: judging the sequence, and new ids after a restore (`routines/event_ids.sql`).
-//! Invariant: only a second row with the same id counts as a repetition. A low id alone may have
-//! been drawn in advance.
+//! Invariant: only a second row with the same id counts as a repetition. A low id alone does not,
+//! because the application may have fetched it in advance.
 
 use std::collections::HashSet;
 
@@ -12,24 +11,26 @@ use postrider_postgres_session::{ReadCell, only_row};
 use postrider_store_postgres::tables::Database;
 use tokio_postgres::types::Type;
 
-/// More than the rows of a chunk. A sequence that went further back still meets the highest id.
+/// The most ids that are remembered, which is more than a chunk has rows. A sequence that was set
+/// back further is noticed when it reaches the highest id again.
 const MAX_REMEMBERED_IDS: usize = 8_192;
 
 const RECORD_IDS: &str =
     "SELECT problem, version, used, used_ms FROM {schema}.{outbox_ids}($1, $2)";
 
-/// What the database has noted of a table whose ids come from a sequence.
+/// What the database has recorded about a table whose event ids come from a sequence.
 #[derive(Debug, Clone)]
 pub(crate) struct IdState {
-    /// The table's version, which changes with the epochs of its ids.
+    /// The version of the table's mapping. It also changes when a new epoch of ids begins.
     pub(crate) version: String,
-    /// The highest id that was handed out, and a time by which its row was committed.
+    /// The highest id that a reader has returned.
     used: i64,
+    /// A time by which the row with the id `used` had been committed.
     used_at: Timestamp,
 }
 
-/// Notes that ids up to `highest` are handed out; `None` means the table's rows. Returns `None` if
-/// the ids come from no sequence.
+/// Records in the database that the ids up to `highest` are used; `None` stands for the ids of all
+/// rows in the table. Returns `None` if the ids do not come from a sequence.
 ///
 /// # Errors
 /// `Transient` with the remedy if the sequence was set back.
@@ -51,7 +52,7 @@ pub(crate) async fn record_ids(
 
 /// The ids that one stream has read.
 pub(crate) struct IdWatch {
-    /// As it was when the stream began.
+    /// The database's record when the stream began.
     initial: IdState,
     recent: HashSet<i64>,
     highest: i64,
@@ -76,7 +77,8 @@ impl IdWatch {
         self.has_new_ids = true;
     }
 
-    /// Reports the ids since the last call. Their events must wait until it has succeeded.
+    /// Reports the ids since the last call to the database. Their events must not be returned
+    /// before this call has succeeded.
     pub(crate) async fn report(&mut self, store: &Database) -> Result<Option<IdState>> {
         if !std::mem::take(&mut self.has_new_ids) {
             return Ok(None);

@@ -1,6 +1,6 @@
-//! `kind = "postgres-wal"`.
+//! The adapter for `kind = "postgres-wal"`.
 //!
-//! Invariant: a sink's first place in the log is one that the file names.
+//! Invariant: each sink needs an explicit `from`; there is no default starting point.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -40,7 +40,7 @@ pub struct WalSource {
 impl Settings for WalSource {
     const DOC: &str = WalConfig::DOC;
 
-    /// The log is one partition and has no ticks.
+    /// Leaves out the feed's keys for partitions and ticks, which do not apply to the log.
     fn keys() -> Vec<&'static Key> {
         let mut keys = [PostgresConfig::keys(), WalConfig::keys()].concat();
         keys.retain(|key| !["partitions", "tick_interval"].contains(&key.name));
@@ -174,7 +174,8 @@ impl SourceAdapter for WalKind {
     }
 
     fn count_connections(&self, section: &Section, sinks: usize) -> usize {
-        // Beside the pool: the stream, its control connection, and a catch-up for each sink.
+        // Besides the pool, there are the stream, its control connection, and a catch-up for each
+        // sink.
         PostgresConfig::read(section).connections + 2 + sinks
     }
 
@@ -211,7 +212,8 @@ impl SourceAdapter for WalKind {
                 examine_file(checklist, file, FileContent::Plain).await;
             }
         }
-        // The start check of a mirror writes to it. The advice reads it later.
+        // The start check would write to the mirrors, so it runs without them. The advice reads
+        // them later.
         (log.mirror_file, log.mirror_database) = (None, None);
         log.mirrors.0.clear();
         let Some(store) = examine_database(database, asked, checklist).await else {
@@ -235,7 +237,8 @@ impl SourceAdapter for WalKind {
         FeedKind.list_tls_endpoints(section)
     }
 
-    /// The doctor looks at the publication only if the schema is current, so none is upgraded.
+    /// The doctor checks the publication only if the schema is current, so `init` would upgrade
+    /// nothing.
     fn describe_safe_init(&self, checklist: &Checklist) -> Option<&'static str> {
         let is_missing = checklist.has_finding(codes::PUBLICATION_MISSING);
         is_missing.then_some("create the publication, as init does")
@@ -264,7 +267,7 @@ impl SourceAdapter for WalKind {
     }
 }
 
-/// The log and its latest report.
+/// Reports the slot's state, and caches the latest report.
 struct SlotMonitor {
     wal: PostgresWal,
     seen: Mutex<Option<SlotObservation>>,
@@ -274,7 +277,7 @@ struct SlotMonitor {
 struct SlotObservation {
     at: Instant,
     report: WalReport,
-    /// When the slot will be lost, by the rate since the report before.
+    /// The time until the slot is lost, at the log's growth rate since the previous report.
     lost_in: Option<Duration>,
 }
 

@@ -1,9 +1,7 @@
-//! PostgreSQL's write-ahead log as a source: exact, also when the slot is gone.
+//! Reads a PostgreSQL outbox from the write-ahead log, and from its table if the replication slot
+//! is lost.
 //!
-//! What lives here: the source and what a relay keeps for it. What does not: the outbox, leases and
-//! dead letters, which are the store's.
-//! Invariant: a consumer reads from the slot only while the slot has not passed it; otherwise it
-//! catches up from the table, under a snapshot that meets the stream without gap or overlap.
+//! To read the code, start at `delivery.rs`: it explains why a lost slot loses no event.
 
 mod adopted;
 mod advice;

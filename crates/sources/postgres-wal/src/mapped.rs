@@ -1,9 +1,7 @@
 //! Decodes a row of an adopted table in the log into an event.
 //!
-//! What lives here: values as texts, by a mapping that fits (`mapping.rs`). What does not: the
-//! outbox's own rows (`events.rs`).
-//! Invariant: bytes in are bytes out, and a row is the event that the table's view shows; one that
-//! can't be read is handed out as what it is.
+//! Invariant: a row gives the same event as the table's view, with the payload's bytes unchanged. A
+//! row that is not a valid event becomes a malformed entry.
 
 use std::borrow::Cow;
 
@@ -21,9 +19,9 @@ use crate::mapping::{
 };
 use crate::time_zone::ZoneOffsets;
 
-/// A UUID's text, with its hyphens; it has other ones that the view does not take.
+/// The length of a UUID with its hyphens. The table's view accepts no other form of a UUID.
 const UUID_BYTES: usize = 36;
-/// Later than any time that the view takes, in milliseconds.
+/// The latest time that the table's view accepts, in milliseconds since 1970.
 const MAX_MILLIS: u64 = 100_000_000_000_000;
 
 /// Turns rows into events with a resolved mapping. `identity` turns numeric ids into UUIDs.
@@ -33,11 +31,13 @@ pub(crate) struct RowMapper {
     pub(crate) identity: String,
     /// When `init` last changed `identity`, because numbers had restarted.
     pub(crate) ids_renewed_at: Option<Timestamp>,
-    /// Newest first: a number above an epoch's is hashed with its salt (`routines/event_ids.sql`).
+    /// The epochs of the event ids, newest first, each with a number and a salt. An id above an
+    /// epoch's number is hashed with that salt (`routines/event_ids.sql`).
     pub(crate) id_epochs: Vec<(i64, String)>,
-    /// Whether JSON that is no object means no headers.
+    /// Whether schema version 12 adopted the table. JSON that is not an object then means no
+    /// headers.
     pub(crate) is_from_version_12: bool,
-    /// Of times without a zone.
+    /// The time zone in which a `timestamp` without a zone is read.
     pub(crate) zone: ZoneOffsets,
 }
 
@@ -63,8 +63,9 @@ impl<'a> TextRow<'a> {
     }
 }
 
-/// An inserted row has no unchanged column, and binary was not asked for. The head of an oversize
-/// value only reaches a dead letter: see [`RowMapper::oversize_bytes`].
+/// Returns a value's text. An insert has no unchanged values, and this stream asked for no binary
+/// values. The head of an oversize value only reaches a dead letter: see
+/// [`RowMapper::oversize_bytes`].
 fn value_text(value: Value<'_>) -> Option<&[u8]> {
     match value {
         Value::Text(text) | Value::Oversize { head: text, .. } => Some(text),
@@ -72,7 +73,7 @@ fn value_text(value: Value<'_>) -> Option<&[u8]> {
     }
 }
 
-/// A value as a cast to text shows it.
+/// Converts a value's text in the log to the text that a cast to `text` gives.
 fn format_as_text(form: TextFormat, text: &str) -> Cow<'_, str> {
     match (form, text) {
         (TextFormat::Bool, "t") => Cow::Borrowed("true"),
@@ -85,7 +86,7 @@ fn format_as_text(form: TextFormat, text: &str) -> Cow<'_, str> {
     }
 }
 
-/// The bytes that `\x…` stands for.
+/// Decodes the hexadecimal text of a `bytea`, such as `\x00ff`.
 fn decode_hex(hex: &[u8]) -> Option<Vec<u8>> {
     let digits = hex.strip_prefix(b"\\x")?;
     let (pairs, rest) = digits.as_chunks::<2>();
@@ -98,17 +99,17 @@ fn decode_hex(hex: &[u8]) -> Option<Vec<u8>> {
     rest.is_empty().then_some(decoded)
 }
 
-/// `zone` is that of a text without an offset.
+/// Parses a time into milliseconds since 1970. `zone` is given for a text without an offset.
 fn parse_millis(text: &str, zone: Option<&ZoneOffsets>) -> Option<u64> {
     let at: jiff::Timestamp = match zone {
         None => text.parse().ok()?,
         Some(zone) => zone.to_instant(text.parse().ok()?)?,
     };
-    // What is older than 1970 counts as that.
+    // A time before 1970 counts as the start of 1970.
     Some(u64::try_from(at.as_millisecond()).unwrap_or(0))
 }
 
-/// Names and values as a JSON object, in their order.
+/// Formats header names and values as a JSON object, and keeps their order.
 fn to_json_object(headers: Vec<(&String, Cow<'_, str>)>) -> String {
     let mut text = Vec::new();
     let mut serializer = serde_json::Serializer::new(&mut text);
@@ -125,7 +126,8 @@ impl RowMapper {
         if self.resolved.id_is_number {
             let identity = &self.identity;
             let number: Option<i64> = text.parse().ok();
-            // Pending rows from before and after a restart can have the same number.
+            // Undelivered rows from before and after a restart of the sequence can have the same
+            // number, so the older rows' ids also depend on their commit time.
             let named = if self.is_before_renewal(committed_at) {
                 Md5::digest(format!("{identity}/{text}/{}", committed_at.as_millis()))
             } else if let Some((_, salt)) =
@@ -168,8 +170,9 @@ impl RowMapper {
         }
     }
 
-    /// Returns the most bytes that an event can need of a column: 0 if a value's head is enough,
-    /// `None` if no text of the event comes from it.
+    /// Returns the most bytes that an event can need of a column. It is 0 if the first bytes of a
+    /// value, which are always kept, are enough, and `None` if no text of the event comes from the
+    /// column.
     pub(crate) fn column_limit(&self, column: usize) -> Option<usize> {
         let ResolvedMapping { id, key, topic, event_type, content_type, .. } = &self.resolved;
         let is_column = |part: &FieldSource| match part {
@@ -177,7 +180,7 @@ impl RowMapper {
             FieldSource::Constant(_) => false,
         };
         let payload = match &self.resolved.payload {
-            // `\x`, and two digits for each byte.
+            // The text of a `bytea` is `\x` and two digits for each byte.
             PayloadSource::Bytes(index) => (*index == column).then_some(2 + 2 * MAX_PAYLOAD_BYTES),
             PayloadSource::Text(part) => is_column(part).then_some(MAX_PAYLOAD_BYTES),
         };
@@ -208,7 +211,7 @@ impl RowMapper {
         tuple.values().enumerate().map(length).sum()
     }
 
-    /// Reads one row. `committed_at` is its time if it has none of its own.
+    /// Decodes one row. `committed_at` is the event's time if the row has no time.
     pub(crate) fn read(
         &self,
         decoder: &mut Decoder,
@@ -221,13 +224,13 @@ impl RowMapper {
         let part = |part| texts.text(part);
         let id = part(&resolved.id);
         let is_drawn = resolved.id_is_number && !self.is_before_renewal(committed_at);
-        let id_number = id.as_ref().filter(|_| is_drawn).and_then(|id| id.parse().ok());
+        let id_number = if is_drawn { id.as_ref().and_then(|id| id.parse().ok()) } else { None };
         let key = part(&resolved.key);
         let topic = part(&resolved.topic);
         let event_type = part(&resolved.event_type);
         let headers = self.read_headers(&texts);
         let content_type = resolved.content_type.as_ref().and_then(part);
-        // The payload is either part of the row or made from it.
+        // The payload is either borrowed from the row, or converted into a new buffer.
         let (in_row, converted) = match &resolved.payload {
             PayloadSource::Bytes(index) => (None, texts.raw(*index).and_then(decode_hex)),
             PayloadSource::Text(FieldSource::Column { index, form: TextFormat::Same }) => {
@@ -262,9 +265,10 @@ impl RowMapper {
     }
 }
 
-/// An event with the transaction id and the number of its row.
+/// An entry, with the `xid` and `seq` of its row.
 pub(crate) struct DecodedRow {
-    /// The integer from which the event's id was made, unless that id is unique without it.
+    /// The integer that the event's id was hashed from; `None` if a reuse of that integer can't
+    /// repeat the id.
     pub(crate) id_number: Option<i64>,
     pub(crate) xid: Option<u64>,
     pub(crate) seq: i64,

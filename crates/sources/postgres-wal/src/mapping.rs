@@ -1,9 +1,7 @@
-//! Which column of an application's table is which part of an event.
+//! Resolves which column of an adopted table holds which part of an event.
 //!
-//! What lives here: a mapping as `adopt_table` was given it, and how it fits the columns that the
-//! log shows. What does not: reading a row (`mapped.rs`), where mappings come from (`adopted.rs`).
-//! Invariant: as the view of the table has it (`mapped_field` and `mapped_columns` in
-//! `routines/adopted_table.sql`): a row read from the log and from the table is one event.
+//! Invariant: the rules are those of the table's view (`mapped_field` and `mapped_columns` in
+//! `routines/adopted_table.sql`), so the log and the table give the same event for a row.
 
 use std::collections::{HashMap, HashSet};
 
@@ -19,21 +17,21 @@ pub(crate) struct Mapping(Map<String, Value>);
 /// The server's domains, and the types whose text in the log differs from their cast to text.
 #[derive(Debug, Default)]
 pub(crate) struct TypeCatalog {
-    /// Of each domain, the type beneath.
+    /// The `oid` of each domain's base type, by the domain's `oid`.
     pub(crate) domains: HashMap<u32, u32>,
-    /// As a text, values of these are other ones than the log shows.
+    /// The types whose cast to text can't be derived from their text in the log.
     pub(crate) unreadable: HashSet<u32>,
 }
 
-/// How a value's text differs from what the log shows, if it does.
+/// How a value's text in the log differs from its cast to `text`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TextFormat {
     Same,
-    /// `t` and `f`.
+    /// The log has `t` and `f`, and the cast gives `true` and `false`.
     Bool,
-    /// Filled up with blanks.
+    /// The log has the trailing spaces of a `character(n)`, and the cast removes them.
     Padded,
-    /// Without the length of the whole network.
+    /// The log omits a single host's prefix length, and the cast adds `/32` or `/128`.
     Inet,
 }
 
@@ -47,7 +45,7 @@ pub(crate) enum FieldSource {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TimestampSource {
     Zoned(usize),
-    /// In the mapping's time zone.
+    /// A `timestamp` column, which is read in the mapping's time zone.
     Local(usize),
     Millis(usize),
     /// Not mapped: the commit time is used.
@@ -57,10 +55,10 @@ pub(crate) enum TimestampSource {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum HeadersSource {
     Nothing,
-    /// A JSON value, of which only an object has any.
+    /// A JSON column that holds the headers as an object.
     Json(FieldSource),
     Text(FieldSource),
-    /// Name and value of each.
+    /// Each header's name, and the source of its value.
     Columns(Vec<(String, FieldSource)>),
 }
 
@@ -74,18 +72,18 @@ pub(crate) enum PayloadSource {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ResolvedMapping {
     pub(crate) id: FieldSource,
-    /// The id is a number, unique in its table only.
+    /// Whether the id is an integer, which is unique only within its table.
     pub(crate) id_is_number: bool,
     pub(crate) key: FieldSource,
     pub(crate) topic: FieldSource,
     pub(crate) event_type: FieldSource,
     pub(crate) payload: PayloadSource,
     pub(crate) content_type: Option<FieldSource>,
-    /// Where a row has none.
+    /// The content type for a row that has none.
     pub(crate) default_content_type: &'static str,
     pub(crate) at: TimestampSource,
     pub(crate) headers: HeadersSource,
-    /// The columns that `adopt_table` adds.
+    /// The indexes of the columns `postrider_xid` and `postrider_seq`, which `adopt_table` adds.
     pub(crate) xid: Option<usize>,
     pub(crate) seq: Option<usize>,
 }
@@ -93,20 +91,20 @@ pub(crate) struct ResolvedMapping {
 /// Why a mapping does not fit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MappingError {
-    /// A field's column is not there; its name, if the mapping says one.
+    /// The field has no column. The second text is the column's name, if the mapping gives one.
     Missing(String, Option<String>),
-    /// A field's column is of a type whose text is not in the log.
+    /// The field and its column, whose cast to text can't be derived from the log.
     Unreadable(String, String),
 }
 
 impl Mapping {
-    /// Returns the zone of a time without one, unless that is UTC.
+    /// Returns the time zone for a `timestamp` without a zone; `None` for UTC.
     pub(crate) fn time_zone(&self) -> Option<&str> {
         self.0.get("time_zone")?.as_str().filter(|zone| !["UTC", "Etc/UTC"].contains(zone))
     }
 
     /// # Errors
-    /// `Corrupt` for what is no JSON object.
+    /// `Corrupt` if the text is not a JSON object.
     pub(crate) fn parse(text: &str) -> Result<Self> {
         serde_json::from_str(text).map(Self).map_err(|error| {
             Error::corrupt("the mapping of the adopted table is not a JSON object")
@@ -114,7 +112,7 @@ impl Mapping {
         })
     }
 
-    /// Finds the mapping's columns among these.
+    /// Finds the column for each part of an event among `columns`.
     pub(crate) fn resolve(
         &self,
         columns: &[Column],
@@ -175,7 +173,7 @@ impl Mapping {
                     found.push((name.clone(), part));
                 }
             }
-            // As jsonb keeps them.
+            // The view builds a `jsonb` object, which orders its keys by length and then by bytes.
             found.sort_by(|(a, _), (b, _)| (a.len(), a).cmp(&(b.len(), b)));
             return Ok(HeadersSource::Columns(found));
         }
@@ -196,7 +194,8 @@ struct ColumnResolver<'a> {
 }
 
 impl ColumnResolver<'_> {
-    /// The part that is wanted, or the first of the usual columns that is there.
+    /// Resolves the column or constant that the mapping has `wanted` for a field. Without one, it
+    /// takes the first of the `defaults` that the table has.
     fn resolve_field(
         &self,
         field: &str,
@@ -232,7 +231,7 @@ impl ColumnResolver<'_> {
         Ok(Some(FieldSource::Column { index, form }))
     }
 
-    /// A column's own type, if it is one of the server's.
+    /// Returns the type of a field's column, if that is a built-in type. A domain is not resolved.
     fn column_type(&self, part: &FieldSource) -> Option<Type> {
         let FieldSource::Column { index, .. } = part else { return None };
         self.columns.get(*index).and_then(|column| Type::from_oid(column.type_id))

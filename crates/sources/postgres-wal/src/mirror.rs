@@ -1,10 +1,7 @@
-//! A copy of the checkpoints outside of the source's database.
+//! Keeps one copy of the checkpoints outside of the source's database.
 //!
-//! What lives here: when one mirror is written, by whom and how far it is behind. What does not:
-//! where it is put (`mirror/target.rs`), several of them (`mirror/set.rs`), and what follows at the
-//! next start (`mirror/adopt.rs`).
-//! Invariant: a copy says only what was durable in the source's database before; writing it holds
-//! up no checkpoint, no sink and no other mirror, and failing at it ends none of them.
+//! Invariant: a mirror holds only checkpoints that the source's database has stored. A slow or
+//! failing mirror delays no checkpoint, no sink and no other mirror.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -38,21 +35,21 @@ pub(crate) use adopt::StartMode;
 pub use report::{MirrorReport, MirrorState, MirroredConsumer};
 pub(crate) use set::Mirrors;
 
-/// The copy is written at most so often.
+/// The shortest time between two writes to a mirror.
 const EVERY: Duration = Duration::from_secs(1);
 /// First and longest wait after a failure.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
-/// How long the end of a relay waits for the last writing.
+/// How long a stopping relay waits for its last write to a mirror.
 const LAST_WITHIN: Duration = Duration::from_secs(3);
 
-/// The checkpoint that is to be mirrored next.
+/// What is needed to mirror one consumer's current checkpoint.
 struct NextWrite {
     tracker: Arc<SharedTracker>,
     lease: Arc<HeldLease>,
     move_count: u64,
 }
 
-/// A copy whose seal is in the source's database, and which is not written yet.
+/// An entry whose seal is in the source's database, and which the mirror does not have yet.
 struct PendingWrite {
     consumer: ConsumerName,
     tracker: Arc<SharedTracker>,
@@ -66,21 +63,23 @@ struct PendingWrite {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReplacePolicy {
     Nothing,
-    /// The one with this seal.
+    /// The copy with this seal.
     Sealed(Uuid),
-    /// Whatever is there: the reader began without it.
+    /// Any copy, because the mirror could not be read when the reader started.
     Unread,
 }
 
 /// The state of one consumer's copy in a mirror.
 struct ConsumerState {
     tracker: Arc<SharedTracker>,
-    /// Under which its checkpoint was written last.
+    /// The lease under which the consumer's last checkpoint was written.
     lease: Option<Arc<HeldLease>>,
-    /// Since when its checkpoint is further than the copy, and how often it moved.
+    /// When the checkpoint got ahead of the mirror; `None` while the mirror is up to date.
     behind_since: Option<Instant>,
+    /// How often the checkpoint has moved. It shows whether it moved again during a write.
     move_count: u64,
-    /// The copy has one of these seals: the first is known to be written.
+    /// The seals that the mirror's copy may have: first the seal of the last known copy, then those
+    /// of writes with an unknown outcome.
     seals: Vec<Uuid>,
     replace: ReplacePolicy,
 }
@@ -88,7 +87,7 @@ struct ConsumerState {
 /// One copy of an outbox's checkpoints.
 struct Mirror {
     name: String,
-    /// Where it is, without secrets.
+    /// The file's path or the database's hosts, without secrets.
     location: String,
     target: MirrorStorage,
     tag: MirrorTag,
@@ -98,9 +97,10 @@ struct Mirror {
     /// Why the last check or write of the target failed.
     failure: Mutex<Option<String>>,
     changed: Notify,
-    /// One writing at a time.
+    /// Held during each write, so that writes do not overlap.
     writing: tokio::sync::Mutex<()>,
-    /// The known timelines. Locked while seals are written, never while the target is called.
+    /// A cache of each timeline's history. It is locked while seals are written, but never while
+    /// the target is called.
     histories: tokio::sync::Mutex<HashMap<u32, History>>,
 }
 
@@ -136,13 +136,14 @@ impl Mirror {
         self.failure().is_some()
     }
 
-    /// Keeps the outcome of a call to the target. After a failure, [`serve`] checks it again.
+    /// Records the outcome of a call to the target. After a failure, [`serve`] checks the target
+    /// again.
     fn record(&self, outcome: &Result<()>) {
         *self.failure() = outcome.as_ref().err().map(Error::chain);
         self.changed.notify_one();
     }
 
-    /// Returns its name and place, without secrets.
+    /// Returns the mirror's name and location, without secrets.
     fn describe(&self) -> String {
         format!("mirror {} ({})", self.name, self.location)
     }
@@ -193,15 +194,16 @@ impl Mirror {
         self.consumers().values().any(|state| state.behind_since.is_some())
     }
 
-    /// Writes what is durable now, of all consumers whose copy is behind.
+    /// Writes the stored checkpoint of each consumer whose copy is behind.
     ///
     /// # Cancellation
-    /// What was not done is done by the next call.
+    /// The next call writes whatever a dropped call has left out.
     fn write<'a>(&'a self, wal: &'a Wal) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let _alone = self.writing.lock().await;
             if self.is_failing() {
-                // It may lack its table, if it was away at the start.
+                // A mirror that was unreachable at startup may still lack its table. The check
+                // creates it.
                 let checked = self.target.check(&SourceInfo::read(wal, "").await?).await;
                 self.record(&checked);
                 checked?;
@@ -236,7 +238,8 @@ impl Mirror {
                     let write = PendingWrite { consumer, tracker, move_count, began, owner, entry };
                     pending.push(write);
                 }
-                // Another relay's checkpoints are that one's to copy.
+                // Another relay holds the lease now, and mirrors this consumer's checkpoints
+                // itself.
                 Err(error) if error.kind() == ErrorKind::Fenced => {
                     self.abandon_write(&consumer, &tracker)
                 }
@@ -268,7 +271,7 @@ impl Mirror {
         }
     }
 
-    /// Returns the seal of a stored copy that no longer counts.
+    /// Returns the seal of the stored copy that `new` may replace even if that copy is ahead.
     async fn find_replaceable(&self, new: &PendingWrite) -> Result<Option<Uuid>> {
         let replace = self.consumers().get(&new.consumer).map(|state| state.replace);
         Ok(match replace {
@@ -307,7 +310,8 @@ impl Mirror {
     fn finish_write(&self, written: &PendingWrite) {
         let PendingWrite { consumer, tracker, move_count, began, entry, .. } = written;
         if let Some(state) = find_state(&mut self.consumers(), consumer, tracker) {
-            // It stays `None` if another copy of the database has answered meanwhile.
+            // The mirror is still behind if the checkpoint moved during the write, unless
+            // `discard_pending` was called meanwhile.
             state.behind_since =
                 state.behind_since.and((state.move_count != *move_count).then_some(*began));
             state.seals = vec![entry.seal];
@@ -315,7 +319,7 @@ impl Mirror {
         }
     }
 
-    /// Writes the last of it, within a while: the relay is about to leave.
+    /// Writes the pending checkpoints before the relay stops, and logs a failure or a timeout.
     async fn finish(&self, wal: &Wal) {
         if !self.is_due() {
             return;
@@ -342,7 +346,7 @@ fn find_state<'a>(
     all.get_mut(consumer).filter(|state| Arc::ptr_eq(&state.tracker, tracker))
 }
 
-/// Keeps the copy for ever; ends with the task.
+/// Keeps the mirror up to date until the task is cancelled.
 async fn serve(wal: Arc<Wal>, mirror: Arc<Mirror>) {
     let mut retry = Retry::new(format!("writing {}", mirror.describe()), BACKOFF);
     let started = Instant::now();

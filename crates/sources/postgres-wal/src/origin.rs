@@ -1,7 +1,5 @@
 //! Notices checkpoints that came from another database's log, for both sources that read a log.
 //!
-//! What lives here: the table `log_origin`, and marking such checkpoints. What does not: what
-//! follows, which is a catch-up (`reader.rs`) or a snapshot (`postgres-changes`).
 //! Invariant: LSNs and transaction ids that came with a dump are never compared with this server's.
 //! Equal system identifiers prove nothing, because the clones of a cluster share theirs.
 
@@ -12,13 +10,16 @@ use postrider_postgres_session::log::WalPosition;
 use postrider_store_postgres::tables::Database;
 use tokio_postgres::types::Type;
 
-/// The position of a checkpoint that came with a copy. No cluster has this identifier.
+/// The position of a checkpoint that came with a copy of the database. No cluster has the system
+/// identifier 0.
 pub const COPIED: WalPosition = WalPosition { system: 0, timeline: 0, lsn: Lsn(0), ordinal: 0 };
 
-/// Moves the checkpoints to `$1` if they were loaded, or lie beyond the end of the log. Their bases
-/// and dead letters then count as another cluster's, and no mirror matches. It writes only at the
-/// first call in a database, and locks only those rows. Of two calls at once, one deletes the
-/// loaded row, and the other waits for it.
+/// Moves the checkpoints to `$1` if they were loaded from a dump, or lie beyond the end of the log.
+/// Their baselines and dead letters then count as another cluster's, and no mirror matches.
+///
+/// A dump shows in the row of `log_origin`, whose `xmin` then differs from the id stored in it. The
+/// statement writes only at the first call in a database, and locks only the rows that it writes.
+/// Of two concurrent calls, the first deletes the loaded row and the second waits.
 const MARK_COPIED: &str = "WITH loaded AS (
         DELETE FROM {schema}.log_origin AS o
         WHERE o.outbox = {outbox_text} AND o.xmin <> o.own::xid RETURNING 1),
@@ -51,7 +52,7 @@ const MARK_COPIED: &str = "WITH loaded AS (
 /// a checkpoint is read for use.
 ///
 /// # Errors
-/// The database's.
+/// Any error of the database.
 pub async fn mark_copied_checkpoints(store: &Database) -> Result<()> {
     let position = COPIED.encode()?;
     let params = [(&position.as_bytes() as _, Type::BYTEA)];

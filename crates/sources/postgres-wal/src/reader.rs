@@ -245,7 +245,7 @@ impl WalReader {
         } else if table.has_xids {
             CatchUpScope::Missing
         } else if self.starts_from_now && !self.is_known {
-            // Without transaction ids, the rows from before "now" can't be told from later rows.
+            // Without transaction ids, the rows from before "now" look the same as later rows.
             // No checkpoint has promised the later rows yet, so the consumer starts at the slot.
             CatchUpScope::Nothing
         } else {

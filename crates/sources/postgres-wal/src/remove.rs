@@ -1,7 +1,6 @@
-//! Removing the slot and the publication together with their outbox.
+//! Removes the slot and the publication together with their outbox.
 //!
-//! What lives here: the statements around the store's own removal. What does not: that removal.
-//! Invariant: the slot goes last, because a rollback does not bring it back.
+//! Invariant: the slot is dropped last, because a rollback does not bring it back.
 
 use postrider_core::Result;
 use postrider_postgres_session::log::SLOT_SUFFIX;
@@ -12,9 +11,10 @@ use postrider_store_postgres::tables::{Removal, build_names};
 use crate::WalConfig;
 use crate::slot_name::SlotName;
 
-/// Keeps the slot and the publication unless they are this outbox's: the publication lists its
-/// table, or it is installed and reads messages. The default names omit the schema, so they prove
-/// nothing. A publication that lists other tables always stays.
+/// Drops the publication if it belongs to this outbox, and otherwise also keeps the slot. It
+/// belongs to the outbox if it lists the outbox's table, or if the outbox exists and reads
+/// messages. The default names omit the schema, so they prove nothing. A publication that lists
+/// other tables always stays.
 const DROP_PUBLICATION: &str = "DO $do$
 DECLARE
     found_one  pg_publication;
@@ -50,7 +50,7 @@ END
 $do$;
 ";
 
-/// Leaves a slot that a relay would refuse as somebody else's.
+/// Drops the outbox's slot, but not a slot that a relay would refuse as another program's.
 const DROP_SLOT: &str = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
 WHERE slot_name = ANY (string_to_array(current_setting('postrider.slots'), ' '))
     AND plugin = 'pgoutput' AND database = current_database() AND NOT temporary;
@@ -59,7 +59,7 @@ WHERE slot_name = ANY (string_to_array(current_setting('postrider.slots'), ' '))
 /// Prepares the removal of an outbox with its slot and its publication. Not public API.
 ///
 /// # Errors
-/// `Permanent` for impossible options.
+/// `Permanent` for invalid options.
 #[doc(hidden)]
 pub fn prepare_removal(options: &PostgresConfig, wal: &WalConfig) -> Result<Removal> {
     let names = build_names(options);

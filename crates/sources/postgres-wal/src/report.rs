@@ -1,8 +1,5 @@
-//! Reports the slot's state, and how far each consumer is behind in the log.
-//!
-//! What lives here: the look, and the forecast. What does not: what a person should do about it
-//! (`advice.rs`), pending events and their age, which `progress` counts.
-//! Invariant: reads only, by a few short statements; needs no privilege beyond a relay's.
+//! Reports the slot's state, and how far each consumer is behind in the log. It only reads, and
+//! needs no more privileges than a relay.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +12,8 @@ use tokio_postgres::types::Type;
 use crate::counts::WalCounts;
 use crate::{PostgresWal, checkpoints};
 
-/// Bytes are differences of places; `safe_wal_size` is NULL where nothing bounds what is kept.
+/// Reads the end of the log and the LSNs of slot `$1`. `safe_wal_size` is NULL if the server keeps
+/// unlimited log for slots.
 const SLOT_LAG: &str =
     "SELECT pg_current_wal_lsn()::text, s.system_identifier, r.restart_lsn::text,
         r.confirmed_flush_lsn::text, r.safe_wal_size, r.wal_status
@@ -25,17 +23,17 @@ const SLOT_LAG: &str =
 /// The state of the replication slot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SlotStatus {
-    /// A process reads it: the server's, by its id.
+    /// The server process with this id is reading the slot.
     Active(i32),
-    /// Nobody reads it.
+    /// The slot exists, and no process is reading it.
     Idle,
-    /// There is none.
+    /// The slot does not exist.
     Missing,
-    /// It is being made, and waits for the transactions that were open then.
+    /// The slot is being created, and waits for older open transactions.
     Forming,
-    /// The server gave it up; why.
+    /// The server has invalidated the slot. The text gives the reason.
     Lost(String),
-    /// It is not Postrider's; why, and what to do.
+    /// The slot belongs to another program. The text gives the reason and the remedy.
     Foreign(String),
 }
 
@@ -56,14 +54,14 @@ impl SlotStatus {
 /// One consumer's position and lag in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WalConsumer {
-    /// Who.
+    /// The consumer's name.
     pub consumer: ConsumerName,
-    /// Where its checkpoint stands, as the server writes places.
+    /// The checkpoint's LSN, such as `16/B374D848`.
     pub place: String,
-    /// Log beyond it, of all databases and tables of the server, in bytes; none for a checkpoint of
-    /// another cluster.
+    /// The bytes of log after the checkpoint, for all databases and tables of the server; `None`
+    /// for a checkpoint from another cluster.
     pub lag_bytes: Option<u64>,
-    /// Whether the slot can't give it what comes next, so that it reads from the table.
+    /// Whether the slot lacks the consumer's next events, so that the consumer must read the table.
     pub catches_up: bool,
 }
 
@@ -72,19 +70,19 @@ pub struct WalConsumer {
 pub struct WalReport {
     /// The state of the replication slot.
     pub slot: SlotStatus,
-    /// The server's own word for what is left of the log for the slot: `reserved`, `extended`,
-    /// `unreserved`, `lost`.
+    /// The slot's `wal_status` in `pg_replication_slots`: `reserved`, `extended`, `unreserved` or
+    /// `lost`.
     pub wal_status: Option<String>,
-    /// The end of the log, as the server writes places.
+    /// The LSN of the end of the log, such as `16/B374D848`.
     pub head: String,
     /// Log that the server keeps for the slot, in bytes.
     pub retained_bytes: Option<u64>,
-    /// Log that may still be written before the slot is lost, in bytes; none where nothing bounds
-    /// what is kept.
+    /// The bytes of log that may still be written before the slot is lost; `None` if the server
+    /// keeps unlimited log for slots.
     pub safe_bytes: Option<u64>,
-    /// Log beyond what the slot was acknowledged, in bytes.
+    /// The bytes of log after the slot's `confirmed_flush_lsn`.
     pub lag_bytes: Option<u64>,
-    /// By name.
+    /// The consumers, sorted by name.
     pub consumers: Vec<WalConsumer>,
     written: u64,
     taken_at: Instant,
@@ -125,8 +123,8 @@ impl PostgresWal {
         let connections = self.wal.store.connections();
         let slot = self.wal.slot.choose(&self.wal.store).await?;
         let params = [(&slot as _, Type::TEXT)];
-        // The slot before the consumers: it follows them, so that a checkpoint below it is one that
-        // the slot has really passed.
+        // The slot is read before the checkpoints, because it follows them. In the other order, a
+        // consumer that advances meanwhile would seem to be behind the slot.
         let state = read_slot_state(connections, slot).await?;
         let rows = connections.query("check the log", SLOT_LAG, &params).await?;
         let row = only_row(&rows)?;

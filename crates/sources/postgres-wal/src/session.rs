@@ -1,9 +1,6 @@
 //! Runs replication sessions one after another, for as long as there is a reader.
 //!
-//! What lives here: preparing the slot, receiving the stream, and acknowledging it. What does not:
-//! who reads (`hub.rs`), and what messages mean (`chunk_builder.rs`).
-//! Invariant: the server gets its status in time, whatever any sink does; only what is durable for
-//! every consumer is acknowledged.
+//! Invariant: the server gets its status updates in time, however slow a sink is.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,40 +33,41 @@ mod baselines;
 mod slots;
 mod undecodable;
 
-/// A chunk is handed on when it has this many bytes, or nothing more is there at the moment.
+/// A chunk goes to the hub when it has this many bytes, or when no further frame has arrived.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// A quiet stream's place is handed out after this much log, in bytes, or after this time if there
-/// was any: acknowledging it must be made durable first, which writes log itself.
+/// A stream without events reports its position after this many bytes of log, or after this time if
+/// there was any log. It does so rarely, because the checkpoint that follows writes log itself.
 const IDLE_BYTES: u64 = 1024 * 1024;
 const IDLE_AFTER: Duration = Duration::from_secs(10);
-/// How often a base is taken while events come.
+/// How often a candidate baseline is taken while events arrive.
 const BASELINE_EVERY: Duration = Duration::from_secs(1);
-/// How often the publication is looked at while none come.
+/// How often the publication is checked while no events arrive.
 const CHECK_EVERY: Duration = Duration::from_secs(3);
-/// Longest time between two reports to the server; less where its own time-out asks for it.
+/// The longest time between two status updates. A short `wal_sender_timeout` lowers it.
 const STATUS_EVERY: Duration = Duration::from_secs(1);
 /// The waits after failures. Readers receive the errors and log them.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
-/// Readers may be gone for so long before the slot is given back: one of them may begin anew.
+/// How long the slot stays in use after the last reader has left, in case a new reader opens.
 const LINGER: Duration = Duration::from_millis(200);
-/// How long the server's farewell is waited for.
+/// How long to wait for the server to end the stream and free the slot.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Longest wait for a slot that another one reads: its reader may end at any moment.
+/// The longest backoff while another process reads the slot, because it may stop at any moment.
 const BUSY_WAIT: Duration = Duration::from_millis(250);
-/// A stream that lasted so long was in order: what comes after it is a first failure.
+/// After a session that lasted this long, the backoff starts again at its shortest wait.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
-/// Longest wait for an answer that the server has at hand.
+/// The timeout for statements that the server can answer at once.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// After so long without a word the server is asked for one.
+/// After this much silence, status updates ask the server for a reply.
 const ASK_AFTER: Duration = Duration::from_secs(2);
 
-/// Serves readers for ever; ends with the task.
+/// Runs sessions, with a backoff after each failure, until the task is cancelled.
 pub(crate) async fn serve(wal: Arc<Wal>, mirrors: Arc<Mirrors>) {
     let mut backoff = BACKOFF;
     let mut past = SessionHistory::default();
     loop {
-        // Another relay may replace the slot while this one stands by.
+        // While this relay has no reader, another relay may recreate the slot, which must then
+        // stay.
         past.must_recreate_slot &= wal.hub.is_wanted();
         wal.hub.wait_for_reader().await;
         let began = Instant::now();
@@ -89,7 +87,8 @@ pub(crate) async fn serve(wal: Arc<Wal>, mirrors: Arc<Mirrors>) {
     }
 }
 
-/// Waits for an answer that is at hand, or gives up all connections of this age.
+/// Waits for the answer to a short statement. After a timeout, it invalidates all pooled
+/// connections that are as old as `like`.
 async fn with_answer_timeout<T>(
     wal: &Wal,
     like: Option<&Connection>,
@@ -130,7 +129,8 @@ async fn run_session(
     observe_server(wal, mirrors, &system).await;
     let publication = wal.publication();
     with_answer_timeout(wal, Some(&control), publication.ensure_while_running()).await?;
-    // First, because readers of another copy must be fenced before they may read the table.
+    // This comes before the slot: while a slot is created, readers may read the table, and readers
+    // of another copy of the database must be fenced by then.
     with_answer_timeout(wal, Some(&control), expect_consumers(wal)).await?;
     with_answer_timeout(wal, Some(&control), wal.slot.choose(&wal.store)).await?;
     let (start, exported) = find_slot(wal, &mut walsender, system, past).await?;
@@ -181,9 +181,9 @@ async fn run_session(
     record_outcome(wal, past, outcome, undecodable_at, mapping.as_deref()).await
 }
 
-/// Gives the stream the time zone of an ordinary session, if version 12 adopted the table: its keys
-/// were made in that zone. A command ends an exported snapshot, so this comes before the slot.
-/// Returns the statement that did so.
+/// Gives the stream the time zone of an ordinary session if schema version 12 adopted the table,
+/// because that version formatted keys in that zone. Returns the statement that it ran. Call it
+/// before creating the slot: any later command would end the exported snapshot.
 async fn keep_time_zone(
     wal: &Wal,
     control: &Connection,
@@ -234,7 +234,7 @@ async fn record_outcome(
     Err(to_transient_slot_error(wal.slot.as_str(), error))
 }
 
-/// Waits until somebody wants the stream, or nobody is there who could.
+/// Waits until the stream may start. Returns false if all readers leave first.
 async fn wait_for_demand(wal: &Wal, control: &Connection) -> Result<bool> {
     let mut linger = None;
     while !wal.hub.can_stream() {
@@ -255,6 +255,7 @@ fn is_publication_missing(error: &Error) -> bool {
     code_of(error) == Some("42704")
 }
 
+/// Returns whether there has been no reader for [`LINGER`]. `since` keeps the time between calls.
 fn is_abandoned(wal: &Wal, since: &mut Option<Instant>) -> bool {
     if wal.hub.is_wanted() {
         *since = None;
@@ -284,7 +285,8 @@ fn plugin_options(wal: &Wal, is_adopted: bool) -> Vec<(&'static str, String)> {
         ("publication_names", quote_identifier(&wal.options.publication)),
     ];
     if !is_adopted {
-        // Of an application's types only the text is known.
+        // An adopted table may have any column types, so only Postrider's own table is read as
+        // binary.
         options.push(("binary", "true".to_owned()));
     }
     if wal.options.messages.is_some() {
@@ -305,7 +307,8 @@ async fn check_slot_unmoved(wal: &Wal, start: Lsn) -> Result<()> {
     }
 }
 
-/// Holds the slot for those that were here before and may come back.
+/// Makes the slot keep the log for every consumer with a stored checkpoint, even without a reader.
+/// Fences the readers if those checkpoints have moved back.
 async fn expect_consumers(wal: &Wal) -> Result<()> {
     let known_before = wal.hub.list_checkpoints();
     mark_copied_checkpoints(&wal.store).await?;
@@ -342,22 +345,24 @@ struct Stream<'a> {
     builder: ChunkBuilder,
     baselines: BaselineSampler,
     status_every: Duration,
+    /// The LSN and ordinal at which the last chunk ended.
     pushed: (Lsn, u32),
     pushed_at: Instant,
-    /// Whether any came since the last base was asked for.
+    /// Whether events have arrived since the last baseline query began.
     has_new_events: bool,
     sampled_at: Instant,
     sample_query: Option<BoxFuture<'a, Result<BaselineSample>>>,
-    /// When the server's process was last heard of, and a look at it.
+    /// When the walsender was last known to be alive.
     heard_at: Instant,
+    /// A running check of a walsender that has been silent.
     liveness_check: Option<BoxFuture<'a, Result<()>>>,
-    /// Bytes from the server when that was last checked.
+    /// The number of bytes received, as of the previous turn of the loop.
     received_bytes: u64,
     pacer: ReadPacer,
 }
 
 impl<'a> Stream<'a> {
-    /// Receives until nobody reads any more.
+    /// Receives the stream until no reader is left, or until the hub asks for a restart.
     async fn run(&mut self, walsender: &mut SlotStream, backoff: &mut Backoff) -> Result<()> {
         let mut status = interval(self.status_every);
         status.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -365,12 +370,13 @@ impl<'a> Stream<'a> {
         loop {
             let received = walsender.received_bytes();
             if std::mem::replace(&mut self.received_bytes, received) != received {
-                // A long message can take longer than the server may be silent.
+                // Any received byte is a sign of life, because one long message can take longer
+                // than `SILENCE` to arrive.
                 self.heard_at = Instant::now();
             }
             let room = self.wal.hub.has_room();
             if !room {
-                // Nobody listens, so nothing is heard.
+                // The socket is not read while the buffer is full, so silence means nothing.
                 self.heard_at = Instant::now();
             }
             if room && self.drain(walsender).await? {
@@ -415,7 +421,8 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// Takes what has arrived already and hands it on; whether there was any event.
+    /// Handles the frames that have arrived, and passes their events to the hub. Returns whether it
+    /// passed any.
     async fn drain(&mut self, walsender: &mut SlotStream) -> Result<bool> {
         while self.builder.bytes() < CHUNK_BYTES {
             let Some(frame) = self.check_decoding(walsender.buffered())? else { break };
@@ -429,11 +436,13 @@ impl<'a> Stream<'a> {
         Ok(true)
     }
 
-    /// Notes if the server failed to decode its log. Errors of other connections must not count.
+    /// Records whether an error of the replication connection means that the log can't be decoded.
     fn check_decoding<T>(&mut self, received: Result<T>) -> Result<T> {
         received.inspect_err(|error| self.builder.is_undecodable = is_decoding_error(error))
     }
 
+    /// Returns whether the chunk must wait for the rest of its transaction, which could show that
+    /// event ids were reused.
     fn is_chunk_held(&self) -> bool {
         self.builder.is_awaiting_ids() && self.builder.bytes() < CHUNK_BYTES
     }
@@ -490,7 +499,8 @@ impl<'a> Stream<'a> {
     /// Acts on the check of a server process that has been silent.
     fn handle_liveness_check(&mut self, outcome: Result<()>) -> Result<()> {
         if outcome.is_err() && self.heard_at.elapsed() >= SILENCE {
-            // What is silent here is silent for the others, too.
+            // The cause is probably the network or the server, so the pooled connections are dead
+            // too.
             self.wal.store.connections().invalidate_all(self.control);
             return outcome;
         }
@@ -498,10 +508,11 @@ impl<'a> Stream<'a> {
         Ok(())
     }
 
-    /// Does the periodic work that is due: a status, advancing a quiet stream, and taking a base.
+    /// Does the periodic work that is due: a status update, a liveness check, the position of a
+    /// quiet stream, and a baseline query.
     async fn run_periodic_work(&mut self, walsender: &mut SlotStream) -> Result<()> {
         if self.control.client.is_closed() {
-            // A server that stops waits for its readers: leave at once.
+            // A server that shuts down waits for its walsenders, so the stream must end at once.
             return Err(Error::transient("the server ended the connection"));
         }
         self.ping(walsender).await?;

@@ -1,8 +1,4 @@
 //! The prerequisites for reading the log, which `init` creates and `run` checks.
-//!
-//! What lives here: the SQL for review, making the publication, and a look at all that a stream
-//! needs. What does not: the stream's own looks (`session.rs`), and advice (`advice.rs`).
-//! Invariant: the look changes nothing, and what is missing is one sentence with its remedy.
 
 use postrider_core::{Error, Result};
 use postrider_postgres_replication::Walsender;
@@ -15,13 +11,13 @@ use crate::shared::Wal;
 use crate::slot::{Publication, publication_sql};
 use crate::{PostgresWal, WalConfig, codes};
 
-/// Tables of the outbox whose rows are not in the log.
+/// Lists the outbox's UNLOGGED tables, whose rows never reach the log.
 pub(crate) const UNLOGGED: &str =
     "(SELECT string_agg(c.oid::regclass::text, ', ' ORDER BY c.relname)
         FROM pg_class AS c WHERE c.relpersistence = 'u'
             AND c.oid IN (SELECT {schema}.log_table({outbox_text}) UNION ALL
                 SELECT p.relid FROM pg_partition_tree({schema}.log_table({outbox_text})) AS p))";
-/// Whether there is room for one more slot.
+/// Whether the server has room for one more replication slot.
 const ROOM: &str = "(SELECT count(*) FROM pg_replication_slots)
     < current_setting('max_replication_slots')::integer";
 
@@ -29,7 +25,7 @@ const ROOM: &str = "(SELECT count(*) FROM pg_replication_slots)
 /// publication. The owner can review it and run it by hand.
 ///
 /// # Errors
-/// `Permanent` for impossible options.
+/// `Permanent` for invalid options.
 pub fn wal_schema_sql(options: &PostgresConfig, wal: &WalConfig) -> Result<String> {
     Ok(format!("{}\n{};\n", schema_sql(options), format_publication(options, wal)?))
 }
@@ -69,8 +65,8 @@ impl PostgresWal {
     /// the database. The first reader creates the slot.
     ///
     /// # Errors
-    /// `Permanent` with the remedy when it can't be made, or one of this name would pass events
-    /// over; `Transient` when the database can't be reached.
+    /// `Permanent` with the remedy if the publication can't be created, or exists and would leave
+    /// out events; `Transient` when the database can't be reached.
     pub async fn prepare(&self) -> Result<()> {
         self.wal.check_logged().await?;
         self.wal.publication().ensure().await?;
@@ -88,7 +84,7 @@ impl PostgresWal {
     /// reached, or has no room at this moment; `Unsupported` for somebody else's slot.
     ///
     /// # Cancellation
-    /// Safe: it changes nothing else.
+    /// Safe: it changes nothing but the mirrors' tables.
     pub async fn ready(&self) -> Result<()> {
         let Publication { connections, names, .. } = self.wal.publication();
         let room = self.wal.check_logged().await?;
@@ -103,23 +99,25 @@ impl PostgresWal {
                 return Err(Error::unsupported(text).with_code(codes::SLOT_FOREIGN));
             }
             SlotState::Missing if !room => {
-                return Err(Error::permanent(
-                    "all replication slots of the server are in use; raise max_replication_slots \
-                     and restart the server, or have the owner of an unused slot remove it \
-                     (SELECT * FROM pg_replication_slots)",
-                )
-                .with_code(codes::SLOT_ROOM));
+                return Err(Error::permanent("all replication slots of the server are in use")
+                    .with_remedy(
+                        "raise max_replication_slots and restart the server, or have the owner of \
+                         an unused slot remove it (SELECT * FROM pg_replication_slots)",
+                    )
+                    .with_code(codes::SLOT_ROOM));
             }
             _ => {}
         }
-        // A second connection, besides that of a relay that is at work: it asks and ends.
+        // This checks that a replication connection can be opened, also beside that of a running
+        // relay.
         Walsender::connect(connections.hosts()).await.map(drop)?;
         self.mirrors.check_access(&self.wal).await
     }
 }
 
 impl Wal {
-    /// Refuses an outbox whose rows are not all in the log; says whether a slot can be made.
+    /// Fails if a table of the outbox is UNLOGGED. Returns whether the server has room for another
+    /// slot.
     async fn check_logged(&self) -> Result<bool> {
         let Publication { connections, names, .. } = self.publication();
         let sql = names.fill(&format!("SELECT {UNLOGGED}, {ROOM}"));

@@ -1,8 +1,4 @@
 //! The state that readers, the stream and the checkpoints share.
-//!
-//! What lives here: the store, the hub and each consumer's delivery tracker. What does not: the
-//! tasks that use them, which `source.rs` starts.
-//! Invariant: a consumer has one tracker here, that of its newest reader.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,6 +20,7 @@ pub(crate) struct Wal {
     pub(crate) options: WalConfig,
     pub(crate) slot: SlotName,
     pub(crate) hub: Hub,
+    /// The tracker of each consumer's newest reader.
     pub(crate) trackers: Mutex<HashMap<ConsumerName, Arc<SharedTracker>>>,
     pub(crate) counts: counts::Counters,
     pub(crate) mark: LogMark,
@@ -39,7 +36,8 @@ impl Wal {
         }
     }
 
-    /// The application's own table, if the outbox is one and its rows are read.
+    /// Loads the adopted table. Returns `None` if Postrider created the outbox, or if messages are
+    /// read.
     pub(crate) async fn load_adopted(&self) -> Result<Option<adopted::AdoptedTable>> {
         if self.options.messages.is_some() {
             return Ok(None);
@@ -47,7 +45,8 @@ impl Wal {
         adopted::load(self.store.connections(), self.store.names()).await
     }
 
-    /// Returns whether the table is known to keep every event that no slot has.
+    /// Returns whether a catch-up can read exactly the missing events from the table. After an
+    /// error it returns false.
     pub(crate) async fn allows_exact_catch_up(&self) -> bool {
         let Ok(adopted) = self.load_adopted().await else { return false };
         let table = TableCapabilities::from_adopted(adopted.as_ref());
@@ -74,7 +73,7 @@ impl Wal {
         record_ids(&self.store, highest, false).await
     }
 
-    /// The statement that takes a base; `$1` is the publication.
+    /// Returns the statement that reads a baseline; `$1` is the publication.
     pub(crate) fn baseline_sql(&self) -> String {
         slot::baseline_sql(self.store.names(), self.options.messages.is_some())
     }
@@ -83,7 +82,7 @@ impl Wal {
         self.trackers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where the database stands now, unless the publication passes rows over.
+    /// Takes a snapshot and returns it as a baseline. Fails if the publication leaves out rows.
     pub(crate) async fn read_baseline(&self) -> Result<Baseline> {
         self.publication().ensure_while_running().await?;
         let sql = self.baseline_sql();
@@ -97,6 +96,7 @@ impl Wal {
 /// A consumer's delivery tracker, shared by its reader and its checkpoints.
 pub(crate) struct SharedTracker {
     pub(crate) delivery: Mutex<DeliveryTracker>,
+    /// Notified after each stored checkpoint.
     pub(crate) written: Notify,
 }
 
@@ -105,7 +105,7 @@ impl SharedTracker {
         self.delivery.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until the checkpoint stands at `place` or beyond. Cancel-safe.
+    /// Waits until the stored checkpoint is at or after `position`. Cancel-safe.
     pub(crate) async fn wait_for_checkpoint(&self, position: WalPosition) {
         loop {
             let written = self.written.notified();

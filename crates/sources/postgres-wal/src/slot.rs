@@ -1,7 +1,6 @@
-//! Inspects the slot's publication, explains what is wrong with it, and takes a base.
+//! Checks and creates the slot's publication, and reads baselines.
 //!
-//! What does not: the stream (`hub.rs`), and what a consumer has had (`delivery.rs`).
-//! Invariant: the publication is there before the slot is made: a slot that is older than its
+//! Invariant: the publication is created before the slot, because a slot that is older than its
 //! publication can never be read.
 
 use futures_util::future::BoxFuture;
@@ -17,8 +16,8 @@ use tokio_postgres::types::Type;
 use crate::delivery::Baseline;
 use crate::{adopted, codes};
 
-/// Whether membership `r` shows every row, and every column that events are made of. Only an
-/// adopted table `a` may have a column list.
+/// Whether the row `r` of `pg_publication_rel` publishes every row, and every column that events
+/// need. Only an adopted table `a` may have a column list.
 macro_rules! shows_all {
     () => {
         "to_jsonb(r) ->> 'prqual' IS NULL AND (to_jsonb(r) ->> 'prattrs' IS NULL
@@ -27,10 +26,12 @@ macro_rules! shows_all {
     };
 }
 
-/// Names the publication and its membership as they are now, or is NULL while rows of the outbox
-/// would be passed over. It changes whenever either is made anew or altered, so that two looks
-/// with the same text mean: nothing was passed over in between. A column list that
-/// `adopt_table` changed keeps the text, because that passes nothing over.
+/// The publication's fingerprint: the `oid` and `xmin` of its catalog rows. It is NULL while the
+/// publication leaves out rows of the outbox.
+///
+/// It changes whenever the publication or the table's membership is recreated or altered. So if two
+/// readings are equal, no row was left out in between. Only a column list that `adopt_table`
+/// changed keeps the fingerprint, because that change leaves nothing out.
 macro_rules! fingerprint {
     () => {
         concat!(
@@ -49,9 +50,9 @@ macro_rules! fingerprint {
     };
 }
 
-/// All that a base is made of, in one statement: its snapshot is taken before the list is worked
-/// out from left to right, so the commit record of every transaction that it sees lies below the
-/// second value, and every row above the third was written by a transaction that it does not see.
+/// Reads a [`Baseline`] and the version of the mapping. The statement's snapshot is taken before
+/// its select list is evaluated. So every transaction that the snapshot sees has its commit LSN
+/// below the second column, and the snapshot sees no row whose `seq` is above the third.
 const BASELINE: &str = concat!(
     "SELECT pg_current_snapshot()::text, pg_current_wal_insert_lsn()::text,
         {schema}.log_numbers({outbox_text}), s.system_identifier,
@@ -63,7 +64,8 @@ const BASELINE: &str = concat!(
         FROM pg_control_system() AS s"
 );
 
-/// The same where messages are read: they pass through any publication.
+/// Reads a [`Baseline`] if the events are messages. No publication filters messages, so the
+/// fingerprint holds only the publication's `oid`.
 const BASELINE_OF_MESSAGES: &str =
     "SELECT pg_current_snapshot()::text, pg_current_wal_insert_lsn()::text, 0::bigint,
         s.system_identifier,
@@ -72,12 +74,12 @@ const BASELINE_OF_MESSAGES: &str =
         NULL::text
     FROM pg_control_system() AS s";
 
-/// Returns the statement that takes a base; `$1` is the publication.
+/// Returns the statement that reads a baseline; `$1` is the publication.
 pub(crate) fn baseline_sql(names: &Names, reads_messages: bool) -> String {
     names.fill(if reads_messages { BASELINE_OF_MESSAGES } else { BASELINE })
 }
 
-/// Reads what [`baseline_sql`] returns: the base, unless the publication passes rows over.
+/// Parses the row of [`baseline_sql`]. Returns `None` if the publication leaves out rows.
 pub(crate) fn parse_baseline(row: &Row) -> Result<Option<Baseline>> {
     let Some(publication) = row.cell::<Option<String>>(5)? else { return Ok(None) };
     Ok(Some(Baseline {
@@ -91,9 +93,10 @@ pub(crate) fn parse_baseline(row: &Row) -> Result<Option<Baseline>> {
     }))
 }
 
-/// Why the publication would pass rows of the outbox over, one column for each reason. Last, the
-/// table's name, whether the publication has updates or deletes, and whether it has other tables.
-/// No remedy has a column list, because that would block changes of a column's type.
+/// Describes publication `$1`. The columns are: whether it exists (0), publishes inserts (1),
+/// includes the outbox (2), uses the partition root's name (3) and hides nothing (4); `wal_level`
+/// (5); whether the server is a standby (6); the table's name (7); whether it publishes updates or
+/// deletes (8); and whether it has other tables (9).
 const EXPLAIN: &str = concat!(
     "SELECT p.oid IS NOT NULL, p.pubinsert,
         p.puballtables OR r.oid IS NOT NULL, p.pubviaroot OR c.relkind <> 'p', ",
@@ -123,12 +126,12 @@ pub(crate) fn publication_sql(publication: &str, table: Option<&str>) -> String 
     )
 }
 
-/// The publication as the slot's stream needs it.
+/// The publication that the slot's stream reads.
 pub(crate) struct Publication<'a> {
     pub(crate) connections: &'a Connections,
     pub(crate) names: &'a Names,
     pub(crate) name: &'a str,
-    /// Whether messages are read, and no table is needed in it.
+    /// Whether the events are messages, so that the publication needs no table.
     pub(crate) reads_messages: bool,
 }
 
@@ -139,7 +142,7 @@ impl Publication<'_> {
         publication_sql(self.name, table)
     }
 
-    /// Makes it unless it is there, and says what is wrong with it otherwise.
+    /// Creates the publication if it is missing, and checks it.
     ///
     /// # Errors
     /// `Permanent` with the remedy.
@@ -154,7 +157,7 @@ impl Publication<'_> {
                     }
                     let sql = self.create_sql(found.cell(7)?);
                     match self.connections.query("create the publication", &sql, &[]).await {
-                        // Another was quicker.
+                        // Another session has created the publication meanwhile.
                         Err(error) if code_of(&error) == Some("42710") => self.check().await,
                         Err(error) => Err(missing.with_source(error)),
                         Ok(_) => self.check().await,
@@ -181,7 +184,7 @@ impl Publication<'_> {
         if let Some(row) = rows.into_iter().next() {
             return Ok(row);
         }
-        // An adopted table says by which name it is missed.
+        // If an adopted table is missing, loading it fails with an error that names the table.
         let adopted = adopted::load(self.connections, self.names).await?;
         Err(Error::permanent(match adopted {
             None => "the outbox no longer exists",
@@ -189,7 +192,8 @@ impl Publication<'_> {
         }))
     }
 
-    /// Returns why the publication passes rows over, and the statement that mends it.
+    /// Returns why the publication leaves out rows, and the statement that repairs it. No such
+    /// statement has a column list, because a list would block changes of a column's type.
     fn find_fault(&self, row: &Row) -> Result<Option<(&'static Code, &'static str, String)>> {
         let is = |number| row.cell::<Option<bool>>(number).map(|is| is == Some(true));
         let alter = format!("ALTER PUBLICATION {}", quote_identifier(self.name));
@@ -227,46 +231,43 @@ impl Publication<'_> {
     }
 
     /// # Errors
-    /// `Permanent` when no row, or not every row, of the outbox would come through.
+    /// `Permanent`, with the remedy, if the server or the publication would not send every row.
     pub(crate) async fn check(&self) -> Result<()> {
         let row = self.explain().await?;
         let name = quote_identifier(self.name);
         let is = |number| row.cell::<Option<bool>>(number).map(|is| is == Some(true));
         let level: &str = row.cell(5)?;
-        let notice = if row.cell(6)? {
-            codes::POSTGRES_READ_ONLY.notice(
-            "the server is a standby, and Postrider reads the log only from a primary; connect to \
-                 the primary")
-        } else if level != "logical" {
-            codes::WAL_LEVEL.notice(format!(
-                "the server's wal_level is {level}; run ALTER SYSTEM SET wal_level = logical and \
-                 restart the server"
-            ))
-        } else if !is(0)? {
-            codes::PUBLICATION_MISSING.notice(format!(
-                "there is no publication {name}; as the outbox's owner run `postrider init`, or: \
-                 {}",
-                self.create_sql(row.cell(7)?)
-            ))
-        } else if let Some((code, fault, statement)) = self.find_fault(&row)? {
-            // A change would also reach whoever reads the other tables.
-            let remedy = if is(9)? {
-                "it has other tables, so set `publication` to an unused name and run `postrider \
-                 init`"
-                    .to_owned()
-            } else {
-                format!("run {statement}")
-            };
-            code.notice(format!("publication {name} {fault}; {remedy}"))
-        } else {
-            return Ok(());
+        let refuse = |code: &'static Code, problem: &str, remedy: &str| {
+            Err(Error::permanent(problem.to_owned()).with_remedy(remedy).with_code(code))
         };
-        Err(Error::permanent(notice.text).with_code(notice.code))
+        if row.cell(6)? {
+            let problem =
+                "the server is a standby, and Postrider reads the log only from a primary";
+            return refuse(codes::POSTGRES_READ_ONLY, problem, "connect to the primary");
+        }
+        if level != "logical" {
+            let remedy = "run ALTER SYSTEM SET wal_level = logical and restart the server";
+            return refuse(codes::WAL_LEVEL, &format!("the server's wal_level is {level}"), remedy);
+        }
+        if !is(0)? {
+            let problem = format!("there is no publication {name}");
+            let create = self.create_sql(row.cell(7)?);
+            let remedy = format!("as the outbox's owner run `postrider init`, or: {create}");
+            return refuse(codes::PUBLICATION_MISSING, &problem, &remedy);
+        }
+        let Some((code, fault, statement)) = self.find_fault(&row)? else { return Ok(()) };
+        // Altering the publication would also affect the subscribers of its other tables.
+        let remedy = if is(9)? {
+            "it has other tables, so set `publication` to an unused name and run `postrider init`"
+        } else {
+            &format!("run {statement}")
+        };
+        refuse(code, &format!("publication {name} {fault}"), remedy)
     }
 }
 
-/// Makes a refusal transient, because a reader can continue once it is mended. A new reader
-/// would start at the checkpoint and repeat the events in flight.
+/// Turns a permanent error into a transient one, so that the reader continues once the cause is
+/// fixed. A new reader would start at the checkpoint and repeat the events in flight.
 pub(crate) fn allow_retry(error: Error) -> Error {
     if error.kind() == ErrorKind::Permanent {
         Error::transient(error.chain()).with_code(error.code())
@@ -275,5 +276,5 @@ pub(crate) fn allow_retry(error: Error) -> Error {
     }
 }
 
-/// Where the row of a base has the version of an adopted table's mapping.
+/// The column of [`baseline_sql`] that holds the version of an adopted table's mapping.
 pub(crate) const MAPPING_COLUMN: usize = 7;

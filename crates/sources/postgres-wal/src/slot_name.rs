@@ -1,9 +1,7 @@
 //! Chooses the slot's name, which must be unique among all databases of a server.
 //!
-//! What lives here: the default names, and which of them an outbox uses. What does not: the slot's
-//! state (`postgres-session`).
 //! Invariant: a default name is never that of another database's slot, and an outbox that has a
-//! slot under one of its default names keeps it.
+//! slot under one of its default names keeps that slot.
 
 use std::sync::OnceLock;
 
@@ -16,11 +14,12 @@ use tokio_postgres::types::Type;
 
 use crate::{MAX_SLOT_NAME_BYTES, WalConfig};
 
-/// Leaves room for `_db` and the ten digits of an OID.
+/// The longest default name before its suffix, which is `_db` and up to ten digits of an OID.
 const MAX_STEM_BYTES: usize = MAX_SLOT_NAME_BYTES - 13;
 
-/// Chooses between the plain name `$1` and the name `$2` with the suffix. An outbox from before
-/// version 20 keeps the plain one also while its slot is lost: older relays know no other.
+/// Chooses between the plain name `$1` and the name `$2` with the database's suffix. An outbox from
+/// before schema version 20 keeps the plain name even while its slot is lost, because older relays
+/// know no other name.
 const CHOOSE: &str = " AS suffix)
     SELECT CASE
         WHEN EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $2 || suffix)
@@ -36,7 +35,8 @@ const CHOOSE: &str = " AS suffix)
         ELSE $2 || suffix END
     FROM own";
 
-/// A name and those that replaced it. The former ones stay, because callers may borrow them.
+/// A list of the names chosen so far, oldest first. Old names stay, because callers may borrow
+/// them.
 struct Chosen {
     name: String,
     next: OnceLock<Box<Self>>,
@@ -69,7 +69,7 @@ impl SlotName {
         &self.last().name
     }
 
-    /// Returns the start of the name that has the suffix; `None` if the settings give a name.
+    /// Returns the default name up to the database's suffix; `None` if the settings give a name.
     pub(crate) fn format_stem(&self) -> Option<String> {
         let mut stem = self.is_default.then(|| self.first.name.clone())?;
         if stem.len() > MAX_STEM_BYTES {
@@ -80,7 +80,7 @@ impl SlotName {
         Some(stem)
     }
 
-    /// Chooses the name for the database that answers now, which may be another one than before.
+    /// Chooses the name for the database that answers now. After a restore, the name can change.
     pub(crate) async fn choose(&self, store: &Database) -> Result<&str> {
         let Some(stem) = self.format_stem() else { return Ok(self.as_str()) };
         let params: [Param<'_>; 2] = [(&self.first.name, Type::TEXT), (&stem, Type::TEXT)];

@@ -1,8 +1,6 @@
 //! The source: starts the stream's tasks and opens readers.
 //!
-//! What lives here: `PostgresWal` and its `Source`. What does not: reading (`reader.rs`), and its
-//! checkpoints (`store.rs`).
-//! Invariant: a reader resumes only at its consumer's checkpoint; the tasks end with the source.
+//! Invariant: a reader resumes only at its consumer's checkpoint.
 
 use std::sync::{Arc, Mutex};
 
@@ -32,7 +30,7 @@ use crate::{WalConfig, checkpoints, counts, session};
 pub struct PostgresWal {
     pub(crate) wal: Arc<Wal>,
     pub(crate) mirrors: Arc<Mirrors>,
-    /// Ends the stream with the last of us.
+    /// The tasks of the stream and the mirrors. They end when the last clone is dropped.
     _task: Arc<JoinSet<()>>,
 }
 
@@ -40,7 +38,7 @@ impl PostgresWal {
     /// Reads the outbox of `store` from the server's log. Connects when the first reader is opened.
     ///
     /// # Errors
-    /// `Permanent` for impossible options, or if the server withholds its WAL functions.
+    /// `Permanent` for invalid options, or if the server withholds its WAL functions.
     pub fn new(store: PostgresStore, options: WalConfig) -> Result<Self> {
         let store = Database(store);
         store.connections().check_log_functions()?;
@@ -48,7 +46,7 @@ impl PostgresWal {
         let slot = SlotName::new(&options, store.names().outbox());
         let trackers = Mutex::default();
         let counts = counts::Counters::default();
-        // A message that the slot has passed is gone: it is held until the consumer is removed.
+        // No table has the messages, so the slot keeps them until their consumer is removed.
         let hub = Hub::new(options.messages.is_none().then_some(hub::HELD_FOR));
         let mirrors = Arc::new(Mirrors::new(&options)?);
         let mark = LogMark::default();
@@ -73,7 +71,7 @@ impl Source for PostgresWal {
 
     fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
         // With `messages`, the table's rows are not this source's events.
-        self.store().later_events().filter(|_| self.wal.options.messages.is_none())
+        if self.wal.options.messages.is_none() { self.store().later_events() } else { None }
     }
 
     async fn partitions(&self, _consumer: &ConsumerName) -> Result<Vec<PartitionId>> {
@@ -118,13 +116,13 @@ impl Source for PostgresWal {
         match &from {
             StartFrom::After(position) => check_start_position(consumer, position, &delivered)?,
             StartFrom::Time(_) => {
-                return Err(Error::permanent(
-                    "the log can't be read from a point in time; set from = \"now\" or \"oldest\"",
-                ));
+                return Err(Error::permanent("the log can't be read from a point in time")
+                    .with_remedy("set from = \"now\" or \"oldest\""));
             }
             StartFrom::Now | StartFrom::Oldest => {}
         }
-        // A copy counts only for one that goes on, or of which the database knows nothing.
+        // The mirrors matter only if the consumer resumes, or if the database has no checkpoint for
+        // it.
         let decision = if matches!(from, StartFrom::After(_)) || delivered.checkpoint.is_none() {
             Some(self.mirrors.choose_start(&self.wal, consumer, &delivered, &from).await?)
         } else {
@@ -143,7 +141,7 @@ impl Source for PostgresWal {
     }
 }
 
-/// Returns the requested position, which must equal the checkpoint.
+/// Fails unless the requested position is the stored checkpoint.
 fn check_start_position(
     consumer: &ConsumerName,
     position: &Position,
@@ -151,9 +149,9 @@ fn check_start_position(
 ) -> Result<()> {
     let Some(checkpoint) = known.checkpoint else {
         return Err(Error::permanent(format!(
-            "position {position}: {consumer} has no checkpoint in the log; set from = \"now\" or \
-             \"oldest\""
-        )));
+            "position {position}: {consumer} has no checkpoint in the log"
+        ))
+        .with_remedy("set from = \"now\" or \"oldest\""));
     };
     if WalPosition::decode(position)?.key() == checkpoint.key() {
         Ok(())

@@ -15,8 +15,8 @@ pub(crate) enum FirstCheckpoint {
     /// The start is stored already, or a catch-up will give the first checkpoint.
     Skip,
     Immediately,
-    /// The slot must exist first. A checkpoint promises every later commit, and after a restart no
-    /// catch-up could or may read those commits from the table.
+    /// The slot must exist first. A checkpoint promises every later commit, and no catch-up could
+    /// supply those commits: the table may lack them, or `recover = "halt"` forbids reading it.
     AfterSlot,
 }
 

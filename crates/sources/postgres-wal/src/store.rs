@@ -1,8 +1,4 @@
-//! The relay's store traits for an outbox that is read from the log.
-//!
-//! What lives here: checkpoints through the consumers' trackers; all else is the store's own. What
-//! does not: their SQL (`checkpoints.rs`).
-//! Invariant: a checkpoint and what it says of transactions are written in one statement.
+//! The relay's checkpoints and retention for an outbox that is read from the log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -103,9 +99,11 @@ impl Checkpoints for PostgresWal {
         if hub.is_wanted() {
             sleep(READERS_END_WITHIN).await;
         }
-        // Readers remain if another lease is released, such as that of retention.
+        // If only another lease is released, such as that of retention, the readers keep their
+        // stream.
         if !hub.is_wanted() {
-            // The next holder needs the slot. If the server is slow, that holder retries.
+            // The lease's next holder needs the slot. If the server frees it late, that holder
+            // retries.
             let _ = timeout(CLOSE_TIMEOUT, hub.end_stream()).await;
         }
     }
@@ -122,7 +120,8 @@ impl Checkpoints for PostgresWal {
         Ok(progress)
     }
 
-    /// Also from the mirrors, where it would count as known at the next start.
+    /// Also removes the consumer from the mirrors, or its next start would continue from their
+    /// copy.
     async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
         let known = self.store().remove_consumer(consumer).await?;
         Ok(self.mirrors.forget(&self.wal, consumer).await? || known)
@@ -131,9 +130,10 @@ impl Checkpoints for PostgresWal {
 
 #[async_trait]
 impl Retention for PostgresWal {
-    /// Retention works by ticks, and nothing else creates them when the log is read.
+    /// Creates a tick first. Retention works by ticks, and reading the log creates none.
     async fn prune(&self, lease: Option<&HeldLease>, policy: &RetentionPolicy) -> Result<Pruned> {
-        // A copied base would count this server's new ticks as passed.
+        // A baseline that came with a dump could seem to see this server's new ticks, and retention
+        // would then delete undelivered rows.
         mark_copied_checkpoints(&self.wal.store).await?;
         self.wal.store.tick().await?;
         self.store().prune(lease, policy).await

@@ -1,7 +1,5 @@
-//! Turns a local time of an adopted table into an instant.
+//! Turns a local time of an adopted table into an instant, with the server's own time zone data.
 //!
-//! What lives here: a zone's offsets, as the server knows them. What does not: a database of zones,
-//! which could differ from the server's.
 //! Invariant: from 1970 to 2100 the instant is that of `AT TIME ZONE`, also for a time that a
 //! change of the clocks skips or repeats. Later times keep the last offset.
 
@@ -9,8 +7,8 @@ use postrider_core::Result;
 use postrider_postgres_session::{Connections, ReadCell};
 use tokio_postgres::types::Type;
 
-/// The first offset of zone `$1`, and each change: the local time and the offset, in seconds. It
-/// compares days, and then the minutes of a day that differs from the next. Locks nothing.
+/// Lists the first UTC offset of zone `$1` and each change, as the local time and the offset in
+/// seconds. It finds the days on which the offset changes, and then the minute. It takes no locks.
 const CHANGES: &str = "WITH day AS (
         SELECT d, d - timezone('UTC', timezone($1, d)) AS shift
         FROM generate_series(timestamp '1969-12-30', '2100-01-01', '1 day') AS d

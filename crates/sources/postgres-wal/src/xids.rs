@@ -1,9 +1,7 @@
 //! A set of transaction ids, in blocks that are stored one by one.
 //!
-//! What lives here: the set, and a block's bytes. What does not: which ids belong in it
-//! (`delivery.rs`).
-//! Invariant: a block holds 65,536 ids and is never empty; in memory it takes 8 KiB at most, and so
-//! do its bytes.
+//! Invariant: a block spans 65,536 ids and is never empty. It takes at most 8 KiB, in memory and
+//! when it is stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,24 +11,24 @@ use postrider_postgres_session::log::Snapshot;
 /// The number of low bits that distinguish the ids within a block.
 const BLOCK_BITS: u32 = 16;
 const WORDS: usize = 1 << (BLOCK_BITS - 6);
-/// The bytes of a block that has a bit for each id.
+/// The size of a block's bitmap, which has one bit for each id.
 pub(crate) const BITMAP_BYTES: usize = WORDS * 8;
-/// From here on a bit for each id takes less than a list of them.
+/// With more ids than this, a block's bitmap is smaller than its list.
 const MAX_LISTED: usize = BITMAP_BYTES / 2;
 
-/// How a block's bytes are to be read: their first one.
+/// The first byte of a stored block names its encoding: a list, runs of ids, or a bitmap.
 const LIST: u8 = 0;
 const RUNS: u8 = 1;
 const BITMAP: u8 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Block {
-    /// Sorted.
+    /// The low bits of each id, sorted.
     Few(Vec<u16>),
     Many(Box<[u64; WORDS]>),
 }
 
-/// Where an id has its bit.
+/// Returns the index of the bitmap word for an id, and the id's mask in that word.
 fn locate_bit(low: u16) -> (usize, u64) {
     (usize::from(low >> 6), 1 << (low & 63))
 }
@@ -50,7 +48,7 @@ impl Block {
     fn insert(&mut self, low: u16) {
         match self {
             Self::Few(list) => {
-                // Ids come nearly in order: mostly this is the end.
+                // Ids arrive nearly in order, so this usually appends.
                 let at = list.partition_point(|one| *one < low);
                 if list.get(at) == Some(&low) {
                     return;
@@ -90,7 +88,7 @@ impl Block {
         }
     }
 
-    /// The first and last id of each stretch without a gap.
+    /// Returns the first and the last id of each run of consecutive ids.
     fn list_runs(list: &[u16]) -> Vec<(u16, u16)> {
         let mut runs: Vec<(u16, u16)> = Vec::new();
         for low in list {
@@ -102,7 +100,7 @@ impl Block {
         runs
     }
 
-    /// A bit for each id, as SQL's `get_bit` counts them.
+    /// Returns a bitmap in the bit order of SQL's `get_bit`.
     fn to_bitmap(&self) -> Vec<u8> {
         let words = match self {
             Self::Few(list) => &Self::to_words(list),
@@ -111,7 +109,7 @@ impl Block {
         words.iter().flat_map(|word| word.to_le_bytes()).collect()
     }
 
-    /// The shortest of three forms.
+    /// Encodes the block in the shortest of the three encodings.
     fn to_bytes(&self) -> Vec<u8> {
         let list = self.list();
         let runs = Self::list_runs(&list);
@@ -177,7 +175,7 @@ pub(crate) struct Xids {
     blocks: BTreeMap<u64, Block>,
 }
 
-/// The number of the block that an id is in.
+/// Returns the number of the block that contains an id.
 pub(crate) fn block_number(xid: u64) -> u64 {
     xid >> BLOCK_BITS
 }
@@ -200,7 +198,8 @@ impl Xids {
         xids.into_iter().for_each(|xid| self.insert(xid));
     }
 
-    /// Those that the snapshot does not see: it may have far fewer of them than this set.
+    /// Returns the ids of this set that the snapshot does not see. It visits only the snapshot's
+    /// open transactions and the blocks from its `xmax` on, which is usually far less than the set.
     pub(crate) fn filter_invisible(&self, snapshot: &Snapshot) -> Self {
         let mut left = Self::default();
         left.extend(snapshot.open().iter().copied().filter(|xid| self.contains(*xid)));
@@ -211,7 +210,7 @@ impl Xids {
         left
     }
 
-    /// The numbers of its blocks, in order.
+    /// Returns the numbers of the set's blocks, in ascending order.
     pub(crate) fn block_numbers(&self) -> Vec<u64> {
         self.blocks.keys().copied().collect()
     }
@@ -221,15 +220,15 @@ impl Xids {
         self.blocks.iter().map(|(number, block)| (*number, block.to_bytes())).collect()
     }
 
-    /// A block as SQL's `get_bit` looks into it: 8 KiB.
+    /// Returns a block as a bitmap of 8 KiB, for SQL's `get_bit`.
     pub(crate) fn bitmap(&self, number: u64) -> Option<Vec<u8>> {
         self.blocks.get(&number).map(Block::to_bitmap)
     }
 
-    /// Takes in a block as it was stored.
+    /// Adds a block from its stored form.
     ///
     /// # Errors
-    /// `Corrupt` for bytes that no block has.
+    /// `Corrupt` if the number or the bytes are invalid.
     pub(crate) fn decode_block(&mut self, number: u64, bytes: &[u8]) -> Result<()> {
         if number > block_number(u64::MAX) {
             return Err(Error::corrupt(
@@ -240,7 +239,7 @@ impl Xids {
         Ok(())
     }
 
-    /// Of these blocks a copy, to be changed.
+    /// Returns a set with a copy of only the blocks that have these numbers.
     pub(crate) fn copy_blocks(&self, numbers: &BTreeSet<u64>) -> Self {
         let copy = |number: &u64| self.blocks.get_key_value(number);
         let copies = numbers.iter().filter_map(copy);

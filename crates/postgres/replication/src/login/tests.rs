@@ -1,9 +1,4 @@
-//! Being let in by servers that are made here.
-//!
-//! What lives here: servers that ask for what they should not get, prove nothing, or are none; and
-//! TLS from the first byte, for which no server of the tests is new enough. What does not: real
-//! logins (`wire/tests.rs`).
-//! Invariant: what was sent is looked at, not only what was answered.
+//! Tests the login against fake servers, including hostile servers and direct TLS.
 
 use std::sync::Arc;
 

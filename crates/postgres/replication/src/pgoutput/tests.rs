@@ -1,8 +1,5 @@
-//! Messages made by hand, and what becomes of them when they are cut or changed.
-//!
-//! What lives here: one sample of each kind, as the documentation of PostgreSQL lays them out; and
-//! random changes of them. What does not: real servers (`wire/tests.rs`).
-//! Invariant: bytes that are not as they should be are `Corrupt`, and never a panic.
+//! Decodes a sample of each kind of message, and checks that cut or changed samples never cause a
+//! panic.
 
 use bytes::{BufMut, BytesMut};
 use postrider_core::ErrorKind;

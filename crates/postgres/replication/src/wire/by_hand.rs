@@ -1,8 +1,4 @@
-//! Replication against a server whose every byte is made here.
-//!
-//! What lives here: what no real server can be brought to do on demand: a peer that does not read,
-//! one that hangs up in the middle. What does not: real servers (`tests.rs`).
-//! Invariant: nothing waits for a time; what must not block is polled once.
+//! Tests replication against a fake server that stops reading, hangs up or floods the client.
 
 use bytes::{Buf, BytesMut};
 use futures_util::FutureExt;
@@ -45,7 +41,7 @@ async fn start_streaming(room: usize) -> (Wire<DuplexStream>, DuplexStream) {
     (wire, far)
 }
 
-/// The places that the statuses in these bytes tell, and whether they ask for an answer.
+/// Returns the LSN of each status update in these bytes, and whether the update asks for a reply.
 fn parse_statuses(mut bytes: &[u8]) -> Vec<(u64, bool)> {
     let mut found = Vec::new();
     while bytes.has_remaining() {

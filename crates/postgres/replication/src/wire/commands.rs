@@ -1,6 +1,5 @@
-//! Builds the text of replication commands.
+//! Builds the text of replication commands for each server version.
 //!
-//! What lives here: their grammar in each server version. What does not: sending them (`wire.rs`).
 //! Invariant: every name and option value is quoted.
 
 use crate::lsn::Lsn;
@@ -9,12 +8,12 @@ use crate::lsn::Lsn;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SlotKind {
-    /// Until it is dropped.
+    /// The slot stays until it is dropped.
     Permanent {
         /// Asks standbys to keep a copy. Ignored before version 17.
         failover: bool,
     },
-    /// As long as the connection.
+    /// The server drops the slot when the connection ends.
     Temporary,
 }
 
@@ -50,7 +49,7 @@ pub(super) fn start_replication_command(
     )
 }
 
-/// The grammar of replication quotes as SQL does, but knows no backslash.
+/// Quotes a name. Replication commands quote as SQL does, but have no backslash escapes.
 fn quote_identifier(text: &str) -> String {
     format!("\"{}\"", text.replace('"', "\"\""))
 }

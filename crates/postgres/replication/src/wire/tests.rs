@@ -1,8 +1,4 @@
-//! Replication against real servers.
-//!
-//! What lives here: logins, slots and their snapshots, statuses, refusals and ends, on both
-//! versions. What does not: bytes made by hand (`frames.rs`, `login.rs`, `pgoutput.rs`).
-//! Invariant: what a test waits for is asked of the server, never slept for.
+//! Tests replication against real servers.
 
 use std::collections::BTreeSet;
 

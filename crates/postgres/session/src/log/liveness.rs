@@ -1,9 +1,8 @@
 //! Checks on a second connection whether a server process is still working.
 //!
-//! What lives here: the question, waiting under its watch, and ending what was left. What does not:
-//! what is waited for.
-//! Invariant: a server that works is never given up, however long that takes; one that is gone, or
-//! waits for us while we wait for it, is given up within seconds, whatever TCP says of the way.
+//! Invariant: a process that is working is waited for without limit. A process that is gone, or
+//! that waits for its client while the client waits for it, is noticed within seconds, even if TCP
+//! reports no error.
 
 use std::future::Future;
 use std::pin::pin;
@@ -17,25 +16,27 @@ use tokio_postgres::types::Type;
 use crate::connections::Connections;
 use crate::statement::{Param, ReadCell};
 
-/// How long nothing may come before the server is looked at.
+/// How long a connection may be silent before its server process is checked.
 pub const SILENCE: Duration = Duration::from_secs(4);
-/// Longest wait for an answer.
+/// The timeout for one check.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-/// What the server sent just before it was looked at is here by then.
+/// The pause before the second check. Data that the process sent just before the first check has
+/// arrived by then.
 const RECHECK_AFTER: Duration = Duration::from_secs(1);
 
-/// So often, and in such distances, it is looked whether a process has ended: a second in all.
+/// How many times, and at what interval, to poll whether a process has ended: one second in all.
 const END_POLLS: u32 = 50;
 const END_POLL_EVERY: Duration = Duration::from_millis(20);
 
-/// Whether a process waits for its client, or for more log to send. Takes no locks.
+/// Returns whether process `$1` waits for its client, or for more log to send. Takes no locks.
 const IS_WAITING: &str = "SELECT coalesce(a.wait_event_type, '') IN ('Client', 'Activity')
     FROM pg_stat_activity AS a WHERE a.pid = $1";
 
 /// Checks that the server process `pid`, from which data is expected, is alive.
 ///
 /// # Errors
-/// `Transient` when nothing can come from it any more, or nothing at all is heard of the server.
+/// `Transient` if the process is gone or idle at two checks in a row, or if the server does not
+/// answer.
 pub fn check_backend(connections: &Connections, pid: i32) -> BoxFuture<'_, Result<()>> {
     Box::pin(async move {
         let lost = || Error::transient("the server has stopped sending data; reconnecting");
@@ -59,10 +60,11 @@ pub fn check_backend(connections: &Connections, pid: i32) -> BoxFuture<'_, Resul
     })
 }
 
-/// Waits for what process `pid` is to bring, for as long as it is at work.
+/// Waits for `work`, which expects data from the server process `pid`, for as long as that process
+/// is working.
 ///
 /// # Errors
-/// Those of `work`; as [`check_backend`].
+/// The errors of `work` and of [`check_backend`].
 pub async fn watch_backend<T>(
     connections: &Connections,
     pid: i32,
@@ -96,7 +98,8 @@ pub async fn end_reader(connections: &Connections, slot: &str, pid: i32) -> Resu
     Ok(())
 }
 
-/// Describes the oldest open write transaction, as the end of a message.
+/// Describes the oldest open write transaction, as a clause to append to a message. The text is
+/// empty if there is no such transaction.
 pub async fn describe_oldest_writer(connections: &Connections) -> Result<String> {
     // Ordered by transaction id: the start time of another role's transaction is hidden.
     let sql = "SELECT format('; the oldest is that of process %s in database %s%s', a.pid,

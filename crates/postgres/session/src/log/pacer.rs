@@ -1,29 +1,29 @@
 //! Pauses between reads of a busy stream, so that each read gets more events.
 //!
-//! What lives here: the decision, and the wait. What does not: reading (the sources).
-//! Invariant: a stream that brings few events is read at once, and one that brings more than is
-//! taken at a time is, too; nothing waits longer than one rest.
+//! A server that is no faster than its reader sends each row by itself. Reading a single row and
+//! waking a task for it costs far more than the row, and takes CPU time from a server on the same
+//! machine. So while many rows arrive, they are read several milliseconds' worth at a time.
 //!
-//! A server that is no faster than its reader sends each row by itself. To read it, hand it on and
-//! wake somebody for it takes many times what the row takes, and takes it from the server where
-//! both are on one machine. So while many rows come, they are read some milliseconds' worth at a
-//! time.
+//! Invariant: a slow stream, and a stream with more data waiting, are read at once. No event waits
+//! longer than one pause.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-/// Events are counted over at least this long.
+/// The shortest time over which the event rate is measured.
 const WINDOW: Duration = Duration::from_millis(8);
-/// From so many events a millisecond on, that long a rest: some ten of them come meanwhile.
+/// The least events per millisecond for each pause, and that pause. Several events arrive
+/// meanwhile.
 const PAUSES: [(u128, Duration); 2] =
     [(8, Duration::from_millis(4)), (4, Duration::from_millis(2))];
-/// The rest in a backlog. It lets TCP's window fill, so the server stops sending a packet for each
-/// row, which is about a third of its time.
+/// The pause during a backlog. It lets TCP's window fill, so the server stops sending one packet
+/// for each row, which takes about a third of its time.
 const LONG_PAUSE: Duration = Duration::from_millis(40);
-/// The least events a millisecond at which those packets matter.
+/// The least events per millisecond for long pauses. Below this rate, the packets cost little.
 const LONG_PAUSE_RATE: u128 = 20;
-/// For so long a backlog's rate is measured. Each failure of long rests doubles the time without.
+/// How long a backlog's rate is measured. Each time that long pauses lower the rate, the wait
+/// before they are tried again doubles.
 const TRIAL: Duration = Duration::from_millis(250);
 const MAX_DOUBLINGS: u32 = 6;
 
@@ -32,23 +32,24 @@ const MAX_DOUBLINGS: u32 = 6;
 pub enum Flow {
     /// The server sends recent commits, so latency matters.
     Live,
-    /// The server sends old commits, and more of them may have arrived.
+    /// The server sends old commits, and more data may be waiting in the socket.
     ReaderBehind,
     /// The server sends old commits, and the reader has all that it sent.
     ServerBehind,
 }
 
-/// Keeps long rests only while they are no slower: behind small buffers they stall the server.
+/// Keeps long pauses only while they do not lower the rate. With small socket buffers, they stall
+/// the server.
 struct PauseTrial {
     since: Instant,
     events: u128,
-    /// The rate without long rests, while they are in use.
+    /// The rate before long pauses began; `None` while they are not in use.
     rate_before: Option<u128>,
     failures: u32,
 }
 
 impl PauseTrial {
-    /// Counts a read. Returns whether rests are long.
+    /// Counts a read. Returns whether to use long pauses.
     fn count(&mut self, events: usize, now: Instant) -> bool {
         self.events += events as u128;
         let elapsed = now - self.since;
@@ -57,7 +58,7 @@ impl PauseTrial {
             let rate = self.events / elapsed.as_millis();
             match self.rate_before {
                 None => self.rate_before = (rate >= LONG_PAUSE_RATE).then_some(rate),
-                // The margin is for noise.
+                // A rate that is up to an eighth lower counts as measurement noise.
                 Some(before) if rate >= before - before / 8 => self.failures = 0,
                 Some(_) => {
                     self.rate_before = None;
@@ -77,7 +78,7 @@ pub struct ReadPacer {
     events: u128,
     pause: Option<Duration>,
     until: Option<Instant>,
-    /// Set during a backlog.
+    /// Measures whether long pauses help. It is set only during a backlog.
     trial: Option<PauseTrial>,
 }
 
@@ -108,7 +109,7 @@ impl ReadPacer {
             }
         }
         let has_more = was_full || flow == Flow::ReaderBehind;
-        self.until = pause.filter(|_| !has_more).map(|pause| now + pause);
+        self.until = if has_more { None } else { pause.map(|pause| now + pause) };
     }
 
     /// Returns whether reading is paused.
@@ -116,7 +117,7 @@ impl ReadPacer {
         self.until.is_some()
     }
 
-    /// Waits for the end of the rest. Cancel-safe.
+    /// Waits for the end of the pause. Cancel-safe.
     pub async fn wait_for_pause(&mut self) {
         if let Some(until) = self.until {
             sleep_until(until).await;
@@ -131,7 +132,7 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Reads of `events` each millisecond; how long the last of them rests.
+    /// Reads `events` events each millisecond, and returns the pause after the last read.
     fn measure_pause(
         pacer: &mut ReadPacer,
         now: &mut Instant,
@@ -163,7 +164,7 @@ mod tests {
     }
 
     /// Reads for a minute from a server that sends 100 events a millisecond into a buffer for
-    /// `room` of them. Returns the share of the time in long rests.
+    /// `room` events. Returns the share of the time in long pauses.
     fn measure_long_pauses(flow: Flow, room: u128) -> f64 {
         let start = Instant::now();
         let mut pacer = ReadPacer::new(start);

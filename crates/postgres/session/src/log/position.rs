@@ -1,12 +1,10 @@
 //! A consumer's position in the log, and its encoding in 22 bytes.
 //!
-//! What lives here: the place and its bytes. What does not: which transactions lie behind it for
-//! good when the slot is gone (the sources).
-//! Invariant: within one system the order of places is the order in which events are handed out.
+//! Invariant: within one cluster, positions have the order in which events are returned.
 //!
-//! A transaction is named by the place where its commit record begins, and not by its end: the
-//! server tells it with the transaction's first message, the end only with the last one, and a
-//! transaction of any size would have to be kept until then.
+//! A transaction is identified by its commit LSN, where its commit record begins. The server sends
+//! that LSN with the transaction's first message. The record's end comes only with the last
+//! message, so using it would mean buffering a transaction of any size.
 
 use postrider_core::{Error, Position, Result};
 use postrider_postgres_replication::Lsn;
@@ -17,25 +15,25 @@ const MAX_LSN: u64 = (1 << 56) - 1;
 /// Highest timeline that fits.
 const MAX_TIMELINE: u32 = (1 << 24) - 1;
 
-/// The log is one stream, in the order of commits.
+/// The name of the log's only partition. The log is one stream, in commit order.
 pub const PARTITION: &str = "wal";
 
 /// A position in the log. It covers every transaction whose commit record begins below `lsn`, and
 /// the first `ordinal` events of the one whose commit record begins at `lsn`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WalPosition {
-    /// The cluster's identifier: places of two clusters have no order.
+    /// The cluster's system identifier. Positions of two clusters can't be compared.
     pub system: u64,
-    /// The history of the cluster; grows with each promotion.
+    /// The timeline, which grows with each promotion.
     pub timeline: u32,
-    /// Where a commit record begins, or a place between two of them.
+    /// A commit LSN, or an LSN between two commit records.
     pub lsn: Lsn,
-    /// How much of that transaction is done.
+    /// How many events of the transaction that commits at `lsn` are covered.
     pub ordinal: u32,
 }
 
 impl WalPosition {
-    /// Reads the bytes.
+    /// Decodes a stored position.
     ///
     /// # Errors
     /// `Permanent` for a position of another kind of source.

@@ -9,27 +9,28 @@ use crate::connections::Connections;
 use crate::quote::quote_literal;
 use crate::statement::ReadCell;
 
-/// The end of a default name. The OID survives a rename and a failover; a copy gets another one.
+/// SQL for the suffix of a slot's default name: `_db` and the database's OID. The OID survives a
+/// rename and a failover, and a copy of the database gets another OID.
 pub const SLOT_SUFFIX: &str =
     "(SELECT '_db' || d.oid FROM pg_database AS d WHERE d.datname = current_database())";
 
 /// The state of a slot on the server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SlotState {
-    /// There is none.
+    /// The slot does not exist.
     Missing,
-    /// It is being made at this moment, and waits for transactions that were open.
+    /// The slot is being created, and waits for older open transactions.
     Forming,
-    /// It can be read from here on; who reads it now.
+    /// The slot can be read.
     Ready {
-        /// The last LSN that was acknowledged to the slot.
+        /// The slot's `confirmed_flush_lsn`, at which its stream starts.
         confirmed: Lsn,
-        /// The server's process.
+        /// The id of the server process that is reading the slot, if any.
         reader: Option<i32>,
     },
-    /// The server has removed log that it still needed; why.
+    /// The server has invalidated the slot. The text gives the reason.
     Lost(String),
-    /// It is not ours to use; why.
+    /// The slot belongs to another program or database. The text gives the reason and the remedy.
     Foreign(String),
 }
 

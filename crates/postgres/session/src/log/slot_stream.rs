@@ -1,14 +1,13 @@
 //! A slot's stream that moves the slot without becoming a synchronous standby.
 //!
-//! What lives here: every status that either log source sends, and the two ways to move a slot.
-//! What does not: how far it may move, and what the frames mean (each source's `session.rs`).
-//! Invariant: the connection never keeps a flush position, and the server counts no connection
-//! without one as a standby. It gives none at all while `synchronous_standby_names` matches it.
+//! Invariant: the connection never keeps a flush position, and the server does not count a
+//! connection without one as a standby. While `synchronous_standby_names` matches the connection,
+//! it sends no flush position at all.
 //!
-//! A flush position is also the only way to move a slot that is being read. So:
-//! - while the setting can't make us a standby, one write gives the position and takes it back;
-//! - otherwise the stream is renewed: it ends between two transactions, SQL moves the slot, and a
-//!   new connection continues. Callers see one stream.
+//! But a flush position is the only way to move a slot that is being read. So while the setting
+//! does not match, one write sends the position and takes it back. Otherwise the stream is
+//! "renewed": it ends between two transactions, SQL moves the slot, and a new connection continues.
+//! Callers see one stream.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -29,18 +28,23 @@ use crate::statement::{PIN_LOCALLY, Param, ReadCell, only_row, query_pinned};
 
 /// The least time between two renewals. Each makes the server read some of its log again.
 const RENEW_EVERY: Duration = Duration::from_secs(10);
-/// A slower answer leaves the slot to the next call; the sessions notice a server that is gone.
+/// If the check of the setting takes longer, the slot is not moved until the next call. The
+/// caller's own liveness check notices a server that is gone.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// Meanwhile the server hears from the stream so often, whatever its `wal_sender_timeout` is.
+/// How often the stream sends a status while that check runs, so that no `wal_sender_timeout`
+/// expires.
 const PING_EVERY: Duration = Duration::from_millis(100);
-/// No frame is read during a look at the setting, so the next one waits this many times as long.
+/// No frame is read while the setting is checked. So the next check waits this many times as long
+/// as the last check took.
 const CHECK_PAUSE_FACTOR: u32 = 5;
-/// A transaction that is sent so many microseconds after its commit is part of a backlog.
+/// A transaction that is sent more than this many microseconds after its commit is part of a
+/// backlog.
 const BACKLOG_US: i64 = 1_000_000;
-/// A read of fewer bytes has emptied the socket.
+/// A read that returns fewer bytes than this is assumed to have emptied the socket.
 const SMALL_READ_BYTES: u64 = 16 << 10;
 
-/// Whether the setting names this session: by `*`, or by its name in any case, quoted or not.
+/// Whether `synchronous_standby_names` matches this session: by `*`, or by its `application_name`
+/// in any case, quoted or not.
 macro_rules! is_named {
     () => {
         r#"EXISTS (SELECT FROM regexp_matches(current_setting('synchronous_standby_names'),
@@ -50,11 +54,13 @@ macro_rules! is_named {
     };
 }
 
-/// Whether the stream must not give a flush position; the oldest open transaction; this process.
+/// Returns whether the stream must not send a flush position, the current snapshot's `xmin`, and
+/// the id of this server process.
 ///
-/// The setting can change right after the answer. The position then confirms no waiting commit:
-/// either none waited, or the checkpoint's own commit has waited for the real standbys. So where
-/// standbys are named and our commits don't wait for their disks, no position is given either.
+/// The setting can change right after the answer. A flush position then still confirms no waiting
+/// commit: either no commit waited, or the checkpoint's own commit has waited for the real
+/// standbys. That fails if standbys are named but the relay's commits do not wait for their disks,
+/// so no position is sent in that case either.
 const CHECK_STANDBY_NAMES: &str = concat!(
     "SELECT ",
     is_named!(),
@@ -63,11 +69,12 @@ const CHECK_STANDBY_NAMES: &str = concat!(
         pg_snapshot_xmin(pg_current_snapshot())::text, pg_backend_pid()"
 );
 
-/// Whether process `$2` reads the slot on this server, and the slot has not passed `$3`.
+/// Returns whether process `$2` reads slot `$1` on this server, and the slot has not passed `$3`.
 const IS_CONTINUED: &str = "SELECT EXISTS (SELECT FROM pg_replication_slots
     WHERE slot_name = $1 AND active_pid = $2 AND confirmed_flush_lsn <= $3::text::pg_lsn)";
 
-/// Returns a note if the server's setting makes streams renew themselves.
+/// Returns a notice if `synchronous_standby_names` matches the relay, so that streams must
+/// reconnect to move their slots.
 pub async fn advise_on_standby_names(connections: &Connections) -> Result<Option<Notice>> {
     let sql = concat!("SELECT ", is_named!());
     let rows = connections.query("check the server's settings", sql, &[]).await?;
@@ -80,7 +87,8 @@ pub async fn advise_on_standby_names(connections: &Connections) -> Result<Option
     }))
 }
 
-/// Compares two times of the server. A Begin message has the commit's after its tag and its LSN.
+/// Returns whether a transaction was sent long after its commit. Both times are the server's. A
+/// Begin message has the commit time after its tag and its LSN.
 fn is_sent_late(begin: &[u8], sent_at: i64) -> bool {
     let committed_at = begin.get(9..).and_then(<[u8]>::first_chunk);
     committed_at.is_some_and(|at| sent_at.saturating_sub(i64::from_be_bytes(*at)) > BACKLOG_US)
@@ -99,7 +107,7 @@ pub struct StreamRequest {
 /// A move of the slot that waits for the end of a transaction.
 struct Renewal {
     to: Lsn,
-    /// The oldest open transaction when it was planned.
+    /// The id of the oldest open transaction when the renewal was planned.
     xmin: String,
     control_pid: i32,
 }
@@ -108,16 +116,16 @@ struct Renewal {
 pub struct SlotStream {
     walsender: Walsender,
     request: StreamRequest,
-    /// All transactions that end at or before this LSN were handed out.
+    /// Every transaction that ends at or before this LSN has been returned to the caller.
     handed_out: Lsn,
     is_in_transaction: bool,
     acknowledged: Lsn,
     next_check: Instant,
     planned: Option<Renewal>,
     renewed_at: Option<Instant>,
-    /// The oldest open transaction at each of the last two renewals.
+    /// The id of the oldest open transaction at each of the last two renewals.
     recent_xmins: [String; 2],
-    /// What earlier connections have received.
+    /// The bytes that were received before the last renewal.
     earlier_bytes: u64,
     /// Whether the last transaction was part of a backlog.
     is_late: bool,
@@ -148,7 +156,7 @@ impl SlotStream {
         })
     }
 
-    /// Returns the server's process, which changes with each renewal.
+    /// Returns the id of the server process, which changes with each renewal.
     pub fn pid(&self) -> i32 {
         self.walsender.pid().cast_signed()
     }
@@ -158,7 +166,8 @@ impl SlotStream {
         self.earlier_bytes + self.walsender.received_bytes()
     }
 
-    /// Returns who is behind, by the last transaction and the last read.
+    /// Returns whether the server or the reader is behind, judged by the last transaction and the
+    /// last read.
     pub fn flow(&self) -> Flow {
         match (self.is_late, self.is_socket_empty) {
             (false, _) => Flow::Live,
@@ -196,8 +205,8 @@ impl SlotStream {
         frame
     }
 
-    /// Tracks where a new connection would continue. A commit and a message outside a transaction
-    /// start at the end of their records.
+    /// Tracks the LSN at which a new connection would continue. For a commit, and for a message
+    /// outside a transaction, the frame's `start` is the end of the WAL record.
     #[inline]
     fn follow(&mut self, frame: &Frame) {
         let reached = match frame {
@@ -235,8 +244,8 @@ impl SlotStream {
         let needed = self.acknowledge_in_stream(control, durable).await?;
         self.next_check = Instant::now() + began.elapsed() * CHECK_PAUSE_FACTOR;
         let Some(renewal) = needed else { return Ok(()) };
-        // The server keeps and rereads the log from an open transaction's start. While that one
-        // stays open, more renewals would take ever longer and free nothing.
+        // The server keeps and rereads the log from the start of the oldest open transaction. While
+        // that transaction stays open, more renewals would take ever longer and free nothing.
         let is_held = self.recent_xmins.iter().all(|seen| *seen == renewal.xmin);
         if !is_held && self.renewed_at.is_none_or(|at| at.elapsed() >= RENEW_EVERY) {
             self.planned = Some(renewal);
@@ -244,7 +253,8 @@ impl SlotStream {
         Ok(())
     }
 
-    /// Returns the renewal that is needed instead, if the stream must not give a flush position.
+    /// Moves the slot to `to` with a flush position. If the stream must not send one, it returns
+    /// the renewal that is needed instead.
     async fn acknowledge_in_stream(
         &mut self,
         control: &Connection,
@@ -282,11 +292,11 @@ impl SlotStream {
     /// Moves the slot and continues on a new connection, if that is due.
     ///
     /// # Errors
-    /// `Transient`: the next session finds out what has happened to the slot. After an error or a
-    /// dropped call the stream is of no more use.
+    /// `Transient`; the caller must then read the slot's state again. After an error or a dropped
+    /// call, the stream is unusable.
     pub async fn renew(&mut self, connections: &Connections, control: &Connection) -> Result<()> {
-        let is_due = self.is_renewal_due();
-        let Some(renewal) = self.planned.take_if(|_| is_due) else { return Ok(()) };
+        let due = if self.is_renewal_due() { self.planned.take() } else { None };
+        let Some(renewal) = due else { return Ok(()) };
         self.replace_connection(connections, control, &renewal).await.map_err(|error| {
             let slot = &self.request.slot;
             Error::transient(format!("move replication slot {slot}: {}", error.chain()))
@@ -304,7 +314,8 @@ impl SlotStream {
         control: &Connection,
         renewal: &Renewal,
     ) -> Result<()> {
-        // Early, to keep the pause short. The server may have no room until the old one has left.
+        // Connecting first keeps the pause short. It may fail, if the server has no room for
+        // another walsender until the old connection has closed.
         let early = Walsender::connect(connections.hosts()).await;
         self.leave_and_advance(connections, control, renewal).await?;
         let mut next = match early {
@@ -342,7 +353,8 @@ impl SlotStream {
     ) -> Result<()> {
         let to = renewal.to.min(self.handed_out).max(self.acknowledged);
         self.walsender.leave().await?;
-        // It takes as long as the log is, and the server refuses to move a slot back.
+        // Advancing reads all the log in between, so it gets no timeout. `to` is at least the
+        // acknowledged LSN, because the server refuses to move a slot back.
         let sql = format!(
             "{PIN_LOCALLY} SET LOCAL statement_timeout = 0; \
              SELECT pg_replication_slot_advance({}, '{to}')",

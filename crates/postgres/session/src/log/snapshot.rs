@@ -1,35 +1,34 @@
 //! PostgreSQL's `pg_snapshot`: which transactions had ended at one moment.
 //!
-//! What lives here: its text, and what it sees. What does not: who has been given what of it
-//! (the sources).
-//! Invariant: the transactions that were open are in order, and all lie below the snapshot's end.
+//! Invariant: the ids of the open transactions are sorted, and lie in `xmin..xmax`.
 
 use std::fmt;
 
 use postrider_core::{Error, Result};
 
-/// More transactions are never open: a slot's snapshot has room for 65 of each session's.
+/// The most open transactions in a snapshot. A slot's snapshot lists at most 65 ids for each
+/// session.
 const MAX_OPEN: usize = 1 << 20;
-/// The longest id, a comma behind it.
+/// The length of the longest id and its comma.
 const MAX_ID_BYTES: usize = 21;
 
 /// The set of transactions that had committed or aborted at one moment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The lowest id that was open; all below had ended.
+    /// All transactions below this id had ended.
     xmin: u64,
-    /// Nothing from here on is seen.
+    /// No transaction at or above this id had ended.
     xmax: u64,
-    /// What was open between the two.
+    /// The transactions between `xmin` and `xmax` that were open: PostgreSQL's `xip_list`.
     open: Vec<u64>,
 }
 
 impl Snapshot {
-    /// Reads `xmin:xmax:xip,xip`. The snapshot of a new slot may begin beyond its end, for its end
-    /// only moves with commits: then everything below its beginning had ended.
+    /// Parses `xmin:xmax:xip,xip`. In a new slot's snapshot, `xmin` may be above `xmax`, because
+    /// that `xmax` moves only with commits. `xmax` is then raised to `xmin`.
     ///
     /// # Errors
-    /// `Corrupt` for another text, and beyond a million open transactions.
+    /// `Corrupt` for any other text, and for more than about a million open transactions.
     pub fn parse(text: &str) -> Result<Self> {
         let corrupt = || {
             let shown: String = text.chars().take(64).collect();
@@ -45,7 +44,7 @@ impl Snapshot {
         let list = part()?;
         let id = |text: &str| {
             let plain = text.bytes().all(|byte| byte.is_ascii_digit());
-            text.parse::<u64>().ok().filter(|_| plain).ok_or_else(corrupt)
+            if plain { text.parse::<u64>().map_err(|_| corrupt()) } else { Err(corrupt()) }
         };
         let xmin = id(xmin)?;
         let xmax = id(xmax)?;
@@ -68,7 +67,7 @@ impl Snapshot {
         xid < self.xmin || xid < self.xmax && self.open.binary_search(&xid).is_err()
     }
 
-    /// Returns the id from which on no transaction had ended.
+    /// Returns `xmax`: no transaction at or above this id had ended.
     pub fn xmax(&self) -> u64 {
         self.xmax
     }
@@ -111,7 +110,7 @@ mod tests {
 
     #[test]
     fn a_slots_snapshot_may_begin_beyond_its_end() {
-        // As PostgreSQL 18 said of one that was imported; as `pg_snapshot` it is refused.
+        // PostgreSQL 18 returned this for an imported snapshot, but refuses it as a `pg_snapshot`.
         let snapshot = Snapshot::parse("941:939:").expect("a snapshot");
         assert_eq!(snapshot.to_string(), "941:941:");
         assert!(snapshot.sees(940) && !snapshot.sees(941));
@@ -146,7 +145,8 @@ mod tests {
         assert!(earlier.is_within(&snapshot("14:21:14")));
         assert!(earlier.is_within(&earlier));
         assert!(!snapshot("14:21:14").is_within(&earlier));
-        // An id that the earlier one saw is open in the other: no later moment of one database.
+        // Transaction 12 has ended in `earlier` but is open here, so this snapshot can't be a later
+        // one.
         assert!(!earlier.is_within(&snapshot("10:21:12")));
     }
 }

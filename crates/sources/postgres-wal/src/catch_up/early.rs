@@ -1,9 +1,10 @@
 //! Reads the table while a new slot waits for an open transaction.
 //!
-//! What lives here: passes over ordinary snapshots. The tracker records each as a catch-up that has
-//! not ended. What does not: the last pass, which meets the stream (`../catch_up.rs`).
-//! Invariant: a snapshot is read only if the slot still waits after it was taken. The slot then
-//! begins later, so its own snapshot shows at least as much, and the stream repeats nothing.
+//! Each such "early pass" reads under an ordinary snapshot. The tracker records it as a catch-up
+//! that never ends, with the snapshot's LSN in place of a consistent point.
+//!
+//! Invariant: a pass is made only if the slot still waits after the pass's snapshot was taken. The
+//! slot's snapshot then sees at least as much, so the stream repeats no row of the pass.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -19,11 +20,12 @@ use tokio_postgres::types::Type;
 use super::{CatchUpTask, IMPORT_WITHIN};
 use crate::codes;
 
-/// The pause before each pass. A slot that waits for nobody is made sooner.
+/// The pause before each early pass. A slot that waits for no transaction is ready sooner.
 pub(crate) const EARLY_PASS_EVERY: Duration = Duration::from_millis(500);
 
-/// Returns a row if slot `$1` waits for a transaction that is open now. The lock alone does not
-/// prove that: a transaction releases it after its end. Takes no lock that a writer would meet.
+/// Returns a row if slot `$1` waits for a transaction that is still open. Waiting for the
+/// transaction's lock does not prove that, because the lock is released only after the commit is
+/// visible. The query takes no lock that blocks a writer.
 const SLOT_WAITS: &str = "SELECT FROM pg_replication_slots AS s
     JOIN pg_locks AS l ON l.pid = s.active_pid AND l.locktype = 'transactionid' AND NOT l.granted
     CROSS JOIN pg_snapshot_xmax(pg_current_snapshot()) AS x
@@ -31,7 +33,8 @@ const SLOT_WAITS: &str = "SELECT FROM pg_replication_slots AS s
         pg_xact_status((x::text::bigint + age(x::xid) - age(l.transactionid))::text::xid8)";
 
 impl CatchUpTask<'_> {
-    /// Waits for `making`, which makes the slot of this name. Reads meanwhile if the plan allows.
+    /// Waits for `creation`, which creates `slot`. Makes early passes meanwhile, if the plan
+    /// allows.
     pub(super) async fn wait_for_slot<T>(
         &mut self,
         slot: &str,
@@ -42,7 +45,7 @@ impl CatchUpTask<'_> {
         }
         let mut creation = pin!(maybe_done(creation));
         while timeout(EARLY_PASS_EVERY, &mut creation).await.is_err() {
-            // `making` must go on meanwhile: it can hold a connection that the checkpoint needs.
+            // Keep polling `creation`: it can hold a pooled connection that the checkpoint needs.
             let mut pass = pin!(self.read_early(slot));
             tokio::select! {
                 read = &mut pass => read?,
@@ -52,7 +55,7 @@ impl CatchUpTask<'_> {
         Ok(creation.take_output().expect("the loop ends when it is done"))
     }
 
-    /// Reads what was committed since the last pass, and waits until the checkpoint covers it.
+    /// Reads the rows that were committed since the last pass, and waits until they are delivered.
     async fn read_early(&mut self, slot: &str) -> Result<()> {
         let (baseline, pid) = self.begin_transaction(None).await?;
         let params: [Param<'_>; 1] = [(&slot, Type::TEXT)];

@@ -1,7 +1,8 @@
-//! Resumes an interrupted catch-up of a table whose rows the application may delete.
+//! Resumes an interrupted catch-up, where the slot has events that the table may lack.
 //!
-//! A new snapshot would meet the stream later, and skip the rows that came and went meanwhile.
-//! Invariant: while the slot has everything after a catch-up's snapshot, the stream goes on there.
+//! A new snapshot would have a later consistent point, and the rows that were inserted and deleted
+//! in between would be skipped. So the catch-up keeps its old snapshot and consistent point, as
+//! long as the slot has not passed that point.
 
 use postrider_core::Result;
 use postrider_postgres_replication::Lsn;
@@ -12,8 +13,8 @@ use super::CatchUpTask;
 use super::early::with_timeout;
 use crate::delivery::{Baseline, MAX_PARTIAL_CATCH_UPS, PartialCatchUp};
 
-/// The transactions that last changed publication `$1`, the table's membership, and its mapping.
-/// Takes no lock that a writer would meet.
+/// Returns the `xmin` of the catalog rows for publication `$1`, for the table's membership in it,
+/// and for the table's mapping, as 64-bit ids. The query takes no lock that blocks a writer.
 const LAST_CHANGES: &str = "SELECT greatest(x::text::bigint + age(x::xid) - age(c.id), 0)
     FROM pg_publication AS p
     JOIN {schema}.adopted AS a ON a.outbox = {outbox_text}
@@ -24,8 +25,9 @@ const LAST_CHANGES: &str = "SELECT greatest(x::text::bigint + age(x::xid) - age(
     WHERE p.pubname = $1";
 
 impl CatchUpTask<'_> {
-    /// Begins a transaction for the rest of the interrupted catch-up, if it can be resumed.
-    /// Returns that catch-up's base, and the process of the server that reads.
+    /// Begins a transaction for the rest of the interrupted catch-up, if that can be resumed.
+    /// Returns the catch-up's original snapshot and consistent point, and the id of the server
+    /// process.
     pub(super) async fn resume(&mut self) -> Result<Option<(Baseline, i32)>> {
         let catch_ups = &self.delivered.partial_catch_ups;
         let (last, checkpoint) = match (catch_ups.last(), self.delivered.checkpoint) {
@@ -33,7 +35,7 @@ impl CatchUpTask<'_> {
             (Some(last), Some(at)) if catch_ups.len() < MAX_PARTIAL_CATCH_UPS => (last, at),
             _ => return Ok(None),
         };
-        // The positions of a catch-up lie just below its end.
+        // The LSN of a checkpoint inside a catch-up is the consistent point minus 1.
         let consistent_point = Lsn(checkpoint.lsn.0 + 1);
         if self.plan.min_resume_lsn.is_none_or(|min_lsn| consistent_point < min_lsn) {
             return Ok(None);
@@ -42,6 +44,8 @@ impl CatchUpTask<'_> {
         let client = &self.connection.client;
         let params: [Param<'_>; 1] = [(&self.wal.options.publication, Type::TEXT)];
         let sql = self.wal.store.names().fill(LAST_CHANGES);
+        // If the publication or the mapping changed after the old snapshot, the stream may lack
+        // rows.
         let mut is_same = (now.system, now.timeline) == (checkpoint.system, checkpoint.timeline);
         for row in with_timeout(query_rows(client, &sql, &params)).await? {
             is_same &= last.snapshot.sees(row.cell::<i64>(0)?.cast_unsigned());
@@ -55,7 +59,8 @@ impl CatchUpTask<'_> {
         Ok(Some((baseline, pid)))
     }
 
-    /// Returns whether the row came after a resumed catch-up's snapshot, so that the stream has it.
+    /// Returns whether the row was committed after a resumed catch-up's snapshot. The stream will
+    /// deliver such a row, so the catch-up skips it.
     pub(super) fn is_in_stream(&self, xid: Option<u64>, seq: i64) -> bool {
         let (Some(resumed), Some(xid)) = (&self.resumed, xid) else { return false };
         !resumed.covers(resumed.system, xid, seq)

@@ -1,8 +1,7 @@
 //! The settings of the checkpoints' mirrors.
 //!
-//! What lives here: the kinds of target, how a text becomes one, and their checks. What does not:
-//! reading and writing them (`mirror/target.rs`).
-//! Invariant: only a text that begins as a path counts as one, so a mistyped URL is never shown.
+//! Invariant: only a text that begins like a path counts as a path, so a mistyped URL and its
+//! password are never shown.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf, absolute};
@@ -15,7 +14,7 @@ use postrider_store_postgres::tables::parse_address;
 
 /// The keys that give one mirror each. They are also the names of these mirrors.
 pub(super) const SINGLE_KEYS: [&str; 2] = ["mirror_file", "mirror_url"];
-/// A name is the value of a metric's label.
+/// The longest name of a mirror. Names are limited because they become values of a metric's label.
 const MAX_NAME_BYTES: usize = 63;
 /// The URL schemes that common tools use for object storage.
 const OBJECT_STORAGE: [&str; 9] =
@@ -70,7 +69,7 @@ impl Setting for MirrorTargets {
 }
 
 impl MirrorTarget {
-    /// Returns what is wrong with it, without repeating any part of a URL.
+    /// Returns what is wrong with the target, without repeating any part of a URL.
     fn find_problem(&self, can_be_path: bool) -> Option<Notice> {
         let database = match self {
             Self::File(path) if path.file_name().is_some() => return None,
@@ -97,25 +96,29 @@ impl MirrorTarget {
     }
 }
 
-/// Refuses a wrong name or target, and one that is given twice. The error starts with the key.
+/// Refuses an invalid name or target, and duplicates of either. The error starts with the key.
 pub(super) fn check_mirrors(all: &[(String, MirrorTarget)]) -> Result<()> {
     for (at, (name, target)) in all.iter().enumerate() {
         let is_legal = |b: u8| b.is_ascii_alphanumeric() || b == b'_' || b == b'-';
         if !(1..=MAX_NAME_BYTES).contains(&name.len()) || !name.bytes().all(is_legal) {
-            return Err(Error::permanent(format!(
-                "mirrors: a name is not valid; use up to {MAX_NAME_BYTES} letters, digits, _ and -"
-            )));
+            return Err(Error::permanent("mirrors: a name is not valid")
+                .with_remedy(format!("use up to {MAX_NAME_BYTES} letters, digits, _ and -"))
+                .with_key("mirrors"));
         }
-        let is_single = SINGLE_KEYS.contains(&name.as_str());
-        let key = if is_single { name.clone() } else { format!("mirrors: {name}") };
-        if let Some(problem) = target.find_problem(!is_single) {
-            return Err(Error::permanent(format!("{key}: {problem}")).with_code(problem.code));
+        let single = SINGLE_KEYS.into_iter().find(|key| key == name);
+        let setting = single.unwrap_or("mirrors");
+        let key = if single.is_some() { name.clone() } else { format!("mirrors: {name}") };
+        if let Some(problem) = target.find_problem(single.is_none()) {
+            let error = Error::permanent(format!("{key}: {problem}"));
+            return Err(error.with_code(problem.code).with_key(setting));
         }
         let mut earlier = all.iter().take(at);
         if let Some((twin, _)) = earlier.find(|one| one.0 == *name || one.1.is_same_as(target)) {
             return Err(Error::permanent(format!(
-                "{key}: mirror {twin} has the same name or location; remove one of them"
-            )));
+                "{key}: mirror {twin} has the same name or location"
+            ))
+            .with_remedy("remove one of them")
+            .with_key(setting));
         }
     }
     Ok(())

@@ -1,12 +1,10 @@
-//! The scheme that goes by `created_at`, to be compared with ours.
-//!
-//! What lives here: its checkpoint, and what it sends. What does not: transactions, and the log.
-//! Invariant: it gets the same events and the same lost slots as our reader.
+//! A reader whose checkpoint is a `created_at`. The model gives it the same events and lost slots
+//! as the real tracker, to show that it loses events.
 
 use std::collections::BTreeSet;
 
-/// A checkpoint by time: it keeps the highest `created_at` that was sent, and when the slot is
-/// gone it reads the rows above that. Here `created_at` has the order of `seq`.
+/// Keeps the highest `created_at` that was sent, and reads the rows above it when the slot is lost.
+/// In the model, `created_at` has the order of `seq`.
 #[derive(Debug, Default)]
 pub(super) struct CreatedAtReader {
     checkpoint: i64,

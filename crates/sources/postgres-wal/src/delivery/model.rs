@@ -1,9 +1,7 @@
-//! A model of PostgreSQL, a log reader that can fail at any moment, and its delivery tracker.
+//! A model of PostgreSQL, and of a log reader that uses the delivery tracker and can fail at any
+//! moment.
 //!
-//! What lives here: transactions with ids, rows with numbers, the log of commits, what snapshots
-//! see of them, a slot. What does not: schedules (`tests.rs`), and a server (`tests/it`).
-//! Invariant: after each write the rows that count as delivered are those that were handed out up
-//! to the checkpoint, each of them and no other.
+//! After each checkpoint, it checks that exactly the rows up to that checkpoint count as delivered.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +12,7 @@ use super::*;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TransactionState {
     Open,
-    /// Its commit record is written; memory still says that it is open.
+    /// The commit record is written at this LSN, but ordinary snapshots do not see the commit yet.
     Recorded(u64),
     Committed(u64),
     RolledBack,
@@ -28,7 +26,7 @@ struct Transaction {
 }
 
 impl Transaction {
-    /// Where its commit record begins.
+    /// Returns the commit LSN, if the commit record is written.
     fn record(&self) -> Option<u64> {
         match self.state {
             TransactionState::Recorded(lsn) | TransactionState::Committed(lsn) => Some(lsn),
@@ -41,20 +39,20 @@ impl Transaction {
     }
 }
 
-/// The server. Ids, numbers and places are drawn in order.
+/// The server. It assigns transaction ids, `seq` values and LSNs in ascending order.
 #[derive(Debug)]
 pub(super) struct Server {
     system: u64,
     /// Rows that came with a dump of another cluster, with the ids that they had there.
     dumped: Vec<(u64, i64)>,
-    /// All numbers up to this one are settled: a tick that came after the dump says so.
+    /// The `restored_seq` that the last tick recorded.
     restored_seq: i64,
     transactions: Vec<Transaction>,
     next_xid: u64,
     last_seq: i64,
-    /// Where the next record goes.
+    /// The WAL insert LSN.
     end: u64,
-    /// Up to where the slot was acknowledged, if there is one.
+    /// The slot's `confirmed_flush_lsn`, or `None` if there is no slot.
     slot: Option<u64>,
 }
 
@@ -72,7 +70,8 @@ impl Server {
         }
     }
 
-    /// Another cluster, into which a dump of this one was read. It draws the same ids again.
+    /// Returns a new cluster that holds a dump of this one, and assigns the same transaction ids
+    /// again.
     fn restore_dump(&self) -> Self {
         let seen = |one: &&Transaction| matches!(one.state, TransactionState::Committed(_));
         let mut dumped = self.dumped.clone();
@@ -82,7 +81,7 @@ impl Server {
         Self { system: self.system + 1, dumped, last_seq: self.last_seq, ..Self::new() }
     }
 
-    /// A tick waits for all writers and tells that up to here all is settled.
+    /// Records the `restored_seq`, as a tick does once no writer is open.
     fn tick(&mut self) {
         if !self.transactions.iter().any(Transaction::is_running) {
             self.restored_seq = self.last_seq;
@@ -147,7 +146,7 @@ impl Server {
         Snapshot::parse(&format!("{xmin}:{xmax}:{}", texts.join(","))).expect("a snapshot")
     }
 
-    /// As any session takes it: of what is running in memory, up to the last id that has ended.
+    /// Takes an ordinary snapshot, whose `xmax` follows the highest id that has ended.
     fn snapshot(&self) -> Snapshot {
         let ids = |running: bool| {
             let of = self.transactions.iter().filter(move |one| one.is_running() == running);
@@ -157,8 +156,8 @@ impl Server {
         Self::build_snapshot(&running, ids(false).max().map_or(100, |last| last + 1))
     }
 
-    /// As a slot exports it at this place: what has a commit record. All else up to the last of
-    /// them counts as open, also what was rolled back.
+    /// Takes the snapshot that a new slot would export: it sees the transactions that have a commit
+    /// record. It lists the others below its `xmax` as open, even if they were rolled back.
     fn slot_snapshot(&self) -> Snapshot {
         let recorded = |one: &&Transaction| one.record().is_some();
         let last = self.transactions.iter().filter(recorded).map(|one| one.xid).max();
@@ -180,14 +179,14 @@ impl Server {
         Baseline { snapshot, lsn, last_seq: seq, restored_seq, system, timeline: 1, publication }
     }
 
-    /// Transactions with a commit record at or after a place, in the order of the log.
+    /// Returns the commit LSN and the index of each transaction that commits at or after `lsn`.
     fn log_from(&self, lsn: u64) -> BTreeMap<u64, usize> {
         let record = |at: usize| self.transactions[at].record().map(|lsn| (lsn, at));
         let all = (0..self.transactions.len()).filter_map(record);
         all.filter(|(begin, _)| *begin >= lsn).collect()
     }
 
-    /// What an imported snapshot of this moment shows.
+    /// Returns the `xid` and `seq` of each row that a new slot's snapshot would see.
     fn committed_rows(&self) -> Vec<(u64, i64)> {
         let committed = self.transactions.iter().filter(|one| one.record().is_some());
         let own = committed.flat_map(|one| one.rows.iter().map(|seq| (one.xid, *seq)));
@@ -200,7 +199,7 @@ impl Server {
 #[derive(Debug)]
 enum Mode {
     Stream,
-    /// The rows still to be handed out, the next one last; and the slot's start.
+    /// The rows that are still to be returned, in reverse order, and the consistent point.
     CatchUp(Vec<(u64, i64)>, u64),
 }
 
@@ -208,11 +207,11 @@ enum Mode {
 struct Reader {
     delivery: DeliveryTracker,
     mode: Mode,
-    /// Up to where all was handed out.
+    /// The reader continues after this position.
     position: WalPosition,
-    /// What was handed out and is not durable, with the place behind each.
+    /// The position and `seq` of each returned row that no checkpoint has passed.
     pending: Vec<(WalPosition, i64)>,
-    /// The furthest place that a write was tried for.
+    /// The furthest position for which a checkpoint was attempted.
     tried: (Lsn, u32),
 }
 
@@ -229,12 +228,12 @@ pub(super) enum Outcome {
 pub(super) struct Model {
     pub(super) server: Server,
     tables: Tables,
-    /// As they were at an earlier moment.
+    /// A backup of `tables` from an earlier moment.
     earlier: Tables,
     reader: Option<Reader>,
-    /// A base whose place is not read yet.
+    /// A snapshot for a candidate baseline, whose LSN has not been read yet.
     snapshot: Option<Snapshot>,
-    /// Rows that were handed out up to a checkpoint that was written.
+    /// The `seq` of each row that a stored checkpoint has passed.
     durable: BTreeSet<i64>,
     by_created_at: CreatedAtReader,
 }
@@ -256,7 +255,8 @@ impl Model {
         WalPosition { system, timeline: 1, lsn: Lsn(lsn), ordinal }
     }
 
-    /// A reader, in the stream where the slot has not passed it, else in a catch-up.
+    /// Opens a reader. It streams if the slot has not passed its checkpoint, and catches up
+    /// otherwise.
     fn open(&mut self, force_catch_up: bool) {
         if self.reader.is_some() {
             return;
@@ -279,13 +279,13 @@ impl Model {
 
     fn begin_catch_up(&mut self) {
         let Some(reader) = &mut self.reader else { return };
-        // Making a slot writes to the log; but one snapshot may be read twice.
+        // Creating a slot writes to the log, unless the previous catch-up's snapshot is read again.
         let checkpoint = reader.delivery.delivered().checkpoint.map(|position| position.lsn.0);
         if checkpoint != Some(self.server.end - 1) {
             self.server.write(1);
         }
         let slot_start = self.server.end;
-        // A slot that is there lends another one's snapshot.
+        // If the slot exists, it stays where it is, and a temporary slot supplies the snapshot.
         self.server.slot.get_or_insert(slot_start);
         let baseline = self.server.baseline(self.server.slot_snapshot());
         let mut rows = self.server.committed_rows();
@@ -302,7 +302,7 @@ impl Model {
         reader.mode = Mode::CatchUp(rows, slot_start);
     }
 
-    /// The stream goes on without the reader: it catches up once all that it was handed is durable.
+    /// Sends the reader to the table, provided that all its returned rows are checkpointed.
     pub(super) fn fall_behind(&mut self) {
         let settled = |reader: &Reader| {
             let checkpoint = reader.delivery.delivered().checkpoint.map(|position| position.key());
@@ -313,7 +313,7 @@ impl Model {
         }
     }
 
-    /// A dump is read into another cluster, and the reader finds that one.
+    /// Restores a dump into another cluster, to which the next reader connects.
     pub(super) fn restore(&mut self) {
         self.lose_slot();
         self.snapshot = None;
@@ -328,7 +328,8 @@ impl Model {
         self.open(force_catch_up);
         for _ in 0..most {
             let Some((xid, seq)) = self.next_row() else { return };
-            // In another cluster the ids of what came with the dump may say too little.
+            // Rows from a dump may repeat, because their transaction ids mean nothing in this
+            // cluster.
             let again = self.durable.contains(&seq) && !self.server.is_dumped(seq);
             assert!(!again, "row {seq} comes again");
             let reader = self.reader.as_mut().expect("it is open");
@@ -337,7 +338,7 @@ impl Model {
         }
     }
 
-    /// The next row, with the reader's place behind it.
+    /// Returns the next row, and moves the reader's position past it.
     fn next_row(&mut self) -> Option<(u64, i64)> {
         let reader = self.reader.as_mut()?;
         if let Mode::CatchUp(rows, slot_start) = &mut reader.mode {
@@ -363,8 +364,7 @@ impl Model {
         None
     }
 
-    /// Writes a checkpoint at one of the places behind what was handed out, or where the reader
-    /// stands.
+    /// Writes a checkpoint at the position of a pending row, or at the reader's position.
     pub(super) fn write_checkpoint(&mut self, which: usize, outcome: Outcome) {
         let Some(reader) = &mut self.reader else { return };
         let places = reader.pending.iter().map(|(position, _)| *position).chain([reader.position]);
@@ -390,20 +390,21 @@ impl Model {
         self.check();
     }
 
-    /// What counts as delivered is what was.
+    /// Checks that exactly the rows up to the stored checkpoint count as delivered.
     fn check(&self) {
         let delivered = self.tables.load();
         let system = self.server.system;
         for (xid, seq) in &self.server.dumped {
             let counts = delivered.is_delivered(system, Some(*xid), *seq);
             assert!(!counts || self.durable.contains(seq), "row {seq} of the dump");
-            // Once all is caught up, the tick tells of all.
+            // After a catch-up in this cluster, `restored_seq` covers the rows from the dump.
             let here = delivered.baseline.as_ref().filter(|baseline| baseline.system == system);
             let is_settled = here.is_some_and(|baseline| *seq <= baseline.restored_seq);
             assert!(counts || !is_settled, "row {seq} of the dump would come again");
         }
-        for one in &self.server.transactions {
-            for seq in one.rows.iter().filter(|_| one.state != TransactionState::RolledBack) {
+        let transactions = self.server.transactions.iter();
+        for one in transactions.filter(|one| one.state != TransactionState::RolledBack) {
+            for seq in &one.rows {
                 let counts = delivered.is_delivered(system, Some(one.xid), *seq);
                 assert_eq!(counts, self.durable.contains(seq), "row {seq} of {one:?}");
             }
@@ -420,7 +421,7 @@ impl Model {
         }
     }
 
-    /// The server may forget what is durable.
+    /// Moves the slot to the stored checkpoint.
     pub(super) fn acknowledge(&mut self) {
         if let (Some(slot), Some(position)) = (&mut self.server.slot, self.tables.checkpoint)
             && self.tables.partial_catch_ups.is_empty()
@@ -439,8 +440,8 @@ impl Model {
         self.server.slot = None;
     }
 
-    /// Ends all transactions and reads to the end. Returns how many rows were never sent: by us,
-    /// and by the scheme that goes by `created_at`.
+    /// Commits all transactions and reads to the end. Returns how many rows were never sent by the
+    /// real tracker's reader, and how many by the reader that uses `created_at`.
     pub(super) fn finish(&mut self) -> (usize, usize) {
         while self.server.find_in_state(0, |state| *state == TransactionState::Open).is_some() {
             self.server.record(0);
@@ -456,7 +457,7 @@ impl Model {
         self.write_checkpoint(usize::MAX, Outcome::Done);
         self.take_snapshot();
         self.offer_baseline();
-        // Beyond the base's place.
+        // One more commit lets the checkpoint pass the candidate's LSN.
         self.server.begin();
         self.server.record(0);
         self.server.end(0);

@@ -1,6 +1,4 @@
-//! Tests the delivery tracker against the model, with events in any order.
-//!
-//! What lives here: schedules. What does not: the model (`model.rs`).
+//! Tests the delivery tracker against the model, with operations in any order.
 
 use proptest::prelude::*;
 
@@ -43,7 +41,7 @@ impl Op {
             Self::OfferBase => model.offer_baseline(),
             Self::Read(most) => model.read(most, false),
             Self::Republish(most) => {
-                // What the stream passed over is read from the table; the slot stays.
+                // The rows that the stream left out are read from the table, and the slot stays.
                 model.crash();
                 model.read(most, true);
             }
@@ -94,8 +92,8 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 2_000, ..ProptestConfig::default() })]
 
-    /// Whatever commits when, whatever fails when: each row comes until it is durable and never
-    /// after, and what a consumer has is known exactly at every moment.
+    /// For any order of commits and failures, each row is returned until a checkpoint passes it and
+    /// never afterwards, and the delivery state is exact at every moment.
     #[test]
     #[ignore = "slow"]
     fn nothing_is_missing_and_nothing_durable_comes_again(ops in ops()) {
@@ -112,8 +110,8 @@ fn run(ops: &[Op]) -> Model {
     model
 }
 
-/// Two transactions draw `created_at` in one order and commit in the other; then the slot is lost.
-/// The time scheme has sent the later one and reads what is above it: the earlier one is lost.
+/// Two transactions get their `created_at` in one order and commit in the other. Then the slot is
+/// lost. A reader that uses `created_at` has sent the later row, and never reads the earlier row.
 #[test]
 fn a_checkpoint_by_time_loses_what_commits_in_reverse_order() {
     use Op::*;
@@ -136,7 +134,7 @@ fn a_checkpoint_by_time_loses_what_commits_in_reverse_order() {
     assert_eq!(run(with_the_slot).finish(), (0, 0), "the slot itself has both");
 }
 
-/// That is no rare case: of schedules with a lost slot and nothing else amiss, many lose something.
+/// A reader that uses `created_at` loses rows in many schedules whose only fault is a lost slot.
 #[test]
 fn a_checkpoint_by_time_loses_in_many_schedules() {
     use Op::*;
@@ -189,8 +187,8 @@ fn write(delivery: &mut DeliveryTracker, to: WalPosition) {
     delivery.apply(step);
 }
 
-/// A consumer that drains a backlog is far behind each base that is offered. New ones come all the
-/// time; one of them must stay until it is passed.
+/// A consumer with a backlog is far behind each candidate baseline. Although new candidates keep
+/// coming, an old candidate must stay until the checkpoint reaches it.
 #[test]
 fn a_slow_consumer_comes_to_a_new_base() {
     let mut delivery = caught_up_tracker(baseline_at(800, 100));
@@ -225,14 +223,14 @@ fn interrupted_catch_ups_are_bounded() {
         delivered.is_delivered(7, Some(162), 1_000 - 63)
             && !delivered.is_delivered(7, Some(163), 1)
     );
-    // One that comes further than all of them takes their place.
+    // A catch-up that gets further than all stored catch-ups replaces them.
     let mut delivery = DeliveryTracker::new(delivered);
     delivery.begin_catch_up(baseline_at(900_000, 500));
     let position = position_at(899_999, 1);
     delivery.record_pending(position, Some(5), 2_000);
     write(&mut delivery, position);
     assert_eq!(delivery.delivered().partial_catch_ups.len(), 1);
-    // The stream alone would leave out what it has not read.
+    // Streaming now would skip the rows that the interrupted catch-up has not read.
     let mut delivery = DeliveryTracker::new(delivery.delivered().clone());
     assert!(delivery.plan(position_at(900_800, 0)).is_err());
     delivery.begin_catch_up(baseline_at(900_800, 500));
@@ -240,7 +238,7 @@ fn interrupted_catch_ups_are_bounded() {
     assert_eq!(delivery.delivered().partial_catch_ups, []);
 }
 
-/// What was passed over while another publication was in force is not in the stream.
+/// A snapshot taken under another publication may see rows that the stream left out.
 #[test]
 fn a_base_of_another_publication_is_not_adopted() {
     let mut delivery = caught_up_tracker(baseline_at(800, 100));

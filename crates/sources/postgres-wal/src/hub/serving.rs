@@ -1,8 +1,4 @@
-//! The hub's methods for the replication session.
-//!
-//! What lives here: opening and closing, filling and bounding the buffer, and what may be
-//! acknowledged. What does not: what readers ask (`hub.rs`).
-//! Invariant: as for the hub: bounded, and acknowledged no further than the lowest durable place.
+//! The hub's methods that the replication session calls.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, MutexGuard};
@@ -15,9 +11,8 @@ use super::{Hub, HubState, ReaderState, STARVED_AFTER, Session, SessionInfo, Tab
 use crate::chunk_builder::Chunk;
 use crate::delivery::Baseline;
 
-/// For the session.
 impl Hub {
-    /// Ends every reader, because the database is another copy.
+    /// Makes every reader fail with `Fenced`, because another copy of the database answers.
     fn fence_readers(&self, mut state: MutexGuard<'_, HubState>) {
         state.copy_number += 1;
         state.readers.clear();
@@ -25,7 +20,7 @@ impl Hub {
         self.wake_readers.notify_waiters();
     }
 
-    /// Waits until anybody sits.
+    /// Waits until a reader is registered.
     pub(crate) async fn wait_for_reader(&self) {
         loop {
             let woken = self.wake_session.notified();
@@ -41,7 +36,7 @@ impl Hub {
         self.state().readers.values().any(|reader| reader.absent_since.is_none())
     }
 
-    /// Opens a session: from now on readers know where the slot stands.
+    /// Opens a session whose slot is at the LSN `start`, and wakes the readers that wait for it.
     pub(crate) fn open(
         &self,
         server: System,
@@ -90,7 +85,8 @@ impl Hub {
         self.wake_readers.notify_waiters();
     }
 
-    /// Lets readers use the table until the session opens or ends.
+    /// Lets readers catch up from the table while the slot is being created, until the session
+    /// opens or fails.
     pub(crate) fn report_slot_creation(&self, system: System) {
         self.state().creating_slot = Some(system);
         self.wake_readers.notify_waiters();
@@ -104,8 +100,8 @@ impl Hub {
         self.wake_readers.notify_waiters();
     }
 
-    /// Records which copy of the database answers. If it is another one, fences the readers and
-    /// returns true.
+    /// Records which copy of the database answers. If the cluster or the timeline has changed, or
+    /// the log has become shorter, it fences the readers and returns true.
     pub(crate) fn observe_server(&self, now: &System) -> bool {
         let mut state = self.state();
         let other = state.last_server.as_ref().is_some_and(|last| {
@@ -125,9 +121,9 @@ impl Hub {
         readers.filter_map(|(name, reader)| Some((name.clone(), reader.checkpoint?))).collect()
     }
 
-    /// Compares the checkpoints that the database has with what was heard of them, and fences
-    /// readers if one of them is gone or stands further back: then another copy answers, also when
-    /// it has been written to since, so that nothing else tells. Returns whether that is so.
+    /// Fences the readers and returns true if a checkpoint in `known_before` is missing from
+    /// `stored` or has moved back. That reveals an older copy of the database, even if its log has
+    /// since grown too long for [`Self::observe_server`] to notice.
     pub(crate) fn compare_checkpoints(
         &self,
         known_before: &[(ConsumerName, WalPosition)],
@@ -145,7 +141,7 @@ impl Hub {
     }
 
     /// Returns whether the stream may start: a reader wants it, and nobody is importing the
-    /// snapshot, which starting would invalidate.
+    /// exported snapshot. Starting ends that snapshot, so after `true` it is no longer lent.
     pub(crate) fn can_stream(&self) -> bool {
         let mut state = self.state();
         let wanted = state.readers.values().any(ReaderState::is_asking_for_stream);
@@ -173,7 +169,8 @@ impl Hub {
         .await;
     }
 
-    /// Returns whether the session has to restart for a reader that fell behind.
+    /// Returns whether the session must end, for a reader that fell behind or for
+    /// [`Self::end_stream`].
     pub(crate) fn must_restart(&self) -> bool {
         self.state().session.as_ref().is_none_or(|session| session.must_restart)
     }
@@ -185,7 +182,8 @@ impl Hub {
         if !state.is_full() {
             return true;
         }
-        // One that has a chunk to read is no longer waiting, though it may not have come for it.
+        // `waiting_since` alone is not enough: a chunk may have arrived that the reader has not
+        // fetched.
         let starved = state.readers.values().any(|reader| {
             state.session.as_ref().is_some_and(|session| session.has_nothing_for(reader))
                 && reader.waiting_since.is_some_and(|since| since.elapsed() > STARVED_AFTER)

@@ -1,7 +1,4 @@
-//! The hub by hand.
-//!
-//! What lives here: who holds the slot and the buffer, and who is left behind. What does not: a
-//! server, or the task that reads from one. Invariant: every wait is on paused time or bounded.
+//! Tests the hub without a server: who holds the slot and the buffer, and who is left behind.
 
 use postrider_core::ConsumerName;
 
@@ -9,7 +6,7 @@ use super::*;
 
 const SYSTEM: System = System { system: 7, timeline: 1, flushed: Lsn(100) };
 
-/// An application deletes its rows as it likes.
+/// An adopted table whose rows the application may delete at any time.
 const DELETES_ROWS: TableCapabilities =
     TableCapabilities { has_xids: true, allows_exact_catch_up: false };
 
@@ -32,7 +29,7 @@ fn open_hub(start: u64) -> Hub {
     hub
 }
 
-/// Enters the stream, which begins with that.
+/// Registers a reader at the LSN `at`, and joins the stream.
 fn enter_stream(hub: &Hub, name: &str, at: u64) -> ReaderHandle {
     let handle = hub.register(&consumer(name), Lsn(at));
     assert_eq!(hub.join_stream(&handle, &position(at), true), JoinOutcome::Joined);
@@ -70,7 +67,7 @@ async fn the_slot_is_held_for_one_that_went_away_but_not_for_ever() {
     assert_eq!(hub.lsn_to_acknowledge(), Lsn(400));
 }
 
-/// Whoever came back too late would be given what the application has left in the table.
+/// If the slot moved on, a returning consumer would miss the rows that the application has deleted.
 #[tokio::test(start_paused = true)]
 async fn the_slot_is_held_for_ever_where_rows_need_not_stay() {
     let hub = Hub::new(Some(HELD_FOR));
@@ -172,7 +169,7 @@ async fn a_slow_reader_alone_is_waited_for() {
     assert!(!hub.has_room());
 }
 
-/// Its last wait is over with the chunk that came, though it was given up before that.
+/// A reader that cancelled its wait does not count as starved once a chunk has arrived for it.
 #[tokio::test(start_paused = true)]
 async fn a_reader_that_waited_and_then_stays_away_keeps_its_place() {
     let hub = open_hub(100);
@@ -247,7 +244,7 @@ fn a_checkpoint_written_while_the_database_was_asked_tells_of_no_other_copy() {
     let handle = enter_stream(&hub, "one", 100);
     hub.record_checkpoint(&handle, position(150));
     let heard = hub.list_checkpoints();
-    // The answer is on its way.
+    // The checkpoint moves on while the database's answer is in flight.
     hub.record_checkpoint(&handle, position(180));
     assert!(!hub.compare_checkpoints(&heard, &[(consumer("one"), position(150))]));
 }

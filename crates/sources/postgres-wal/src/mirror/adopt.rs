@@ -1,16 +1,13 @@
-//! Decides whether a consumer starts from a mirror's copy of its checkpoint, and from which.
+//! Decides whether a consumer starts from a mirror's copy of its checkpoint, and from which mirror.
 //!
-//! What lives here: the comparison, and a line for either answer. What does not: how such
-//! a standing becomes durable (`delivery/adoption.rs`).
-//! Invariant: a standing is taken over only where the database's history of transactions is the
-//! same as the copy's up to the copy's place. Its ids mean other transactions anywhere else, and
-//! events that nobody has had would count as delivered.
+//! Invariant: a copy is used only if the database has the same transactions as the copy's origin,
+//! up to the copy's position. Otherwise its transaction ids could mean other transactions, and
+//! events that nobody has received would count as delivered.
 //!
-//! Only the copy's seal shows that: a random number, written to the database after the checkpoint
-//! and before the copy. Timelines don't: older files can go on under the same timeline, pass the
-//! copy's place, and then fail over. Without the seal, events repeat and none is lost.
-//!
-//! Each mirror's copy must show this by itself. Of those that do, the furthest counts.
+//! Only the copy's seal proves that. A seal is a random number, written to the database after the
+//! checkpoint and before the copy. Timelines prove nothing: an older data directory can continue on
+//! the same timeline, pass the copy's position, and then fail over. Without the seal, events repeat
+//! and none is lost. Of the copies that have this proof, the furthest is used.
 
 use std::sync::Arc;
 
@@ -32,12 +29,12 @@ use crate::shared::{SharedTracker, Wal};
 /// Where a consumer begins.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum StartMode {
-    /// Where the database, or else its `from`, says.
+    /// At the database's checkpoint, or where the setting `from` says if there is no checkpoint.
     Usual,
-    /// Here; the database does not have it yet.
+    /// At this state from a mirror, which the database does not have yet.
     Copied(Box<DeliveryState>),
-    /// At the oldest event, whatever its `from` says: it was here before. Whether it may have
-    /// missed something.
+    /// At the oldest event, whatever `from` says, because a mirror shows that the consumer has read
+    /// before. `gap` is true if it may have missed events.
     Oldest { gap: bool },
 }
 
@@ -45,14 +42,15 @@ pub(crate) enum StartMode {
 enum Finding {
     Unreadable(Error),
     Nothing,
-    /// A copy that the database's checkpoint has reached. The database may have its seal.
+    /// A copy that is not ahead of the database's checkpoint. `is_proven` says whether the database
+    /// has the copy's seal.
     Reached {
         seal: Uuid,
         is_proven: bool,
     },
-    /// A copy beyond the database's checkpoint, of the same history.
+    /// A copy that is ahead of the database's checkpoint, and may be used.
     Ahead(Box<MirrorEntry>, WalPosition),
-    /// A copy beyond the database's checkpoint that must not count.
+    /// A copy that is ahead of the database's checkpoint, but must not be used.
     Refused {
         seal: Uuid,
         position: WalPosition,
@@ -63,7 +61,7 @@ enum Finding {
 }
 
 impl Finding {
-    /// Returns whether it shows that the consumer was here before.
+    /// Returns whether the mirror shows that the consumer has read before.
     fn knows_consumer(&self) -> bool {
         !matches!(self, Self::Unreadable(_) | Self::Nothing)
     }
@@ -85,7 +83,8 @@ struct OpenRequest<'a> {
     facts: SourceInfo,
 }
 
-/// Finds this consumer's entry: one of this cluster, or one of this outbox in another cluster.
+/// Finds the consumer's entry from this cluster, or else its newest entry for the same outbox in
+/// another cluster.
 fn find_own_entry(
     list: Vec<(String, MirrorEntry)>,
     consumer: &ConsumerName,
@@ -147,7 +146,7 @@ async fn find_objection(
 
 impl OpenRequest<'_> {
     /// # Errors
-    /// Only those of the source's database.
+    /// Only errors of the source's database. A mirror's error becomes [`Finding::Unreadable`].
     async fn compare(&self, mirror: &Mirror) -> Result<Finding> {
         let facts = &self.facts;
         let list = match mirror.target.list(&facts.owner).await {
@@ -155,7 +154,8 @@ impl OpenRequest<'_> {
             Err(error) => return Ok(Finding::Unreadable(error)),
         };
         let Some(entry) = find_own_entry(list, self.consumer, facts) else {
-            // The empty folder of a volume that is not mounted can usually not be written.
+            // The mount point of a missing volume looks like an empty mirror, but is usually not
+            // writable.
             let checked = mirror.target.check(facts).await;
             return Ok(checked.map_or_else(Finding::Unreadable, |()| Finding::Nothing));
         };
@@ -178,8 +178,8 @@ impl OpenRequest<'_> {
 
     /// Returns whether the consumer can begin without the mirrors that were not read.
     ///
-    /// One of those may be the only one that knows the consumer. Beginning now would then pass
-    /// over the events since its copy, and messages may be lost without a word.
+    /// An unread mirror may be the only one that knows the consumer. Starting at "now" would then
+    /// skip the events since its copy, and lost messages would go unreported.
     fn can_begin<'a>(&self, mut findings: impl Iterator<Item = &'a Finding>) -> bool {
         self.checkpoint.is_some()
             || findings.any(|finding| match finding {
@@ -190,7 +190,8 @@ impl OpenRequest<'_> {
             })
     }
 
-    /// Chooses the furthest copy that counts; without one, the database or the oldest event.
+    /// Chooses the furthest usable copy. Without one, the consumer starts as usual, or at the
+    /// oldest event if only a mirror knows it.
     fn choose(&self, findings: &[(&Mirror, &Finding)]) -> Result<StartMode> {
         let ahead = findings.iter().filter_map(|(mirror, finding)| match finding {
             Finding::Ahead(entry, position) => Some((mirror, entry, position)),
@@ -205,7 +206,7 @@ impl OpenRequest<'_> {
                 mirror.describe()
             );
             let mut delivered = entry.to_delivered()?;
-            // What is below a promotion is the same on both sides of it.
+            // After a promotion, the old and the new timeline share the log up to this position.
             delivered.checkpoint = Some(WalPosition { timeline: self.facts.timeline, ..*position });
             return Ok(StartMode::Copied(Box::new(delivered)));
         }
@@ -216,7 +217,7 @@ impl OpenRequest<'_> {
             Finding::Refused { why, .. } => Some(why.as_str()),
             _ => None,
         });
-        // All that is in an outbox which was made anew is new to a consumer of the one before.
+        // Every event of a recreated outbox is new to a consumer of the earlier outbox.
         let why = refusal.unwrap_or("the outbox was recreated");
         if self.wal.options.messages.is_some() {
             return Err(lost_messages_error(self.consumer, why));
@@ -270,11 +271,12 @@ impl OpenRequest<'_> {
 }
 
 impl Mirrors {
-    /// Compares the copies with `known`, what the database has of the consumer.
+    /// Chooses where the consumer starts, by comparing each mirror's copy with the state that is
+    /// `known` to the database.
     ///
     /// # Errors
-    /// What keeps a mirror from being read, if the consumer can't begin without it. `Corrupt` where
-    /// events are lost that no table has.
+    /// The error of an unreadable mirror, if the consumer can't start without that mirror.
+    /// `Corrupt` if messages may have been lost.
     pub(crate) fn choose_start<'a>(
         &'a self,
         wal: &'a Wal,
@@ -333,7 +335,7 @@ impl Mirrors {
     }
 }
 
-/// Messages have no table to begin again from.
+/// Returns the error for a consumer of messages, which has no table to start again from.
 fn lost_messages_error(consumer: &ConsumerName, why: &str) -> Error {
     Error::corrupt(format!(
         "messages for {consumer} may be lost: the database has no checkpoint, and the mirror \

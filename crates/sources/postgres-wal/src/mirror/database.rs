@@ -1,8 +1,6 @@
-//! Stores a mirror in a second database.
+//! Stores a mirror in a second database, with one row for each consumer.
 //!
-//! What lives here: its table, made when it is missing, and a row for each consumer. What does not:
-//! what a row says (`entry.rs`), and when it is written.
-//! Invariant: a row never moves back on one timeline of one system; whoever is further is left.
+//! Invariant: a row never moves back, unless the write names its seal or the outbox was recreated.
 
 use std::time::Duration;
 
@@ -16,7 +14,7 @@ use tokio_postgres::types::Type;
 use super::entry::{MirrorEntry, MirrorUpdate};
 use super::facts::Owner;
 
-/// The table that [`MirrorDatabase`] needs, for whoever makes it by hand.
+/// Creates the table that [`MirrorDatabase`] needs.
 const TABLE: &str = "CREATE SCHEMA IF NOT EXISTS postrider;
 CREATE TABLE IF NOT EXISTS postrider.wal_checkpoint_mirror (
     system_identifier bigint  NOT NULL,
@@ -35,12 +33,13 @@ CREATE TABLE IF NOT EXISTS postrider.wal_checkpoint_mirror (
     PRIMARY KEY (system_identifier, database, schema, outbox, consumer)
 ) WITH (fillfactor = 50)";
 
-/// The form of `standing`.
+/// The version of the JSON format in the column `standing`.
 const FORMAT: i32 = 1;
-/// A copy that takes longer is late, and is tried again.
+/// The timeout for connecting and for each statement. A write that times out is retried.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// What is there, and whether this role may use it.
+/// Returns the system identifier, the database's name, whether the mirror's table exists, and
+/// whether this role may use it.
 const TABLE_INFO: &str = "SELECT s.system_identifier, current_database()::text, t.oid IS NOT NULL,
         has_schema_privilege(t.relnamespace, 'USAGE') AND has_table_privilege(t.oid, 'SELECT')
         AND has_table_privilege(t.oid, 'INSERT') AND has_table_privilege(t.oid, 'UPDATE')
@@ -74,7 +73,7 @@ pub(crate) struct MirrorDatabase {
 
 impl MirrorDatabase {
     /// # Errors
-    /// `Permanent` for an address that is none.
+    /// `Permanent` for an invalid address.
     pub(crate) fn new(options: &PostgresConfig) -> Result<Self> {
         let options = options.clone().connections(2).statement_timeout(WITHIN);
         let options = options.connect_timeout(WITHIN);
@@ -83,7 +82,7 @@ impl MirrorDatabase {
         Ok(Self { connections: Connections::new(&options)?, location })
     }
 
-    /// Makes the table unless it is there.
+    /// Creates the table if it is missing, and checks that this role may use it.
     pub(crate) async fn ensure_table(&self, owner: &Owner, system: u64) -> Result<()> {
         let action = "check the mirror's table";
         let row = self.read_table_info(action).await?;
@@ -91,9 +90,9 @@ impl MirrorDatabase {
         let its_database: &str = row.cell(1)?;
         if (its_system.cast_unsigned(), its_database) == (system, owner.database.as_str()) {
             return Err(Error::permanent(
-                "the mirror is in the source's own database and would be lost with it; use \
-                 another database",
-            ));
+                "the mirror is in the source's own database and would be lost with it",
+            )
+            .with_remedy("use another database"));
         }
         let mut usable = row.cell::<Option<bool>>(3)?.unwrap_or(false);
         if !row.cell::<bool>(2)? {
@@ -107,7 +106,7 @@ impl MirrorDatabase {
                 .await;
             usable = match created {
                 Ok(()) => true,
-                // Another was quicker.
+                // Another session has created the table meanwhile.
                 Err(error) if matches!(code_of(&error), Some("42P07" | "42P06" | "23505")) => {
                     self.read_table_info(action).await?.cell::<Option<bool>>(3)?.unwrap_or(false)
                 }
@@ -117,11 +116,11 @@ impl MirrorDatabase {
         if usable {
             self.list(owner).await.map(drop)
         } else {
-            Err(Error::permanent(
-                "the role may not use postrider.wal_checkpoint_mirror there; run GRANT USAGE ON \
-                 SCHEMA postrider, and GRANT SELECT, INSERT, UPDATE, DELETE ON \
-                 postrider.wal_checkpoint_mirror",
-            ))
+            Err(Error::permanent("the role may not use postrider.wal_checkpoint_mirror there")
+                .with_remedy(
+                    "run GRANT USAGE ON SCHEMA postrider, and GRANT SELECT, INSERT, UPDATE, DELETE \
+                     ON postrider.wal_checkpoint_mirror",
+                ))
         }
     }
 
@@ -144,9 +143,9 @@ impl MirrorDatabase {
             let consumer: String = row.cell(0)?;
             let wrong = |why: String| {
                 Error::permanent(format!(
-                    "the copy of {consumer:?} in postrider.wal_checkpoint_mirror {why}; delete \
-                     that row, and the relay recreates it"
+                    "the copy of {consumer:?} in postrider.wal_checkpoint_mirror {why}"
                 ))
+                .with_remedy("delete that row, and the relay recreates it")
             };
             match row.cell::<i32>(1)? {
                 FORMAT => {}
@@ -162,7 +161,8 @@ impl MirrorDatabase {
         rows.iter().map(entry).collect()
     }
 
-    /// As `MirrorFile::write`.
+    /// Writes the updates, and returns the indexes of those refused because the stored copy is
+    /// ahead.
     pub(crate) async fn write(
         &self,
         owner: &Owner,
@@ -217,7 +217,7 @@ impl MirrorDatabase {
     }
 }
 
-/// Whether there is no table, and so no copy.
+/// Returns whether the error says that the mirror's table or schema does not exist.
 fn is_missing(error: &Error) -> bool {
     matches!(code_of(error), Some("42P01" | "3F000"))
 }

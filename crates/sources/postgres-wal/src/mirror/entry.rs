@@ -1,8 +1,8 @@
 //! One consumer's checkpoint as a mirror stores it, in JSON.
 //!
-//! What lives here: the fields, and the conversion from and to the delivery state. What does not:
-//! where it is put (`file.rs`, `database.rs`), and whether it may be taken over (`adopt.rs`).
-//! Invariant: what is read back is exactly what was durable when it was written, or an error.
+//! Invariant: an entry reads back exactly as it was written, or gives an error. The field names are
+//! stored, so they keep the names of the tables: `base` is the baseline, `after` the complete
+//! transactions, `recoveries` the partial catch-ups, and `floor` the `restored_seq`.
 
 use std::time::Duration;
 
@@ -21,15 +21,15 @@ use crate::xids::Xids;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct MirrorEntry {
-    /// The outbox's own identity.
+    /// The outbox's `identity` in the table `feed`. A recreated outbox has another identity.
     pub(crate) identity: String,
-    /// Also in the database, since this was written.
+    /// The seal that was written to the source's database before this entry.
     pub(crate) seal: Uuid,
-    /// In milliseconds since 1970, by the source's database: for people.
+    /// When the seal was written, in milliseconds since 1970 by the source database's clock.
     pub(crate) written_ms: u64,
     pub(crate) system: u64,
     pub(crate) timeline: u32,
-    /// Where the timelines before it ended.
+    /// The ancestors of `timeline`, and where each ended.
     history: Vec<StoredBranch>,
     lsn: String,
     ordinal: u32,
@@ -65,7 +65,7 @@ struct StoredBase {
 #[serde(deny_unknown_fields)]
 struct StoredBlock {
     block: u64,
-    /// As the database has it, in hexadecimal digits.
+    /// The block's stored bytes, in hexadecimal.
     xids: String,
 }
 
@@ -100,7 +100,7 @@ impl MirrorTag {
         Self(hash(mirror.as_bytes()))
     }
 
-    /// Returns it as the text of a seal begins.
+    /// Returns the tag in hexadecimal, as it appears at the start of a seal's text.
     pub(super) fn to_hex(self) -> String {
         encode_hex(&self.0)
     }
@@ -109,7 +109,7 @@ impl MirrorTag {
 /// The UUID version of a seal that ends with a checksum. Earlier releases wrote version 4.
 const WITH_CHECKSUM: usize = 8;
 
-/// Guards against accidents, not against attackers.
+/// Returns a short hash. It detects accidental changes, not forgeries.
 fn hash(bytes: &[u8]) -> [u8; 4] {
     let digest = Md5::digest(bytes);
     [digest[0], digest[1], digest[2], digest[3]]
@@ -129,8 +129,9 @@ fn decode_hex(hex: &str) -> Result<Vec<u8>> {
 }
 
 impl MirrorEntry {
-    /// Copies what is durable, unless nothing is, and draws a seal for it: the mirror's tag, 58
-    /// random bits and a checksum. [`Self::complete`] adds the rest.
+    /// Copies the delivery state, or returns `None` if it has no checkpoint. The entry gets a new
+    /// seal: the mirror's tag, 58 random bits and a checksum. [`Self::complete`] fills in the other
+    /// fields.
     pub(super) fn from_delivered(
         delivered: &DeliveryState,
         history: &[Branch],
@@ -168,20 +169,21 @@ impl MirrorEntry {
         Some(entry)
     }
 
-    /// Adds what the database answered to the seal.
+    /// Adds the values that the source's database returned when it stored the seal.
     pub(super) fn complete(self, seal: Seal) -> Self {
         let Seal { identity, written_ms, insert_lsn } = seal;
         Self { identity, written_ms, parked_by: insert_lsn.to_string(), ..self }
     }
 
-    /// Covers all that says which events were delivered. Stored copies depend on its form.
+    /// Hashes every field that says which events were delivered. Stored seals contain this
+    /// checksum, so its input must never change.
     fn compute_checksum(&self) -> [u8; 4] {
         let position = (self.system, self.timeline, &self.history, &self.lsn, self.ordinal);
         let rows = (&self.base, &self.after, &self.partial, &self.recoveries);
         hash(&serde_json::to_vec(&(position, rows)).expect("texts and numbers are valid JSON"))
     }
 
-    /// Returns whether its values can be read, and fit the checksum in its seal.
+    /// Returns whether the entry's values can be parsed, and match the checksum in its seal.
     pub(super) fn is_intact(&self) -> bool {
         let fits = self.seal.get_version_num() != WITH_CHECKSUM
             || self.seal.as_bytes().ends_with(&self.compute_checksum());
@@ -192,7 +194,7 @@ impl MirrorEntry {
     /// Returns the checkpoint's position.
     ///
     /// # Errors
-    /// `Corrupt` for a place that is none.
+    /// `Corrupt` for an invalid LSN.
     pub(crate) fn position(&self) -> Result<WalPosition> {
         let Self { system, timeline, ordinal, .. } = *self;
         Ok(WalPosition { system, timeline, lsn: Lsn::parse(&self.lsn)?, ordinal })
@@ -212,7 +214,7 @@ impl MirrorEntry {
     /// one cluster. An entry of another outbox is not compared.
     ///
     /// # Errors
-    /// `Corrupt` for a place that is none.
+    /// `Corrupt` for an invalid LSN.
     pub(crate) fn is_replaceable_by(&self, other: &Self) -> Result<bool> {
         if (&self.identity, self.system) != (&other.identity, other.system) {
             return Ok(true);
@@ -229,7 +231,7 @@ impl MirrorEntry {
     /// Returns the delivery state that the entry holds.
     ///
     /// # Errors
-    /// `Corrupt` for what can't have been written.
+    /// `Corrupt` if a value can't be parsed.
     pub(crate) fn to_delivered(&self) -> Result<DeliveryState> {
         let mut complete_xids = Xids::default();
         for one in &self.after {
@@ -280,7 +282,7 @@ impl StoredBase {
 pub(crate) struct MirrorUpdate {
     pub(super) consumer: String,
     pub(super) entry: MirrorEntry,
-    /// The seal of a copy that counts no more, however far it is.
+    /// The seal of a stored entry that may be replaced even if it is ahead.
     pub(super) replaces: Option<Uuid>,
 }
 

@@ -1,8 +1,6 @@
 //! Reads the source database's identity and history, to compare them with a mirror's copy.
 //!
-//! What lives here: the query, and whose checkpoints they are. What does not: the comparison
-//! (`adopt.rs`).
-//! Invariant: all facts come from one statement, and so from one server.
+//! Invariant: all values come from one statement, and so from one server.
 
 use postrider_core::{Error, Result};
 use postrider_postgres_replication::Lsn;
@@ -12,7 +10,7 @@ use uuid::Uuid;
 
 use crate::shared::Wal;
 
-/// What the database says of itself, of the consumer `$1`.
+/// Reads a [`SourceInfo`], with the seals of consumer `$1`.
 const FACTS: &str = "SELECT f.identity::text, current_database()::text, s.system_identifier,
         ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::integer,
         ARRAY(SELECT unnest(w.seals)::text FROM {schema}.wal_seal AS w
@@ -49,12 +47,13 @@ pub(super) struct SourceInfo {
     pub(super) system: u64,
     pub(super) timeline: u32,
     pub(super) seals: Vec<String>,
-    /// Of the newest tick: rows that came with a dump of another cluster have its ids.
+    /// The system identifier in the newest tick. Just after a dump is restored, it is the old
+    /// cluster's.
     pub(super) tick_system: Option<u64>,
     pub(super) restored_seq: i64,
-    /// The time, in milliseconds since 1970.
+    /// The database's current time, in milliseconds since 1970.
     pub(super) now_ms: u64,
-    /// Nothing was ever written beyond.
+    /// The current end of the database's log.
     pub(super) insert_lsn: Lsn,
 }
 

@@ -1,9 +1,7 @@
-//! Stores a mirror in a file.
+//! Stores a mirror in one JSON file for all consumers of an outbox, readable only by its owner.
 //!
-//! What lives here: one JSON file for an outbox with all of its consumers, read and replaced as a
-//! whole. What does not: what it says of each (`entry.rs`), and when it is written.
-//! Invariant: whoever reads sees the old file or the new one, also after a crash: the new one is
-//! on the disk before it takes the old one's name. Only its owner may read it.
+//! Invariant: a reader sees the old file or the new file, also after a crash, because the new file
+//! is synced before it is renamed.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -18,7 +16,7 @@ use super::facts::Owner;
 
 const FORMAT: &str = "postrider-checkpoints";
 const VERSION: u32 = 1;
-/// A larger file is none of ours.
+/// A larger file is refused, because it can't be a mirror.
 const MAX_BYTES: u64 = 64 * 1024 * 1024;
 
 #[derive(Serialize, Deserialize)]
@@ -64,10 +62,12 @@ impl MirrorFile {
 
     fn foreign_file_error(&self, why: &str) -> Error {
         Error::permanent(format!(
-            "{} is not a mirror of this outbox's checkpoints: {why}; move the file away or give \
-             the mirror another path, and the relay creates a new file",
+            "{} is not a mirror of this outbox's checkpoints: {why}",
             self.path.display()
         ))
+        .with_remedy(
+            "move the file away or give the mirror another path, and the relay creates a new file",
+        )
     }
 
     fn read_all(&self, owner: &Owner) -> Result<BTreeMap<String, MirrorEntry>> {
@@ -114,7 +114,7 @@ impl MirrorFile {
         Ok(self.read_all(owner)?.into_iter().collect())
     }
 
-    /// Whether it can be read and replaced. Changes nothing.
+    /// Checks that the file can be read and replaced, without changing it.
     pub(crate) fn check_access(&self, owner: &Owner) -> Result<()> {
         self.read_all(owner)?;
         let probe = self.sibling_path("probe");
@@ -127,8 +127,8 @@ impl MirrorFile {
         removed.map_err(self.map_io_error("write"))
     }
 
-    /// Replaces what is there of these consumers, and returns those whose copy is further: they are
-    /// left as they are.
+    /// Writes the updates, and returns the indexes of those refused because the stored copy is
+    /// ahead.
     pub(crate) fn write(&self, owner: &Owner, updates: &[MirrorUpdate]) -> Result<Vec<usize>> {
         let mut consumers = self.read_all(owner)?;
         let mut refused = Vec::new();
@@ -172,7 +172,7 @@ impl MirrorFile {
             sync_folder(&self.folder())
         });
         written.map_err(|error| {
-            // It may be the disk that is full.
+            // The disk may be full, so the incomplete file must not stay.
             let _ = std::fs::remove_file(&new);
             self.map_io_error("write")(error)
         })
@@ -185,7 +185,7 @@ impl MirrorFile {
         }
     }
 
-    /// A file in the same folder, of this process alone.
+    /// Returns the path of a temporary file beside the mirror, with this process's id in its name.
     fn sibling_path(&self, what: &str) -> PathBuf {
         let mut name = self.path.file_name().unwrap_or_default().to_owned();
         name.push(format!(".{}.{what}", std::process::id()));
@@ -201,7 +201,7 @@ fn create(path: &Path) -> io::Result<File> {
     options.open(path)
 }
 
-/// A name is on the disk once its folder is.
+/// Syncs a folder, which makes a rename within it durable.
 #[cfg(unix)]
 fn sync_folder(folder: &Path) -> io::Result<()> {
     File::open(folder)?.sync_all()

@@ -1,7 +1,5 @@
-//! Reports the state of the mirrors, for `status`.
-//!
-//! What lives here: the report. What does not: the copy itself (`../mirror.rs`).
-//! Invariant: it only reads; an unreadable copy appears in the report and does not fail it.
+//! Reports the state of the mirrors, for `status`. An unreadable mirror appears in the report and
+//! does not fail it.
 
 use std::time::Duration;
 
@@ -16,13 +14,13 @@ use crate::shared::Wal;
 /// One consumer's checkpoint in a mirror.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MirroredConsumer {
-    /// Who.
+    /// The consumer's name.
     pub consumer: String,
-    /// Where it stands there, as the server writes places.
+    /// The checkpoint's LSN, such as `16/B374D848`.
     pub place: String,
-    /// On which timeline.
+    /// The checkpoint's timeline.
     pub timeline: u32,
-    /// How long ago that was written, by the source's database.
+    /// How long ago the copy was written, by the source database's clock.
     pub age: Duration,
 }
 
@@ -30,13 +28,13 @@ pub struct MirroredConsumer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MirrorReport {
-    /// Its name in the settings.
+    /// The mirror's name in the settings.
     pub name: String,
-    /// Where it is, without secrets.
+    /// The file's path or the database's hosts, without secrets.
     pub place: String,
-    /// By name.
+    /// The consumers' checkpoints, sorted by name.
     pub consumers: Vec<MirroredConsumer>,
-    /// What keeps it from being read, or this process from writing it.
+    /// Why the mirror can't be read, or why this process can't write it.
     pub trouble: Option<String>,
 }
 
@@ -44,12 +42,12 @@ pub struct MirrorReport {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MirrorState {
-    /// Its name in the settings.
+    /// The mirror's name in the settings.
     pub name: String,
-    /// Where it is, without secrets.
+    /// The file's path or the database's hosts, without secrets.
     pub place: String,
-    /// For how long it has been behind the checkpoint of each consumer that this process serves;
-    /// zero for one that is up to date.
+    /// How long the mirror has been behind the checkpoint of each consumer that this process
+    /// serves; zero where it is up to date.
     pub behind: Vec<(ConsumerName, Duration)>,
     /// Why the last check or write failed.
     pub trouble: Option<String>,
@@ -74,7 +72,7 @@ impl Mirror {
     async fn report(&self, wal: &Wal) -> MirrorReport {
         let failure = self.failure().clone();
         let listed = match failure {
-            // Asking it again would only make the caller wait.
+            // The mirror is known to fail, so reading it would only make the caller wait.
             Some(failure) => Err(failure),
             None => self.list_consumers(wal).await.map_err(|error| error.chain()),
         };

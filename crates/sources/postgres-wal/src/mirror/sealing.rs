@@ -1,9 +1,6 @@
 //! Writes seals, which prove that a mirror's copy and the source's database share one history.
 //!
-//! What lives here: writing it, and what the database then tells. What does not: what a seal proves
-//! at the next start (`adopt.rs`).
-//! Invariant: a database that has not the checkpoint which is copied gets no seal, so that a seal
-//! never vouches for a copy of another history.
+//! Invariant: a database gets a seal only if it has the checkpoint that is being copied.
 
 use std::sync::Arc;
 
@@ -19,13 +16,14 @@ use super::facts::Owner;
 use super::{Mirror, find_state};
 use crate::shared::{SharedTracker, Wal};
 
-/// So many seals in a row may be of copies of which it is not known whether they were written.
+/// The most seals that the database keeps for earlier writes to a mirror, whose outcome may be
+/// unknown.
 const MAX_SEALS: usize = 8;
 
-/// Also checks the lease, and that the checkpoint which is copied stands here or further on: an
-/// older copy of the files may have the same lease, and has not that checkpoint. Tells whose
-/// checkpoint it is, and up to where the log then is. All mirrors share the row: under its lock,
-/// the seals with the others' tags (`$8`) are kept.
+/// Stores the seals `$6` of consumer `$5`, if the lease is held and the stored checkpoint is at or
+/// after `$7`. The lease alone is not enough: an older copy of the database may have the same lease
+/// without that checkpoint. All mirrors share the row, so the statement keeps the seals with the
+/// other mirrors' tags (`$8`), under the row's lock.
 const SEAL: &str = concat!(
     "WITH ",
     fence!(),
@@ -47,7 +45,8 @@ const SEAL: &str = concat!(
 );
 
 impl Mirror {
-    /// Writes the seal of `kept` to the source's database, beside those that the mirror may have.
+    /// Writes the entry's seal to the source's database, and keeps the seals that the mirror's
+    /// current copy may have.
     pub(super) async fn write_seal(
         &self,
         wal: &Wal,
@@ -61,7 +60,8 @@ impl Mirror {
         if let Some(state) = find_state(&mut self.consumers(), consumer, tracker) {
             seals.extend(state.seals.iter().map(Uuid::to_string));
             if state.seals.len() == MAX_SEALS {
-                // Never the first.
+                // The first seal stays, because it belongs to the last copy that is known to be
+                // written.
                 state.seals.remove(1);
             }
             state.seals.push(seal);

@@ -1,7 +1,5 @@
-//! All mirrors of an outbox.
+//! Calls all mirrors of an outbox concurrently.
 //!
-//! What lives here: calling them side by side, how long a slow one is waited for, and the start
-//! check. What does not: one mirror (`../mirror.rs`), and which copy counts (`adopt.rs`).
 //! Invariant: each mirror has its own task and state, so none waits for another.
 
 use std::sync::Arc;
@@ -22,9 +20,9 @@ use crate::codes;
 use crate::config::WalConfig;
 use crate::shared::{SharedTracker, Wal};
 
-/// How long the other mirrors get once the answers are enough to go on: a slow login fits.
+/// How long to wait for the remaining mirrors once the answers suffice. It allows for a slow login.
 const GRACE: Duration = Duration::from_secs(3);
-/// The same for mirrors whose last call failed.
+/// The shorter wait that applies if the last call to each remaining mirror failed.
 const GRACE_IF_FAILING: Duration = Duration::from_millis(250);
 
 /// The mirrors of an outbox; there may be none.
@@ -34,7 +32,7 @@ pub(crate) struct Mirrors {
 
 impl Mirrors {
     /// # Errors
-    /// `Permanent` for an address that is none.
+    /// `Permanent` for an invalid address.
     pub(crate) fn new(options: &WalConfig) -> Result<Self> {
         let configs = options.list_mirrors();
         let tags: Vec<_> = configs.iter().map(|(name, _)| MirrorTag::from_name(name)).collect();
@@ -65,8 +63,8 @@ impl Mirrors {
         self.iter().map(|mirror| call(mirror).boxed()).collect()
     }
 
-    /// Runs the calls side by side. Once the answers are enough, the rest get a grace period; a
-    /// call that misses it has `None`.
+    /// Runs the calls concurrently. Once `is_enough` accepts the answers, the remaining calls get a
+    /// grace period. The answer of a call that misses it is `None`.
     pub(super) async fn gather<T>(
         &self,
         calls: Vec<BoxFuture<'_, T>>,
@@ -80,7 +78,9 @@ impl Mirrors {
         }
         let mut deadline: Option<Instant> = None;
         loop {
-            if let Some(grace) = self.choose_grace(&answers).filter(|_| is_enough(&answers)) {
+            if let Some(grace) = self.choose_grace(&answers)
+                && is_enough(&answers)
+            {
                 let end = Instant::now() + grace;
                 deadline = Some(deadline.map_or(end, |earlier| earlier.min(end)));
             }
@@ -93,7 +93,8 @@ impl Mirrors {
         }
     }
 
-    /// Returns `None` while no mirror has answered and a healthy one still may.
+    /// Returns how long to wait for the remaining mirrors; `None` while no mirror has answered and
+    /// a healthy mirror still may.
     fn choose_grace<T>(&self, answers: &[Option<T>]) -> Option<Duration> {
         if self.iter().zip(answers).all(|(one, answer)| answer.is_some() || one.is_failing()) {
             Some(GRACE_IF_FAILING)
@@ -139,7 +140,7 @@ impl Mirrors {
     /// Removes the consumer from every mirror that answers, and returns whether one had it.
     ///
     /// # Errors
-    /// That of the first mirror that may still have it.
+    /// The error of the first mirror that failed, which may still have the consumer.
     pub(crate) async fn forget(&self, wal: &Wal, consumer: &ConsumerName) -> Result<bool> {
         if self.is_empty() {
             return Ok(false);
@@ -159,7 +160,7 @@ impl Mirrors {
         Ok(was_known)
     }
 
-    /// Notes that the consumer's checkpoint has moved, durably.
+    /// Records that the consumer's stored checkpoint has moved.
     pub(crate) fn record_checkpoint(
         &self,
         consumer: &ConsumerName,
@@ -169,12 +170,12 @@ impl Mirrors {
         self.iter().for_each(|mirror| mirror.record_checkpoint(consumer, tracker, lease));
     }
 
-    /// Drops what is due, because another copy of the database answers.
+    /// Discards the pending writes, because another copy of the database answers.
     pub(crate) async fn discard_pending(&self) {
         join_all(self.prepare_calls(Mirror::discard_pending)).await;
     }
 
-    /// Writes what is due, within a time limit: the relay is about to leave.
+    /// Writes the pending checkpoints before the relay stops, within a time limit.
     pub(crate) async fn finish(&self, wal: &Wal) {
         join_all(self.prepare_calls(|mirror| mirror.finish(wal))).await;
     }

@@ -1,7 +1,5 @@
 //! Reads and writes one mirror, in a file or in a database.
 //!
-//! What lives here: the four calls that every kind answers, and their time limit. A new kind, such
-//! as object storage, is one more variant. What does not: when they are made (`../mirror.rs`).
 //! Invariant: every call ends within its time limit, also on a disk that hangs.
 
 use std::sync::Arc;
@@ -18,7 +16,7 @@ use super::file::MirrorFile;
 use crate::codes;
 use crate::config::MirrorTarget;
 
-/// Longest time for one writing, or one reading.
+/// The timeout for one call to a mirror.
 const WITHIN: Duration = Duration::from_secs(10);
 
 pub(super) enum MirrorStorage {
@@ -27,7 +25,7 @@ pub(super) enum MirrorStorage {
 }
 
 impl MirrorStorage {
-    /// Returns the target, and where it is without secrets. Does not connect.
+    /// Returns the target, and its location without secrets. Does not connect.
     pub(super) fn new(config: MirrorTarget) -> Result<(Self, String)> {
         Ok(match config {
             MirrorTarget::File(path) => {
@@ -42,7 +40,7 @@ impl MirrorStorage {
         })
     }
 
-    /// Checks that it can be read and written, and creates what is missing for that.
+    /// Checks that the mirror can be read and written, and creates its table if that is missing.
     pub(super) async fn check(&self, facts: &SourceInfo) -> Result<()> {
         let owner = facts.owner.clone();
         match self {
@@ -53,7 +51,7 @@ impl MirrorStorage {
         }
     }
 
-    /// Returns the copies of all consumers. A damaged one is an error.
+    /// Returns the copies of all consumers. Fails if a copy is damaged.
     pub(super) async fn list(&self, owner: &Owner) -> Result<Vec<(String, MirrorEntry)>> {
         let owner = owner.clone();
         match self {
@@ -62,7 +60,8 @@ impl MirrorStorage {
         }
     }
 
-    /// Writes the entries, and returns the indexes of those whose stored copy is further.
+    /// Writes the entries, and returns the indexes of those refused because the stored copy is
+    /// ahead.
     pub(super) async fn write(
         &self,
         owner: Owner,

@@ -1,8 +1,8 @@
-//! Takes bases while streaming, and checks that the publication and the mapping are unchanged.
+//! Takes candidate baselines while streaming, and checks that the publication and the mapping stay
+//! unchanged.
 //!
-//! What lives here: asking for them, and judging the answers. What does not: what a base is for
-//! (`../delivery.rs`).
-//! Invariant: a base is offered only if nothing was passed over since the stream began.
+//! Invariant: a baseline is offered only if the publication has left out no row since the stream
+//! began.
 
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, ErrorKind, Result};
@@ -15,14 +15,14 @@ use crate::delivery::Baseline;
 use crate::shared::Wal;
 use crate::slot;
 
-/// So many bases in a row may fail to come before the connection counts as broken.
+/// This many baseline queries in a row may fail before the session ends.
 const MAX_FAILED_SAMPLES: u32 = 5;
 
-/// A base and the version of the mapping, read at the same moment.
+/// A baseline and the version of the mapping, read by one statement.
 pub(super) struct BaselineSample {
-    /// None while the publication passes rows over.
+    /// `None` while the publication leaves out rows of the outbox.
     pub(super) baseline: Option<Baseline>,
-    /// Names the mapping of an adopted table.
+    /// The version of an adopted table's mapping.
     pub(super) mapping: Option<String>,
 }
 
@@ -33,7 +33,7 @@ impl BaselineSample {
     }
 }
 
-/// Takes a base on the stream's control connection.
+/// Takes a sample on the stream's control connection.
 pub(super) async fn sample_on_control(wal: &Wal, control: &Connection) -> Result<BaselineSample> {
     let sql = wal.baseline_sql();
     let params = [(&wal.options.publication.as_str() as _, Type::TEXT)];
@@ -42,7 +42,7 @@ pub(super) async fn sample_on_control(wal: &Wal, control: &Connection) -> Result
     BaselineSample::from_rows(&rows)
 }
 
-/// Takes a base on a pooled connection.
+/// Takes a sample on a pooled connection.
 pub(super) fn sample_on_pool(wal: &Wal) -> BoxFuture<'_, Result<BaselineSample>> {
     Box::pin(async move {
         let sql = wal.baseline_sql();
@@ -52,12 +52,12 @@ pub(super) fn sample_on_pool(wal: &Wal) -> BoxFuture<'_, Result<BaselineSample>>
     })
 }
 
-/// The publication and mapping at the stream's start, and the count of failed bases since.
+/// Compares samples with the publication and the mapping at the stream's start.
 pub(super) struct BaselineSampler {
     publication: String,
-    /// By which an adopted table's rows are read.
+    /// The version of the mapping with which the stream reads an adopted table.
     pub(super) mapping: Option<String>,
-    /// Whether events have come that no offered base covers.
+    /// Whether events have arrived since the last baseline was offered.
     pub(super) has_new_events: bool,
     failed_samples: u32,
 }
@@ -67,7 +67,7 @@ impl BaselineSampler {
         Self { publication, mapping, has_new_events: false, failed_samples: 0 }
     }
 
-    /// Offers a base, if nothing was passed over since the stream began.
+    /// Checks a sample, and offers its baseline to the readers if there were new events.
     pub(super) fn handle_sample(
         &mut self,
         wal: &Wal,
@@ -88,8 +88,8 @@ impl BaselineSampler {
         Ok(())
     }
 
-    /// Returns the base if the publication and the mapping are unchanged since the stream began.
-    /// Only then is it certain that no row was left out.
+    /// Returns the sample's baseline if the publication and the mapping are unchanged since the
+    /// stream began. Only then is it certain that no row was left out.
     pub(super) fn check_unchanged(&self, sample: BaselineSample) -> Result<Baseline> {
         let baseline = sample.baseline.filter(|baseline| baseline.publication == self.publication);
         let baseline = baseline.ok_or_else(|| {

@@ -1,8 +1,7 @@
 //! Prepares the slot: finds it, ends this relay's lost connection to it, or creates it.
 //!
-//! What lives here: what is done about each state of the slot. What does not: what the states are
-//! (`slot.rs`), and reading.
-//! Invariant: only a slot that can't be read is dropped, and only our own connection is ended.
+//! Invariant: only a slot that can't be read is dropped, and only this relay's own connection is
+//! ended.
 
 use postrider_core::{Error, Result};
 use postrider_postgres_connect::error::code_of;
@@ -23,7 +22,8 @@ use crate::shared::Wal;
 pub(super) struct SessionHistory {
     /// The slot can't be read: it is older than its publication, or its log can't be decoded.
     pub(super) must_recreate_slot: bool,
-    /// The server's process that read the slot for this one, and may not know that it is left.
+    /// The walsender process of the previous session. It may still hold the slot, if it has not
+    /// noticed that its connection is lost.
     pub(super) reader: Option<i32>,
     pub(super) failures: FailureCounter,
 }
@@ -47,7 +47,7 @@ impl SessionHistory {
         let error = remedy.explain(wal.slot.as_str(), cause);
         self.must_recreate_slot = matches!(remedy, Remedy::ReplaceSlot);
         if self.must_recreate_slot {
-            // A reader that is backing off would miss this error.
+            // The error is also logged here, because a reader that is backing off would miss it.
             tracing::warn!(
                 event = "wal_decoding_failed",
                 position = %end.0,
@@ -60,8 +60,8 @@ impl SessionHistory {
     }
 }
 
-/// What became of the slot since it was looked at passes: the next look finds out, and names what
-/// does not. Another one may hold it, or has dropped or made it, or the server has given it up.
+/// Makes an error transient if it says that the slot is in use, or was dropped, created or
+/// invalidated since its state was read. The next session reads the state again and acts on it.
 pub(super) fn to_transient_slot_error(slot: &str, error: Error) -> Error {
     let text = match code_of(&error) {
         Some("55006") => format!(
@@ -88,7 +88,7 @@ pub(super) async fn find_slot(
     let to_transient = |error| to_transient_slot_error(slot, error);
     let mut found = read_slot_state(connections, slot).await?;
     if found == SlotState::Forming {
-        // The process that makes it can outlive the relay that asked for it.
+        // The slot may be in creation for a relay that has since stopped, so wait for the outcome.
         let creation = async {
             while found == SlotState::Forming {
                 sleep(EARLY_PASS_EVERY).await;
@@ -108,7 +108,7 @@ pub(super) async fn find_slot(
                     "closing the previous connection: it was lost"
                 );
                 end_reader(connections, slot, reader).await?;
-                // A stopped process keeps the signal until it runs again, so once is enough.
+                // A suspended process gets the signal when it runs again, so one signal is enough.
                 past.reader = None;
             }
             return Ok((confirmed, None));
@@ -172,7 +172,7 @@ async fn wait_for_slot<T>(
         }
         loop {
             sleep(SILENCE).await;
-            // Without it the sentence still says what is the matter.
+            // If this query fails, the problem is reported without the transaction's details.
             let who = describe_oldest_writer(wal.store.connections()).await.unwrap_or_default();
             wal.hub.report_problem(&Error::transient(format!(
                 "creating replication slot {}: the server waits for open write transactions to \

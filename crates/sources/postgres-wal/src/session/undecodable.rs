@@ -1,8 +1,7 @@
 //! Gets past a part of the log that can never be decoded.
 //!
-//! What lives here: which failures count, and whether the table can replace the slot. What does
-//! not: replacing it (`slots.rs`), and the catch-up that follows.
-//! Invariant: a slot is kept if the application may delete rows, which only the log then has.
+//! Invariant: the slot is kept if the application may delete rows, because only the log then has
+//! them.
 
 use postrider_core::{Error, ErrorKind, Result};
 use postrider_postgres_connect::error::code_of;
@@ -12,7 +11,7 @@ use postrider_postgres_session::log::format_drop_sql;
 use crate::Recover;
 use crate::shared::Wal;
 
-/// So many streams in a row must fail without progress. A single failure can be an accident.
+/// The stream counts as stuck after this many failures without progress. One failure can be chance.
 const MAX_FAILURES: u32 = 3;
 
 /// Returns whether the content of the log can have caused this error of a stream.
@@ -20,12 +19,13 @@ pub(super) fn is_decoding_error(error: &Error) -> bool {
     match code_of(error) {
         // A value is too large to send, or a file of the log is missing.
         Some(code) => matches!(code, "XX000" | "58P01") || code.starts_with("54"),
-        // The server refused a value. Such errors carry no details, and so no code.
+        // The server refused a value. This crate gets such an error without the server's details,
+        // and so without a SQLSTATE.
         None => error.kind() == ErrorKind::Permanent,
     }
 }
 
-/// Counts the streams that failed without getting further than an earlier one.
+/// Counts the sessions that failed without getting further in the log than an earlier session.
 #[derive(Default)]
 pub(super) struct FailureCounter {
     furthest: (Lsn, u32),
@@ -47,9 +47,10 @@ impl FailureCounter {
 pub(super) enum Remedy {
     /// Replace the slot, so that every consumer catches up from the table.
     ReplaceSlot,
-    /// The mapping is the cause. The log can be read with another one.
+    /// The adopted table's mapping is the cause, so the log can be read once the mapping is
+    /// corrected.
     AwaitMapping,
-    /// A person must decide, for this reason.
+    /// The operator must decide whether to drop the slot. The text says why it is kept.
     Ask(&'static str),
 }
 

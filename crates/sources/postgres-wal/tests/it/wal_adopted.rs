@@ -1,9 +1,6 @@
-//! An application's own table, read from the write-ahead log.
+//! Reads an adopted table from the write-ahead log.
 //!
-//! What lives here: that a row is the same event whichever way it is read, what only the log has,
-//! going on without the slot with transaction ids and without, and columns that change. What does
-//! not: the feed of such a table (`adopted.rs`).
-//! Invariant: a committed row is delivered, also if it is deleted in the transaction that made it.
+//! Invariant: a committed row is delivered, also if the transaction that inserted it deletes it.
 
 use std::time::Duration;
 

@@ -1,8 +1,6 @@
-//! A connection that breaks, in each of the ways in which one does.
+//! Breaks the replication connection in each possible way.
 //!
-//! What lives here: resets, ends, lost ways and ended processes, and what is left of them on the
-//! server. What does not: lost slots (`wal_schedules.rs`).
-//! Invariant: in a process that goes on, each event comes once, whatever happens to connections.
+//! Invariant: while the process keeps running, each event arrives once.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

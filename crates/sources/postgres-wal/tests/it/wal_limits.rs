@@ -31,7 +31,7 @@ async fn run(session: &Client, sql: &str) {
 fn peak_kib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    let line = line.filter(|_| std::env::var_os("NEXTEST").is_some());
+    let line = if std::env::var_os("NEXTEST").is_some() { line } else { None };
     line.map_or(0, |line| line.trim_end_matches("kB").trim().parse().expect("a number"))
 }
 

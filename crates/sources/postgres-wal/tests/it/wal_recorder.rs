@@ -1,10 +1,8 @@
-//! A consumer that is watched: it takes, confirms a part, goes away and comes back, and in the end
-//! each event must have come exactly as often as it was handed out anew.
+//! A test consumer that records each event it receives across restarts, and checks them against the
+//! table.
 //!
-//! What lives here: the consumer, the ways to lose a slot, and the judgement by the table. What
-//! does not: faults of networks and copies (the tests).
-//! Invariant: an event comes once, and once more for each end of a process that had it unconfirmed;
-//! within a process a key's events come in the order of their numbers.
+//! Invariant: an event arrives once, and once more for each process that ended without confirming
+//! it. Within a process, a key's events arrive in order.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;

@@ -1,6 +1,5 @@
-//! The source recovers without a restart.
+//! The source recovers from lost snapshots, timeouts and undecodable log without a restart.
 //!
-//! What lives here: lost snapshots, the server's time-outs, and log that cannot be decoded.
 //! Invariant: every event arrives once.
 
 use std::time::Duration;

@@ -1,9 +1,7 @@
-//! Many writers, and a slot that is dropped or given up at any moment: nothing is missing, nothing
-//! comes twice that was confirmed, and each key's order holds.
+//! Runs many writers while the slot is dropped or invalidated at random: no event is missing, no
+//! confirmed event repeats, and each key's order holds.
 //!
-//! What lives here: schedules by seed; `POSTRIDER_WAL_SCHEDULES` sets how many, and
-//! `POSTRIDER_WAL_SEED` the first. What does not: the judgement (`wal_recorder.rs`).
-//! Invariant: the table says in the end what had to come.
+//! `POSTRIDER_WAL_SCHEDULES` sets the number of schedules, and `POSTRIDER_WAL_SEED` the first seed.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,4 @@
-//! Tables that were lost, and a copy of what they had.
-//!
-//! What lives here: going on from the copy, and how much the tables keep. What does not: when a
-//! copy counts (`mirror/adopt.rs`).
-//! Invariant: the tables have the same afterwards as before they were lost, whatever is left there.
+//! The model's checkpoint tables go back to a backup, and a mirror's copy restores their state.
 
 use super::{DeliveryTracker, Model};
 
@@ -11,7 +7,8 @@ impl Model {
         self.earlier = self.tables.clone();
     }
 
-    /// The tables are as they were earlier, and what they had since comes from a copy of it.
+    /// Sets the tables back to the backup, adopts their lost state from a mirror, and checks that
+    /// the state is the same as before.
     pub(in crate::delivery) fn adopt(&mut self) {
         let copy = self.tables.load();
         let here = |system: u64| system == self.server.system;
@@ -33,7 +30,7 @@ impl Model {
         self.check();
     }
 
-    /// How much is kept beyond the base.
+    /// Counts the stored blocks of transaction ids and the stored partial catch-ups.
     pub(in crate::delivery) fn count_beyond_baseline(&self) -> usize {
         self.tables.blocks.len() + self.tables.partial_catch_ups.len()
     }

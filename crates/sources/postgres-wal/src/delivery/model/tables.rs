@@ -1,7 +1,4 @@
-//! The model's checkpoint tables.
-//!
-//! What lives here: applying a step, and loading the state again. What does not: planning a step.
-//! Invariant: a write changes the tables as the real statement in `checkpoints.rs` does.
+//! The model's checkpoint tables. A write changes them as the statement in `checkpoints.rs` does.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +9,7 @@ use crate::delivery::{
 };
 use crate::xids::Xids;
 
-/// The tables, written as the statement writes them.
+/// One consumer's rows in `checkpoint`, `wal_base`, `wal_after` and `wal_recovery`.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Tables {
     pub(super) checkpoint: Option<WalPosition>,
