@@ -1,7 +1,7 @@
 //! Appending events to the caller's own batch.
 //!
 //! What lives here: `append` for writers that build the SDK's batch themselves, and the numbers
-//! that events get. What does not: what a document of an event looks like (`event_document.rs`).
+//! that events get. What does not: what a document of an event looks like (`documents/event.rs`).
 //! Invariant: an event has its id before it is in a batch, so that a batch that is sent again can't
 //! save it twice.
 
@@ -12,8 +12,8 @@ use postrider_core::{Error, Event, EventId, NewEvent, Result};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
+use crate::documents::event::encode_event;
 use crate::error::map_error;
-use crate::event_document::encode_event;
 use crate::{CosmosStore, Inner};
 
 /// Where the sequence numbers of a batch's events start.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use crate::control::Versioned;
-use crate::lease_documents::Lease;
+use crate::leases::document::Lease;
 
 /// Documents as this process last wrote them, with their ETags, by id.
 pub(crate) struct WriteCache<T>(Mutex<HashMap<String, (T, String)>>);

@@ -1,9 +1,12 @@
 //! Checkpoints, the totals beside them, and what is known of each consumer.
 //!
 //! What lives here: the store's methods on checkpoint documents. What does not: what is pending
-//! (`progress.rs`), dead letters, whose number is counted where they stand.
+//! (`checkpoints/progress.rs`), dead letters, whose number is counted where they stand.
 //! Invariant: a checkpoint moves in the batch that has checked its lease, never back; places of one
 //! range are ordered by the documents that one consumer passed.
+
+pub(crate) mod document;
+mod progress;
 
 use std::collections::BTreeMap;
 
@@ -15,11 +18,11 @@ use postrider_core::{
 };
 
 use crate::CosmosStore;
-use crate::checkpoint_document::{
+use crate::checkpoints::document::{
     CheckpointDocument, CheckpointUpdate, StoredSuccessor, encode, list_checkpoints,
 };
 use crate::control::{MAX_BATCH_OPERATIONS, Write, WriteOutcome};
-use crate::position::FeedPosition;
+use crate::feed::position::FeedPosition;
 
 /// How often a removal is retried after a conflict.
 const TRIES: u32 = 20;

@@ -1,6 +1,6 @@
 //! The settings of `kind = "cosmos"`.
 //!
-//! What lives here: the keys, their defaults and bounds. What does not: connecting (`connect.rs`);
+//! What lives here: the keys, their defaults and bounds. What does not: connecting (`client/connect.rs`);
 //! `env:` and `file:` texts are replaced before they come here.
 //! Invariant: a key becomes a `Secret` while it is read, and the account is reached without TLS on
 //! this machine alone.
@@ -13,7 +13,7 @@ use postrider_settings::units::{MINUTE, MS, SECOND};
 use postrider_settings::{EntraConfig, Settings, choices};
 use postrider_transport::check_plain_text;
 
-use crate::key_layout::KeyLayout;
+use crate::documents::key_layout::KeyLayout;
 
 /// Longest name of a database or container.
 const MAX_NAME_BYTES: usize = 255;

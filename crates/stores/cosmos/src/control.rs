@@ -1,7 +1,7 @@
 //! The lease container: small documents, read one by one and written in batches.
 //!
 //! What lives here: reading, querying and batched writing there, each write conditional. What does
-//! not: what the documents mean (`leases.rs`, `checkpoints.rs`, `dead_letters.rs`, `ranges.rs`).
+//! not: what the documents mean (`leases.rs`, `checkpoints.rs`, `dead_letters.rs`, `feed/ranges.rs`).
 //! Invariant: all documents of one monitored container share one logical partition, so that a batch
 //! over any of them is one transaction; no document is overwritten unseen.
 
@@ -20,12 +20,12 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use crate::connection::Connection;
+use crate::client::connection::Connection;
+use crate::client::sdk;
 use crate::error::{
     CONFLICT, FAILED_DEPENDENCY, NOT_FOUND, PRECONDITION_FAILED, convert_status, map_error,
     read_status,
 };
-use crate::sdk;
 
 /// Operations that one batch may have: the service's own limit.
 pub(crate) const MAX_BATCH_OPERATIONS: usize = 100;

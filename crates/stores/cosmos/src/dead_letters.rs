@@ -1,8 +1,11 @@
 //! Dead letters, each with its whole event, so that its time to live may delete the original.
 //!
 //! What lives here: the store's methods on dead letter documents. What does not: what they say
-//! (`dead_letter_document.rs`), the decision to park.
+//! (`dead_letters/document.rs`), the decision to park.
 //! Invariant: within a key dead letters leave in the order of their numbers.
+
+pub(crate) mod document;
+mod parts;
 
 use std::collections::HashSet;
 
@@ -16,14 +19,14 @@ use postrider_core::{
 use serde_json::{Value, json};
 
 use crate::CosmosStore;
-use crate::checkpoint_document::{CheckpointUpdate, encode};
+use crate::checkpoints::document::{CheckpointUpdate, encode};
 use crate::control::{MAX_BATCH_BYTES, Versioned, Write, WriteOutcome};
-use crate::dead_letter_document::{
+use crate::dead_letters::document::{
     DeadLetterDocument, DeadLetterHeader, HEAD, LETTER, SUMMARY, decode_dead_letter, decode_head,
     park, plan_update,
 };
-use crate::dead_letter_parts::{self, load_content, plan_removal};
-use crate::position::FeedPosition;
+use crate::dead_letters::parts::{load_content, plan_removal};
+use crate::feed::position::FeedPosition;
 
 /// The number of dead letter headers or keys in one query.
 const PAGE: usize = 100;
@@ -274,8 +277,7 @@ impl DeadLetters for CosmosStore {
                 if let Some(content) = made.beside {
                     let control = &self.inner.control;
                     let mut under = self.begin_fenced_write(lease);
-                    dead_letter_parts::write(control, &mut under, &made.letter.id, &content)
-                        .await?;
+                    parts::write(control, &mut under, &made.letter.id, &content).await?;
                 }
             }
             let mut under = self.begin_fenced_write(lease);

@@ -1,10 +1,18 @@
 //! Business documents and their events in one container: the `DocumentStore` implementation.
 //!
 //! What lives here: reading, and one commit from its checks to its answer. What does not: what the
-//! service says of a batch (`batch.rs`), pages (`pages.rs`), JSON (`document_json.rs`).
+//! service says of a batch (`documents/batch.rs`), pages (`documents/pages.rs`), JSON (`documents/json.rs`).
 //! Invariant: a commit is one transactional batch of one logical partition, and what it answers is
 //! what the container has: one that was saved before its answer was lost is found again by its
 //! events and is no failure. No refusal rests on a replica that may be behind.
+
+mod batch;
+pub(crate) mod event;
+pub(crate) mod json;
+pub(crate) mod key_layout;
+mod latest;
+mod pages;
+pub(crate) mod sequence_cache;
 
 use std::time::Duration;
 
@@ -18,13 +26,14 @@ use postrider_core::{
 use serde_json::Value;
 
 use crate::append::{assign_ids, to_document};
-use crate::batch::{
+use crate::client::sdk;
+use crate::control::is_missing;
+use crate::documents::batch::{
     Batch, BatchOutcome, ExpectedVersion, PendingCommit, check, find_counting_entity,
 };
-use crate::control::is_missing;
-use crate::document_json::{StoredDocument, WireDocument};
+use crate::documents::json::{StoredDocument, WireDocument};
 use crate::error::{CONFLICT, NOT_FOUND, cosmos_error, map_error, read_status};
-use crate::{CosmosStore, Replica, sdk};
+use crate::{CosmosStore, Replica};
 
 const READ: &str = "read the document";
 const NOT_MODIFIED: u16 = 304;
@@ -313,7 +322,7 @@ impl DocumentStore for CosmosStore {
         id: &str,
         if_none_match: Option<&ETag>,
     ) -> Result<DocumentRead, Error> {
-        crate::document_json::check_id(id)?;
+        crate::documents::json::check_id(id)?;
         if self.reads == Replica::Primary {
             let found = self.read_from(self.reads, partition_key, id).await?;
             return Ok(DocumentRead::new(found.map(|found| found.document), if_none_match));

@@ -1,10 +1,16 @@
 //! The change feed as a feed: pages of events in the order in which they changed.
 //!
 //! What lives here: reading a page, where a page begins and ends, the head, a time. What does not:
-//! what an event's document says (`event_document.rs`), ranges and their successors (`ranges.rs`).
+//! what an event's document says (`documents/event.rs`), ranges and their successors (`feed/ranges.rs`).
 //! Invariant: a position is a token of the library and the events after it that were handed out;
 //! reading on from it gives every event that was not, whatever the size of pages and whether the
 //! range was split since. Events of one key that one page has come in the order of their numbers.
+
+mod advice;
+mod batch_order;
+pub(crate) mod expired;
+pub(crate) mod position;
+pub(crate) mod ranges;
 
 use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
@@ -24,14 +30,13 @@ use postrider_core::{
 use serde_json::Value;
 
 use crate::CosmosStore;
-use crate::batch_order::{LSN, sort_within_batches};
 use crate::cache::Page;
+use crate::client::sdk::{self, Pages};
 use crate::control::MAX_BATCH_OPERATIONS;
+use crate::documents::event::{decode_entry, is_event, read_text, read_written_seconds};
 use crate::error::map_error;
-use crate::event_document::{decode_entry, is_event, read_text, read_written_seconds};
-use crate::position::{FeedPosition, ReadMarks, TokenPosition};
-use crate::ranges;
-use crate::sdk::{self, Pages};
+use crate::feed::batch_order::{LSN, sort_within_batches};
+use crate::feed::position::{FeedPosition, ReadMarks, TokenPosition};
 
 const READ: &str = "read the change feed";
 

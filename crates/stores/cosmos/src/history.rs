@@ -1,7 +1,7 @@
 //! The history of operators' actions.
 //!
 //! What lives here: one document for each entry, and one with the newest number. What does not:
-//! what an entry means, and the heartbeat that reports the number (`relays.rs`).
+//! what an entry means, and the heartbeat that reports the number (`leases/relays.rs`).
 //! Invariant: an entry and the newest number are written in one batch; a number is written once.
 
 use std::time::Duration;

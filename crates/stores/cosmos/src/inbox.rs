@@ -11,10 +11,10 @@ use postrider_core::{ConsumerName, Error, EventId, InboxOptions, Result};
 use serde_json::json;
 
 use crate::CosmosStore;
+use crate::client::sdk;
 use crate::control::is_missing;
-use crate::document_json::{NOTE_PREFIX, NOTE_TYPE};
+use crate::documents::json::{NOTE_PREFIX, NOTE_TYPE};
 use crate::error::{cosmos_error, map_error};
-use crate::sdk;
 
 /// An inbox in the container of the handler's own documents.
 #[derive(Debug, Clone)]

@@ -1,7 +1,7 @@
 //! Leases, and the fence that every write under a lease passes.
 //!
 //! What lives here: the store's methods on lease documents. What does not: the list of live relays
-//! (`relays.rs`), when to renew.
+//! (`leases/relays.rs`), when to renew.
 //! Invariant: each acquisition raises the epoch; a write under a lease replaces the lease's own
 //! document in the same batch, in the version that was seen under that epoch, so that whoever
 //! took the lease in between makes the batch fail whole.
@@ -9,6 +9,9 @@
 //! Nobody's clock is compared with another's: a lease has run out once it was not renewed for its
 //! time to live, as seen by whoever wants it. The first look at a lease can't tell how old
 //! it is, so a relay that comes new waits a whole time to live.
+
+pub(crate) mod document;
+mod relays;
 
 use std::time::Duration;
 
@@ -22,7 +25,7 @@ use postrider_core::{
 use crate::CosmosStore;
 use crate::cache::LeaseSlot;
 use crate::control::{ControlContainer, MAX_BATCH_OPERATIONS, Versioned, Write, WriteOutcome};
-use crate::lease_documents::{LEASE, Lease, RELAY, build_lease_id, to_ms};
+use crate::leases::document::{LEASE, Lease, RELAY, build_lease_id, to_ms};
 
 /// Reading the group's state may take a tenth of a lease's time to live.
 const NEWS_WITHIN: u32 = 10;

@@ -12,50 +12,24 @@
 //! turn that off, start your program with the environment variable `COSMOS_DISABLE_IMDS=1`, or on
 //! Unix call `restart_without_imds` first in `main`. A managed identity still gets its tokens.
 
-mod account;
-mod advice;
 mod append;
-mod batch;
-mod batch_order;
 mod cache;
-mod charge;
-mod checkpoint_document;
 mod checkpoints;
+mod client;
 mod compat;
 mod config;
-mod connect;
-mod connection;
 mod control;
-mod dead_letter_document;
-mod dead_letter_parts;
 mod dead_letters;
-mod document_json;
 mod documents;
-mod entra;
 mod error;
-mod event_document;
-mod expired;
 mod feed;
-mod health;
 mod history;
-#[cfg(unix)]
-mod imds;
 mod inbox;
-mod key_layout;
 #[cfg(feature = "kind")]
 pub mod kind;
-mod latest;
-mod lease_documents;
 mod leases;
 mod migrate;
-mod pages;
-mod position;
-mod progress;
-mod ranges;
-mod relays;
 mod retention;
-mod sdk;
-mod sequence_cache;
 
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -65,14 +39,22 @@ use azure_data_cosmos::clients::ContainerClient;
 use futures_util::future::BoxFuture;
 use postrider_core::{Result, Timestamp, Topic};
 
+use crate::checkpoints::document::CheckpointDocument;
+use crate::client::connect;
+use crate::client::connection::Connection;
+use crate::documents::key_layout::KeyLayout;
+use crate::documents::sequence_cache::SequenceCache;
+use crate::feed::expired::ExpiryTracker;
+use crate::leases::document::RelayDocument;
+
 pub use append::{CosmosTransaction, Numbering, Outbox};
 pub use azure_data_cosmos;
+#[cfg(unix)]
+pub use client::imds::restart_without_imds;
 #[doc(hidden)]
 pub use compat::*;
 pub use config::{Auth, CosmosConfig};
 pub use error::cosmos_error;
-#[cfg(unix)]
-pub use imds::restart_without_imds;
 pub use inbox::CosmosInbox;
 pub use migrate::create_containers;
 pub use postrider_core::EntraCredential;
@@ -98,12 +80,12 @@ struct Inner {
     /// The account's host.
     account: String,
     database_name: String,
-    connection: Arc<connection::Connection>,
+    connection: Arc<Connection>,
     container_name: String,
     /// The container's resource id. A recreated container of the same name has a different one.
     container_rid: String,
     /// How keys become partition keys of the container.
-    keys: key_layout::KeyLayout,
+    keys: KeyLayout,
     /// The topic for events whose documents name none.
     default_topic: Topic,
     /// How long an event's document lives.
@@ -113,19 +95,19 @@ struct Inner {
     /// The lease container.
     control: control::ControlContainer,
     /// The last numbers of documents that were read or written.
-    numbers: sequence_cache::SequenceCache,
+    numbers: SequenceCache,
     /// The observed versions of leases.
     seen: cache::LeaseObservations,
     /// What this process knows of checkpoints.
-    known: cache::WriteCache<checkpoint_document::CheckpointDocument>,
+    known: cache::WriteCache<CheckpointDocument>,
     /// This process's relays.
-    own: cache::WriteCache<lease_documents::RelayDocument>,
+    own: cache::WriteCache<RelayDocument>,
     /// What the database said of its time.
     clock: Mutex<Option<(Instant, Timestamp)>>,
     /// Pages of the change feed that were read ahead.
     ahead: cache::PageCache,
     /// What was seen of the events' numbers.
-    expired: expired::ExpiryTracker,
+    expired: ExpiryTracker,
     /// The labels of all its metrics.
     labels: Vec<metrics::Label>,
 }
@@ -142,8 +124,7 @@ impl CosmosStore {
         Box::pin(async move {
             let health = Arc::default();
             let (containers, properties) = connect::open(&config, &health).await?;
-            let connection =
-                Arc::new(connection::Connection::new(config.clone(), health, containers)?);
+            let connection = Arc::new(Connection::new(config.clone(), health, containers)?);
             let kept = format!("{}/{}", config.database, config.container);
             let control = control::ControlContainer::new(Arc::clone(&connection), kept);
             let inner = Inner {
@@ -157,13 +138,13 @@ impl CosmosStore {
                 event_ttl_seconds: config.event_ttl_seconds(),
                 max_items: config.max_items,
                 control,
-                numbers: sequence_cache::SequenceCache::default(),
+                numbers: SequenceCache::default(),
                 seen: cache::LeaseObservations::default(),
                 known: cache::WriteCache::new(),
                 own: cache::WriteCache::new(),
                 clock: Mutex::default(),
                 ahead: cache::PageCache::default(),
-                expired: expired::ExpiryTracker::default(),
+                expired: ExpiryTracker::default(),
                 labels: config.list_labels(),
             };
             Ok(Self { inner: Arc::new(inner), reads: Replica::Nearest })

@@ -12,11 +12,11 @@ use azure_data_cosmos::models::{
 };
 use postrider_core::Result;
 
+use crate::client::connect::create_client;
+use crate::client::sdk;
 use crate::config::CosmosConfig;
-use crate::connect::create_client;
+use crate::documents::key_layout::KeyLayout;
 use crate::error::{CONFLICT, cosmos_error, read_status};
-use crate::key_layout::KeyLayout;
-use crate::sdk;
 
 /// The paths that paging needs. Any other index would only make writes more expensive.
 const INDEXED: [&str; 3] = ["/type/?", "/deleted/?", "/data/deleted/?"];

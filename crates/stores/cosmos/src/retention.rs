@@ -1,7 +1,7 @@
 //! Retention, which is the database's here: each event's document has a time to live.
 //!
 //! What lives here: the trait's methods, which delete nothing. What does not: the forecast of what
-//! an unsent event's time to live leaves (`advice.rs`).
+//! an unsent event's time to live leaves (`feed/advice.rs`).
 //! Invariant: Postrider deletes no event here, so it can delete none that is unsent; the time to
 //! live, which goes by age alone, is what can.
 

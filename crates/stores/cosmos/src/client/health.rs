@@ -1,6 +1,6 @@
 //! Whether writes have failed for long enough to suspect a failover.
 //!
-//! What lives here: counting failed writes. What does not: reconnecting (`connection.rs`).
+//! What lives here: counting failed writes. What does not: reconnecting (`client/connection.rs`).
 //! Invariant: only one caller reconnects in each interval.
 
 use std::sync::{Mutex, OnceLock, PoisonError};

@@ -15,7 +15,7 @@ use postrider_core::{
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
-use crate::key_layout::KeyLayout;
+use crate::documents::key_layout::KeyLayout;
 
 /// The document type that marks an event.
 pub(crate) const EVENT_TYPE: &str = "domainEvent";

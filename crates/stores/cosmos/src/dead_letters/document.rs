@@ -17,11 +17,11 @@ use postrider_core::{
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::checkpoint_document::{CheckpointUpdate, decode, encode};
+use crate::checkpoints::document::{CheckpointUpdate, decode, encode};
 use crate::control::{ControlContainer, Versioned, Write, build_id};
-use crate::event_document;
-use crate::key_layout::KeyLayout;
-use crate::position::FeedPosition;
+use crate::documents::event::{decode_entry, encode_event};
+use crate::documents::key_layout::KeyLayout;
+use crate::feed::position::FeedPosition;
 
 pub(crate) const LETTER: &str = "letter";
 const NUMBERS: &str = "numbers";
@@ -134,7 +134,7 @@ impl DeadLetterDocument {
         let (at, malformed, content) = match &new.entry {
             Entry::Record(record) => {
                 // No topic is the usual one here: the dead letter names its own.
-                let event = event_document::encode_event(&record.event, -1, 0, "");
+                let event = encode_event(&record.event, -1, 0, "");
                 (record.appended_at, None, event.to_string().into_bytes())
             }
             Entry::Malformed(malformed) => {
@@ -190,8 +190,7 @@ impl DeadLetterDocument {
         if let Some(event) = &self.event {
             // Not met: a dead letter names its own.
             let usual = Topic::new("events")?;
-            let mut entry =
-                event_document::decode_entry(event, position, &usual, &KeyLayout::default());
+            let mut entry = decode_entry(event, position, &usual, &KeyLayout::default());
             match &mut entry {
                 Entry::Record(record) => record.appended_at = appended_at,
                 Entry::Malformed(malformed) => malformed.appended_at = appended_at,

@@ -7,8 +7,8 @@ use azure_core::time::OffsetDateTime;
 use postrider_core::{Error, Result};
 use postrider_transport::{Audience, Credential};
 
+use crate::client::health::AccountHealth;
 use crate::config::{Auth, CosmosConfig};
-use crate::health::AccountHealth;
 
 /// Returns the credential that all clients of a store share, or `None` for a key.
 ///

@@ -1,7 +1,7 @@
 //! Observes the SDK's operations: request charges for a metric, and whether writes succeed.
 //!
 //! What lives here: the counter, fed by the SDK itself after every operation. What does not:
-//! prices, and what follows when writes don't arrive (`connection.rs`).
+//! prices, and what follows when writes don't arrive (`client/connection.rs`).
 //! Invariant: an operation counts with all its attempts, whether it succeeded or not.
 //!
 //! # Metrics
@@ -18,8 +18,8 @@ use azure_data_cosmos::diagnostics::{
 };
 use metrics::Label;
 
+use crate::client::health::AccountHealth;
 use crate::error::UNAUTHORIZED;
-use crate::health::AccountHealth;
 
 /// What the service charged, by operation and container: thousandths of request units, as the
 /// counter counts whole numbers and a point read costs one unit.

@@ -1,7 +1,7 @@
 //! Warnings about events that may expire before they are delivered.
 //!
 //! What lives here: the forecast of unsent events that will expire, and the database's own time.
-//! What does not: events that have expired (`expired.rs`).
+//! What does not: events that have expired (`feed/expired.rs`).
 //! Invariant: ages are judged in the database's time, which is what it writes into a document of
 //! ours.
 //!

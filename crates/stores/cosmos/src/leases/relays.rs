@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 
 use crate::CosmosStore;
 use crate::control::{Versioned, Write, WriteOutcome, build_id, parse_versioned};
-use crate::dead_letter_document::is_any_requeued;
+use crate::dead_letters::document::is_any_requeued;
 use crate::history::{EntryNumber, NEWEST};
-use crate::lease_documents::{LEASE, Lease, RELAY, RelayDocument, to_ms};
+use crate::leases::document::{LEASE, Lease, RELAY, RelayDocument, to_ms};
 use crate::leases::{TRIES, contention_error};
 
 /// How long a relay's document stays after its last write, by the database's time to live.

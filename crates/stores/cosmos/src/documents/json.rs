@@ -1,7 +1,7 @@
 //! A business document as JSON: its properties, and the number of its last event.
 //!
 //! What lives here: both directions, and what a document may be here. What does not: events
-//! (`event_document.rs`).
+//! (`documents/event.rs`).
 //! Invariant: a member is written only where the article has it, but for `lastSeq`, and for
 //! `deleted` where the document's own `data` does not say the same.
 
@@ -10,7 +10,7 @@ use postrider_core::{Document, ETag, Error, Result, Timestamp};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
-use crate::event_document::{EVENT_TYPE, PARSER_PREFIX, has_exact_numbers, is_readable};
+use crate::documents::event::{EVENT_TYPE, PARSER_PREFIX, has_exact_numbers, is_readable};
 
 /// The document type of the inbox's notes.
 pub(crate) const NOTE_TYPE: &str = "inboxNote";
@@ -251,7 +251,7 @@ mod tests {
                 NewEvent::builder("k".parse().unwrap(), "t".parse().unwrap(), "E".parse().unwrap())
                     .payload(ContentType::new("application/json").unwrap(), content.clone());
             let event = event.build().unwrap().identified(|| EventId::from_uuid(uuid::Uuid::nil()));
-            read_page(crate::event_document::encode_event(&event, 1, 1, "t"));
+            read_page(crate::documents::event::encode_event(&event, 1, 1, "t"));
             to_json(&contact(&content, false), None).expect_err("the SDK could not read it");
         }
         read_page(to_json(&contact(&nest(120), false), None).expect("within the limit"));

@@ -18,7 +18,7 @@ use azure_data_cosmos::{
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 
-use crate::document_json::WireDocument;
+use crate::documents::json::WireDocument;
 
 type Call<'a, T> = BoxFuture<'a, Result<T, CosmosError>>;
 pub(crate) type Pages = ChangeFeedPageIterator<ChangeFeedItem<Value>>;

@@ -1,7 +1,7 @@
 //! Consumers' progress, and the time left until their unsent events expire.
 //!
 //! What lives here: what is pending behind a checkpoint, whether a lease is alive. What does not:
-//! checkpoints themselves (`checkpoints.rs`), the warnings about it (`advice.rs`).
+//! checkpoints themselves (`checkpoints.rs`), the warnings about it (`feed/advice.rs`).
 //! Invariant: at the head nothing is pending; a backlog is counted exactly up to a page, and by the
 //! time at which its events were written beyond it.
 
@@ -17,15 +17,15 @@ use postrider_core::{
 use serde_json::json;
 
 use crate::CosmosStore;
-use crate::checkpoint_document::CheckpointDocument;
+use crate::checkpoints::document::CheckpointDocument;
+use crate::client::sdk;
 use crate::control::Versioned;
+use crate::documents::event::EVENT_TYPE;
 use crate::error::{cosmos_error, map_error};
-use crate::event_document::EVENT_TYPE;
 use crate::feed::ExpiryCheck;
-use crate::lease_documents::Lease;
-use crate::position::FeedPosition;
-use crate::ranges;
-use crate::sdk;
+use crate::feed::position::FeedPosition;
+use crate::feed::ranges;
+use crate::leases::document::Lease;
 
 /// Events that are read to be counted; beyond them the database counts.
 const COUNTED: BatchLimit = BatchLimit { records: 100, bytes: 16 * 1024 * 1024 };
@@ -107,7 +107,7 @@ impl CosmosStore {
     /// Returns whether a lease is still being renewed. A process that never saw the lease must
     /// watch it for its whole time to live.
     pub(crate) async fn is_lease_alive(&self, group: &str, partition: &str) -> Result<bool> {
-        let id = crate::lease_documents::build_lease_id(group, partition);
+        let id = crate::leases::document::build_lease_id(group, partition);
         let control = &self.inner.control;
         let Some(first) = control.read::<Lease>(&id).await? else { return Ok(false) };
         let remaining = self.compute_lease_remaining(&id, &first);

@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::CosmosStore;
-use crate::checkpoint_document::list_checkpoints;
+use crate::checkpoints::document::list_checkpoints;
+use crate::client::sdk;
 use crate::control::{Write, WriteOutcome, build_id};
 use crate::error::map_error;
-use crate::sdk;
 
 const RANGES: &str = "ranges";
 const SPLITS: &str = "splits";

@@ -16,17 +16,17 @@ use postrider_core::limits::MAX_PAGE_DOCUMENTS;
 use postrider_core::{DocumentPage, Error, PageRequest, Result};
 
 use crate::CosmosStore;
+use crate::client::sdk;
 use crate::control::hash_parts;
-use crate::document_json::{StoredDocument, WireDocument};
+use crate::documents::json::{StoredDocument, WireDocument};
 use crate::error::map_error;
-use crate::sdk;
 
 const READ_PAGE: &str = "read a page of documents";
 /// Most requests for one page: a range without documents of the type answers with an empty one.
 const MAX_REQUESTS: usize = 16;
 
 /// Selects the documents of a type. The content's `deleted` applies if the document has none
-/// (`document_json.rs`).
+/// (`documents/json.rs`).
 const OF_A_TYPE: &str = "SELECT * FROM c WHERE c.type = @type AND (\
     (IS_BOOL(c.deleted) AND c.deleted = false) OR \
     (NOT IS_BOOL(c.deleted) AND (NOT IS_BOOL(c.data.deleted) OR c.data.deleted = false)))";

@@ -14,12 +14,12 @@ use postrider_core::{Document, DocumentError, DocumentOperation, ETag, Error, Ev
 use serde_json::Value;
 
 use crate::append::{CosmosTransaction, Numbering, to_document};
-use crate::document_json::{check_id, to_json};
+use crate::client::sdk;
+use crate::documents::json::{check_id, to_json};
 use crate::error::{
     CONFLICT, FAILED_DEPENDENCY, NOT_FOUND, PRECONDITION_FAILED, TOO_LARGE, convert_status,
     cosmos_error, map_error, read_status,
 };
-use crate::sdk;
 use crate::{CosmosStore, Inner};
 
 const SAVE: &str = "save the documents";

@@ -1,7 +1,7 @@
 //! Events that were deleted before they were read: gaps in the numbers of a key.
 //!
 //! What lives here: what was seen of each key's numbers, and what is missing between them. What
-//! does not: the forecast (`advice.rs`).
+//! does not: the forecast (`feed/advice.rs`).
 //! Invariant: a gap is reported once, and only where it can't be an event that comes later, nor one
 //! that another relay has read: between two events of a key that one reader met, going on each time
 //! just where it stood, or between the last of them and the number that an entity had when it was
@@ -19,7 +19,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use postrider_core::{PartitionId, Position, Successor, Timestamp};
 use serde_json::Value;
 
-use crate::event_document::{is_event, read_text, read_written_seconds};
+use crate::documents::event::{is_event, read_text, read_written_seconds};
 
 /// The most keys remembered, across all readers. Beyond it the least recent readers are forgotten,
 /// and a single reader forgets its own keys. Gaps can then go unnoticed.

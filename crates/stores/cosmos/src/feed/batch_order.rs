@@ -8,7 +8,7 @@ use std::collections::HashMap;
 
 use serde_json::Value;
 
-use crate::event_document::{read_seq, read_text};
+use crate::documents::event::{read_seq, read_text};
 
 /// The property with a document's log sequence number, if the service provides it.
 pub(crate) const LSN: &str = "_lsn";

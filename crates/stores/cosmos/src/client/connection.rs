@@ -1,7 +1,7 @@
 //! The clients of both containers. They are recreated after a failover or a key change.
 //!
 //! What lives here: the clients in use, and replacing them. What
-//! does not: making the first ones (`connect.rs`).
+//! does not: making the first ones (`client/connect.rs`).
 //! Invariant: nothing waits for a replacement but the call that needs it, one at a time, and what
 //! can't be replaced stays in use.
 //!
@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 use postrider_core::{Error, Result, Secret};
 use postrider_transport::{Reload, Reloading, TlsConfig};
 
+use crate::client::connect;
+use crate::client::connect::Containers;
+use crate::client::health::AccountHealth;
 use crate::config::CosmosConfig;
-use crate::connect;
-use crate::connect::Containers;
-use crate::health::AccountHealth;
 
 /// The timeout for one attempt to reconnect.
 const LOOK_WITHIN: Duration = Duration::from_secs(10);

@@ -1,6 +1,6 @@
 //! The documents of leases and of live relays.
 //!
-//! What lives here: their fields. What does not: when they are written (`leases.rs`, `relays.rs`).
+//! What lives here: their fields. What does not: when they are written (`leases.rs`, `leases/relays.rs`).
 //! Invariant: every write changes a counter, so the document's version changes too.
 
 use std::time::Duration;

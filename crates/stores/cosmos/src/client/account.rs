@@ -1,7 +1,7 @@
 //! Checks that an account's settings allow safe leases.
 //!
 //! What lives here: one look at the account's own settings, and what is refused. What does not: its
-//! containers' settings (`connect.rs`).
+//! containers' settings (`client/connect.rs`).
 //! Invariant: an account is refused for what it says, never because it could not be asked: what can
 //! reach its containers may not be let at the account itself.
 //!

@@ -1,7 +1,7 @@
 //! Dead letters that one document can't hold.
 //!
 //! What lives here: the documents with the parts of a dead letter's content: written before their
-//! dead letter and removed with it. What does not: the dead letter (`dead_letter_document.rs`).
+//! dead letter and removed with it. What does not: the dead letter (`dead_letters/document.rs`).
 //! Invariant: a dead letter that names parts has all of them, whole, from the moment it is there;
 //! an event that the container could hold never fails to become a dead letter.
 
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::control::{ControlContainer, Versioned, Write, build_id};
-use crate::dead_letter_document::{DeadLetterDocument, MAX_PART_BYTES};
+use crate::dead_letters::document::{DeadLetterDocument, MAX_PART_BYTES};
 use crate::leases::FencedWriter;
 
 const PART: &str = "part";

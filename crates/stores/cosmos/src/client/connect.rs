@@ -17,14 +17,14 @@ use azure_data_cosmos::{
 };
 use postrider_core::{Error, Result};
 
-use crate::account;
-use crate::charge::ChargeObserver;
+use crate::client::account;
+use crate::client::charge::ChargeObserver;
+use crate::client::entra::{SdkCredential, ensure_credential};
+use crate::client::health::AccountHealth;
+use crate::client::sdk;
 use crate::config::CosmosConfig;
-use crate::entra::{SdkCredential, ensure_credential};
+use crate::documents::key_layout::KeyLayout;
 use crate::error::map_error;
-use crate::health::AccountHealth;
-use crate::key_layout::KeyLayout;
-use crate::sdk;
 
 const CONNECT: &str = "connect to the account";
 /// The timeout for one operation, including the SDK's retries: twice the service's limit for a

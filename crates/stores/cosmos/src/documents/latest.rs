@@ -8,8 +8,9 @@ use azure_data_cosmos::TransactionalBatch;
 use azure_data_cosmos::models::TransactionalBatchResponse;
 use postrider_core::{Error, Result};
 
+use crate::client::sdk;
 use crate::error::{NOT_FOUND, convert_status, cosmos_error, map_error, read_status};
-use crate::{CosmosStore, Replica, sdk};
+use crate::{CosmosStore, Replica};
 
 const READ: &str = "read the document's latest version";
 

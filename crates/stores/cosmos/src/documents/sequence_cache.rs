@@ -1,7 +1,7 @@
 //! The numbers of events: `seq` of an event, `lastSeq` of its entity.
 //!
 //! What lives here: what was last seen of a version's number.
-//! What does not: looking for gaps (`expired.rs`).
+//! What does not: looking for gaps (`feed/expired.rs`).
 //! Invariant: a number is taken from the very version that the batch demands, so that no two
 //! batches of one entity use the same.
 

@@ -1,0 +1,11 @@
+//! Reaches the account through Microsoft's SDK: connecting, signing in and reconnecting.
+
+mod account;
+mod charge;
+pub(crate) mod connect;
+pub(crate) mod connection;
+mod entra;
+mod health;
+#[cfg(unix)]
+pub(crate) mod imds;
+pub(crate) mod sdk;
