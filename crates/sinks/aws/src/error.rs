@@ -32,7 +32,7 @@ pub(crate) struct Refusal {
     status: u16,
     code: String,
     retry_after: Option<Duration>,
-    words: String,
+    description: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub(crate) enum Cause {
     Unknown,
 }
 
-fn classify(status: u16, code: &str, words: &str) -> Cause {
+fn classify(status: u16, code: &str, description: &str) -> Cause {
     let code = code.trim_start_matches("AWS.SimpleQueueService.").trim_end_matches("Exception");
     match code {
         _ if code.contains("Throttl") => Cause::Throttling,
@@ -74,7 +74,7 @@ fn classify(status: u16, code: &str, words: &str) -> Cause {
             // AWS has no code of its own for one message that is too large.
             let sizes = ["must be shorter than", "Message too long"];
             match status {
-                _ if sizes.iter().any(|phrase| words.contains(phrase)) => Cause::Size,
+                _ if sizes.iter().any(|phrase| description.contains(phrase)) => Cause::Size,
                 200 => Cause::Content,
                 _ => Cause::Request,
             }
@@ -88,8 +88,8 @@ fn classify(status: u16, code: &str, words: &str) -> Cause {
 impl Failure {
     /// Returns the failure of one entry in a successful answer.
     pub(crate) fn from_entry(code: String, message: Option<String>) -> Self {
-        let words = format!("{code}: {}", message.unwrap_or_default());
-        Self::from_answer(200, code, None, words)
+        let description = format!("{code}: {}", message.unwrap_or_default());
+        Self::from_answer(200, code, None, description)
     }
 
     pub(crate) fn from_incomplete_answer() -> Self {
@@ -100,11 +100,13 @@ impl Failure {
         status: u16,
         code: String,
         retry_after: Option<Duration>,
-        mut words: String,
+        mut description: String,
     ) -> Self {
-        words.truncate(words.to_ascii_lowercase().find(TOKEN_HEADER).unwrap_or(words.len()));
-        let cause = classify(status, &code, &words);
-        Self::Refused(Box::new(Refusal { cause, status, code, retry_after, words }))
+        description.truncate(
+            description.to_ascii_lowercase().find(TOKEN_HEADER).unwrap_or(description.len()),
+        );
+        let cause = classify(status, &code, &description);
+        Self::Refused(Box::new(Refusal { cause, status, code, retry_after, description }))
     }
 
     pub(crate) fn cause(&self) -> Cause {
@@ -119,7 +121,7 @@ impl Failure {
         use ErrorKind::{Permanent, Throttled, Transient};
         let name = to.rsplit(['/', ':']).next().unwrap_or(to);
         let subject = format!("{} {} {name}", service.name, service.noun);
-        let Refusal { cause, status, code, retry_after, words } = match self {
+        let Refusal { cause, status, code, retry_after, description } = match self {
             Self::Unanswered(cause) => return Error::transient(subject).with_source(cause),
             Self::Refused(refusal) => *refusal,
         };
@@ -147,7 +149,7 @@ impl Failure {
         };
         Error::new(kind, format!("{subject}: {meaning} ({detail})"))
             .with_code(own_code)
-            .with_evidence(Evidence::new(detail, words))
+            .with_evidence(Evidence::new(detail, description))
     }
 }
 

@@ -125,11 +125,11 @@ impl<C: SinkSettings> SinkAdapter for AwsKind<C> {
 
     async fn run_experiments(
         &self,
-        means: Experiment<'_>,
+        experiment: Experiment<'_>,
     ) -> Result<Vec<(&'static str, Observation)>> {
-        let records = [(means.build_record)(0)?];
-        let AsAssumed(_) = observe(means.sink, &records).await? else { return Ok(Vec::new()) };
-        Ok(vec![("repeat", observe(means.sink, &records).await?)])
+        let records = [(experiment.build_record)(0)?];
+        let AsAssumed(_) = observe(experiment.sink, &records).await? else { return Ok(Vec::new()) };
+        Ok(vec![("repeat", observe(experiment.sink, &records).await?)])
     }
 }
 

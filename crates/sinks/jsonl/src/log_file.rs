@@ -113,14 +113,14 @@ impl LogFile {
 
     fn open(&self) -> io::Result<File> {
         let path = &self.config.path;
-        let known = path.try_exists()?;
+        let has_existed = path.try_exists()?;
         let file =
             OpenOptions::new().read(true).append(true).create(true).mode(FILE_MODE).open(path)?;
         if !file.metadata()?.is_file() {
             let text = "the path is not a regular file; use \"-\" for standard output";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, text));
         }
-        if self.config.fsync && !known {
+        if self.config.fsync && !has_existed {
             sync_folder(path)?;
         }
         Ok(file)
@@ -300,10 +300,10 @@ fn unlock(file: &File) {
     let _ = file.unlock();
 }
 
-fn is_after_line_break(file: &File, place: u64) -> io::Result<bool> {
-    match place.checked_sub(1) {
+fn is_after_line_break(file: &File, offset: u64) -> io::Result<bool> {
+    match offset.checked_sub(1) {
         None => Ok(true),
-        Some(before) => Ok(read_at(file, before, place)? == b"\n"),
+        Some(before) => Ok(read_at(file, before, offset)? == b"\n"),
     }
 }
 
@@ -318,7 +318,7 @@ fn read_at(file: &File, from: u64, to: u64) -> io::Result<Vec<u8>> {
 fn is_at(file: &File, path: &Path) -> io::Result<bool> {
     let own = file.metadata()?;
     match fs::metadata(path) {
-        Ok(there) => Ok(own.dev() == there.dev() && own.ino() == there.ino()),
+        Ok(current) => Ok(own.dev() == current.dev() && own.ino() == current.ino()),
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => Ok(false),
         Err(cause) => Err(cause),
     }

@@ -25,7 +25,7 @@ const LARGE_ENTITY_BATCH_BYTES: usize = 1024 * 1024;
 /// Bytes of a message that are kept for what is not its payload: the id, the names, the framing.
 /// So much less than a message may have is what a payload may, for the relay and for the sink
 /// alike; where more than this stands beside it, the message's exact size decides.
-const ROOM_BYTES: usize = 512;
+const METADATA_BYTES: usize = 512;
 
 /// The size limits of the link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl Limits {
 
     /// Returns the largest payload.
     pub(crate) fn payload_bytes(&self) -> Option<usize> {
-        (self.message_bytes < usize::MAX).then(|| self.message_bytes.saturating_sub(ROOM_BYTES))
+        (self.message_bytes < usize::MAX).then(|| self.message_bytes.saturating_sub(METADATA_BYTES))
     }
 }
 
@@ -84,14 +84,14 @@ pub(crate) fn fill(
     encoder: &MessageEncoder,
     records: &[&Record],
     limits: Limits,
-    most: usize,
+    max_count: usize,
 ) -> Result<PreparedTransfer> {
     let first = records.first().expect("a batch is filled with something");
     let (message, encoded) = encode(encoder, first, limits)?;
     let empty = encoder.encode_envelope(first, Batch::<Data>::new(Vec::new()))?;
     let mut bytes = to_bytes(&empty)?.len() + section_bytes(encoded.len());
     let mut sections = vec![encoded];
-    for record in records.iter().skip(1).take(most.clamp(1, MAX_BATCH_MESSAGES) - 1) {
+    for record in records.iter().skip(1).take(max_count.clamp(1, MAX_BATCH_MESSAGES) - 1) {
         let Ok((_, encoded)) = encode(encoder, record, limits) else { break };
         bytes += section_bytes(encoded.len());
         if bytes > limits.batch_bytes {
@@ -117,7 +117,7 @@ fn encode(
     limits: Limits,
 ) -> Result<(Message<Data>, Vec<u8>)> {
     let payload = record.event.payload().len();
-    if limits.payload_bytes().is_some_and(|most| payload > most) {
+    if limits.payload_bytes().is_some_and(|limit| payload > limit) {
         return Err(too_large_error("payload", payload, limits.message_bytes));
     }
     let message = encoder.encode_message(record)?;
@@ -132,7 +132,7 @@ fn encode(
 fn too_large_error(what: &str, bytes: usize, limit: usize) -> Error {
     Error::permanent(format!(
         "the {what} has {bytes} bytes, but the queue or topic allows {limit} (including \
-         {ROOM_BYTES} for metadata); send a reference to the data instead, or raise the maximum \
+         {METADATA_BYTES} for metadata); send a reference to the data instead, or raise the maximum \
          message size"
     ))
     .with_code(codes::SERVICEBUS_SIZE)
@@ -235,13 +235,13 @@ mod tests {
         assert!(error.to_string().contains("262144"), "{error}");
         let before = fill_plain(&[small, large], LIMITS, 100).expect("fits");
         assert_eq!(before.count, 1);
-        let room = 262_144 - ROOM_BYTES;
+        let room = 262_144 - METADATA_BYTES;
         assert!(fill_plain(&[record(2, "k", payload_of(room))], LIMITS, 1).is_ok());
         assert!(fill_plain(&[record(2, "k", payload_of(room + 1))], LIMITS, 1).is_err());
         // Beside a key of this length, a message has more than is kept for it.
         let wordy = [record(3, &"x".repeat(128), payload_of(5_000))];
         let exact = size(&fill_plain(&wordy, LIMITS, 1).expect("fits").transfer);
-        assert!(exact > 5_000 + ROOM_BYTES, "{exact}");
+        assert!(exact > 5_000 + METADATA_BYTES, "{exact}");
         let at = |message_bytes| Limits { message_bytes, batch_bytes: message_bytes };
         assert!(fill_plain(&wordy, at(exact), 1).is_ok());
         let error = fill_plain(&wordy, at(exact - 1), 1).err().expect("too large");

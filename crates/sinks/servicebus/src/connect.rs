@@ -147,7 +147,7 @@ impl Dialer {
         let client = client.attach(&mut session).await;
         let client = client.map_err(|error| error::from_token_link_error(&error))?;
         let mut tokens = TokenLink { client, tokens_sent, expires_at: None };
-        self.put_token(&mut tokens).await.map_err(|not_taken| not_taken.failure)?;
+        self.put_token(&mut tokens).await.map_err(|refusal| refusal.failure)?;
         let sender = Sender::builder()
             .name(name)
             .target(self.entity.as_str())
@@ -163,9 +163,9 @@ impl Dialer {
     /// Hands over a fresh token and waits until it is accepted, all within the time that connecting
     /// may take.
     pub(crate) async fn put_token(&self, link: &mut TokenLink) -> Result<(), TokenFailure> {
-        let until = Instant::now() + self.timeout;
+        let deadline = Instant::now() + self.timeout;
         let audience = self.address.audience(&self.entity);
-        let token = timeout_at(until, self.tokens.token(&audience, self.clock.now())).await;
+        let token = timeout_at(deadline, self.tokens.token(&audience, self.clock.now())).await;
         let token = token
             .map_err(|_| {
                 Failure::transient(format!("could not get a token within {:?}", self.timeout))
@@ -177,18 +177,18 @@ impl Dialer {
         });
         let offered = CbsToken::new(token.text.expose(), token.kind, expires);
         link.tokens_sent.fetch_add(1, Ordering::Relaxed);
-        let answer = timeout_at(until, link.client.put_token(audience.as_str(), offered)).await;
+        let answer = timeout_at(deadline, link.client.put_token(audience.as_str(), offered)).await;
         let Ok(answer) = answer else {
             let failure =
                 Failure::transient("the service did not answer the token request in time");
             return Err(TokenFailure { failure, may_ask_again: false });
         };
         match answer.err().and_then(|error| error::from_put_token_error(&error)) {
-            Some(not_taken) => {
-                if not_taken.failure.is_refused_login() {
+            Some(refusal) => {
+                if refusal.failure.is_refused_login() {
                     self.tokens.reject_token(&token);
                 }
-                Err(not_taken)
+                Err(refusal)
             }
             None => {
                 link.expires_at = token.expires_at;

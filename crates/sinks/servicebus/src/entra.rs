@@ -11,7 +11,7 @@ use crate::token::{Token, TokenSource};
 
 struct EntraTokens {
     credential: Credential,
-    patience: std::time::Duration,
+    timeout: std::time::Duration,
 }
 
 /// Returns the source of tokens that the settings ask for.
@@ -24,13 +24,13 @@ pub(crate) fn build_token_source(config: &ServiceBusConfig) -> Result<Arc<dyn To
     let credential = Credential::new(&login, Audience::ServiceBus(config.tls.clone()))?;
     let credential = credential.expect("Entra ID gives tokens");
     // Less than the link's time, so that a silent Entra ID is not taken for a silent namespace.
-    Ok(Arc::new(EntraTokens { credential, patience: config.connect_timeout * 4 / 5 }))
+    Ok(Arc::new(EntraTokens { credential, timeout: config.connect_timeout * 4 / 5 }))
 }
 
 #[async_trait]
 impl TokenSource for EntraTokens {
     async fn token(&self, _audience: &str, _now: Timestamp) -> Result<Token> {
-        let token = self.credential.token_within(self.patience).await?;
+        let token = self.credential.token_within(self.timeout).await?;
         Ok(Token::from_jwt(token.secret().clone(), token.expires_at()))
     }
 

@@ -153,8 +153,8 @@ enum ErrorScope {
     Link,
 }
 
-fn classify(condition: &str, description: &str, about: ErrorScope) -> ErrorKind {
-    match (condition, about) {
+fn classify(condition: &str, description: &str, scope: ErrorScope) -> ErrorKind {
+    match (condition, scope) {
         ("com.microsoft:server-busy", _) => {
             let wait = parse_wait(description).unwrap_or(BUSY_WAIT);
             ErrorKind::Throttled { retry_after: Some(wait) }
@@ -228,10 +228,10 @@ fn parse_wait(description: &str) -> Option<Duration> {
     rest.starts_with("second").then(|| number.parse().ok().map(Duration::from_secs))?
 }
 
-fn from_condition(error: &definitions::Error, about: ErrorScope, what: &str) -> Failure {
+fn from_condition(error: &definitions::Error, scope: ErrorScope, what: &str) -> Failure {
     let condition = condition_name(&error.condition);
     let description = error.description.as_deref().unwrap_or_default();
-    let kind = classify(&condition, description, about);
+    let kind = classify(&condition, description, scope);
     let meaning = explain_condition(&condition);
     let text = format!("{what}: {meaning} ({condition}{})", sanitize_description(description));
     let rejection = (kind == ErrorKind::Permanent).then_some(Rejection);

@@ -91,9 +91,9 @@ impl SinkAdapter for ServiceBusKind {
 
     async fn run_experiments(
         &self,
-        means: Experiment<'_>,
+        experiment: Experiment<'_>,
     ) -> Result<Vec<(&'static str, Observation)>> {
-        experiments::run_experiments(means).await
+        experiments::run_experiments(experiment).await
     }
 }
 

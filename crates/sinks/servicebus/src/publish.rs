@@ -182,11 +182,11 @@ impl ServiceBus {
     ) -> Result<T, Failure> {
         let worker = self.ensure_worker()?;
         let (sender, answer) = oneshot::channel();
-        let asked = async {
+        let request = async {
             worker.send(command(sender)).await.map_err(|_| error::not_sent_failure())?;
             answer.await.unwrap_or_else(|_| Err(error::not_sent_failure()))
         };
-        timeout(longest, asked).await.unwrap_or_else(|_| Err(error::no_link_failure(longest)))
+        timeout(longest, request).await.unwrap_or_else(|_| Err(error::no_link_failure(longest)))
     }
 
     /// Returns the longest wait for the worker: a transfer that waits for credit, and then
@@ -218,40 +218,43 @@ impl ServiceBus {
         &self,
         records: &[&Record],
         limits: Limits,
-        times: Deadlines,
+        deadlines: Deadlines,
     ) -> (usize, Option<Error>) {
-        let mut taken = 0;
-        let mut most = MAX_BATCH_MESSAGES;
-        while taken < records.len() && Instant::now() < times.begin_until {
-            let permit = timeout_at(times.begin_until, self.permits.acquire()).await;
+        let mut accepted = 0;
+        let mut max_count = MAX_BATCH_MESSAGES;
+        while accepted < records.len() && Instant::now() < deadlines.begin_until {
+            let permit = timeout_at(deadlines.begin_until, self.permits.acquire()).await;
             let Ok(permit) = permit else { break };
             let _permit = permit.expect("the semaphore is never closed");
-            let filled = fill(&self.encoder, &records[taken..], limits, most);
+            let filled = fill(&self.encoder, &records[accepted..], limits, max_count);
             let PreparedTransfer { count, transfer } = match filled {
                 Ok(filled) => filled,
-                Err(error) => return (taken, Some(error)),
+                Err(error) => return (accepted, Some(error)),
             };
-            let longest = times.settled_until.saturating_duration_since(Instant::now());
-            let on_their_way = self.unconfirmed.track(&records[taken..taken + count]);
+            let longest = deadlines.settled_until.saturating_duration_since(Instant::now());
+            let in_flight = self.unconfirmed.track(&records[accepted..accepted + count]);
             match self.send(transfer, longest.min(self.timeout)).await {
                 TransferOutcome::Accepted => {
-                    on_their_way.mark_confirmed();
-                    taken += count;
+                    in_flight.mark_confirmed();
+                    accepted += count;
                 }
                 // One of several is to blame, and is found by sending fewer at a time.
                 TransferOutcome::Refused(_) if count > 1 => {
-                    on_their_way.mark_refused();
-                    most = count.div_ceil(SPLIT_INTO);
+                    in_flight.mark_refused();
+                    max_count = count.div_ceil(SPLIT_INTO);
                 }
                 TransferOutcome::Refused(failure) | TransferOutcome::Failed(failure) => {
-                    on_their_way.mark_refused();
-                    return (taken, Some(failure.to_error()));
+                    in_flight.mark_refused();
+                    return (accepted, Some(failure.to_error()));
                 }
-                TransferOutcome::Unknown(failure) => return (taken, Some(failure.to_error())),
+                TransferOutcome::Unknown(failure) => return (accepted, Some(failure.to_error())),
             }
         }
         // Behind what was taken, the rest is held back for want of time alone.
-        (taken, (taken == 0).then(|| error::not_started_failure(times.sending).to_error()))
+        (
+            accepted,
+            (accepted == 0).then(|| error::not_started_failure(deadlines.sending).to_error()),
+        )
     }
 
     async fn publish_chains(&self, batch: Publish<'_>) -> Vec<Outcome> {
@@ -259,8 +262,8 @@ impl ServiceBus {
         if records.is_empty() {
             return Vec::new();
         }
-        let times = Deadlines::from_batch(&batch);
-        let longest = self.longest_wait().min(times.sending);
+        let deadlines = Deadlines::from_batch(&batch);
+        let longest = self.longest_wait().min(deadlines.sending);
         let keys = by_key(records);
         let limits = match self.send_command(Command::Connect, longest).await {
             Ok(limits) => limits,
@@ -269,17 +272,17 @@ impl ServiceBus {
         let mut outcomes: Vec<Outcome> = records.iter().map(|_| Outcome::HeldBack).collect();
         let mut chains: FuturesUnordered<_> = keys
             .iter()
-            .map(|places| async move {
-                let chain: Vec<&Record> = places.iter().map(|at| &records[*at]).collect();
-                (places, self.send_chain(&chain, limits, times).await)
+            .map(|indexes| async move {
+                let chain: Vec<&Record> = indexes.iter().map(|at| &records[*at]).collect();
+                (indexes, self.send_chain(&chain, limits, deadlines).await)
             })
             .collect();
-        while let Some((places, (taken, error))) = chains.next().await {
-            for at in &places[..taken] {
+        while let Some((indexes, (accepted, error))) = chains.next().await {
+            for at in &indexes[..accepted] {
                 outcomes[*at] = Outcome::Confirmed;
             }
             if let Some(error) = error {
-                outcomes[places[taken]] = Outcome::Failed(error);
+                outcomes[indexes[accepted]] = Outcome::Failed(error);
             }
         }
         outcomes

@@ -52,9 +52,9 @@ struct State {
     /// Events beyond [`MAX_LISTED`] since the last warning.
     unlisted: u64,
     /// When to look whether the end of a window is near.
-    look_at: Option<Duration>,
+    check_at: Option<Duration>,
     /// Events that were confirmed after the window and are not reported yet.
-    beyond: IdSample,
+    late: IdSample,
     /// How many are listed, as the metric last said.
     exported: usize,
 }
@@ -97,7 +97,7 @@ pub(crate) struct InFlightGuard<'a> {
     unconfirmed: &'a UnconfirmedEvents,
     records: &'a [&'a Record],
     since: Duration,
-    known: bool,
+    is_outcome_known: bool,
 }
 
 impl Drop for UnconfirmedEvents {
@@ -124,7 +124,12 @@ impl UnconfirmedEvents {
 
     /// Starts tracking events. Call it before they are sent.
     pub(crate) fn track<'a>(&'a self, records: &'a [&'a Record]) -> InFlightGuard<'a> {
-        InFlightGuard { unconfirmed: self, records, since: self.clock.elapsed(), known: false }
+        InFlightGuard {
+            unconfirmed: self,
+            records,
+            since: self.clock.elapsed(),
+            is_outcome_known: false,
+        }
     }
 
     fn list_labels(&self) -> Vec<(&'static str, String)> {
@@ -167,8 +172,8 @@ impl UnconfirmedEvents {
                 state.unlisted += 1;
             }
         }
-        let look_at = since + self.warning_age();
-        state.look_at = Some(state.look_at.map_or(look_at, |at| at.min(look_at)));
+        let check_at = since + self.warning_age();
+        state.check_at = Some(state.check_at.map_or(check_at, |at| at.min(check_at)));
     }
 
     fn confirm(&self, records: &[&Record]) {
@@ -181,7 +186,7 @@ impl UnconfirmedEvents {
             let id = record.event.id();
             let Some(entry) = state.listed.remove(&id) else { continue };
             if now.saturating_sub(entry.since) >= self.window {
-                state.beyond.push(id);
+                state.late.push(id);
             }
         }
     }
@@ -193,12 +198,12 @@ impl UnconfirmedEvents {
         let count = state.listed.len();
         self.export(&mut state, count);
         if state.listed.is_empty() {
-            state.look_at = None;
+            state.check_at = None;
         }
-        if state.look_at.is_some_and(|at| at <= now) {
+        if state.check_at.is_some_and(|at| at <= now) {
             self.report_expiring(&mut state, now);
         }
-        if state.beyond.count > 0 {
+        if state.late.count > 0 {
             self.report_expired(&mut state);
         }
     }
@@ -221,7 +226,7 @@ impl UnconfirmedEvents {
             oldest = oldest.min(entry.since);
             near.push(*id);
         }
-        state.look_at = next.map(|since: Duration| (since + soon).max(now + WARN_INTERVAL));
+        state.check_at = next.map(|since: Duration| (since + soon).max(now + WARN_INTERVAL));
         if near.count == 0 {
             return;
         }
@@ -236,14 +241,14 @@ impl UnconfirmedEvents {
     }
 
     fn report_expired(&self, state: &mut State) {
-        let beyond = std::mem::take(&mut state.beyond);
+        let late = std::mem::take(&mut state.late);
         let unlisted = std::mem::take(&mut state.unlisted);
         counter!("postrider_servicebus_beyond_window_total", &self.list_labels())
-            .increment(beyond.count);
+            .increment(late.count);
         tracing::warn!(
             event = "servicebus_window_exceeded",
-            entity = self.entity, events = beyond.count, window = ?self.window,
-            ids = beyond.format_ids(), more = beyond.count_omitted(unlisted),
+            entity = self.entity, events = late.count, window = ?self.window,
+            ids = late.format_ids(), more = late.count_omitted(unlisted),
             "events were sent again after the duplicate detection window; receivers may have \
              received them twice"
         );
@@ -253,19 +258,19 @@ impl UnconfirmedEvents {
 impl InFlightGuard<'_> {
     /// Records that the service accepted the events.
     pub(crate) fn mark_confirmed(mut self) {
-        self.known = true;
+        self.is_outcome_known = true;
         self.unconfirmed.confirm(self.records);
     }
 
     /// Records that the service did not accept the events in this attempt.
     pub(crate) fn mark_refused(mut self) {
-        self.known = true;
+        self.is_outcome_known = true;
     }
 }
 
 impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
-        if !self.known {
+        if !self.is_outcome_known {
             self.unconfirmed.list(self.records, self.since);
         }
     }
@@ -324,9 +329,9 @@ mod tests {
         unconfirmed.track(&[&one]).mark_refused();
         set_time(&clock, minutes(10));
         unconfirmed.track(&[&one]).mark_confirmed();
-        assert_eq!(unconfirmed.lock().beyond.count, 1);
+        assert_eq!(unconfirmed.lock().late.count, 1);
         unconfirmed.report();
-        assert_eq!(unconfirmed.lock().beyond.count, 0);
+        assert_eq!(unconfirmed.lock().late.count, 0);
         // Confirmed within the window of the first attempt, or never unconfirmed.
         drop(unconfirmed.track(&[&one]));
         set_time(&clock, minutes(20) - Duration::from_millis(1));
@@ -334,7 +339,7 @@ mod tests {
         set_time(&clock, minutes(40));
         unconfirmed.track(&[&one]).mark_confirmed();
         let state = unconfirmed.lock();
-        assert_eq!((state.beyond.count, state.listed.len()), (0, 0));
+        assert_eq!((state.late.count, state.listed.len()), (0, 0));
     }
 
     #[test]
@@ -347,8 +352,8 @@ mod tests {
         set_time(&clock, minutes(11));
         unconfirmed.track(&many).mark_confirmed();
         let state = unconfirmed.lock();
-        assert_eq!((state.beyond.count, state.beyond.shown.len()), (10_000, MAX_SHOWN));
-        assert_eq!(state.beyond.count_omitted(state.unlisted), 10_030);
+        assert_eq!((state.late.count, state.late.shown.len()), (10_000, MAX_SHOWN));
+        assert_eq!(state.late.count_omitted(state.unlisted), 10_030);
     }
 
     #[test]
@@ -375,10 +380,10 @@ mod tests {
         set_time(&clock, minutes(8));
         assert_eq!(warned(&unconfirmed), 1);
         let later = minutes(16) - Duration::from_millis(1);
-        assert_eq!(unconfirmed.lock().look_at, Some(later));
+        assert_eq!(unconfirmed.lock().check_at, Some(later));
         set_time(&clock, later);
         assert_eq!(warned(&unconfirmed), 2);
-        assert_eq!(unconfirmed.lock().look_at, None);
+        assert_eq!(unconfirmed.lock().check_at, None);
     }
 
     #[test]

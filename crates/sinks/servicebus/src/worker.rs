@@ -37,7 +37,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(100);
 /// The longest one. The relay has back-offs of its own above this.
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 /// A link that is lost sooner, without having accepted anything, counts as a failed connection.
-const SHORT_LIFE: Duration = Duration::from_secs(1);
+const MIN_LINK_LIFETIME: Duration = Duration::from_secs(1);
 /// How long a check waits for a refusal after the attach: some come only then.
 const REFUSAL_WAIT: Duration = Duration::from_millis(250);
 /// How long closing may take.
@@ -45,12 +45,12 @@ const CLOSE_WAIT: Duration = Duration::from_secs(5);
 
 /// A transfer that the link has taken. Dropping it before it is settled abandons the link.
 pub(crate) struct PendingTransfer {
-    waited_for: DisconnectGuard,
+    guard: DisconnectGuard,
     settlement: DeliveryFut<Result<Outcome, SendError>>,
     /// Why its link ended, once it has.
     end: watch::Receiver<Option<Failure>>,
     /// Set once the link has taken a transfer.
-    useful: Arc<AtomicBool>,
+    has_accepted: Arc<AtomicBool>,
 }
 
 /// Cuts the connection when it is dropped with the wait unfinished.
@@ -71,25 +71,25 @@ impl PendingTransfer {
     /// Waits for the outcome. It also watches the link's end, because a connection that breaks
     /// during many transfers does not resolve every settlement.
     pub(crate) async fn wait_for_outcome(self) -> TransferOutcome {
-        let Self { mut waited_for, settlement, mut end, useful } = self;
+        let Self { mut guard, settlement, mut end, has_accepted } = self;
         let settled = tokio::select! {
             biased;
             settled = settlement => settled,
             ended = end.wait_for(Option::is_some) => {
-                waited_for.finished = true;
-                let why = ended.ok().and_then(|end| end.clone());
-                return TransferOutcome::Unknown(why.unwrap_or_else(error::abandoned_failure));
+                guard.finished = true;
+                let end_reason = ended.ok().and_then(|end| end.clone());
+                return TransferOutcome::Unknown(end_reason.unwrap_or_else(error::abandoned_failure));
             }
         };
-        waited_for.finished = true;
+        guard.finished = true;
         match settled {
             Ok(outcome) => {
                 let result = error::from_outcome(&outcome);
-                useful.fetch_or(result == TransferOutcome::Accepted, Ordering::Relaxed);
+                has_accepted.fetch_or(result == TransferOutcome::Accepted, Ordering::Relaxed);
                 result
             }
             Err(failed) => match (error::is_bare_end(&failed), end.borrow().as_ref()) {
-                (true, Some(why)) => TransferOutcome::Unknown(why.clone()),
+                (true, Some(end_reason)) => TransferOutcome::Unknown(end_reason.clone()),
                 _ => error::from_send_error(&failed).into_unknown(),
             },
         }
@@ -132,14 +132,14 @@ impl Worker {
     /// Runs until it is closed, or nobody can ask any more.
     pub(crate) async fn run(mut self) {
         let mut pause = Backoff::default();
-        let mut useful: Arc<AtomicBool> = Arc::default();
+        let mut has_accepted: Arc<AtomicBool> = Arc::default();
         // A command is looked at once there is a link for it.
         while let Some(first) = self.commands.recv().await {
             if let Command::Close(answer) = first {
                 let _ = answer.send(());
                 return;
             }
-            if useful.swap(false, Ordering::Relaxed) {
+            if has_accepted.swap(false, Ordering::Relaxed) {
                 pause = Backoff::default();
             }
             pause.wait().await;
@@ -147,14 +147,14 @@ impl Worker {
                 Ok(link) => {
                     *self.limits.lock().unwrap_or_else(PoisonError::into_inner) = Some(link.limits);
                     let begin = Instant::now();
-                    useful = Arc::default();
-                    match self.serve(link, first, &useful).await {
+                    has_accepted = Arc::default();
+                    match self.serve(link, first, &has_accepted).await {
                         LinkEnd::Abandoned => return,
                         LinkEnd::Close(answer) => {
                             let _ = answer.send(());
                             return;
                         }
-                        LinkEnd::Lost if begin.elapsed() < SHORT_LIFE => pause.increase(),
+                        LinkEnd::Lost if begin.elapsed() < MIN_LINK_LIFETIME => pause.increase(),
                         LinkEnd::Lost => pause = Backoff::default(),
                     }
                 }
@@ -189,11 +189,22 @@ impl Worker {
         false
     }
 
-    async fn serve(&mut self, mut link: Link, first: Command, useful: &Arc<AtomicBool>) -> LinkEnd {
+    async fn serve(
+        &mut self,
+        mut link: Link,
+        first: Command,
+        has_accepted: &Arc<AtomicBool>,
+    ) -> LinkEnd {
         let dialer = Arc::clone(&self.dialer);
-        let (why, _) = watch::channel(None);
+        let (end_reason, _) = watch::channel(None);
         let cutter = Cutter::clone(&link.cut);
-        let mut pump = Pump { sender: &mut link.sender, limits: link.limits, cutter, why, useful };
+        let mut pump = Pump {
+            sender: &mut link.sender,
+            limits: link.limits,
+            cutter,
+            end_reason,
+            has_accepted,
+        };
         let end = tokio::select! {
             end = pump.run(&mut self.commands, first) => end,
             // The link won't be believed any longer.
@@ -217,8 +228,8 @@ struct Pump<'a> {
     limits: Limits,
     cutter: Cutter,
     /// Why the link ended, for those who wait for a settlement.
-    why: watch::Sender<Option<Failure>>,
-    useful: &'a Arc<AtomicBool>,
+    end_reason: watch::Sender<Option<Failure>>,
+    has_accepted: &'a Arc<AtomicBool>,
 }
 
 impl Pump<'_> {
@@ -232,7 +243,7 @@ impl Pump<'_> {
                     biased;
                     // Links end when they are idle, too: the next transfer shall not run into it.
                     failure = wait_for_link_end(self.sender, &self.cutter) => {
-                        self.why.send_replace(Some(failure));
+                        self.end_reason.send_replace(Some(failure));
                         return LinkEnd::Lost;
                     }
                     command = commands.recv() => match command {
@@ -253,7 +264,7 @@ impl Pump<'_> {
                 Command::Close(answer) => return LinkEnd::Close(answer),
             };
             if let Err(failure) = done {
-                self.why.send_replace(Some(failure));
+                self.end_reason.send_replace(Some(failure));
                 return LinkEnd::Lost;
             }
         }
@@ -300,17 +311,17 @@ impl Pump<'_> {
         };
         match sent {
             Ok(settlement) => {
-                let waited_for = DisconnectGuard { cutter: self.cutter.clone(), finished: false };
-                let end = self.why.subscribe();
-                let useful = Arc::clone(self.useful);
+                let guard = DisconnectGuard { cutter: self.cutter.clone(), finished: false };
+                let end = self.end_reason.subscribe();
+                let has_accepted = Arc::clone(self.has_accepted);
                 // If nobody takes it, dropping it here is the end of the link.
-                drop(answer.send(Ok(PendingTransfer { waited_for, settlement, end, useful })));
+                drop(answer.send(Ok(PendingTransfer { guard, settlement, end, has_accepted })));
                 Ok(())
             }
             Err(error) => {
                 let result = error::from_send_error(&error);
                 let lost = !error.recovery().link_is_usable();
-                let why = match &result {
+                let end_reason = match &result {
                     _ if !lost => Ok(()),
                     TransferOutcome::Failed(failure) | TransferOutcome::Unknown(failure) => {
                         Err(failure.clone())
@@ -320,7 +331,7 @@ impl Pump<'_> {
                     }
                 };
                 let _ = answer.send(Err(result));
-                why
+                end_reason
             }
         }
     }
@@ -350,7 +361,7 @@ async fn renew(dialer: &Dialer, link: &mut TokenLink) {
         sleep(wait).await;
         failed = match dialer.put_token(link).await {
             Ok(()) => false,
-            Err(not_taken) if not_taken.may_ask_again => true,
+            Err(refusal) if refusal.may_ask_again => true,
             Err(_) => return,
         };
     }

@@ -38,13 +38,14 @@ impl IoThread {
     fn start() -> Result<Self> {
         let explain = |cause| Error::transient("start the webhook's thread").with_source(cause);
         let (alive, dropped) = oneshot::channel();
-        let (hand_over, handed) = oneshot::channel::<tokio::runtime::Runtime>();
+        let (runtime_sender, runtime_receiver) = oneshot::channel::<tokio::runtime::Runtime>();
         // The thread comes first: if it failed to start, it would drop the runtime in async code.
-        let run = move || drop(handed.blocking_recv().map(|runtime| runtime.block_on(dropped)));
+        let run =
+            move || drop(runtime_receiver.blocking_recv().map(|runtime| runtime.block_on(dropped)));
         std::thread::Builder::new().name("webhook".to_owned()).spawn(run).map_err(explain)?;
         let runtime = Builder::new_current_thread().enable_all().build().map_err(explain)?;
         let thread = Self { runtime: runtime.handle().clone(), _alive: alive };
-        hand_over.send(runtime).expect("the thread waits for its runtime");
+        runtime_sender.send(runtime).expect("the thread waits for its runtime");
         Ok(thread)
     }
 

@@ -80,7 +80,7 @@ impl Pool {
 
     async fn open(self: Arc<Self>) {
         loop {
-            let began = Instant::now();
+            let started_at = Instant::now();
             let opened = self.connector.connect().await;
             let mut state = self.lock();
             state.opening -= 1;
@@ -91,7 +91,8 @@ impl Pool {
             if !state.is_short_of_attempts() {
                 return;
             }
-            if let Some((grant, _)) = state.waiting.pop_front_if(|(_, since)| *since <= began) {
+            if let Some((grant, _)) = state.waiting.pop_front_if(|(_, since)| *since <= started_at)
+            {
                 return drop(grant.send(Err(failure)));
             }
             // The request came during this attempt, and is owed a whole one.

@@ -37,17 +37,17 @@ pub(crate) type LeaseSlot = Arc<tokio::sync::Mutex<Option<Versioned<Lease>>>>;
 #[derive(Debug, Default)]
 pub(crate) struct LeaseObservations {
     /// By document: its version, and when this process first saw that version.
-    since: Mutex<HashMap<String, (String, Instant)>>,
+    first_seen: Mutex<HashMap<String, (String, Instant)>>,
     /// By lease.
-    held: Mutex<HashMap<String, LeaseSlot>>,
+    slots: Mutex<HashMap<String, LeaseSlot>>,
 }
 
 impl LeaseObservations {
     /// Returns the time left until the document expires, unless its `version` changes.
     pub(crate) fn compute_remaining(&self, id: &str, version: &str, ttl: Duration) -> Duration {
         let now = Instant::now();
-        let mut since = self.since.lock().unwrap_or_else(PoisonError::into_inner);
-        let seen = since.entry(id.to_owned()).or_insert_with(|| (version.to_owned(), now));
+        let mut first_seen = self.first_seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let seen = first_seen.entry(id.to_owned()).or_insert_with(|| (version.to_owned(), now));
         if seen.0 != version {
             *seen = (version.to_owned(), now);
         }
@@ -55,12 +55,12 @@ impl LeaseObservations {
     }
 
     pub(crate) fn forget(&self, id: &str) {
-        self.since.lock().unwrap_or_else(PoisonError::into_inner).remove(id);
+        self.first_seen.lock().unwrap_or_else(PoisonError::into_inner).remove(id);
     }
 
     pub(crate) fn get_slot(&self, id: &str) -> LeaseSlot {
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(held.entry(id.to_owned()).or_default())
+        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(slots.entry(id.to_owned()).or_default())
     }
 }
 
@@ -91,10 +91,10 @@ impl PageCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn store(&self, place: String, page: Page) {
+    pub(crate) fn store(&self, key: String, page: Page) {
         let bytes: usize = page.documents.iter().map(estimate_bytes).sum();
         let mut pages = self.lock_pages();
-        pages.push_back((place, page, bytes));
+        pages.push_back((key, page, bytes));
         while pages.len() > MAX_AHEAD
             || pages.iter().map(|(_, _, bytes)| *bytes).sum::<usize>() > MAX_AHEAD_BYTES
         {
@@ -102,9 +102,9 @@ impl PageCache {
         }
     }
 
-    pub(crate) fn take(&self, place: &str) -> Option<Page> {
+    pub(crate) fn take(&self, key: &str) -> Option<Page> {
         let mut pages = self.lock_pages();
-        let at = pages.iter().position(|(of, _, _)| of == place)?;
+        let at = pages.iter().position(|(stored_key, _, _)| stored_key == key)?;
         pages.remove(at).map(|(_, page, _)| page)
     }
 }
@@ -132,11 +132,11 @@ mod tests {
     #[test]
     fn pages_that_are_read_ahead_are_limited_by_their_memory() {
         let ahead = PageCache::default();
-        for place in ["a", "b", "c"] {
+        for key in ["a", "b", "c"] {
             let documents = vec![serde_json::json!({ "data": ["x".repeat(6 << 20)] })];
             let page = Page { documents, before: String::new(), after: String::new(), full: true };
-            ahead.store(place.to_owned(), page);
+            ahead.store(key.to_owned(), page);
         }
-        assert_eq!(["a", "b", "c"].map(|place| ahead.take(place).is_some()), [false, true, true]);
+        assert_eq!(["a", "b", "c"].map(|key| ahead.take(key).is_some()), [false, true, true]);
     }
 }

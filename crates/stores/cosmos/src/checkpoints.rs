@@ -39,7 +39,7 @@ impl CosmosStore {
     ) -> Result<Vec<Successor>> {
         let partition = lease.partition().as_str();
         let control = &self.inner.control;
-        let mut under = self.begin_fenced_write(lease);
+        let mut writer = self.begin_fenced_write(lease);
         loop {
             let mut change = CheckpointUpdate::read(control, consumer.as_str(), partition).await?;
             let stored = &mut change.checkpoint.successors;
@@ -47,7 +47,7 @@ impl CosmosStore {
                 return stored.iter().map(StoredSuccessor::to_successor).collect();
             }
             *stored = successors.iter().map(StoredSuccessor::from_successor).collect();
-            if under.write(vec![change.write(control)?]).await? {
+            if writer.write(vec![change.write(control)?]).await? {
                 return Ok(successors.to_vec());
             }
         }
@@ -89,21 +89,21 @@ impl Checkpoints for CosmosStore {
         tally: Tally,
         filtered: u64,
     ) -> Result<()> {
-        let ahead = FeedPosition::read(to)?.ordinal();
+        let new_ordinal = FeedPosition::read(to)?.ordinal();
         let partition = lease.partition().as_str();
         let control = &self.inner.control;
         let id = CheckpointDocument::new(consumer.as_str(), partition).id();
-        let mut under = self.begin_fenced_write(lease);
+        let mut writer = self.begin_fenced_write(lease);
         loop {
-            let mut change = match self.inner.known.take(&id) {
+            let mut change = match self.inner.checkpoints.take(&id) {
                 Some((checkpoint, etag)) => CheckpointUpdate { checkpoint, etag: Some(etag) },
                 None => CheckpointUpdate::read(control, consumer.as_str(), partition).await?,
             };
             let checkpoint = &mut change.checkpoint;
             match checkpoint.decode_position()? {
                 // A repetition of a write whose answer was lost.
-                Some(there) if there == *to => {}
-                Some(there) if FeedPosition::read(&there)?.ordinal() > ahead => {
+                Some(current) if current == *to => {}
+                Some(current) if FeedPosition::read(&current)?.ordinal() > new_ordinal => {
                     return Err(moved_back_error(consumer.as_str(), lease.partition(), to));
                 }
                 _ => {
@@ -116,9 +116,9 @@ impl Checkpoints for CosmosStore {
             checkpoint.successors.iter_mut().for_each(|successor| successor.from = encode(to));
             checkpoint.group = Some(lease.group().as_str().to_owned());
             let next = checkpoint.clone();
-            let written = under.write_returning_etags(vec![change.write(control)?]).await?;
+            let written = writer.write_returning_etags(vec![change.write(control)?]).await?;
             if let Some(etag) = written.and_then(|etags| etags.into_iter().next()) {
-                self.inner.known.store(id, next, etag);
+                self.inner.checkpoints.store(id, next, etag);
                 return Ok(());
             }
         }
@@ -149,7 +149,7 @@ impl Checkpoints for CosmosStore {
         self.move_dead_letters_to_successors(lease, consumer, successors).await?;
         let partition = lease.partition().as_str();
         let control = &self.inner.control;
-        let mut under = self.begin_fenced_write(lease);
+        let mut writer = self.begin_fenced_write(lease);
         loop {
             let mut writes = Vec::new();
             for successor in successors {
@@ -163,7 +163,7 @@ impl Checkpoints for CosmosStore {
             let mut change = CheckpointUpdate::read(control, consumer.as_str(), partition).await?;
             change.checkpoint.ended = true;
             writes.push(change.write(control)?);
-            if under.write(writes).await? {
+            if writer.write(writes).await? {
                 return Ok(());
             }
         }
@@ -197,9 +197,10 @@ impl Checkpoints for CosmosStore {
             if left.is_empty() {
                 return Ok(letters > 0 || !found.is_empty());
             }
-            for some in left.chunks(MAX_BATCH_OPERATIONS) {
-                let gone = some.iter().map(|one| Write::Delete(one.body.id(), one.etag.clone()));
-                if let WriteOutcome::Stale = control.write(&gone.collect::<Vec<_>>()).await? {
+            for chunk in left.chunks(MAX_BATCH_OPERATIONS) {
+                let deletes =
+                    chunk.iter().map(|one| Write::Delete(one.body.id(), one.etag.clone()));
+                if let WriteOutcome::Stale = control.write(&deletes.collect::<Vec<_>>()).await? {
                     break;
                 }
             }

@@ -126,14 +126,14 @@ impl ControlContainer {
 
     /// Reads a document, if it exists.
     pub(crate) async fn read<T: DeserializeOwned>(&self, id: &str) -> Result<Option<Versioned<T>>> {
-        let place = "read the lease container";
+        let action = "read the lease container";
         self.connection.follow_key().await;
         let key = self.partition_key.clone().into();
         let read = sdk::read_item(&self.container(), key, id, None).await;
         match read {
-            Ok(found) => parse_versioned(found.into_model().map_err(map_error(place))?).map(Some),
+            Ok(found) => parse_versioned(found.into_model().map_err(map_error(action))?).map(Some),
             Err(error) if is_missing(&error) => Ok(None),
-            Err(error) => Err(map_error(place)(error)),
+            Err(error) => Err(map_error(action)(error)),
         }
     }
 
@@ -144,9 +144,9 @@ impl ControlContainer {
         kind: &str,
         clause: &str,
         values: &[(&str, Value)],
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<Versioned<T>>> {
-        self.query_properties(kind, "*", clause, values, most).await
+        self.query_properties(kind, "*", clause, values, limit).await
     }
 
     /// Works like [`query`](Self::query), but reads only the given properties.
@@ -156,25 +156,25 @@ impl ControlContainer {
         properties: &str,
         clause: &str,
         values: &[(&str, Value)],
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<Versioned<T>>> {
         let text = format!("SELECT {properties} FROM c WHERE c.kind = @kind {clause}");
-        self.query_all(text, &add_kind_parameter(kind, values), most).await
+        self.query_all(text, &add_kind_parameter(kind, values), limit).await
     }
 
     pub(crate) async fn query_all<T: DeserializeOwned>(
         &self,
         text: String,
         values: &[(&str, Value)],
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<Versioned<T>>> {
         let mut found = Vec::new();
         let mut documents = self.start_query(text, values).await?;
-        let place = "query the lease container";
+        let action = "query the lease container";
         self.connection.follow_key().await;
-        while let Some(document) = documents.try_next().await.map_err(map_error(place))? {
+        while let Some(document) = documents.try_next().await.map_err(map_error(action))? {
             found.push(parse_versioned(document)?);
-            if found.len() == most {
+            if found.len() == limit {
                 break;
             }
         }
@@ -188,16 +188,16 @@ impl ControlContainer {
         property: &str,
         clause: &str,
         values: &[(&str, Value)],
-        most: usize,
+        limit: usize,
     ) -> Result<HashSet<String>> {
         let text = format!("SELECT VALUE {property} FROM c WHERE c.kind = @kind {clause}");
         let mut found = HashSet::new();
         let mut texts = self.start_query(text, &add_kind_parameter(kind, values)).await?;
-        let place = "query the lease container";
+        let action = "query the lease container";
         self.connection.follow_key().await;
-        while let Some(text) = texts.try_next().await.map_err(map_error(place))? {
+        while let Some(text) = texts.try_next().await.map_err(map_error(action))? {
             found.insert(parse_value(text)?);
-            if found.len() == most {
+            if found.len() == limit {
                 break;
             }
         }
@@ -225,34 +225,36 @@ impl ControlContainer {
         text: String,
         values: &[(&str, Value)],
     ) -> Result<azure_data_cosmos::feed::QueryItemIterator<Value>> {
-        let place = "query the lease container";
+        let action = "query the lease container";
         self.connection.follow_key().await;
         let mut query = Query::from(text);
         for (name, value) in values {
-            query = query.with_parameter(*name, value).map_err(map_error(place))?;
+            query = query.with_parameter(*name, value).map_err(map_error(action))?;
         }
         let scope = FeedScope::partition(self.partition_key.clone());
-        sdk::query_values(&self.container(), query, scope).await.map_err(map_error(place))
+        sdk::query_values(&self.container(), query, scope).await.map_err(map_error(action))
     }
 
     /// Writes all of a batch, or nothing.
     pub(crate) async fn write(&self, writes: &[Write]) -> Result<WriteOutcome> {
-        let place = "write to the lease container";
+        let action = "write to the lease container";
         self.connection.refresh_if_needed().await;
         let mut batch = TransactionalBatch::new(self.partition_key.clone());
         for write in writes {
             batch = match write {
-                Write::Create(document) => batch.create_item(document).map_err(map_error(place))?,
+                Write::Create(document) => {
+                    batch.create_item(document).map_err(map_error(action))?
+                }
                 Write::Replace(document, etag) => {
                     let id = document["id"].as_str().unwrap_or_default().to_owned();
-                    let seen = BatchReplaceOptions::default()
+                    let options = BatchReplaceOptions::default()
                         .with_precondition(Precondition::if_match(etag.clone()));
-                    batch.replace_item(id, document, Some(seen)).map_err(map_error(place))?
+                    batch.replace_item(id, document, Some(options)).map_err(map_error(action))?
                 }
                 Write::Delete(id, etag) => {
-                    let seen = BatchDeleteOptions::default()
+                    let options = BatchDeleteOptions::default()
                         .with_precondition(Precondition::if_match(etag.clone()));
-                    batch.delete_item(id.clone(), Some(seen))
+                    batch.delete_item(id.clone(), Some(options))
                 }
                 Write::Drop(id) => batch.delete_item(id.clone(), None),
             };
@@ -260,12 +262,12 @@ impl ControlContainer {
         let answer = match sdk::execute_batch(&self.container(), batch).await {
             Ok(answer) => answer,
             // A batch of one may fail as that one does.
-            Err(error) if is_missing(&error) || is_taken(read_status(&error).0) => {
+            Err(error) if is_missing(&error) || is_conflict(read_status(&error).0) => {
                 return Ok(WriteOutcome::Stale);
             }
-            Err(error) => return Err(map_error(place)(error)),
+            Err(error) => return Err(map_error(action)(error)),
         };
-        let answer: TransactionalBatchResponse = answer.into_model().map_err(map_error(place))?;
+        let answer: TransactionalBatchResponse = answer.into_model().map_err(map_error(action))?;
         read_outcome(answer.results(), writes.len())
     }
 }
@@ -282,10 +284,10 @@ pub(crate) fn is_missing(error: &CosmosError) -> bool {
 
 /// Returns whether a document has changed since it was read.
 fn is_stale(status: u16) -> bool {
-    status == NOT_FOUND || is_taken(status)
+    status == NOT_FOUND || is_conflict(status)
 }
 
-fn is_taken(status: u16) -> bool {
+fn is_conflict(status: u16) -> bool {
     matches!(status, CONFLICT | PRECONDITION_FAILED)
 }
 
@@ -294,7 +296,7 @@ fn read_outcome(
     results: &[TransactionalBatchOperationResult],
     count: usize,
 ) -> Result<WriteOutcome> {
-    let place = "write to the lease container";
+    let action = "write to the lease container";
     let failure = results
         .iter()
         .find(|result| !result.is_success() && result.status_code() != FAILED_DEPENDENCY)
@@ -304,14 +306,14 @@ fn read_outcome(
         Some(result) => {
             let status = result.status_code();
             let substatus = result.substatus_code();
-            Err(convert_status(place, status, substatus, result.retry_after()))
+            Err(convert_status(action, status, substatus, result.retry_after()))
         }
         None if results.len() == count => {
             let etags = results.iter().map(|result| result.etag().unwrap_or_default().to_owned());
             Ok(WriteOutcome::All(etags.collect()))
         }
         None => Err(Error::transient(format!(
-            "{place}: the response has results for {} of {count} operations",
+            "{action}: the response has results for {} of {count} operations",
             results.len()
         ))),
     }

@@ -22,7 +22,7 @@ use crate::CosmosStore;
 use crate::checkpoints::document::{CheckpointUpdate, encode};
 use crate::control::{MAX_BATCH_BYTES, Versioned, Write, WriteOutcome};
 use crate::dead_letters::document::{
-    DeadLetterDocument, DeadLetterHeader, HEAD, LETTER, SUMMARY, decode_dead_letter, decode_head,
+    DeadLetterDocument, DeadLetterHeader, HEADER, LETTER, SUMMARY, decode_dead_letter, decode_head,
     park, plan_update,
 };
 use crate::dead_letters::parts::{load_content, plan_removal};
@@ -31,18 +31,18 @@ use crate::feed::position::FeedPosition;
 /// The number of dead letter headers or keys in one query.
 const PAGE: usize = 100;
 /// Whole dead letters that are read at once.
-const WHOLE: usize = 16;
+const MAX_LOADED: usize = 16;
 /// Dead letters that one batch writes at most: with the lease, the numbers and the checkpoint it
 /// stays within the service's limit of operations.
-const AT_ONCE: usize = 90;
+const MAX_BATCH_LETTERS: usize = 90;
 /// The most dead letters that one batch removes. Each has at most three parts.
-const RESOLVED: usize = 22;
+const MAX_RESOLVED: usize = 22;
 /// How often an operator's change is retried after a conflict.
 const TRIES: u32 = 20;
 
 /// The query clause that selects one consumer and partition.
-const OF: &str = "AND c.consumer = @consumer AND c.partition = @partition";
-const BLOCKS: &str = "AND c.state IN ('parked', 'waiting', 'requeued')";
+const OF_PARTITION: &str = "AND c.consumer = @consumer AND c.partition = @partition";
+const BLOCKING: &str = "AND c.state IN ('parked', 'waiting', 'requeued')";
 
 fn build_parameters<'a>(consumer: &ConsumerName, partition: &PartitionId) -> Vec<(&'a str, Value)> {
     vec![("@consumer", json!(consumer.as_str())), ("@partition", json!(partition.as_str()))]
@@ -87,26 +87,26 @@ impl CosmosStore {
         &self,
         clause: &str,
         values: &[(&str, Value)],
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<Versioned<DeadLetterHeader>>> {
-        self.inner.control.query_properties(LETTER, HEAD, clause, values, most).await
+        self.inner.control.query_properties(LETTER, HEADER, clause, values, limit).await
     }
 
     /// Counts a consumer's dead letters in a partition.
     pub(crate) async fn count_dead_letters(&self, consumer: &str, partition: &str) -> Result<u64> {
         let values = [("@consumer", json!(consumer)), ("@partition", json!(partition))];
-        self.inner.control.count(LETTER, OF, &values).await
+        self.inner.control.count(LETTER, OF_PARTITION, &values).await
     }
 
     async fn find_matching(
         &self,
         filter: &DeadLetterFilter,
         after: u64,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<Versioned<DeadLetterDocument>>> {
         let (mut clause, values) = build_clause(filter, after);
         clause.push_str(" ORDER BY c.number");
-        self.inner.control.query(LETTER, &clause, &values, most).await
+        self.inner.control.query(LETTER, &clause, &values, limit).await
     }
 
     /// Applies an edit to every dead letter that matches and counts the changed ones. A dead letter
@@ -116,7 +116,7 @@ impl CosmosStore {
         let mut count = 0;
         let mut after = 0;
         loop {
-            let page = self.find_matching(filter, after, WHOLE).await?;
+            let page = self.find_matching(filter, after, MAX_LOADED).await?;
             let Some(last) = page.last() else { return Ok(count) };
             after = last.body.number;
             for found in page {
@@ -179,25 +179,25 @@ impl CosmosStore {
         let control = &self.inner.control;
         let values = build_parameters(consumer, lease.partition());
         loop {
-            let clause = format!("{OF} ORDER BY c.number");
-            let heads = self.find_headers(&clause, &values, AT_ONCE).await?;
+            let clause = format!("{OF_PARTITION} ORDER BY c.number");
+            let heads = self.find_headers(&clause, &values, MAX_BATCH_LETTERS).await?;
             if heads.is_empty() {
                 return Ok(());
             }
-            for some in heads.chunks(WHOLE) {
+            for chunk in heads.chunks(MAX_LOADED) {
                 let mut moves = Vec::new();
-                for kept in self.load_dead_letters(some).await? {
-                    let successor = match kept.body.key.as_deref() {
+                for stored in self.load_dead_letters(chunk).await? {
+                    let successor = match stored.body.key.as_deref() {
                         None => None,
                         Some(key) => self.find_successor_for_key(key, successors).await?,
                     };
                     let partition = successor.unwrap_or(&first.partition).as_str().to_owned();
-                    let next = DeadLetterDocument { partition, ..kept.body.clone() };
-                    moves.push(plan_update(control, &kept, next)?);
+                    let next = DeadLetterDocument { partition, ..stored.body.clone() };
+                    moves.push(plan_update(control, &stored, next)?);
                 }
-                for together in split_into_batches(moves) {
+                for batch in split_into_batches(moves) {
                     // What changed meanwhile is read again by the next look.
-                    self.begin_fenced_write(lease).write(together).await?;
+                    self.begin_fenced_write(lease).write(batch).await?;
                 }
             }
         }
@@ -225,7 +225,7 @@ fn split_into_batches(writes: Vec<Write>) -> Vec<Vec<Write>> {
             Write::Delete(..) | Write::Drop(_) => 0,
         };
         match all.last_mut() {
-            Some(last) if last.len() < AT_ONCE && bytes + size <= MAX_BATCH_BYTES => {
+            Some(last) if last.len() < MAX_BATCH_LETTERS && bytes + size <= MAX_BATCH_BYTES => {
                 last.push(write);
                 bytes += size;
             }
@@ -241,9 +241,9 @@ fn split_into_batches(writes: Vec<Write>) -> Vec<Vec<Write>> {
 /// Counts how many of the first dead letters fit into one batch.
 fn count_fitting(consumer: &ConsumerName, letters: &[NewDeadLetter], logs: &[AttemptLog]) -> usize {
     let mut bytes = 0usize;
-    let fits = letters.iter().take(AT_ONCE).enumerate().take_while(|(at, letter)| {
-        let made = DeadLetterDocument::prepare(consumer.as_str(), "", letter, logs.get(*at));
-        bytes = bytes.saturating_add(made.letter.estimate_bytes());
+    let fits = letters.iter().take(MAX_BATCH_LETTERS).enumerate().take_while(|(at, letter)| {
+        let prepared = DeadLetterDocument::prepare(consumer.as_str(), "", letter, logs.get(*at));
+        bytes = bytes.saturating_add(prepared.letter.estimate_bytes());
         bytes <= MAX_BATCH_BYTES
     });
     fits.count().max(1)
@@ -273,17 +273,17 @@ impl DeadLetters for CosmosStore {
             let logs = logs.get(letters.len() - rest.len()..).unwrap_or_default();
             let (now, later) = rest.split_at(count_fitting(consumer, rest, logs));
             for new in now {
-                let made = DeadLetterDocument::prepare(consumer.as_str(), "", new, None);
-                if let Some(content) = made.beside {
+                let prepared = DeadLetterDocument::prepare(consumer.as_str(), "", new, None);
+                if let Some(content) = prepared.overflow {
                     let control = &self.inner.control;
-                    let mut under = self.begin_fenced_write(lease);
-                    parts::write(control, &mut under, &made.letter.id, &content).await?;
+                    let mut writer = self.begin_fenced_write(lease);
+                    parts::write(control, &mut writer, &prepared.letter.id, &content).await?;
                 }
             }
-            let mut under = self.begin_fenced_write(lease);
+            let mut writer = self.begin_fenced_write(lease);
             added += loop {
                 let (writes, new) = park(&self.inner.control, lease, consumer, now, logs).await?;
-                if under.write(writes).await? {
+                if writer.write(writes).await? {
                     break new;
                 }
             };
@@ -302,14 +302,16 @@ impl DeadLetters for CosmosStore {
             return Ok(Vec::new());
         }
         let mut blocked = HashSet::new();
-        for some in keys.chunks(PAGE) {
-            let texts: Vec<&str> = some.iter().map(Key::as_str).collect();
+        for chunk in keys.chunks(PAGE) {
+            let texts: Vec<&str> = chunk.iter().map(Key::as_str).collect();
             let mut values = build_parameters(consumer, partition);
             values.push(("@keys", json!(texts)));
-            let clause = format!("{OF} {BLOCKS} AND ARRAY_CONTAINS(@keys, c.key)");
+            let clause = format!("{OF_PARTITION} {BLOCKING} AND ARRAY_CONTAINS(@keys, c.key)");
             let control = &self.inner.control;
             blocked.extend(
-                control.query_distinct_texts(LETTER, "c.key", &clause, &values, some.len()).await?,
+                control
+                    .query_distinct_texts(LETTER, "c.key", &clause, &values, chunk.len())
+                    .await?,
             );
         }
         Ok(keys.iter().filter(|key| blocked.contains(key.as_str())).cloned().collect())
@@ -320,7 +322,7 @@ impl DeadLetters for CosmosStore {
         consumer: &ConsumerName,
         partition: &PartitionId,
     ) -> Result<u64> {
-        let clause = format!("{OF} {BLOCKS}");
+        let clause = format!("{OF_PARTITION} {BLOCKING}");
         self.inner.control.count(LETTER, &clause, &build_parameters(consumer, partition)).await
     }
 
@@ -337,43 +339,45 @@ impl DeadLetters for CosmosStore {
         let Some(position) = checkpoint.checkpoint.decode_position()? else {
             return Ok(Vec::new());
         };
-        let passed = FeedPosition::read(&position)?.ordinal();
-        let mut chosen = Vec::new();
+        let checkpoint_ordinal = FeedPosition::read(&position)?.ordinal();
+        let mut selected = Vec::new();
         let mut bytes = 0usize;
-        let mut seen = 0u64;
-        let mut held: HashSet<String> = HashSet::new();
-        'looking: loop {
+        let mut last_number = 0u64;
+        let mut blocked_keys: HashSet<String> = HashSet::new();
+        'scan: loop {
             let mut values = build_parameters(consumer, partition);
-            values.push(("@after", json!(seen)));
-            let clause = format!("{OF} {BLOCKS} AND c.number > @after ORDER BY c.number");
+            values.push(("@after", json!(last_number)));
+            let clause =
+                format!("{OF_PARTITION} {BLOCKING} AND c.number > @after ORDER BY c.number");
             let found = self.find_headers(&clause, &values, PAGE).await?;
             let Some(last) = found.last() else { break };
-            seen = last.body.number;
-            for kept in found {
-                let body = &kept.body;
+            last_number = last.body.number;
+            for stored in found {
+                let body = &stored.body;
                 if body.state == DeadLetterState::Parked.as_str() || body.number <= after.get() {
-                    held.extend(body.key.clone());
+                    blocked_keys.extend(body.key.clone());
                     continue;
                 }
                 if body.is_malformed() {
                     continue;
                 }
-                let waits = body.key.as_ref().is_some_and(|key| held.contains(key));
-                if waits || body.read_ordinal()? > passed {
+                let waits = body.key.as_ref().is_some_and(|key| blocked_keys.contains(key));
+                if waits || body.read_ordinal()? > checkpoint_ordinal {
                     continue;
                 }
                 bytes = bytes.saturating_add(body.bytes);
-                if chosen.len() >= limit.records || (!chosen.is_empty() && bytes > limit.bytes) {
-                    break 'looking;
+                if selected.len() >= limit.records || (!selected.is_empty() && bytes > limit.bytes)
+                {
+                    break 'scan;
                 }
-                chosen.push(kept);
+                selected.push(stored);
             }
         }
         let mut page = Vec::new();
-        for some in chosen.chunks(WHOLE) {
-            for found in self.load_dead_letters(some).await? {
+        for chunk in selected.chunks(MAX_LOADED) {
+            for found in self.load_dead_letters(chunk).await? {
                 // A person may have changed it just now.
-                if some.iter().any(|head| head.body.state == found.body.state) {
+                if chunk.iter().any(|head| head.body.state == found.body.state) {
                     page.push(decode_dead_letter(&load_content(control, found).await?)?);
                 }
             }
@@ -389,26 +393,26 @@ impl DeadLetters for CosmosStore {
     ) -> Result<()> {
         let control = &self.inner.control;
         let partition = lease.partition();
-        for some in ids.chunks(RESOLVED) {
-            let numbers: Vec<u64> = some.iter().map(|id| id.get()).collect();
-            let mut under = self.begin_fenced_write(lease);
+        for chunk in ids.chunks(MAX_RESOLVED) {
+            let numbers: Vec<u64> = chunk.iter().map(|id| id.get()).collect();
+            let mut writer = self.begin_fenced_write(lease);
             loop {
                 let mut values = build_parameters(consumer, partition);
                 values.push(("@numbers", json!(numbers)));
-                let clause = format!("{OF} AND ARRAY_CONTAINS(@numbers, c.number)");
+                let clause = format!("{OF_PARTITION} AND ARRAY_CONTAINS(@numbers, c.number)");
                 let found = self.find_headers(&clause, &values, usize::MAX).await?;
                 let name = consumer.as_str();
                 let mut change = CheckpointUpdate::read(control, name, partition.as_str()).await?;
                 change.checkpoint.published += found.len() as u64;
                 let mut writes = Vec::new();
-                for kept in &found {
-                    writes.extend(plan_removal(control, &kept.body.id, kept.body.parts).await?);
-                    writes.push(Write::Delete(kept.body.id.clone(), kept.etag.clone()));
+                for stored in &found {
+                    writes.extend(plan_removal(control, &stored.body.id, stored.body.parts).await?);
+                    writes.push(Write::Delete(stored.body.id.clone(), stored.etag.clone()));
                 }
                 if !found.is_empty() {
                     writes.push(change.write(control)?);
                 }
-                if under.write(writes).await? {
+                if writer.write(writes).await? {
                     break;
                 }
             }
@@ -438,15 +442,15 @@ impl DeadLetters for CosmosStore {
     ) -> Result<()> {
         state.check_refused()?;
         let control = &self.inner.control;
-        let mut under = self.begin_fenced_write(lease);
+        let mut writer = self.begin_fenced_write(lease);
         loop {
             let values =
                 [("@number", json!(id.get())), ("@partition", json!(lease.partition().as_str()))];
             let clause = "AND c.number = @number AND c.partition = @partition";
             let found = control.query::<DeadLetterDocument>(LETTER, clause, &values, 1).await?;
             let mut writes = Vec::new();
-            for kept in &found {
-                let mut next = kept.body.clone();
+            for stored in &found {
+                let mut next = stored.body.clone();
                 // A person who gave it up meanwhile has the last word.
                 if next.state != DeadLetterState::Skipped.as_str() {
                     state.as_str().clone_into(&mut next.state);
@@ -454,9 +458,9 @@ impl DeadLetters for CosmosStore {
                 reason.clone_into(&mut next.reason);
                 next.attempts = next.attempts.saturating_add(attempts);
                 next.attempt_log = log.encode().or(next.attempt_log);
-                writes.push(plan_update(control, kept, next)?);
+                writes.push(plan_update(control, stored, next)?);
             }
-            if under.write(writes).await? {
+            if writer.write(writes).await? {
                 return Ok(());
             }
         }
@@ -531,7 +535,7 @@ impl DeadLetters for CosmosStore {
     ) -> Result<Option<DeadLetter>> {
         let mut values = build_parameters(consumer, partition);
         values.push(("@position", json!(encode(position))));
-        let clause = format!("{OF} AND c.position = @position");
+        let clause = format!("{OF_PARTITION} AND c.position = @position");
         let control = &self.inner.control;
         let mut found = control.query::<DeadLetterDocument>(LETTER, &clause, &values, 1).await?;
         match found.pop() {

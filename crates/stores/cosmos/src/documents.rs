@@ -29,7 +29,7 @@ use crate::append::{assign_ids, to_document};
 use crate::client::sdk;
 use crate::control::is_missing;
 use crate::documents::batch::{
-    Batch, BatchOutcome, ExpectedVersion, PendingCommit, check, find_counting_entity,
+    Batch, BatchOutcome, ExpectedVersion, PendingCommit, check, find_numbering_entity,
 };
 use crate::documents::json::{StoredDocument, WireDocument};
 use crate::error::{CONFLICT, NOT_FOUND, cosmos_error, map_error, read_status};
@@ -88,7 +88,7 @@ impl CosmosStore {
                  partitionKey, type and data"
             ))
         })?);
-        self.inner.numbers.insert(key, &stored.document.etag, stored.last_seq);
+        self.inner.sequences.insert(key, &stored.document.etag, stored.last_seq);
         Ok(stored)
     }
 
@@ -121,18 +121,18 @@ impl CosmosStore {
         if from == Replica::Nearest && matches!(lookup, VersionLookup::Refused(_)) {
             lookup = self.look_up_versions(work, Replica::Primary).await?;
         }
-        let seen = match lookup {
-            VersionLookup::All(seen) => seen,
+        let versions = match lookup {
+            VersionLookup::All(versions) => versions,
             VersionLookup::Refused(error) => return Ok(CommitOutcome::Refused(error)),
         };
-        let prepared = Batch::prepare(&self.inner, work, &seen)?;
+        let prepared = Batch::prepare(&self.inner, work, &versions)?;
         Ok(match self.send(&prepared).await? {
             BatchOutcome::Saved(etags) => {
                 let last = prepared.last_seq;
-                if let Some(at) = find_counting_entity(work) {
-                    self.inner.numbers.insert(&work.partition_key, &ETag::new(&*etags[at]), last);
+                if let Some(at) = find_numbering_entity(work) {
+                    self.inner.sequences.insert(&work.partition_key, &ETag::new(&*etags[at]), last);
                 }
-                CommitOutcome::Saved(list_saved_documents(work, &seen, &etags))
+                CommitOutcome::Saved(list_saved_documents(work, &versions, &etags))
             }
             BatchOutcome::Raced => CommitOutcome::Raced,
             BatchOutcome::Refused { at, status } => {
@@ -151,12 +151,12 @@ impl CosmosStore {
         from: Replica,
     ) -> Result<VersionLookup, DocumentError> {
         let key = &work.partition_key;
-        let counting = find_counting_entity(work);
-        let mut seen = Vec::with_capacity(work.operations.len());
+        let entity_index = find_numbering_entity(work);
+        let mut versions = Vec::with_capacity(work.operations.len());
         for (at, operation) in work.operations.iter().enumerate() {
             let (id, if_match) = match operation {
                 DocumentOperation::Create(_) => {
-                    seen.push(ExpectedVersion::default());
+                    versions.push(ExpectedVersion::default());
                     continue;
                 }
                 DocumentOperation::Replace { document, if_match } => {
@@ -164,16 +164,16 @@ impl CosmosStore {
                 }
                 DocumentOperation::Delete { id, if_match } => (id, if_match.as_ref()),
             };
-            let made_here = work.operations[..at].iter().any(|other| other.id() == id);
-            let leaves = matches!(operation, DocumentOperation::Delete { .. });
-            let needed = Some(at) == counting || (leaves && if_match.is_none());
-            let known = if_match.and_then(|etag| self.inner.numbers.get(key, etag));
-            seen.push(match (needed && !made_here, known) {
+            let is_written_earlier = work.operations[..at].iter().any(|other| other.id() == id);
+            let is_delete = matches!(operation, DocumentOperation::Delete { .. });
+            let needed = Some(at) == entity_index || (is_delete && if_match.is_none());
+            let known = if_match.and_then(|etag| self.inner.sequences.get(key, etag));
+            versions.push(match (needed && !is_written_earlier, known) {
                 (false, _) => {
                     ExpectedVersion { etag: if_match.cloned(), ..ExpectedVersion::default() }
                 }
                 (true, Some(last_seq)) => {
-                    ExpectedVersion { etag: if_match.cloned(), last_seq, ours: false }
+                    ExpectedVersion { etag: if_match.cloned(), last_seq, is_store_chosen: false }
                 }
                 (true, None) => match self.read_from(from, key, id).await? {
                     None => {
@@ -189,13 +189,17 @@ impl CosmosStore {
                             let stale = DocumentError::PreconditionFailed { id, current_etag };
                             return Ok(VersionLookup::Refused(stale));
                         }
-                        let ours = if_match.is_none();
-                        ExpectedVersion { etag: Some(etag), last_seq: found.last_seq, ours }
+                        let is_store_chosen = if_match.is_none();
+                        ExpectedVersion {
+                            etag: Some(etag),
+                            last_seq: found.last_seq,
+                            is_store_chosen,
+                        }
                     }
                 },
             });
         }
-        Ok(VersionLookup::All(seen))
+        Ok(VersionLookup::All(versions))
     }
 
     /// Turns a refused operation into a `DocumentError`.
@@ -273,14 +277,14 @@ impl CosmosStore {
             }
         };
         let Some(mut found) = found else { return Ok(false) };
-        let mut ours = to_document(&self.inner, event)?;
+        let mut expected = to_document(&self.inner, event)?;
         // Numbers differ when it is sent again; the rest is the service's own.
-        for json in [&mut found, &mut ours] {
+        for json in [&mut found, &mut expected] {
             if let Value::Object(json) = json {
                 json.retain(|name, _| name != "seq" && name != "ttl" && !name.starts_with('_'));
             }
         }
-        Ok(found == ours)
+        Ok(found == expected)
     }
 }
 
@@ -301,13 +305,13 @@ enum CommitOutcome {
 
 fn list_saved_documents(
     work: &PendingCommit,
-    seen: &[ExpectedVersion],
+    versions: &[ExpectedVersion],
     etags: &[String],
 ) -> Vec<SavedDocument> {
-    let operations = work.operations.iter().zip(seen).zip(etags);
+    let operations = work.operations.iter().zip(versions).zip(etags);
     operations
-        .map(|((operation, seen), etag)| {
-            let deleted = seen.etag.as_ref().filter(|_| operation.document().is_none());
+        .map(|((operation, version), etag)| {
+            let deleted = version.etag.as_ref().filter(|_| operation.document().is_none());
             let etag = deleted.cloned().unwrap_or_else(|| ETag::new(&**etag));
             SavedDocument { id: operation.id().to_owned(), etag }
         })

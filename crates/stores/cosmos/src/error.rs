@@ -83,33 +83,33 @@ fn find_status_code(status: u16, sub_status: Option<u32>) -> Option<&'static Cod
 
 /// Turns a status of the service into an error; `place` is a verb and an object.
 pub(crate) fn convert_status(
-    place: &str,
+    action: &str,
     status: u16,
     sub_status: Option<u32>,
     retry_after: Option<Duration>,
 ) -> Error {
     let (kind, remedy) = classify(status, sub_status, retry_after);
     let code = sub_status.map_or_else(|| status.to_string(), |sub| format!("{status}/{sub}"));
-    Error::new(kind, format!("{place}: {remedy} ({code})"))
+    Error::new(kind, format!("{action}: {remedy} ({code})"))
         .with_code(find_status_code(status, sub_status))
 }
 
 /// Turns the SDK's error into an [`Error`]; `place` is a verb and an object. The SDK's text is left
 /// out, because it may hold parts of documents.
-pub fn cosmos_error(place: &str, error: &CosmosError) -> Error {
+pub fn cosmos_error(action: &str, error: &CosmosError) -> Error {
     // The credential's error, which the SDK reports as a refusal by the account.
     if let Some(cause) = list_causes(error).find_map(|layer| layer.downcast_ref::<Error>()) {
-        return Error::new(cause.kind(), place.to_owned()).with_source(cause.clone());
+        return Error::new(cause.kind(), action.to_owned()).with_source(cause.clone());
     }
     let (status, sub_status) = read_status(error);
     let wait_ms = error.response().and_then(|response| response.headers().retry_after_ms);
-    convert_status(place, status, sub_status, wait_ms.map(Duration::from_millis))
+    convert_status(action, status, sub_status, wait_ms.map(Duration::from_millis))
         .with_code(find_code(error))
 }
 
 /// Returns [`cosmos_error`] as a closure for `map_err`.
-pub(crate) fn map_error(place: &'static str) -> impl FnOnce(CosmosError) -> Error {
-    move |error| cosmos_error(place, &error)
+pub(crate) fn map_error(action: &'static str) -> impl FnOnce(CosmosError) -> Error {
+    move |error| cosmos_error(action, &error)
 }
 
 /// Returns the status and the sub-status.

@@ -36,16 +36,16 @@ use crate::control::MAX_BATCH_OPERATIONS;
 use crate::documents::event::{decode_entry, is_event, read_text, read_written_seconds};
 use crate::error::map_error;
 use crate::feed::batch_order::{LSN, sort_within_batches};
-use crate::feed::position::{FeedPosition, ReadMarks, TokenPosition};
+use crate::feed::position::{FeedPosition, Fingerprints, TokenPosition, compute_fingerprint};
 
 const READ: &str = "read the change feed";
 
 /// How often to retry pinning "now" while the container is being split.
-const SPLITS_AT_ONCE: usize = 5;
+const MAX_PIN_ATTEMPTS: usize = 5;
 /// The most empty pages in one read. After that the read returns only a position.
-const EMPTY_AT_MOST: usize = 8;
+const MAX_EMPTY_PAGES: usize = 8;
 /// After this time without an event, a read returns its position so that it can be checkpointed.
-const QUIET_AT_MOST: Duration = Duration::from_secs(60);
+const MAX_SCAN_TIME: Duration = Duration::from_secs(60);
 /// The name of the LSN in the emulator's ETag.
 const EMULATED_LSN: &str = "lsn";
 
@@ -91,8 +91,8 @@ impl CosmosStore {
         after: &Position,
     ) -> Result<(FeedRange, FeedPosition)> {
         let range = ranges::parse(partition)?;
-        let place = FeedPosition::read(after)?;
-        if let FeedPosition::At(at) = &place
+        let position = FeedPosition::read(after)?;
+        if let FeedPosition::At(at) = &position
             && at.container != self.inner.container_rid
         {
             return Err(Error::permanent(format!(
@@ -101,18 +101,18 @@ impl CosmosStore {
                 self.inner.container_name
             )));
         }
-        Ok((range, place))
+        Ok((range, position))
     }
 
     /// Reads the page after a token, or the range's first page. Returns `None` if nothing follows.
     async fn read_changes(&self, range: &FeedRange, token: Option<&str>) -> Result<Option<Page>> {
-        let place = build_cache_key(range, token);
-        if let Some(page) = self.inner.ahead.take(&place) {
+        let cache_key = build_cache_key(range, token);
+        if let Some(page) = self.inner.read_ahead.take(&cache_key) {
             return Ok(Some(page));
         }
-        let most = NonZeroU32::new(self.inner.max_items).unwrap_or(NonZeroU32::MIN);
+        let max_items = NonZeroU32::new(self.inner.max_items).unwrap_or(NonZeroU32::MIN);
         let mut options =
-            ChangeFeedOptions::default().with_max_item_count(MaxItemCountHint::Limit(most));
+            ChangeFeedOptions::default().with_max_item_count(MaxItemCountHint::Limit(max_items));
         if let Some(token) = token {
             let token = ContinuationToken::from_string(token.to_owned());
             options = options.with_continuation_token(token);
@@ -144,7 +144,7 @@ impl CosmosStore {
         let entities = documents.iter_mut().filter(|document| !is_event(document));
         entities.for_each(|entity| self.inner.keys.add_whole_key(entity));
         sort_within_batches(&mut documents);
-        let full = documents.len() >= most.get() as usize;
+        let full = documents.len() >= max_items.get() as usize;
         Ok(Some(Page { documents, before, after, full }))
     }
 
@@ -161,9 +161,9 @@ impl CosmosStore {
             let some: Vec<Value> = next.documents.iter().take_while(of_key).cloned().collect();
             let whole = some.len() == next.documents.len() && next.full;
             rest.extend(some);
-            let place = build_cache_key(range, Some(&after));
+            let cache_key = build_cache_key(range, Some(&after));
             after.clone_from(&next.after);
-            self.inner.ahead.store(place, next);
+            self.inner.read_ahead.store(cache_key, next);
             if !whole {
                 break;
             }
@@ -179,13 +179,13 @@ impl CosmosStore {
         partition: &PartitionId,
         after: &Position,
         limit: BatchLimit,
-        looks: ExpiryCheck,
+        expiry_check: ExpiryCheck,
     ) -> Result<(FeedPage, bool)> {
         let (range, from) = self.parse_range_and_position(partition, after)?;
         // One that was split is read no further: its successors begin where it stands.
         let ended = |ended: Vec<Successor>| {
-            if looks == ExpiryCheck::Yes {
-                self.inner.expired.copy_to_successors(partition, after, &ended);
+            if expiry_check == ExpiryCheck::Yes {
+                self.inner.expiry.copy_to_successors(partition, after, &ended);
             }
             let position = after.clone();
             (FeedPage { entries: Vec::new(), position, ended: Some(ended) }, false)
@@ -213,61 +213,64 @@ impl CosmosStore {
         let is_empty = page.documents.is_empty();
         let mut whole = [&page.documents[..], &rest[..]].concat();
         sort_within_batches(&mut whole);
-        let now = match looks {
+        let now = match expiry_check {
             ExpiryCheck::Yes => Some(self.estimate_now().await?),
             ExpiryCheck::No => None,
         };
-        let mut handing = PageBuilder { store: self, limit, entries: Vec::new(), bytes: 0 };
-        let (at, read) = handing.take(&page, &whole, &rest, &from)?;
+        let mut builder = PageBuilder { store: self, limit, entries: Vec::new(), bytes: 0 };
+        let (at, read) = builder.take(&page, &whole, &rest, &from)?;
         let position = at.write()?;
         if at.is_in_large_page() {
             // Else the service would send, and charge for, the whole page for each part of it.
-            self.inner.ahead.store(build_cache_key(&range, Some(&at.token)), page);
+            self.inner.read_ahead.store(build_cache_key(&range, Some(&at.token)), page);
         }
         // What an earlier page left of a batch has scattered numbers, which would look like gaps.
-        whole.retain(|document| !is_event(document) || !read.has(ReadMarks::mark(document)));
+        whole.retain(|document| !is_event(document) || !read.has(compute_fingerprint(document)));
         // From here on nothing fails: what was seen is kept.
         if let Some(now) = now {
-            let mut seen = self.inner.expired.take_or_create(partition, after);
+            let mut state = self.inner.expiry.take_or_create(partition, after);
             let ttl = self.inner.event_ttl_seconds.unsigned_abs();
-            self.inner.expired.report_gaps(
+            self.inner.expiry.report_gaps(
                 partition,
-                &mut seen,
+                &mut state,
                 &whole,
                 now,
                 ttl,
                 &self.inner.labels,
             );
-            self.inner.expired.store_state(partition, &position, seen);
+            self.inner.expiry.store_state(partition, &position, state);
         }
-        Ok((FeedPage { entries: handing.entries, position, ended: None }, is_empty))
+        Ok((FeedPage { entries: builder.entries, position, ended: None }, is_empty))
     }
 
     /// Keeps reading past pages without events. A container of long-lived documents has many.
-    pub(crate) async fn read_on(
+    pub(crate) async fn read_until_events(
         &self,
         partition: &PartitionId,
         after: &Position,
         limit: BatchLimit,
-        looks: ExpiryCheck,
+        expiry_check: ExpiryCheck,
     ) -> Result<FeedPage> {
-        let begun = Instant::now();
-        let mut place = after.clone();
+        let started_at = Instant::now();
+        let mut current = after.clone();
         let mut empty = 0;
         loop {
-            let (page, is_empty) = match self.read_one(partition, &place, limit, looks).await {
+            let (page, is_empty) = match self
+                .read_one(partition, &current, limit, expiry_check)
+                .await
+            {
                 // What was passed over until then is passed; who goes on there meets the failure.
-                Err(_) if place != *after => {
-                    return Ok(FeedPage { entries: Vec::new(), position: place, ended: None });
+                Err(_) if current != *after => {
+                    return Ok(FeedPage { entries: Vec::new(), position: current, ended: None });
                 }
                 other => other?,
             };
             empty += usize::from(is_empty);
-            let quiet = page.entries.is_empty() && page.ended.is_none() && page.position != place;
-            if !quiet || empty >= EMPTY_AT_MOST || begun.elapsed() >= QUIET_AT_MOST {
+            let quiet = page.entries.is_empty() && page.ended.is_none() && page.position != current;
+            if !quiet || empty >= MAX_EMPTY_PAGES || started_at.elapsed() >= MAX_SCAN_TIME {
                 return Ok(page);
             }
-            place = page.position;
+            current = page.position;
         }
     }
 
@@ -279,7 +282,7 @@ impl CosmosStore {
             Ok::<_, Error>(ranges.iter().filter(|other| other.overlaps(range)).count().max(1))
         };
         let mut expected = parts(false).await?;
-        for _ in 0..SPLITS_AT_ONCE {
+        for _ in 0..MAX_PIN_ATTEMPTS {
             let options = ChangeFeedOptions::default();
             let mut pages = self.begin(range, ChangeFeedStartFrom::Now, options).await?;
             for _ in 0..expected {
@@ -332,13 +335,13 @@ fn describe_token_position(at: &TokenPosition) -> String {
         number.or_else(|| etag.get(EMULATED_LSN).unwrap_or(&etag).as_u64().map(|n| n.to_string()))
     };
     let numbers: Option<Vec<String>> = parse_token_parts(&at.token).iter().map(lsn).collect();
-    let place = match numbers.filter(|numbers| !numbers.is_empty()) {
+    let text = match numbers.filter(|numbers| !numbers.is_empty()) {
         Some(numbers) => format!("lsn {}", numbers.join("+")),
         None => "unknown lsn".to_owned(),
     };
     match at.count_read() {
-        0 => place,
-        more => format!("{place} and {more} more"),
+        0 => text,
+        more => format!("{text} and {more} more"),
     }
 }
 
@@ -371,25 +374,26 @@ impl PageBuilder<'_> {
         whole: &[Value],
         rest: &[Value],
         from: &FeedPosition,
-    ) -> Result<(TokenPosition, ReadMarks)> {
+    ) -> Result<(TokenPosition, Fingerprints)> {
         let inner = &self.store.inner;
         let mut at = TokenPosition::from_token(&inner.container_rid, page.before.clone());
         (at.ordinal, at.seconds, at.since) = (from.ordinal(), from.seconds(), from.since());
         let is_wanted = |document: &&Value| {
             is_event(document) && read_written_seconds(document) >= from.since()
         };
-        let marks: Vec<u64> = whole.iter().filter(is_wanted).map(ReadMarks::mark).collect();
-        let read = from.find_read(&marks);
-        at.enter_page(&marks, &read);
-        for (document, &mark) in whole.iter().filter(is_wanted).zip(&marks) {
-            if read.has(mark) {
-                at.pass(mark);
+        let fingerprints: Vec<u64> =
+            whole.iter().filter(is_wanted).map(compute_fingerprint).collect();
+        let read = from.find_read(&fingerprints);
+        at.enter_page(&fingerprints, &read);
+        for (document, &fingerprint) in whole.iter().filter(is_wanted).zip(&fingerprints) {
+            if read.has(fingerprint) {
+                at.pass(fingerprint);
                 continue;
             }
             let mut after = at.clone();
             after.ordinal += 1;
             after.seconds = after.seconds.max(read_written_seconds(document));
-            after.pass(mark);
+            after.pass(fingerprint);
             let entry = decode_entry(document, after.write()?, &inner.default_topic, &inner.keys);
             let cost = entry.cost_bytes();
             let full = self.entries.len() >= self.limit.records
@@ -401,8 +405,8 @@ impl PageBuilder<'_> {
             self.entries.push(entry);
             at = after;
         }
-        let ahead: Vec<u64> = rest.iter().filter(is_wanted).map(ReadMarks::mark).collect();
-        at.leave_page(page.after.clone(), &marks, &ahead);
+        let ahead: Vec<u64> = rest.iter().filter(is_wanted).map(compute_fingerprint).collect();
+        at.leave_page(page.after.clone(), &fingerprints, &ahead);
         Ok((at, read))
     }
 }
@@ -414,8 +418,8 @@ impl Feed for CosmosStore {
         let names =
             format!("cosmos {} {}/{}", inner.account, inner.database_name, inner.container_name);
         let rid = format!(" {}", inner.container_rid);
-        let most = postrider_core::limits::MAX_NAME_BYTES.saturating_sub(rid.len());
-        let cut = names.floor_char_boundary(most);
+        let max_bytes = postrider_core::limits::MAX_NAME_BYTES.saturating_sub(rid.len());
+        let cut = names.floor_char_boundary(max_bytes);
         format!("{}{rid}", &names[..cut])
     }
 
@@ -433,7 +437,7 @@ impl Feed for CosmosStore {
         after: &Position,
         limit: BatchLimit,
     ) -> Result<FeedPage> {
-        self.read_on(partition, after, limit, ExpiryCheck::Yes).await
+        self.read_until_events(partition, after, limit, ExpiryCheck::Yes).await
     }
 
     /// Returns whether the page only moves the position, past other documents or none.

@@ -47,9 +47,9 @@ impl CosmosStore {
         let Some(expired) = number.checked_sub(HISTORY_ENTRIES) else { return Ok(Vec::new()) };
         let values = [("@expired", json!(expired))];
         let clause = "AND c.number <= @expired";
-        let most = MAX_BATCH_OPERATIONS - 2;
+        let limit = MAX_BATCH_OPERATIONS - 2;
         let ids =
-            self.inner.control.query_distinct_texts(ENTRY, "c.id", clause, &values, most).await?;
+            self.inner.control.query_distinct_texts(ENTRY, "c.id", clause, &values, limit).await?;
         Ok(ids.into_iter().map(Write::Drop).collect())
     }
 }

@@ -28,7 +28,7 @@ use crate::control::{ControlContainer, MAX_BATCH_OPERATIONS, Versioned, Write, W
 use crate::leases::document::{LEASE, Lease, RELAY, build_lease_id, to_ms};
 
 /// Reading the group's state may take a tenth of a lease's time to live.
-const NEWS_WITHIN: u32 = 10;
+const NEWS_TIMEOUT_DIVISOR: u32 = 10;
 /// How often a write is retried after a conflict before the caller gets an error.
 pub(crate) const TRIES: u32 = 20;
 /// The time between two polls of other relays' leases. An expired lease is noticed after at most
@@ -64,9 +64,9 @@ impl FencedWriter<'_> {
             return Err(contention_error("write as the lease holder"));
         }
         // Held for this write alone: renewals wait for it.
-        let mut known = self.slot.lock().await;
+        let mut cached = self.slot.lock().await;
         // Taken, so that a call that is given up leaves nothing to rely on.
-        let current = match known.take().filter(|found| found.body.is_of(self.lease)) {
+        let current = match cached.take().filter(|found| found.body.is_of(self.lease)) {
             Some(current) => current,
             None => {
                 let found = self.control.read::<Lease>(&self.id).await?;
@@ -80,14 +80,14 @@ impl FencedWriter<'_> {
         let WriteOutcome::All(etags) = self.control.write(&writes).await? else { return Ok(None) };
         let mut etags = etags.into_iter();
         let etag = etags.next().unwrap_or_default();
-        *known = Some(Versioned { body: next, etag, written_at: current.written_at });
+        *cached = Some(Versioned { body: next, etag, written_at: current.written_at });
         Ok(Some(etags.collect()))
     }
 }
 
-pub(crate) fn contention_error(place: &str) -> Error {
+pub(crate) fn contention_error(action: &str) -> Error {
     Error::transient(format!(
-        "{place}: other processes kept changing the same documents; try again"
+        "{action}: other processes kept changing the same documents; try again"
     ))
 }
 
@@ -101,32 +101,36 @@ impl CosmosStore {
         if lease.body.released {
             return Duration::ZERO;
         }
-        self.inner.seen.compute_remaining(id, &lease.body.format_renewal_mark(), lease.body.ttl())
+        self.inner.observations.compute_remaining(
+            id,
+            &lease.body.format_renewal_id(),
+            lease.body.ttl(),
+        )
     }
 
     /// Begins to write under a lease.
     pub(crate) fn begin_fenced_write<'a>(&'a self, lease: &'a HeldLease) -> FencedWriter<'a> {
         let id = build_lease_id(lease.group().as_str(), lease.partition().as_str());
-        let slot = self.inner.seen.get_slot(&id);
+        let slot = self.inner.observations.get_slot(&id);
         FencedWriter { control: self.control(), lease, id, slot, tries: 0 }
     }
 
-    async fn put_lease(&self, id: &str, next: &Lease, seen: Option<&str>) -> Result<bool> {
+    async fn put_lease(&self, id: &str, next: &Lease, etag: Option<&str>) -> Result<bool> {
         let document = self.control().build_document(LEASE, id, next)?;
-        let write = Write::put(document, seen.map(str::to_owned));
+        let write = Write::put(document, etag.map(str::to_owned));
         let WriteOutcome::All(_) = self.control().write(&[write]).await? else { return Ok(false) };
         // From here on its time to live runs, for this process as for all others.
-        self.inner.seen.compute_remaining(id, &next.format_renewal_mark(), next.ttl());
+        self.inner.observations.compute_remaining(id, &next.format_renewal_id(), next.ttl());
         Ok(true)
     }
 
     /// Renews one lease, and caches the version that this process may write under.
     async fn renew_one(&self, lease: &HeldLease, ttl: Duration) -> Result<Renewal> {
         let lease_id = build_lease_id(lease.group().as_str(), lease.partition().as_str());
-        let slot = self.inner.seen.get_slot(&lease_id);
-        let mut known = slot.lock().await;
+        let slot = self.inner.observations.get_slot(&lease_id);
+        let mut cached = slot.lock().await;
         for _ in 0..TRIES {
-            let current = match known.take().filter(|found| found.body.is_of(lease)) {
+            let current = match cached.take().filter(|found| found.body.is_of(lease)) {
                 Some(current) => current,
                 None => {
                     let found = self.control().read::<Lease>(&lease_id).await?;
@@ -141,8 +145,12 @@ impl CosmosStore {
             let write = Write::Replace(document, current.etag.clone());
             if let WriteOutcome::All(etags) = self.control().write(&[write]).await? {
                 let etag = etags.into_iter().next().unwrap_or_default();
-                self.inner.seen.compute_remaining(&lease_id, &next.format_renewal_mark(), ttl);
-                *known = Some(Versioned { body: next, etag, written_at: current.written_at });
+                self.inner.observations.compute_remaining(
+                    &lease_id,
+                    &next.format_renewal_id(),
+                    ttl,
+                );
+                *cached = Some(Versioned { body: next, etag, written_at: current.written_at });
                 return Ok(Renewal::Renewed);
             }
         }
@@ -154,7 +162,7 @@ impl CosmosStore {
         let mut slots = Vec::new();
         for lease in leases {
             let id = build_lease_id(lease.group().as_str(), lease.partition().as_str());
-            slots.push((self.inner.seen.get_slot(&id), id));
+            slots.push((self.inner.observations.get_slot(&id), id));
         }
         let mut guards = Vec::new();
         let mut writes = Vec::new();
@@ -176,7 +184,7 @@ impl CosmosStore {
         };
         for ((mut guard, (id, body, written_at)), etag) in guards.into_iter().zip(nexts).zip(etags)
         {
-            self.inner.seen.compute_remaining(id, &body.format_renewal_mark(), ttl);
+            self.inner.observations.compute_remaining(id, &body.format_renewal_id(), ttl);
             *guard = Some(Versioned { body, etag, written_at });
         }
         Ok(true)
@@ -233,8 +241,8 @@ impl Leases for CosmosStore {
                 next.epoch = found.body.epoch + 1;
                 next.beat = found.body.beat.wrapping_add(1);
             }
-            let seen = found.as_ref().map(|found| found.etag.as_str());
-            if self.put_lease(&lease_id, &next, seen).await? {
+            let etag = found.as_ref().map(|found| found.etag.as_str());
+            if self.put_lease(&lease_id, &next, etag).await? {
                 let group = group.clone();
                 let partition = partition.clone();
                 let epoch = Epoch::new(next.epoch);
@@ -254,8 +262,8 @@ impl Leases for CosmosStore {
     ) -> Result<Heartbeat> {
         let renewals = self.renew(leases, ttl).await?;
         // Until there is an answer nobody knows of the renewals: they must not wait for the rest.
-        let within = ttl / NEWS_WITHIN;
-        let news = match tokio::time::timeout(within, self.read_news(group, leases, ttl)).await {
+        let timeout = ttl / NEWS_TIMEOUT_DIVISOR;
+        let news = match tokio::time::timeout(timeout, self.read_news(group, leases, ttl)).await {
             Ok(Ok(news)) => Some(news),
             // Whoever wants to know asks then, and hears of the trouble.
             Ok(Err(error)) => {
@@ -274,12 +282,12 @@ impl Leases for CosmosStore {
 
     async fn renew(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>> {
         let mut answers = Vec::with_capacity(leases.len());
-        for together in leases.chunks(MAX_BATCH_OPERATIONS) {
-            if together.len() > 1 && self.renew_together(together, ttl).await? {
-                answers.extend(together.iter().map(|_| Renewal::Renewed));
+        for chunk in leases.chunks(MAX_BATCH_OPERATIONS) {
+            if chunk.len() > 1 && self.renew_together(chunk, ttl).await? {
+                answers.extend(chunk.iter().map(|_| Renewal::Renewed));
                 continue;
             }
-            for lease in together {
+            for lease in chunk {
                 answers.push(self.renew_one(lease, ttl).await?);
             }
         }
@@ -293,9 +301,9 @@ impl Leases for CosmosStore {
 
     async fn release(&self, lease: &HeldLease) -> Result<()> {
         let lease_id = build_lease_id(lease.group().as_str(), lease.partition().as_str());
-        let slot = self.inner.seen.get_slot(&lease_id);
-        let mut known = slot.lock().await;
-        *known = None;
+        let slot = self.inner.observations.get_slot(&lease_id);
+        let mut cached = slot.lock().await;
+        *cached = None;
         for _ in 0..TRIES {
             let found = self.control().read::<Lease>(&lease_id).await?;
             let Some(found) = found.filter(|found| found.body.is_of(lease)) else { return Ok(()) };

@@ -95,19 +95,19 @@ struct Inner {
     /// The lease container.
     control: control::ControlContainer,
     /// The last numbers of documents that were read or written.
-    numbers: SequenceCache,
+    sequences: SequenceCache,
     /// The observed versions of leases.
-    seen: cache::LeaseObservations,
+    observations: cache::LeaseObservations,
     /// What this process knows of checkpoints.
-    known: cache::WriteCache<CheckpointDocument>,
+    checkpoints: cache::WriteCache<CheckpointDocument>,
     /// This process's relays.
-    own: cache::WriteCache<RelayDocument>,
+    relays: cache::WriteCache<RelayDocument>,
     /// What the database said of its time.
     clock: Mutex<Option<(Instant, Timestamp)>>,
     /// Pages of the change feed that were read ahead.
-    ahead: cache::PageCache,
+    read_ahead: cache::PageCache,
     /// What was seen of the events' numbers.
-    expired: ExpiryTracker,
+    expiry: ExpiryTracker,
     /// The labels of all its metrics.
     labels: Vec<metrics::Label>,
 }
@@ -125,8 +125,8 @@ impl CosmosStore {
             let health = Arc::default();
             let (containers, properties) = connect::open(&config, &health).await?;
             let connection = Arc::new(Connection::new(config.clone(), health, containers)?);
-            let kept = format!("{}/{}", config.database, config.container);
-            let control = control::ControlContainer::new(Arc::clone(&connection), kept);
+            let partition_key = format!("{}/{}", config.database, config.container);
+            let control = control::ControlContainer::new(Arc::clone(&connection), partition_key);
             let inner = Inner {
                 account: connect::parse_host(&config)?,
                 database_name: config.database.clone(),
@@ -138,13 +138,13 @@ impl CosmosStore {
                 event_ttl_seconds: config.event_ttl_seconds(),
                 max_items: config.max_items,
                 control,
-                numbers: SequenceCache::default(),
-                seen: cache::LeaseObservations::default(),
-                known: cache::WriteCache::new(),
-                own: cache::WriteCache::new(),
+                sequences: SequenceCache::default(),
+                observations: cache::LeaseObservations::default(),
+                checkpoints: cache::WriteCache::new(),
+                relays: cache::WriteCache::new(),
                 clock: Mutex::default(),
-                ahead: cache::PageCache::default(),
-                expired: ExpiryTracker::default(),
+                read_ahead: cache::PageCache::default(),
+                expiry: ExpiryTracker::default(),
                 labels: config.list_labels(),
             };
             Ok(Self { inner: Arc::new(inner), reads: Replica::Nearest })

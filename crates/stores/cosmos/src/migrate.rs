@@ -31,10 +31,10 @@ const INDEXED: [&str; 3] = ["/type/?", "/deleted/?", "/data/deleted/?"];
 pub async fn create_containers(config: &CosmosConfig) -> Result<Vec<String>> {
     config.check()?;
     let client = create_client(config, &Arc::default()).await?;
-    let mut made = Vec::new();
+    let mut created = Vec::new();
     let database = sdk::create_database(&client, &config.database).await;
     if is_new("create the database", database)? {
-        made.push(config.database.clone());
+        created.push(config.database.clone());
     }
     let database = client.database_client(config.database.clone());
     let mut policy = IndexingPolicy::default().with_indexing_mode(IndexingMode::Consistent);
@@ -46,10 +46,10 @@ pub async fn create_containers(config: &CosmosConfig) -> Result<Vec<String>> {
     for properties in [documents.with_indexing_policy(policy), leases] {
         let name = properties.id.to_string();
         if is_new("create the container", sdk::create_container(&database, properties).await)? {
-            made.push(name);
+            created.push(name);
         }
     }
-    Ok(made)
+    Ok(created)
 }
 
 /// Deletes the database with all its containers, if it exists.
@@ -71,10 +71,10 @@ fn build_properties(name: &str, layout: &KeyLayout) -> ContainerProperties {
 }
 
 /// Returns whether something was created. It is not an error if it already existed.
-fn is_new(place: &str, made: Result<(), CosmosError>) -> Result<bool> {
-    match made {
+fn is_new(action: &str, created: Result<(), CosmosError>) -> Result<bool> {
+    match created {
         Ok(()) => Ok(true),
         Err(error) if read_status(&error).0 == CONFLICT => Ok(false),
-        Err(error) => Err(cosmos_error(place, &error)),
+        Err(error) => Err(cosmos_error(action, &error)),
     }
 }

@@ -14,8 +14,8 @@ use crate::CosmosStore;
 impl Retention for CosmosStore {
     async fn prune(&self, lease: Option<&HeldLease>, _: &RetentionPolicy) -> Result<Pruned> {
         if let Some(lease) = lease {
-            let mut under = self.begin_fenced_write(lease);
-            while !under.write(Vec::new()).await? {}
+            let mut writer = self.begin_fenced_write(lease);
+            while !writer.write(Vec::new()).await? {}
             return Ok(Pruned::default());
         }
         Err(Error::unsupported(

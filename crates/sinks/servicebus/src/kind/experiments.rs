@@ -42,20 +42,20 @@ const MAX_SENT_BYTES: usize = KIB * KIB;
 
 /// Runs the experiments with the probe's sink.
 pub(super) async fn run_experiments(
-    means: Experiment<'_>,
+    experiment: Experiment<'_>,
 ) -> Result<Vec<(&'static str, Observation)>> {
-    let Experiment { sink, build_record, .. } = means;
-    let mut seen = vec![("missing-entity", ask_for_missing_entity(&means).await)];
+    let Experiment { sink, build_record, .. } = experiment;
+    let mut observations = vec![("missing-entity", ask_for_missing_entity(&experiment).await)];
     let small = build_record(0)?;
     if let AsAssumed(_) = send(sink, &small).await? {
-        seen.push(("repeat", send(sink, &small).await?));
+        observations.push(("repeat", send(sink, &small).await?));
     }
     let Some(limit) = sink.capabilities().max_event_bytes else {
-        seen.push(("size-limit", Otherwise("the link announces no limit".to_owned())));
-        return Ok(seen);
+        observations.push(("size-limit", Otherwise("the link announces no limit".to_owned())));
+        return Ok(observations);
     };
     let text = format!("the limit leaves {limit} bytes for a payload");
-    seen.push((
+    observations.push((
         "size-limit",
         if LIMITS.contains(&limit) { AsAssumed(text) } else { Otherwise(text) },
     ));
@@ -65,8 +65,8 @@ pub(super) async fn run_experiments(
     } else {
         Inconclusive("the probe does not send messages above 1 MiB".to_owned())
     };
-    seen.push(("largest", largest));
-    Ok(seen)
+    observations.push(("largest", largest));
+    Ok(observations)
 }
 
 async fn send(sink: &dyn Sink, record: &Record) -> Result<Observation> {
@@ -85,8 +85,8 @@ async fn send(sink: &dyn Sink, record: &Record) -> Result<Observation> {
     })
 }
 
-async fn ask_for_missing_entity(means: &Experiment<'_>) -> Observation {
-    let Some(sink) = (means.build_misdirected)("entity") else {
+async fn ask_for_missing_entity(experiment: &Experiment<'_>) -> Observation {
+    let Some(sink) = (experiment.build_misdirected)("entity") else {
         return Inconclusive("the login is valid for only one entity".to_owned());
     };
     let result = run_bounded(sink.check()).await;

@@ -113,10 +113,11 @@ pub(crate) async fn list_checkpoints(
     control: &ControlContainer,
     consumer: Option<&ConsumerName>,
 ) -> Result<Vec<Versioned<CheckpointDocument>>> {
-    let of = consumer.map(|consumer| ("@consumer", json!(consumer.as_str())));
-    let clause = if of.is_some() { "AND c.consumer = @consumer" } else { "" };
-    let mut all =
-        control.query::<CheckpointDocument>(CHECKPOINT, clause, of.as_slice(), usize::MAX).await?;
+    let parameter = consumer.map(|consumer| ("@consumer", json!(consumer.as_str())));
+    let clause = if parameter.is_some() { "AND c.consumer = @consumer" } else { "" };
+    let mut all = control
+        .query::<CheckpointDocument>(CHECKPOINT, clause, parameter.as_slice(), usize::MAX)
+        .await?;
     all.sort_by(|a, b| {
         (&a.body.consumer, &a.body.partition).cmp(&(&b.body.consumer, &b.body.partition))
     });

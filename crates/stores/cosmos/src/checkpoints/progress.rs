@@ -28,13 +28,13 @@ use crate::feed::ranges;
 use crate::leases::document::Lease;
 
 /// Events that are read to be counted; beyond them the database counts.
-const COUNTED: BatchLimit = BatchLimit { records: 100, bytes: 16 * 1024 * 1024 };
+const READ_LIMIT: BatchLimit = BatchLimit { records: 100, bytes: 16 * 1024 * 1024 };
 /// A backlog is counted up to here: each event that is counted costs the container's throughput.
-const MOST_COUNTED: u64 = 10_000;
+const MAX_COUNTED: u64 = 10_000;
 /// The longest time to live that is worth waiting for when checking a lease.
-const LONGEST_LOOK: Duration = Duration::from_secs(45);
+const MAX_LEASE_WAIT: Duration = Duration::from_secs(45);
 /// More than a renewal needs to arrive.
-const A_MOMENT: Duration = Duration::from_millis(100);
+const RENEWAL_MARGIN: Duration = Duration::from_millis(100);
 
 impl CosmosStore {
     /// Returns a consumer's progress in one partition, with its pending events.
@@ -70,7 +70,8 @@ impl CosmosStore {
         let mut after = position.clone();
         // A page may have other documents alone: some looks find the first event, or the head.
         loop {
-            let page = self.read_on(partition, &after, COUNTED, ExpiryCheck::No).await?;
+            let page =
+                self.read_until_events(partition, &after, READ_LIMIT, ExpiryCheck::No).await?;
             let moved = page.position != after;
             count += page.entries.len() as u64;
             let first = page.entries.first().map(Entry::appended_at);
@@ -79,7 +80,7 @@ impl CosmosStore {
             if !moved || page.ended.is_some() {
                 return Ok((count, oldest));
             }
-            if count >= COUNTED.records as u64 {
+            if count >= READ_LIMIT.records as u64 {
                 let seconds = FeedPosition::read(&after)?.seconds();
                 return Ok((count + self.count_written_since(partition, seconds).await?, oldest));
             }
@@ -88,17 +89,17 @@ impl CosmosStore {
 
     /// Counts a range's events that were written after a given second.
     async fn count_written_since(&self, partition: &PartitionId, seconds: u64) -> Result<u64> {
-        let place = "count the pending events";
+        let action = "count the pending events";
         // One for each: the library adds up nothing over a range.
         let query = Query::from("SELECT VALUE 1 FROM c WHERE c.type = @type AND c._ts > @seconds")
             .with_parameter("@type", json!(EVENT_TYPE))
             .and_then(|query| query.with_parameter("@seconds", json!(seconds)))
-            .map_err(map_error(place))?;
+            .map_err(map_error(action))?;
         let scope = FeedScope::range(ranges::parse(partition)?);
         let mut found = sdk::query_values(&self.container(), query, scope).await;
-        let found = found.as_mut().map_err(|error| cosmos_error(place, error))?;
+        let found = found.as_mut().map_err(|error| cosmos_error(action, error))?;
         let mut count = 0;
-        while count < MOST_COUNTED && found.try_next().await.map_err(map_error(place))?.is_some() {
+        while count < MAX_COUNTED && found.try_next().await.map_err(map_error(action))?.is_some() {
             count += 1;
         }
         Ok(count)
@@ -114,10 +115,10 @@ impl CosmosStore {
         if remaining.is_zero() {
             return Ok(false);
         }
-        if remaining > LONGEST_LOOK {
+        if remaining > MAX_LEASE_WAIT {
             return Ok(true);
         }
-        tokio::time::sleep(remaining + A_MOMENT).await;
+        tokio::time::sleep(remaining + RENEWAL_MARGIN).await;
         let Some(second) = control.read::<Lease>(&id).await? else { return Ok(false) };
         Ok(!self.compute_lease_remaining(&id, &second).is_zero())
     }

@@ -23,7 +23,7 @@ use crate::config::CosmosConfig;
 /// The interface's version, as the service names it; the document has been the same for years.
 const API_VERSION: &str = "2018-12-31";
 /// The timeout for reading the account's settings.
-const LOOK_WITHIN: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest response with an account's settings. A real one has a few KiB.
 const MAX_BODY_BYTES: usize = 1 << 20;
 /// Consistency under which a relay that has taken over would not see what the last one wrote.
@@ -34,7 +34,7 @@ const TOO_WEAK: [&str; 2] = ["Eventual", "ConsistentPrefix"];
 /// # Errors
 /// `Permanent`, with the remedy; `Transient` for a response longer than 1 MiB.
 pub(crate) async fn check(config: &CosmosConfig, token: Option<AccessToken>) -> Result<()> {
-    match tokio::time::timeout(LOOK_WITHIN, read(config, token)).await.unwrap_or(Ok(None))? {
+    match tokio::time::timeout(READ_TIMEOUT, read(config, token)).await.unwrap_or(Ok(None))? {
         Some(account) => check_account(&account),
         None => {
             tracing::debug!(
@@ -90,7 +90,7 @@ async fn request_settings(
 ) -> Option<AsyncRawResponse> {
     let account = config.parse_account().ok()?;
     let date = to_rfc7231(&OffsetDateTime::now_utc());
-    let proof = match token {
+    let authorization = match token {
         None => {
             let key = AzureSecret::new(account.key?.expose().to_owned());
             let text = format!("get\n\n\n{}\n\n", date.to_ascii_lowercase());
@@ -102,7 +102,7 @@ async fn request_settings(
     let headers = [
         ("x-ms-date", date),
         ("x-ms-version", API_VERSION.to_owned()),
-        ("authorization", percent_encode(&proof)),
+        ("authorization", percent_encode(&authorization)),
     ];
     for (name, value) in headers {
         request.headers_mut().insert(name, value);

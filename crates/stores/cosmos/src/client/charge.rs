@@ -23,7 +23,7 @@ use crate::error::UNAUTHORIZED;
 
 /// What the service charged, by operation and container: thousandths of request units, as the
 /// counter counts whole numbers and a point read costs one unit.
-const CHARGED: &str = "postrider_cosmos_request_milliunits_total";
+const CHARGE: &str = "postrider_cosmos_request_milliunits_total";
 /// Requests to the service, repetitions included.
 const REQUESTS: &str = "postrider_cosmos_requests_total";
 const MILLIUNITS: f64 = 1_000.0;
@@ -51,8 +51,8 @@ impl DiagnosticsHandler for ChargeObserver {
         ];
         let labels = Vec::from_iter(labels.iter().map(Label::from).chain(self.1.clone()));
         metrics::counter!(REQUESTS, labels.iter()).increment(diagnostics.requests().len() as u64);
-        let charged = diagnostics.total_request_charge().value();
-        metrics::counter!(CHARGED, labels).increment(to_milliunits(charged));
+        let charge = diagnostics.total_request_charge().value();
+        metrics::counter!(CHARGE, labels).increment(to_milliunits(charge));
     }
 }
 

@@ -78,8 +78,8 @@ pub(crate) async fn reopen_containers(
 
 async fn find_containers(client: CosmosClient, config: &CosmosConfig) -> Result<Containers> {
     let database = client.database_client(config.database.clone());
-    let find = async |name: &str, place| {
-        sdk::find_container(&database, name.to_owned()).await.map_err(map_error(place))
+    let find = async |name: &str, action| {
+        sdk::find_container(&database, name.to_owned()).await.map_err(map_error(action))
     };
     let documents = find(&config.container, "look up the container").await?;
     let leases = find(&config.lease_container, "look up the lease container").await?;
@@ -88,9 +88,9 @@ async fn find_containers(client: CosmosClient, config: &CosmosConfig) -> Result<
 
 /// Checks the lease container: its partition key, and a time to live without a default.
 async fn check_leases(config: &CosmosConfig, container: &ContainerClient) -> Result<()> {
-    let place = "look up the lease container";
+    let action = "look up the lease container";
     let read = sdk::read_properties(container).await;
-    let properties = read.map_err(map_error(place))?;
+    let properties = read.map_err(map_error(action))?;
     check_key(
         &config.lease_container,
         &properties,

@@ -21,9 +21,9 @@ use crate::client::health::AccountHealth;
 use crate::config::CosmosConfig;
 
 /// The timeout for one attempt to reconnect.
-const LOOK_WITHIN: Duration = Duration::from_secs(10);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The wait between two attempts with a new key that the account does not accept yet.
-const NEW_KEY_EVERY: Duration = Duration::from_secs(1);
+const NEW_KEY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The settings, with the key that its file holds.
 struct Login(CosmosConfig);
@@ -74,7 +74,7 @@ impl Connection {
 
     /// Recreates the clients if writes keep failing or the key has changed. Call it before a write.
     pub(crate) async fn refresh_if_needed(&self) {
-        if !self.health.is_due() {
+        if !self.health.is_reconnect_due() {
             return self.follow_key().await;
         }
         match self.replace(self.login.get_recent()).await {
@@ -114,7 +114,7 @@ impl Connection {
             return false;
         }
         let mut tried_at = self.new_key_tried_at.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_due = tried_at.is_none_or(|at| at.elapsed() >= NEW_KEY_EVERY);
+        let is_due = tried_at.is_none_or(|at| at.elapsed() >= NEW_KEY_RETRY_INTERVAL);
         if is_due {
             *tried_at = Some(Instant::now());
         }
@@ -123,9 +123,9 @@ impl Connection {
 
     async fn replace(&self, login: Arc<Login>) -> Result<()> {
         // Boxed, because every call of the store would carry this large future.
-        let making = Box::pin(connect::reopen_containers(&login.0, &self.health));
-        let made = tokio::time::timeout(LOOK_WITHIN, making).await;
-        let containers = made.map_err(|_| Error::transient("no answer"))??;
+        let reopen = Box::pin(connect::reopen_containers(&login.0, &self.health));
+        let result = tokio::time::timeout(RECONNECT_TIMEOUT, reopen).await;
+        let containers = result.map_err(|_| Error::transient("no answer"))??;
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = (containers, login);
         Ok(())
     }

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use postrider_transport::Credential;
 
 /// Writes must fail for this long, and this many times in a row, before the store reconnects.
-const PATIENCE: Duration = Duration::from_secs(2);
-const IN_A_ROW: u32 = 2;
+const MIN_FAILURE_TIME: Duration = Duration::from_secs(2);
+const MIN_FAILURES: u32 = 2;
 /// The shortest time between two reconnects.
-const LOOK_AT_MOST_EVERY: Duration = Duration::from_secs(10);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The account's health, judged by recent writes.
 #[derive(Debug, Default)]
@@ -25,8 +25,8 @@ pub(crate) struct AccountHealth {
 #[derive(Debug, Default)]
 struct WriteHistory {
     failing_since: Option<Instant>,
-    failed: u32,
-    looked_at: Option<Instant>,
+    failures: u32,
+    reconnected_at: Option<Instant>,
 }
 
 impl AccountHealth {
@@ -35,9 +35,9 @@ impl AccountHealth {
         let mut writes = self.writes.lock().unwrap_or_else(PoisonError::into_inner);
         if is_unreachable(status) {
             writes.failing_since.get_or_insert_with(Instant::now);
-            writes.failed = writes.failed.saturating_add(1);
+            writes.failures = writes.failures.saturating_add(1);
         } else {
-            (writes.failing_since, writes.failed) = (None, 0);
+            (writes.failing_since, writes.failures) = (None, 0);
         }
     }
 
@@ -51,13 +51,13 @@ impl AccountHealth {
     }
 
     /// Returns whether to reconnect now. The caller that gets `true` must do it.
-    pub(crate) fn is_due(&self) -> bool {
+    pub(crate) fn is_reconnect_due(&self) -> bool {
         let mut writes = self.writes.lock().unwrap_or_else(PoisonError::into_inner);
-        let failing = writes.failing_since.is_some_and(|since| since.elapsed() >= PATIENCE);
-        let rested = writes.looked_at.is_none_or(|at| at.elapsed() >= LOOK_AT_MOST_EVERY);
-        let due = failing && writes.failed >= IN_A_ROW && rested;
+        let failing = writes.failing_since.is_some_and(|since| since.elapsed() >= MIN_FAILURE_TIME);
+        let has_waited = writes.reconnected_at.is_none_or(|at| at.elapsed() >= RECONNECT_INTERVAL);
+        let due = failing && writes.failures >= MIN_FAILURES && has_waited;
         if due {
-            writes.looked_at = Some(Instant::now());
+            writes.reconnected_at = Some(Instant::now());
         }
         due
     }
@@ -87,15 +87,15 @@ mod tests {
         let health = AccountHealth::default();
         health.record_write(Some(503));
         health.record_write(None);
-        assert!(!health.is_due(), "not for long");
-        let long_ago = Instant::now().checked_sub(PATIENCE);
+        assert!(!health.is_reconnect_due(), "not for long");
+        let long_ago = Instant::now().checked_sub(MIN_FAILURE_TIME);
         let set = |at| health.writes.lock().expect("no panic").failing_since = at;
         set(long_ago);
-        assert!(long_ago.is_none() || health.is_due());
-        assert!(!health.is_due(), "just now");
-        health.writes.lock().expect("no panic").looked_at = None;
+        assert!(long_ago.is_none() || health.is_reconnect_due());
+        assert!(!health.is_reconnect_due(), "just now");
+        health.writes.lock().expect("no panic").reconnected_at = None;
         health.record_write(Some(207));
         set(long_ago);
-        assert!(!health.is_due(), "one success ends it");
+        assert!(!health.is_reconnect_due(), "one success ends it");
     }
 }

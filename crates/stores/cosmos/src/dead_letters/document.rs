@@ -89,7 +89,7 @@ pub(crate) struct DeadLetterHeader {
 }
 
 /// The properties of a [`DeadLetterHeader`].
-pub(crate) const HEAD: &str = "c.id, c.number, c.position, c.state, c.key, c.malformed, c.parts, \
+pub(crate) const HEADER: &str = "c.id, c.number, c.position, c.state, c.key, c.malformed, c.parts, \
     c.bytes, c._etag, c._ts";
 
 impl DeadLetterHeader {
@@ -105,7 +105,7 @@ impl DeadLetterHeader {
 /// A dead letter that is ready to be written, and the content that does not fit into its document.
 pub(crate) struct PreparedDeadLetter {
     pub(crate) letter: DeadLetterDocument,
-    pub(crate) beside: Option<Vec<u8>>,
+    pub(crate) overflow: Option<Vec<u8>>,
 }
 
 /// Builds the id from the consumer and the event. It leaves out the position, because that changes
@@ -164,10 +164,10 @@ impl DeadLetterDocument {
             attempt_log: log.and_then(AttemptLog::encode),
         };
         if content.len() <= MAX_PART_BYTES {
-            return PreparedDeadLetter { letter: letter.with_content(&content), beside: None };
+            return PreparedDeadLetter { letter: letter.with_content(&content), overflow: None };
         }
         let parts = u32::try_from(content.len().div_ceil(MAX_PART_BYTES)).unwrap_or(u32::MAX);
-        PreparedDeadLetter { letter: Self { parts, ..letter }, beside: Some(content) }
+        PreparedDeadLetter { letter: Self { parts, ..letter }, overflow: Some(content) }
     }
 
     /// Returns the dead letter with its content inline.
@@ -189,8 +189,8 @@ impl DeadLetterDocument {
         let appended_at = Timestamp::from_millis(self.at_ms);
         if let Some(event) = &self.event {
             // Not met: a dead letter names its own.
-            let usual = Topic::new("events")?;
-            let mut entry = decode_entry(event, position, &usual, &KeyLayout::default());
+            let default_topic = Topic::new("events")?;
+            let mut entry = decode_entry(event, position, &default_topic, &KeyLayout::default());
             match &mut entry {
                 Entry::Record(record) => record.appended_at = appended_at,
                 Entry::Malformed(malformed) => malformed.appended_at = appended_at,
@@ -208,8 +208,8 @@ impl DeadLetterDocument {
 }
 
 /// Decodes a dead letter whose content is inline.
-pub(crate) fn decode_dead_letter(kept: &Versioned<DeadLetterDocument>) -> Result<DeadLetter> {
-    let body = &kept.body;
+pub(crate) fn decode_dead_letter(stored: &Versioned<DeadLetterDocument>) -> Result<DeadLetter> {
+    let body = &stored.body;
     Ok(DeadLetter {
         id: DeadLetterId::new(body.number),
         consumer: ConsumerName::new(body.consumer.as_str())?,
@@ -218,15 +218,15 @@ pub(crate) fn decode_dead_letter(kept: &Versioned<DeadLetterDocument>) -> Result
         state: body.state.parse()?,
         reason: body.reason.clone(),
         attempts: body.attempts,
-        parked_at: body.parked_ms.map_or(kept.written_at, Timestamp::from_millis),
-        updated_at: kept.written_at,
+        parked_at: body.parked_ms.map_or(stored.written_at, Timestamp::from_millis),
+        updated_at: stored.written_at,
     })
 }
 
 /// Decodes a [`SUMMARY`]. Returns `None` if only the content has the event's id and type.
-pub(crate) fn decode_head(kept: Versioned<DeadLetterDocument>) -> Result<Option<DeadLetterHead>> {
-    let head = DeadLetterHead::from(&decode_dead_letter(&kept)?);
-    let DeadLetterDocument { event_id, event_type, malformed, .. } = kept.body;
+pub(crate) fn decode_head(stored: Versioned<DeadLetterDocument>) -> Result<Option<DeadLetterHead>> {
+    let head = DeadLetterHead::from(&decode_dead_letter(&stored)?);
+    let DeadLetterDocument { event_id, event_type, malformed, .. } = stored.body;
     let is_complete = event_id.is_some() || malformed.is_some();
     Ok(is_complete.then_some(DeadLetterHead { event_id, event_type, ..head }))
 }
@@ -240,11 +240,11 @@ pub(crate) async fn is_any_requeued(control: &ControlContainer) -> Result<bool> 
 /// Returns the write that replaces a dead letter with `next`.
 pub(crate) fn plan_update(
     control: &ControlContainer,
-    kept: &Versioned<DeadLetterDocument>,
+    stored: &Versioned<DeadLetterDocument>,
     next: DeadLetterDocument,
 ) -> Result<Write> {
     // The database's time of the first write is kept from here on.
-    let parked_ms = next.parked_ms.or(Some(kept.written_at.as_millis()));
+    let parked_ms = next.parked_ms.or(Some(stored.written_at.as_millis()));
     let id = next.id.clone();
     // Content that is beside it stays there.
     let next = match next.parts {
@@ -253,7 +253,7 @@ pub(crate) fn plan_update(
     };
     let document =
         control.build_document(LETTER, &id, &DeadLetterDocument { parked_ms, ..next })?;
-    Ok(Write::Replace(document, kept.etag.clone()))
+    Ok(Write::Replace(document, stored.etag.clone()))
 }
 
 /// Returns the writes that park dead letters, and how many of them are new. An existing dead letter
@@ -276,24 +276,24 @@ pub(crate) async fn park(
     let numbers = control.read::<DeadLetterCounter>(&numbers_id).await?;
     let first = numbers.as_ref().map_or(0, |found| found.body.last);
     let mut last = first;
-    let mut met = HashSet::new();
+    let mut unique_ids = HashSet::new();
     for (at, new) in letters.iter().enumerate() {
         let id = build_letter_id(consumer.as_str(), &new.entry);
-        if !met.insert(id.clone()) {
+        if !unique_ids.insert(id.clone()) {
             continue;
         }
-        if let Some(there) = control.read::<DeadLetterDocument>(&id).await? {
+        if let Some(existing) = control.read::<DeadLetterDocument>(&id).await? {
             let position = encode(new.entry.position());
-            if there.body.position != position {
-                let next = DeadLetterDocument { position, ..there.body.clone() };
-                writes.push(plan_update(control, &there, next)?);
+            if existing.body.position != position {
+                let next = DeadLetterDocument { position, ..existing.body.clone() };
+                writes.push(plan_update(control, &existing, next)?);
             }
             continue;
         }
         last += 1;
-        let made =
+        let prepared =
             DeadLetterDocument::prepare(consumer.as_str(), partition, new, logs.get(at)).letter;
-        let letter = DeadLetterDocument { number: last, ..made };
+        let letter = DeadLetterDocument { number: last, ..prepared };
         writes.push(Write::Create(control.build_document(LETTER, &id, &letter)?));
     }
     if last > first {

@@ -21,24 +21,25 @@ const PART: &str = "part";
 #[derive(Debug, Serialize, Deserialize)]
 struct ContentPart {
     letter: String,
-    place: u32,
+    #[serde(rename = "place")]
+    index: u32,
     data: String,
 }
 
-fn build_part_id(letter: &str, place: u32) -> String {
-    build_id(PART, &[letter.as_bytes(), &place.to_be_bytes()])
+fn build_part_id(letter: &str, index: u32) -> String {
+    build_id(PART, &[letter.as_bytes(), &index.to_be_bytes()])
 }
 
 /// Writes the parts of a dead letter's content that are not there yet.
 pub(crate) async fn write(
     control: &ControlContainer,
-    under: &mut FencedWriter<'_>,
+    writer: &mut FencedWriter<'_>,
     letter: &str,
     content: &[u8],
 ) -> Result<()> {
-    for (place, bytes) in (0..).zip(content.chunks(MAX_PART_BYTES)) {
-        let id = build_part_id(letter, place);
-        let part = ContentPart { letter: letter.to_owned(), place, data: BASE64.encode(bytes) };
+    for (index, bytes) in (0..).zip(content.chunks(MAX_PART_BYTES)) {
+        let id = build_part_id(letter, index);
+        let part = ContentPart { letter: letter.to_owned(), index, data: BASE64.encode(bytes) };
         loop {
             let found = control.read::<ContentPart>(&id).await?;
             if found.as_ref().is_some_and(|found| found.body.data == part.data) {
@@ -46,7 +47,7 @@ pub(crate) async fn write(
             }
             let document = control.build_document(PART, &id, &part)?;
             let write = Write::put(document, found.map(|found| found.etag));
-            if under.write(vec![write]).await? {
+            if writer.write(vec![write]).await? {
                 break;
             }
         }
@@ -57,22 +58,22 @@ pub(crate) async fn write(
 /// Returns the dead letter with its content, loaded from its parts if it has any.
 pub(crate) async fn load_content(
     control: &ControlContainer,
-    kept: Versioned<DeadLetterDocument>,
+    stored: Versioned<DeadLetterDocument>,
 ) -> Result<Versioned<DeadLetterDocument>> {
-    let Versioned { body, etag, written_at } = kept;
+    let Versioned { body, etag, written_at } = stored;
     if body.parts == 0 {
         return Ok(Versioned { body, etag, written_at });
     }
     let mut content = Vec::new();
-    for place in 0..body.parts {
-        let part = control.read::<ContentPart>(&build_part_id(&body.id, place)).await?;
+    for index in 0..body.parts {
+        let part = control.read::<ContentPart>(&build_part_id(&body.id, index)).await?;
         let bytes = part.and_then(|part| BASE64.decode(part.body.data).ok());
         content.extend(bytes.ok_or_else(|| {
             Error::corrupt(format!(
-                "part {place} of dead letter {} is missing or unreadable; drop the dead letter, \
+                "part {index} of dead letter {} is missing or unreadable; drop the dead letter, \
                  or restore the document {}",
                 body.number,
-                build_part_id(&body.id, place)
+                build_part_id(&body.id, index)
             ))
         })?);
     }
@@ -88,9 +89,9 @@ pub(crate) async fn plan_removal(
     if parts == 0 {
         return Ok(Vec::new());
     }
-    let of = [("@letter", json!(letter))];
+    let values = [("@letter", json!(letter))];
     let found = control
-        .query_distinct_texts(PART, "c.id", "AND c.letter = @letter", &of, usize::MAX)
+        .query_distinct_texts(PART, "c.id", "AND c.letter = @letter", &values, usize::MAX)
         .await?;
     Ok(found.into_iter().map(Write::Drop).collect())
 }

@@ -86,7 +86,7 @@ pub(crate) struct Batch {
     /// The entity's `lastSeq` after this batch is saved.
     pub(crate) last_seq: Option<u64>,
     /// The operations whose version the store chose. A conflict on these is retried.
-    ours: Vec<usize>,
+    store_chosen: Vec<usize>,
 }
 
 impl Batch {
@@ -94,12 +94,12 @@ impl Batch {
     pub(crate) fn prepare(
         inner: &Inner,
         work: &PendingCommit,
-        seen: &[ExpectedVersion],
+        versions: &[ExpectedVersion],
     ) -> Result<Self> {
-        let counting = find_counting_entity(work);
-        let before = counting.and_then(|at| seen[at].last_seq);
+        let entity_index = find_numbering_entity(work);
+        let before = entity_index.and_then(|at| versions[at].last_seq);
         let events = work.events.len() as u64;
-        let (numbering, last_seq) = match counting {
+        let (numbering, last_seq) = match entity_index {
             Some(_) => {
                 let before = before.unwrap_or(0);
                 let last = before + events;
@@ -107,16 +107,16 @@ impl Batch {
             }
             None => (Numbering::WithoutEntity, None),
         };
-        let mut laid = TransactionalBatch::new(inner.keys.to_partition_key(&work.partition_key)?);
+        let mut batch = TransactionalBatch::new(inner.keys.to_partition_key(&work.partition_key)?);
         for (at, operation) in work.operations.iter().enumerate() {
-            let number = last_seq.filter(|_| Some(at) == counting);
-            laid = add(inner, laid, operation, number, seen[at].etag.as_ref())?;
+            let number = last_seq.filter(|_| Some(at) == entity_index);
+            batch = add(inner, batch, operation, number, versions[at].etag.as_ref())?;
         }
-        let mut tx = CosmosTransaction::new(laid, numbering);
+        let mut tx = CosmosTransaction::new(batch, numbering);
         tx.push_events(inner, &work.events)?;
-        let ours = (0..seen.len()).filter(|at| seen[*at].ours).collect();
+        let store_chosen = (0..versions.len()).filter(|at| versions[*at].is_store_chosen).collect();
         let operations = work.operations.len() + work.events.len();
-        Ok(Self { batch: tx.into_batch()?, operations, last_seq, ours })
+        Ok(Self { batch: tx.into_batch()?, operations, last_seq, store_chosen })
     }
 }
 
@@ -125,21 +125,21 @@ fn add(
     batch: TransactionalBatch,
     operation: &DocumentOperation,
     last_seq: Option<u64>,
-    demanded: Option<&ETag>,
+    if_match: Option<&ETag>,
 ) -> Result<TransactionalBatch> {
-    let demanded =
-        demanded.map(|etag| Precondition::if_match(Etag::from(etag.as_str().to_owned())));
+    let if_match =
+        if_match.map(|etag| Precondition::if_match(Etag::from(etag.as_str().to_owned())));
     let added = match operation {
         DocumentOperation::Create(document) => {
             batch.create_item(to_stored(inner, document, last_seq)?)
         }
         DocumentOperation::Replace { document, .. } => {
             let json = to_stored(inner, document, last_seq)?;
-            let options = demanded.map(|one| BatchReplaceOptions::default().with_precondition(one));
+            let options = if_match.map(|one| BatchReplaceOptions::default().with_precondition(one));
             batch.replace_item(document.id.clone(), json, options)
         }
         DocumentOperation::Delete { id, .. } => {
-            let options = demanded.map(|one| BatchDeleteOptions::default().with_precondition(one));
+            let options = if_match.map(|one| BatchDeleteOptions::default().with_precondition(one));
             Ok(batch.delete_item(id.clone(), options))
         }
     };
@@ -196,7 +196,7 @@ fn classify_failure(error: Error, status: u16) -> Result<BatchOutcome, DocumentE
 
 impl Batch {
     fn classify_refusal(&self, at: usize, status: u16) -> BatchOutcome {
-        if self.ours.contains(&at) && matches!(status, PRECONDITION_FAILED | NOT_FOUND) {
+        if self.store_chosen.contains(&at) && matches!(status, PRECONDITION_FAILED | NOT_FOUND) {
             BatchOutcome::Raced
         } else {
             BatchOutcome::Refused { at, status }
@@ -208,8 +208,8 @@ impl Batch {
         &self,
         results: &[TransactionalBatchOperationResult],
     ) -> Result<BatchOutcome, DocumentError> {
-        let by_itself = |code: u16| !(200..300).contains(&code) && code != FAILED_DEPENDENCY;
-        let failed = results.iter().position(|result| by_itself(result.status_code()));
+        let is_own_failure = |code: u16| !(200..300).contains(&code) && code != FAILED_DEPENDENCY;
+        let failed = results.iter().position(|result| is_own_failure(result.status_code()));
         let Some(at) = failed else {
             let all = results.len() == self.operations;
             if !all || !results.iter().all(TransactionalBatchOperationResult::is_success) {
@@ -235,7 +235,7 @@ impl Batch {
 
 /// Finds the entity that counts a batch's events: the document whose id is the partition key. If it
 /// is written several times, the last write carries the number.
-pub(crate) fn find_counting_entity(work: &PendingCommit) -> Option<usize> {
+pub(crate) fn find_numbering_entity(work: &PendingCommit) -> Option<usize> {
     work.operations.iter().rposition(|operation| operation.id() == work.partition_key)
 }
 
@@ -247,16 +247,16 @@ pub(crate) struct ExpectedVersion {
     /// The number that its last event had.
     pub(crate) last_seq: Option<u64>,
     /// Whether the store chose the version, because the caller demanded none.
-    pub(crate) ours: bool,
+    pub(crate) is_store_chosen: bool,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn batch(operations: usize, ours: &[usize]) -> Batch {
+    fn batch(operations: usize, store_chosen: &[usize]) -> Batch {
         let batch = TransactionalBatch::new("p");
-        Batch { batch, operations, last_seq: None, ours: ours.to_vec() }
+        Batch { batch, operations, last_seq: None, store_chosen: store_chosen.to_vec() }
     }
 
     fn results(statuses: &[u16]) -> Vec<TransactionalBatchOperationResult> {

@@ -56,7 +56,7 @@ struct DeletionFlag {
 
 /// Returns whether the content itself has `"deleted": true`.
 fn is_marked_deleted(data: &[u8]) -> bool {
-    serde_json::from_slice::<DeletionFlag>(data).is_ok_and(|said| said.deleted == Value::Bool(true))
+    serde_json::from_slice::<DeletionFlag>(data).is_ok_and(|flag| flag.deleted == Value::Bool(true))
 }
 
 impl From<WireDocument> for StoredDocument {

@@ -36,7 +36,7 @@ impl CosmosStore {
         let size = request.size.clamp(1, MAX_PAGE_DOCUMENTS) as usize;
         let mut token = match &request.continuation {
             None => None,
-            Some(text) => Some(self.open_continuation(&request.document_type, text)?),
+            Some(text) => Some(self.decode_continuation(&request.document_type, text)?),
         };
         let mut documents = Vec::with_capacity(size);
         for _ in 0..MAX_REQUESTS {
@@ -49,7 +49,7 @@ impl CosmosStore {
             }
         }
         let continuation =
-            token.map(|token| self.close_continuation(&request.document_type, &token));
+            token.map(|token| self.encode_continuation(&request.document_type, &token));
         Ok(DocumentPage { documents, continuation })
     }
 
@@ -57,20 +57,20 @@ impl CosmosStore {
     async fn query_part(
         &self,
         document_type: &str,
-        most: u32,
+        limit: u32,
         token: Option<String>,
     ) -> Result<(Vec<WireDocument>, Option<String>)> {
-        let most = NonZeroU32::new(most).unwrap_or(NonZeroU32::MIN);
+        let limit = NonZeroU32::new(limit).unwrap_or(NonZeroU32::MIN);
         let mut options =
-            QueryOptions::default().with_max_item_count(MaxItemCountHint::Limit(most));
+            QueryOptions::default().with_max_item_count(MaxItemCountHint::Limit(limit));
         if let Some(token) = token {
             options = options.with_continuation_token(ContinuationToken::from_string(token));
         }
         let query = Query::from(OF_A_TYPE)
             .with_parameter("@type", document_type)
             .map_err(map_error(READ_PAGE))?;
-        let asked = sdk::query_documents(&self.container(), query, options).await;
-        let mut pages = asked.map_err(map_error(READ_PAGE))?.into_pages();
+        let result = sdk::query_documents(&self.container(), query, options).await;
+        let mut pages = result.map_err(map_error(READ_PAGE))?.into_pages();
         let Some(page) = pages.next().await else { return Ok((Vec::new(), None)) };
         let page = page.map_err(map_error(READ_PAGE))?;
         let after = pages.to_continuation_token().map_err(map_error(READ_PAGE))?;
@@ -81,18 +81,18 @@ impl CosmosStore {
         hash_parts(&[self.inner.container_rid.as_str(), document_type, token])
     }
 
-    fn close_continuation(&self, document_type: &str, token: &str) -> String {
-        let mut sealed = self.compute_checksum(document_type, token).to_vec();
-        sealed.extend_from_slice(token.as_bytes());
-        BASE64.encode(sealed)
+    fn encode_continuation(&self, document_type: &str, token: &str) -> String {
+        let mut bytes = self.compute_checksum(document_type, token).to_vec();
+        bytes.extend_from_slice(token.as_bytes());
+        BASE64.encode(bytes)
     }
 
-    fn open_continuation(&self, document_type: &str, text: &str) -> Result<String> {
-        let sealed = BASE64.decode(text).ok();
-        let token = sealed.and_then(|sealed| {
-            let (seal, token) = sealed.split_at_checked(8)?;
+    fn decode_continuation(&self, document_type: &str, text: &str) -> Result<String> {
+        let bytes = BASE64.decode(text).ok();
+        let token = bytes.and_then(|bytes| {
+            let (checksum, token) = bytes.split_at_checked(8)?;
             let token = std::str::from_utf8(token).ok()?;
-            (self.compute_checksum(document_type, token) == seal).then(|| token.to_owned())
+            (self.compute_checksum(document_type, token) == checksum).then(|| token.to_owned())
         });
         token.ok_or_else(|| {
             Error::permanent(

@@ -23,16 +23,16 @@ const CLOCK: &str = "clock";
 /// How often to retry writing the clock document after a conflict.
 const TRIES: u32 = 20;
 /// How long the database's time is estimated from its last reported value.
-const RECKONED: Duration = Duration::from_secs(60);
+const CLOCK_MAX_AGE: Duration = Duration::from_secs(60);
 /// The time to live should be this many times an event's longest wait. Below that, `advice` warns.
 const TTL_TO_LAG: u32 = 4;
 
 impl CosmosStore {
     /// Returns the database's time, to the second.
     pub(crate) async fn estimate_now(&self) -> Result<Timestamp> {
-        let seen = *self.inner.clock.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((at, time)) = seen
-            && at.elapsed() < RECKONED
+        let cached = *self.inner.clock.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((at, time)) = cached
+            && at.elapsed() < CLOCK_MAX_AGE
         {
             return Ok(time.plus(at.elapsed()));
         }
@@ -111,7 +111,7 @@ impl CosmosStore {
                 )
             });
         }
-        let expired = self.inner.expired.count();
+        let expired = self.inner.expiry.count();
         if expired > 0 {
             warnings.push(format!(
                 "{expired} events were deleted before this process could read them; to find them, \

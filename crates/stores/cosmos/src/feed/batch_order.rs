@@ -40,7 +40,7 @@ fn may_share_batch(one: &Value, other: &Value) -> bool {
 /// two seconds. (An entity made again within such a second, whose numbers happen to end where its
 /// last ones began, is then taken for the same.)
 pub(crate) fn sort_within_batches(documents: &mut [Value]) {
-    let mut of_keys: HashMap<String, Vec<EventLocation>> = HashMap::new();
+    let mut by_key: HashMap<String, Vec<EventLocation>> = HashMap::new();
     let mut run = 0;
     let mut before = None;
     for (at, document) in documents.iter().enumerate() {
@@ -48,13 +48,13 @@ pub(crate) fn sort_within_batches(documents: &mut [Value]) {
         run += usize::from(key != before);
         before = key;
         if read_seq(document).is_some() {
-            of_keys
+            by_key
                 .entry(key.unwrap_or_default().to_owned())
                 .or_default()
                 .push(EventLocation { at, run });
         }
     }
-    let chains = of_keys.values().flat_map(|places| group_by_batch(documents, places));
+    let chains = by_key.values().flat_map(|locations| group_by_batch(documents, locations));
     for chain in chains.collect::<Vec<_>>() {
         let mut sorted: Vec<Value> =
             chain.iter().map(|at| std::mem::take(&mut documents[*at])).collect();
@@ -74,38 +74,41 @@ struct EventLocation {
 }
 
 /// Groups a key's events by batch, as far as the documents show it.
-fn group_by_batch(documents: &[Value], places: &[EventLocation]) -> Vec<Vec<usize>> {
-    let document = |place: &EventLocation| &documents[place.at];
-    let sign = |place: &EventLocation| read_seq(document(place)).is_some_and(|number| number < 0);
+fn group_by_batch(documents: &[Value], locations: &[EventLocation]) -> Vec<Vec<usize>> {
+    let document = |location: &EventLocation| &documents[location.at];
+    let is_negative =
+        |location: &EventLocation| read_seq(document(location)).is_some_and(|number| number < 0);
     let together = |a: &EventLocation, b: &EventLocation| {
         let side_by_side = a.run == b.run || document(a).get(LSN).is_some();
         side_by_side
             && read_write_order(document(a)) == read_write_order(document(b))
-            && sign(a) == sign(b)
+            && is_negative(a) == is_negative(b)
     };
     let close = |a: &EventLocation, b: &EventLocation| {
         together(a, b) || may_share_batch(document(a), document(b))
     };
     let numbered =
-        |place: &EventLocation| (read_seq(document(place)).unwrap_or_default(), place.at);
-    let places_of = |near: &[EventLocation]| near.iter().map(|place| place.at).collect::<Vec<_>>();
+        |location: &EventLocation| (read_seq(document(location)).unwrap_or_default(), location.at);
+    let to_indexes =
+        |nearby: &[EventLocation]| nearby.iter().map(|location| location.at).collect::<Vec<_>>();
     let mut all = Vec::new();
-    for near in places.chunk_by(close) {
+    for nearby in locations.chunk_by(close) {
         // The number of a change tells a batch exactly, whatever numbers its events have.
-        if near.iter().all(|place| document(place).get(LSN).is_some()) {
-            all.extend(near.chunk_by(together).map(places_of));
+        if nearby.iter().all(|location| document(location).get(LSN).is_some()) {
+            all.extend(nearby.chunk_by(together).map(to_indexes));
             continue;
         }
-        let rows = find_sequences(near.iter().map(numbered).collect());
-        let whole = |group: &[EventLocation]| rows.iter().any(|row| has_all(row, group));
-        if near.chunk_by(together).all(whole) {
-            all.extend(rows);
+        let sequences = find_sequences(nearby.iter().map(numbered).collect());
+        let whole =
+            |group: &[EventLocation]| sequences.iter().any(|sequence| has_all(sequence, group));
+        if nearby.chunk_by(together).all(whole) {
+            all.extend(sequences);
             continue;
         }
-        for near in near.chunk_by(|a, b| a.run == b.run) {
-            match self::find_sequences(near.iter().map(numbered).collect()).len() {
-                1 => all.push(places_of(near)),
-                _ => all.extend(near.chunk_by(together).map(places_of)),
+        for nearby in nearby.chunk_by(|a, b| a.run == b.run) {
+            match self::find_sequences(nearby.iter().map(numbered).collect()).len() {
+                1 => all.push(to_indexes(nearby)),
+                _ => all.extend(nearby.chunk_by(together).map(to_indexes)),
             }
         }
     }
@@ -113,8 +116,8 @@ fn group_by_batch(documents: &[Value], places: &[EventLocation]) -> Vec<Vec<usiz
 }
 
 /// Returns whether a row, which is sorted, has all of a group.
-fn has_all(row: &[usize], group: &[EventLocation]) -> bool {
-    group.iter().all(|place| row.binary_search(&place.at).is_ok())
+fn has_all(sequence: &[usize], group: &[EventLocation]) -> bool {
+    group.iter().all(|location| sequence.binary_search(&location.at).is_ok())
 }
 
 /// Returns the indexes of each run of numbers without a gap, in page order. Returns nothing if a
@@ -125,12 +128,12 @@ fn find_sequences(mut numbered: Vec<(i64, usize)>) -> Vec<Vec<usize>> {
         return Vec::new();
     }
     let follow = |one: &(i64, usize), next: &(i64, usize)| next.0 == one.0 + 1;
-    let rows = numbered.chunk_by(follow).map(|row| {
-        let mut places: Vec<usize> = row.iter().map(|(_, at)| *at).collect();
-        places.sort_unstable();
-        places
+    let sequences = numbered.chunk_by(follow).map(|sequence| {
+        let mut indexes: Vec<usize> = sequence.iter().map(|(_, at)| *at).collect();
+        indexes.sort_unstable();
+        indexes
     });
-    rows.collect()
+    sequences.collect()
 }
 
 #[cfg(test)]

@@ -66,42 +66,52 @@ impl ExpiryTracker {
 
     /// Takes the state of the reader at this position, or returns an empty one. A range that
     /// another relay held comes back at a different position.
-    pub(crate) fn take_or_create(&self, partition: &PartitionId, place: &Position) -> ReaderState {
-        let anew = || ReaderState { resumed: *place != Position::START, ..ReaderState::default() };
-        self.take_state(partition, place).unwrap_or_else(anew)
+    pub(crate) fn take_or_create(
+        &self,
+        partition: &PartitionId,
+        position: &Position,
+    ) -> ReaderState {
+        let anew =
+            || ReaderState { resumed: *position != Position::START, ..ReaderState::default() };
+        self.take_state(partition, position).unwrap_or_else(anew)
     }
 
-    fn take_state(&self, partition: &PartitionId, place: &Position) -> Option<ReaderState> {
+    fn take_state(&self, partition: &PartitionId, position: &Position) -> Option<ReaderState> {
         let mut readers = self.lock_readers();
-        let found = readers.iter().position(|(of, at, _)| of == partition && at == place);
-        found.and_then(|at| readers.remove(at)).map(|(.., seen)| seen)
+        let found = readers.iter().position(|(range, at, _)| range == partition && at == position);
+        found.and_then(|at| readers.remove(at)).map(|(.., state)| state)
     }
 
     /// Stores the state of the reader that continues at this position.
-    pub(crate) fn store_state(&self, partition: &PartitionId, place: &Position, seen: ReaderState) {
+    pub(crate) fn store_state(
+        &self,
+        partition: &PartitionId,
+        position: &Position,
+        state: ReaderState,
+    ) {
         let mut readers = self.lock_readers();
         if readers.len() >= MAX_READERS {
             readers.pop_front();
         }
-        let mut keys: usize = readers.iter().map(|(.., seen)| seen.last.len()).sum();
-        while keys + seen.last.len() > MAX_KEYS
+        let mut keys: usize = readers.iter().map(|(.., state)| state.last.len()).sum();
+        while keys + state.last.len() > MAX_KEYS
             && let Some((.., oldest)) = readers.pop_front()
         {
             keys -= oldest.last.len();
         }
-        readers.push_back((partition.clone(), place.clone(), seen));
+        readers.push_back((partition.clone(), position.clone(), state));
     }
 
     /// Copies the state of a split range's reader to its successors, which start at its position.
     pub(crate) fn copy_to_successors(
         &self,
         partition: &PartitionId,
-        place: &Position,
+        position: &Position,
         successors: &[Successor],
     ) {
-        let Some(seen) = self.take_state(partition, place) else { return };
+        let Some(state) = self.take_state(partition, position) else { return };
         for successor in successors {
-            self.store_state(&successor.partition, &successor.from, seen.clone());
+            self.store_state(&successor.partition, &successor.from, state.clone());
         }
     }
 
@@ -126,14 +136,14 @@ impl ExpiryTracker {
     pub(crate) fn report_gaps(
         &self,
         partition: &PartitionId,
-        seen: &mut ReaderState,
+        state: &mut ReaderState,
         page: &[Value],
         now: Timestamp,
         ttl_seconds: u64,
         labels: &[metrics::Label],
     ) {
         let before = (now.as_millis() / 1_000).saturating_sub(ttl_seconds);
-        let gaps = self.filter_unreported(seen.find_gaps(page, before));
+        let gaps = self.filter_unreported(state.find_gaps(page, before));
         let events: u64 = gaps.iter().map(|gap| gap.count).fold(0, u64::saturating_add);
         let unknown = gaps.iter().filter(|gap| gap.count == 0).count();
         if unknown > 0 {
@@ -236,15 +246,15 @@ mod tests {
         PartitionId::new("00-FF").expect("a valid name")
     }
 
-    fn place(text: &str) -> Position {
+    fn position(text: &str) -> Position {
         Position::from_bytes(text.as_bytes()).expect("short enough")
     }
 
     /// Reads a page from one place to another.
     fn read(expired: &ExpiryTracker, from: &str, to: &str, page: &[Value]) -> Vec<Gap> {
-        let mut seen = expired.take_or_create(&range(), &place(from));
-        let gaps = seen.find_gaps(page, 0);
-        expired.store_state(&range(), &place(to), seen);
+        let mut state = expired.take_or_create(&range(), &position(from));
+        let gaps = state.find_gaps(page, 0);
+        expired.store_state(&range(), &position(to), state);
         expired.filter_unreported(gaps)
     }
 
@@ -272,16 +282,16 @@ mod tests {
 
     #[test]
     fn an_entity_tells_of_events_that_have_expired_with_it() {
-        let mut seen = ReaderState::default();
+        let mut state = ReaderState::default();
         // Its event comes in a later page, as far as anybody can tell.
-        assert_eq!(seen.find_gaps(&[entity("a", 3, 100)], 100), []);
-        assert_eq!(seen.find_gaps(&[event("a", 2), entity("a", 3, 99)], 100), [gap("a", 1, 4)]);
-        assert_eq!(seen.find_gaps(&[entity("a", 3, 99)], 100), []);
-        assert_eq!(seen.find_gaps(&[event("b", 3), entity("b", 3, 99)], 100), []);
+        assert_eq!(state.find_gaps(&[entity("a", 3, 100)], 100), []);
+        assert_eq!(state.find_gaps(&[event("a", 2), entity("a", 3, 99)], 100), [gap("a", 1, 4)]);
+        assert_eq!(state.find_gaps(&[entity("a", 3, 99)], 100), []);
+        assert_eq!(state.find_gaps(&[event("b", 3), entity("b", 3, 99)], 100), []);
         // Of one that nothing was met of, all may have been read long ago.
-        assert_eq!(seen.find_gaps(&[entity("c", 5_000, 99)], 100), []);
+        assert_eq!(state.find_gaps(&[entity("c", 5_000, 99)], 100), []);
         // It changed after the place where this reader went on: some may be missing.
-        let mut resumed = ExpiryTracker::default().take_or_create(&range(), &place("7"));
+        let mut resumed = ExpiryTracker::default().take_or_create(&range(), &position("7"));
         assert_eq!(resumed.find_gaps(&[entity("c", 5_000, 99)], 100), [gap("c", 0, 5_001)]);
         assert_eq!(resumed.find_gaps(&[entity("c", 5_000, 99)], 100), []);
     }
@@ -292,7 +302,7 @@ mod tests {
         let page: Vec<Value> = (0..=MAX_KEYS).map(|n| event(&n.to_string(), 1)).collect();
         assert_eq!(read(&expired, "0", "1", &page[..10]), []);
         assert_eq!(read(&expired, "a", "b", &page), []);
-        let kept = |place_of: &str| expired.take_or_create(&range(), &place(place_of)).last.len();
+        let kept = |name: &str| expired.take_or_create(&range(), &position(name)).last.len();
         assert_eq!([kept("b"), kept("1")], [1, 10]);
         // The eldest makes room.
         assert_eq!(read(&expired, "0", "1", &page[..10]), []);
@@ -307,22 +317,22 @@ mod tests {
         assert_eq!(read(&expired, "0", "1", &[event("a", 1)]), []);
         let part = |name: &str| PartitionId::new(name).expect("a valid name");
         let to =
-            ["00-80", "80-FF"].map(|name| Successor { partition: part(name), from: place("1") });
-        expired.copy_to_successors(&range(), &place("1"), &to);
-        expired.copy_to_successors(&range(), &place("1"), &to);
+            ["00-80", "80-FF"].map(|name| Successor { partition: part(name), from: position("1") });
+        expired.copy_to_successors(&range(), &position("1"), &to);
+        expired.copy_to_successors(&range(), &position("1"), &to);
         for name in ["00-80", "80-FF"] {
-            let mut seen = expired.take_or_create(&part(name), &place("1"));
-            assert_eq!(seen.find_gaps(&[event("a", 3)], 0), [gap("a", 1, 3)]);
+            let mut state = expired.take_or_create(&part(name), &position("1"));
+            assert_eq!(state.find_gaps(&[event("a", 3)], 0), [gap("a", 1, 3)]);
         }
     }
 
     #[test]
     fn forged_numbers_overflow_nothing() {
         let keys = ["a", "b", "c"];
-        let mut seen = ReaderState::default();
-        seen.find_gaps(&keys.map(|key| event(key, 1)), 0);
-        let mut gaps = seen.find_gaps(&keys.map(|key| entity(key, u64::MAX, 1)), 50);
-        gaps.extend(seen.find_gaps(&keys.map(|key| event(key, u64::MAX / 2)), 0));
+        let mut state = ReaderState::default();
+        state.find_gaps(&keys.map(|key| event(key, 1)), 0);
+        let mut gaps = state.find_gaps(&keys.map(|key| entity(key, u64::MAX, 1)), 50);
+        gaps.extend(state.find_gaps(&keys.map(|key| event(key, u64::MAX / 2)), 0));
         assert!(gaps.is_empty());
     }
 }

@@ -19,7 +19,7 @@ use crate::control::hash_parts;
 /// The format version. A position with another version is refused.
 const VERSION: u8 = 1;
 /// The most marks that a position gets: those of a full page and a batch. They take 1,600 bytes.
-const MAX_MARKS: usize = 150;
+const MAX_FINGERPRINTS: usize = 150;
 /// The most marks kept for a later page. Documents that changed or were deleted never appear again.
 const MAX_CARRIED: usize = 50;
 
@@ -54,8 +54,8 @@ pub(crate) struct TokenPosition {
     #[serde(rename = "t")]
     pub(crate) token: String,
     /// The events after the token that were already read.
-    #[serde(rename = "p", default, skip_serializing_if = "ReadMarks::is_empty")]
-    passed: ReadMarks,
+    #[serde(rename = "p", default, skip_serializing_if = "Fingerprints::is_empty")]
+    passed: Fingerprints,
     /// The events that were read after those. A program without this member repeats them.
     #[serde(rename = "m", default, skip_serializing_if = "ReadRun::is_empty")]
     run: ReadRun,
@@ -72,8 +72,8 @@ struct ReadRun {
 }
 
 impl ReadRun {
-    fn with_mark(self, mark: u64) -> Self {
-        Self { count: self.count + 1, sum: self.sum.wrapping_add(mark) }
+    fn with_fingerprint(self, fingerprint: u64) -> Self {
+        Self { count: self.count + 1, sum: self.sum.wrapping_add(fingerprint) }
     }
 
     fn is_empty(&self) -> bool {
@@ -88,18 +88,18 @@ fn is_zero(number: &u64) -> bool {
 /// The events already read from an unfinished page. Each has its own mark, because their order and
 /// their page can differ when they are read again.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct ReadMarks(BTreeSet<u64>);
+pub(crate) struct Fingerprints(BTreeSet<u64>);
 
-impl ReadMarks {
-    /// Returns a document's mark: a hash of its logical partition, id and version. Two marks
-    /// collide with a chance of one in 2^64.
-    pub(crate) fn mark(document: &Value) -> u64 {
-        let read = |name| document.get(name).and_then(Value::as_str).unwrap_or_default();
-        u64::from_be_bytes(hash_parts(&["partitionKey", "id", "_etag"].map(read)))
-    }
+/// Returns a hash of a document's logical partition, id and version. Two fingerprints collide with
+/// a chance of one in 2^64.
+pub(crate) fn compute_fingerprint(document: &Value) -> u64 {
+    let read = |name| document.get(name).and_then(Value::as_str).unwrap_or_default();
+    u64::from_be_bytes(hash_parts(&["partitionKey", "id", "_etag"].map(read)))
+}
 
-    pub(crate) fn has(&self, mark: u64) -> bool {
-        self.0.contains(&mark)
+impl Fingerprints {
+    pub(crate) fn has(&self, fingerprint: u64) -> bool {
+        self.0.contains(&fingerprint)
     }
 
     fn is_empty(&self) -> bool {
@@ -108,24 +108,25 @@ impl ReadMarks {
 }
 
 /// Base64 of eight bytes each: a page's worth fits into a position.
-impl Serialize for ReadMarks {
+impl Serialize for Fingerprints {
     fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
-        let bytes: Vec<u8> = self.0.iter().flat_map(|mark| mark.to_be_bytes()).collect();
+        let bytes: Vec<u8> =
+            self.0.iter().flat_map(|fingerprint| fingerprint.to_be_bytes()).collect();
         serializer.serialize_str(&BASE64.encode(bytes))
     }
 }
 
-impl<'de> Deserialize<'de> for ReadMarks {
+impl<'de> Deserialize<'de> for Fingerprints {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         let bytes = BASE64.decode(text).map_err(serde::de::Error::custom)?;
-        let (marks, rest) = bytes.as_chunks::<8>();
+        let (fingerprints, rest) = bytes.as_chunks::<8>();
         if !rest.is_empty() {
             return Err(serde::de::Error::custom(
                 "the position is damaged: its list of read events has the wrong length",
             ));
         }
-        Ok(Self(marks.iter().map(|mark| u64::from_be_bytes(*mark)).collect()))
+        Ok(Self(fingerprints.iter().map(|fingerprint| u64::from_be_bytes(*fingerprint)).collect()))
     }
 }
 
@@ -157,39 +158,39 @@ impl TokenPosition {
     }
 
     /// Starts on a page with the marks of those events that were read, as far as there is room.
-    pub(crate) fn enter_page(&mut self, page: &[u64], read: &ReadMarks) {
-        self.carry_marks(page, read);
-        let room = MAX_MARKS - self.passed.0.len();
-        self.passed.0.extend(page.iter().filter(|mark| read.has(**mark)).take(room));
+    pub(crate) fn enter_page(&mut self, page: &[u64], read: &Fingerprints) {
+        self.carry_fingerprints(page, read);
+        let room = MAX_FINGERPRINTS - self.passed.0.len();
+        self.passed.0.extend(page.iter().filter(|fingerprint| read.has(**fingerprint)).take(room));
     }
 
     /// Moves past an event. Call it for each event of the page, in their order.
-    pub(crate) fn pass(&mut self, mark: u64) {
-        if self.passed.0.len() < MAX_MARKS {
-            self.passed.0.insert(mark);
-        } else if !self.passed.has(mark) {
-            self.run = self.run.with_mark(mark);
+    pub(crate) fn pass(&mut self, fingerprint: u64) {
+        if self.passed.0.len() < MAX_FINGERPRINTS {
+            self.passed.0.insert(fingerprint);
+        } else if !self.passed.has(fingerprint) {
+            self.run = self.run.with_fingerprint(fingerprint);
         }
     }
 
     /// Moves to the token after a page. `ahead` are the events that were read beyond it.
     pub(crate) fn leave_page(&mut self, token: String, page: &[u64], ahead: &[u64]) {
         let read = std::mem::take(&mut self.passed);
-        self.carry_marks(page, &read);
+        self.carry_fingerprints(page, &read);
         self.passed.0.extend(ahead);
         self.token = token;
     }
 
     /// Keeps only the marks that this page does not have: pages may be smaller than they were.
-    fn carry_marks(&mut self, page: &[u64], read: &ReadMarks) {
+    fn carry_fingerprints(&mut self, page: &[u64], read: &Fingerprints) {
         let mut carried = read.0.clone();
-        for mark in page {
-            carried.remove(mark);
+        for fingerprint in page {
+            carried.remove(fingerprint);
         }
         if carried.len() > MAX_CARRIED {
             carried.clear();
         }
-        self.passed = ReadMarks(carried);
+        self.passed = Fingerprints(carried);
         self.run = ReadRun::default();
     }
 }
@@ -231,11 +232,15 @@ impl FeedPosition {
 
     /// Returns the marks of the events that were already read, given those of the token's page.
     /// If the run is not there as it was read, its events come again.
-    pub(crate) fn find_read(&self, page: &[u64]) -> ReadMarks {
-        let Self::At(at) = self else { return ReadMarks::default() };
+    pub(crate) fn find_read(&self, page: &[u64]) -> Fingerprints {
+        let Self::At(at) = self else { return Fingerprints::default() };
         let mut read = at.passed.clone();
-        let run = page.iter().copied().filter(|mark| !at.passed.has(*mark)).take(at.run.count);
-        if run.clone().fold(ReadRun::default(), ReadRun::with_mark) == at.run {
+        let run = page
+            .iter()
+            .copied()
+            .filter(|fingerprint| !at.passed.has(*fingerprint))
+            .take(at.run.count);
+        if run.clone().fold(ReadRun::default(), ReadRun::with_fingerprint) == at.run {
             read.0.extend(run);
         }
         read
@@ -264,7 +269,7 @@ mod tests {
 
     fn at() -> TokenPosition {
         let mut at = TokenPosition::from_token("rid", "c1.x".to_owned());
-        (0..200).for_each(|mark| at.pass(u64::MAX - mark));
+        (0..200).for_each(|fingerprint| at.pass(u64::MAX - fingerprint));
         TokenPosition { ordinal: 7, seconds: 9, ..at }
     }
 

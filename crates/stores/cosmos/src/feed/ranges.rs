@@ -90,8 +90,8 @@ fn intersect(whole: &FeedRange, part: &FeedRange) -> Result<Option<FeedRange>> {
     }
     let from = whole.min_inclusive().max(part.min_inclusive()).clone();
     let to = whole.max_exclusive().min(part.max_exclusive()).clone();
-    let place = "intersect two ranges";
-    FeedRange::new(from, to).map(Some).map_err(map_error(place))
+    let action = "intersect two ranges";
+    FeedRange::new(from, to).map(Some).map_err(map_error(action))
 }
 
 impl CosmosStore {
@@ -198,12 +198,12 @@ impl CosmosStore {
         key: &str,
         successors: &'a [Successor],
     ) -> Result<Option<&'a PartitionId>> {
-        let place = "look up a key's range";
+        let action = "look up a key's range";
         // Only the dead letter of a malformed event has a key that names no logical partition.
         let Ok(key) = self.to_partition_key(key) else { return Ok(None) };
         let container = &self.container();
         let points = sdk::find_range(container, key).await;
-        let points = points.map_err(map_error(place))?;
+        let points = points.map_err(map_error(action))?;
         let Some(point) = points.first() else { return Ok(None) };
         for successor in successors {
             let range = parse(&successor.partition)?;

@@ -51,7 +51,7 @@ impl Lease {
     }
 
     /// Returns a text that changes when the time to live restarts, but not with other writes.
-    pub(crate) fn format_renewal_mark(&self) -> String {
+    pub(crate) fn format_renewal_id(&self) -> String {
         format!("{}/{}", self.epoch, self.renewals)
     }
 }

@@ -38,7 +38,7 @@ pub(crate) struct GroupSnapshot {
 
 impl GroupSnapshot {
     fn list_relays(&self) -> Result<Vec<RelayId>> {
-        let ids = self.relays.iter().map(|kept| RelayId::new(kept.body.relay.as_str()));
+        let ids = self.relays.iter().map(|stored| RelayId::new(stored.body.relay.as_str()));
         let mut ids = ids.collect::<Result<Vec<_>>>()?;
         ids.sort_unstable();
         Ok(ids)
@@ -52,7 +52,7 @@ impl CosmosStore {
         let document = control.build_document(RELAY, id, &next)?;
         let write = Write::put(document, etag);
         let WriteOutcome::All(etags) = control.write(&[write]).await? else { return Ok(false) };
-        self.inner.own.store(id.to_owned(), next, etags.into_iter().next().unwrap_or_default());
+        self.inner.relays.store(id.to_owned(), next, etags.into_iter().next().unwrap_or_default());
         Ok(true)
     }
 
@@ -82,7 +82,7 @@ impl CosmosStore {
     async fn renew_relay(&self, group: &GroupName, relay: &RelayId, ttl: Duration) -> Result<()> {
         let id = build_relay_id(group.as_str(), relay.as_str());
         for _ in 0..TRIES {
-            let (last, etag) = match self.inner.own.take(&id) {
+            let (last, etag) = match self.inner.relays.take(&id) {
                 Some(known) => known,
                 None => match self.inner.control.read::<RelayDocument>(&id).await? {
                     Some(found) => (found.body, found.etag),
@@ -102,13 +102,13 @@ impl CosmosStore {
     pub(crate) async fn deregister_relay(&self, group: &GroupName, relay: &RelayId) -> Result<()> {
         let id = build_relay_id(group.as_str(), relay.as_str());
         for _ in 0..TRIES {
-            self.inner.own.take(&id);
+            self.inner.relays.take(&id);
             let Some(found) = self.inner.control.read::<RelayDocument>(&id).await? else {
                 return Ok(());
             };
-            let gone = Write::Delete(id.clone(), found.etag);
-            if let WriteOutcome::All(_) = self.inner.control.write(&[gone]).await? {
-                self.inner.seen.forget(&id);
+            let delete = Write::Delete(id.clone(), found.etag);
+            if let WriteOutcome::All(_) = self.inner.control.write(&[delete]).await? {
+                self.inner.observations.forget(&id);
                 return Ok(());
             }
         }
@@ -131,20 +131,20 @@ impl CosmosStore {
             "ARRAY_CONTAINS(@kinds, c.kind) AND (c.leaseGroup = @group OR c.kind = @newest)";
         let mut found = GroupSnapshot::default();
         let text = format!("SELECT * FROM c WHERE {clause}");
-        for kept in self.inner.control.query_all::<Value>(text, &values, usize::MAX).await? {
-            if kept.body["kind"] == LEASE {
-                found.leases.push(parse_versioned(kept.body)?);
+        for stored in self.inner.control.query_all::<Value>(text, &values, usize::MAX).await? {
+            if stored.body["kind"] == LEASE {
+                found.leases.push(parse_versioned(stored.body)?);
                 continue;
             }
-            if kept.body["kind"] == NEWEST {
-                found.history = parse_versioned::<EntryNumber>(kept.body)?.body.number;
+            if stored.body["kind"] == NEWEST {
+                found.history = parse_versioned::<EntryNumber>(stored.body)?.body.number;
                 continue;
             }
-            let kept: Versioned<RelayDocument> = parse_versioned(kept.body)?;
-            let of = build_relay_id(&kept.body.group, &kept.body.relay);
-            let ttl = Duration::from_millis(kept.body.ttl_ms);
-            if !self.inner.seen.compute_remaining(&of, &kept.etag, ttl).is_zero() {
-                found.relays.push(kept);
+            let stored: Versioned<RelayDocument> = parse_versioned(stored.body)?;
+            let id = build_relay_id(&stored.body.group, &stored.body.relay);
+            let ttl = Duration::from_millis(stored.body.ttl_ms);
+            if !self.inner.observations.compute_remaining(&id, &stored.etag, ttl).is_zero() {
+                found.relays.push(stored);
             }
         }
         Ok(found)
@@ -157,8 +157,8 @@ impl CosmosStore {
         own: &RelayId,
     ) -> Result<Vec<RelayId>> {
         let mut live = self.read_group(group, &[RELAY]).await?.list_relays()?;
-        if let Err(place) = live.binary_search(own) {
-            live.insert(place, own.clone());
+        if let Err(index) = live.binary_search(own) {
+            live.insert(index, own.clone());
         }
         Ok(live)
     }
@@ -168,8 +168,8 @@ impl CosmosStore {
     pub(crate) async fn list_recent_relays(&self, group: &GroupName) -> Result<Vec<RelayId>> {
         let mut found = self.read_group(group, &[RELAY]).await?;
         let now = self.estimate_now().await?;
-        found.relays.retain(|kept| {
-            now.since(kept.written_at) <= Duration::from_millis(kept.body.ttl_ms) + CLOCK_STEP
+        found.relays.retain(|stored| {
+            now.since(stored.written_at) <= Duration::from_millis(stored.body.ttl_ms) + CLOCK_STEP
         });
         found.list_relays()
     }
