@@ -102,9 +102,8 @@ impl Failure {
         retry_after: Option<Duration>,
         mut description: String,
     ) -> Self {
-        description.truncate(
-            description.to_ascii_lowercase().find(TOKEN_HEADER).unwrap_or(description.len()),
-        );
+        let token_at = description.to_ascii_lowercase().find(TOKEN_HEADER);
+        description.truncate(token_at.unwrap_or(description.len()));
         let cause = classify(status, &code, &description);
         Self::Refused(Box::new(Refusal { cause, status, code, retry_after, description }))
     }

@@ -150,15 +150,15 @@ fn build_credential(parts: ConnectionStringParts) -> Result<Option<Credential>> 
     match (parts.name, parts.key, parts.signature) {
         (None, None, None) => Ok(None),
         (Some(name), Some(key), None) => Ok(Some(Credential::Key { name, key })),
-        (None, None, Some(signature)) => {
-            let form = signature.expose().starts_with("SharedAccessSignature ");
-            form.then_some(Some(Credential::Signature(signature))).ok_or_else(|| {
-                parse_error(
-                    "the value of SharedAccessSignature must have the form \
-                     \"SharedAccessSignature sr=…&sig=…&se=…\"",
-                )
-            })
+        (None, None, Some(signature))
+            if signature.expose().starts_with("SharedAccessSignature ") =>
+        {
+            Ok(Some(Credential::Signature(signature)))
         }
+        (None, None, Some(_)) => Err(parse_error(
+            "the value of SharedAccessSignature must have the form \
+             \"SharedAccessSignature sr=…&sig=…&se=…\"",
+        )),
         (Some(_), None, None) => {
             Err(parse_error("SharedAccessKey is missing; SharedAccessKeyName needs it"))
         }
@@ -192,10 +192,7 @@ fn parse_endpoint(endpoint: &str) -> Result<(String, Option<u16>)> {
                 .ok_or_else(|| parse_error("Endpoint has a [ without a closing ]"))?;
             (host, after.strip_prefix(':'))
         }
-        None => match rest.split_once(':') {
-            Some((host, port)) => (host, Some(port)),
-            None => (rest, None),
-        },
+        None => rest.split_once(':').map_or((rest, None), |(host, port)| (host, Some(port))),
     };
     let port = port
         .map(|port| port.parse().ok().filter(|port| *port != 0))

@@ -182,8 +182,7 @@ fn explain_condition(condition: &str) -> &'static str {
         SIZE_EXCEEDED => "the message exceeds the size limit of the queue or topic",
         "com.microsoft:server-busy" => "Service Bus is throttling requests",
         "amqp:resource-limit-exceeded" => {
-            "the entity or the namespace is full; receivers must \
-             remove messages first"
+            "the entity or the namespace is full; receivers must remove messages first"
         }
         "amqp:unauthorized-access" | "com.microsoft:auth-failed" => {
             "the credentials are refused; the shared access policy or the identity needs the Send \
@@ -202,8 +201,7 @@ fn explain_condition(condition: &str) -> &'static str {
         }
         "amqp:internal-error" => "the service had an internal error",
         "amqp:link:detach-forced" | "amqp:connection:forced" => {
-            "the service closed the link or \
-             the connection"
+            "the service closed the link or the connection"
         }
         _ => "the service returned an error",
     }
@@ -302,16 +300,14 @@ pub(crate) fn from_outcome(outcome: &Outcome) -> TransferOutcome {
 pub(crate) fn from_send_error(error: &SendError) -> TransferOutcome {
     match error {
         // The link's limit may have changed since the batch was filled.
-        SendError::MessageSizeExceeded(size) => TransferOutcome::Refused(
-            Failure::new(
-                ErrorKind::Permanent,
-                format!(
-                    "the message has {} bytes, but the queue or topic allows {}",
-                    size.size, size.max_size
-                ),
-            )
-            .with_code(codes::SERVICEBUS_SIZE),
-        ),
+        SendError::MessageSizeExceeded(exceeded) => {
+            let text = format!(
+                "the message has {} bytes, but the queue or topic allows {}",
+                exceeded.size, exceeded.max_size
+            );
+            let failure = Failure::new(ErrorKind::Permanent, text);
+            TransferOutcome::Refused(failure.with_code(codes::SERVICEBUS_SIZE))
+        }
         SendError::LinkStateError(error) => TransferOutcome::Failed(from_link_state(error)),
         SendError::Detached(error) => TransferOutcome::Failed(from_detach(error)),
         SendError::NonTerminalDeliveryState | SendError::IllegalDeliveryState => {

@@ -251,10 +251,8 @@ impl ServiceBus {
             }
         }
         // Behind what was taken, the rest is held back for want of time alone.
-        (
-            accepted,
-            (accepted == 0).then(|| error::not_started_failure(deadlines.sending).to_error()),
-        )
+        let not_started = || error::not_started_failure(deadlines.sending).to_error();
+        (accepted, (accepted == 0).then(not_started))
     }
 
     async fn publish_chains(&self, batch: Publish<'_>) -> Vec<Outcome> {
@@ -335,9 +333,8 @@ impl Sink for ServiceBus {
     /// Connects, sends a token, opens the link to the entity and checks that it stays open. Sends
     /// no events.
     async fn check(&self) -> Result<()> {
-        self.send_command(Command::Check, self.longest_wait())
-            .await
-            .map_err(|failure| failure.to_error())
+        let checked = self.send_command(Command::Check, self.longest_wait()).await;
+        checked.map_err(|failure| failure.to_error())
     }
 
     /// Waits until all transfers in flight are settled, then closes the link and the connection.

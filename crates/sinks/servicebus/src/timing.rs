@@ -35,10 +35,8 @@ impl TimingHeaders {
         let expected = "a time to live from 1ms to 49d, such as 90s";
         read_header(headers, self.time_to_live.as_deref(), expected, |text| {
             let time = parse_duration(text).ok()?;
-            (!time.is_zero() && time <= MAX_TIME_TO_LIVE)
-                .then_some(time.as_millis())?
-                .try_into()
-                .ok()
+            let is_valid = !time.is_zero() && time <= MAX_TIME_TO_LIVE;
+            if is_valid { time.as_millis().try_into().ok() } else { None }
         })
     }
 }

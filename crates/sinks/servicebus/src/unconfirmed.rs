@@ -124,12 +124,8 @@ impl UnconfirmedEvents {
 
     /// Starts tracking events. Call it before they are sent.
     pub(crate) fn track<'a>(&'a self, records: &'a [&'a Record]) -> InFlightGuard<'a> {
-        InFlightGuard {
-            unconfirmed: self,
-            records,
-            since: self.clock.elapsed(),
-            is_outcome_known: false,
-        }
+        let since = self.clock.elapsed();
+        InFlightGuard { unconfirmed: self, records, since, is_outcome_known: false }
     }
 
     fn list_labels(&self) -> Vec<(&'static str, String)> {

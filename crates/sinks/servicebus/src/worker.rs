@@ -198,13 +198,8 @@ impl Worker {
         let dialer = Arc::clone(&self.dialer);
         let (end_reason, _) = watch::channel(None);
         let cutter = Cutter::clone(&link.cut);
-        let mut pump = Pump {
-            sender: &mut link.sender,
-            limits: link.limits,
-            cutter,
-            end_reason,
-            has_accepted,
-        };
+        let sender = &mut link.sender;
+        let mut pump = Pump { sender, limits: link.limits, cutter, end_reason, has_accepted };
         let end = tokio::select! {
             end = pump.run(&mut self.commands, first) => end,
             // The link won't be believed any longer.
@@ -320,9 +315,8 @@ impl Pump<'_> {
             }
             Err(error) => {
                 let result = error::from_send_error(&error);
-                let lost = !error.recovery().link_is_usable();
                 let end_reason = match &result {
-                    _ if !lost => Ok(()),
+                    _ if error.recovery().link_is_usable() => Ok(()),
                     TransferOutcome::Failed(failure) | TransferOutcome::Unknown(failure) => {
                         Err(failure.clone())
                     }

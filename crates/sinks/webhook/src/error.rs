@@ -106,8 +106,7 @@ pub(crate) fn transport_error(error: Failure) -> Error {
             .any(|cause| cause.kind() == io::ErrorKind::TimedOut);
     let meaning = match (find::<ResolveError>(&error), find::<io::Error>(&error)) {
         (Some(ResolveError::Lookup(_) | ResolveError::Empty), _) => {
-            "the host name cannot be \
-             resolved"
+            "the host name cannot be resolved"
         }
         (Some(ResolveError::Refused(_)), _) => {
             "the host has only private addresses; set allow_private = true to allow them"

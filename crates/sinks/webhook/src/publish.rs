@@ -243,14 +243,12 @@ impl Sink for Webhook {
 fn parse_signing_keys(config: &WebhookConfig) -> Result<Vec<SigningKey>> {
     let parse = |(index, text)| {
         SigningKey::parse(text).map_err(|error| {
-            let number = index + 1;
-            Error::new(
-                error.kind(),
-                format!(
-                    "signing_keys: {error} (entry {number}); create a key with echo \
-                     \"whsec_$(head -c 32 /dev/urandom | base64)\""
-                ),
-            )
+            let text = format!(
+                "signing_keys: {error} (entry {}); create a key with echo \
+                 \"whsec_$(head -c 32 /dev/urandom | base64)\"",
+                index + 1
+            );
+            Error::new(error.kind(), text)
         })
     };
     config.signing_keys.iter().enumerate().map(parse).collect()

@@ -239,6 +239,7 @@ impl ControlContainer {
     pub(crate) async fn write(&self, writes: &[Write]) -> Result<WriteOutcome> {
         let action = "write to the lease container";
         self.connection.refresh_if_needed().await;
+        let if_match = |etag: &String| Precondition::if_match(etag.clone());
         let mut batch = TransactionalBatch::new(self.partition_key.clone());
         for write in writes {
             batch = match write {
@@ -247,13 +248,11 @@ impl ControlContainer {
                 }
                 Write::Replace(document, etag) => {
                     let id = document["id"].as_str().unwrap_or_default().to_owned();
-                    let options = BatchReplaceOptions::default()
-                        .with_precondition(Precondition::if_match(etag.clone()));
+                    let options = BatchReplaceOptions::default().with_precondition(if_match(etag));
                     batch.replace_item(id, document, Some(options)).map_err(map_error(action))?
                 }
                 Write::Delete(id, etag) => {
-                    let options = BatchDeleteOptions::default()
-                        .with_precondition(Precondition::if_match(etag.clone()));
+                    let options = BatchDeleteOptions::default().with_precondition(if_match(etag));
                     batch.delete_item(id.clone(), Some(options))
                 }
                 Write::Drop(id) => batch.delete_item(id.clone(), None),
@@ -304,9 +303,8 @@ fn read_outcome(
     match failure {
         Some(result) if is_stale(result.status_code()) => Ok(WriteOutcome::Stale),
         Some(result) => {
-            let status = result.status_code();
-            let substatus = result.substatus_code();
-            Err(convert_status(action, status, substatus, result.retry_after()))
+            let wait = result.retry_after();
+            Err(convert_status(action, result.status_code(), result.substatus_code(), wait))
         }
         None if results.len() == count => {
             let etags = results.iter().map(|result| result.etag().unwrap_or_default().to_owned());

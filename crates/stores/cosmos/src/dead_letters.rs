@@ -104,9 +104,8 @@ impl CosmosStore {
         after: u64,
         limit: usize,
     ) -> Result<Vec<Versioned<DeadLetterDocument>>> {
-        let (mut clause, values) = build_clause(filter, after);
-        clause.push_str(" ORDER BY c.number");
-        self.inner.control.query(LETTER, &clause, &values, limit).await
+        let (clause, values) = build_clause(filter, after);
+        self.inner.control.query(LETTER, &(clause + " ORDER BY c.number"), &values, limit).await
     }
 
     /// Applies an edit to every dead letter that matches and counts the changed ones. A dead letter
@@ -308,11 +307,9 @@ impl DeadLetters for CosmosStore {
             values.push(("@keys", json!(texts)));
             let clause = format!("{OF_PARTITION} {BLOCKING} AND ARRAY_CONTAINS(@keys, c.key)");
             let control = &self.inner.control;
-            blocked.extend(
-                control
-                    .query_distinct_texts(LETTER, "c.key", &clause, &values, chunk.len())
-                    .await?,
-            );
+            let found =
+                control.query_distinct_texts(LETTER, "c.key", &clause, &values, chunk.len());
+            blocked.extend(found.await?);
         }
         Ok(keys.iter().filter(|key| blocked.contains(key.as_str())).cloned().collect())
     }
@@ -358,11 +355,8 @@ impl DeadLetters for CosmosStore {
                     blocked_keys.extend(body.key.clone());
                     continue;
                 }
-                if body.is_malformed() {
-                    continue;
-                }
                 let waits = body.key.as_ref().is_some_and(|key| blocked_keys.contains(key));
-                if waits || body.read_ordinal()? > checkpoint_ordinal {
+                if body.is_malformed() || waits || body.read_ordinal()? > checkpoint_ordinal {
                     continue;
                 }
                 bytes = bytes.saturating_add(body.bytes);
@@ -537,10 +531,8 @@ impl DeadLetters for CosmosStore {
         values.push(("@position", json!(encode(position))));
         let clause = format!("{OF_PARTITION} AND c.position = @position");
         let control = &self.inner.control;
-        let mut found = control.query::<DeadLetterDocument>(LETTER, &clause, &values, 1).await?;
-        match found.pop() {
-            Some(found) => decode_dead_letter(&load_content(control, found).await?).map(Some),
-            None => Ok(None),
-        }
+        let found = control.query(LETTER, &clause, &values, 1).await?.pop();
+        let Some(found) = found else { return Ok(None) };
+        decode_dead_letter(&load_content(control, found).await?).map(Some)
     }
 }

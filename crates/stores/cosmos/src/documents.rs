@@ -136,8 +136,7 @@ impl CosmosStore {
             }
             BatchOutcome::Raced => CommitOutcome::Raced,
             BatchOutcome::Refused { at, status } => {
-                let refused = self.explain_refusal(work, at, status).await?;
-                CommitOutcome::Refused(refused)
+                CommitOutcome::Refused(self.explain_refusal(work, at, status).await?)
             }
             BatchOutcome::Failed(error) => CommitOutcome::Unknown(error),
         })
@@ -175,28 +174,20 @@ impl CosmosStore {
                 (true, Some(last_seq)) => {
                     ExpectedVersion { etag: if_match.cloned(), last_seq, is_store_chosen: false }
                 }
-                (true, None) => match self.read_from(from, key, id).await? {
-                    None => {
-                        return Ok(VersionLookup::Refused(DocumentError::NotFound {
-                            id: id.clone(),
-                        }));
+                (true, None) => {
+                    let found = self.read_from(from, key, id).await?;
+                    let Some(StoredDocument { document, last_seq }) = found else {
+                        let missing = DocumentError::NotFound { id: id.clone() };
+                        return Ok(VersionLookup::Refused(missing));
+                    };
+                    let etag = Some(document.etag);
+                    if if_match.is_some() && if_match != etag.as_ref() {
+                        let id = id.clone();
+                        let stale = DocumentError::PreconditionFailed { id, current_etag: etag };
+                        return Ok(VersionLookup::Refused(stale));
                     }
-                    Some(found) => {
-                        let etag = found.document.etag;
-                        if if_match.is_some_and(|wanted| *wanted != etag) {
-                            let id = id.clone();
-                            let current_etag = Some(etag);
-                            let stale = DocumentError::PreconditionFailed { id, current_etag };
-                            return Ok(VersionLookup::Refused(stale));
-                        }
-                        let is_store_chosen = if_match.is_none();
-                        ExpectedVersion {
-                            etag: Some(etag),
-                            last_seq: found.last_seq,
-                            is_store_chosen,
-                        }
-                    }
-                },
+                    ExpectedVersion { etag, last_seq, is_store_chosen: if_match.is_none() }
+                }
             });
         }
         Ok(VersionLookup::All(versions))

@@ -29,7 +29,6 @@ use postrider_core::{
 };
 use serde_json::Value;
 
-use crate::CosmosStore;
 use crate::cache::Page;
 use crate::client::sdk::{self, Pages};
 use crate::control::MAX_BATCH_OPERATIONS;
@@ -37,6 +36,7 @@ use crate::documents::event::{decode_entry, is_event, read_text, read_written_se
 use crate::error::map_error;
 use crate::feed::batch_order::{LSN, sort_within_batches};
 use crate::feed::position::{FeedPosition, Fingerprints, TokenPosition, compute_fingerprint};
+use crate::{CosmosStore, Inner};
 
 const READ: &str = "read the change feed";
 
@@ -193,10 +193,7 @@ impl CosmosStore {
         if let Some(successors) = self.find_successors(&range, after).await? {
             return Ok(ended(successors));
         }
-        let token = match &from {
-            FeedPosition::Start => None,
-            FeedPosition::At(at) => Some(at.token.as_str()),
-        };
+        let token = from.as_token().map(|at| at.token.as_str());
         let page = self.read_changes(&range, token).await?;
         let rest = match &page {
             Some(page) => self.read_rest_of_batch(&range, page).await?,
@@ -228,17 +225,11 @@ impl CosmosStore {
         whole.retain(|document| !is_event(document) || !read.has(compute_fingerprint(document)));
         // From here on nothing fails: what was seen is kept.
         if let Some(now) = now {
-            let mut state = self.inner.expiry.take_or_create(partition, after);
+            let Inner { expiry, labels, .. } = &*self.inner;
+            let mut state = expiry.take_or_create(partition, after);
             let ttl = self.inner.event_ttl_seconds.unsigned_abs();
-            self.inner.expiry.report_gaps(
-                partition,
-                &mut state,
-                &whole,
-                now,
-                ttl,
-                &self.inner.labels,
-            );
-            self.inner.expiry.store_state(partition, &position, state);
+            expiry.report_gaps(partition, &mut state, &whole, now, ttl, labels);
+            expiry.store_state(partition, &position, state);
         }
         Ok((FeedPage { entries: builder.entries, position, ended: None }, is_empty))
     }
@@ -255,10 +246,8 @@ impl CosmosStore {
         let mut current = after.clone();
         let mut empty = 0;
         loop {
-            let (page, is_empty) = match self
-                .read_one(partition, &current, limit, expiry_check)
-                .await
-            {
+            let read = self.read_one(partition, &current, limit, expiry_check).await;
+            let (page, is_empty) = match read {
                 // What was passed over until then is passed; who goes on there meets the failure.
                 Err(_) if current != *after => {
                     return Ok(FeedPage { entries: Vec::new(), position: current, ended: None });
@@ -351,10 +340,8 @@ fn build_cache_key(range: &FeedRange, token: Option<&str>) -> String {
 }
 
 fn read_token(pages: &Pages) -> Result<String> {
-    let token = pages
-        .to_continuation_token()
-        .map_err(map_error("get the change feed's continuation token"))?;
-    Ok(token.as_str().to_owned())
+    let action = "get the change feed's continuation token";
+    Ok(pages.to_continuation_token().map_err(map_error(action))?.as_str().to_owned())
 }
 
 /// Collects a page's unread events, up to the batch limit.

@@ -60,11 +60,8 @@ impl History for CosmosStore {
         let control = &self.inner.control;
         let entry_id = build_entry_id(number);
         let newest_id = build_id(NEWEST, &[]);
-        let entry = control.build_document(
-            ENTRY,
-            &entry_id,
-            &HistoryDocument { number, text: text.to_owned() },
-        )?;
+        let body = HistoryDocument { number, text: text.to_owned() };
+        let entry = control.build_document(ENTRY, &entry_id, &body)?;
         let newest = control.build_document(NEWEST, &newest_id, &EntryNumber { number })?;
         for _ in 0..TRIES {
             let etag = control.read::<EntryNumber>(&newest_id).await?.map(|found| found.etag);

@@ -66,14 +66,8 @@ impl FencedWriter<'_> {
         // Held for this write alone: renewals wait for it.
         let mut cached = self.slot.lock().await;
         // Taken, so that a call that is given up leaves nothing to rely on.
-        let current = match cached.take().filter(|found| found.body.is_of(self.lease)) {
-            Some(current) => current,
-            None => {
-                let found = self.control.read::<Lease>(&self.id).await?;
-                let found = found.filter(|found| found.body.is_of(self.lease));
-                found.ok_or_else(|| fenced_error(self.lease))?
-            }
-        };
+        let current = find_held(self.control, cached.take(), &self.id, self.lease).await?;
+        let current = current.ok_or_else(|| fenced_error(self.lease))?;
         let next = current.body.with_next_version();
         let document = self.control.build_document(LEASE, &self.id, &next)?;
         writes.insert(0, Write::Replace(document, current.etag.clone()));
@@ -85,10 +79,27 @@ impl FencedWriter<'_> {
     }
 }
 
+fn build_held_id(lease: &HeldLease) -> String {
+    build_lease_id(lease.group().as_str(), lease.partition().as_str())
+}
+
+/// Returns the lease's document, or `None` if the lease was released or taken over. Reads the
+/// document unless `cached` is a version of the same lease.
+async fn find_held(
+    control: &ControlContainer,
+    cached: Option<Versioned<Lease>>,
+    id: &str,
+    lease: &HeldLease,
+) -> Result<Option<Versioned<Lease>>> {
+    match cached {
+        Some(cached) if cached.body.is_of(lease) => Ok(Some(cached)),
+        _ => Ok(control.read::<Lease>(id).await?.filter(|found| found.body.is_of(lease))),
+    }
+}
+
 pub(crate) fn contention_error(action: &str) -> Error {
-    Error::transient(format!(
-        "{action}: other processes kept changing the same documents; try again"
-    ))
+    Error::transient(format!("{action}: other processes kept changing the same documents"))
+        .with_remedy("try again")
 }
 
 impl CosmosStore {
@@ -98,19 +109,18 @@ impl CosmosStore {
 
     /// Returns the lease's remaining time, as this process has observed it.
     pub(crate) fn compute_lease_remaining(&self, id: &str, lease: &Versioned<Lease>) -> Duration {
-        if lease.body.released {
-            return Duration::ZERO;
-        }
-        self.inner.observations.compute_remaining(
-            id,
-            &lease.body.format_renewal_id(),
-            lease.body.ttl(),
-        )
+        if lease.body.released { Duration::ZERO } else { self.observe_lease(id, &lease.body) }
+    }
+
+    /// Starts the lease's time to live if this renewal is new to the process, and returns the time
+    /// that is left.
+    fn observe_lease(&self, id: &str, lease: &Lease) -> Duration {
+        self.inner.observations.compute_remaining(id, &lease.format_renewal_id(), lease.ttl())
     }
 
     /// Begins to write under a lease.
     pub(crate) fn begin_fenced_write<'a>(&'a self, lease: &'a HeldLease) -> FencedWriter<'a> {
-        let id = build_lease_id(lease.group().as_str(), lease.partition().as_str());
+        let id = build_held_id(lease);
         let slot = self.inner.observations.get_slot(&id);
         FencedWriter { control: self.control(), lease, id, slot, tries: 0 }
     }
@@ -120,36 +130,24 @@ impl CosmosStore {
         let write = Write::put(document, etag.map(str::to_owned));
         let WriteOutcome::All(_) = self.control().write(&[write]).await? else { return Ok(false) };
         // From here on its time to live runs, for this process as for all others.
-        self.inner.observations.compute_remaining(id, &next.format_renewal_id(), next.ttl());
+        self.observe_lease(id, next);
         Ok(true)
     }
 
     /// Renews one lease, and caches the version that this process may write under.
     async fn renew_one(&self, lease: &HeldLease, ttl: Duration) -> Result<Renewal> {
-        let lease_id = build_lease_id(lease.group().as_str(), lease.partition().as_str());
+        let lease_id = build_held_id(lease);
         let slot = self.inner.observations.get_slot(&lease_id);
         let mut cached = slot.lock().await;
         for _ in 0..TRIES {
-            let current = match cached.take().filter(|found| found.body.is_of(lease)) {
-                Some(current) => current,
-                None => {
-                    let found = self.control().read::<Lease>(&lease_id).await?;
-                    let Some(found) = found.filter(|found| found.body.is_of(lease)) else {
-                        return Ok(Renewal::Lost);
-                    };
-                    found
-                }
-            };
+            let current = find_held(self.control(), cached.take(), &lease_id, lease).await?;
+            let Some(current) = current else { return Ok(Renewal::Lost) };
             let next = current.body.with_renewal(ttl);
             let document = self.control().build_document(LEASE, &lease_id, &next)?;
             let write = Write::Replace(document, current.etag.clone());
             if let WriteOutcome::All(etags) = self.control().write(&[write]).await? {
                 let etag = etags.into_iter().next().unwrap_or_default();
-                self.inner.observations.compute_remaining(
-                    &lease_id,
-                    &next.format_renewal_id(),
-                    ttl,
-                );
+                self.observe_lease(&lease_id, &next);
                 *cached = Some(Versioned { body: next, etag, written_at: current.written_at });
                 return Ok(Renewal::Renewed);
             }
@@ -161,7 +159,7 @@ impl CosmosStore {
     async fn renew_together(&self, leases: &[&HeldLease], ttl: Duration) -> Result<bool> {
         let mut slots = Vec::new();
         for lease in leases {
-            let id = build_lease_id(lease.group().as_str(), lease.partition().as_str());
+            let id = build_held_id(lease);
             slots.push((self.inner.observations.get_slot(&id), id));
         }
         let mut guards = Vec::new();
@@ -184,7 +182,7 @@ impl CosmosStore {
         };
         for ((mut guard, (id, body, written_at)), etag) in guards.into_iter().zip(nexts).zip(etags)
         {
-            self.inner.observations.compute_remaining(id, &body.format_renewal_id(), ttl);
+            self.observe_lease(id, &body);
             *guard = Some(Versioned { body, etag, written_at });
         }
         Ok(true)
@@ -300,13 +298,13 @@ impl Leases for CosmosStore {
     }
 
     async fn release(&self, lease: &HeldLease) -> Result<()> {
-        let lease_id = build_lease_id(lease.group().as_str(), lease.partition().as_str());
+        let lease_id = build_held_id(lease);
         let slot = self.inner.observations.get_slot(&lease_id);
         let mut cached = slot.lock().await;
         *cached = None;
         for _ in 0..TRIES {
-            let found = self.control().read::<Lease>(&lease_id).await?;
-            let Some(found) = found.filter(|found| found.body.is_of(lease)) else { return Ok(()) };
+            let found = find_held(self.control(), None, &lease_id, lease).await?;
+            let Some(found) = found else { return Ok(()) };
             let next = Lease { released: true, ..found.body.with_next_version() };
             if self.put_lease(&lease_id, &next, Some(&found.etag)).await? {
                 return Ok(());

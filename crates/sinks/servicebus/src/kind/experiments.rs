@@ -55,10 +55,8 @@ pub(super) async fn run_experiments(
         return Ok(observations);
     };
     let text = format!("the limit leaves {limit} bytes for a payload");
-    observations.push((
-        "size-limit",
-        if LIMITS.contains(&limit) { AsAssumed(text) } else { Otherwise(text) },
-    ));
+    let size_limit = if LIMITS.contains(&limit) { AsAssumed(text) } else { Otherwise(text) };
+    observations.push(("size-limit", size_limit));
     // An envelope of CloudEvents needs room, too.
     let largest = if limit <= MAX_SENT_BYTES {
         send(sink, &build_record(limit.saturating_sub(KIB))?).await?

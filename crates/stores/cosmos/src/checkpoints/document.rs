@@ -115,9 +115,8 @@ pub(crate) async fn list_checkpoints(
 ) -> Result<Vec<Versioned<CheckpointDocument>>> {
     let parameter = consumer.map(|consumer| ("@consumer", json!(consumer.as_str())));
     let clause = if parameter.is_some() { "AND c.consumer = @consumer" } else { "" };
-    let mut all = control
-        .query::<CheckpointDocument>(CHECKPOINT, clause, parameter.as_slice(), usize::MAX)
-        .await?;
+    let mut all: Vec<Versioned<CheckpointDocument>> =
+        control.query(CHECKPOINT, clause, parameter.as_slice(), usize::MAX).await?;
     all.sort_by(|a, b| {
         (&a.body.consumer, &a.body.partition).cmp(&(&b.body.consumer, &b.body.partition))
     });

@@ -54,9 +54,7 @@ pub(crate) async fn open(
 
 /// Returns the account's host, with its port unless that is the default.
 pub(crate) fn parse_host(config: &CosmosConfig) -> Result<String> {
-    let account = config.parse_account()?;
-    let endpoint: AccountEndpoint =
-        account.endpoint.parse().map_err(map_error("read the account's address"))?;
+    let endpoint = parse_endpoint(&config.parse_account()?.endpoint)?;
     let host = endpoint.url().host_str().unwrap_or_default();
     Ok(match endpoint.url().port() {
         Some(port) => format!("{host}:{port}"),
@@ -88,15 +86,10 @@ async fn find_containers(client: CosmosClient, config: &CosmosConfig) -> Result<
 
 /// Checks the lease container: its partition key, and a time to live without a default.
 async fn check_leases(config: &CosmosConfig, container: &ContainerClient) -> Result<()> {
-    let action = "look up the lease container";
     let read = sdk::read_properties(container).await;
-    let properties = read.map_err(map_error(action))?;
-    check_key(
-        &config.lease_container,
-        &properties,
-        &KeyLayout::default(),
-        "create a new lease container",
-    )?;
+    let properties = read.map_err(map_error("look up the lease container"))?;
+    let remedy = "create a new lease container";
+    check_key(&config.lease_container, &properties, &KeyLayout::default(), remedy)?;
     match properties.default_ttl {
         TimeToLive::NoDefault => Ok(()),
         _ => Err(Error::permanent(format!(
@@ -166,13 +159,16 @@ async fn build_client(
     sdk::build_client(builder, reference, strategy).await.map_err(map_error(CONNECT))
 }
 
+fn parse_endpoint(endpoint: &str) -> Result<AccountEndpoint> {
+    endpoint.parse().map_err(map_error("read the account's address"))
+}
+
 fn build_account_reference(
     config: &CosmosConfig,
     health: &AccountHealth,
 ) -> Result<AccountReference> {
     let account = config.parse_account()?;
-    let endpoint: AccountEndpoint =
-        account.endpoint.parse().map_err(map_error("read the account's address"))?;
+    let endpoint = parse_endpoint(&account.endpoint)?;
     match (ensure_credential(config, health)?, account.key) {
         (None, Some(key)) => {
             let key = AzureSecret::new(key.expose().to_owned());

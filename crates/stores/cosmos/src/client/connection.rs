@@ -82,14 +82,12 @@ impl Connection {
                 event = "cosmos_reconnected",
                 "writes kept failing; reconnected to the account to find its current write region"
             ),
-            Err(error) => {
-                tracing::debug!(
-                    event = "cosmos_reconnect_failed",
-                    error = %error.chain(),
-                    code = error.code_id(),
-                    "could not reconnect to the account; will retry"
-                );
-            }
+            Err(error) => tracing::debug!(
+                event = "cosmos_reconnect_failed",
+                error = %error.chain(),
+                code = error.code_id(),
+                "could not reconnect to the account; will retry"
+            ),
         }
     }
 

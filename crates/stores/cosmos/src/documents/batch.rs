@@ -97,16 +97,10 @@ impl Batch {
         versions: &[ExpectedVersion],
     ) -> Result<Self> {
         let entity_index = find_numbering_entity(work);
-        let before = entity_index.and_then(|at| versions[at].last_seq);
+        let before = entity_index.map(|at| versions[at].last_seq.unwrap_or(0));
+        let numbering = before.map_or(Numbering::WithoutEntity, Numbering::After);
         let events = work.events.len() as u64;
-        let (numbering, last_seq) = match entity_index {
-            Some(_) => {
-                let before = before.unwrap_or(0);
-                let last = before + events;
-                (Numbering::After(before), (last > 0).then_some(last))
-            }
-            None => (Numbering::WithoutEntity, None),
-        };
+        let last_seq = before.map(|before| before + events).filter(|last| *last > 0);
         let mut batch = TransactionalBatch::new(inner.keys.to_partition_key(&work.partition_key)?);
         for (at, operation) in work.operations.iter().enumerate() {
             let number = last_seq.filter(|_| Some(at) == entity_index);

@@ -9,7 +9,8 @@ use azure_data_cosmos::models::TransactionalBatchResponse;
 use postrider_core::{Error, Result};
 
 use crate::client::sdk;
-use crate::error::{NOT_FOUND, convert_status, cosmos_error, map_error, read_status};
+use crate::control::is_missing;
+use crate::error::{NOT_FOUND, convert_status, cosmos_error, map_error};
 use crate::{CosmosStore, Replica};
 
 const READ: &str = "read the document's latest version";
@@ -32,9 +33,7 @@ impl CosmosStore {
         let answer = match sdk::execute_reading_batch(&container, batch).await {
             Ok(answer) => answer,
             // A batch of one operation may fail as that one does.
-            Err(error) if matches!(read_status(&error), (NOT_FOUND, None | Some(0))) => {
-                return Ok(None);
-            }
+            Err(error) if is_missing(&error) => return Ok(None),
             Err(error) => return Err(cosmos_error(READ, &error)),
         };
         let answer: TransactionalBatchResponse = answer.into_model().map_err(map_error(READ))?;

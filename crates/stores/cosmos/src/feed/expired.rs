@@ -66,14 +66,9 @@ impl ExpiryTracker {
 
     /// Takes the state of the reader at this position, or returns an empty one. A range that
     /// another relay held comes back at a different position.
-    pub(crate) fn take_or_create(
-        &self,
-        partition: &PartitionId,
-        position: &Position,
-    ) -> ReaderState {
-        let anew =
-            || ReaderState { resumed: *position != Position::START, ..ReaderState::default() };
-        self.take_state(partition, position).unwrap_or_else(anew)
+    pub(crate) fn take_or_create(&self, partition: &PartitionId, at: &Position) -> ReaderState {
+        let empty = || ReaderState { resumed: *at != Position::START, ..ReaderState::default() };
+        self.take_state(partition, at).unwrap_or_else(empty)
     }
 
     fn take_state(&self, partition: &PartitionId, position: &Position) -> Option<ReaderState> {
@@ -83,12 +78,7 @@ impl ExpiryTracker {
     }
 
     /// Stores the state of the reader that continues at this position.
-    pub(crate) fn store_state(
-        &self,
-        partition: &PartitionId,
-        position: &Position,
-        state: ReaderState,
-    ) {
+    pub(crate) fn store_state(&self, partition: &PartitionId, at: &Position, state: ReaderState) {
         let mut readers = self.lock_readers();
         if readers.len() >= MAX_READERS {
             readers.pop_front();
@@ -99,7 +89,7 @@ impl ExpiryTracker {
         {
             keys -= oldest.last.len();
         }
-        readers.push_back((partition.clone(), position.clone(), state));
+        readers.push_back((partition.clone(), at.clone(), state));
     }
 
     /// Copies the state of a split range's reader to its successors, which start at its position.

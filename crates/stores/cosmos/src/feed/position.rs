@@ -222,12 +222,14 @@ impl FeedPosition {
         Ok(Self::At(at))
     }
 
+    /// Returns `None` for the start of the feed.
+    pub(crate) fn as_token(&self) -> Option<&TokenPosition> {
+        if let Self::At(at) = self { Some(at) } else { None }
+    }
+
     /// Returns the number that orders one consumer's positions in a range.
     pub(crate) fn ordinal(&self) -> u64 {
-        match self {
-            Self::Start => 0,
-            Self::At(at) => at.ordinal,
-        }
+        self.as_token().map_or(0, |at| at.ordinal)
     }
 
     /// Returns the marks of the events that were already read, given those of the token's page.
@@ -235,11 +237,7 @@ impl FeedPosition {
     pub(crate) fn find_read(&self, page: &[u64]) -> Fingerprints {
         let Self::At(at) = self else { return Fingerprints::default() };
         let mut read = at.passed.clone();
-        let run = page
-            .iter()
-            .copied()
-            .filter(|fingerprint| !at.passed.has(*fingerprint))
-            .take(at.run.count);
+        let run = page.iter().copied().filter(|event| !at.passed.has(*event)).take(at.run.count);
         if run.clone().fold(ReadRun::default(), ReadRun::with_fingerprint) == at.run {
             read.0.extend(run);
         }
@@ -248,18 +246,12 @@ impl FeedPosition {
 
     /// Returns the first second whose events are wanted; 0 for all.
     pub(crate) fn since(&self) -> u64 {
-        match self {
-            Self::Start => 0,
-            Self::At(at) => at.since,
-        }
+        self.as_token().map_or(0, |at| at.since)
     }
 
     /// Returns when the last document read was written, in seconds since 1970; 0 if there was none.
     pub(crate) fn seconds(&self) -> u64 {
-        match self {
-            Self::Start => 0,
-            Self::At(at) => at.seconds,
-        }
+        self.as_token().map_or(0, |at| at.seconds)
     }
 }
 

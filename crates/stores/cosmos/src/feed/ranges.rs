@@ -44,12 +44,8 @@ impl SplitHistory {
         let describe = |(number, (name, parent)): (u32, &(String, Option<u32>))| {
             let is_split = self.ranges.iter().any(|(_, parent)| *parent == Some(number));
             let state = if is_split { PartitionState::Split } else { PartitionState::Open };
-            Ok(ListedPartition {
-                id: PartitionId::new(name.as_str())?,
-                number,
-                parent: *parent,
-                state,
-            })
+            let id = PartitionId::new(name.as_str())?;
+            Ok(ListedPartition { id, number, parent: *parent, state })
         };
         (0..).zip(&self.ranges).map(describe).collect()
     }
@@ -90,8 +86,7 @@ fn intersect(whole: &FeedRange, part: &FeedRange) -> Result<Option<FeedRange>> {
     }
     let from = whole.min_inclusive().max(part.min_inclusive()).clone();
     let to = whole.max_exclusive().min(part.max_exclusive()).clone();
-    let action = "intersect two ranges";
-    FeedRange::new(from, to).map(Some).map_err(map_error(action))
+    FeedRange::new(from, to).map(Some).map_err(map_error("intersect two ranges"))
 }
 
 impl CosmosStore {
@@ -148,10 +143,8 @@ impl CosmosStore {
                 Some(found) => (found.body, Some(found.etag)),
                 None => {
                     let first = self.load_initial_ranges().await?.into_iter();
-                    (
-                        SplitHistory { ranges: first.map(|id| (id.to_string(), None)).collect() },
-                        None,
-                    )
+                    let ranges = first.map(|id| (id.to_string(), None)).collect();
+                    (SplitHistory { ranges }, None)
                 }
             };
             // Refreshes what `successors` uses.
@@ -198,12 +191,10 @@ impl CosmosStore {
         key: &str,
         successors: &'a [Successor],
     ) -> Result<Option<&'a PartitionId>> {
-        let action = "look up a key's range";
         // Only the dead letter of a malformed event has a key that names no logical partition.
         let Ok(key) = self.to_partition_key(key) else { return Ok(None) };
-        let container = &self.container();
-        let points = sdk::find_range(container, key).await;
-        let points = points.map_err(map_error(action))?;
+        let points = sdk::find_range(&self.container(), key).await;
+        let points = points.map_err(map_error("look up a key's range"))?;
         let Some(point) = points.first() else { return Ok(None) };
         for successor in successors {
             let range = parse(&successor.partition)?;
