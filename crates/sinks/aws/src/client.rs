@@ -17,7 +17,8 @@ pub(crate) enum Client {
     Sns(sns::Client),
 }
 
-/// What an answer says of each entry, by its id. An entry's id is its record's index in the call.
+/// The result of each entry of a batch, by entry id. An entry's id is the index of its record in
+/// the `publish` call.
 pub(crate) type Results = HashMap<String, Result<(), Failure>>;
 
 /// Builds a batch's entries. The two SDKs have the same builders, but share no trait.
@@ -78,7 +79,8 @@ impl Client {
         }
     }
 
-    /// Asks for the destination's attributes. Returns whether it would discard what it gets.
+    /// Reads the destination's attributes. Returns whether the destination would discard messages,
+    /// which is true for an SNS topic with neither a confirmed subscription nor an archive.
     pub(crate) async fn is_discarding(&self, to: &str) -> Result<bool, Failure> {
         match self {
             Self::Sqs(client) => {

@@ -82,30 +82,39 @@ pub struct AwsConfig {
 }
 
 impl AwsConfig {
-    /// Checks the rules between the keys.
+    /// Checks the settings that depend on each other, and the form of names and credentials.
     pub(crate) fn check(&self) -> Result<()> {
         self.tls.check()?;
         let names = &self.first_attributes;
         if let Some(name) = names.iter().find(|name| !is_attribute_name(name)) {
-            return Err(Error::permanent(format!(
-                "first_attributes: AWS does not allow the name {name:?}; use letters, digits, - \
-                 and _"
-            )));
+            let problem = format!("AWS does not allow the name {name:?}");
+            let remedy = "use letters, digits, - and _";
+            return Err(setting_error("first_attributes", problem).with_remedy(remedy));
         }
         let keys = [&self.access_key_id, &self.secret_access_key, &self.session_token];
-        // The SDK puts them into headers, and panics at a character that a header cannot hold.
+        // The SDK puts the credentials into headers, and panics at a character that a header cannot
+        // hold.
         let is_word = |key: &Secret| key.expose().bytes().all(|byte| byte.is_ascii_graphic());
-        Err(Error::permanent(match keys {
-            _ if names.len() >= MAX_ATTRIBUTES => "first_attributes: has too many names; keep nine",
-            [Some(_), None, _] => "secret_access_key: is missing; access_key_id needs it",
+        let (key, problem, remedy) = match keys {
+            _ if names.len() >= MAX_ATTRIBUTES => {
+                ("first_attributes", "has too many names", "keep nine")
+            }
+            [Some(_), None, _] => ("secret_access_key", "is missing", "access_key_id needs it"),
             [None, Some(_), _] | [None, _, Some(_)] => {
-                "access_key_id: is missing; secret_access_key and session_token need it"
+                ("access_key_id", "is missing", "secret_access_key and session_token need it")
             }
-            _ if !keys.into_iter().flatten().all(is_word) => {
-                "access_key_id: it, its secret or its session token has a space or a character \
-                 that is not ASCII; copy them again"
-            }
+            _ if !keys.into_iter().flatten().all(is_word) => (
+                "access_key_id",
+                "it, its secret or its session token has a space or a character that is not ASCII",
+                "copy them again",
+            ),
             _ => return Ok(()),
-        }))
+        };
+        Err(setting_error(key, problem).with_remedy(remedy))
     }
+}
+
+/// Returns the error that refuses the setting `key`.
+pub(crate) fn setting_error(key: &'static str, problem: impl std::fmt::Display) -> Error {
+    Error::permanent(format!("{key}: {problem}")).with_key(key)
 }

@@ -1,6 +1,7 @@
-//! The HTTP client below the SDK, whose own client reads answers of any length.
+//! The HTTP client that the SDK sends through. The SDK's own client would read responses of any
+//! length.
 //!
-//! Invariant: no redirect is followed, no proxy is used, and an answer's length is bounded.
+//! Invariant: no redirect is followed, no proxy is used, and a response has a size limit.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,9 +19,11 @@ use tokio::task::JoinSet;
 use crate::config::AwsConfig;
 use crate::target::Target;
 
-/// The longest answer has a topic's policy of 30 KiB, escaped for XML.
+/// The size limit of a response. The longest real response holds a topic's policy of 30 KiB,
+/// escaped for XML.
 const MAX_ANSWER_BYTES: usize = 256 << 10;
-/// Load balancers and NAT gateways drop idle connections, some without a word.
+/// An idle connection is closed after this time. Load balancers and NAT gateways drop idle
+/// connections, sometimes without telling either end.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone)]
@@ -35,7 +38,7 @@ struct IoThread(Option<Runtime>);
 
 impl Drop for IoThread {
     fn drop(&mut self) {
-        // A plain drop blocks, which a task may not.
+        // Dropping a runtime blocks, which is not allowed in async code.
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }
@@ -44,7 +47,7 @@ impl Drop for IoThread {
 
 impl Connector {
     pub(crate) fn new(config: &AwsConfig, target: &Target) -> Result<Self> {
-        // Plain HTTP must work on a system that has no authorities.
+        // Plain HTTP must work on a system that has no CA certificates.
         let is_plain = target.endpoint.as_ref().is_some_and(|url| url.scheme() == "http");
         let tls = tls::load(&config.tls, if is_plain { Verify::Nothing } else { Verify::Full })?;
         let client = Client::builder()
@@ -70,7 +73,7 @@ impl Connector {
 impl HttpConnector for Connector {
     fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
         let runtime = self.thread.0.as_ref().expect("the runtime lives until the drop");
-        // A dropped call drops the set, which ends the request.
+        // If the caller drops the future, the `JoinSet` is dropped too and aborts the request.
         let mut task = JoinSet::new();
         task.spawn_on(transfer(self.client.clone(), request), runtime.handle());
         HttpConnectorFuture::new(async move {
@@ -90,7 +93,7 @@ async fn transfer(client: Client, request: HttpRequest) -> Result<HttpResponse, 
             if answer.status().is_success() {
                 return Err("the answer is longer than 256 KiB; check the address".into());
             }
-            // The start of a refusal is still evidence.
+            // For an error status, keep the start of the body as evidence.
             break;
         }
     }

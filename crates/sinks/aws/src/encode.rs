@@ -11,14 +11,16 @@ use postrider_encoding::{
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 
-/// The limit of SQS. SNS accepts more, and then drops the message on its raw way to a queue.
+/// The most attributes that SQS allows in a message. SNS accepts more, but then drops the message
+/// when it delivers it raw to a queue.
 pub(crate) const MAX_ATTRIBUTES: usize = 10;
 /// The type of every attribute. AWS counts it towards a message's size.
 pub(crate) const DATA_TYPE: &str = "String";
-/// Holds the attributes that AWS would refuse, as a JSON object.
+/// The name of the attribute that holds, as a JSON object, the attributes that AWS would refuse.
 const PACKED: &str = "postrider-attributes";
 const MAX_GROUP_BYTES: usize = 128;
-/// With the last two, AWS's extended clients would read the body as an address in S3.
+/// The attribute names that an event's headers may not take. With either of the last two names,
+/// AWS's extended clients would read the body as an address in S3.
 const RESERVED: [&str; 4] = ["content-type", "ce-*", "ExtendedPayloadSize", "SQSLargePayloadSize"];
 
 /// One message of a batch.
@@ -42,7 +44,8 @@ pub(crate) struct EntryEncoder {
     pub first_attributes: Vec<String>,
     pub is_fifo: bool,
     pub is_fair: bool,
-    /// Ends each deduplication id, because two members of a fleet may have the same event id.
+    /// The suffix of each deduplication id. In a fleet it names the member, because two members may
+    /// have the same event id.
     pub id_suffix: String,
 }
 
@@ -75,7 +78,8 @@ impl EntryEncoder {
         for (name, value) in custom_headers(event) {
             add(&escape_header_name(name, &RESERVED), value);
         }
-        // The time must not move another attribute into the packed ones, where filters miss it.
+        // With exactly ten attributes, leave out the time. An eleventh would push another attribute
+        // into the packed JSON, where filter policies can't see it.
         if all.len() != MAX_ATTRIBUTES {
             all.push(("postrider-time".to_owned(), format_rfc3339(record.appended_at)));
         }
@@ -89,7 +93,8 @@ impl EntryEncoder {
     }
 }
 
-/// Moves what AWS would refuse or trim, and what is beyond its count, into one attribute.
+/// Moves the attributes that AWS would refuse or trim, and those beyond its limit of ten, into one
+/// JSON attribute.
 fn pack_attributes(all: Vec<(String, String)>) -> Vec<(String, String)> {
     let (mut kept, mut packed): (Vec<_>, Vec<_>) = all.into_iter().partition(|(name, value)| {
         is_attribute_name(name) && !value.is_empty() && value.trim() == value && is_xml_text(value)
@@ -97,7 +102,8 @@ fn pack_attributes(all: Vec<(String, String)>) -> Vec<(String, String)> {
     if !packed.is_empty() || kept.len() > MAX_ATTRIBUTES {
         packed.extend(kept.drain(kept.len().min(MAX_ATTRIBUTES - 1)..));
         let object = Map::from_iter(packed.into_iter().map(|(name, value)| (name, value.into())));
-        // JSON escapes all other characters that XML forbids.
+        // XML forbids U+FFFE and U+FFFF, so escape them. JSON already escapes the other forbidden
+        // characters.
         let json = Value::Object(object).to_string();
         let json = json.replace('\u{fffe}', "\\ufffe").replace('\u{ffff}', "\\uffff");
         kept.push((PACKED.to_owned(), json));
@@ -123,7 +129,8 @@ pub(crate) fn is_attribute_name(name: &str) -> bool {
     !is_reserved && name.split('.').all(is_name)
 }
 
-/// Returns whether the text has only what AWS allows in all of its names.
+/// Returns whether the text has only letters, digits, `-` and `_`, which AWS allows in all its
+/// names.
 pub(crate) fn is_name(text: &str) -> bool {
     let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     !text.is_empty() && text.bytes().all(is_legal)

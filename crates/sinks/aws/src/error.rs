@@ -1,8 +1,9 @@
-//! From AWS's answers to error kinds.
+//! Maps AWS's responses to error kinds.
 //!
-//! Invariant: only what is known to be wrong with this event is permanent. `SenderFault` does not
-//! say that: AWS sets it for throttling and missing rights too. AWS's own words can quote the
-//! message, so they are evidence and never part of an error's text.
+//! Invariant: an error is permanent only if the event itself is known to be at fault. `SenderFault`
+//! does not show that, because AWS also sets it for throttling and missing rights. AWS's own
+//! description can quote the message, so it is kept as evidence and never becomes part of an
+//! error's text.
 
 use std::error::Error as StdError;
 use std::time::Duration;
@@ -15,14 +16,15 @@ use crate::codes;
 use crate::encode::is_name;
 use crate::target::Service;
 
-/// AWS's longest code has 51 bytes.
+/// The longest error code that a message shows. AWS's longest code has 51 bytes.
 const MAX_CODE_BYTES: usize = 64;
-/// An answer about a wrong signature repeats the request's headers, and this one is a secret.
+/// The header with the session token, which is a secret. A response about a wrong signature repeats
+/// the request's headers, so its text is cut off at this name.
 const TOKEN_HEADER: &str = "x-amz-security-token";
 
 /// Why a request or an entry failed.
 pub(crate) enum Failure {
-    /// There is no answer to judge.
+    /// No response came, or the response lacks the result.
     Unanswered(Error),
     Refused(Box<Refusal>),
 }
@@ -71,7 +73,8 @@ fn classify(status: u16, code: &str, description: &str) -> Cause {
         "BatchRequestTooLong" => Cause::Size,
         "InvalidMessageContents" => Cause::Content,
         "InvalidParameter" | "InvalidParameterValue" | "ParameterValueInvalid" | "Validation" => {
-            // AWS has no code of its own for one message that is too large.
+            // AWS has no error code for a single message that is too large, so match its
+            // description.
             let sizes = ["must be shorter than", "Message too long"];
             match status {
                 _ if sizes.iter().any(|phrase| description.contains(phrase)) => Cause::Size,
@@ -157,7 +160,7 @@ impl<E: ProvideErrorMetadata + StdError + 'static> From<SdkError<E>> for Failure
         let Some(response) = error.raw_response() else {
             let mut layers = list_causes(&error).filter_map(|layer| layer.downcast_ref());
             let late = layers.any(reqwest::Error::is_timeout).then_some(codes::NET_CONNECT);
-            // The layers above it only say that a request failed.
+            // Use the innermost cause. The layers above it only say that a request failed.
             let cause = list_causes(&error).last().map(ToString::to_string).unwrap_or_default();
             return Self::Unanswered(Error::transient(cause).with_code(find_code(&error).or(late)));
         };

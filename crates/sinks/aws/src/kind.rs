@@ -24,7 +24,7 @@ pub const SQS: AwsKind<SqsConfig> =
 pub const SNS: AwsKind<SnsConfig> =
     AwsKind { service: &target::SNS, parse: Target::parse_topic, create: AwsSink::for_topic };
 
-/// The kind that has these settings.
+/// A kind of sink for AWS: SQS or SNS, depending on its settings type `C`.
 pub struct AwsKind<C> {
     service: &'static Service,
     parse: fn(&C) -> Result<Target>,
@@ -104,7 +104,8 @@ impl<C: SinkSettings> SinkAdapter for AwsKind<C> {
         Ok(ScratchSettings::new(&[(self.service.key, to)], &[]).remaining_in(self.service.name, to))
     }
 
-    /// One queue has several URLs, so the probe's is compared by region, account and name.
+    /// Refuses a probe's destination that real events also go to. One queue has several URLs, so
+    /// destinations are compared by region, account and name.
     async fn find_real_stream(
         &self,
         section: &Section,

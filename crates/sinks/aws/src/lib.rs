@@ -1,8 +1,6 @@
-//! Events as messages of Amazon SQS and SNS, through AWS's SDK.
+//! Sends events to Amazon SQS and SNS, through AWS's SDK.
 //!
-//! What lives here: one sink for both services, and its settings. What does not: making queues and
-//! topics, receiving, and retries, which are the relay's.
-//! Invariant: an event is confirmed only if the answer lists its entry as successful.
+//! Invariant: an event is confirmed only if the response lists its entry as successful.
 
 mod client;
 pub mod codes;

@@ -1,7 +1,7 @@
-//! The SDK's client with its credentials: fixed keys, or AWS's chain.
+//! Builds the SDK's client with its credentials: fixed keys, or AWS's credential chain.
 //!
-//! Invariant: the SDK neither retries nor caches credentials. Its cache would never read a
-//! rewritten profile again.
+//! Invariant: the SDK neither retries requests nor caches credentials. With the SDK's cache, a
+//! changed profile file would never be read again.
 
 use aws_config::identity::IdentityCache;
 use aws_config::retry::RetryConfig;
@@ -20,10 +20,11 @@ use crate::config::AwsConfig;
 use crate::connector::Connector;
 use crate::target::Target;
 
-/// All that depends on secrets or certificates.
+/// The parts of the sink that are rebuilt when a secret or a certificate changes.
 pub(crate) struct Login {
     pub client: Client,
-    /// AWS's chain, unless the keys are fixed. Get its token before each request.
+    /// AWS's credential chain, or `None` if the keys are fixed. Get its token before each request,
+    /// because the SDK only sees the last token that was fetched.
     pub chain: Option<Credential>,
 }
 
@@ -75,7 +76,7 @@ fn build_keys(id: &str, secret: &str, session: &str) -> Credentials {
     Credentials::new(id, secret, session, None, "postrider")
 }
 
-/// Hands the SDK what the chain gave last.
+/// Gives the SDK the credentials that were last fetched from the credential chain.
 #[derive(Debug)]
 struct NewestKeys(Credential);
 

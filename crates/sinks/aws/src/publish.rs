@@ -1,6 +1,7 @@
-//! The sink itself: batches by destination and size, and an outcome for each entry.
+//! The sink, which groups events into batches by destination and size.
 //!
-//! Invariant: a call sends at most one event of a key, because entries fail one by one.
+//! Invariant: a `publish` call sends at most one event of a key, because each entry of a batch can
+//! fail separately.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -27,14 +28,14 @@ use crate::error::{Cause, Failure};
 use crate::login::Login;
 use crate::target::Target;
 
-/// AWS's limit.
+/// AWS's limit on the entries in one batch.
 const MAX_BATCH_ENTRIES: usize = 10;
-/// What SNS and older queues accept. A larger message goes alone.
+/// The batch size that SNS and older queues accept. A larger message is sent alone.
 const MAX_BATCH_BYTES: usize = 256 << 10;
 const MAX_SQS_MESSAGE_BYTES: usize = 1 << 20;
 /// Room for the attributes of a usual event.
 const ATTRIBUTE_BYTES: usize = 512;
-/// AWS fixes it.
+/// The deduplication interval of FIFO queues and topics. It can't be configured.
 const DEDUP_WINDOW: Duration = Duration::from_secs(300);
 
 /// Sends events to Amazon SQS or SNS. Its connections run on a thread of its own.
@@ -51,7 +52,7 @@ pub struct AwsSink {
     unroutable: Unroutable,
     connect_timeout: Duration,
     concurrency: usize,
-    /// One for each request. It is closed with the sink.
+    /// Each request needs one permit. Closing the sink closes the semaphore.
     permits: Semaphore,
 }
 
@@ -136,7 +137,7 @@ impl AwsSink {
     ) -> Result<T, Failure> {
         let closed = |_| Failure::Unanswered(Error::transient("the sink is closed"));
         let _permit = self.permits.acquire().await.map_err(closed)?;
-        // The SDK's own log lines hold whole requests.
+        // Turn off the SDK's logging, because its log lines hold whole requests.
         let request = request.with_subscriber(tracing::Dispatch::none());
         let Some(chain) = &login.chain else { return request.await };
         let token = chain.token_within(self.connect_timeout).await.map_err(Failure::Unanswered)?;
@@ -160,8 +161,8 @@ impl AwsSink {
         Ok(entries.iter().map(settle).collect())
     }
 
-    /// Sends a batch. AWS refuses a whole request for some faults of one entry, and does not say
-    /// which; then each entry goes alone, so that only the faulty one fails.
+    /// Sends a batch. For some faults of one entry, AWS refuses the whole request and does not name
+    /// the entry. Each entry is then sent alone, so that only the faulty entry fails.
     async fn deliver(&self, Batch { to, entries, .. }: &Batch) -> Vec<Settled> {
         let fail = |entries: &[(usize, Entry)], failure| {
             let error = self.convert(failure, to);
@@ -183,7 +184,8 @@ impl AwsSink {
     }
 
     fn convert(&self, failure: Failure, to: &str) -> Error {
-        // Each queue and topic has its own quota.
+        // Each queue and topic has its own quota, so throttling affects the whole sink only if the
+        // destination is constant.
         let is_shared = failure.cause() == Cause::Throttling && !self.target.is_varying();
         failure.into_error(self.target.service, to, self.unroutable).over_quota(is_shared)
     }
@@ -244,7 +246,7 @@ impl Sink for AwsSink {
                 .then(|| advise(codes::AWS_SUBSCRIPTIONS, "has no confirmed subscription")),
             Err(failure) => match failure.cause() {
                 Cause::Missing | Cause::Rights if self.target.is_varying() => None,
-                // A role that may only send is enough.
+                // A role that may send but not read attributes is enough, so this is only a note.
                 Cause::Rights => Some(advise(codes::AWS_READ_RIGHT, "hides its attributes")),
                 _ => return Err(self.convert(failure, &to)),
             },

@@ -2,28 +2,29 @@
 //!
 //! Invariant: an event can choose only the destination's name, never its host or account.
 
-use postrider_core::{Error, Event, Result};
+use postrider_core::{Event, Result};
 use postrider_encoding::{Escape, Template};
 use postrider_transport::check_plain_text;
 use reqwest::Url;
 
 use crate::codes;
-use crate::config::{AwsConfig, SnsConfig, SqsConfig};
+use crate::config::{AwsConfig, SnsConfig, SqsConfig, setting_error};
 use crate::encode::is_name;
 
 const FIFO: &str = ".fifo";
-/// What the start check asks for when the name depends on the event. It need not exist.
+/// The name that the start check asks about if the real name depends on the event. No such queue or
+/// topic needs to exist.
 const CHECKED_NAME: &str = "postrider-check";
 
 /// What differs between the two services, beside their protocols.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Service {
     pub name: &'static str,
-    /// What it calls a destination.
+    /// The service's word for a destination: "queue" or "topic".
     pub noun: &'static str,
     /// The setting that names the destination.
     pub key: &'static str,
-    /// With `.fifo`.
+    /// The longest name of a destination, including the suffix `.fifo`.
     max_name_bytes: usize,
 }
 
@@ -36,12 +37,12 @@ pub(crate) const SNS: Service =
 pub(crate) struct Target {
     pub service: &'static Service,
     pub region: String,
-    /// `None` lets the SDK choose by the region.
+    /// With `None`, the SDK chooses the endpoint by the region.
     pub endpoint: Option<Url>,
     /// The URL or ARN up to the name.
     prefix: String,
     name: Template,
-    /// `.fifo` or nothing.
+    /// The end of the name: `.fifo`, or empty for a standard queue or topic.
     suffix: &'static str,
 }
 
@@ -51,10 +52,9 @@ impl Target {
         let parts =
             address.rsplit_once('/').and_then(|(base, name)| Some((parse_url(base)?, name)));
         let Some((mut url, name)) = parts else {
-            return Err(Error::permanent(
-                "queue_url: is not a queue's URL; write it as \
-                 https://sqs.REGION.amazonaws.com/ACCOUNT/NAME, with placeholders only in NAME",
-            ));
+            let remedy = "write it as https://sqs.REGION.amazonaws.com/ACCOUNT/NAME, with \
+                          placeholders only in NAME";
+            return Err(setting_error("queue_url", "is not a queue's URL").with_remedy(remedy));
         };
         url.set_path("");
         let region = url.host_str().and_then(find_region).map(str::to_owned);
@@ -71,9 +71,8 @@ impl Target {
                 let parts = address.split_at(address.len() - name.len());
                 Self::new(&SNS, parts, Some(region.to_owned()), None, &config.aws)
             }
-            _ => Err(Error::permanent(
-                "topic_arn: is not a topic's ARN; write it as arn:aws:sns:REGION:ACCOUNT:NAME, \
-                 with placeholders only in NAME",
+            _ => Err(setting_error("topic_arn", "is not a topic's ARN").with_remedy(
+                "write it as arn:aws:sns:REGION:ACCOUNT:NAME, with placeholders only in NAME",
             )),
         }
     }
@@ -90,13 +89,14 @@ impl Target {
         let template = Template::parse(stem);
         let target = Self {
             service,
-            name: template.map_err(|error| Error::permanent(format!("{key}: {error}")))?,
+            name: template.map_err(|error| setting_error(key, error))?,
             region: choose_region(key, region, config)?,
             endpoint: choose_endpoint(key, origin, config)?,
             prefix: prefix.to_owned(),
             suffix,
         };
-        // Each placeholder stands for at least one character.
+        // Check the shortest name that the template can give, with one character for each
+        // placeholder.
         let parts = stem.split(['{', '}']).step_by(2);
         let shortest = Vec::from_iter(parts).join("x");
         target.format_address(&shortest).map(|_| target)
@@ -111,7 +111,8 @@ impl Target {
         self.name.constant().is_none()
     }
 
-    /// Returns the URL or ARN for an event. Topics often have dots, which AWS does not allow.
+    /// Returns the URL or ARN for an event. Dots become hyphens, because an event's topic often has
+    /// dots and AWS does not allow them in names.
     pub(crate) fn render_address(&self, event: &Event) -> Result<String> {
         let name = self.name.render(event, Escape::None)?.replace('.', "-");
         self.format_address(&name).map_err(|error| error.with_code(codes::SINK_DESTINATION))
@@ -125,19 +126,19 @@ impl Target {
     fn format_address(&self, name: &str) -> Result<String> {
         let Service { key, noun, max_name_bytes, .. } = self.service;
         if !is_name(name) || name.len() + self.suffix.len() > *max_name_bytes {
-            return Err(Error::permanent(format!(
-                "{key}: AWS does not allow the {noun}'s name; use up to {max_name_bytes} letters, \
-                 digits, - and _"
-            )));
+            return Err(setting_error(key, format!("AWS does not allow the {noun}'s name"))
+                .with_remedy(format!("use up to {max_name_bytes} letters, digits, - and _")));
         }
         Ok([&self.prefix, name, self.suffix].concat())
     }
 }
 
-/// Accepts only what is safe to show: no login, and no query.
+/// Parses an HTTP or HTTPS URL. Refuses a login, a query, a fragment and placeholders, so that the
+/// URL is safe to show.
 fn parse_url(text: &str) -> Option<Url> {
-    let url = Url::parse(text).ok().filter(|_| !text.contains(['{', '@', '?', '#']))?;
-    matches!(url.scheme(), "http" | "https").then_some(url)
+    let url = Url::parse(text).ok()?;
+    let is_safe = !text.contains(['{', '@', '?', '#']);
+    (is_safe && matches!(url.scheme(), "http" | "https")).then_some(url)
 }
 
 /// Finds the region in `sqs.REGION.…`, `sqs-fips.REGION.…`, `vpce-….sqs.REGION.…` or the old
@@ -154,19 +155,22 @@ fn find_region(host: &str) -> Option<&str> {
     })
 }
 
-fn choose_region(key: &str, found: Option<String>, config: &AwsConfig) -> Result<String> {
-    Err(Error::permanent(match (found, config.region.clone()) {
+fn choose_region(key: &'static str, found: Option<String>, config: &AwsConfig) -> Result<String> {
+    Err(match (found, config.region.clone()) {
         (Some(found), Some(set)) if found != set => {
-            format!("region: differs from {found}, which {key} names; remove it")
+            setting_error("region", format!("differs from {found}, which {key} names"))
+                .with_remedy("remove it")
         }
         (Some(region), _) | (_, Some(region)) if is_name(&region) => return Ok(region),
-        (None, None) => format!("{key}: names no region; set region to a name such as eu-west-1"),
-        _ => "region: is not valid; use a name such as eu-west-1".to_owned(),
-    }))
+        (None, None) => setting_error(key, "names no region")
+            .with_remedy("set region to a name such as eu-west-1"),
+        _ => setting_error("region", "is not valid").with_remedy("use a name such as eu-west-1"),
+    })
 }
 
 fn choose_endpoint(key: &str, origin: Option<Url>, config: &AwsConfig) -> Result<Option<Url>> {
-    let invalid = || Error::permanent("endpoint: is not valid; write it as https://HOST");
+    let invalid =
+        || setting_error("endpoint", "is not valid").with_remedy("write it as https://HOST");
     let (key, endpoint) = match &config.endpoint {
         Some(text) => ("endpoint", Some(parse_url(text).ok_or_else(invalid)?)),
         None => (key, origin),

@@ -1,8 +1,6 @@
 //! The settings of `kind = "jsonl"` in a `[[sink]]` table.
 //!
-//! What lives here: the keys, their defaults and the check of their values. What does not: reading
-//! the file they stand in.
-//! Invariant: whatever `check` passes can be opened, save for what only the file system knows.
+//! Invariant: if `check` accepts the settings, only the file system can keep the sink from opening.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -47,28 +45,20 @@ impl JsonlConfig {
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent).
     pub fn check(&self) -> Result<()> {
         self.check_ranges()?;
-        let refuse = |text| Err(Error::permanent(text));
         let rotates = self.rotate_size.is_some() || self.rotate_age.is_some();
-        if self.is_standard_output() {
-            return if rotates || self.keep.is_some() {
-                refuse(
-                    "path = \"-\" is standard output, which cannot be rotated; remove the \
-                     rotation settings",
-                )
+        let (key, problem, remedy) =
+            if self.is_standard_output() && (rotates || self.keep.is_some()) {
+                let problem = "path = \"-\" is standard output, which cannot be rotated";
+                ("path", problem, "remove the rotation settings")
+            } else if self.path.file_name().is_none() {
+                ("path", "path does not name a file", "set it to a file such as \"events.jsonl\"")
+            } else if self.keep.is_some() && !rotates {
+                let problem = "`keep` is only used with rotate_size or rotate_age";
+                ("keep", problem, "set one of them, or remove `keep`")
             } else {
-                Ok(())
+                return Ok(());
             };
-        }
-        if self.path.file_name().is_none() {
-            return refuse("path does not name a file; set it to a file such as \"events.jsonl\"");
-        }
-        if self.keep.is_some() && !rotates {
-            return refuse(
-                "`keep` is only used with rotate_size or rotate_age; set one of them, or remove \
-                 `keep`",
-            );
-        }
-        Ok(())
+        Err(Error::permanent(problem).with_remedy(remedy).with_key(key))
     }
 }
 

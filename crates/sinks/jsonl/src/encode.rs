@@ -1,8 +1,7 @@
-//! The line of one event.
+//! Encodes an event as one line of JSON.
 //!
-//! What lives here: the JSON object and its members. What does not: files.
-//! Invariant: a line holds no line break but its last byte, and the payload's bytes can be
-//! recovered from it exactly: the raw text of `data`, or the decoded `dataBase64`.
+//! Invariant: the only line break of a line is its last byte. The payload can be recovered exactly,
+//! from the raw text of `data` or by decoding `dataBase64`.
 
 use std::io::Write;
 
@@ -10,7 +9,8 @@ use base64::engine::general_purpose::STANDARD;
 use postrider_core::{PartitionId, Record, Timestamp};
 use postrider_encoding::{as_json, format_rfc3339};
 
-/// Writes lines; keeps the last time's text, since most events of a batch share a millisecond.
+/// Encodes lines. It caches the last formatted time, because most events of a batch share a
+/// millisecond.
 #[derive(Debug, Default)]
 pub(crate) struct LineEncoder {
     last_time: Option<(Timestamp, String)>,
@@ -58,7 +58,8 @@ impl LineEncoder {
 }
 
 fn write_payload(out: &mut Vec<u8>, record: &Record) {
-    // A search for one character reads whole words; one for either of two reads byte by byte.
+    // Two searches for one character each are faster than one search for either, which goes byte by
+    // byte.
     let one_line = |text: &str| !text.contains('\n') && !text.contains('\r');
     match as_json(&record.event).filter(|raw| one_line(raw.get())) {
         Some(raw) => {

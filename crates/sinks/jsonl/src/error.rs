@@ -1,15 +1,14 @@
-//! From the operating system's codes to error kinds.
+//! Maps the operating system's errors to error kinds.
 //!
-//! What lives here: the one mapping. What does not: what follows, which the relay decides.
-//! Invariant: every failure of a file or pipe is `Transient`. None of them is about one event, so
-//! none may park one: with the disk full, the folder read-only or the reader of a pipe gone, events
-//! wait in the outbox until a person has put it right.
+//! Invariant: every failure of a file or pipe is `Transient`, because no event is to blame. If the
+//! disk is full, the folder is read-only or the pipe has no reader, events wait in the outbox until
+//! an operator fixes the cause.
 
 use std::io;
 
 use postrider_core::{Error, codes};
 
-/// Returns the error of a failed `step`: verb and object, for example "append to the file".
+/// Converts an I/O error. `step` says what failed, for example "append to the file".
 pub(crate) fn io_error(step: &str, cause: io::Error) -> Error {
     let remedy = match cause.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {

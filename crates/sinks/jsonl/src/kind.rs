@@ -23,7 +23,7 @@ impl Declare for JsonlKind {
 
 #[async_trait]
 impl SinkAdapter for JsonlKind {
-    /// A file has one writer.
+    /// Routes with the same settings share one sink, so that the process has one writer for a file.
     fn list_unshared_keys(&self, _: &Section) -> Option<&'static [&'static str]> {
         Some(&[])
     }
@@ -46,7 +46,7 @@ impl SinkAdapter for JsonlKind {
             let finding = (!config.fsync).then(|| Finding::new("fsync is off", "set fsync = true"));
             checklist.record(codes::FILE_SYNC, finding);
         }
-        // The start check would create and repair the file.
+        // Skip the sink's start check, because it would create or repair the file.
         false
     }
 

@@ -1,9 +1,7 @@
-//! Events as JSON lines, to a file or standard output.
+//! Writes events as JSON lines, to a file or standard output.
 //!
-//! What lives here: the sink `JsonLines`, its configuration, the line format and the log file with
-//! its rotation. What does not: retries and order across calls, which are the relay's.
-//! Invariant: an event is confirmed only after its whole line was written and flushed (and synced
-//! to disk, by default), and no reader ever sees two lines merged into one.
+//! Invariant: an event is confirmed only after its whole line was written and flushed, and by
+//! default synced to disk. A confirmed line is never merged with another line.
 
 mod build;
 mod compat;

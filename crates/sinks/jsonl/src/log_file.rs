@@ -1,14 +1,13 @@
-//! The file that several relays may append to at the same time.
+//! Appends to, repairs and rotates a file that several relays may write at the same time.
 //!
-//! What lives here: opening, repairing, appending, rolling back and rotating. What does not: the
-//! lines themselves, and the thread that calls this.
-//! Invariant: `append` returns `Ok` only if every byte stands in the file after a line break and
-//! before no other writer's bytes.
+//! Invariant: `append` returns `Ok` only if all its bytes are in the file in one piece, and start
+//! at the beginning of a line.
 //!
-//! Writers hold the file's advisory lock *shared* while they append: the kernel keeps appends
-//! (`O_APPEND`) apart, and a stopped relay must not stop the others. Whoever shortens or renames
-//! the file takes the lock exclusively and never waits for it: without it, a torn line is ended by
-//! a line break instead of being cut off, and rotation waits for a later batch.
+//! Writers hold the file's advisory lock in shared mode while they append. The kernel keeps appends
+//! (`O_APPEND`) apart, and a suspended relay must not block the others. Truncating or renaming the
+//! file needs the exclusive lock, and no writer waits for that lock. If it is not free, an
+//! incomplete line is ended with a line break instead of being removed, and rotation waits for a
+//! later batch.
 
 use std::fs::{self, File, Metadata, OpenOptions, TryLockError};
 use std::io::{self, Seek, Write};
@@ -25,20 +24,23 @@ use crate::rotation::{folder, list_surplus_files, next_rotated_name};
 
 /// The mode of a new file. It holds payloads, so other users may not read it.
 const FILE_MODE: u32 = 0o640;
-/// How long to wait for a writer that is cutting or renaming the file; both take microseconds.
+/// How long to wait for the shared lock while another writer truncates or renames the file. Either
+/// takes microseconds.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
 const LOCK_POLL: Duration = Duration::from_millis(1);
 /// How many times to poll whether another writer finishes the last line.
 const TAIL_POLLS: u32 = 100;
-/// How often the file may be renamed by others before we give up on one append.
+/// How often one append reopens the file after another process has renamed it, before it fails.
 const MAX_REOPENS: u32 = 16;
-/// A longer last line is terminated instead of removed. The largest event needs 22 MiB.
+/// The longest incomplete last line that is removed. A longer line is ended with a line break
+/// instead. The largest event needs 22 MiB.
 const MAX_TORN_BYTES: u64 = 64 * 1024 * 1024;
 const TAIL_BLOCK_BYTES: u64 = 64 * 1024;
-/// What each of our lines starts with; other text is never cut off.
+/// The start of each line that this sink writes. An incomplete line with another start is never
+/// removed.
 const LINE_START: &[u8] = b"{\"id\":\"";
 
-/// How bytes reach the file: the system's write, replaced in tests by one that fails.
+/// The function that writes to the file. Tests replace it with one that fails.
 type WriteFn = Box<dyn FnMut(&mut File, &[u8]) -> io::Result<usize> + Send>;
 
 /// An append-only file of lines.
@@ -52,7 +54,8 @@ pub(crate) struct LogFile {
 /// What a failed write left behind.
 struct PartialWrite {
     cause: io::Error,
-    /// First and last place of our bytes, if any were written and nobody else's lie between.
+    /// The start and end offsets of the bytes written. `None` if there are none, or if they are
+    /// mixed with another writer's bytes.
     written: Option<(u64, u64)>,
 }
 
@@ -63,7 +66,7 @@ impl LogFile {
         Self { config, clock, file: None, write_once }
     }
 
-    /// Opens and repairs the file without writing to it.
+    /// Opens and repairs the file, without appending an event.
     pub(crate) fn check(&mut self) -> io::Result<()> {
         let mut file = self.open_locked()?;
         repair(&mut file)?;
@@ -72,7 +75,8 @@ impl LogFile {
         Ok(())
     }
 
-    /// Appends whole lines, and syncs them if configured. On an error none of them counts.
+    /// Appends whole lines, and syncs them if configured. After an error, none of the lines may be
+    /// confirmed.
     pub(crate) fn append(&mut self, lines: &[u8]) -> io::Result<()> {
         let mut file = self.open_locked()?;
         if self.needs_rotation(&file, lines.len())? && self.rotate(&mut file)? {
@@ -81,8 +85,8 @@ impl LogFile {
         }
         repair(&mut file)?;
         match self.write_whole(&mut file, lines) {
-            // A failed sync leaves the state of the disk unknown: nothing counts, and the handle
-            // is dropped, since a second sync would report success.
+            // After a failed sync, the state of the disk is unknown. Nothing is confirmed, and the
+            // handle is dropped, because a second sync on it would report success.
             Ok(()) if self.config.fsync => file.sync_data()?,
             Ok(()) => {}
             Err(partial) => {
@@ -103,7 +107,8 @@ impl LogFile {
                 None => self.open()?,
             };
             lock_shared(&file)?;
-            // Renamed or deleted since it was opened: what we wrote there might be deleted as old.
+            // Reopen the file if it was renamed or deleted since it was opened. Lines that are
+            // written to a rotated file might be deleted with it.
             if is_at(&file, &self.config.path)? {
                 return Ok(file);
             }
@@ -152,8 +157,9 @@ impl LogFile {
         let (start, _) = written.unwrap_or_default();
         match is_after_line_break(file, start) {
             Ok(true) => Ok(()),
-            // Another writer died between our look at the tail and our write: our first line is
-            // merged with its torn one. Written again after a line break, it will be whole.
+            // Another writer died between the repair and this write, so the first line is merged
+            // with that writer's incomplete line. The retry writes the batch again, after a line
+            // break.
             Ok(false) => {
                 let cause =
                     io::Error::other("another process left an incomplete line before this batch");
@@ -173,14 +179,15 @@ impl LogFile {
         Ok(self.config.rotate_size.is_some_and(full) || self.config.rotate_age.is_some_and(old))
     }
 
-    /// Renames the file if no other writer is in the middle of an append.
+    /// Renames the file, unless another writer is in the middle of an append. Returns whether the
+    /// caller must reopen the file.
     fn rotate(&self, file: &mut File) -> io::Result<bool> {
         if !lock_exclusive(file) {
             lock_shared(file)?;
             return Ok(false);
         }
         let path = &self.config.path;
-        // Losing the lock on the way from shared to exclusive may have let another relay rotate.
+        // Upgrading the lock releases it for a moment, so another relay may have rotated already.
         if is_at(file, path)? {
             fs::rename(path, next_rotated_name(path, self.clock.now())?)?;
             if self.config.fsync {
@@ -205,7 +212,8 @@ impl LogFile {
     }
 }
 
-/// Makes the file end with a line break: cuts a torn line off, or ends it.
+/// Makes the file end with a line break. An incomplete last line is removed or, if that is not
+/// possible, ended.
 fn repair(file: &mut File) -> io::Result<()> {
     for _ in 0..TAIL_POLLS {
         if is_after_line_break(file, file.metadata()?.len())? {
@@ -264,7 +272,8 @@ fn find_torn_line(file: &File, length: u64) -> io::Result<Option<u64>> {
 /// Removes the bytes of a failed write from the file, unless another writer has appended since.
 fn roll_back(file: &File, written: Option<(u64, u64)>) {
     let Some((start, end)) = written else { return };
-    // Without the exclusive lock the torn line stays, unconfirmed; the next append ends it.
+    // Without the exclusive lock, the incomplete line stays unconfirmed. The next append repairs
+    // it.
     if lock_exclusive(file)
         && file.metadata().is_ok_and(|metadata| metadata.len() == end)
         && let Err(cause) = file.set_len(start)
@@ -283,20 +292,22 @@ fn lock_shared(file: &File) -> io::Result<()> {
         match file.try_lock_shared() {
             Ok(()) => return Ok(()),
             Err(TryLockError::WouldBlock) => thread::sleep(LOCK_POLL),
-            // A file system without locks: appends still stay apart, and nothing is cut off.
+            // The file system has no locks. Appends still stay apart, and the file is never
+            // truncated.
             Err(TryLockError::Error(_)) => return Ok(()),
         }
     }
     Err(io::Error::new(io::ErrorKind::TimedOut, "another process keeps the file locked"))
 }
 
-/// Turns the shared lock into an exclusive one; on `false` no lock is held.
+/// Tries to upgrade the shared lock to an exclusive lock. If it returns `false`, no lock is held.
 fn lock_exclusive(file: &File) -> bool {
     file.try_lock().is_ok()
 }
 
 fn unlock(file: &File) {
-    // Failing means that there are no locks here, or that the handle is closed: none is held.
+    // Unlocking fails only if the file system has no locks or the handle is closed. In both cases
+    // no lock is held.
     let _ = file.unlock();
 }
 

@@ -1,7 +1,6 @@
-//! The sink itself.
+//! The sink, which hands each batch to the writer thread.
 //!
-//! What lives here: `JsonLines` and its capabilities. What does not: writing (`writer.rs`).
-//! Invariant: the events of one call share one fate, since they share one write.
+//! Invariant: all events of one `publish` call have the same outcome, because they share one write.
 
 use std::fmt;
 use std::io::Write;
@@ -15,19 +14,22 @@ use crate::config::JsonlConfig;
 use crate::log_file::LogFile;
 use crate::writer::{Output, WriterThread};
 
-/// Large, because each call costs one write and one sync; four times as many gained nothing.
+/// Batches are large, because each call costs one write and one sync. Four times this number was no
+/// faster.
 const MAX_BATCH_RECORDS: usize = 2_048;
-/// An eighth of the relay's budget, so that reading goes on while a batch is on its way to disk.
+/// An eighth of the relay's memory budget, so that the relay can keep reading while a batch is
+/// written.
 const MAX_BATCH_BYTES: usize = BUDGET_BYTES / 8;
-/// While one group of batches is synced, the next ones gather.
+/// Two calls at a time, so that the next batch can queue up while the current batch is synced.
 const MAX_IN_FLIGHT: usize = 2;
 
 /// Writes each event as one line of JSON.
 ///
 /// # Ordering
-/// Lines stand in the order in which `publish` was called; within a call, in the order given.
+/// Lines are written in the order of the `publish` calls, and within a call in the order of its
+/// records.
 /// # Cancellation
-/// A dropped `publish` may or may not have written its lines: unknown, so delivered again.
+/// A dropped `publish` may or may not have written its lines, so its events are delivered again.
 pub struct JsonLines {
     writer: WriterThread,
     target: &'static str,

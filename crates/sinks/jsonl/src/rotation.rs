@@ -1,8 +1,6 @@
-//! Names of rotated files, and which of them to delete.
+//! Names rotated files, such as `events-20230102T150405000Z-000.jsonl`, and lists those to delete.
 //!
-//! What lives here: `events.jsonl` → `events-20230102T150405000Z.jsonl`, and the choice of the
-//! oldest. What does not: when to rotate, and locking (`log_file.rs`).
-//! Invariant: only a name of exactly this form is ever deleted, and no file is ever overwritten.
+//! Invariant: only a file with a name of exactly this form is deleted, and no file is overwritten.
 
 use std::ffi::OsStr;
 use std::io;
@@ -12,13 +10,13 @@ use std::time::Duration;
 use postrider_core::Timestamp;
 use postrider_encoding::{format_rfc3339, parse_rfc3339};
 
-/// Rotations within one millisecond that still find a free name.
+/// The number of names for each millisecond. A three-digit counter tells them apart.
 const MAX_SAME_TIME: u32 = 1_000;
-/// `20230102T150405000Z`
+/// The length of the time in a name, such as `20230102T150405000Z`.
 const TIME_CHARS: usize = 19;
-/// `-000`
+/// The length of the counter in a name, such as `-000`.
 const COUNT_CHARS: usize = 4;
-/// Milliseconds looked at beyond the newest name's: each has a thousand names.
+/// How many consecutive milliseconds are searched for an unused name.
 const MAX_STEPS: u32 = 100;
 
 /// Returns the folder of a file, or `.` if the path has none.
@@ -29,7 +27,7 @@ pub(crate) fn folder(path: &Path) -> &Path {
 /// Returns an unused name for the file that is rotated at `now`. It sorts after all existing names,
 /// even if the clock was set back.
 pub(crate) fn next_rotated_name(path: &Path, now: Timestamp) -> io::Result<PathBuf> {
-    // Counting on from the newest, not filling gaps: older ones may have been deleted.
+    // Continue after the newest name. A gap that a deleted file left would sort too early.
     let newest = list_surplus_files(path, 0)?.pop();
     let mut time =
         newest.as_deref().and_then(parse_name_time).map_or(now, |newest| newest.max(now));
@@ -125,7 +123,7 @@ mod tests {
             names.push(name);
         }
         assert!(names.is_sorted(), "{names:?}");
-        // A thousand names in one millisecond are taken: the next one's are used.
+        // The last name of this millisecond is taken, so the next millisecond is used.
         let last = folder.path().join("events-20230102T150405007Z-999.jsonl");
         std::fs::write(last, "").expect("written");
         let name = next_rotated_name(&path, early).expect("free");

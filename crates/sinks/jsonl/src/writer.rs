@@ -1,8 +1,7 @@
-//! The thread that does the blocking work.
+//! The thread that does the blocking writes. It joins waiting batches into one write.
 //!
-//! What lives here: the queue to the thread, the grouping of waiting batches into one write, and
-//! the two kinds of output. What does not: the file's locks and repairs (`log_file.rs`).
-//! Invariant: a batch is answered `Ok` only after the write and flush (and sync) that covered it.
+//! Invariant: a batch succeeds only after its lines were written and flushed, and synced if
+//! configured.
 
 use std::io::{self, Write};
 use std::thread;
@@ -14,7 +13,7 @@ use crate::encode::LineEncoder;
 use crate::error::io_error;
 use crate::log_file::LogFile;
 
-/// Batches that may wait; more callers wait for a place.
+/// The capacity of the queue to the thread. When the queue is full, callers wait.
 const QUEUE_BATCHES: usize = 64;
 /// Waiting batches are joined into one write and one sync up to about this size.
 const GROUP_BYTES: usize = 8 * 1024 * 1024;
@@ -54,8 +53,8 @@ impl Output {
     }
 }
 
-/// Writes and flushes whole lines; `torn` tells whether the last byte that went out is within one.
-/// A line left unfinished by a failure is ended first.
+/// Writes and flushes whole lines. `torn` records whether the output currently ends in the middle
+/// of a line. If an earlier failure left such a line, it is ended first.
 fn write_stream(writer: &mut dyn Write, torn: &mut bool, lines: &[u8]) -> io::Result<()> {
     if *torn {
         writer.write_all(b"\n")?;
@@ -81,7 +80,6 @@ fn write_stream(writer: &mut dyn Write, torn: &mut bool, lines: &[u8]) -> io::Re
 pub(crate) struct WriterThread(mpsc::Sender<Command>);
 
 impl WriterThread {
-    /// Starts the thread.
     pub(crate) fn start(output: Output) -> Result<Self> {
         let (sender, queue) = mpsc::channel(QUEUE_BATCHES);
         thread::Builder::new()
@@ -91,7 +89,7 @@ impl WriterThread {
         Ok(Self(sender))
     }
 
-    /// Appends one batch and waits until it is confirmed.
+    /// Appends one batch and waits until it is written.
     pub(crate) async fn append(&self, partition: &PartitionId, records: &[Record]) -> Result<()> {
         let partition = partition.clone();
         let records = records.to_vec();
@@ -103,13 +101,13 @@ impl WriterThread {
         self.send_command(Command::Check).await
     }
 
-    /// Waits until all before it is written, and ends the thread.
+    /// Waits until all earlier batches are written, and ends the thread.
     pub(crate) async fn close(&self) -> Result<()> {
         let (reply, answer) = oneshot::channel();
         if self.0.send(Command::Close(reply)).await.is_err() {
             return Ok(());
         }
-        // No answer: somebody else's close came first, and all that was written stands.
+        // If no answer comes, another caller has closed the thread first. That is not an error.
         answer.await.unwrap_or(Ok(()))
     }
 
@@ -131,7 +129,7 @@ fn run(mut output: Output, mut queue: mpsc::Receiver<Command>) {
         while let Some(command) = next.take() {
             match command {
                 Command::Append { partition, records, reply } => {
-                    // Nobody waits for a batch whose call was dropped; it will come again.
+                    // Skip a batch whose `publish` call was dropped. The relay will send it again.
                     if !reply.is_closed() {
                         records.iter().for_each(|r| encoder.write(&mut lines, &partition, r));
                         waiting.push(reply);

@@ -1,11 +1,11 @@
-//! Batches: many messages of one session in one transfer.
+//! Fills one AMQP transfer with as many messages of a session as the link's limits allow.
 //!
-//! What lives here: the link's limits, and filling a batch up to them, byte by byte. What does not:
-//! sending (`worker.rs`), or what follows a refusal (`publish.rs`).
-//! Invariant: what is filled encodes to exactly the bytes that were counted, and fits.
+//! Invariant: a batch encodes to exactly the number of bytes that were counted, and fits the
+//! limits.
 //!
-//! The format is Service Bus's own: an envelope with the first message's id, session and partition
-//! key, then one data section for each message, holding that message whole and encoded.
+//! The batch format is Service Bus's own. An envelope carries the first message's id, session id
+//! and partition key. It has one data section for each message, which holds the whole encoded
+//! message.
 
 use fe2o3_amqp::Sendable;
 use fe2o3_amqp::types::messaging::message::__private::Serializable;
@@ -15,16 +15,16 @@ use postrider_core::{Error, Record, Result};
 use crate::codes;
 use crate::encode::MessageEncoder;
 
-/// Message format of a batch.
+/// The AMQP `message-format` that Service Bus uses for a batch.
 const BATCH_FORMAT: u32 = 0x8001_3700;
 /// Most messages in one batch, by the service's own limit.
 pub(crate) const MAX_BATCH_MESSAGES: usize = 4_500;
 /// The batch limit in bytes, if the link allows larger messages but names no batch limit. Only the
 /// premium tier allows large messages, and never in batches.
 const LARGE_ENTITY_BATCH_BYTES: usize = 1024 * 1024;
-/// Bytes of a message that are kept for what is not its payload: the id, the names, the framing.
-/// So much less than a message may have is what a payload may, for the relay and for the sink
-/// alike; where more than this stands beside it, the message's exact size decides.
+/// The bytes of a message that are reserved for its id, properties and framing. The payload limit,
+/// which the relay also checks, is the message limit minus this number. If the metadata is larger,
+/// the encoded message's exact size decides.
 const METADATA_BYTES: usize = 512;
 
 /// The size limits of the link.
@@ -46,17 +46,17 @@ impl Limits {
         Self { message_bytes, batch_bytes: batch_bytes.min(message_bytes) }
     }
 
-    /// Returns the largest payload.
+    /// Returns the size limit of a payload, or `None` if the link has no limit.
     pub(crate) fn payload_bytes(&self) -> Option<usize> {
         (self.message_bytes < usize::MAX).then(|| self.message_bytes.saturating_sub(METADATA_BYTES))
     }
 }
 
-/// What goes over the link at once.
+/// The content of one AMQP transfer.
 pub(crate) enum Transfer {
-    /// One message as it is.
+    /// A single message, without an envelope.
     One(Message<Data>),
-    /// A batch.
+    /// Several messages in an envelope.
     Many(Message<Batch<Data>>),
 }
 
@@ -69,17 +69,17 @@ impl Transfer {
 
 /// The first events of a key, ready to be sent.
 pub(crate) struct PreparedTransfer {
-    /// How many events are in it.
+    /// The number of events in the transfer.
     pub(crate) count: usize,
-    /// Them.
     pub(crate) transfer: Transfer,
 }
 
-/// Takes the first event of a key and as many more as fit, up to `most`.
+/// Builds a transfer from the first record and as many following records as fit, up to `max_count`.
+/// All records have the same key.
 ///
 /// # Errors
-/// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent), about the first of them alone:
-/// it is larger than the link takes, or can't be encoded. A later one that is so ends the batch.
+/// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) if the first record is too large
+/// for the link or can't be encoded. A later record with such a fault only ends the batch.
 pub(crate) fn fill(
     encoder: &MessageEncoder,
     records: &[&Record],
@@ -132,8 +132,8 @@ fn encode(
 fn too_large_error(what: &str, bytes: usize, limit: usize) -> Error {
     Error::permanent(format!(
         "the {what} has {bytes} bytes, but the queue or topic allows {limit} (including \
-         {METADATA_BYTES} for metadata); send a reference to the data instead, or raise the maximum \
-         message size"
+         {METADATA_BYTES} for metadata); send a reference to the data instead, or raise the \
+         maximum message size"
     ))
     .with_code(codes::SERVICEBUS_SIZE)
 }
@@ -222,7 +222,7 @@ mod tests {
             fill_plain(&records, Limits { batch_bytes, ..LIMITS }, 100).expect("fits").count
         };
         assert_eq!((at(whole), at(whole - 1)), (3, 2));
-        // Even a limit below a batch of one does not keep a message back that may go alone.
+        // A single message is sent without an envelope, so the batch limit does not apply to it.
         assert_eq!(at(1), 1);
     }
 
@@ -238,7 +238,7 @@ mod tests {
         let room = 262_144 - METADATA_BYTES;
         assert!(fill_plain(&[record(2, "k", payload_of(room))], LIMITS, 1).is_ok());
         assert!(fill_plain(&[record(2, "k", payload_of(room + 1))], LIMITS, 1).is_err());
-        // Beside a key of this length, a message has more than is kept for it.
+        // With a key of this length, the metadata is larger than `METADATA_BYTES`.
         let wordy = [record(3, &"x".repeat(128), payload_of(5_000))];
         let exact = size(&fill_plain(&wordy, LIMITS, 1).expect("fits").transfer);
         assert!(exact > 5_000 + METADATA_BYTES, "{exact}");
@@ -274,7 +274,7 @@ mod tests {
                 prop_assert!(size(&got.transfer) <= batch_bytes);
             }
             if got.count < records.len() {
-                // One more would have been too many.
+                // One more event would have exceeded the limit.
                 let limits = Limits { batch_bytes: usize::MAX, ..LIMITS };
                 let more = fill_plain(&records[..got.count + 1], limits, usize::MAX).expect("fits");
                 prop_assert!(size(&more.transfer) > batch_bytes);

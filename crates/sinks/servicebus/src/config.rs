@@ -1,8 +1,6 @@
 //! The settings of `kind = "servicebus"` in a `[[sink]]` table.
 //!
-//! What lives here: the keys, their defaults and bounds. What does not: the parts of a connection
-//! string (`connection_string.rs`); `env:` and `file:` texts are replaced before they come here.
-//! Invariant: the connection string becomes a `Secret` while it is read.
+//! Invariant: the connection string is a `Secret` from the moment it is parsed.
 
 use std::time::Duration;
 
@@ -12,17 +10,18 @@ use postrider_settings::units::{DAY, SECOND, TIMEOUTS};
 use postrider_settings::{EntraConfig, Settings, choices};
 use postrider_transport::TlsConfig;
 
-/// Longest name of an entity: 260 characters, and a subscription's path is no target.
+/// The service's limit on the name of a queue or topic. The sink never sends to a subscription's
+/// path.
 const MAX_ENTITY_BYTES: usize = 260;
 
 /// What becomes of an event whose key is longer than a session id may be (128 characters).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LongKeys {
-    /// It is parked, with the reason.
+    /// The event is parked, with the reason.
     #[default]
     Refuse,
-    /// Its session id is `sha256:` and the key's hash; the key travels as a property.
+    /// The session id is `sha256:` and the key's hash. The key itself travels as a property.
     Hash,
 }
 
@@ -134,16 +133,16 @@ impl ServiceBusConfig {
     pub fn check(&self) -> Result<()> {
         self.check_ranges()?;
         if self.proxy.is_some() && self.transport != Transport::WebSocket {
-            return Err(Error::permanent(
-                "proxy needs transport = \"websocket\"; add that setting",
-            ));
+            return Err(Error::permanent("proxy needs transport = \"websocket\"")
+                .with_remedy("add that setting")
+                .with_key("proxy"));
         }
         for (key, name) in [
             ("scheduled_time_header", &self.scheduled_time_header),
             ("time_to_live_header", &self.time_to_live_header),
         ] {
             if let Some(Err(cause)) = name.as_ref().map(|name| Headers::new().insert(name, "")) {
-                return Err(Error::permanent(format!("{key}: {cause}")));
+                return Err(Error::permanent(format!("{key}: {cause}")).with_key(key));
             }
         }
         match self.auth {
@@ -157,14 +156,15 @@ impl ServiceBusConfig {
             [("namespace", self.namespace.is_some()), ("authority", self.authority.is_some())]
         {
             if given {
-                return Err(Error::permanent(format!("{key} is only used with auth = \"entra\"")));
+                return Err(Error::permanent(format!("{key} is only used with auth = \"entra\""))
+                    .with_key(key));
             }
         }
         self.entra.check(false)?;
         if self.connection_string.expose().is_empty() {
-            Err(Error::permanent(
-                "connection_string: is missing; set it, or set `namespace` and auth = \"entra\"",
-            ))
+            Err(Error::permanent("connection_string: is missing")
+                .with_remedy("set it, or set `namespace` and auth = \"entra\"")
+                .with_key("connection_string"))
         } else {
             Ok(())
         }
@@ -175,7 +175,8 @@ impl ServiceBusConfig {
             return Err(Error::permanent(
                 "namespace: with auth = \"entra\", set either `namespace` or a connection_string \
                  that has only the Endpoint",
-            ));
+            )
+            .with_key("namespace"));
         }
         self.entra.check(true)
     }
@@ -193,23 +194,25 @@ impl ServiceBusConfig {
         let entity = match (self.entity.as_deref(), path) {
             (Some(entity), Some(path)) if !entity.eq_ignore_ascii_case(path) => {
                 return Err(Error::permanent(
-                    "entity contradicts the EntityPath of connection_string; remove one of them",
-                ));
+                    "entity contradicts the EntityPath of connection_string",
+                )
+                .with_remedy("remove one of them")
+                .with_key("entity"));
             }
             (Some(entity), _) | (None, Some(entity)) => entity.trim_matches('/'),
             (None, None) => {
                 return Err(Error::permanent(
-                    "entity is missing, and connection_string has no EntityPath; set `entity` to \
-                     the name of the queue or topic",
-                ));
+                    "entity is missing, and connection_string has no EntityPath",
+                )
+                .with_remedy("set `entity` to the name of the queue or topic")
+                .with_key("entity"));
             }
         };
         let legal = |c: char| !c.is_control() && !c.is_whitespace() && !"?#@*\\".contains(c);
         if entity.is_empty() || entity.len() > MAX_ENTITY_BYTES || !entity.chars().all(legal) {
-            return Err(Error::permanent(format!(
-                "entity is not a valid queue or topic name; use 1 to {MAX_ENTITY_BYTES} \
-                 characters without spaces"
-            )));
+            return Err(Error::permanent("entity is not a valid queue or topic name")
+                .with_remedy(format!("use 1 to {MAX_ENTITY_BYTES} characters without spaces"))
+                .with_key("entity"));
         }
         Ok(entity.to_owned())
     }

@@ -1,9 +1,8 @@
-//! From an address to a link that takes transfers.
+//! Opens an AMQP link: socket, proxy, TLS, WebSocket, SASL, connection, token and attach, in this
+//! order.
 //!
-//! What lives here: socket, proxy, TLS, WebSocket, SASL, AMQP, token and attach, in this order,
-//! and reading the link's limits. What does not: when to do it again (`worker.rs`).
-//! Invariant: a link that is handed out has a token that was accepted; the socket of one that is
-//! dropped, or was never finished, is cut.
+//! Invariant: a link is returned only after the service has accepted a token. The socket is cut
+//! when a link is dropped or fails to open.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -36,9 +35,9 @@ use crate::login::Login;
 use crate::token::TokenSource;
 use crate::websocket;
 
-/// The peer counts as gone after this much silence. It must send something in half of this time.
+/// The peer counts as gone after this much silence. It must send a frame within half of this time.
 const IDLE_TIMEOUT_MS: u32 = 60_000;
-/// Link property with the most bytes of a batch.
+/// The link property in which the service announces the size limit of a batch.
 const BATCH_SIZE_PROPERTY: &str = "com.microsoft:max-message-batch-size";
 
 /// Everything that is needed to open a connection.
@@ -60,27 +59,27 @@ impl fmt::Debug for Dialer {
 
 /// An open link, with its session and connection.
 pub(crate) struct Link {
-    // First, since fields are dropped in this order: nothing more is written by the others.
+    // This field is dropped first and cuts the socket, so dropping the other fields writes nothing.
     pub(crate) cut: CutOnDrop,
     pub(crate) sender: Sender,
     pub(crate) tokens: TokenLink,
     pub(crate) limits: Limits,
-    // Dropping one of these ends it, and the link with it.
+    // Dropping the session or the connection ends it, and also ends the link.
     _session: SessionHandle<()>,
     pub(crate) connection: ConnectionHandle<()>,
 }
 
-/// The pair of links that takes tokens.
+/// The pair of AMQP links to the `$cbs` node, over which the sink sends its tokens.
 pub(crate) struct TokenLink {
     client: CbsClient,
-    /// Tells the filter how many answers to expect.
+    /// The number of tokens sent. [`FrameLimits`] allows one response for each.
     tokens_sent: Arc<AtomicUsize>,
-    /// When the last one that was accepted expires; none, if it can't be renewed.
+    /// When the last accepted token expires. `None` if that token can't be renewed.
     pub(crate) expires_at: Option<Timestamp>,
 }
 
 impl Dialer {
-    /// Connects within the time that is allowed.
+    /// Opens a link within `connect_timeout`.
     pub(crate) async fn connect(&self) -> Result<Link, Failure> {
         let connected = timeout(self.timeout, self.connect_inner()).await;
         connected.unwrap_or_else(|_| Err(error::no_link_failure(self.timeout)))
@@ -129,8 +128,8 @@ impl Dialer {
         cut: CutOnDrop,
         tokens_sent: Arc<AtomicUsize>,
     ) -> Result<Link, Failure> {
-        // A peer ends the older of two links that have one name in containers of one name, and
-        // another relay, or this one's last connection, may be there still.
+        // The name is unique. If two links have the same name and container id, the peer ends the
+        // older link, which may belong to another relay or to this relay's previous connection.
         let name = format!("postrider-{}-{}", self.entity, Uuid::new_v4().simple());
         let mut connection = Connection::builder()
             .container_id(name.as_str())
@@ -160,8 +159,7 @@ impl Dialer {
         Ok(Link { cut, sender, tokens, limits, _session: session, connection })
     }
 
-    /// Hands over a fresh token and waits until it is accepted, all within the time that connecting
-    /// may take.
+    /// Gets a token, sends it and waits until the service accepts it, all within `connect_timeout`.
     pub(crate) async fn put_token(&self, link: &mut TokenLink) -> Result<(), TokenFailure> {
         let deadline = Instant::now() + self.timeout;
         let audience = self.address.audience(&self.entity);

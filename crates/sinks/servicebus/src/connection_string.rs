@@ -1,8 +1,6 @@
-//! Connection strings, as the portal and the emulator print them.
+//! Parses connection strings, as the Azure portal and the emulator print them.
 //!
-//! What lives here: their parts, and what is said of one that is missing or contradicts another.
-//! What does not: tokens (`token.rs`), connecting (`connect.rs`).
-//! Invariant: an error names the part and never repeats a value: any of them may be the secret.
+//! Invariant: an error names the faulty part but never shows its value, which may be the secret.
 
 use std::fmt;
 
@@ -12,33 +10,34 @@ use postrider_transport::{check_plain_text, is_loopback};
 use crate::codes;
 use crate::config::Transport;
 
-/// AMQP over TLS; HTTPS; plain AMQP (IANA).
+/// The standard ports for AMQP over TLS, for HTTPS and for plain AMQP.
 const TLS_PORT: u16 = 5_671;
 const WEBSOCKET_PORT: u16 = 443;
 const PLAIN_PORT: u16 = 5_672;
-/// The key that Microsoft publishes for its emulator. It opens no real namespace.
+/// The key that Microsoft publishes for its emulator. No real namespace accepts it.
 const EMULATOR_KEY: &str = "SAS_KEY_VALUE";
 
-/// Where to connect to, and as whom.
+/// A parsed connection string: the namespace's address and the credential.
 #[derive(Clone)]
 pub(crate) struct ConnectionString {
     /// The namespace's host, without brackets.
     pub(crate) host: String,
     pub(crate) port: u16,
-    /// A local emulator: plain TCP, and the port belongs to its name.
+    /// Whether `UseDevelopmentEmulator` is true. The sink then uses no TLS, and a token's audience
+    /// includes the port.
     pub(crate) emulator: bool,
-    /// `EntityPath`.
+    /// The queue or topic in `EntityPath`.
     pub(crate) entity: Option<String>,
-    /// None, where tokens come from elsewhere.
+    /// `None` if tokens come from Entra ID or from the program's own `TokenSource`.
     pub(crate) credential: Option<Credential>,
 }
 
-/// What a token is made of.
+/// The credential in a connection string.
 #[derive(Clone)]
 pub(crate) enum Credential {
-    /// A rule of the entity or the namespace, and its key.
+    /// The name and the key of a shared access policy of the entity or the namespace.
     Key { name: String, key: Secret },
-    /// A token that somebody else signed; it can't be renewed.
+    /// A ready-made shared access signature. The sink can't renew it.
     Signature(Secret),
 }
 
@@ -53,28 +52,30 @@ impl ConnectionString {
             Some(Credential::Key { key, .. }) if key.expose() == EMULATOR_KEY => {
                 check_plain_text("connection_string", &self.host, allow_plain, remedy)
             }
-            _ => Err(Error::permanent(format!(
-                "connection_string: the sink would send real tokens to a remote host without TLS; \
-                 {remedy}, or use the emulator's SharedAccessKey={EMULATOR_KEY}"
-            ))
-            .with_code(codes::CONFIG_DIFFERENCE)),
+            _ => Err(parse_error("the sink would send real tokens to a remote host without TLS")
+                .with_remedy(format!(
+                    "{remedy}, or use the emulator's SharedAccessKey={EMULATOR_KEY}"
+                ))
+                .with_code(codes::CONFIG_DIFFERENCE)),
         }
     }
 
+    /// Parses a connection string. `transport` decides the default port.
+    ///
     /// # Errors
-    /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) that names the part.
+    /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent), naming the faulty part.
     pub(crate) fn parse(text: &Secret, transport: Transport) -> Result<Self> {
         let mut parts = ConnectionStringParts::default();
         for part in text.expose().split(';').map(str::trim).filter(|part| !part.is_empty()) {
             let (name, value) = part.split_once('=').ok_or_else(|| {
-                parse_error("a part is not of the form Name=Value; copy the whole string again")
+                parse_error("a part is not of the form Name=Value")
+                    .with_remedy("copy the whole string again")
             })?;
             parts.set(name.trim(), value.trim())?;
         }
         let endpoint = parts.endpoint.take().ok_or_else(|| {
-            parse_error(
-                "Endpoint is missing; the string must start with \
-                 Endpoint=sb://NAMESPACE.servicebus.windows.net",
+            parse_error("Endpoint is missing").with_remedy(
+                "the string must start with Endpoint=sb://NAMESPACE.servicebus.windows.net",
             )
         })?;
         let (host, port) = parse_endpoint(&endpoint)?;
@@ -160,24 +161,27 @@ fn build_credential(parts: ConnectionStringParts) -> Result<Option<Credential>> 
              \"SharedAccessSignature sr=…&sig=…&se=…\"",
         )),
         (Some(_), None, None) => {
-            Err(parse_error("SharedAccessKey is missing; SharedAccessKeyName needs it"))
+            Err(parse_error("SharedAccessKey is missing")
+                .with_remedy("SharedAccessKeyName needs it"))
         }
         (None, Some(_), None) => {
-            Err(parse_error("SharedAccessKeyName is missing; SharedAccessKey needs it"))
+            Err(parse_error("SharedAccessKeyName is missing")
+                .with_remedy("SharedAccessKey needs it"))
         }
-        (_, _, Some(_)) => Err(parse_error(
-            "SharedAccessSignature and SharedAccessKey are both set; remove one of them",
-        )),
+        (_, _, Some(_)) => {
+            Err(parse_error("SharedAccessSignature and SharedAccessKey are both set")
+                .with_remedy("remove one of them"))
+        }
     }
 }
 
-/// Host and port of `sb://host[:port][/]`.
+/// Parses `sb://host[:port][/]` into host and port.
 fn parse_endpoint(endpoint: &str) -> Result<(String, Option<u16>)> {
-    let (scheme, rest) = endpoint
-        .split_once("://")
-        .ok_or_else(|| parse_error("Endpoint has no scheme; it must start with sb://"))?;
+    let bad_scheme = |what| parse_error(what).with_remedy("it must start with sb://");
+    let (scheme, rest) =
+        endpoint.split_once("://").ok_or_else(|| bad_scheme("Endpoint has no scheme"))?;
     if !["sb", "amqp", "amqps"].iter().any(|known| scheme.eq_ignore_ascii_case(known)) {
-        return Err(parse_error("Endpoint has the wrong scheme; it must start with sb://"));
+        return Err(bad_scheme("Endpoint has the wrong scheme"));
     }
     let rest = rest.trim_end_matches('/');
     if rest.is_empty() || rest.contains(['/', '@', '?', '#']) {
@@ -205,7 +209,7 @@ fn parse_endpoint(endpoint: &str) -> Result<(String, Option<u16>)> {
 }
 
 fn parse_error(what: &str) -> Error {
-    Error::permanent(format!("connection_string: {what}"))
+    Error::permanent(format!("connection_string: {what}")).with_key("connection_string")
 }
 
 #[cfg(test)]

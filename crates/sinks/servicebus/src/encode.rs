@@ -1,9 +1,8 @@
-//! From a record to an AMQP message.
+//! Encodes a record as an AMQP message.
 //!
-//! What lives here: which field of the message carries what of the event. What does not: batches
-//! (`batch.rs`), and how a body is made (`postrider-encoding`).
-//! Invariant: session id and partition key are the same text, since an entity with sessions refuses
-//! anything else; equal keys give equal texts, and different ones different texts.
+//! Invariant: the session id and the partition key are the same text, because an entity with
+//! sessions refuses anything else. Equal keys give equal session ids, and different keys give
+//! different ones.
 
 use fe2o3_amqp::types::messaging::{
     ApplicationProperties, Data, Header, Message, MessageAnnotations, MessageId, Properties,
@@ -18,9 +17,10 @@ use crate::timing::TimingHeaders;
 
 /// Application property with the event's topic.
 pub const TOPIC_PROPERTY: &str = "postrider-topic";
-/// Application property with the event's key, where the session id is its hash.
+/// Application property with the event's key. It is set only if the session id is the key's hash.
 pub const KEY_PROPERTY: &str = "postrider-key";
-/// Application property with the event's id, where the message id is its hash.
+/// Application property with the event's id. It is set only for a fleet's member, whose message ids
+/// are hashes.
 const ID_PROPERTY: &str = "postrider-id";
 /// Application property with the time of the append.
 const TIME_PROPERTY: &str = "postrider-time";
@@ -28,7 +28,7 @@ const TIME_PROPERTY: &str = "postrider-time";
 const PARTITION_KEY: &str = "x-opt-partition-key";
 /// Annotation with the time before which receivers do not get the message.
 const SCHEDULED_TIME: &str = "x-opt-scheduled-enqueue-time";
-/// Where the official clients look for the caller's span.
+/// The property from which Microsoft's clients read the sender's trace context.
 const DIAGNOSTIC_ID: &str = "Diagnostic-Id";
 /// Properties that the service sets on a message that it dead-letters.
 const SERVICE_PROPERTIES: &[&str] = &["DeadLetterReason", "DeadLetterErrorDescription"];
@@ -39,11 +39,12 @@ const MAX_KEY_CHARS: usize = 128;
 #[derive(Debug, Clone)]
 pub(crate) struct MessageEncoder {
     pub(crate) encoder: Encoder,
-    /// What follows `cloudEvents` in the names of attributes (AMQP protocol binding, 3.1.3.1).
+    /// The character between `cloudEvents` and an attribute's name (AMQP protocol binding,
+    /// 3.1.3.1).
     pub(crate) separator: char,
     pub(crate) long_keys: LongKeys,
     pub(crate) timing: TimingHeaders,
-    /// The fleet's member whose events these are.
+    /// In a fleet, the name of the member that the events come from.
     pub(crate) member: Option<String>,
 }
 
@@ -121,8 +122,9 @@ impl MessageEncoder {
         })
     }
 
-    /// The service drops a repeated id in silence, and two members may have the same one. A
-    /// member's message id is still a UUID, which is what receivers' inboxes take.
+    /// Returns the event's id, or in a fleet a hash of that id and the member's name. Two members
+    /// may have the same event id, and the service silently drops a repeated message id. The hash
+    /// has the form of a UUID, because receivers' inboxes need one.
     fn message_id(&self, record: &Record) -> String {
         let id = record.event.id();
         let Some(member) = &self.member else { return id.to_string() };
@@ -287,7 +289,8 @@ pub(crate) mod tests {
             let message = encoder.encode_message(&exact).expect("128 characters pass");
             assert_eq!(message.properties.expect("set").group_id, Some("é".repeat(128)));
         }
-        // Characters beyond the first plane count twice, as they do at the service.
+        // A character outside Unicode's basic plane counts twice, because the service counts UTF-16
+        // units.
         for key in ["x".repeat(129), "🐎".repeat(65)] {
             let long = record(1, &key, Vec::new());
             let error = refuse.encode_message(&long).expect_err("too long");

@@ -23,7 +23,8 @@ pub(crate) fn build_token_source(config: &ServiceBusConfig) -> Result<Arc<dyn To
     login.authority.clone_from(&config.authority);
     let credential = Credential::new(&login, Audience::ServiceBus(config.tls.clone()))?;
     let credential = credential.expect("Entra ID gives tokens");
-    // Less than the link's time, so that a silent Entra ID is not taken for a silent namespace.
+    // The timeout is shorter than `connect_timeout`, so that a slow Entra ID is not reported as a
+    // slow namespace.
     Ok(Arc::new(EntraTokens { credential, timeout: config.connect_timeout * 4 / 5 }))
 }
 

@@ -1,17 +1,15 @@
-//! From AMQP's conditions, outcomes and failures to error kinds.
+//! Maps AMQP's error conditions, outcomes and failures to error kinds.
 //!
-//! What lives here: the one table of codes. What does not: what follows, which the relay decides,
-//! and splitting a batch that was refused as a whole (`publish.rs`).
-//! Invariant: only what the service says of *these messages* is permanent. What it says of the
-//! link, the entity, the credentials or its load is not, so that an outage parks nothing.
+//! Invariant: an error is permanent only if the service refuses the messages themselves. An error
+//! about the link, the entity, the credentials or the load is not, so an outage parks no event.
 //!
-//! | said | of a delivery | of a link, session or connection |
+//! | what the service reports | about a delivery | about a link, session or connection |
 //! |---|---|---|
 //! | `amqp:link:message-size-exceeded` | permanent; a batch is split first | transient |
 //! | `amqp:not-allowed` | permanent | transient |
 //! | `amqp:invalid-field`, `amqp:decode-error` | permanent | transient |
 //! | `com.microsoft:argument-error`, `…:argument-out-of-range` | permanent | transient |
-//! | `com.microsoft:server-busy` | throttled: as long as its text says, or 10 s | the same |
+//! | `com.microsoft:server-busy` | throttled for the time in its description, or 10 s | the same |
 //! | `amqp:resource-limit-exceeded` (the entity is full) | throttled, 10 s | the same |
 //! | `amqp:unauthorized-access`, `com.microsoft:auth-failed` | transient | transient |
 //! | `amqp:not-found`, `amqp:resource-deleted` | transient | transient |
@@ -25,8 +23,8 @@
 //! | outcome `modified` with `undeliverable-here` | permanent | – |
 //! | put-token 429, 503 | – | throttled, 10 s |
 //! | put-token 401, 403, 404, 408, 5xx, others | – | transient |
-//! | no token could be made, for whatever reason | – | transient, or throttled if so said |
-//! | no answer in time; socket, TLS, SASL or AMQP failures | transient, fate unknown | transient |
+//! | the token source failed | – | transient, or throttled if the source says so |
+//! | a timeout; a socket, TLS, SASL or AMQP failure | transient, outcome unknown | transient |
 
 use std::fmt;
 use std::io;
@@ -48,11 +46,11 @@ use postrider_transport::{describe_network_error, find_code};
 use crate::codes;
 
 const SIZE_EXCEEDED: &str = "amqp:link:message-size-exceeded";
-/// The backoff of the official clients if the service is busy and does not say for how long.
+/// The backoff if the service is busy and names no wait. Microsoft's clients use the same time.
 const BUSY_WAIT: Duration = Duration::from_secs(10);
 /// The backoff for a full entity, which empties only as fast as its receivers read.
 const FULL_WAIT: Duration = Duration::from_secs(10);
-/// Longest text of the service that is passed on.
+/// The most characters of the service's own text that an error shows.
 const MAX_SHOWN_CHARS: usize = 240;
 
 /// An error that can be cloned and reported to several callers.
@@ -65,7 +63,7 @@ pub(crate) struct Failure {
     evidence: Option<Arc<Evidence>>,
 }
 
-/// The cause of an error if the service itself, and not the sink, refused a message for good.
+/// The source of a permanent error that came from the service, and not from the sink's own checks.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the service's answer is final")]
 pub(crate) struct Rejection;
@@ -123,21 +121,21 @@ impl fmt::Debug for Failure {
     }
 }
 
-/// What became of a transfer.
+/// The outcome of a transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TransferOutcome {
-    /// It is durable.
+    /// The service has stored the transfer's messages.
     Accepted,
-    /// It was refused for good, because of something in it: the size, if so said.
+    /// The transfer was refused permanently because of its content, for example its size.
     Refused(Failure),
-    /// It was not taken.
+    /// The service did not store the messages. A retry may succeed.
     Failed(Failure),
-    /// Nobody knows whether it was taken.
+    /// The service may or may not have stored the messages.
     Unknown(Failure),
 }
 
 impl TransferOutcome {
-    /// Turns a failure into an unknown outcome, for a transfer that the link had already taken.
+    /// Turns `Failed` into `Unknown`. Use it for a transfer that was already written to the link.
     pub(crate) fn into_unknown(self) -> Self {
         match self {
             Self::Failed(failure) => Self::Unknown(failure),
@@ -219,7 +217,7 @@ fn find_condition_code(condition: &str) -> Option<&'static Code> {
     })
 }
 
-/// Returns the wait in texts such as `… Please wait 2 seconds and try again.`
+/// Parses the wait from a description such as `… Please wait 2 seconds and try again.`
 fn parse_wait(description: &str) -> Option<Duration> {
     let (_, rest) = description.split_once("wait ")?;
     let (number, rest) = rest.split_once(' ')?;
@@ -261,7 +259,7 @@ fn sanitize_description(description: &str) -> String {
     format!(": {}", clean(description))
 }
 
-/// Limits a text to one line of bounded length.
+/// Replaces control characters with spaces, and cuts the text to `MAX_SHOWN_CHARS`.
 pub(crate) fn clean(text: &str) -> String {
     let visible = text.chars().map(|c| if c.is_control() { ' ' } else { c });
     visible.take(MAX_SHOWN_CHARS).collect()
@@ -339,7 +337,7 @@ pub(crate) fn unsettled_failure(after: Duration) -> Failure {
     ))
 }
 
-/// Returns the failure of events for which the call had no time left.
+/// Returns the failure of events that were not sent because the `publish` call ran out of time.
 pub(crate) fn not_started_failure(after: Duration) -> Failure {
     Failure::transient(format!(
         "not sent: the batch timed out after {after:?} while waiting for other sends"
@@ -422,8 +420,9 @@ fn from_connection_stop(reason: &ConnectionStopReason) -> Failure {
 /// Why a token was not accepted.
 pub(crate) struct TokenFailure {
     pub(crate) failure: Failure,
-    /// No answer is under way that could be taken for the next one's: the links for tokens compare
-    /// no numbers, and hand out answers in the order in which they come.
+    /// Whether the link can send another token. It can't while a response is outstanding: the token
+    /// links match responses to requests by order alone, so a late response would be taken for the
+    /// next token's.
     pub(crate) may_ask_again: bool,
 }
 
@@ -490,7 +489,7 @@ pub(crate) fn from_token_link_error(error: &AttachError) -> Failure {
     }
 }
 
-/// Converts the error of a token request. Returns `None` if the status means success after all.
+/// Converts the error of a token request. Returns `None` if the status is 2xx, which is a success.
 pub(crate) fn from_put_token_error(error: &ManagementError) -> Option<TokenFailure> {
     let ManagementError::Status(status) = error else {
         let failure = match error {
@@ -510,7 +509,7 @@ pub(crate) fn from_put_token_error(error: &ManagementError) -> Option<TokenFailu
     let description = sanitize_description(status.description.as_deref().unwrap_or_default());
     let throttled = ErrorKind::Throttled { retry_after: Some(BUSY_WAIT) };
     let (kind, condition) = match code {
-        // The library takes 202 alone for a success; the service's clients take all of these.
+        // The library treats only 202 as a success, but Microsoft's clients accept any 2xx.
         200..=299 => return None,
         401 | 403 => (ErrorKind::Transient, "amqp:unauthorized-access"),
         404 => (ErrorKind::Transient, "amqp:not-found"),

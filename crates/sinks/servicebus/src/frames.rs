@@ -1,9 +1,8 @@
-//! Limits on the service's AMQP 1.0 frames, checked before the client library decodes them.
+//! Checks the service's AMQP 1.0 frames against limits before the client library decodes them.
 //!
-//! What lives here: the size and number of frames, and the lengths and depth of their values. What
-//! does not: what a frame means.
-//! Invariant: the library gets only values that lie wholly inside their frame. It allocates each
-//! declared length, recurses without a limit, and panics on a frame shorter than its head.
+//! Invariant: the library gets only values that lie wholly inside their frame. The library itself
+//! allocates each declared length, recurses without a limit, and panics on a frame that is shorter
+//! than its header.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,23 +10,27 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use postrider_transport::fields::{take, take_number, take_sized};
 use postrider_transport::{Allowance, FrameBody, FrameRules, Violation};
 
-/// Largest frame, in bytes. A sender gets nothing longer than an error's text.
+/// The largest frame that is accepted. A sender receives nothing longer than an error's text.
 const MAX_FRAME_BYTES: usize = 64 << 10;
-/// Size, offset, type and channel: a heartbeat. A protocol header has the same length.
+/// The length of a frame with only a header (size, offset, type and channel), which is a heartbeat.
+/// A protocol header has the same length.
 const SMALLEST_FRAME_BYTES: usize = 8;
-/// Deepest nesting. The details of a rejection are at level 7: a descriptor counts as a level.
+/// The deepest nesting of values. A descriptor counts as a level, so the details of a rejection are
+/// at level 7.
 const MAX_DEPTH: usize = 16;
 /// Most values in a frame. An `attach` has about 50.
 const MAX_VALUES: usize = 1_024;
-/// What a decoded value counts as beside its text, in bytes: about half of its memory.
+/// The bytes charged to the allowance for each value, in addition to its encoding. This is about
+/// half of the memory that a decoded value takes.
 const VALUE_BYTES: usize = 32;
-/// Most frames that open or close something on one connection. The sink needs about 15.
+/// The most frames that open or close a connection, session or link. The sink needs about 15 on one
+/// connection.
 const MAX_SETUP_FRAMES: usize = 64;
 
-/// Descriptors of frames.
+/// The descriptors of the AMQP frames `flow` and `disposition`.
 const FLOW: u8 = 0x13;
 const DISPOSITION: u8 = 0x15;
-/// Codes of types.
+/// The format codes of AMQP's types.
 const DESCRIBED: u8 = 0x00;
 const NULL: u8 = 0x40;
 const SMALL_ULONG: u8 = 0x53;
@@ -37,18 +40,20 @@ const LIST_32: u8 = 0xd0;
 
 const MALFORMED: Violation = "something that is not an AMQP 1.0 frame";
 
-/// The rules for one connection.
+/// Checks the incoming frames of one connection.
 #[derive(Default)]
 pub(crate) struct FrameLimits {
-    /// Each token that the sink sends allows one message in return.
+    /// The number of tokens that the sink has sent. The service may answer each with one message.
     pub(crate) tokens_sent: Arc<AtomicUsize>,
-    /// Frames so far that the library may queue until somebody reads them.
+    /// The number of frames received, other than `flow` and `disposition`. The library may queue
+    /// each of them until the sink reads it.
     queued_frames: usize,
     allowance: Allowance,
 }
 
 impl FrameRules for FrameLimits {
-    /// The size alone, because the library acts on it before the rest of the head has come.
+    /// The head is only the size field, because the library acts on the size before the rest of the
+    /// frame header arrives.
     const HEAD_BYTES: usize = 4;
 
     fn check_head(&mut self, mut head: &[u8]) -> Result<FrameBody, Violation> {
@@ -64,14 +69,15 @@ impl FrameRules for FrameLimits {
     }
 
     fn check_body(&mut self, _: &[u8], body: &[u8]) -> Result<(), Violation> {
-        // The offset of the content, the type and the channel.
+        // Skip the rest of the frame header: the data offset, which must be 2, the type and the
+        // channel.
         let [2, _, _, _, body @ ..] = body else { return Err(MALFORMED) };
         if body.is_empty() {
             return Ok(());
         }
         let mut walk = ValueScanner { values: 0, frame_end: body.as_ptr_range().end };
         let mut rest = body;
-        // The sections of a message follow the frame's own value.
+        // A frame can hold several values: in a transfer, the message's sections follow the first.
         while !rest.is_empty() {
             walk.check_value(&mut rest, 0)?;
         }
@@ -83,7 +89,7 @@ impl FrameRules for FrameLimits {
         let mut bytes = body.len() + walk.values * VALUE_BYTES;
         match *descriptor {
             FLOW => {}
-            // The library visits each number of the range, and copies the outcome for it.
+            // The library copies the outcome for each delivery id in the disposition's range.
             DISPOSITION => bytes = bytes.saturating_mul(count_deliveries(fields)?),
             _ => self.queued_frames += 1,
         }
@@ -117,7 +123,7 @@ fn count_deliveries(list: &[u8]) -> Result<usize, Violation> {
     Ok(last.saturating_sub(first).saturating_add(1))
 }
 
-/// Visits the values of one frame.
+/// Checks the lengths, the number and the nesting of the values in one frame.
 struct ValueScanner {
     values: usize,
     frame_end: *const u8,
@@ -146,17 +152,19 @@ impl ValueScanner {
         }
         let count = take_number(&mut content, get_length_width(code))?;
         match code {
-            // A map has pairs.
+            // A map holds keys and values, so its count must be even.
             0xc1 | 0xd1 if count % 2 == 1 => return Err(MALFORMED),
             ..0xe0 => (0..count).try_for_each(|_| self.check_value(&mut content, depth + 1))?,
             _ => self.check_array(&mut content, count)?,
         }
-        // The library goes by the count, so it would decode surplus bytes as further values.
+        // The library reads `count` values and ignores the size, so it would decode surplus bytes
+        // as further values.
         if content.is_empty() { Ok(()) } else { Err(MALFORMED) }
     }
 
     fn check_array(&mut self, content: &mut &[u8], count: usize) -> Result<(), Violation> {
-        // The library leaves the type of an empty array unread. That is safe only at the very end.
+        // The library does not read the element type of an empty array. That leftover byte is
+        // harmless only at the very end of the frame.
         let is_last = content.len() == 1 && content.as_ptr_range().end == self.frame_end;
         if count == 0 && !is_last {
             return Ok(());
@@ -167,12 +175,12 @@ impl ValueScanner {
     }
 }
 
-/// Takes the code of a type that has no values inside.
+/// Takes a format code, and refuses the codes of lists, maps and arrays.
 fn take_simple_code(input: &mut &[u8]) -> Result<u8, Violation> {
     Some(take(input, 1)?[0]).filter(|code| *code < LIST_8).ok_or(MALFORMED)
 }
 
-/// Takes the bytes of a value. The high half of the type's code says how many they are.
+/// Takes the bytes of a value. The upper four bits of the format code determine their number.
 fn take_content<'a>(input: &mut &'a [u8], code: u8) -> Result<&'a [u8], Violation> {
     match code >> 4 {
         ..0x4 => Err(MALFORMED),
@@ -197,7 +205,7 @@ mod tests {
 
     use super::*;
 
-    /// A header, a frame of nothing, one of six bytes.
+    /// A protocol header, an empty frame, and a frame with a body of six bytes.
     const GOOD: &[u8] = b"AMQP\0\x01\0\0\0\0\0\x08\x02\0\0\0\0\0\0\x0e\x02\0\0\0\0S\x18\xc0\x01\0";
 
     async fn read(pieces: &[&[u8]]) -> io::Result<Vec<u8>> {
@@ -244,7 +252,7 @@ mod tests {
         assert_eq!(accepted, MAX_SETUP_FRAMES + 3);
     }
 
-    /// The library's decoder takes four bytes of a frame that need not be there.
+    /// The library's decoder reads four more header bytes without checking that the frame has them.
     #[tokio::test]
     async fn a_frame_shorter_than_its_head_is_an_error() {
         for size in 0..8 {

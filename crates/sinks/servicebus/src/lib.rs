@@ -1,9 +1,7 @@
-//! Events as Azure Service Bus messages, over AMQP 1.0.
+//! Sends events to Azure Service Bus, over AMQP 1.0.
 //!
-//! What lives here: the sink `ServiceBus`, its configuration, tokens, and batches by session. What
-//! does not: receiving, managing entities, retries and parking, which are the relay's.
-//! Invariant: only the disposition `accepted` confirms; no key, token or payload ever reaches a log
-//! or an error.
+//! Invariant: only the disposition `accepted` confirms an event. No access key, token or payload
+//! ever reaches a log or an error.
 
 mod batch;
 mod build;

@@ -1,8 +1,6 @@
-//! The key and the certificates that the sink connects with.
+//! Builds the credential and the TLS settings that the sink connects with, also after a rotation.
 //!
-//! What lives here: building them from the settings, also after a rotation. What does not: signing
-//! tokens (`token.rs`) and Entra ID (`entra.rs`).
-//! Invariant: a new connection string cannot send a real key to an emulator on another host.
+//! Invariant: a changed connection string cannot send a real key to an emulator on another host.
 
 use std::sync::Arc;
 
@@ -19,7 +17,7 @@ use crate::token::{SharedAccess, Token, TokenSource};
 /// A checked connection string with its TLS settings.
 pub(crate) struct Login {
     pub(crate) address: ConnectionString,
-    /// `None` if tokens come from elsewhere.
+    /// `None` if tokens come from Entra ID or from the program's own `TokenSource`.
     pub(crate) access: Option<SharedAccess>,
     /// `None` for plain text to an emulator.
     pub(crate) tls: Option<Arc<ClientConfig>>,

@@ -1,8 +1,7 @@
-//! A tunnel through an HTTP proxy, by `CONNECT`.
+//! Opens a tunnel through an HTTP proxy with `CONNECT`.
 //!
-//! What lives here: the setting `proxy`, the request with its credentials, and reading the answer.
-//! What does not: what goes through the tunnel (`connect.rs`).
-//! Invariant: no error repeats the setting or the proxy's text, and an answer has a limit.
+//! Invariant: no error shows the `proxy` setting or the text of the proxy's response. That response
+//! has a size limit.
 
 use std::io;
 use std::sync::Arc;
@@ -20,10 +19,10 @@ use url::Url;
 
 use crate::error::{self, Failure};
 
-/// The longest head of a proxy's answer. A usual one has less than 200 bytes.
+/// The size limit of the headers of a proxy's response. They usually have less than 200 bytes.
 const MAX_HEAD_BYTES: usize = 16 << 10;
 
-/// Where a proxy is, and how to sign in there.
+/// An HTTP proxy's address and credentials.
 pub(crate) struct Proxy {
     host: String,
     port: u16,
@@ -33,10 +32,13 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    /// Parses the setting. Without a scheme it means `http://`.
+    /// Parses the `proxy` setting. A value without a scheme means `http://`.
     pub(crate) fn parse(text: &Secret, config: &TlsConfig) -> Result<Self> {
-        let refuse =
-            || Error::permanent("proxy is not a valid URL; use a URL such as https://proxy:3128");
+        let refuse = || {
+            Error::permanent("proxy is not a valid URL")
+                .with_remedy("use a URL such as https://proxy:3128")
+                .with_key("proxy")
+        };
         let scheme = if text.expose().contains("://") { "" } else { "http://" };
         let url = Url::parse(&format!("{scheme}{}", text.expose())).map_err(|_| refuse())?;
         let host = url.host_str().ok_or_else(refuse)?.trim_matches(['[', ']']).to_owned();
@@ -91,7 +93,7 @@ impl Proxy {
         stream.write_all(request.as_bytes()).await?;
         stream.flush().await?;
         let mut head = Vec::new();
-        // Byte by byte, because what follows the head belongs to the tunnel.
+        // Read byte by byte, because the bytes after the headers belong to the tunnel.
         while !head.ends_with(b"\r\n\r\n") {
             if head.len() == MAX_HEAD_BYTES {
                 return Err(describe_violation("HTTP headers of more than 16 KiB"));

@@ -1,9 +1,7 @@
-//! The sink itself.
+//! The sink, which sends each key's events as a series of transfers, and many keys concurrently.
 //!
-//! What lives here: `ServiceBus`, and the way of a call's events: one chain of transfers for each
-//! key, many chains at a time. What does not: the connection (`worker.rs`), kinds (`error.rs`).
-//! Invariant: `Confirmed` is said after the disposition `accepted` and nothing else; a key's next
-//! transfer leaves only after that of the one before.
+//! Invariant: an event is confirmed only after the disposition `accepted`. A key's next transfer is
+//! sent only after the previous one was accepted.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,27 +32,29 @@ use crate::token::TokenSource;
 use crate::unconfirmed::UnconfirmedEvents;
 use crate::worker::{Command, SharedLimits, Worker};
 
-/// Most bytes of a call: several batches' worth, and a fraction of the relay's budget.
+/// The most bytes in one `publish` call: enough for several batches, and a fraction of the relay's
+/// memory budget.
 const CALL_BYTES: usize = 4 * 1024 * 1024;
-/// Calls at a time from one partition: while one waits for its last key, others fill the link.
+/// The most concurrent `publish` calls for one partition. While one call waits for its last key,
+/// the other calls keep the link busy.
 const CALLS_IN_FLIGHT: usize = 4;
 /// A refused batch is split into this many parts. Each step costs one round trip: 4,500 events need
 /// five steps, where halving would need thirteen.
 const SPLIT_INTO: usize = 8;
-/// Commands that wait for the worker; more than that wait before they are made.
+/// The capacity of the worker's command queue. When it is full, callers wait.
 const QUEUED_COMMANDS: usize = 64;
-/// How long closing waits for the worker beyond its own bounds.
+/// How long `close` waits for the worker. This is longer than the worker's own timeout for closing.
 const WORKER_WAIT: Duration = Duration::from_secs(6);
 
 /// Sends events to a queue or topic, batched by session.
 ///
 /// # Ordering
-/// A key's events are of one session and leave in order, each batch after the acceptance of the one
-/// before ([`Chain::Many`]). After a failure its later events are held back.
+/// A key's events share one session and are sent in order. Each batch is sent after the previous
+/// batch was accepted ([`Chain::Many`]). After a failure, the key's later events are held back.
 /// # Cancellation
-/// A dropped `publish`, like a time-out or a lost connection, leaves it unknown whether the service
-/// took what was on its way: it is delivered again under the same message id. The connection is
-/// given up and cut with it, so that nothing of it leaves this host any more.
+/// After a dropped `publish`, a timeout or a lost connection, it is unknown whether the service has
+/// stored the events in flight. They are delivered again with the same message ids. The sink also
+/// cuts the connection, so that no part of the abandoned transfer leaves this host later.
 pub struct ServiceBus {
     dialer: Arc<Dialer>,
     pub(crate) encoder: MessageEncoder,
@@ -70,7 +70,7 @@ pub struct ServiceBus {
 
 struct WorkerHandle {
     commands: mpsc::Sender<Command>,
-    /// Dropping it ends the worker.
+    /// Dropping the set aborts the worker's task.
     _task: JoinSet<()>,
 }
 
@@ -117,14 +117,17 @@ impl ServiceBus {
             (Some(_), Some(_)) => {
                 return Err(Error::permanent(
                     "connection_string: has a key or a signature, but Entra ID or a TokenSource \
-                     is configured; keep only the Endpoint",
-                ));
+                     is configured",
+                )
+                .with_remedy("keep only the Endpoint")
+                .with_key("connection_string"));
             }
             (None, None) => {
                 return Err(Error::permanent(
-                    "connection_string: SharedAccessKeyName and SharedAccessKey are missing; add \
-                     them, or add a SharedAccessSignature",
-                ));
+                    "connection_string: SharedAccessKeyName and SharedAccessKey are missing",
+                )
+                .with_remedy("add them, or add a SharedAccessSignature")
+                .with_key("connection_string"));
             }
         };
         let encoder = MessageEncoder {
@@ -155,9 +158,9 @@ impl ServiceBus {
         })
     }
 
-    /// Returns the worker, and starts it at first use.
+    /// Returns the sender for the worker's commands. Starts the worker if it is not running.
     fn ensure_worker(&self) -> Result<mpsc::Sender<Command>, Failure> {
-        // The slot is whole at every point where a panic could poison it.
+        // A poisoned lock is safe to use: no panic can leave the value half updated.
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         if self.closed.load(Ordering::Acquire) {
             return Err(Failure::transient("the sink is closed"));
@@ -174,7 +177,7 @@ impl ServiceBus {
         Ok(sender)
     }
 
-    /// Gives the worker a command and waits for its answer, for so long.
+    /// Sends the worker a command, and waits up to `longest` for its answer.
     async fn send_command<T>(
         &self,
         command: impl FnOnce(oneshot::Sender<Result<T, Failure>>) -> Command,
@@ -189,14 +192,14 @@ impl ServiceBus {
         timeout(longest, request).await.unwrap_or_else(|_| Err(error::no_link_failure(longest)))
     }
 
-    /// Returns the longest wait for the worker: a transfer that waits for credit, and then
-    /// connecting.
+    /// Returns how long a command may wait for the worker, which may first time out on a transfer
+    /// that has no link credit, and then reconnect.
     fn longest_wait(&self) -> Duration {
         self.dialer.timeout + self.timeout
     }
 
-    /// Sends one transfer and waits until it is settled. When that takes too long, or nobody waits
-    /// any longer, its link is given up.
+    /// Sends one transfer and waits until it is settled. After a timeout, or if this future is
+    /// dropped, the link is abandoned.
     async fn send(&self, transfer: Transfer, longest: Duration) -> TransferOutcome {
         let sent = async {
             let worker = self.ensure_worker().map_err(TransferOutcome::Failed)?;
@@ -238,7 +241,7 @@ impl ServiceBus {
                     in_flight.mark_confirmed();
                     accepted += count;
                 }
-                // One of several is to blame, and is found by sending fewer at a time.
+                // One event of the batch caused the refusal. Smaller batches will single it out.
                 TransferOutcome::Refused(_) if count > 1 => {
                     in_flight.mark_refused();
                     max_count = count.div_ceil(SPLIT_INTO);
@@ -250,7 +253,8 @@ impl ServiceBus {
                 TransferOutcome::Unknown(failure) => return (accepted, Some(failure.to_error())),
             }
         }
-        // Behind what was taken, the rest is held back for want of time alone.
+        // All events are sent, or time ran out. Unsent events behind an accepted event are held
+        // back without an error.
         let not_started = || error::not_started_failure(deadlines.sending).to_error();
         (accepted, (accepted == 0).then(not_started))
     }
@@ -291,10 +295,10 @@ impl ServiceBus {
 #[derive(Debug, Clone, Copy)]
 struct Deadlines {
     sending: Duration,
-    /// Nothing is begun after this.
+    /// No transfer starts after this time.
     begin_until: Instant,
-    /// Nothing is waited for after this: the caller's own patience, several times `sending`, ends
-    /// soon after, and with it all that was confirmed would be forgotten.
+    /// The call waits for no confirmation after this time. The relay's own timeout, a multiple of
+    /// `sending`, ends soon after, and would discard the confirmations that the call has collected.
     settled_until: Instant,
 }
 
@@ -347,7 +351,7 @@ impl Sink for ServiceBus {
             let (sender, answer) = oneshot::channel();
             let closing = async {
                 if running.commands.send(Command::Close(sender)).await.is_ok() {
-                    // Without an answer the worker is gone, which is as good.
+                    // If no answer comes, the worker has already ended.
                     let _ = answer.await;
                 }
             };
@@ -367,9 +371,9 @@ use crate::entra::build_token_source;
 
 #[cfg(not(feature = "entra"))]
 fn build_token_source(_: &ServiceBusConfig) -> Result<Arc<dyn TokenSource>> {
-    Err(Error::permanent(
-        "auth: this build can't sign in with Microsoft Entra ID; build it with --features entra",
-    ))
+    Err(Error::permanent("auth: this build can't sign in with Microsoft Entra ID")
+        .with_remedy("build it with --features entra")
+        .with_key("auth"))
 }
 
 impl fmt::Debug for ServiceBus {

@@ -1,9 +1,7 @@
-//! A message's scheduled enqueue time and time to live, from the headers of its event.
+//! Reads a message's scheduled enqueue time and time to live from the headers of its event.
 //!
-//! What lives here: reading and checking both values. What does not: where a message carries them
-//! (`encode.rs`).
-//! Invariant: only a header that the configuration names has an effect. Each changes what a key's
-//! receivers get, so a writer alone must not be able to turn it on.
+//! Invariant: only a header that the configuration names has an effect. Both values change what a
+//! key's receivers get, so a writer must not be able to turn them on alone.
 
 use std::time::Duration;
 
@@ -14,7 +12,7 @@ use postrider_settings::units::{DAY, parse_duration};
 /// The longest time to live. AMQP counts it in milliseconds, in 32 bits.
 const MAX_TIME_TO_LIVE: Duration = Duration::from_millis(49 * DAY);
 
-/// The names of the headers.
+/// The names of the event headers that hold the scheduled enqueue time and the time to live.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TimingHeaders {
     pub(crate) scheduled_time: Option<String>,

@@ -1,8 +1,6 @@
 //! The tokens with which the sink authenticates to a namespace.
 //!
-//! What lives here: the interface for other token sources, and shared access signatures made of a
-//! key. What does not: handing them to the namespace (`connect.rs`), and when (`worker.rs`).
-//! Invariant: a token and the key it is made of are never printed.
+//! Invariant: neither a token nor the key that signs it is ever printed.
 
 use std::fmt;
 use std::time::Duration;
@@ -17,11 +15,11 @@ use sha2::Sha256;
 
 use crate::connection_string::Credential;
 
-/// Kind of tokens from Microsoft Entra ID.
+/// The token type of Microsoft Entra ID's tokens.
 pub(crate) const JWT: &str = "jwt";
 const SAS: &str = "servicebus.windows.net:sastoken";
 
-/// RFC 3986's unreserved characters stay, as the official clients have it.
+/// The characters to percent-encode: all but RFC 3986's unreserved ones, as in Microsoft's clients.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 /// A token for one audience.
@@ -29,10 +27,10 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'
 pub struct Token {
     /// The token itself.
     pub text: Secret,
-    /// What kind it is: a JWT, or a shared access signature's.
+    /// The token's type: a JWT or a shared access signature.
     #[doc(hidden)]
     pub kind: &'static str,
-    /// From when on it is refused; none, if that is not known and it can't be renewed.
+    /// When the token expires. With `None`, the sink never renews the token.
     pub expires_at: Option<Timestamp>,
 }
 
@@ -49,21 +47,21 @@ impl fmt::Debug for Token {
     }
 }
 
-/// Where tokens come from, when not from the connection string: for example Entra ID.
+/// Supplies tokens in place of the connection string's key, for example from Entra ID.
 #[async_trait]
 pub trait TokenSource: Send + Sync {
     /// Returns a token that allows sending to `audience`, such as
     /// `sb://shop.servicebus.windows.net/orders`.
     ///
     /// # Errors
-    /// Whatever kept it from being made. Everything is held back meanwhile, and it is asked again.
+    /// Any error that prevented getting a token. Events wait meanwhile, and the sink asks again.
     async fn token(&self, audience: &str, now: Timestamp) -> Result<Token>;
 
     /// Is called when the namespace has refused a token, so that a cache can drop it.
     fn reject_token(&self, _token: &Token) {}
 }
 
-/// Tokens of the connection string's own credential.
+/// Makes tokens from the key or the signature in the connection string.
 pub(crate) struct SharedAccess {
     pub(crate) credential: Credential,
     pub(crate) ttl: Duration,

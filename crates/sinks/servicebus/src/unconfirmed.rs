@@ -1,12 +1,10 @@
-//! Tracks events with an unknown outcome against the duplicate detection window.
+//! Tracks events with an unknown outcome, and warns when they outlast the duplicate detection
+//! window.
 //!
-//! What lives here: which events were sent without an answer that is known, and what is said of
-//! them before and after the window of duplicate detection is over. What does not: sending them
-//! again, which the relay does, and dropping repetitions, which the service does.
-//! Invariant: an event stays listed from the first time that it was sent without a known answer
-//! until it is confirmed. The list and each line are bounded, and say how many more there are.
+//! Invariant: an event is listed from its first send with an unknown outcome until it is confirmed.
+//! The list and each log line have a size limit, and a log line says how many events it leaves out.
 //!
-//! It is a list of this process: what was sent before a restart is not in it.
+//! The list is kept in memory, so it lacks the events that were sent before a restart.
 //!
 //! # Metrics
 //!
@@ -24,22 +22,24 @@ use postrider_core::{Clock, EventId, Record};
 
 /// The service's default duplicate detection window.
 const SERVICE_DEFAULT: Duration = Duration::from_secs(600);
-/// Most events that are listed; half a megabyte.
+/// The most events in the list. Together they take about half a megabyte.
 const MAX_LISTED: usize = 10_000;
 /// Most ids in one line of the log.
 const MAX_SHOWN: usize = 20;
 /// The shortest time between two warnings that a window is about to end.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
-/// When to forget an event: twice the longest window after it was sent. An event that another relay
-/// has delivered since is never confirmed here.
+/// A full list drops events of this age, which is twice the longest duplicate detection window.
+/// They would stay forever if another relay has delivered them, because they are never confirmed
+/// here.
 const FORGET_AFTER: Duration = Duration::from_secs(14 * 86_400);
 
 /// The events that were sent without a known outcome, and when each was first sent.
 pub(crate) struct UnconfirmedEvents {
     entity: String,
-    /// A label of the metrics, in a process with several routes.
+    /// The `route` label of the metrics, in a process with several routes.
     pub(crate) route: Option<String>,
-    /// The members of a fleet add up in one series, whatever their entities.
+    /// Whether the sink belongs to a fleet's member. All members add to one series, with
+    /// `entity="*"`.
     pub(crate) is_member: bool,
     window: Duration,
     clock: Arc<dyn Clock>,
@@ -49,21 +49,21 @@ pub(crate) struct UnconfirmedEvents {
 #[derive(Default)]
 struct State {
     listed: HashMap<EventId, UnconfirmedEvent>,
-    /// Events beyond [`MAX_LISTED`] since the last warning.
+    /// How many events did not fit into the list since the last warning about late confirmations.
     unlisted: u64,
-    /// When to look whether the end of a window is near.
+    /// When to check next for events whose window ends soon.
     check_at: Option<Duration>,
     /// Events that were confirmed after the window and are not reported yet.
     late: IdSample,
-    /// How many are listed, as the metric last said.
+    /// The number of listed events that was last reported to the gauge.
     exported: usize,
 }
 
 #[derive(Clone, Copy)]
 struct UnconfirmedEvent {
-    /// When it was first sent without a known answer, by the clock's `elapsed`.
+    /// When the event was first sent with an unknown outcome, as a value of `Clock::elapsed`.
     since: Duration,
-    /// Whether the warning that its window ends was logged.
+    /// Whether the sink has warned that the event's window is about to end.
     warned: bool,
 }
 
@@ -91,8 +91,8 @@ impl IdSample {
     }
 }
 
-/// Events in flight. If this is dropped before their outcome is known, they are listed as
-/// unconfirmed.
+/// Guards events in flight. If the guard is dropped before their outcome is known, the events are
+/// listed as unconfirmed.
 pub(crate) struct InFlightGuard<'a> {
     unconfirmed: &'a UnconfirmedEvents,
     records: &'a [&'a Record],
@@ -328,7 +328,8 @@ mod tests {
         assert_eq!(unconfirmed.lock().late.count, 1);
         unconfirmed.report();
         assert_eq!(unconfirmed.lock().late.count, 0);
-        // Confirmed within the window of the first attempt, or never unconfirmed.
+        // Neither counts as late: an event that is confirmed within the window, or one that was
+        // never listed.
         drop(unconfirmed.track(&[&one]));
         set_time(&clock, minutes(20) - Duration::from_millis(1));
         unconfirmed.track(&[&one]).mark_confirmed();

@@ -1,9 +1,7 @@
-//! AMQP over a WebSocket, as a stream of bytes.
+//! Carries AMQP over a WebSocket, as a stream of bytes.
 //!
-//! What lives here: the handshake, the limits, and the stream. What does not: the socket and TLS
-//! below it (`connect.rs`), and the limits on AMQP's frames above it (`frames.rs`).
-//! Invariant: every byte that the server sends, pings and empty fragments included, is charged
-//! against the AMQP bytes that the sink sent.
+//! Invariant: the server may send only in proportion to the AMQP bytes that the sink has sent.
+//! Every byte counts against that allowance, including pings and empty fragments.
 
 use std::io;
 use std::pin::Pin;
@@ -27,10 +25,11 @@ const SUBPROTOCOL: &str = "AMQPWSB10";
 const MAX_READ_BYTES: usize = 1 << 20;
 /// The largest message to the server, which is one AMQP frame of the usual size.
 const MAX_WRITE_BYTES: usize = 64 << 10;
-/// What may wait to be written: one message, and answers to pings.
+/// The size limit of the write buffer, which holds one message and the answers to pings.
 const MAX_QUEUED_BYTES: usize = 4 * MAX_WRITE_BYTES;
 
-/// The bytes of a WebSocket's binary messages. Their boundaries mean nothing.
+/// A byte stream over a WebSocket's binary messages. The boundaries between messages have no
+/// meaning.
 #[derive(Debug)]
 struct WebSocket {
     messages: WebSocketStream<Filter<Stream>>,
@@ -67,7 +66,7 @@ pub(crate) async fn upgrade(stream: Stream, authority: &str) -> Result<Stream, F
     let scanner =
         FloodScanner { allowance: Allowance::default(), sent_bytes: Arc::clone(&sent_bytes) };
     let (stream, filter) = Filter::new(stream, scanner);
-    // The filter above the WebSocket limits the login.
+    // Turn off this filter's limit for the login. The filter of AMQP frames applies that limit.
     filter.finish_login();
     match client_async_with_config(request, stream, Some(limits)).await {
         Ok((messages, _)) => Ok(Box::new(WebSocket { messages, unread: Bytes::new(), sent_bytes })),

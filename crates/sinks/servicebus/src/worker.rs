@@ -1,12 +1,10 @@
-//! The task that owns the connection.
+//! The task that owns the connection: it connects on demand, sends transfers in order, and renews
+//! the token.
 //!
-//! What lives here: connecting when somebody wants to send, handing transfers over in the order in
-//! which they were given, renewing the token, connecting anew. What does not: waiting until a
-//! transfer is settled, which each caller does by itself.
-//! Invariant: a transfer is written to the link whole or the link is given up: its frames would
-//! otherwise run into those of the next. A link with a transfer for which nobody waits any more is
-//! given up and its socket cut, before there is another: what was abandoned, or timed out, can't
-//! leave this host later, behind newer events of its key.
+//! Invariant: a transfer is written whole, or the link is abandoned, because its frames would
+//! otherwise mix with those of the next transfer. If a caller stops waiting for a transfer, the
+//! socket is cut before a new link opens. So that transfer can't leave this host later, behind
+//! newer events of its key.
 //!
 //! ```text
 //!             a command                      attached
@@ -32,28 +30,29 @@ use crate::batch::{Limits, Transfer};
 use crate::connect::{Dialer, Link, TokenLink};
 use crate::error::{self, Failure, TransferOutcome};
 
-/// The first pause after a connection that failed; it doubles.
+/// The pause after the first failed connection. It doubles with each further failure.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
-/// The longest one. The relay has back-offs of its own above this.
+/// The longest pause between two connections. The relay adds its own backoff.
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
-/// A link that is lost sooner, without having accepted anything, counts as a failed connection.
+/// A link that is lost within this time, without an accepted transfer, counts as a failed
+/// connection.
 const MIN_LINK_LIFETIME: Duration = Duration::from_secs(1);
-/// How long a check waits for a refusal after the attach: some come only then.
+/// How long a check watches the link after the attach. Some refusals arrive only after the attach.
 const REFUSAL_WAIT: Duration = Duration::from_millis(250);
 /// How long closing may take.
 const CLOSE_WAIT: Duration = Duration::from_secs(5);
 
-/// A transfer that the link has taken. Dropping it before it is settled abandons the link.
+/// A transfer that was written to the link. Dropping it before it is settled abandons the link.
 pub(crate) struct PendingTransfer {
     guard: DisconnectGuard,
     settlement: DeliveryFut<Result<Outcome, SendError>>,
-    /// Why its link ended, once it has.
+    /// Why the transfer's link ended. `None` while the link is open.
     end: watch::Receiver<Option<Failure>>,
-    /// Set once the link has taken a transfer.
+    /// Set once the service has accepted any transfer on this link. That resets the backoff.
     has_accepted: Arc<AtomicBool>,
 }
 
-/// Cuts the connection when it is dropped with the wait unfinished.
+/// Cuts the connection if the guard is dropped before `finished` is set.
 struct DisconnectGuard {
     cutter: Cutter,
     finished: bool,
@@ -68,8 +67,8 @@ impl Drop for DisconnectGuard {
 }
 
 impl PendingTransfer {
-    /// Waits for the outcome. It also watches the link's end, because a connection that breaks
-    /// during many transfers does not resolve every settlement.
+    /// Waits for the transfer's outcome, or for the end of its link. When a connection breaks
+    /// during many transfers, the library does not resolve every settlement.
     pub(crate) async fn wait_for_outcome(self) -> TransferOutcome {
         let Self { mut guard, settlement, mut end, has_accepted } = self;
         let settled = tokio::select! {
@@ -77,8 +76,8 @@ impl PendingTransfer {
             settled = settlement => settled,
             ended = end.wait_for(Option::is_some) => {
                 guard.finished = true;
-                let end_reason = ended.ok().and_then(|end| end.clone());
-                return TransferOutcome::Unknown(end_reason.unwrap_or_else(error::abandoned_failure));
+                let reason = ended.ok().and_then(|end| end.clone());
+                return TransferOutcome::Unknown(reason.unwrap_or_else(error::abandoned_failure));
             }
         };
         guard.finished = true;
@@ -96,32 +95,32 @@ impl PendingTransfer {
     }
 }
 
-/// What the worker is asked for.
+/// A request to the worker.
 pub(crate) enum Command {
-    /// An open link; its limits are the answer.
+    /// Opens a link if there is none, and answers with the link's limits.
     Connect(oneshot::Sender<Result<Limits, Failure>>),
-    /// The same, and whether it stays open.
+    /// Opens a link if there is none, and checks that it stays open for `REFUSAL_WAIT`.
     Check(oneshot::Sender<Result<(), Failure>>),
-    /// Handing over a transfer.
+    /// Writes a transfer to the link.
     Send(Box<Transfer>, oneshot::Sender<Result<PendingTransfer, TransferOutcome>>),
-    /// The end.
+    /// Closes the link and ends the worker.
     Close(oneshot::Sender<()>),
 }
 
 /// How a link ended.
 enum LinkEnd {
-    /// Everybody who could ask is gone.
+    /// The sink was dropped, so no more commands can come.
     Abandoned,
-    /// It was asked for.
+    /// The worker got `Command::Close`.
     Close(oneshot::Sender<()>),
-    /// Anything else.
+    /// The link failed or was cut, or its token could not be renewed.
     Lost,
 }
 
-/// The last limits that are known.
+/// The limits of the most recent link. `None` until the first link is open.
 pub(crate) type SharedLimits = Arc<Mutex<Option<Limits>>>;
 
-/// The state of the task.
+/// The state of the task that owns the connection.
 pub(crate) struct Worker {
     pub(crate) dialer: Arc<Dialer>,
     pub(crate) commands: mpsc::Receiver<Command>,
@@ -129,11 +128,11 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    /// Runs until it is closed, or nobody can ask any more.
+    /// Runs until the sink is closed or dropped.
     pub(crate) async fn run(mut self) {
         let mut pause = Backoff::default();
         let mut has_accepted: Arc<AtomicBool> = Arc::default();
-        // A command is looked at once there is a link for it.
+        // The first command makes the worker connect, and is handled once the link is open.
         while let Some(first) = self.commands.recv().await {
             if let Command::Close(answer) = first {
                 let _ = answer.send(());
@@ -172,7 +171,7 @@ impl Worker {
     fn fail_waiting(&mut self, first: Command, failure: &Failure) -> bool {
         let mut next = Some(first);
         while let Some(command) = next {
-            // Whoever no longer listens has given up by himself.
+            // Sending an answer fails only if the caller has stopped waiting, so ignore that.
             match command {
                 Command::Connect(answer) => drop(answer.send(Err(failure.clone()))),
                 Command::Check(answer) => drop(answer.send(Err(failure.clone()))),
@@ -202,12 +201,12 @@ impl Worker {
         let mut pump = Pump { sender, limits: link.limits, cutter, end_reason, has_accepted };
         let end = tokio::select! {
             end = pump.run(&mut self.commands, first) => end,
-            // The link won't be believed any longer.
+            // The token could not be renewed, so the service will refuse this link.
             () = renew(&dialer, &mut link.tokens) => LinkEnd::Lost,
         };
         if let LinkEnd::Close(_) = end {
             let closing = async {
-                // What is still to be said when it fails was said to every sender already.
+                // Ignore errors: every caller has already received the outcome of its transfer.
                 let _ = link.sender.close().await;
                 let _ = link.connection.close().await;
             };
@@ -222,13 +221,13 @@ struct Pump<'a> {
     sender: &'a mut Sender,
     limits: Limits,
     cutter: Cutter,
-    /// Why the link ended, for those who wait for a settlement.
+    /// Tells the callers that wait for a settlement why the link ended.
     end_reason: watch::Sender<Option<Failure>>,
     has_accepted: &'a Arc<AtomicBool>,
 }
 
 impl Pump<'_> {
-    /// Works until the link ends.
+    /// Handles commands until the link ends.
     async fn run(&mut self, commands: &mut mpsc::Receiver<Command>, first: Command) -> LinkEnd {
         let mut next = Some(first);
         loop {
@@ -236,7 +235,8 @@ impl Pump<'_> {
                 Some(command) => command,
                 None => tokio::select! {
                     biased;
-                    // Links end when they are idle, too: the next transfer shall not run into it.
+                    // An idle link can end too. Notice that now, so that the next transfer does not
+                    // fail on it.
                     failure = wait_for_link_end(self.sender, &self.cutter) => {
                         self.end_reason.send_replace(Some(failure));
                         return LinkEnd::Lost;
@@ -253,7 +253,7 @@ impl Pump<'_> {
                     Ok(())
                 }
                 Command::Check(answer) => self.check(answer).await,
-                // Nobody waits for it any more: it will be given again.
+                // The caller has stopped waiting, so skip the transfer. The relay will retry.
                 Command::Send(_, answer) if answer.is_closed() => Ok(()),
                 Command::Send(transfer, answer) => self.send_transfer(*transfer, answer).await,
                 Command::Close(answer) => return LinkEnd::Close(answer),
@@ -265,7 +265,7 @@ impl Pump<'_> {
         }
     }
 
-    /// Checks the link. An error here, as in the methods below, ends the link.
+    /// Checks that the link stays open for `REFUSAL_WAIT`. Returning an error ends the link.
     async fn check(&mut self, answer: oneshot::Sender<Result<(), Failure>>) -> Result<(), Failure> {
         let failure = tokio::select! {
             failure = wait_for_link_end(self.sender, &self.cutter) => failure,
@@ -278,9 +278,11 @@ impl Pump<'_> {
         Err(failure)
     }
 
-    /// Hands a transfer to the link. The library may wait for credit forever, even after credit
-    /// arrives. So when the caller times out, this ends the wait and the link: a half-sent transfer
-    /// can't be taken back, and an unsent one must not go out later.
+    /// Writes a transfer to the link. Returning an error ends the link.
+    ///
+    /// The library may wait for link credit forever, even after credit arrives. So when the caller
+    /// times out, this method stops waiting and ends the link: a half-sent transfer can't be taken
+    /// back, and an unsent transfer must not go out later.
     async fn send_transfer(
         &mut self,
         transfer: Transfer,
@@ -309,7 +311,8 @@ impl Pump<'_> {
                 let guard = DisconnectGuard { cutter: self.cutter.clone(), finished: false };
                 let end = self.end_reason.subscribe();
                 let has_accepted = Arc::clone(self.has_accepted);
-                // If nobody takes it, dropping it here is the end of the link.
+                // If the caller has stopped waiting, the `PendingTransfer` is dropped here, which
+                // cuts the link.
                 drop(answer.send(Ok(PendingTransfer { guard, settlement, end, has_accepted })));
                 Ok(())
             }
@@ -340,8 +343,8 @@ async fn wait_for_link_end(sender: &mut Sender, cutter: &Cutter) -> Failure {
     }
 }
 
-/// Renews the token. Returns when the last accepted token has expired, or when a late answer could
-/// be mistaken for the next one.
+/// Keeps renewing the token. Returns when the last accepted token has expired, or when a request
+/// got no response, because a late response could be taken for that of the next request.
 async fn renew(dialer: &Dialer, link: &mut TokenLink) {
     let mut failed = false;
     loop {
@@ -350,7 +353,7 @@ async fn renew(dialer: &Dialer, link: &mut TokenLink) {
         if left.is_zero() {
             return;
         }
-        // The last third of the life is kept for attempts that fail.
+        // Renew after two thirds of the token's lifetime, which leaves time to retry.
         let wait = if failed { (left / 8).max(FIRST_PAUSE) } else { left.mul_f64(2.0 / 3.0) };
         sleep(wait).await;
         failed = match dialer.put_token(link).await {

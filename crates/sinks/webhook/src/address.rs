@@ -1,8 +1,7 @@
-//! Which addresses a webhook may reach by default: the public internet's.
+//! Decides whether an IP address is public. By default a webhook may reach only public addresses.
 //!
-//! What lives here: the table of ranges that are not public. What does not: resolving names.
-//! Invariant: whatever is not known to be public is refused, also when it is written as an IPv4
-//! address inside an IPv6 one.
+//! Invariant: an address that is not known to be public is refused, also if it is an IPv4 address
+//! embedded in an IPv6 address.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -27,7 +26,8 @@ const REFUSED_V4: [([u8; 4], u32); 16] = [
     ([240, 0, 0, 0], 4),      // reserved, broadcast
 ];
 
-/// Within 2000::/3, the only block of global unicast; everything outside of it is refused.
+/// The refused ranges within 2000::/3, the only block of global unicast addresses. Everything
+/// outside that block is refused too.
 const REFUSED_V6: [([u16; 4], u32); 4] = [
     ([0x2001, 0, 0, 0], 23),         // protocol assignments, Teredo
     ([0x2001, 0xdb8, 0, 0], 32),     // documentation
@@ -55,10 +55,10 @@ fn is_public_v6(address: Ipv6Addr) -> bool {
     let [a, b, c, d, e, f, g, h] = address.segments();
     let v4 = |high: u16, low: u16| Ipv4Addr::from_bits(u32::from(high) << 16 | u32::from(low));
     match [a, b, c, d, e, f] {
-        // NAT64 carries an IPv4 address at the end, 6to4 one after its prefix.
+        // A NAT64 address ends with an IPv4 address. A 6to4 address has one after its prefix.
         [0x64, 0xff9b, 0, 0, 0, 0] => return is_public_v4(v4(g, h)),
         [0x2002, high, low, ..] => return is_public_v4(v4(high, low)),
-        // ::ffff:0:0/96 is what a socket makes of an IPv4 address.
+        // ::ffff:0:0/96 holds the IPv4-mapped addresses.
         [0, 0, 0, 0, 0, 0xffff] => return is_public_v4(v4(g, h)),
         _ => {}
     }

@@ -1,6 +1,6 @@
-//! Reads the body of an answer, and turns that of a failure into evidence.
+//! Reads the body of a response, and turns the body of a failure into evidence for the dead letter.
 //!
-//! Invariant: a body costs bounded bytes and time, and never changes what the status decided.
+//! Invariant: reading a body takes limited memory and time. Only the status decides the outcome.
 
 use std::io::Read;
 use std::time::Duration;
@@ -17,14 +17,15 @@ use crate::credentials::Credentials;
 
 /// A body up to this size is read to its end, so that its connection can be used again.
 const MAX_READ_BYTES: usize = 64 * 1024;
-/// More than the evidence keeps, because UTF-16 and long tokens shrink.
+/// How much of a failure's body is decoded. The evidence keeps less, but the text shrinks when
+/// UTF-16 is decoded and long secrets are redacted.
 const MAX_KEPT_BYTES: usize = 16 * 1024;
-/// After a success, a new connection costs less than a slow body.
+/// How long to wait for the body of a success. A new connection costs less than a longer wait.
 const SUCCESS_WAIT: Duration = Duration::from_millis(250);
-/// Enough for a lost packet to be sent again.
+/// How long to wait for the body of a failure: long enough for a lost packet to be sent again.
 const FAILURE_WAIT: Duration = Duration::from_secs(1);
 
-/// Drops the body of a success.
+/// Reads and discards the body of a success, so that the connection can be used again.
 pub(crate) async fn discard_body(mut body: Incoming, deadline: Instant) {
     if body.size_hint().exact() != Some(0) {
         let deadline = deadline.min(Instant::now() + SUCCESS_WAIT);
@@ -55,7 +56,7 @@ pub(crate) async fn read_evidence(
     Evidence::new(status, credentials.redact(&text, has_ended && is_whole))
 }
 
-/// Returns whether the body ended within the bound.
+/// Passes each chunk of the body to `take`. Returns whether the body ended within `MAX_READ_BYTES`.
 async fn read_body(body: &mut Incoming, mut take: impl FnMut(&[u8])) -> bool {
     let mut read = 0;
     while read <= MAX_READ_BYTES {
@@ -71,7 +72,8 @@ async fn read_body(body: &mut Incoming, mut take: impl FnMut(&[u8])) -> bool {
     false
 }
 
-/// Returns the start of the content, and whether that is all. Some servers compress unasked.
+/// Decompresses up to `MAX_KEPT_BYTES` of a body, and also returns whether that is the whole
+/// content. Some servers compress a response although the request did not ask for it.
 fn decompress(body: &[u8], coding: &str) -> Option<(Vec<u8>, bool)> {
     let read = |decoder: &mut dyn Read| {
         let mut plain = Vec::new();
@@ -88,7 +90,7 @@ fn decompress(body: &[u8], coding: &str) -> Option<(Vec<u8>, bool)> {
         }
         _ => None,
     };
-    // A proxy may decompress and leave the header.
+    // A proxy may have decompressed the body and kept `Content-Encoding`, so try it as plain text.
     decoded.or_else(|| read(&mut str::from_utf8(body).ok()?.as_bytes()))
 }
 

@@ -22,7 +22,8 @@ use crate::pool::{Connection, Pool};
 use crate::resolve::GuardedResolver;
 use crate::target::{encode_login, parse_proxy};
 
-/// Enough to get past a server that restarts. After that the relay retries, with pauses.
+/// How often a request that an HTTP/2 server refused is repeated at once. This is enough to get
+/// past a server's restart. After that the relay retries, with backoff.
 const MAX_REFUSALS: u32 = 2;
 
 /// The HTTP client for one receiver. It follows no redirect.
@@ -63,7 +64,8 @@ impl Client {
         })
     }
 
-    /// Returns the head of the answer, and the connection to release after its body.
+    /// Sends a POST request. Returns the response and its connection, which the caller releases
+    /// after it has read the body.
     pub(crate) async fn post(
         &self,
         thread: &IoThread,
@@ -80,8 +82,10 @@ impl Client {
             let mut copy = None;
             let sent = match &mut connection.sender {
                 Sender::Http1(sender) => {
-                    let path = uri.path_and_query().filter(|_| !self.is_forwarded);
-                    *request.uri_mut() = path.cloned().map_or_else(|| uri.clone(), Uri::from);
+                    *request.uri_mut() = match uri.path_and_query() {
+                        Some(path) if !self.is_forwarded => Uri::from(path.clone()),
+                        _ => uri.clone(),
+                    };
                     request.headers_mut().insert(HOST, self.host.clone());
                     sender.try_send_request(request).await
                 }
@@ -96,10 +100,10 @@ impl Client {
                 Ok(response) => return Ok((response, connection)),
                 Err(error) => error,
             };
-            let unsent = error.take_message().filter(|_| connection.is_reused);
+            let unsent = if connection.is_reused { error.take_message() } else { None };
             let error = error.into_error();
             refusals += u32::from(unsent.is_none());
-            let refused = copy.filter(|_| refusals <= MAX_REFUSALS && is_refusal(&error));
+            let refused = if refusals <= MAX_REFUSALS && is_refusal(&error) { copy } else { None };
             request = unsent.or(refused).ok_or(Failure::Send(error))?;
         }
     }

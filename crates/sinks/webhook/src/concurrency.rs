@@ -1,7 +1,7 @@
-//! How many requests one host gets at a time from this process.
+//! Limits the concurrent requests that this process sends to one host.
 //!
-//! What lives here: the process-wide table of hosts. What does not: waiting times and retries.
-//! Invariant: all sinks that send to one host and port share one limit; the first of them sets it.
+//! Invariant: all sinks that send to the same host and port share one limit. The first sink sets
+//! it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
@@ -13,7 +13,7 @@ static HOSTS: LazyLock<Mutex<HashMap<String, Weak<Semaphore>>>> = LazyLock::new(
 /// Returns the semaphore of a host. It is created with `limit` permits unless another sink already
 /// uses it.
 pub(crate) fn permits_for_host(host_and_port: &str, limit: usize) -> Arc<Semaphore> {
-    // The table is whole at every point where a panic could poison it.
+    // A poisoned lock is safe to use: no panic can leave the table half updated.
     let mut hosts = HOSTS.lock().unwrap_or_else(PoisonError::into_inner);
     hosts.retain(|_, permits| permits.strong_count() > 0);
     if let Some(permits) = hosts.get(host_and_port).and_then(Weak::upgrade) {

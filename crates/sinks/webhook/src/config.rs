@@ -1,8 +1,6 @@
 //! The settings of `kind = "webhook"` in a `[[sink]]` table.
 //!
-//! What lives here: the keys and their defaults. What does not: fetching secrets; `env:` and
-//! `file:` texts are replaced before they come here.
-//! Invariant: every text that may be secret becomes a `Secret` while it is read.
+//! Invariant: every value that may be secret is a `Secret` from the moment it is parsed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -60,20 +58,18 @@ impl WebhookConfig {
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent).
     pub fn check(&self) -> Result<()> {
         self.check_ranges()?;
-        match (self.signing_keys.len(), self.unsigned) {
-            (0, false) => Err(Error::permanent(
-                "signing_keys is missing, so receivers cannot verify the sender; add a key \
-                 (whsec_…), or set unsigned = true",
-            )),
-            (1.., true) => Err(Error::permanent(
-                "unsigned = true contradicts signing_keys; remove one of them",
-            )),
-            (17.., _) => Err(Error::permanent("signing_keys has more than 16 keys")),
-            _ if self.headers.len() > 64 => {
-                Err(Error::permanent("headers has more than 64 entries"))
-            }
-            _ => Ok(()),
-        }
+        let (key, problem, remedy) = match (self.signing_keys.len(), self.unsigned) {
+            (0, false) => (
+                "signing_keys",
+                "is missing, so receivers cannot verify the sender",
+                "add a key (whsec_…), or set unsigned = true",
+            ),
+            (1.., true) => ("unsigned", "= true contradicts signing_keys", "remove one of them"),
+            (17.., _) => ("signing_keys", "has more than 16 keys", ""),
+            _ if self.headers.len() > 64 => ("headers", "has more than 64 entries", ""),
+            _ => return Ok(()),
+        };
+        Err(Error::permanent(format!("{key} {problem}")).with_remedy(remedy).with_key(key))
     }
 }
 

@@ -34,7 +34,8 @@ use crate::target::{encode_login, to_uri};
 
 pub(crate) const AGENT: HeaderValue =
     HeaderValue::from_static(concat!("postrider/", env!("CARGO_PKG_VERSION")));
-/// Short enough to keep a connection in the table of a NAT gateway.
+/// The interval of TCP keepalive probes. It is short enough that a NAT gateway keeps the
+/// connection.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 const KEEPALIVE_PROBES: u32 = 3;
 
@@ -48,7 +49,7 @@ trait Stream: Read + Write + Connection + Send + Unpin {}
 
 impl<T: Read + Write + Connection + Send + Unpin> Stream for T {}
 
-/// The way to one receiver.
+/// Opens connections to one receiver, directly or through a proxy.
 pub(crate) struct Connector {
     tcp: HttpConnector<GuardedResolver>,
     tls: Arc<ClientConfig>,
@@ -67,7 +68,7 @@ impl Connector {
         let mut tcp = HttpConnector::new_with_resolver(resolver);
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
-        // This divides the time among the host's addresses.
+        // The connector divides this timeout among the host's addresses.
         tcp.set_connect_timeout(Some(config.connect_timeout));
         tcp.set_keepalive(Some(KEEPALIVE));
         tcp.set_keepalive_interval(Some(KEEPALIVE));
@@ -80,9 +81,10 @@ impl Connector {
         Ok(Self { tcp, tls: Arc::new(tls), receiver, proxy, timeout: config.connect_timeout })
     }
 
-    /// Returns the proxy if it gets the requests themselves, rather than a tunnel.
+    /// Returns the proxy if it forwards the requests themselves, which is the case for an `http`
+    /// receiver. An `https` receiver is reached through a tunnel.
     pub(crate) fn forwarding_proxy(&self) -> Option<&Url> {
-        self.proxy.as_ref().filter(|_| self.receiver.scheme() == "http")
+        if self.receiver.scheme() == "http" { self.proxy.as_ref() } else { None }
     }
 
     /// Opens a connection, which runs on the current runtime.
@@ -102,7 +104,7 @@ impl Connector {
         let (Some(proxy), None) = (&self.proxy, self.forwarding_proxy()) else {
             return Ok(Box::new(HttpsConnector::from((tcp, tls)).call(peer).await?));
         };
-        // The request for a tunnel is HTTP/1.1.
+        // `CONNECT` uses HTTP/1.1, so don't offer HTTP/2 to the proxy.
         let mut proxy_tls = ClientConfig::clone(&tls);
         proxy_tls.alpn_protocols.clear();
         let login = encode_login(proxy).map(|login| (PROXY_AUTHORIZATION, login));
@@ -120,7 +122,8 @@ async fn start_http(stream: Box<dyn Stream>) -> hyper::Result<Sender> {
         return Ok(Sender::Http2(sender));
     }
     let (mut sender, mut connection) = http1::handshake(stream).await?;
-    // Later errors reach the request. One before it, such as a refused certificate, shows here.
+    // Report here an error that comes before the first request, such as a refused client
+    // certificate. A later error is reported by the request that it hits.
     tokio::select! {
         biased;
         ended = &mut connection => ended?,
@@ -141,7 +144,7 @@ fn load_tls(config: &TlsConfig, is_used: bool) -> Result<ClientConfig> {
     let builder = if is_used {
         builder.with_platform_verifier().map_err(explain)?
     } else {
-        // Machines without any authority can still send to loopback.
+        // No TLS is used, so don't load the system's CA certificates: a machine may have none.
         builder.with_root_certificates(RootCertStore::empty())
     };
     Ok(builder.with_no_client_auth())

@@ -1,7 +1,8 @@
-//! Removes the sink's credentials from an answer that echoes them.
+//! Removes the sink's credentials from a response that echoes them.
 //!
-//! Invariant: they are removed before the answer is cut, so the cut leaves no part of one. This
-//! guards against error pages, not against a receiver that disguises what it was sent.
+//! Invariant: credentials are removed before the response is truncated, so truncating leaves no
+//! part of a secret. This guards against error pages, not against a receiver that disguises what it
+//! was sent.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -11,12 +12,13 @@ use url::Url;
 
 use crate::config::WebhookConfig;
 
-/// Shorter values, as in `?v=2`, are no secrets and occur in any text.
+/// The shortest value that is redacted. A shorter value, as in `?v=2`, is no secret and occurs in
+/// any text.
 const MIN_SECRET_BYTES: usize = 4;
-/// A match of this length is no accident, even inside a word or without the secret's end.
+/// A match of this many bytes is always redacted, even inside a word or without the secret's end.
 const SURE_MATCH_BYTES: usize = 12;
 
-/// The texts that no evidence may hold.
+/// The secrets to remove from a response before it is kept as evidence.
 #[derive(Clone, Default)]
 pub(crate) struct Credentials(Vec<String>);
 
@@ -39,7 +41,8 @@ impl Credentials {
         all
     }
 
-    /// Adds the value, and the parts of one such as `Bearer TOKEN` or `a=TOKEN; b=TOKEN`.
+    /// Adds a header's value, and also the parts of a value such as `Bearer TOKEN` or
+    /// `a=TOKEN; b=TOKEN`.
     pub(crate) fn add_header(&mut self, value: &str) {
         self.add(value);
         for part in value.split([' ', ',', ';', '=', '"']).skip(1) {
@@ -76,7 +79,8 @@ impl Credentials {
         }
     }
 
-    /// Returns a little more than the evidence keeps. A text that broke off ends in `…`.
+    /// Replaces each secret with `[redacted]`, and stops just after `MAX_ANSWER_BYTES`. If `text`
+    /// is only the start of the response, the result ends in `…`.
     pub(crate) fn redact(&self, text: &str, is_whole: bool) -> String {
         let mut shown = String::new();
         let mut hidden_until = 0;
@@ -114,7 +118,8 @@ fn match_secret(text: &[u8], secret: &str, is_whole: bool) -> Option<usize> {
     (is_word || is_cut || matched >= SURE_MATCH_BYTES).then_some(text.len() - rest.len())
 }
 
-/// Returns the length of a character at the start of the text, also as URLs, JSON or HTML write it.
+/// Returns the length in bytes of `wanted` at the start of the text, if it is there: plain, or
+/// escaped as in a URL, JSON or HTML.
 fn match_character(text: &[u8], wanted: char) -> Option<usize> {
     let match_form = |form: &str| {
         text.get(..form.len())?.eq_ignore_ascii_case(form.as_bytes()).then_some(form.len())
@@ -127,7 +132,7 @@ fn match_character(text: &[u8], wanted: char) -> Option<usize> {
         (b'+', ' ') | (b' ', '+') => Some(1),
         (b'%', _) => match_form(&plain.bytes().map(percent_encode_byte).collect::<String>()),
         (b'\\', _) => match_form(&format!("\\{wanted}")).or(match_form(&format!("\\u{code:04x}"))),
-        // Any entity will do: the secret's other characters decide.
+        // Accept any HTML entity here. The secret's other characters decide whether it matches.
         (b'&', _) => text.iter().take(9).position(|byte| *byte == b';').map(|end| end + 1),
         _ => None,
     };

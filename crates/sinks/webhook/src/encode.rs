@@ -1,9 +1,7 @@
-//! The headers of a request.
+//! Builds the headers of a request from the configuration and the event.
 //!
-//! What lives here: fixed headers of the configuration and those made from an event. What does
-//! not: computing signatures (`signature.rs`) and the body (`postrider-encoding`).
-//! Invariant: every text from an event is percent-encoded, so that it arrives as it was appended
-//! and can neither end a header nor start another.
+//! Invariant: every text from an event is percent-encoded, so it arrives unchanged and can neither
+//! end a header nor start another.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -17,15 +15,17 @@ use postrider_encoding::{
 
 use crate::signature::{SIGNATURE_HEADER, SigningKey, TIMESTAMP_HEADER, WEBHOOK_ID_HEADER};
 
-/// Five describe the event, three sign it, and HTTP adds the length and the host.
+/// The number of headers that the sink adds: five describe the event, three sign it, and the other
+/// two are `Content-Length` and `Host`.
 const OWN_HEADERS: usize = 10;
-/// Repeats the event's headers that web servers drop.
+/// The header that holds a copy of those event headers that some web servers drop.
 const COPIES_HEADER: &str = "postrider-headers";
-/// A longer copy could make a server refuse a request that it would otherwise accept.
+/// The size limit of `COPIES_HEADER`. A longer copy is left out, because it could make a server
+/// refuse a request that it would otherwise accept.
 const MAX_COPIES_BYTES: usize = 2_048;
-/// Room for the values of a usual request.
+/// The initial capacity of the buffer for header values. It is enough for a usual request.
 const USUAL_VALUE_BYTES: usize = 384;
-/// The longer kind, ed25519, with its version and a space.
+/// The length of the longer kind of signature, ed25519, with its version prefix and a space.
 const SIGNATURE_BYTES: usize = 93;
 
 /// Headers that the sink or HTTP itself sets.
@@ -44,22 +44,21 @@ const RESERVED_PREFIXES: [&str; 3] = ["webhook-", "postrider-", CLOUD_EVENTS_PRE
 
 /// Validates the configured headers. Errors name the header, never its value.
 pub(crate) fn build_fixed_headers(headers: &BTreeMap<String, Secret>) -> Result<HeaderMap> {
+    let refuse = |why: String| Error::permanent(format!("headers: {why}")).with_key("headers");
     let mut map = HeaderMap::with_capacity(headers.len());
     for (name, value) in headers {
         let lower = name.to_ascii_lowercase();
         let reserved = RESERVED.contains(&lower.as_str())
             || RESERVED_PREFIXES.iter().any(|prefix| lower.starts_with(prefix));
         if reserved {
-            return Err(Error::permanent(format!(
-                "headers: {name} is set by the sink itself; remove it"
-            )));
+            return Err(
+                refuse(format!("{name} is set by the sink itself")).with_remedy("remove it")
+            );
         }
-        let name: HeaderName = lower.parse().map_err(|_| {
-            Error::permanent(format!("headers: {name:?} is not a valid HTTP header name"))
-        })?;
-        let mut value = HeaderValue::from_str(value.expose()).map_err(|_| {
-            Error::permanent(format!("headers: the value of {name} has an illegal character"))
-        })?;
+        let name = HeaderName::try_from(lower.as_str())
+            .map_err(|_| refuse(format!("{name:?} is not a valid HTTP header name")))?;
+        let mut value = HeaderValue::from_str(value.expose())
+            .map_err(|_| refuse(format!("the value of {name} has an illegal character")))?;
         value.set_sensitive(true);
         map.insert(name, value);
     }
@@ -134,7 +133,7 @@ impl RequestHeaders {
                  character"
             ))
         };
-        // Parsing would allocate each of these names for each event.
+        // Use constants for the usual names. Parsing would allocate each name for each event.
         let name = match name {
             "postrider-topic" => const { HeaderName::from_static("postrider-topic") },
             "postrider-key" => const { HeaderName::from_static("postrider-key") },

@@ -1,10 +1,8 @@
-//! From HTTP's answers and failures to error kinds.
+//! Maps HTTP statuses and transport failures to error kinds.
 //!
-//! What lives here: the two mappings, by status and by what went wrong on the way. What does not:
-//! what follows, which the relay decides.
-//! Invariant: what is wrong with *this event* is permanent; what is wrong with the endpoint (its
-//! credentials, its route, its load) is transient, so that an outage parks nothing. No text holds
-//! the URL or the answer's body.
+//! Invariant: a fault of the event itself is permanent. A fault of the endpoint, such as its
+//! credentials, route or load, is transient, so an outage parks no event. No message holds the URL
+//! or the response's body.
 
 use std::error::Error as StdError;
 use std::io;
@@ -18,7 +16,8 @@ use postrider_transport::{describe_network_error, find_code, list_causes};
 use crate::codes;
 use crate::resolve::ResolveError;
 
-/// How long a receiver that answered 410 is left alone: the longest wait that the relay accepts.
+/// The backoff after status 410 with `standard_backoff`. It is the longest wait that the relay
+/// accepts.
 const GONE_WAIT: Duration = Duration::from_secs(3_600);
 
 /// Why a request got no answer.
@@ -57,7 +56,7 @@ pub(crate) fn status_error(
             "the receiver is rate limiting requests",
         ),
         431 => (ErrorKind::Permanent, "the event's headers are too large for the receiver"),
-        // An unpaid account, a failed dependency, a proxy's own codes: none blames the event.
+        // Other 4xx statuses, such as 402, 424 or a proxy's own codes, don't blame the event.
         _ if status.is_client_error() => (ErrorKind::Transient, "the endpoint refuses requests"),
         503 => match retry_after() {
             None => (ErrorKind::Transient, "the receiver is unavailable"),
@@ -78,7 +77,7 @@ pub(crate) fn status_error(
         401 | 403 | 407 => Some(codes::WEBHOOK_CREDENTIALS),
         404 | 405 | 410 => Some(codes::WEBHOOK_PATH),
         413 | 414 | 431 => Some(codes::WEBHOOK_SIZE),
-        // They only ask for patience.
+        // These statuses only ask for a later retry, so the operator has nothing to correct.
         408 | 425 | 429 => None,
         400..=499 => Some(codes::WEBHOOK_REFUSED),
         _ => Some(codes::WEBHOOK_SERVER),
@@ -86,11 +85,11 @@ pub(crate) fn status_error(
     Error::new(kind, format!("webhook answered {}: {meaning}", status.as_u16())).with_code(code)
 }
 
-/// Returns the wait that the header names: seconds, or a date (RFC 9110, 10.2.3).
+/// Parses `Retry-After`, which holds seconds or a date (RFC 9110, 10.2.3).
 fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
-        // More digits than a u64 holds mean "for ever"; the relay has its own bound.
+        // A number that overflows a `u64` means "forever". The relay limits the wait itself.
         return Some(Duration::from_secs(text.parse().unwrap_or(u64::MAX)));
     }
     let date = httpdate::parse_http_date(text).ok()?.duration_since(UNIX_EPOCH).ok()?;
@@ -124,17 +123,18 @@ pub(crate) fn transport_error(error: Failure) -> Error {
         Some(ResolveError::Lookup(_) | ResolveError::Empty) => Some(codes::NET_NAME),
         _ => find_code(&error).or(is_timeout.then_some(codes::NET_CONNECT)),
     };
-    // An event whose fate is unknown was not acknowledged: it will be sent again.
+    // The outcome is unknown, so the event is not confirmed and will be sent again.
     Error::transient(format!("webhook got no answer: {meaning}")).with_code(code).with_source(error)
 }
 
-/// Returns the error for a check at start: a refused address is the configuration's to correct.
+/// Returns the error for a failed lookup in the start check. A private address is a permanent
+/// error, because only a change of the configuration helps.
 pub(crate) fn resolve_error(error: ResolveError) -> Error {
     match error {
-        ResolveError::Refused(address) => Error::permanent(format!(
-            "the webhook's host resolves to {address}, a private address; set allow_private = \
-             true to allow it"
-        )),
+        ResolveError::Refused(address) => {
+            Error::permanent(format!("the webhook's host resolves to {address}, a private address"))
+                .with_remedy("set allow_private = true to allow it")
+        }
         ResolveError::Lookup(_) | ResolveError::Empty => {
             Error::transient("resolve the webhook's host")
                 .with_code(codes::NET_NAME)
@@ -143,7 +143,7 @@ pub(crate) fn resolve_error(error: ResolveError) -> Error {
     }
 }
 
-/// Returns the innermost cause of a type: layers wrap causes in errors of the same type.
+/// Returns the innermost cause of type `T`. Outer layers may have the same type, but only wrap it.
 fn find<'a, T: StdError + 'static>(error: &'a (dyn StdError + 'static)) -> Option<&'a T> {
     list_causes(error).filter_map(|layer| layer.downcast_ref()).last()
 }

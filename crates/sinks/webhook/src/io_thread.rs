@@ -1,8 +1,8 @@
 //! The threads that run the connections of all webhooks of the process.
 //!
-//! What lives here: sharing them, and starting tasks on one. What does not: requests.
-//! Invariant: no answer is decoded on the caller's runtime. The HTTP library skips `100 Continue`
-//! without a limit and seldom yields, so a flood of them would delay other sinks and the leases.
+//! Invariant: no response is decoded on the caller's runtime. The HTTP library skips any number of
+//! `100 Continue` responses and seldom yields, so a flood of them would delay other sinks and the
+//! lease renewals.
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
@@ -10,10 +10,11 @@ use postrider_core::{Error, Result};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-/// Each of 16 sinks keeps a thread to itself, also while a reload builds them all again.
+/// Enough for 16 sinks to have a thread each, even during a reload, when old and new sinks exist
+/// together.
 const MAX_THREADS: usize = 32;
 
-/// A thread ends with its last sink.
+/// The running threads. The references are weak, so a thread ends when its last sink is dropped.
 static THREADS: Mutex<[Weak<IoThread>; MAX_THREADS]> =
     Mutex::new([const { Weak::new() }; MAX_THREADS]);
 
@@ -24,7 +25,7 @@ pub(crate) struct IoThread {
 }
 
 impl IoThread {
-    /// Returns a new thread, or at the limit the one with the fewest sinks.
+    /// Starts a new thread. If `MAX_THREADS` are running, returns the thread with the fewest sinks.
     pub(crate) fn acquire() -> Result<Arc<Self>> {
         let mut threads = THREADS.lock().unwrap_or_else(PoisonError::into_inner);
         let slot = threads.iter_mut().min_by_key(|slot| slot.strong_count());
@@ -39,7 +40,8 @@ impl IoThread {
         let explain = |cause| Error::transient("start the webhook's thread").with_source(cause);
         let (alive, dropped) = oneshot::channel();
         let (runtime_sender, runtime_receiver) = oneshot::channel::<tokio::runtime::Runtime>();
-        // The thread comes first: if it failed to start, it would drop the runtime in async code.
+        // Start the thread before the runtime exists. Otherwise a failed start would drop the
+        // runtime in async code, which panics.
         let run =
             move || drop(runtime_receiver.blocking_recv().map(|runtime| runtime.block_on(dropped)));
         std::thread::Builder::new().name("webhook".to_owned()).spawn(run).map_err(explain)?;
@@ -49,7 +51,7 @@ impl IoThread {
         Ok(thread)
     }
 
-    /// Starts a task that ends with the thread at the latest.
+    /// Starts a task on the thread. The task is cancelled when the thread ends.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.runtime.spawn(task);
     }

@@ -1,9 +1,7 @@
-//! Events as signed HTTP requests.
+//! Sends events as signed HTTP requests (Standard Webhooks), and verifies them for receivers.
 //!
-//! What lives here: the sink `Webhook`, its configuration, Standard Webhooks signatures for senders
-//! and receivers, and the guard against private addresses. What does not: retries and order across
-//! calls, which are the relay's.
-//! Invariant: only a 2xx confirms; no secret and no payload ever reaches a log or an error.
+//! Invariant: only a 2xx status confirms an event. No secret and no payload ever reaches a log or
+//! an error.
 
 mod address;
 mod answer;

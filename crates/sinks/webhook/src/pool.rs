@@ -1,8 +1,9 @@
-//! The connections to one receiver, and the requests that wait for one.
+//! The connections to one receiver, and the requests that wait for a connection.
 //!
-//! Invariant: a connection is opened only if more requests wait than connections are being opened,
-//! so connections never outnumber the most requests at a time. The pool of `hyper-util` opens one
-//! for each request that has to wait: under load, dozens during one handshake.
+//! Invariant: a connection is opened only if more requests wait than connections are being opened.
+//! So there are never more connections than the peak of concurrent requests. The pool of
+//! `hyper-util` opens one for each request that has to wait, which under load is dozens during one
+//! handshake.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak};
@@ -17,13 +18,15 @@ use crate::io_thread::IoThread;
 
 /// An unused connection is closed after this time, as is usual among HTTP clients.
 const MAX_IDLE: Duration = Duration::from_secs(90);
-/// A receiver may answer early and never read the rest. A new connection then costs less.
+/// How long to wait until a connection can take the next request. A receiver may answer early and
+/// never read the rest of a request; a new connection then costs less than a longer wait.
 const READY_WAIT: Duration = Duration::from_millis(250);
 
 /// A connection that one request may use.
 pub(crate) struct Connection {
     pub(crate) sender: Sender,
-    /// If so, it is no fault that the receiver has just closed it.
+    /// Whether the connection was used before. The receiver may close such a connection at any
+    /// time, so a request that could not be sent on it is repeated.
     pub(crate) is_reused: bool,
 }
 
@@ -35,9 +38,10 @@ pub(crate) struct Pool {
 
 #[derive(Default)]
 struct State {
-    /// With the time of the last use, oldest first. HTTP/2 stays here while it is used.
+    /// The idle connections with the time of their last use, oldest first. An HTTP/2 connection is
+    /// shared, so it stays here while it is in use.
     idle: Vec<(Sender, Instant)>,
-    /// With the time of arrival, oldest first.
+    /// The requests that wait for a connection, with their time of arrival, oldest first.
     waiting: VecDeque<(oneshot::Sender<Result<Connection, Failure>>, Instant)>,
     opening: usize,
 }
@@ -47,7 +51,7 @@ impl Pool {
         Arc::new(Self { connector, state: Mutex::default(), expiry: Once::new() })
     }
 
-    /// Returns an idle connection, or else the first that is opened or released.
+    /// Returns an idle connection, or waits for the next connection that is opened or released.
     pub(crate) async fn acquire(
         self: &Arc<Self>,
         thread: &IoThread,
@@ -72,7 +76,7 @@ impl Pool {
     /// Takes a connection back, after the body of its answer was read or dropped.
     pub(crate) async fn release(&self, connection: Connection) {
         let Sender::Http1(mut sender) = connection.sender else { return };
-        // The answer may arrive here before the connection's thread has finished with it.
+        // The response can arrive here before the connection's task is ready for another request.
         if sender.is_ready() || matches!(timeout(READY_WAIT, sender.ready()).await, Ok(Ok(()))) {
             self.lock().offer(Connection { sender: Sender::Http1(sender), is_reused: true });
         }
@@ -95,7 +99,8 @@ impl Pool {
             {
                 return drop(grant.send(Err(failure)));
             }
-            // The request came during this attempt, and is owed a whole one.
+            // The oldest waiting request arrived during this attempt, so it gets a full attempt of
+            // its own.
             state.opening += 1;
         }
     }

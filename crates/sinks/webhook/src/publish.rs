@@ -1,8 +1,6 @@
-//! The sink itself.
+//! The sink, which sends one signed request for each event.
 //!
-//! What lives here: `Webhook` and the life of one request. What does not: the mapping
-//! of answers to kinds (`error.rs`).
-//! Invariant: `Confirmed` is said after a 2xx status and nothing else.
+//! Invariant: an event is confirmed only after a 2xx status.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -42,10 +40,10 @@ use crate::target::Target;
 /// delay only the webhooks on its thread.
 ///
 /// # Ordering
-/// It sends concurrently and so takes one event of a key at a time ([`Chain::One`]).
+/// The sink sends requests concurrently, so it takes one event of a key at a time ([`Chain::One`]).
 /// # Cancellation
-/// A dropped `publish`, like a time-out, leaves it unknown whether the receiver took the event:
-/// it is delivered again under the same `webhook-id`.
+/// After a dropped `publish` or a timeout, it is unknown whether the receiver handled the event.
+/// The event is delivered again with the same `webhook-id`.
 pub struct Webhook {
     endpoint: Reloading<Endpoint>,
     encoder: Encoder,
@@ -60,7 +58,8 @@ pub struct Webhook {
     closed: AtomicBool,
 }
 
-/// All that depends on secrets or certificates. A new one has its own connections.
+/// The parts of the sink that are rebuilt when a secret or a certificate changes. Each `Endpoint`
+/// has its own connections.
 struct Endpoint {
     target: Target,
     keys: Vec<SigningKey>,
@@ -80,7 +79,8 @@ impl Reload for Endpoint {
 
     fn build(config: &WebhookConfig) -> Result<Self> {
         let target = Target::new(config)?;
-        // With a proxy the only name resolved here is the proxy's, which the operator chose.
+        // With a proxy, the only name resolved here is the proxy's own. The operator chose it, so
+        // it may be private.
         let allow_private = config.allow_private || config.proxy.is_some();
         let resolver = GuardedResolver { allow_private };
         Ok(Self {
@@ -101,9 +101,8 @@ impl Webhook {
     /// Creates the sink without sending anything. `clock` gives the time of signing.
     ///
     /// # Errors
-    /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) for impossible settings,
-    /// among them an address that is not public without `allow_private`. `Transient` if the
-    /// thread cannot start.
+    /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) for invalid settings, such as
+    /// a private address without `allow_private`. `Transient` if the thread cannot start.
     pub fn new(config: &WebhookConfig, clock: Arc<dyn Clock>) -> Result<Self> {
         config.check()?;
         let endpoint = Reloading::<Endpoint>::new(config.clone(), &config.tls)?;
@@ -135,7 +134,7 @@ impl Webhook {
         let message = self.encoder.encode(record);
         let mut headers = RequestHeaders::new(&client.headers, record, &message)?;
         let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
-        // Signed after the wait for a permit: receivers refuse old times.
+        // Sign only after the wait for a permit, because receivers refuse old timestamps.
         let seconds = self.clock.now().as_millis() / 1_000;
         let signatures = headers.sign(&endpoint.keys, record, seconds, &message.body)?;
         let deadline = Instant::now() + self.timeout;
@@ -144,18 +143,20 @@ impl Webhook {
         let (response, connection) =
             answer.await.unwrap_or(Err(Failure::Timeout)).map_err(transport_error)?;
         let status = response.status();
-        // Whatever becomes of the body, the status has decided.
+        // The status alone decides the outcome, even if reading the body fails.
         let result = if status.is_success() {
             discard_body(response.into_body(), deadline).await;
             Ok(())
         } else {
             let error =
                 status_error(status, response.headers(), self.clock.now(), self.standard_backoff);
-            // Each URL may have its own limit.
+            // A 429 throttles the whole sink only if the URL is constant. With placeholders, each
+            // URL may have its own rate limit.
             let is_shared =
                 status == StatusCode::TOO_MANY_REQUESTS && endpoint.target.is_constant();
             let error = error.over_quota(is_shared);
-            // With the signature, a reader of the evidence could repeat the request.
+            // Redact the signatures too. With them, a reader of the evidence could replay the
+            // request.
             let mut credentials = endpoint.credentials.clone();
             credentials.add_header(&signatures);
             Err(error.with_evidence(read_evidence(response, &credentials, deadline).await))
@@ -205,7 +206,8 @@ impl Sink for Webhook {
         outcomes
     }
 
-    /// Resolves the host and connects to it. Sends nothing: any request would be an event.
+    /// Resolves the host and connects to it. Sends no request, because the receiver would take it
+    /// for an event.
     async fn check(&self) -> Result<()> {
         if self.proxied {
             return Ok(());
@@ -232,14 +234,16 @@ impl Sink for Webhook {
         Ok(())
     }
 
-    /// Sends nothing more. There is nothing to flush: each event was confirmed on its own.
+    /// Makes later calls of `publish` fail. There is nothing to flush, because the sink buffers no
+    /// events.
     async fn close(&self) -> Result<()> {
         self.closed.store(true, Ordering::Release);
         Ok(())
     }
 }
 
-/// Reads the keys; a refusal names the setting and the key's place in it, never the key.
+/// Parses `signing_keys`. An error names the setting and the entry's number, but never shows the
+/// key.
 fn parse_signing_keys(config: &WebhookConfig) -> Result<Vec<SigningKey>> {
     let parse = |(index, text)| {
         SigningKey::parse(text).map_err(|error| {
@@ -248,7 +252,7 @@ fn parse_signing_keys(config: &WebhookConfig) -> Result<Vec<SigningKey>> {
                  \"whsec_$(head -c 32 /dev/urandom | base64)\"",
                 index + 1
             );
-            Error::new(error.kind(), text)
+            Error::new(error.kind(), text).with_key("signing_keys")
         })
     };
     config.signing_keys.iter().enumerate().map(parse).collect()

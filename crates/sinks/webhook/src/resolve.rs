@@ -1,9 +1,7 @@
-//! Names to addresses, refusing private ones.
+//! Resolves host names, and refuses private addresses.
 //!
-//! What lives here: the resolver that the HTTP client connects by, and its error. What does not:
-//! which addresses are private (`address.rs`), and addresses written in the URL (`target.rs`).
-//! Invariant: the client connects to the very addresses that were checked here, so that a name
-//! which changes its answer between check and use gains nothing.
+//! Invariant: the client connects to exactly the addresses that were checked here, so DNS rebinding
+//! between the check and the connection gains nothing.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +13,8 @@ use tower_service::Service;
 
 use crate::address::is_public;
 
-/// Resolves by the operating system.
+/// Resolves names through the operating system, and drops private addresses unless they are
+/// allowed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct GuardedResolver {
     pub(crate) allow_private: bool,
@@ -27,10 +26,10 @@ pub(crate) enum ResolveError {
     /// The name is unknown, or no server answered.
     #[error("the host name cannot be resolved")]
     Lookup(#[source] io::Error),
-    /// There are addresses, and none may be used.
+    /// The name has only private addresses. Holds the first of them.
     #[error("the host resolves to {0}, a private address")]
     Refused(IpAddr),
-    /// There is no address.
+    /// The lookup succeeded, but returned no address.
     #[error("the host name has no address")]
     Empty,
 }

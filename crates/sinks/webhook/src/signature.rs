@@ -1,8 +1,7 @@
-//! Standard Webhooks signatures: keys and signing (<https://www.standardwebhooks.com>).
+//! Parses signing keys and signs messages for Standard Webhooks
+//! (<https://www.standardwebhooks.com>).
 //!
-//! What lives here: the two kinds of keys, their texts, and the signature of a message. What does
-//! not: checking one (`verify.rs`).
-//! Invariant: what is signed is exactly `id.timestamp.body`, and no key is ever printed.
+//! Invariant: the signed content is exactly `id.timestamp.body`. No key is ever printed.
 
 use std::fmt;
 
@@ -44,11 +43,12 @@ enum KeyKind {
 }
 
 impl SigningKey {
-    /// Reads `whsec_…` (HMAC-SHA256, 24 to 64 bytes) or `whsk_…` (ed25519: the 32 bytes of the
-    /// seed, or those and the public key), in base 64.
+    /// Parses a key: `whsec_` or `whsk_`, followed by base64. A `whsec_` key has 24 to 64 bytes,
+    /// for HMAC-SHA256. A `whsk_` key is for ed25519: the 32 bytes of the seed, optionally followed
+    /// by the public key.
     ///
     /// # Errors
-    /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) with the form to use.
+    /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) if the key has another form.
     pub fn parse(text: &Secret) -> Result<Self> {
         let text = text.expose().trim();
         if text.starts_with(HMAC_PREFIX) {
@@ -109,7 +109,7 @@ impl fmt::Debug for SigningKey {
     }
 }
 
-/// A symmetric key, prepared.
+/// An HMAC state that is initialised with its key. It is cloned for each message.
 #[derive(Clone)]
 pub(crate) struct HmacKey(Hmac<Sha256>);
 

@@ -1,8 +1,6 @@
-//! Where a request goes: the URL, constant or by template.
+//! Checks the `url` setting, and fills in its placeholders for each event.
 //!
-//! What lives here: the check of the URL at start, and its rendering for one event. What does not:
-//! resolving the host (`resolve.rs`).
-//! Invariant: an event can choose path and query within its template, never scheme, host or port.
+//! Invariant: an event can influence the path and the query, but never the scheme, host or port.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -28,30 +26,32 @@ pub(crate) struct Target {
     template: Template,
     /// The URL itself, or the part of the template before its first placeholder.
     pub(crate) base: Url,
-    /// The same for all events, if there is no placeholder.
+    /// The URI of all requests, if the URL has no placeholder.
     constant: Option<Uri>,
 }
 
 impl Target {
-    /// Checks the URL of a configuration. Errors never repeat it: it may hold a secret.
+    /// Parses and checks the `url` setting. Errors never show the URL, because it may hold a
+    /// secret.
     pub(crate) fn new(config: &WebhookConfig) -> Result<Self> {
         let template = Template::parse(config.url.expose())
-            .map_err(|error| Error::new(error.kind(), format!("url: {error}")))?;
+            .map_err(|error| Error::new(error.kind(), format!("url: {error}")).with_key("url"))?;
         let prefix = template.constant().unwrap_or(template.literal_prefix());
         if template.constant().is_none() && !has_whole_authority(prefix) {
-            return Err(Error::permanent(
-                "url has a placeholder in its scheme, host or port; placeholders are allowed only \
-                 in the path and the query",
-            ));
+            return Err(Error::permanent("url has a placeholder in its scheme, host or port")
+                .with_remedy("placeholders are allowed only in the path and the query")
+                .with_key("url"));
         }
         let base = Url::parse(prefix).map_err(|cause| {
-            Error::permanent("url is not a valid URL; use a URL such as https://example.com/hook")
+            Error::permanent("url is not a valid URL")
+                .with_remedy("use a URL such as https://example.com/hook")
+                .with_key("url")
                 .with_source(cause)
         })?;
         let constant = template.constant().and_then(|_| to_uri(&base).ok());
         let target = Self { template, base, constant };
         check_scheme("url", &target.base, config.tls.allow_plain)?;
-        // A proxy does the connecting, and has rules of its own.
+        // With a proxy, the proxy connects to the receiver and applies its own rules for addresses.
         if !config.allow_private && config.proxy.is_none() {
             target.check_address()?;
         }
@@ -65,14 +65,16 @@ impl Target {
     /// Checks a literal IP address. Host names are checked each time they are resolved.
     fn check_address(&self) -> Result<()> {
         match self.address() {
-            Some(address) if !is_public(address) => Err(Error::permanent(format!(
-                "url points to {address}, a private address; set allow_private = true to allow it"
-            ))),
+            Some(address) if !is_public(address) => {
+                Err(Error::permanent(format!("url points to {address}, a private address"))
+                    .with_remedy("set allow_private = true to allow it")
+                    .with_key("url"))
+            }
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Returns the URL for one event, without its login.
+    /// Returns the URL for one event, without its user name and password.
     pub(crate) fn render_uri(&self, event: &Event) -> Result<Cow<'_, Uri>> {
         if let Some(uri) = &self.constant {
             return Ok(Cow::Borrowed(uri));
@@ -113,12 +115,12 @@ impl Target {
         self.base.host_str().unwrap_or_default().trim_matches(['[', ']'])
     }
 
-    /// Returns the port, the scheme's own if none is given.
+    /// Returns the URL's port, or else the default port of its scheme.
     pub(crate) fn port(&self) -> u16 {
         self.base.port_or_known_default().unwrap_or_default()
     }
 
-    /// Returns the address that the URL names itself, if it does.
+    /// Returns the host as an IP address, or `None` if the host is a name.
     pub(crate) fn address(&self) -> Option<IpAddr> {
         self.host().parse().ok()
     }
@@ -131,22 +133,26 @@ impl fmt::Debug for Target {
     }
 }
 
-/// Checks the address of a proxy. Without a scheme it means `http://`.
+/// Parses and checks the `proxy` setting. A value without a scheme means `http://`.
 pub(crate) fn parse_proxy(text: &str, allow_plain: bool) -> Result<Url> {
-    let refuse =
-        || Error::permanent("proxy is not a valid URL; use a URL such as https://proxy:3128");
+    let refuse = || {
+        Error::permanent("proxy is not a valid URL")
+            .with_remedy("use a URL such as https://proxy:3128")
+            .with_key("proxy")
+    };
     let scheme = if text.contains("://") { "" } else { "http://" };
     let url = Url::parse(&format!("{scheme}{text}")).map_err(|_| refuse())?;
     check_scheme("proxy", &url, allow_plain)?;
     Ok(url)
 }
 
-/// Leaves out the login and the fragment.
+/// Converts a URL to a request's URI, without the user name, the password and the fragment.
 pub(crate) fn to_uri(url: &Url) -> Result<Uri, InvalidUri> {
     [url.scheme(), "://", &url[Position::BeforeHost..Position::AfterQuery]].concat().try_into()
 }
 
-/// Returns the URL's login for HTTP's Basic scheme, if it has one.
+/// Returns the URL's user name and password as a header value for Basic authentication, if it has
+/// any.
 pub(crate) fn encode_login(url: &Url) -> Option<HeaderValue> {
     if url.username().is_empty() && url.password().is_none() {
         return None;
@@ -158,12 +164,14 @@ pub(crate) fn encode_login(url: &Url) -> Option<HeaderValue> {
     Some(value)
 }
 
-fn check_scheme(key: &str, url: &Url, allow_plain: bool) -> Result<()> {
+fn check_scheme(key: &'static str, url: &Url, allow_plain: bool) -> Result<()> {
     let host = url.host_str().unwrap_or_default();
     match url.scheme() {
         "https" => Ok(()),
         "http" => check_plain_text(key, host, allow_plain, "use https://"),
-        scheme => Err(Error::permanent(format!("{key} has the scheme {scheme}; use https"))
+        scheme => Err(Error::permanent(format!("{key} has the scheme {scheme}"))
+            .with_remedy("use https")
+            .with_key(key)
             .with_code((key == "proxy").then_some(codes::CONFIG_DIFFERENCE))),
     }
 }

@@ -1,9 +1,9 @@
-//! The receiver's side: whether a request really comes from the sender, and recently.
+//! Lets a receiver verify that a request comes from the sender and was signed recently.
 //!
-//! What lives here: `Verifier`. What does not: HTTP; any server's request will do.
-//! Invariant: comparison takes the same time whatever is compared, and no input makes it panic.
+//! Invariant: signatures are compared in constant time, and no input causes a panic.
 //!
-//! Verify the body's bytes as they arrived, before any parsing, then drop repetitions by the id.
+//! Verify the body's bytes as they arrived, before any parsing. Then use `webhook-id` to drop
+//! duplicates.
 
 use std::fmt;
 use std::time::Duration;
@@ -15,9 +15,10 @@ use postrider_core::{Error, Result, Secret, Timestamp};
 use crate::signature::{HMAC_PREFIX, HmacKey, decode, signed_content};
 
 const ED25519_PREFIX: &str = "whpk_";
-/// How far the sender's clock may be off, by default (as the reference implementations have it).
+/// The default for how far the sender's clock may be off, as in the reference implementations.
 const TOLERANCE: Duration = Duration::from_secs(300);
-/// Signatures looked at; a sender has two or three active keys.
+/// The most signatures that are checked in one request. A sender usually has two or three active
+/// keys.
 const MAX_SIGNATURES: usize = 16;
 
 /// A request's signed parts, as they arrived.
@@ -33,7 +34,7 @@ pub struct SignedRequest<'a> {
     pub body: &'a [u8],
 }
 
-/// Checks requests against the keys that are active; during a rotation the old and the new one.
+/// Checks requests against the active keys. During a key rotation, give it the old and the new key.
 #[derive(Clone)]
 pub struct Verifier {
     keys: Vec<VerificationKey>,
@@ -52,13 +53,13 @@ pub enum VerifyError {
     /// The id is empty or holds a full stop, which would make the signed text ambiguous.
     #[error("webhook-id is empty or contains a dot")]
     MalformedId,
-    /// The timestamp is no number of seconds.
+    /// The timestamp is not a number of seconds.
     #[error("webhook-timestamp is not a number of seconds")]
     MalformedTimestamp,
-    /// It was signed longer ago than is tolerated: perhaps a replay.
+    /// The timestamp is older than the tolerance allows. The request may be a replay.
     #[error("webhook-timestamp is too old")]
     TooOld,
-    /// It was signed further in the future than is tolerated.
+    /// The timestamp is further in the future than the tolerance allows.
     #[error("webhook-timestamp is in the future")]
     TooNew,
     /// No signature fits any of the keys.
@@ -67,7 +68,7 @@ pub enum VerifyError {
 }
 
 impl Verifier {
-    /// Takes `whsec_…` (HMAC) and `whpk_…` (ed25519) keys.
+    /// Creates a verifier from `whsec_…` (HMAC) and `whpk_…` (ed25519) keys.
     ///
     /// # Errors
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) if there is no key, or one
@@ -95,13 +96,13 @@ impl Verifier {
     /// `now`.
     ///
     /// # Errors
-    /// The reason not to trust the request; answer it with 401 and do nothing else.
+    /// Why the request can't be trusted. Answer such a request with 401 and do nothing else.
     pub fn verify(&self, request: &SignedRequest<'_>, now: Timestamp) -> Result<(), VerifyError> {
         if request.id.is_empty() || request.id.contains('.') {
             return Err(VerifyError::MalformedId);
         }
         let digits = request.timestamp.bytes().all(|byte| byte.is_ascii_digit());
-        let seconds = request.timestamp.parse::<u64>().ok().filter(|_| digits);
+        let seconds = if digits { request.timestamp.parse::<u64>().ok() } else { None };
         let seconds = seconds.ok_or(VerifyError::MalformedTimestamp)?;
         let signed_at = Timestamp::from_millis(seconds.saturating_mul(1_000));
         if now.since(signed_at) > self.tolerance {

@@ -1,9 +1,7 @@
-//! Appending events to the caller's own batch.
+//! Appends events to a batch that the caller builds with the SDK, and numbers them.
 //!
-//! What lives here: `append` for writers that build the SDK's batch themselves, and the numbers
-//! that events get. What does not: what a document of an event looks like (`documents/event.rs`).
-//! Invariant: an event has its id before it is in a batch, so that a batch that is sent again can't
-//! save it twice.
+//! Invariant: an event gets its id before it enters a batch, so sending the batch again can't save
+//! the event twice.
 
 use azure_data_cosmos::TransactionalBatch;
 use postrider_core::limits::MAX_COMMIT_OPERATIONS;
@@ -19,11 +17,12 @@ use crate::{CosmosStore, Inner};
 /// Where the sequence numbers of a batch's events start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Numbering {
-    /// After the entity's `lastSeq`; 0 for a new entity. The batch must write the entity, demand
-    /// the version that this number was read from, and set `lastSeq` to the last event's number.
+    /// The numbers continue after this value: the entity's `lastSeq`, or 0 for a new entity. The
+    /// batch must write the entity, require the ETag of the version that the value was read from,
+    /// and set `lastSeq` to the last event's number.
     After(u64),
     /// The batch writes no entity. The numbers are negative and only order the events of this
-    /// batch. An event that expires unsent leaves no visible gap.
+    /// batch. If such an event expires unsent, no gap in the numbers shows the loss.
     WithoutEntity,
 }
 
@@ -35,7 +34,8 @@ pub(crate) fn assign_ids(events: &[NewEvent]) -> Vec<Event> {
 
 /// Appends events to a [`CosmosTransaction`]. Get it from [`CosmosStore::outbox`].
 ///
-/// A [`DocumentStore`](postrider_core::DocumentStore)'s `commit` does this and sends the batch.
+/// A [`DocumentStore`](postrider_core::DocumentStore)'s `commit` appends its events by itself, and
+/// also sends the batch.
 #[derive(Debug, Clone)]
 pub struct Outbox {
     store: CosmosStore,
@@ -49,13 +49,14 @@ impl CosmosStore {
 }
 
 impl Outbox {
-    /// Adds events to `tx` in the given order and returns their ids. They are saved if and only if
-    /// its batch is. If the outcome is unknown, send the same batch again: a second save gets 409.
+    /// Adds events to `tx` in the given order and returns their ids. The events are saved if and
+    /// only if the batch is. If the batch's outcome is unknown, send the same batch again: if it
+    /// was already saved, the service answers 409.
     ///
     /// # Errors
     /// `Permanent` for an event whose key is not the batch's partition key, and for more events
-    /// than a batch may have. `Unsupported` for an event for later. A failed call
-    /// leaves `tx` unchanged.
+    /// than a batch may have. `Unsupported` for an event with `not_before`. A failed call leaves
+    /// `tx` unchanged.
     pub fn append(&self, tx: &mut CosmosTransaction, events: &[NewEvent]) -> Result<Vec<EventId>> {
         let count = tx.events.len() + events.len();
         if count > MAX_COMMIT_OPERATIONS {

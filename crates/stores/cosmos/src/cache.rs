@@ -1,7 +1,6 @@
-//! What this process remembers between requests.
+//! Caches document versions, lease observations and change feed pages between requests.
 //!
-//! What lives here: versions of documents and pages read ahead. What does not: any request.
-//! Invariant: losing an entry costs a request or a wait, never an event.
+//! Invariant: losing an entry costs a request or a wait, but never an event.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -30,20 +29,21 @@ impl<T> WriteCache<T> {
     }
 }
 
-/// A lease in the version under which this process may write; one writer at a time.
+/// The cached version of a lease that this process holds. The mutex admits one writer at a time.
 pub(crate) type LeaseSlot = Arc<tokio::sync::Mutex<Option<Versioned<Lease>>>>;
 
 /// What this process has observed of leases and relay documents.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseObservations {
-    /// By document: its version, and when this process first saw that version.
+    /// For each document id: the last version seen, and when this process first saw that version.
     first_seen: Mutex<HashMap<String, (String, Instant)>>,
-    /// By lease.
+    /// The cached lease for each lease id.
     slots: Mutex<HashMap<String, LeaseSlot>>,
 }
 
 impl LeaseObservations {
-    /// Returns the time left until the document expires, unless its `version` changes.
+    /// Returns how much of `ttl` is left, counted from when this process first saw this `version`
+    /// of the document.
     pub(crate) fn compute_remaining(&self, id: &str, version: &str, ttl: Duration) -> Duration {
         let now = Instant::now();
         let mut first_seen = self.first_seen.lock().unwrap_or_else(PoisonError::into_inner);
@@ -66,23 +66,25 @@ impl LeaseObservations {
 
 /// The most pages that are read ahead and cached. One page can have 4 MB.
 const MAX_AHEAD: usize = 16;
-/// Most memory of those pages together, in bytes (16 MiB). A page that is dropped is read again.
+/// The memory limit of all cached pages together. An evicted page is read again when it is needed.
 const MAX_AHEAD_BYTES: usize = 16 << 20;
 
 /// One page of the change feed, as the SDK returned it.
 #[derive(Debug, Clone)]
 pub(crate) struct Page {
-    /// The documents, with each key's events in order. Empty if only the token has moved.
+    /// The documents, with each key's events in order. Empty if the service only advanced the
+    /// token.
     pub(crate) documents: Vec<Value>,
     /// The token that reads this page again.
     pub(crate) before: String,
     /// The token that reads the next page.
     pub(crate) after: String,
-    /// Whether it has as many documents as were asked for: more may follow.
+    /// Whether the page has at least `max_items` documents, so that more may follow.
     pub(crate) full: bool,
 }
 
-/// Pages that were read ahead, each with its range and place, and its size in bytes.
+/// Pages that were read ahead. Each has a cache key, made of its range and token, and its size in
+/// bytes.
 #[derive(Debug, Default)]
 pub(crate) struct PageCache(Mutex<VecDeque<(String, Page, usize)>>);
 
@@ -111,7 +113,7 @@ impl PageCache {
 
 /// Estimates the memory of a parsed value, which can be many times that of its text.
 fn estimate_bytes(value: &Value) -> usize {
-    /// An object allocates room for eleven members at once.
+    /// The fixed cost of a JSON object, whose map allocates room for eleven members at once.
     const OBJECT_BYTES: usize = 640;
     let content: usize = match value {
         Value::String(text) => text.len(),

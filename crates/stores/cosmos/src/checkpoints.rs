@@ -1,9 +1,7 @@
-//! Checkpoints, the totals beside them, and what is known of each consumer.
+//! Implements `Checkpoints` on documents in the lease container.
 //!
-//! What lives here: the store's methods on checkpoint documents. What does not: what is pending
-//! (`checkpoints/progress.rs`), dead letters, whose number is counted where they stand.
-//! Invariant: a checkpoint moves in the batch that has checked its lease, never back; places of one
-//! range are ordered by the documents that one consumer passed.
+//! Invariant: a checkpoint is written in the same batch that checks its lease, and it never moves
+//! back. The positions of one range are ordered by their ordinals.
 
 pub(crate) mod document;
 mod progress;
@@ -24,13 +22,14 @@ use crate::checkpoints::document::{
 use crate::control::{MAX_BATCH_OPERATIONS, Write, WriteOutcome};
 use crate::feed::position::FeedPosition;
 
-/// How often a removal is retried after a conflict.
+/// How often the removal of a consumer is tried when its writes conflict.
 const TRIES: u32 = 20;
 
 impl CosmosStore {
-    /// Stores and returns the successors of a consumer's partition, before any work is done for
-    /// them. An earlier decision stays valid even if the service has split the range again, because
-    /// dead letters may have moved already. Each successor then ends in its turn.
+    /// Stores and returns the successors of a consumer's partition, before any dead letter moves to
+    /// them. If successors are already stored, returns those even if the service has split the
+    /// range again, because dead letters may have moved already. A successor that was split then
+    /// ends too.
     async fn decide_successors(
         &self,
         lease: &HeldLease,
@@ -101,7 +100,8 @@ impl Checkpoints for CosmosStore {
             };
             let checkpoint = &mut change.checkpoint;
             match checkpoint.decode_position()? {
-                // A repetition of a write whose answer was lost.
+                // This call repeats a write whose response was lost, so the totals are not added
+                // again.
                 Some(current) if current == *to => {}
                 Some(current) if FeedPosition::read(&current)?.ordinal() > new_ordinal => {
                     return Err(moved_back_error(consumer.as_str(), lease.partition(), to));
@@ -112,7 +112,8 @@ impl Checkpoints for CosmosStore {
                 }
             }
             checkpoint.position = Some(encode(to));
-            // A range that was merged again before it had ended is read on.
+            // If a split range is merged again before it has ended, reading continues in that
+            // range. Its stored successors must then start at the new checkpoint.
             checkpoint.successors.iter_mut().for_each(|successor| successor.from = encode(to));
             checkpoint.group = Some(lease.group().as_str().to_owned());
             let next = checkpoint.clone();
@@ -190,8 +191,9 @@ impl Checkpoints for CosmosStore {
         }
         let letters = self.discard_dead_letters(consumer).await?;
         for _ in 0..TRIES {
-            // Finished ones last: without them a consumer of the same name would begin with their
-            // ranges again, and with them alone it would never read those of their successors.
+            // Delete the checkpoints of ended ranges last: without them, a consumer of the same
+            // name would read those ranges again. They must go in the end, or such a consumer would
+            // never read the ranges' successors.
             let mut left = list_checkpoints(control, Some(consumer)).await?;
             left.sort_by_key(|checkpoint| checkpoint.body.ended);
             if left.is_empty() {

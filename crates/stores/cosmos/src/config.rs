@@ -1,9 +1,7 @@
 //! The settings of `kind = "cosmos"`.
 //!
-//! What lives here: the keys, their defaults and bounds. What does not: connecting (`client/connect.rs`);
-//! `env:` and `file:` texts are replaced before they come here.
-//! Invariant: a key becomes a `Secret` while it is read, and the account is reached without TLS on
-//! this machine alone.
+//! Invariant: the account's key is a `Secret` from the moment it is parsed. Connecting without TLS
+//! needs a loopback address or `allow_plain`.
 
 use std::time::Duration;
 
@@ -78,8 +76,8 @@ pub struct CosmosConfig {
     pub topic: String,
     /// The maximum number of documents in one page of the change feed.
     ///
-    /// The service exceeds it to keep a transaction whole. The limit is 50, because a checkpoint
-    /// names each event of an ordinary page.
+    /// The service returns more documents if that keeps a transaction whole. The limit is 50,
+    /// because a checkpoint holds a hash of each event that was read from an ordinary page.
     #[setting(default = "50", range = 1..=50)]
     pub max_items: u32,
     /// The longest wait between two polls of an idle range. Each poll costs a request unit.
@@ -92,7 +90,7 @@ pub struct CosmosConfig {
     pub route: Option<String>,
 }
 
-/// Where the account is, and its key.
+/// The account's address, and its key unless `auth = "entra"`.
 pub(crate) struct Account {
     pub(crate) endpoint: String,
     pub(crate) key: Option<Secret>,
@@ -121,8 +119,10 @@ impl CosmosConfig {
         if self.lease_container == self.container {
             return Err(Error::permanent(
                 "lease_container is the same as `container`, so the relay's own writes would \
-                 appear in the change feed; use a separate container",
-            ));
+                 appear in the change feed",
+            )
+            .with_remedy("use a separate container")
+            .with_key("lease_container"));
         }
         self.parse_topic()?;
         self.parse_key_layout()?;
@@ -130,7 +130,7 @@ impl CosmosConfig {
         self.parse_account().map(drop)
     }
 
-    /// Returns the labels that all its metrics have.
+    /// Returns the labels that all metrics of the store have.
     pub(crate) fn list_labels(&self) -> Vec<metrics::Label> {
         Vec::from_iter(self.route.clone().map(|route| metrics::Label::new("route", route)))
     }
@@ -145,19 +145,20 @@ impl CosmosConfig {
         };
         check_endpoint(&endpoint, self.allow_plain)?;
         if inner.is_some() && self.key.is_some() {
-            return Err(Error::permanent(
-                "key: url already has an AccountKey; remove one of the two",
-            ));
+            return Err(Error::permanent("key: url already has an AccountKey")
+                .with_remedy("remove one of the two")
+                .with_key("key"));
         }
         let key = inner.or_else(|| self.key.clone());
         match (self.auth, &key) {
-            (Auth::Key, None) => Err(Error::permanent(
-                "key: is missing; set `key`, put a connection string in `url`, or set auth = \
-                 \"entra\"",
-            )),
-            (Auth::Entra, Some(_)) => Err(Error::permanent(
-                "key is not used with auth = \"entra\"; remove the `key` setting",
-            )),
+            (Auth::Key, None) => Err(Error::permanent("key: is missing")
+                .with_remedy("set `key`, put a connection string in `url`, or set auth = \"entra\"")
+                .with_key("key")),
+            (Auth::Entra, Some(_)) => {
+                Err(Error::permanent("key is not used with auth = \"entra\"")
+                    .with_remedy("remove the `key` setting")
+                    .with_key("key"))
+            }
             (Auth::Key, Some(_)) | (Auth::Entra, None) => Ok(Account { endpoint, key }),
         }
     }
@@ -175,17 +176,18 @@ impl CosmosConfig {
     }
 }
 
-fn check_name(key: &str, name: &str) -> Result<()> {
+fn check_name(key: &'static str, name: &str) -> Result<()> {
     let illegal = |c: char| c.is_control() || "/\\?#".contains(c);
     if name.is_empty()
         || name.len() > MAX_NAME_BYTES
         || name.ends_with(' ')
         || name.chars().any(illegal)
     {
-        return Err(Error::permanent(format!(
-            "{key} is not a valid name; use 1 to {MAX_NAME_BYTES} bytes, without / \\ ? # and \
-             without a space at the end"
-        )));
+        return Err(Error::permanent(format!("{key} is not a valid name"))
+            .with_remedy(format!(
+                "use 1 to {MAX_NAME_BYTES} bytes, without / \\ ? # and without a space at the end"
+            ))
+            .with_key(key));
     }
     Ok(())
 }
@@ -193,22 +195,24 @@ fn check_name(key: &str, name: &str) -> Result<()> {
 /// Checks the address. Without TLS, an eavesdropper could replay signed requests.
 fn check_endpoint(endpoint: &str, allow_plain: bool) -> Result<()> {
     if endpoint.is_empty() {
-        return Err(Error::permanent(
-            "url: is missing; set it to the account's address or connection string",
-        ));
+        return Err(Error::permanent("url: is missing")
+            .with_remedy("set it to the account's address or connection string")
+            .with_key("url"));
     }
     let url = azure_core::http::Url::parse(endpoint).map_err(|error| {
-        Error::permanent(
-            "url is not a valid address; use an address such as \
-             https://shop.documents.azure.com/, or the account's connection string",
-        )
-        .with_source(error)
+        Error::permanent("url is not a valid address")
+            .with_remedy(
+                "use an address such as https://shop.documents.azure.com/, or the account's \
+                 connection string",
+            )
+            .with_key("url")
+            .with_source(error)
     })?;
     let host = url.host_str().unwrap_or_default();
     match url.scheme() {
         "https" => Ok(()),
         "http" => check_plain_text("url", host, allow_plain, "use https://"),
-        _ => Err(Error::permanent("url must start with https://")),
+        _ => Err(Error::permanent("url must start with https://").with_key("url")),
     }
 }
 
@@ -223,8 +227,10 @@ fn parse_connection_string(text: &str) -> Result<(String, Option<Secret>)> {
             _ => {
                 return Err(Error::permanent(
                     "url: the connection string has a part other than AccountEndpoint and \
-                     AccountKey; copy it again from the Azure portal",
-                ));
+                     AccountKey",
+                )
+                .with_remedy("copy it again from the Azure portal")
+                .with_key("url"));
             }
         }
     }

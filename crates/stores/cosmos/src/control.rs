@@ -1,9 +1,8 @@
-//! The lease container: small documents, read one by one and written in batches.
+//! Reads, queries and writes the documents of the lease container.
 //!
-//! What lives here: reading, querying and batched writing there, each write conditional. What does
-//! not: what the documents mean (`leases.rs`, `checkpoints.rs`, `dead_letters.rs`, `feed/ranges.rs`).
-//! Invariant: all documents of one monitored container share one logical partition, so that a batch
-//! over any of them is one transaction; no document is overwritten unseen.
+//! Invariant: all documents that belong to one container of events share one logical partition, so
+//! any of them can be written in one transactional batch. A document is replaced only in the
+//! version that was read.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -27,32 +26,30 @@ use crate::error::{
     read_status,
 };
 
-/// Operations that one batch may have: the service's own limit.
+/// The service's limit on the operations in one batch.
 pub(crate) const MAX_BATCH_OPERATIONS: usize = 100;
-/// Bytes that one batch may have: the service's 2 MB, less room for what wraps the documents.
+/// The size limit of one batch: the service's 2 MB, less room for the operations' own JSON.
 pub(crate) const MAX_BATCH_BYTES: usize = 1_900_000;
 
 /// A stored document with its version.
 #[derive(Debug, Clone)]
 pub(crate) struct Versioned<T> {
-    /// Its content.
     pub(crate) body: T,
-    /// Its version.
     pub(crate) etag: String,
-    /// When it was written, by the database; to the second.
+    /// When the document was written, by the database's clock, to the second.
     pub(crate) written_at: Timestamp,
 }
 
 /// One write of a batch, with its precondition.
 #[derive(Debug)]
 pub(crate) enum Write {
-    /// Must not exist yet.
+    /// Creates a document, which must not exist yet.
     Create(Value),
-    /// Must be the version that was read.
+    /// Replaces a document, which must still have this ETag.
     Replace(Value, String),
-    /// Must be the version that was read.
+    /// Deletes the document with this id, which must still have this ETag.
     Delete(String, String),
-    /// Must be there, in whatever version.
+    /// Deletes the document with this id in any version. The document must exist.
     Drop(String),
 }
 
@@ -69,13 +66,13 @@ impl Write {
 /// The outcome of a batch.
 #[derive(Debug)]
 pub(crate) enum WriteOutcome {
-    /// Everything is written. Holds the new versions, in order.
+    /// Everything is written. Holds the new ETags, in the order of the writes.
     All(Vec<String>),
     /// Nothing is written, because a document has changed since it was read. Read again.
     Stale,
 }
 
-/// The documents kept for one monitored container.
+/// The logical partition of the lease container that belongs to one container of events.
 #[derive(Clone)]
 pub(crate) struct ControlContainer {
     connection: Arc<Connection>,
@@ -87,7 +84,8 @@ pub(crate) fn build_id(kind: &str, names: &[&[u8]]) -> String {
     format!("{kind}-{:032x}", u128::from_be_bytes(hash_parts(names)))
 }
 
-/// The first `N` bytes of a SHA-256. Each part follows its length, so parts can't run together.
+/// Returns the first `N` bytes of the parts' SHA-256. Each part is prefixed with its length, so
+/// that `ab`, `c` and `a`, `bc` give different hashes.
 pub(crate) fn hash_parts<const N: usize>(parts: &[impl AsRef<[u8]>]) -> [u8; N] {
     let mut digest = Sha256::new();
     for part in parts {
@@ -98,7 +96,8 @@ pub(crate) fn hash_parts<const N: usize>(parts: &[impl AsRef<[u8]>]) -> [u8; N] 
 }
 
 impl ControlContainer {
-    /// Keeps what belongs to one monitored container apart from that of others.
+    /// `partition_key` names the container of events, so that several can share one lease
+    /// container.
     pub(crate) fn new(connection: Arc<Connection>, partition_key: String) -> Self {
         Self { connection, partition_key }
     }
@@ -107,7 +106,7 @@ impl ControlContainer {
         self.connection.containers().leases
     }
 
-    /// Builds a document for writing.
+    /// Serializes `body`, and adds the properties `id`, `partitionKey` and `kind`.
     pub(crate) fn build_document<T: Serialize>(
         &self,
         kind: &str,
@@ -137,7 +136,7 @@ impl ControlContainer {
         }
     }
 
-    /// Returns at most `most` documents of a kind that match `clause`. The clause starts with AND
+    /// Returns at most `limit` documents of a kind that match `clause`. The clause starts with AND
     /// or ORDER BY, and may use the given parameters.
     pub(crate) async fn query<T: DeserializeOwned>(
         &self,
@@ -181,7 +180,7 @@ impl ControlContainer {
         Ok(found)
     }
 
-    /// Returns up to `most` distinct values of one property of the matching documents.
+    /// Returns up to `limit` distinct values of one property of the matching documents.
     pub(crate) async fn query_distinct_texts(
         &self,
         kind: &str,
@@ -260,7 +259,7 @@ impl ControlContainer {
         }
         let answer = match sdk::execute_batch(&self.container(), batch).await {
             Ok(answer) => answer,
-            // A batch of one may fail as that one does.
+            // A batch with one operation may fail as a whole, with the status of that operation.
             Err(error) if is_missing(&error) || is_conflict(read_status(&error).0) => {
                 return Ok(WriteOutcome::Stale);
             }
@@ -281,7 +280,7 @@ pub(crate) fn is_missing(error: &CosmosError) -> bool {
     matches!(read_status(error), (NOT_FOUND, None | Some(0)))
 }
 
-/// Returns whether a document has changed since it was read.
+/// Returns whether a write's status says that the document has changed since it was read.
 fn is_stale(status: u16) -> bool {
     status == NOT_FOUND || is_conflict(status)
 }
@@ -290,7 +289,8 @@ fn is_conflict(status: u16) -> bool {
     matches!(status, CONFLICT | PRECONDITION_FAILED)
 }
 
-/// Reads a batch's outcome from its operations: the first one that failed by itself decides.
+/// Derives a batch's outcome from the results of its operations. The first failure with a status
+/// other than 424 (failed dependency) decides.
 fn read_outcome(
     results: &[TransactionalBatchOperationResult],
     count: usize,

@@ -1,8 +1,7 @@
-//! Dead letters, each with its whole event, so that its time to live may delete the original.
+//! Implements `DeadLetters` on documents in the lease container. Each dead letter holds a copy of
+//! its event, because the original expires.
 //!
-//! What lives here: the store's methods on dead letter documents. What does not: what they say
-//! (`dead_letters/document.rs`), the decision to park.
-//! Invariant: within a key dead letters leave in the order of their numbers.
+//! Invariant: the dead letters of one key leave in the order of their numbers.
 
 pub(crate) mod document;
 mod parts;
@@ -30,12 +29,13 @@ use crate::feed::position::FeedPosition;
 
 /// The number of dead letter headers or keys in one query.
 const PAGE: usize = 100;
-/// Whole dead letters that are read at once.
+/// The most dead letters that one query loads with their content.
 const MAX_LOADED: usize = 16;
-/// Dead letters that one batch writes at most: with the lease, the numbers and the checkpoint it
-/// stays within the service's limit of operations.
+/// The most dead letters that one batch writes. Together with the lease, the counter and the
+/// checkpoint, the batch stays within the service's 100 operations.
 const MAX_BATCH_LETTERS: usize = 90;
-/// The most dead letters that one batch removes. Each has at most three parts.
+/// The most dead letters that one batch removes. Each has up to three parts to delete as well, and
+/// a batch has at most 100 operations.
 const MAX_RESOLVED: usize = 22;
 /// How often an operator's change is retried after a conflict.
 const TRIES: u32 = 20;
@@ -73,11 +73,11 @@ fn build_clause(filter: &DeadLetterFilter, after: u64) -> (String, Vec<(&'static
 /// What an operator does to dead letters.
 #[derive(Clone, Copy)]
 enum DeadLetterEdit {
-    /// Changes the state of those in one of two states.
+    /// Changes the state of the dead letters that are in one of the states in `from`.
     Move(StateChange),
-    /// Deletes them and counts them as dropped.
+    /// Deletes the dead letters and counts them as dropped.
     Discard,
-    /// Deletes them without counting, because their consumer is removed.
+    /// Deletes the dead letters without counting them, because their consumer is being removed.
     Forget,
 }
 
@@ -195,14 +195,16 @@ impl CosmosStore {
                     moves.push(plan_update(control, &stored, next)?);
                 }
                 for batch in split_into_batches(moves) {
-                    // What changed meanwhile is read again by the next look.
+                    // If a dead letter has changed meanwhile, nothing is written. The next pass of
+                    // the outer loop reads it again.
                     self.begin_fenced_write(lease).write(batch).await?;
                 }
             }
         }
     }
 
-    /// Loads the dead letters for these headers that still exist, without their parts.
+    /// Loads the dead letters that these headers name, without their parts. Deleted ones are left
+    /// out.
     async fn load_dead_letters(
         &self,
         heads: &[Versioned<DeadLetterHeader>],
@@ -370,7 +372,7 @@ impl DeadLetters for CosmosStore {
         let mut page = Vec::new();
         for chunk in selected.chunks(MAX_LOADED) {
             for found in self.load_dead_letters(chunk).await? {
-                // A person may have changed it just now.
+                // An operator may have changed the dead letter's state since its header was read.
                 if chunk.iter().any(|head| head.body.state == found.body.state) {
                     page.push(decode_dead_letter(&load_content(control, found).await?)?);
                 }
@@ -445,7 +447,7 @@ impl DeadLetters for CosmosStore {
             let mut writes = Vec::new();
             for stored in &found {
                 let mut next = stored.body.clone();
-                // A person who gave it up meanwhile has the last word.
+                // If an operator has skipped the dead letter meanwhile, it stays skipped.
                 if next.state != DeadLetterState::Skipped.as_str() {
                     state.as_str().clone_into(&mut next.state);
                 }

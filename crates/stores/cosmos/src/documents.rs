@@ -1,10 +1,8 @@
-//! Business documents and their events in one container: the `DocumentStore` implementation.
+//! Implements `DocumentStore`: business documents and their events in one container.
 //!
-//! What lives here: reading, and one commit from its checks to its answer. What does not: what the
-//! service says of a batch (`documents/batch.rs`), pages (`documents/pages.rs`), JSON (`documents/json.rs`).
-//! Invariant: a commit is one transactional batch of one logical partition, and what it answers is
-//! what the container has: one that was saved before its answer was lost is found again by its
-//! events and is no failure. No refusal rests on a replica that may be behind.
+//! Invariant: a commit is one transactional batch in one logical partition. If the batch was saved
+//! but its response was lost, the commit finds its events in the container and succeeds. A commit
+//! is never refused because of a read from a replica that may lag.
 
 mod batch;
 pub(crate) mod event;
@@ -37,11 +35,11 @@ use crate::{CosmosStore, Replica};
 
 const READ: &str = "read the document";
 const NOT_MODIFIED: u16 = 304;
-/// How often a write that demanded no version is retried after a conflict.
+/// How often a commit is tried when it conflicts on a document for which the caller gave no ETag.
 const TRIES: u32 = 10;
 /// The pause before a retry, so that other writers can finish.
 const PAUSE: Duration = Duration::from_millis(10);
-/// A version that no document has. A commit returns it for a document that changed again before the
+/// An ETag that no document has. A commit returns it for a document that changed again before the
 /// commit's outcome was known.
 const SUPERSEDED: &str = "\"superseded\"";
 
@@ -75,7 +73,8 @@ impl CosmosStore {
         self.accept_document(key, id, found.into_model().ok()).map(PointRead::Found)
     }
 
-    /// Refuses a document that could not be parsed, and remembers the number of one that could.
+    /// Converts a document that was read, and caches its `lastSeq`. Fails if `wire` is `None`,
+    /// which means that the document could not be parsed.
     fn accept_document(
         &self,
         key: &str,
@@ -92,7 +91,7 @@ impl CosmosStore {
         Ok(stored)
     }
 
-    /// Reads a document as a replica has it, if it exists there.
+    /// Reads a document from the given replica. Returns `None` if that replica does not have it.
     async fn read_from(
         &self,
         from: Replica,
@@ -111,7 +110,8 @@ impl CosmosStore {
         }
     }
 
-    /// Makes one attempt: looks up every version that the batch depends on, and demands it.
+    /// Tries a commit once: looks up the versions that the batch depends on, and sends the batch
+    /// with their ETags as preconditions.
     async fn try_commit(
         &self,
         work: &PendingCommit,
@@ -142,8 +142,8 @@ impl CosmosStore {
         })
     }
 
-    /// Looks up the versions that a batch depends on but does not name: those of an entity that
-    /// counts events, and of a document to delete.
+    /// Returns the expected version for each operation. Two documents may have to be read for that:
+    /// the entity that numbers the events, and a document that is deleted without an ETag.
     async fn look_up_versions(
         &self,
         work: &PendingCommit,
@@ -219,8 +219,8 @@ impl CosmosStore {
         })
     }
 
-    /// Returns the saved documents if this same batch was committed before. One of its events
-    /// proves that, because event ids are unique and a batch is atomic.
+    /// Returns the saved documents if this same batch was committed before. Finding its events in
+    /// the container proves that, because event ids are unique and a batch is atomic.
     async fn find_earlier_commit(
         &self,
         work: &PendingCommit,
@@ -250,7 +250,7 @@ impl CosmosStore {
         Ok(Some(saved))
     }
 
-    /// Returns whether the container has an event with this very content.
+    /// Returns whether the container has an event with the same id and content.
     async fn has_event(&self, event: &Event, from: Replica) -> Result<bool> {
         let key = event.key().as_str();
         let id = event.id().to_string();
@@ -269,7 +269,8 @@ impl CosmosStore {
         };
         let Some(mut found) = found else { return Ok(false) };
         let mut expected = to_document(&self.inner, event)?;
-        // Numbers differ when it is sent again; the rest is the service's own.
+        // Ignore `seq` and `ttl`, which can differ when an event is sent again, and the properties
+        // that the service adds.
         for json in [&mut found, &mut expected] {
             if let Value::Object(json) = json {
                 json.retain(|name, _| name != "seq" && name != "ttl" && !name.starts_with('_'));
@@ -284,13 +285,13 @@ enum VersionLookup {
     Refused(DocumentError),
 }
 
-/// The outcome of one attempt.
+/// The outcome of one attempt to commit.
 enum CommitOutcome {
     Saved(Vec<SavedDocument>),
-    /// Another writer came first, and the caller demanded no version.
+    /// Another writer changed a document for which the caller gave no ETag. Try again.
     Raced,
     Refused(DocumentError),
-    /// The batch may be saved, now or later.
+    /// The request failed. The batch may be saved already, or may still be saved later.
     Unknown(Error),
 }
 
@@ -302,8 +303,10 @@ fn list_saved_documents(
     let operations = work.operations.iter().zip(versions).zip(etags);
     operations
         .map(|((operation, version), etag)| {
-            let deleted = version.etag.as_ref().filter(|_| operation.document().is_none());
-            let etag = deleted.cloned().unwrap_or_else(|| ETag::new(&**etag));
+            let etag = match &version.etag {
+                Some(deleted) if operation.document().is_none() => deleted.clone(),
+                _ => ETag::new(&**etag),
+            };
             SavedDocument { id: operation.id().to_owned(), etag }
         })
         .collect()
@@ -333,9 +336,9 @@ impl DocumentStore for CosmosStore {
         self.read_document_page(request).await
     }
 
-    /// Beyond the trait's contract: if the container already has the commit's events with the same
-    /// content, the commit succeeds again and saves nothing. For a document that has changed since,
-    /// it returns a version that matches no document.
+    /// Goes beyond the trait's contract: if the container already has the commit's events with the
+    /// same content, the commit succeeds again and saves nothing. For a document that has changed
+    /// since the first commit, the result has an ETag that matches no document.
     async fn commit(&self, batch: DocumentBatch) -> Result<Vec<SavedDocument>, DocumentError> {
         if batch.is_empty() {
             return Ok(Vec::new());
@@ -344,7 +347,8 @@ impl DocumentStore for CosmosStore {
         let work = PendingCommit { partition_key, operations, events: assign_ids(&events) };
         check(&self.inner, &work)?;
         for tries in 0..TRIES {
-            // A replica that gave an outdated version may give it again.
+            // A retry reads from the primary replica: the nearest may return the same old version
+            // again.
             let from = if tries == 0 { Replica::Nearest } else { Replica::Primary };
             let (attempt, from) = match self.try_commit(&work, from).await? {
                 CommitOutcome::Saved(saved) => return Ok(saved),
@@ -353,14 +357,16 @@ impl DocumentStore for CosmosStore {
                     continue;
                 }
                 CommitOutcome::Refused(error) => (error, Replica::Primary),
-                // Batches have just failed. If this replica is behind, the caller only tries again.
+                // A read from the primary replica is a batch too, and a batch has just failed. So
+                // ask the nearest replica. If it lags, the caller only has to retry.
                 CommitOutcome::Unknown(error) => (error.into(), Replica::Nearest),
             };
             return match self.find_earlier_commit(&work, from).await {
                 Ok(Some(saved)) => Ok(saved),
-                // The SDK repeats a batch whose answer was lost, so it may have refused itself.
+                // The SDK resends a batch whose response was lost, so the refusal may be a conflict
+                // with our own first write. If that can't be checked, don't report a refusal.
                 Err(error) if from == Replica::Primary => Err(error.into()),
-                // The first failure says more than one of looking what became of it.
+                // The commit's own error says more than an error from looking for its events.
                 Ok(None) | Err(_) => Err(attempt),
             };
         }

@@ -1,8 +1,7 @@
 //! Maps the service's status codes to error kinds. No other file of this crate does.
 //!
-//! What lives here: the mapping, with a remedy for each row. What does not: what is refused before
-//! the service is asked, and what a status means for one document of a batch (`documents.rs`).
-//! Invariant: matched by status and sub-status, never by text; no answer's content is in an error.
+//! Invariant: the status and the sub-status decide, never the response's text. No error holds the
+//! content of a response.
 
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use azure_data_cosmos::CosmosError;
 use postrider_core::{Code, Error, ErrorKind, codes};
 use postrider_transport::{find_code, list_causes};
 
-/// Statuses and sub-statuses that code branches on.
+/// The HTTP statuses that other modules branch on.
 pub(crate) const UNAUTHORIZED: u16 = 401;
 pub(crate) const NOT_FOUND: u16 = 404;
 pub(crate) const CONFLICT: u16 = 409;
@@ -40,7 +39,7 @@ fn classify(
         (410, _) => {
             (ErrorKind::Transient, "the container is being split, merged or moved; try again")
         }
-        // The client's own: no request was sent.
+        // The SDK itself sets this sub-status when it gets no token. No request was sent.
         (401, 20402) => (ErrorKind::Transient, "Entra ID gave no token; try again"),
         (401, _) => (
             ErrorKind::Permanent,
@@ -58,7 +57,7 @@ fn classify(
         (412, _) => (ErrorKind::Permanent, "another writer changed the document; read it again"),
         (413, _) => (ErrorKind::Permanent, "the document or batch is too large; make it smaller"),
         (400, _) => (ErrorKind::Permanent, "Azure Cosmos DB rejected the request as malformed"),
-        // The client's own: no page with such a document will ever be read.
+        // The SDK itself sets this sub-status when it can't parse a page. A retry fails again.
         (500, 20020) => (
             ErrorKind::Corrupt,
             "the Azure SDK can't parse a document; look for one that is nested more than 120 \
@@ -81,7 +80,7 @@ fn find_status_code(status: u16, sub_status: Option<u32>) -> Option<&'static Cod
     }
 }
 
-/// Turns a status of the service into an error; `place` is a verb and an object.
+/// Converts a status of the service to an error. `action` says what failed: "read the document".
 pub(crate) fn convert_status(
     action: &str,
     status: u16,
@@ -94,10 +93,10 @@ pub(crate) fn convert_status(
         .with_code(find_status_code(status, sub_status))
 }
 
-/// Turns the SDK's error into an [`Error`]; `place` is a verb and an object. The SDK's text is left
-/// out, because it may hold parts of documents.
+/// Converts the SDK's error to an [`Error`]. `action` says what failed, such as "read the
+/// document". The SDK's text is left out, because it may hold parts of documents.
 pub fn cosmos_error(action: &str, error: &CosmosError) -> Error {
-    // The credential's error, which the SDK reports as a refusal by the account.
+    // If getting a token failed, the SDK reports a refusal by the account. Report the real cause.
     if let Some(cause) = list_causes(error).find_map(|layer| layer.downcast_ref::<Error>()) {
         return Error::new(cause.kind(), action.to_owned()).with_source(cause.clone());
     }

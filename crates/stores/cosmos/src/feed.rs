@@ -1,10 +1,9 @@
-//! The change feed as a feed: pages of events in the order in which they changed.
+//! Implements `Feed` on the container's change feed.
 //!
-//! What lives here: reading a page, where a page begins and ends, the head, a time. What does not:
-//! what an event's document says (`documents/event.rs`), ranges and their successors (`feed/ranges.rs`).
-//! Invariant: a position is a token of the library and the events after it that were handed out;
-//! reading on from it gives every event that was not, whatever the size of pages and whether the
-//! range was split since. Events of one key that one page has come in the order of their numbers.
+//! Invariant: a position holds a continuation token of the SDK, and identifies the events after
+//! that token that were already returned. Reading from the position returns all other events, even
+//! if the page size has changed or the range was split. Within a page, a key's events come in the
+//! order of their numbers.
 
 mod advice;
 mod batch_order;
@@ -40,21 +39,22 @@ use crate::{CosmosStore, Inner};
 
 const READ: &str = "read the change feed";
 
-/// How often to retry pinning "now" while the container is being split.
+/// How often `pin_current_token` tries while the container is being split.
 const MAX_PIN_ATTEMPTS: usize = 5;
-/// The most empty pages in one read. After that the read returns only a position.
+/// After this many pages without documents, a read returns its position without events.
 const MAX_EMPTY_PAGES: usize = 8;
 /// After this time without an event, a read returns its position so that it can be checkpointed.
 const MAX_SCAN_TIME: Duration = Duration::from_secs(60);
 /// The name of the LSN in the emulator's ETag.
 const EMULATED_LSN: &str = "lsn";
 
-/// Whether a read checks for events that expired before it.
+/// Whether a read checks for events that expired before they were read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ExpiryCheck {
-    /// For a relay or a replay.
+    /// A relay or a replay reads, so missing events are reported.
     Yes,
-    /// For counting only. It must not change what a relay has seen.
+    /// The read only counts pending events. It must not change the event numbers that are tracked
+    /// for a relay.
     No,
 }
 
@@ -97,9 +97,10 @@ impl CosmosStore {
         {
             return Err(Error::permanent(format!(
                 "container {:?} was deleted and recreated, so undelivered events of the old \
-                 container are lost; to read the new container, remove the consumer",
+                 container are lost",
                 self.inner.container_name
-            )));
+            ))
+            .with_remedy("to read the new container, remove the consumer"));
         }
         Ok((range, position))
     }
@@ -120,7 +121,8 @@ impl CosmosStore {
         let mut pages = self.begin(range, ChangeFeedStartFrom::Beginning, options).await?;
         let before = read_token(&pages)?;
         let mut documents = Vec::new();
-        // A token may have several parts, of which each is asked in turn.
+        // After a split or merge, a token covers several physical ranges. Each request reads only
+        // one of them.
         for _ in 0..count_token_parts(&before) {
             let Some(page) = pages.next().await else { return Ok(None) };
             let page = page.map_err(map_error(READ))?;
@@ -129,17 +131,18 @@ impl CosmosStore {
                 break;
             }
         }
-        // Without documents the place may have moved all the same: the service's first answer to a
-        // start by time has nothing else.
+        // The token can advance although there are no documents. For example, the first response to
+        // a start at a point in time holds only a token.
         let after = read_token(&pages)?;
         if documents.is_empty() && after == before {
             return Ok(None);
         }
         if after == before {
-            // Read on from here, the same page would come for ever.
+            // The token did not advance, so every further read would return this same page.
             return Err(Error::transient(format!(
-                "{READ}: a page arrived without a continuation token; try again"
-            )));
+                "{READ}: a page arrived without a continuation token"
+            ))
+            .with_remedy("try again"));
         }
         let entities = documents.iter_mut().filter(|document| !is_event(document));
         entities.for_each(|entity| self.inner.keys.add_whole_key(entity));
@@ -148,13 +151,16 @@ impl CosmosStore {
         Ok(Some(Page { documents, before, after, full }))
     }
 
-    /// Reads the rest of the batch that a full page ends in, because a batch can only be sorted
-    /// whole. The pages read for this are cached.
+    /// Reads ahead to the end of the batch that a full page ends in, because only a whole batch can
+    /// be sorted. The pages that are read ahead are cached.
     async fn read_rest_of_batch(&self, range: &FeedRange, page: &Page) -> Result<Vec<Value>> {
         let mut rest: Vec<Value> = Vec::new();
         let key = page.documents.last().and_then(|last| read_text(last, "partitionKey"));
-        let Some(key) = key.filter(|_| page.full).map(str::to_owned) else { return Ok(rest) };
-        let of_key = |document: &&Value| read_text(document, "partitionKey") == Some(&key);
+        let key = match key {
+            Some(key) if page.full => key,
+            _ => return Ok(rest),
+        };
+        let of_key = |document: &&Value| read_text(document, "partitionKey") == Some(key);
         let mut after = page.after.clone();
         while rest.len() < MAX_BATCH_OPERATIONS {
             let Some(next) = self.read_changes(range, Some(&after)).await? else { break };
@@ -168,12 +174,13 @@ impl CosmosStore {
                 break;
             }
         }
-        // Each is named in a position, which has room for no more.
+        // A position holds a fingerprint for each of these documents, and has no room for more.
         rest.truncate(MAX_BATCH_OPERATIONS);
         Ok(rest)
     }
 
-    /// Reads one page, which may have no event.
+    /// Reads one page, which may have no event. The flag is true if the service returned no
+    /// document.
     async fn read_one(
         &self,
         partition: &PartitionId,
@@ -182,7 +189,7 @@ impl CosmosStore {
         expiry_check: ExpiryCheck,
     ) -> Result<(FeedPage, bool)> {
         let (range, from) = self.parse_range_and_position(partition, after)?;
-        // One that was split is read no further: its successors begin where it stands.
+        // A range that was split is read no further. Its successors start at the position `after`.
         let ended = |ended: Vec<Successor>| {
             if expiry_check == ExpiryCheck::Yes {
                 self.inner.expiry.copy_to_successors(partition, after, &ended);
@@ -199,7 +206,8 @@ impl CosmosStore {
             Some(page) => self.read_rest_of_batch(&range, page).await?,
             None => Vec::new(),
         };
-        // The library may have heard of a split just now, and given a part's page alone.
+        // The SDK may have learned of a split during this read, and returned the page of only one
+        // child range. Such a page must not be used.
         if let Some(successors) = self.find_successors(&range, after).await? {
             return Ok(ended(successors));
         }
@@ -218,12 +226,14 @@ impl CosmosStore {
         let (at, read) = builder.take(&page, &whole, &rest, &from)?;
         let position = at.write()?;
         if at.is_in_large_page() {
-            // Else the service would send, and charge for, the whole page for each part of it.
+            // Cache the large page. Otherwise the service would send and charge for the whole page
+            // again for each part that the relay reads.
             self.inner.read_ahead.store(build_cache_key(&range, Some(&at.token)), page);
         }
-        // What an earlier page left of a batch has scattered numbers, which would look like gaps.
+        // Leave out the events that an earlier read returned. Their numbers are scattered over
+        // their batch, and would look like gaps.
         whole.retain(|document| !is_event(document) || !read.has(compute_fingerprint(document)));
-        // From here on nothing fails: what was seen is kept.
+        // Nothing below can fail, so the reader's state is always stored again after it was taken.
         if let Some(now) = now {
             let Inner { expiry, labels, .. } = &*self.inner;
             let mut state = expiry.take_or_create(partition, after);
@@ -234,7 +244,8 @@ impl CosmosStore {
         Ok((FeedPage { entries: builder.entries, position, ended: None }, is_empty))
     }
 
-    /// Keeps reading past pages without events. A container of long-lived documents has many.
+    /// Reads pages until one has events, the head is reached, or a limit applies. A container of
+    /// long-lived documents has many pages without events.
     pub(crate) async fn read_until_events(
         &self,
         partition: &PartitionId,
@@ -248,7 +259,8 @@ impl CosmosStore {
         loop {
             let read = self.read_one(partition, &current, limit, expiry_check).await;
             let (page, is_empty) = match read {
-                // What was passed over until then is passed; who goes on there meets the failure.
+                // Keep the progress of the earlier pages. If the error persists, the next read
+                // returns it.
                 Err(_) if current != *after => {
                     return Ok(FeedPage { entries: Vec::new(), position: current, ended: None });
                 }
@@ -263,8 +275,9 @@ impl CosmosStore {
         }
     }
 
-    /// Returns a token for "now" that does not move. Every part of the range is read once, because
-    /// only the service's answer fixes the position.
+    /// Returns a token that is fixed at the current end of the change feed. Each physical range
+    /// within `range` is read once, because "now" becomes a fixed position only through the
+    /// service's response.
     async fn pin_current_token(&self, range: &FeedRange) -> Result<String> {
         let parts = async |refresh| {
             let ranges = self.list_ranges(refresh).await?;
@@ -278,14 +291,16 @@ impl CosmosStore {
                 let page = pages.next().await;
                 page.transpose().map_err(map_error(READ))?;
             }
-            // A part that was not asked has no place yet, and would begin at another "now".
+            // If a range was split meanwhile, a child may not have been read. It would start at a
+            // later "now", so try again.
             let found = parts(false).await?;
             if found == expected {
                 return read_token(&pages);
             }
             expected = found;
         }
-        Err(Error::transient(format!("{READ}: the container is being split; try again")))
+        Err(Error::transient(format!("{READ}: the container is being split"))
+            .with_remedy("try again"))
     }
 }
 
@@ -299,8 +314,8 @@ fn extract_document(item: &ChangeFeedItem<Value>) -> Option<Value> {
     Some(document)
 }
 
-/// Returns the parts of a token: one, unless the range was split or merged. The format is the
-/// SDK's; an unknown format gives no parts.
+/// Returns the parts of a token. There is one part, unless the range was split or merged. The token
+/// has the SDK's own format; an unknown format gives no parts.
 fn parse_token_parts(token: &str) -> Vec<Value> {
     let encoded = token.split_once('.').map_or("", |(_, rest)| rest);
     let decoded = URL_SAFE_NO_PAD.decode(encoded).unwrap_or_default();
@@ -353,8 +368,9 @@ struct PageBuilder<'a> {
 }
 
 impl PageBuilder<'_> {
-    /// Takes the events of `whole`: a page and the `rest` of its last batch, in order. Returns
-    /// where to continue, and which events had been read before.
+    /// Collects the unread events of `whole`, which is a page followed by the `rest` of its last
+    /// batch, sorted. Returns the position to continue at, and the events that an earlier read had
+    /// returned.
     fn take(
         &mut self,
         page: &Page,
@@ -427,7 +443,8 @@ impl Feed for CosmosStore {
         self.read_until_events(partition, after, limit, ExpiryCheck::Yes).await
     }
 
-    /// Returns whether the page only moves the position, past other documents or none.
+    /// A page without events is the head only if its position has not moved. A position that has
+    /// moved may have passed other documents, and events may follow.
     fn is_head(&self, page: &FeedPage, after: &Position) -> bool {
         page.entries.is_empty() && page.position == *after
     }
@@ -446,8 +463,8 @@ impl Feed for CosmosStore {
             .write()
     }
 
-    /// Tokens have no order, so the mark is the database's time in seconds. Its estimate may be a
-    /// second behind.
+    /// Tokens have no order, so the mark is the database's time in seconds. One second is added,
+    /// because the estimate of that time may be a second behind.
     async fn mark(&self, _: &PartitionId) -> Result<Position> {
         Position::from_bytes(&(self.estimate_now().await?.as_millis() / 1_000 + 1).to_be_bytes())
     }

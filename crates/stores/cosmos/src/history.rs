@@ -1,8 +1,7 @@
-//! The history of operators' actions.
+//! Stores the history of operators' actions: one document for each entry, and one document with the
+//! newest entry's number.
 //!
-//! What lives here: one document for each entry, and one with the newest number. What does not:
-//! what an entry means, and the heartbeat that reports the number (`leases/relays.rs`).
-//! Invariant: an entry and the newest number are written in one batch; a number is written once.
+//! Invariant: an entry and the newest number are written in one batch. Each number is written once.
 
 use std::time::Duration;
 
@@ -20,9 +19,9 @@ const ENTRY: &str = "history";
 /// The kind of the one document that holds the newest number.
 pub(crate) const NEWEST: &str = "history-newest";
 
-/// Only a relay without a lease polls, and each poll costs request units.
+/// How often a relay without a lease polls the history. Each poll costs request units.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// The service reads JSON numbers as doubles.
+/// The largest number to use in a query, because the service reads JSON numbers as 64-bit floats.
 const MAX_NUMBER: u64 = 1 << 53;
 
 #[derive(Serialize, Deserialize)]
@@ -31,7 +30,7 @@ struct HistoryDocument {
     text: String,
 }
 
-/// A document's number, without its other properties.
+/// The `number` of a history document, read without the document's other properties.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct EntryNumber {
     pub(crate) number: u64,
@@ -42,7 +41,8 @@ fn build_entry_id(number: u64) -> String {
 }
 
 impl CosmosStore {
-    /// Returns the deletes of the entries that entry `number` pushes out; usually one or none.
+    /// Returns the writes that delete the entries beyond the history's limit once entry `number` is
+    /// added. Usually there is one such entry, or none.
     async fn list_expired_entries(&self, number: u64) -> Result<Vec<Write>> {
         let Some(expired) = number.checked_sub(HISTORY_ENTRIES) else { return Ok(Vec::new()) };
         let values = [("@expired", json!(expired))];

@@ -1,10 +1,7 @@
-//! The inbox: an event's effect exactly once, however often it is delivered.
+//! The inbox, which makes an event take effect once, however often it is delivered.
 //!
-//! What lives here: "seen before?" as a document in the handler's own batch. What does not:
-//! receiving messages.
-//! Invariant: the note and the handler's changes are in one transactional batch, so in one logical
-//! partition; an id is forgotten, by its time to live, only when the broker can no longer deliver
-//! it again.
+//! Invariant: the note that an event was handled is saved in the same transactional batch as the
+//! handler's changes. The note expires only after the broker can no longer redeliver the event.
 
 use azure_data_cosmos::TransactionalBatch;
 use postrider_core::{ConsumerName, Error, EventId, InboxOptions, Result};
@@ -27,16 +24,15 @@ impl CosmosInbox {
     /// Creates an inbox with these options.
     ///
     /// # Errors
-    /// `Permanent` if the window is shorter than the broker's horizon: a late redelivery would be
-    /// handled twice; or if it is more than 68 years.
+    /// `Permanent` if `dedup_window` is shorter than the time in which the broker may redeliver,
+    /// because a late redelivery would be handled twice. Also if the window exceeds 68 years.
     pub fn new(store: CosmosStore, options: InboxOptions) -> Result<Self> {
         let window_seconds = options.dedup_window.as_secs();
         options.check()?;
         if !(1..=i32::MAX as u64).contains(&window_seconds) {
-            return Err(Error::permanent(format!(
-                "dedup_window is {window_seconds} s; set it to between 1 and {} s",
-                i32::MAX
-            )));
+            return Err(Error::permanent(format!("dedup_window is {window_seconds} s"))
+                .with_remedy(format!("set it to between 1 and {} s", i32::MAX))
+                .with_key("dedup_window"));
         }
         Ok(Self { store, window_seconds })
     }
@@ -45,7 +41,7 @@ impl CosmosInbox {
     /// handler.
     ///
     /// # Errors
-    /// As any read of the store.
+    /// If the key has too few parts, or the container can't be read.
     pub async fn handled(
         &self,
         partition_key: &str,
@@ -62,11 +58,12 @@ impl CosmosInbox {
         }
     }
 
-    /// Adds the note that `consumer` handles the event to the handler's own batch. If the event
-    /// was handled meanwhile, the batch answers 409 and saves nothing: it counts as handled.
+    /// Adds a note to the handler's own batch, which records that `consumer` has handled the event.
+    /// If the event was handled meanwhile, the batch fails with 409 and saves nothing. Treat that
+    /// as success.
     ///
     /// # Errors
-    /// `Permanent` if the batch can't take it.
+    /// `Permanent` if the key has too few parts, or the SDK refuses the note.
     pub fn note(
         &self,
         batch: TransactionalBatch,

@@ -1,6 +1,6 @@
-//! `kind = "cosmos"`.
+//! What a route, the doctor and the probe need to know about `kind = "cosmos"`.
 //!
-//! Invariant: nothing here creates a container; the account's owner does.
+//! Invariant: nothing here creates a container. The account's owner does that.
 
 use async_trait::async_trait;
 use postrider_adapter::text::escape;
@@ -16,7 +16,7 @@ use postrider_settings::{Section, Settings};
 
 use crate::{CosmosConfig, CosmosStore, restart_without_imds};
 
-/// The documents of the lease container have had one layout so far.
+/// The version of the layout of the lease container's documents.
 const LAYOUT: i64 = 1;
 
 const ASSUMPTIONS: Assumptions = &[
@@ -86,13 +86,14 @@ impl SourceAdapter for CosmosKind {
         _: &GroupName,
         list: &mut Checklist,
     ) -> Result<()> {
-        // Opening has connected and logged in.
+        // The store is open, so connecting and logging in have already worked.
         list.finish(Step::Connect, &Outcome::Passed);
         Ok(())
     }
 
-    /// Keeps the SDK from calling the cloud's metadata address, except for a managed identity. That
-    /// also works without the call, so a `credential` behind `env:` is not looked up.
+    /// Keeps the SDK from calling the cloud's metadata address, unless `credential` is a managed
+    /// identity. A managed identity also works without that call, so a `credential` that comes from
+    /// `env:` need not be resolved here.
     fn prepare_process(&self, table: Option<&toml::Table>) -> Result<()> {
         let credential = table.and_then(|table| table.get("credential")?.as_str());
         if credential == Some("managed-identity") { Ok(()) } else { restart_without_imds() }
@@ -125,7 +126,7 @@ impl SourceAdapter for CosmosKind {
                 "the probe left test events in container {events:?} (they expire after an hour) \
                  and leases in {leases:?}; delete both containers"
             )),
-            // The probe's keys have one part.
+            // Reset `partition_key_paths`, because the probe's keys have only one level.
             ..ScratchSettings::new(&set, &["partition_key_paths"])
         })
     }
@@ -134,7 +135,8 @@ impl SourceAdapter for CosmosKind {
         Ok(wrap_writer(CosmosStore::open(read_config(section)).await?, commit_batch))
     }
 
-    /// Only a demo has a database of its own name. A probe's containers are the user's to delete.
+    /// Deletes the database if it is called `name`, which is the case only for a demo. The user
+    /// deletes a probe's containers.
     async fn remove_probe(&self, section: &Section, name: &str) -> Result<()> {
         let config = read_config(section);
         if config.database == name {
@@ -149,15 +151,15 @@ fn read_config(section: &Section) -> CosmosConfig {
     CosmosConfig { route: section.route().map(str::to_owned), ..CosmosConfig::read(section) }
 }
 
-/// Saves a batch. A batch can't be rolled back, so a rollback deletes a missing document, which
-/// makes the batch fail.
+/// Saves events in one batch. A batch has no rollback, so a rollback is simulated: the batch also
+/// deletes a missing document, which makes it fail.
 async fn commit_batch(
     store: CosmosStore,
     events: Vec<NewEvent>,
     ending: TransactionEnd,
 ) -> Result<()> {
     let Some(first) = events.first().cloned() else { return Ok(()) };
-    // Only an event with an id shows its key.
+    // A `NewEvent` does not expose its key, so convert it to an `Event` with a dummy id.
     let first = first.identified(|| EventId::from_uuid(uuid::Uuid::nil()));
     let partition_key = first.key().as_str().to_owned();
     let delete = DocumentOperation::Delete { id: "missing".to_owned(), if_match: None };

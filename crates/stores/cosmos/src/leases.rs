@@ -1,14 +1,12 @@
-//! Leases, and the fence that every write under a lease passes.
+//! Implements `Leases`, and fences every write that is made under a lease.
 //!
-//! What lives here: the store's methods on lease documents. What does not: the list of live relays
-//! (`leases/relays.rs`), when to renew.
-//! Invariant: each acquisition raises the epoch; a write under a lease replaces the lease's own
-//! document in the same batch, in the version that was seen under that epoch, so that whoever
-//! took the lease in between makes the batch fail whole.
+//! Invariant: each acquisition raises the epoch. A write under a lease also replaces the lease's
+//! document in the same batch, and requires an ETag that was read under that epoch. If another
+//! relay has taken the lease since, the whole batch fails.
 //!
-//! Nobody's clock is compared with another's: a lease has run out once it was not renewed for its
-//! time to live, as seen by whoever wants it. The first look at a lease can't tell how old
-//! it is, so a relay that comes new waits a whole time to live.
+//! No two clocks are compared. A lease has expired once the relay that wants it has seen no renewal
+//! for the whole time to live. The first read of a lease does not show its age, so a new relay
+//! always waits one whole time to live.
 
 pub(crate) mod document;
 mod relays;
@@ -27,7 +25,7 @@ use crate::cache::LeaseSlot;
 use crate::control::{ControlContainer, MAX_BATCH_OPERATIONS, Versioned, Write, WriteOutcome};
 use crate::leases::document::{LEASE, Lease, RELAY, build_lease_id, to_ms};
 
-/// Reading the group's state may take a tenth of a lease's time to live.
+/// A heartbeat waits for the group's state for the lease's time to live divided by this number.
 const NEWS_TIMEOUT_DIVISOR: u32 = 10;
 /// How often a write is retried after a conflict before the caller gets an error.
 pub(crate) const TRIES: u32 = 20;
@@ -63,9 +61,9 @@ impl FencedWriter<'_> {
         if self.tries > TRIES {
             return Err(contention_error("write as the lease holder"));
         }
-        // Held for this write alone: renewals wait for it.
+        // The lock is held for this one write only, because renewals wait for it.
         let mut cached = self.slot.lock().await;
-        // Taken, so that a call that is given up leaves nothing to rely on.
+        // Take the cached lease out, so that a cancelled call leaves no outdated ETag behind.
         let current = find_held(self.control, cached.take(), &self.id, self.lease).await?;
         let current = current.ok_or_else(|| fenced_error(self.lease))?;
         let next = current.body.with_next_version();
@@ -118,7 +116,7 @@ impl CosmosStore {
         self.inner.observations.compute_remaining(id, &lease.format_renewal_id(), lease.ttl())
     }
 
-    /// Begins to write under a lease.
+    /// Returns a writer whose writes succeed only while `lease` is held.
     pub(crate) fn begin_fenced_write<'a>(&'a self, lease: &'a HeldLease) -> FencedWriter<'a> {
         let id = build_held_id(lease);
         let slot = self.inner.observations.get_slot(&id);
@@ -129,7 +127,7 @@ impl CosmosStore {
         let document = self.control().build_document(LEASE, id, next)?;
         let write = Write::put(document, etag.map(str::to_owned));
         let WriteOutcome::All(_) = self.control().write(&[write]).await? else { return Ok(false) };
-        // From here on its time to live runs, for this process as for all others.
+        // The lease's time to live starts now, for this process as for all others.
         self.observe_lease(id, next);
         Ok(true)
     }
@@ -166,7 +164,7 @@ impl CosmosStore {
         let mut writes = Vec::new();
         let mut nexts = Vec::new();
         for ((slot, id), lease) in slots.iter().zip(leases) {
-            // One that is being written under just now is renewed by itself.
+            // If a fenced write is using this lease now, the caller renews the leases one by one.
             let Ok(mut guard) = slot.try_lock() else { return Ok(false) };
             let Some(current) = guard.take().filter(|found| found.body.is_of(lease)) else {
                 return Ok(false);
@@ -235,7 +233,8 @@ impl Leases for CosmosStore {
                     let holder = RelayId::new(found.body.holder.clone())?;
                     return Ok(Acquired::Busy { holder, remaining });
                 }
-                // A new holder must outrank every write that the old one still has in flight.
+                // Raise the epoch, so that any write that the previous holder still has in flight
+                // is fenced.
                 next.epoch = found.body.epoch + 1;
                 next.beat = found.body.beat.wrapping_add(1);
             }
@@ -259,11 +258,13 @@ impl Leases for CosmosStore {
         ttl: Duration,
     ) -> Result<Heartbeat> {
         let renewals = self.renew(leases, ttl).await?;
-        // Until there is an answer nobody knows of the renewals: they must not wait for the rest.
+        // The caller learns of the renewals only when this call returns, so a slow read of the
+        // group's state must not delay it.
         let timeout = ttl / NEWS_TIMEOUT_DIVISOR;
         let news = match tokio::time::timeout(timeout, self.read_news(group, leases, ttl)).await {
             Ok(Ok(news)) => Some(news),
-            // Whoever wants to know asks then, and hears of the trouble.
+            // Without news, the caller reads the state itself when it needs it, and then sees the
+            // error.
             Ok(Err(error)) => {
                 tracing::debug!(
                     event = "cosmos_group_read_failed",
@@ -315,7 +316,8 @@ impl Leases for CosmosStore {
 
     async fn leases(&self, group: &GroupName) -> Result<Vec<LeaseInfo>> {
         let mut leases = Vec::new();
-        // The relays beside them: one that is gone is missed as soon as its leases are.
+        // Read the relays too. That starts observing them, so a relay that has died is noticed as
+        // soon as its leases expire.
         for found in self.read_group(group, &[LEASE, RELAY]).await?.leases {
             let id = build_lease_id(&found.body.group, &found.body.partition);
             leases.push(LeaseInfo {

@@ -1,8 +1,6 @@
 //! Documents with their events, and everything a relay keeps, in Azure Cosmos DB.
 //!
-//! What lives here: business documents and events in one container, saved in one transactional
-//! batch. What does not: sinks and the relay.
-//! Invariant: an event and the change that it tells of are in one transactional batch, and so are
+//! Invariant: an event and the change that it reports are in one transactional batch, so they are
 //! saved together or not at all.
 //!
 //! # The cloud's metadata address
@@ -62,9 +60,9 @@ pub use postrider_core::EntraCredential;
 /// Which replica answers a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Replica {
-    /// Any of the preferred region. It may lack what other processes have written.
+    /// Any replica in the preferred region. It may lack what other processes have written.
     Nearest,
-    /// The one that takes writes.
+    /// The replica that accepts writes. It has every saved write.
     Primary,
 }
 
@@ -94,21 +92,21 @@ struct Inner {
     max_items: u32,
     /// The lease container.
     control: control::ControlContainer,
-    /// The last numbers of documents that were read or written.
+    /// The `lastSeq` of the documents that this process has read or written.
     sequences: SequenceCache,
     /// The observed versions of leases.
     observations: cache::LeaseObservations,
-    /// What this process knows of checkpoints.
+    /// The checkpoint documents as this process last wrote them.
     checkpoints: cache::WriteCache<CheckpointDocument>,
-    /// This process's relays.
+    /// The documents of this process's own relays, as it last wrote them.
     relays: cache::WriteCache<RelayDocument>,
-    /// What the database said of its time.
+    /// When the database's time was last read, and what it was.
     clock: Mutex<Option<(Instant, Timestamp)>>,
     /// Pages of the change feed that were read ahead.
     read_ahead: cache::PageCache,
-    /// What was seen of the events' numbers.
+    /// Tracks the event numbers that were read, to detect expired events.
     expiry: ExpiryTracker,
-    /// The labels of all its metrics.
+    /// The labels that all metrics of the store have.
     labels: Vec<metrics::Label>,
 }
 
@@ -116,11 +114,11 @@ impl CosmosStore {
     /// Connects to the account and looks the container up.
     ///
     /// # Errors
-    /// `Permanent` for settings that can't be, a key that is refused, or a container that does not
-    /// exist; `Transient` if the account can't be reached.
+    /// `Permanent` for invalid settings, a key that is refused, or a container that does not exist.
+    /// `Transient` if the account can't be reached.
     #[inline(never)]
     pub fn open(config: CosmosConfig) -> BoxFuture<'static, Result<Self>> {
-        // Boxed, so that it is compiled here and not in each caller.
+        // The future is boxed, so that it is compiled here and not in each calling crate.
         Box::pin(async move {
             let health = Arc::default();
             let (containers, properties) = connect::open(&config, &health).await?;

@@ -1,8 +1,7 @@
-//! Creating the database and its two containers.
+//! Creates the database and its two containers.
 //!
-//! What lives here: their settings. What does not: rights, throughput, regions, which a template
-//! sets (`docs/stores/cosmos.md`).
-//! Invariant: what is there is left as it is; whether it will do is looked at when it is opened.
+//! Invariant: an existing container is not changed. Its settings are checked when the store is
+//! opened.
 
 use std::sync::Arc;
 
@@ -18,7 +17,8 @@ use crate::config::CosmosConfig;
 use crate::documents::key_layout::KeyLayout;
 use crate::error::{CONFLICT, cosmos_error, read_status};
 
-/// The paths that paging needs. Any other index would only make writes more expensive.
+/// The indexed paths, which `read_page` needs. Any other index would only make writes more
+/// expensive.
 const INDEXED: [&str; 3] = ["/type/?", "/deleted/?", "/data/deleted/?"];
 
 /// Creates the database, the container and the lease container if they are missing, and returns the
@@ -26,8 +26,8 @@ const INDEXED: [&str; 3] = ["/type/?", "/deleted/?", "/data/deleted/?"];
 /// way.
 ///
 /// # Errors
-/// `Permanent` for settings that can't be and a key that is refused; `Transient` if the account
-/// can't be reached.
+/// `Permanent` for invalid settings or a key that is refused. `Transient` if the account can't be
+/// reached.
 pub async fn create_containers(config: &CosmosConfig) -> Result<Vec<String>> {
     config.check()?;
     let client = create_client(config, &Arc::default()).await?;

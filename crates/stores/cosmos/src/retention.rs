@@ -1,9 +1,8 @@
-//! Retention, which is the database's here: each event's document has a time to live.
+//! Implements `Retention` without deleting anything: the database deletes each event when its time
+//! to live ends.
 //!
-//! What lives here: the trait's methods, which delete nothing. What does not: the forecast of what
-//! an unsent event's time to live leaves (`feed/advice.rs`).
-//! Invariant: Postrider deletes no event here, so it can delete none that is unsent; the time to
-//! live, which goes by age alone, is what can.
+//! Invariant: Postrider deletes no event here. The time to live goes by age alone, so it can delete
+//! an event that is still unsent.
 
 use async_trait::async_trait;
 use postrider_core::{Error, HeldLease, Pruned, Result, Retention, RetentionPolicy};

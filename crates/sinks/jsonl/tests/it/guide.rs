@@ -1,7 +1,5 @@
-//! The guide's example line is one that the sink writes.
-//!
-//! What lives here: docs/sinks/jsonl.md against the line format. What does not: other guides.
-//! Invariant: the example is parsed with every member known and none missing.
+//! Checks that the example line in `docs/sinks/jsonl.md` has exactly the members that the sink
+//! writes.
 
 use crate::Line;
 

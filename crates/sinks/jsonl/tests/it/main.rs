@@ -1,8 +1,4 @@
-//! The sink from the outside: what is published stands in the file, byte for byte.
-//!
-//! What lives here: behaviour through `Sink`, of this sink alone and by the shared suite
-//! (`suite.rs`). What does not: failures injected below the file (`log_file.rs`).
-//! Invariant: every line is read back by an independent JSON parser.
+//! Tests the sink through the `Sink` trait. An independent JSON parser reads every line back.
 
 mod guide;
 mod suite;

@@ -1,7 +1,4 @@
-//! The shared sink suite, for a file and for a pipe.
-//!
-//! What lives here: the two harnesses. What does not: behaviours.
-//! Invariant: what was delivered is parsed from the lines, not taken from the sink.
+//! The shared sink suite, for a file and for a pipe. Delivered events are parsed from the lines.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};

@@ -1,8 +1,4 @@
-//! The table of codes, row by row.
-//!
-//! What lives here: each condition, outcome and answer with its kind. What does not: the same over
-//! a connection, which is `tests/it/failures.rs`.
-//! Invariant: every row of the table in the head of `error.rs` is named here.
+//! Tests every row of the table at the head of `error.rs`.
 
 use super::*;
 use fe2o3_amqp::types::messaging::{Accepted, Modified, Rejected, Released};

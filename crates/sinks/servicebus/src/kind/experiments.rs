@@ -1,7 +1,7 @@
-//! Experiments with Azure Service Bus that ordinary delivery does not cover.
+//! The probe's experiments with Service Bus: a repeated id, the largest message, and a missing
+//! entity.
 //!
-//! What lives here: a repeated id, the largest message, and a missing entity.
-//! Invariant: a failure that may have another cause counts as not observed.
+//! Invariant: a failure that may have another cause is reported as inconclusive.
 
 use std::error::Error as _;
 
@@ -35,9 +35,10 @@ pub(super) const ASSUMPTIONS: Assumptions = &[
 ];
 
 const KIB: usize = 1024;
-/// The limits of the standard and the premium tier, less what the sink keeps for properties.
+/// The expected payload limit: between the message limits of the standard and the premium tier,
+/// less the room that the sink reserves for properties.
 const LIMITS: std::ops::RangeInclusive<usize> = 255 * KIB..=100 * KIB * KIB;
-/// The probe sends no larger message.
+/// The largest message that the probe sends.
 const MAX_SENT_BYTES: usize = KIB * KIB;
 
 /// Runs the experiments with the probe's sink.
@@ -57,7 +58,7 @@ pub(super) async fn run_experiments(
     let text = format!("the limit leaves {limit} bytes for a payload");
     let size_limit = if LIMITS.contains(&limit) { AsAssumed(text) } else { Otherwise(text) };
     observations.push(("size-limit", size_limit));
-    // An envelope of CloudEvents needs room, too.
+    // Stay 1 KiB below the limit, to leave room for a CloudEvents envelope.
     let largest = if limit <= MAX_SENT_BYTES {
         send(sink, &build_record(limit.saturating_sub(KIB))?).await?
     } else {
@@ -74,7 +75,7 @@ async fn send(sink: &dyn Sink, record: &Record) -> Result<Observation> {
         Some(Outcome::Confirmed | Outcome::Duplicate) => {
             AsAssumed(format!("a payload of {} bytes was accepted", record.event.payload().len()))
         }
-        // The sink's own refusal says nothing about the service.
+        // Only a rejection by the service counts. The sink's own refusal says nothing about it.
         Some(Outcome::Failed(error)) if error.source().is_some_and(|it| it.is::<Rejection>()) => {
             Otherwise(error.chain())
         }

@@ -1,8 +1,4 @@
-//! Messages and batches as the service has them.
-//!
-//! What lives here: the mapping, the encodings, batches by session, order, what is sent at a time.
-//! What does not: limits (`limits.rs`) and failures.
-//! Invariant: what arrived is read from the queue, and what was sent from the wire.
+//! Tests messages and batches as they appear on the wire and in the queue.
 
 use std::time::{Duration, Instant};
 

@@ -1,9 +1,6 @@
-//! Signing in by Microsoft Entra ID, as far as it can be run here.
+//! Tests signing in with a client secret, against a local token endpoint in place of Entra ID.
 //!
-//! What lives here: an application with its secret at a token endpoint of this test, over HTTPS,
-//! and the token's way to the emulator. What does not: Entra ID itself, which nobody has asked, and
-//! the other credentials, which need Azure around them.
-//! Invariant: no secret and no token is in an error.
+//! Invariant: no error holds a secret or a token.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};

@@ -1,8 +1,6 @@
-//! Conditions and failures as a relay sees them.
+//! Tests how the sink reports each error condition, and that it recovers afterwards.
 //!
-//! What lives here: each condition in each place where it can come, and that everything flows again
-//! without a new sink. What does not: the table itself (`src/error.rs`).
-//! Invariant: nothing that the queue does not hold is ever confirmed.
+//! Invariant: only an event that the queue holds is confirmed.
 
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,6 @@
-//! Links and calls that are given up.
+//! Tests stalled connections, dropped calls and timeouts.
 //!
-//! What lives here: connections that stand still, calls that are dropped, and the time of a call.
-//! What does not: conditions that the service names (`failures.rs`).
-//! Invariant: of what was given up nothing arrives behind newer events.
+//! Invariant: an abandoned transfer never arrives behind newer events.
 
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,4 @@
-//! The guide, as far as it can be run here.
-//!
-//! What lives here: docs/sinks/servicebus.md's settings against the emulator, and that its snippets
-//! for Azure agree with them. What does not: the snippets themselves, which need Azure.
-//! Invariant: the guide's tables name what the code does.
+//! Checks the settings and tables in `docs/sinks/servicebus.md` against the code and the emulator.
 
 use postrider_servicebus_emulator::Entity;
 use postrider_sink_servicebus::ServiceBusConfig;

@@ -1,8 +1,4 @@
-//! Sizes and counts at the limits of the link.
-//!
-//! What lives here: batches that are filled and split, events that no transfer can carry, long
-//! keys. What does not: the counting itself (`src/batch.rs`).
-//! Invariant: the bytes of a transfer are those that went over the wire.
+//! Tests sizes and counts at the limits of the link. Sizes are measured on the wire.
 
 use postrider_core::{ErrorKind, Outcome, Record, Sink};
 use postrider_servicebus_emulator::{Entity, MESSAGE_BYTES_STANDARD};

@@ -1,9 +1,6 @@
-//! The Service Bus sink against the emulator, over real sockets.
+//! Tests the Service Bus sink against the emulator, over real sockets.
 //!
-//! What lives here: what arrives, batches and their limits, conditions as a relay sees them, what
-//! is given up, what may arrive twice, tokens, TLS, and the guide. What does not: tables of one
-//! file, which are tested beside it.
-//! Invariant: every server listens on a port of its own that the system chose.
+//! Invariant: every server listens on its own port, which the system chooses.
 
 mod bounds;
 mod delivery;

@@ -1,9 +1,5 @@
-//! Troubles amid a stream of events, as a relay goes through them.
-//!
-//! What lives here: a sink that is given events one after another, a trouble that begins and ends
-//! meanwhile, and that all of them are there at last, in order, without a new sink. What does not:
-//! the kind of each condition (`failures.rs`).
-//! Invariant: time is the emulator's and the sink's own; a trouble lasts until it was felt.
+//! Tests faults that begin and end during a stream of events. All events must arrive in order,
+//! without a new sink.
 
 use std::sync::Arc;
 use std::time::Duration;

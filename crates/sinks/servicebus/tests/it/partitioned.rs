@@ -1,8 +1,6 @@
-//! An entity with `enablePartitioning`.
+//! Tests an entity with `enablePartitioning`.
 //!
-//! What lives here: the sink against the emulator's rules for such an entity. What does not: the
-//! sizes of the premium tier (`limits.rs`).
-//! Invariant: a batch has one partition key, and a repetition has the same one as before.
+//! Invariant: a batch has one partition key, and a repeated message keeps its partition key.
 
 use std::time::Duration;
 

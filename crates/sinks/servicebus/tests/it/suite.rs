@@ -1,8 +1,4 @@
-//! The shared sink suite.
-//!
-//! What lives here: the harness, whose receiver is the emulator's queue and whose faults are the
-//! emulator's own or the tap's. What does not: behaviours.
-//! Invariant: what was delivered is read from the queue.
+//! The shared sink suite. Delivered events are read from the emulator's queue.
 
 use std::sync::Arc;
 

@@ -1,9 +1,6 @@
-//! A tap on the wire between the sink and its server.
+//! A proxy between the sink and its server, which can count, hold or cut AMQP transfers.
 //!
-//! What lives here: a proxy that reads AMQP's frames, tells transfers of events from others, and
-//! counts, holds or cuts at them; or that lets a connection stand still. What does not: what the
-//! server does with them.
-//! Invariant: bytes are passed on unchanged and in order, or their connection ends.
+//! Invariant: the proxy passes bytes on unchanged and in order, or ends their connection.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -347,8 +344,8 @@ fn record_transfer(state: &mut State, frame: &[u8]) {
     let fields = parse_transfer_fields(frame);
     let first = fields.tag;
     let bytes = frame.len() - fields.payload_at;
-    match state.log.last_mut().filter(|_| !first) {
-        Some(TapEvent::Transfer { bytes: before }) => *before += bytes,
+    match state.log.last_mut() {
+        Some(TapEvent::Transfer { bytes: before }) if !first => *before += bytes,
         _ => state.log.push(TapEvent::Transfer { bytes }),
     }
     state.open = fields.more;

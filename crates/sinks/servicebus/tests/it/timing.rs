@@ -1,8 +1,5 @@
-//! Scheduled enqueue time and time to live, from headers.
-//!
-//! What lives here: what the entity does with both, and bad values. What does not: the emulator's
-//! own clock and timers.
-//! Invariant: no test waits for a time; it moves the emulator's clock.
+//! Tests the scheduled enqueue time and the time to live. The tests move the emulator's clock
+//! instead of waiting.
 
 use std::time::Duration;
 

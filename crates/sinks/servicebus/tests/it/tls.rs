@@ -1,8 +1,5 @@
-//! TLS: a namespace's certificate is verified, and nothing goes in the clear.
-//!
-//! What lives here: the sink against an emulator behind TLS, with a certificate of an authority of
-//! its own. What does not: the emulator's own, plain way.
-//! Invariant: certificates are made for each test by `openssl`, and gone afterwards.
+//! Tests that a namespace's certificate is verified, and that nothing is sent in plain text. Each
+//! test makes its own certificates with `openssl`.
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -1,8 +1,4 @@
-//! Tokens: handed over, renewed, refused, expired.
-//!
-//! What lives here: renewal while events flow, and tokens from elsewhere. What does not: signatures
-//! (`src/token.rs`).
-//! Invariant: time is the emulator's and the sink's own; nothing here waits for a fixed time.
+//! Tests tokens that are sent, renewed, refused or expired. No test waits for a fixed time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

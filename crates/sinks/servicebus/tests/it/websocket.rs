@@ -1,7 +1,5 @@
-//! AMQP over a WebSocket, directly and through a proxy.
+//! Tests AMQP over a WebSocket, directly and through a proxy.
 //!
-//! What lives here: delivery, TLS, the proxy's credentials, and servers that break a limit. What
-//! does not: AMQP's own behaviour, which is the same over every transport.
 //! Invariant: an error names its reason, so a timeout cannot pass for a refusal.
 
 use std::net::SocketAddr;

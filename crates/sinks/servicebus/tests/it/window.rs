@@ -1,9 +1,5 @@
-//! Outages, and the window of duplicate detection.
-//!
-//! What lives here: the warnings about events that were sent without a known outcome, before and
-//! after the window is over, and what the queue then holds. What does not: the list's bounds
-//! (`src/unconfirmed.rs`).
-//! Invariant: the emulator's clock and the sink's are moved together; nobody waits for a window.
+//! Tests the warnings about unconfirmed events and the duplicate detection window. The tests move
+//! the emulator's clock and the sink's clock together.
 
 use std::io::Write;
 use std::sync::{Arc, Mutex};

@@ -1,7 +1,4 @@
-//! Requests as a receiver sees them.
-//!
-//! What lives here: bodies, headers, encodings, URLs, limits. What does not: failures.
-//! Invariant: body bytes are compared with the payload's.
+//! Tests requests as a receiver sees them: bodies, headers, encodings, URLs and limits.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,8 +1,6 @@
-//! Answers and failures as a relay sees them.
+//! Tests how the sink reports statuses, redirects, resets and timeouts.
 //!
-//! What lives here: statuses, redirects, resets, time-outs, unhelpful bodies. What does not: the
-//! whole table of statuses (`src/error.rs`).
-//! Invariant: nothing but a 2xx is ever confirmed, and no error shows a secret or a body.
+//! Invariant: only a 2xx status confirms an event, and no error shows a secret or a body.
 
 use std::io::Write;
 use std::time::{Duration, Instant};

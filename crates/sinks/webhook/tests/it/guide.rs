@@ -1,8 +1,5 @@
-//! The consumer of the guide, run as it is printed there.
-//!
-//! What lives here: docs/sinks/webhook.md's Python program against the real sink. What does not:
-//! other guides.
-//! Invariant: the program needs nothing but Python's standard library.
+//! Runs the Python receiver from `docs/sinks/webhook.md` against the real sink, with only Python's
+//! standard library.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};

@@ -1,9 +1,6 @@
-//! The webhook sink against real local servers.
+//! Tests the webhook sink against real local servers.
 //!
-//! What lives here: requests as a receiver sees them, answers and failures as a relay sees them,
-//! signatures against another implementation, and the guide's consumer. What does not: tables of
-//! one file, which are tested beside it.
-//! Invariant: every server listens on a port of its own that the system chose.
+//! Invariant: every server listens on its own port, which the system chooses.
 
 mod connections;
 mod delivery;

@@ -1,7 +1,6 @@
-//! Signatures against the specification's vectors and another implementation.
+//! Tests signatures against the specification's vectors and another implementation.
 //!
-//! What lives here: signing and verifying. What does not: sending.
-//! Invariant: no verification ever panics, and none accepts what was changed.
+//! Invariant: verification never panics, and never accepts a changed request.
 
 use std::time::Duration;
 

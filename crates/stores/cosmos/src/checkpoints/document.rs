@@ -1,8 +1,6 @@
-//! The document with a consumer's checkpoint and totals in one partition.
+//! The document that holds a consumer's checkpoint and totals in one partition.
 //!
-//! What lives here: its fields, reading and writing it. What does not: the trait's methods
-//! (`checkpoints.rs`).
-//! Invariant: a change is written only over the version that was read.
+//! Invariant: a write replaces only the version of the document that was read.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -19,18 +17,20 @@ const CHECKPOINT: &str = "checkpoint";
 pub(crate) struct CheckpointDocument {
     pub(crate) consumer: String,
     pub(crate) partition: String,
-    /// In base64. `None` if the consumer only has dead letters here.
+    /// The position in base64. `None` if the consumer has dead letters here but no checkpoint yet.
     pub(crate) position: Option<String>,
     pub(crate) published: u64,
-    /// An older relay drops it when it writes the document; nothing is decided by it.
+    /// The number of events that the sink's filter left out. An older relay drops this field when
+    /// it writes the document, so no decision may depend on it.
     #[serde(default)]
     pub(crate) filtered: u64,
     pub(crate) dropped: u64,
     pub(crate) ended: bool,
     /// The group whose lease last moved the checkpoint.
     pub(crate) group: Option<String>,
-    /// The partitions that take over. Dead letters move to them before this one has ended.
-    /// Stored under its former name, which existing documents and older programs use.
+    /// The partitions that continue this one. They are stored before `ended` is set, because dead
+    /// letters move to them first. Existing documents and older programs use the field's stored
+    /// name.
     #[serde(default, rename = "heirs")]
     pub(crate) successors: Vec<StoredSuccessor>,
 }

@@ -1,9 +1,7 @@
-//! Consumers' progress, and the time left until their unsent events expire.
+//! Computes how far a consumer is behind, and whether a lease is still being renewed.
 //!
-//! What lives here: what is pending behind a checkpoint, whether a lease is alive. What does not:
-//! checkpoints themselves (`checkpoints.rs`), the warnings about it (`feed/advice.rs`).
-//! Invariant: at the head nothing is pending; a backlog is counted exactly up to a page, and by the
-//! time at which its events were written beyond it.
+//! Invariant: a consumer at the head has no pending events. About one page of a backlog is counted
+//! exactly; the rest is estimated from the second in which each event was written.
 
 use std::time::Duration;
 
@@ -27,13 +25,13 @@ use crate::feed::position::FeedPosition;
 use crate::feed::ranges;
 use crate::leases::document::Lease;
 
-/// Events that are read to be counted; beyond them the database counts.
+/// How many pending events are counted by reading the change feed. A query counts the rest.
 const READ_LIMIT: BatchLimit = BatchLimit { records: 100, bytes: 16 * 1024 * 1024 };
-/// A backlog is counted up to here: each event that is counted costs the container's throughput.
+/// The query stops counting at this number, because each counted event costs request units.
 const MAX_COUNTED: u64 = 10_000;
-/// The longest time to live that is worth waiting for when checking a lease.
+/// The longest wait to see whether a lease is renewed. A lease with more time left counts as alive.
 const MAX_LEASE_WAIT: Duration = Duration::from_secs(45);
-/// More than a renewal needs to arrive.
+/// Extra waiting time, so that a renewal that is in flight can arrive.
 const RENEWAL_MARGIN: Duration = Duration::from_millis(100);
 
 impl CosmosStore {
@@ -68,7 +66,8 @@ impl CosmosStore {
         let mut count = 0;
         let mut oldest = None;
         let mut after = position.clone();
-        // A page may have other documents alone: some looks find the first event, or the head.
+        // A page may hold no events at all, so it can take several reads to reach an event or the
+        // head.
         loop {
             let page =
                 self.read_until_events(partition, &after, READ_LIMIT, ExpiryCheck::No).await?;
@@ -90,7 +89,7 @@ impl CosmosStore {
     /// Counts a range's events that were written after a given second.
     async fn count_written_since(&self, partition: &PartitionId, seconds: u64) -> Result<u64> {
         let action = "count the pending events";
-        // One for each: the library adds up nothing over a range.
+        // Select one row for each event and count them here: the SDK cannot aggregate over a range.
         let query = Query::from("SELECT VALUE 1 FROM c WHERE c.type = @type AND c._ts > @seconds")
             .with_parameter("@type", json!(EVENT_TYPE))
             .and_then(|query| query.with_parameter("@seconds", json!(seconds)))

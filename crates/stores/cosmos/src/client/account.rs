@@ -1,11 +1,9 @@
 //! Checks that an account's settings allow safe leases.
 //!
-//! What lives here: one look at the account's own settings, and what is refused. What does not: its
-//! containers' settings (`client/connect.rs`).
-//! Invariant: an account is refused for what it says, never because it could not be asked: what can
-//! reach its containers may not be let at the account itself.
+//! Invariant: an account is refused only for what its settings say. If the settings can't be read,
+//! the check passes: an identity may have access to the containers but not to the account.
 //!
-//! The SDK reads the same document and does not hand it on.
+//! The SDK reads the same settings but does not expose them, so this file sends its own request.
 
 use std::time::Duration;
 
@@ -20,13 +18,13 @@ use serde_json::Value;
 
 use crate::config::CosmosConfig;
 
-/// The interface's version, as the service names it; the document has been the same for years.
+/// The version of the REST API. The format of an account's settings has not changed for years.
 const API_VERSION: &str = "2018-12-31";
 /// The timeout for reading the account's settings.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest response with an account's settings. A real one has a few KiB.
+/// The size limit of the response with an account's settings. A real response has a few KiB.
 const MAX_BODY_BYTES: usize = 1 << 20;
-/// Consistency under which a relay that has taken over would not see what the last one wrote.
+/// The consistency levels at which a relay that takes over may not see its predecessor's writes.
 const TOO_WEAK: [&str; 2] = ["Eventual", "ConsistentPrefix"];
 
 /// Refuses an account in which two relays could both hold a lease, or could read outdated data.
@@ -50,16 +48,17 @@ fn check_account(account: &Value) -> Result<()> {
     if account["enableMultipleWriteLocations"] == true {
         return Err(Error::permanent(
             "the account has multi-region writes, so two relays could hold the same lease and \
-             concurrent writes could be lost; turn multi-region writes off (several read \
-             regions are fine)",
-        ));
+             concurrent writes could be lost",
+        )
+        .with_remedy("turn multi-region writes off (several read regions are fine)"));
     }
     let level = account["userConsistencyPolicy"]["defaultConsistencyLevel"].as_str();
     match level.filter(|level| TOO_WEAK.contains(level)) {
         Some(level) => Err(Error::permanent(format!(
             "the account's default consistency is {level}, so a relay could read outdated \
-             checkpoints and dead letters after a takeover; set it to Session or stronger"
-        ))),
+             checkpoints and dead letters after a takeover"
+        ))
+        .with_remedy("set it to Session or stronger")),
         None => Ok(()),
     }
 }
@@ -75,13 +74,13 @@ async fn read(config: &CosmosConfig, token: Option<AccessToken>) -> Result<Optio
     while let Ok(Some(part)) = parts.try_next().await {
         if body.len() + part.len() > MAX_BODY_BYTES {
             return Err(Error::transient(
-                "read the account's settings: the response is longer than 1 MiB; check the `url` \
-                 setting",
-            ));
+                "read the account's settings: the response is longer than 1 MiB",
+            )
+            .with_remedy("check the `url` setting"));
         }
         body.extend_from_slice(&part);
     }
-    Ok(serde_json::from_slice(&body).ok().filter(|_| u16::from(status) == 200))
+    Ok(if u16::from(status) == 200 { serde_json::from_slice(&body).ok() } else { None })
 }
 
 async fn request_settings(

@@ -1,8 +1,6 @@
-//! Observes the SDK's operations: request charges for a metric, and whether writes succeed.
+//! Observes the SDK's operations, to count their request charges and to track failing writes.
 //!
-//! What lives here: the counter, fed by the SDK itself after every operation. What does not:
-//! prices, and what follows when writes don't arrive (`client/connection.rs`).
-//! Invariant: an operation counts with all its attempts, whether it succeeded or not.
+//! Invariant: an operation is counted with all its attempts, whether it succeeded or not.
 //!
 //! # Metrics
 //!
@@ -21,17 +19,17 @@ use metrics::Label;
 use crate::client::health::AccountHealth;
 use crate::error::UNAUTHORIZED;
 
-/// What the service charged, by operation and container: thousandths of request units, as the
-/// counter counts whole numbers and a point read costs one unit.
+/// The counter of the service's charges. It counts thousandths of a request unit, because a counter
+/// holds whole numbers and a point read costs only one unit.
 const CHARGE: &str = "postrider_cosmos_request_milliunits_total";
-/// Requests to the service, repetitions included.
+/// The counter of requests to the service, including the SDK's retries.
 const REQUESTS: &str = "postrider_cosmos_requests_total";
 const MILLIUNITS: f64 = 1_000.0;
 
 /// The SDK's name for a batch operation. The store writes only in batches.
 const BATCH: &str = "execute_batch";
 
-/// Is called for each finished operation.
+/// The handler that the SDK calls after each operation. The labels are added to both counters.
 pub(crate) struct ChargeObserver(pub(crate) Arc<AccountHealth>, pub(crate) Vec<Label>);
 
 impl DiagnosticsHandler for ChargeObserver {

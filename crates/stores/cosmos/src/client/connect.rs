@@ -1,9 +1,7 @@
-//! Connecting to the account and checking its containers.
+//! Connects to the account and checks its containers.
 //!
-//! What lives here: the SDK's client, whom it signs in as, where it looks first. What does not:
-//! what is asked of the container.
-//! Invariant: a container whose partition key is another, or in which a time to live has no effect,
-//! is refused before anything is written to it.
+//! Invariant: a container with the wrong partition key or the wrong default time to live is refused
+//! before anything is written to it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +25,8 @@ use crate::documents::key_layout::KeyLayout;
 use crate::error::map_error;
 
 const CONNECT: &str = "connect to the account";
-/// The timeout for one operation, including the SDK's retries: twice the service's limit for a
-/// batch. Without it the SDK keeps trying for most of a minute.
+/// The timeout for one operation, including the SDK's retries. It is twice the service's own time
+/// limit for a batch. Without a timeout, the SDK keeps retrying for most of a minute.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Looks up and checks both containers. Also returns the settings of the documents' container.
@@ -67,7 +65,7 @@ pub(crate) async fn reopen_containers(
     config: &CosmosConfig,
     health: &Arc<AccountHealth>,
 ) -> Result<Containers> {
-    // What is known of accounts is shared by all clients of a runtime.
+    // All clients of one SDK runtime share a cache of the account's regions, so use a new runtime.
     let runtime = sdk::build_runtime().await.map_err(map_error(CONNECT))?;
     let builder = create_builder(config, health).with_runtime(runtime);
     let client = build_client(builder, config, health).await?;
@@ -103,17 +101,13 @@ async fn check_leases(config: &CosmosConfig, container: &ContainerClient) -> Res
 
 /// Refuses a container in which events would never expire, or business documents would.
 fn check_ttl(name: &str, properties: &ContainerProperties) -> Result<()> {
-    match properties.default_ttl {
-        TimeToLive::NoDefault => Ok(()),
-        TimeToLive::Forever => Err(Error::permanent(format!(
-            "container {name:?} has time to live turned off, so events would never be removed; \
-             set it to \"On (no default)\" (defaultTtl -1)"
-        ))),
-        _ => Err(Error::permanent(format!(
-            "container {name:?} has a default time to live, so your own documents would expire; \
-             set it to \"On (no default)\" (defaultTtl -1)"
-        ))),
-    }
+    let problem = match properties.default_ttl {
+        TimeToLive::NoDefault => return Ok(()),
+        TimeToLive::Forever => "has time to live turned off, so events would never be removed",
+        _ => "has a default time to live, so your own documents would expire",
+    };
+    Err(Error::permanent(format!("container {name:?} {problem}"))
+        .with_remedy("set it to \"On (no default)\" (defaultTtl -1)"))
 }
 
 fn check_key(
@@ -127,8 +121,9 @@ fn check_key(
     if found != expected {
         return Err(Error::permanent(format!(
             "container {name:?} has the partition key {found} instead of {expected}, and a \
-             partition key can't be changed; {remedy}"
-        )));
+             partition key can't be changed"
+        ))
+        .with_remedy(remedy));
     }
     Ok(())
 }

@@ -1,13 +1,11 @@
-//! The clients of both containers. They are recreated after a failover or a key change.
+//! Holds the clients of both containers, and recreates them after a failover or a key change.
 //!
-//! What lives here: the clients in use, and replacing them. What
-//! does not: making the first ones (`client/connect.rs`).
-//! Invariant: nothing waits for a replacement but the call that needs it, one at a time, and what
-//! can't be replaced stays in use.
+//! Invariant: only the call that starts a reconnect waits for it. If the reconnect fails, the old
+//! clients stay in use.
 //!
-//! The SDK learns of another region that takes writes when one refuses a write, and else at its
-//! next look at the account, which may be five minutes later. When the region that took writes
-//! can't be reached at all there is nobody to refuse: a client that is made again looks at once.
+//! The SDK learns of a new write region when the old region refuses a write. If the old region is
+//! unreachable, the SDK learns it only at its next refresh of the account, up to five minutes
+//! later. A new client reads the account's regions at once.
 
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -25,7 +23,7 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The wait between two attempts with a new key that the account does not accept yet.
 const NEW_KEY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The settings, with the key that its file holds.
+/// The store's settings, with the current content of the files that hold `url` and `key`.
 struct Login(CosmosConfig);
 
 impl Reload for Login {
@@ -120,7 +118,8 @@ impl Connection {
     }
 
     async fn replace(&self, login: Arc<Login>) -> Result<()> {
-        // Boxed, because every call of the store would carry this large future.
+        // This future is large. Without the box it would enlarge the future of every call of the
+        // store.
         let reopen = Box::pin(connect::reopen_containers(&login.0, &self.health));
         let result = tokio::time::timeout(RECONNECT_TIMEOUT, reopen).await;
         let containers = result.map_err(|_| Error::transient("no answer"))??;

@@ -1,4 +1,4 @@
-//! Tokens of Microsoft Entra ID for the SDK, which asks for one with every request.
+//! Supplies tokens of Microsoft Entra ID to the SDK, which asks for a token with every request.
 
 use async_trait::async_trait;
 use azure_core::credentials::{AccessToken, TokenCredential, TokenRequestOptions};
@@ -10,7 +10,7 @@ use postrider_transport::{Audience, Credential};
 use crate::client::health::AccountHealth;
 use crate::config::{Auth, CosmosConfig};
 
-/// Returns the credential that all clients of a store share, or `None` for a key.
+/// Returns the credential that all clients of a store share, or `None` with `auth = "key"`.
 ///
 /// # Errors
 /// `Permanent` for invalid settings or environment variables.
@@ -22,16 +22,15 @@ pub(crate) fn ensure_credential(
         return Ok(None);
     }
     if cfg!(not(feature = "entra")) {
-        return Err(Error::permanent(
-            "this build does not support auth = \"entra\"; build with the cargo feature entra \
-             (for the library: cosmos-entra)",
-        ));
+        return Err(Error::permanent("this build does not support auth = \"entra\"")
+            .with_remedy("build with the cargo feature entra (for the library: cosmos-entra)")
+            .with_key("auth"));
     }
     let new = Credential::new(&config.entra.to_credential()?.into(), Audience::Cosmos)?;
     Ok(new.map(|new| health.credential.get_or_init(|| new).clone()))
 }
 
-/// The credential as the SDK takes it.
+/// Adapts a [`Credential`] to the SDK's `TokenCredential` trait.
 #[derive(Debug)]
 pub(crate) struct SdkCredential(pub(crate) Credential);
 
@@ -42,7 +41,7 @@ impl TokenCredential for SdkCredential {
         _scopes: &[&str],
         _options: Option<TokenRequestOptions<'_>>,
     ) -> azure_core::Result<AccessToken> {
-        // As a source, so that `error.rs` finds it below the SDK's errors.
+        // Our error becomes the source of the SDK's error, so that `cosmos_error` can find it.
         let failed = |error| azure_core::Error::with_error(ErrorKind::Credential, error, "sign in");
         let token = self.0.token().await.map_err(failed)?;
         // The SDK keeps no token, so it ignores the expiry.

@@ -1,14 +1,13 @@
-//! Whether writes have failed for long enough to suspect a failover.
+//! Tracks whether writes have failed for long enough to suspect a failover.
 //!
-//! What lives here: counting failed writes. What does not: reconnecting (`client/connection.rs`).
-//! Invariant: only one caller reconnects in each interval.
+//! Invariant: at most one caller reconnects in each `RECONNECT_INTERVAL`.
 
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use postrider_transport::Credential;
 
-/// Writes must fail for this long, and this many times in a row, before the store reconnects.
+/// The store reconnects once writes have failed for this long, and `MIN_FAILURES` times in a row.
 const MIN_FAILURE_TIME: Duration = Duration::from_secs(2);
 const MIN_FAILURES: u32 = 2;
 /// The shortest time between two reconnects.
@@ -18,7 +17,7 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(crate) struct AccountHealth {
     writes: Mutex<WriteHistory>,
-    /// Outlives each client, so that a reconnect needs no new token.
+    /// The Entra ID credential. It outlives the SDK's clients, so a reconnect needs no new token.
     pub(crate) credential: OnceLock<Credential>,
 }
 
@@ -30,7 +29,7 @@ struct WriteHistory {
 }
 
 impl AccountHealth {
-    /// Records how a write ended. No status means that there was no answer.
+    /// Records the HTTP status of a write. `None` means that there was no response.
     pub(crate) fn record_write(&self, status: Option<u16>) {
         let mut writes = self.writes.lock().unwrap_or_else(PoisonError::into_inner);
         if is_unreachable(status) {
@@ -41,7 +40,8 @@ impl AccountHealth {
         }
     }
 
-    /// Records that the account refused the login, so that the next request has a new token.
+    /// Drops the cached token after the account refused it, so that the next request gets a new
+    /// one.
     pub(crate) fn record_refusal(&self) {
         if let Some(credential) = self.credential.get()
             && let Some(token) = credential.last_token()

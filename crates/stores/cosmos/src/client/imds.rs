@@ -6,7 +6,7 @@ use std::process::Command;
 
 use postrider_core::{Error, Result};
 
-/// The SDK skips the request if this has any value. It has no option for that.
+/// The SDK skips the metadata request if this variable has any value. It has no other switch.
 const VARIABLE: &str = "COSMOS_DISABLE_IMDS";
 
 /// Starts this program again with `COSMOS_DISABLE_IMDS=1`, unless the variable is set.
@@ -26,9 +26,7 @@ pub fn restart_without_imds() -> Result<()> {
         Ok(program) => Command::new(program).arg0(name).args(args).env(VARIABLE, "1").exec(),
         Err(cause) => cause,
     };
-    let text = format!(
-        "cannot turn off the Cosmos DB SDK's request to the cloud's metadata address; set the \
-         environment variable {VARIABLE}=1"
-    );
-    Err(Error::permanent(text).with_source(cause))
+    let text = "cannot turn off the Cosmos DB SDK's request to the cloud's metadata address";
+    let remedy = format!("set the environment variable {VARIABLE}=1");
+    Err(Error::permanent(text).with_remedy(remedy).with_source(cause))
 }

@@ -1,8 +1,8 @@
-//! The calls that start a request in the SDK, each boxed.
+//! Wraps each request of the SDK in a non-generic function that returns a boxed future.
 //!
-//! What lives here: one non-generic function for each call. What does not: handling its result.
-//! Invariant: no other file awaits a client of the SDK directly. Its futures contain the driver's
-//! whole pipeline, and the compiler builds that again for each module and crate that awaits one.
+//! Invariant: no other file awaits a client of the SDK directly. The SDK's futures contain its
+//! whole request pipeline, which the compiler would build again for each module and crate that
+//! awaits one.
 
 use azure_data_cosmos::clients::{ContainerClient, DatabaseClient};
 use azure_data_cosmos::feed::{ChangeFeedPageIterator, FeedRange, FeedScope, QueryItemIterator};
@@ -41,7 +41,7 @@ pub(crate) fn execute_batch(
     Box::pin(container.execute_transactional_batch(batch, None))
 }
 
-/// Asks for the documents in the response, which the SDK turns off for batches.
+/// Executes a batch and asks for the documents in the response. By default the SDK omits them.
 #[inline(never)]
 pub(crate) fn execute_reading_batch(
     container: &ContainerClient,

@@ -1,9 +1,7 @@
-//! The documents of dead letters.
+//! The document of a dead letter, and the writes that park or update one.
 //!
-//! What lives here: what a dead letter's document says, its id, its number, and the writes that
-//! park it. What does not: the trait's methods (`dead_letters.rs`).
-//! Invariant: numbers only grow; one event has one dead letter of a consumer, wherever in the feed
-//! it was met again.
+//! Invariant: the numbers of dead letters only grow. A consumer has at most one dead letter for an
+//! event, even if it reads the event again at another position.
 
 use std::collections::HashSet;
 
@@ -54,7 +52,7 @@ pub(crate) struct DeadLetterDocument {
     pub(crate) malformed: Option<String>,
     /// The event's document.
     pub(crate) event: Option<Value>,
-    /// The raw bytes of an unreadable event.
+    /// The raw bytes of an unreadable event, in base64.
     pub(crate) raw: Option<String>,
     /// The number of extra documents that hold the content, if it does not fit into this one.
     #[serde(default)]
@@ -62,18 +60,19 @@ pub(crate) struct DeadLetterDocument {
     /// The entry's size, as batch limits count it.
     #[serde(default)]
     pub(crate) bytes: usize,
-    /// The event's id and type, for lists. An older relay writes neither them nor the log.
+    /// The event's id, so that a list need not load the content. An older relay writes neither this
+    /// field nor `event_type` and `attempt_log`.
     pub(crate) event_id: Option<EventId>,
     pub(crate) event_type: Option<EventType>,
     pub(crate) attempt_log: Option<String>,
 }
 
-/// The properties of a [`DeadLetterDocument`] without its content and its log.
+/// The `SELECT` list for a [`DeadLetterDocument`] without its content and its attempt log.
 pub(crate) const SUMMARY: &str = "c.id, c.number, c.consumer, c.partition, c.position, c.state, \
     c.reason, c.attempts, c.parked_ms, c.at_ms, c.key, c.malformed, c.event_id, c.event_type, \
     c._etag, c._ts";
 
-/// The properties that are needed to select a dead letter.
+/// The properties of a dead letter that decide whether it is loaded in full.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct DeadLetterHeader {
     pub(crate) id: String,
@@ -88,7 +87,7 @@ pub(crate) struct DeadLetterHeader {
     pub(crate) bytes: usize,
 }
 
-/// The properties of a [`DeadLetterHeader`].
+/// The `SELECT` list for a [`DeadLetterHeader`].
 pub(crate) const HEADER: &str = "c.id, c.number, c.position, c.state, c.key, c.malformed, c.parts, \
     c.bytes, c._etag, c._ts";
 
@@ -108,8 +107,8 @@ pub(crate) struct PreparedDeadLetter {
     pub(crate) overflow: Option<Vec<u8>>,
 }
 
-/// Builds the id from the consumer and the event. It leaves out the position, because that changes
-/// when the event's page is cut differently.
+/// Builds a dead letter's id from the consumer and the event. The position is left out, because an
+/// event gets another position when the change feed is divided into pages differently.
 fn build_letter_id(consumer: &str, entry: &Entry) -> String {
     match entry {
         Entry::Record(record) => {
@@ -133,7 +132,7 @@ impl DeadLetterDocument {
     ) -> PreparedDeadLetter {
         let (at, malformed, content) = match &new.entry {
             Entry::Record(record) => {
-                // No topic is the usual one here: the dead letter names its own.
+                // The default topic is empty, so that the document always names the event's topic.
                 let event = encode_event(&record.event, -1, 0, "");
                 (record.appended_at, None, event.to_string().into_bytes())
             }
@@ -178,9 +177,9 @@ impl DeadLetterDocument {
         Self { event: serde_json::from_slice(content).ok(), ..self }
     }
 
-    /// Estimates the size of its document.
+    /// Estimates the size of the dead letter's stored document, in bytes.
     pub(crate) fn estimate_bytes(&self) -> usize {
-        // Names of the partition and what the store adds: less than two names may have.
+        // The extra bytes cover the partition's name and the properties that `build_document` adds.
         serde_json::to_vec(self).map_or(usize::MAX, |bytes| bytes.len() + 1_024)
     }
 
@@ -188,7 +187,7 @@ impl DeadLetterDocument {
         let position = decode(&self.position)?;
         let appended_at = Timestamp::from_millis(self.at_ms);
         if let Some(event) = &self.event {
-            // Not met: a dead letter names its own.
+            // This default is never used, because a dead letter's event always names its topic.
             let default_topic = Topic::new("events")?;
             let mut entry = decode_entry(event, position, &default_topic, &KeyLayout::default());
             match &mut entry {
@@ -223,7 +222,8 @@ pub(crate) fn decode_dead_letter(stored: &Versioned<DeadLetterDocument>) -> Resu
     })
 }
 
-/// Decodes a [`SUMMARY`]. Returns `None` if only the content has the event's id and type.
+/// Decodes a document that was selected with [`SUMMARY`]. Returns `None` if an older relay wrote
+/// the document, so that the event's id and type are only in its content.
 pub(crate) fn decode_head(stored: Versioned<DeadLetterDocument>) -> Result<Option<DeadLetterHead>> {
     let head = DeadLetterHead::from(&decode_dead_letter(&stored)?);
     let DeadLetterDocument { event_id, event_type, malformed, .. } = stored.body;
@@ -243,10 +243,10 @@ pub(crate) fn plan_update(
     stored: &Versioned<DeadLetterDocument>,
     next: DeadLetterDocument,
 ) -> Result<Write> {
-    // The database's time of the first write is kept from here on.
+    // An update overwrites `_ts`, so the first update saves it as the time of parking.
     let parked_ms = next.parked_ms.or(Some(stored.written_at.as_millis()));
     let id = next.id.clone();
-    // Content that is beside it stays there.
+    // Content that is stored in parts must not be written into the document.
     let next = match next.parts {
         0 => next,
         _ => DeadLetterDocument { event: None, raw: None, ..next },
@@ -256,8 +256,9 @@ pub(crate) fn plan_update(
     Ok(Write::Replace(document, stored.etag.clone()))
 }
 
-/// Returns the writes that park dead letters, and how many of them are new. An existing dead letter
-/// gets the new position, which decides when it is released.
+/// Returns the writes that park dead letters, and the number of dead letters that are new. An
+/// existing dead letter gets the new position, because it is released only after the checkpoint has
+/// passed its position.
 pub(crate) async fn park(
     control: &ControlContainer,
     lease: &HeldLease,
@@ -267,7 +268,8 @@ pub(crate) async fn park(
 ) -> Result<(Vec<Write>, u64)> {
     let partition = lease.partition().as_str();
     let mut writes = Vec::new();
-    // From its first dead letter on, the consumer is known.
+    // Create the checkpoint document if it is missing, so that the store knows the consumer from
+    // its first dead letter on.
     let checkpoint = CheckpointUpdate::read(control, consumer.as_str(), partition).await?;
     if checkpoint.etag.is_none() {
         writes.push(checkpoint.write(control)?);

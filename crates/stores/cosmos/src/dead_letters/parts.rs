@@ -1,9 +1,7 @@
-//! Dead letters that one document can't hold.
+//! Stores the content of a large dead letter in several documents.
 //!
-//! What lives here: the documents with the parts of a dead letter's content: written before their
-//! dead letter and removed with it. What does not: the dead letter (`dead_letters/document.rs`).
-//! Invariant: a dead letter that names parts has all of them, whole, from the moment it is there;
-//! an event that the container could hold never fails to become a dead letter.
+//! Invariant: all parts are written before their dead letter and removed with it. So every event
+//! that fits into the container can also become a dead letter.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;

@@ -1,9 +1,7 @@
-//! One transactional batch: its operations and its outcome.
+//! Checks, builds and sends the transactional batch of a commit, and reads its outcome.
 //!
-//! What lives here: the checks before it is sent, its operations in order (documents, then events),
-//! and the reading of its answer. What does not: what a commit makes of that (`documents.rs`).
-//! Invariant: an answer of 207 is a failure however it is wrapped; the first operation that did not
-//! merely depend on another decides.
+//! Invariant: status 207 is a failure, however the SDK reports it. The first operation that failed
+//! with a status other than 424 (failed dependency) decides the outcome.
 
 use azure_core::http::Etag;
 use azure_data_cosmos::TransactionalBatch;
@@ -23,7 +21,7 @@ use crate::error::{
 use crate::{CosmosStore, Inner};
 
 const SAVE: &str = "save the documents";
-/// What wraps an operation's document: its type, its id and a demanded version, and the brackets.
+/// The bytes that each operation adds to its document: its type, id, ETag and JSON syntax.
 const OPERATION_BYTES: usize = 128;
 
 /// The documents and events that a commit saves. Every event has its id.
@@ -42,7 +40,7 @@ pub(crate) fn check(inner: &Inner, work: &PendingCommit) -> Result<(), DocumentE
         bytes += match operation {
             DocumentOperation::Create(document) | DocumentOperation::Replace { document, .. } => {
                 check_partition_key(work, &document.id, &document.partition_key)?;
-                // The number of the last event takes less than what wraps an operation.
+                // `lastSeq` is not counted here, because `OPERATION_BYTES` has room for it.
                 count_json_bytes(&to_stored(inner, document, None)?) + document.id.len()
             }
             DocumentOperation::Delete { id, .. } => {
@@ -70,7 +68,7 @@ fn check_partition_key(work: &PendingCommit, id: &str, key: &str) -> Result<()> 
     }
 }
 
-/// Returns a document's JSON with the levels of its partition key.
+/// Returns a document's JSON, with a property for each level of the partition key.
 fn to_stored(inner: &Inner, document: &Document, last_seq: Option<u64>) -> Result<Value> {
     inner.keys.add_levels(to_json(document, last_seq)?, &document.partition_key)
 }
@@ -85,7 +83,8 @@ pub(crate) struct Batch {
     operations: usize,
     /// The entity's `lastSeq` after this batch is saved.
     pub(crate) last_seq: Option<u64>,
-    /// The operations whose version the store chose. A conflict on these is retried.
+    /// The indexes of the operations whose ETag the store looked up, because the caller gave none.
+    /// A conflict on one of these operations is retried.
     store_chosen: Vec<usize>,
 }
 
@@ -103,7 +102,7 @@ impl Batch {
         let last_seq = before.map(|before| before + events).filter(|last| *last > 0);
         let mut batch = TransactionalBatch::new(inner.keys.to_partition_key(&work.partition_key)?);
         for (at, operation) in work.operations.iter().enumerate() {
-            let number = last_seq.filter(|_| Some(at) == entity_index);
+            let number = if Some(at) == entity_index { last_seq } else { None };
             batch = add(inner, batch, operation, number, versions[at].etag.as_ref())?;
         }
         let mut tx = CosmosTransaction::new(batch, numbering);
@@ -142,9 +141,9 @@ fn add(
 
 /// The outcome of a batch.
 pub(crate) enum BatchOutcome {
-    /// All of it is saved; the new versions, in order.
+    /// The whole batch is saved. Holds the new ETags, in the order of the operations.
     Saved(Vec<String>),
-    /// Nothing is saved: a version that the store chose is no longer current.
+    /// Nothing is saved, because an ETag that the store looked up is no longer current.
     Raced,
     /// Nothing is saved, because one operation was refused.
     Refused { at: usize, status: u16 },
@@ -156,14 +155,16 @@ impl CosmosStore {
     /// Sends a batch.
     ///
     /// # Errors
-    /// `TooLarge` as the service counts, and what no other try would change.
+    /// `TooLarge` if the service finds the batch too large, and any error that a retry would not
+    /// fix.
     pub(crate) async fn send(&self, batch: &Batch) -> Result<BatchOutcome, DocumentError> {
         let container = self.current_container().await;
         let answer = match sdk::execute_batch(&container, batch.batch.clone()).await {
             Ok(answer) => answer,
             Err(error) => {
                 let (code, _) = read_status(&error);
-                // A batch of one operation may fail as that one does.
+                // A batch with one operation may fail as a whole, with the status of that
+                // operation.
                 return match code {
                     CONFLICT | PRECONDITION_FAILED | NOT_FOUND if batch.operations == 1 => {
                         Ok(batch.classify_refusal(0, code))
@@ -197,7 +198,7 @@ impl Batch {
         }
     }
 
-    /// Reads the operations' results.
+    /// Derives the batch's outcome from the results of its operations.
     fn read_outcome(
         &self,
         results: &[TransactionalBatchOperationResult],
@@ -227,8 +228,9 @@ impl Batch {
     }
 }
 
-/// Finds the entity that counts a batch's events: the document whose id is the partition key. If it
-/// is written several times, the last write carries the number.
+/// Returns the index of the operation on the entity whose `lastSeq` numbers the batch's events.
+/// That entity's id is the partition key. If the batch writes it several times, returns the last
+/// write.
 pub(crate) fn find_numbering_entity(work: &PendingCommit) -> Option<usize> {
     work.operations.iter().rposition(|operation| operation.id() == work.partition_key)
 }
@@ -236,11 +238,11 @@ pub(crate) fn find_numbering_entity(work: &PendingCommit) -> Option<usize> {
 /// The version that one operation of a batch depends on.
 #[derive(Debug, Default)]
 pub(crate) struct ExpectedVersion {
-    /// The version to demand, if any.
+    /// The ETag that the operation requires, if any.
     pub(crate) etag: Option<ETag>,
-    /// The number that its last event had.
+    /// The document's `lastSeq` in that version: the number of its latest event.
     pub(crate) last_seq: Option<u64>,
-    /// Whether the store chose the version, because the caller demanded none.
+    /// Whether the store looked up the ETag, because the caller gave none.
     pub(crate) is_store_chosen: bool,
 }
 

@@ -1,9 +1,7 @@
-//! An event as a JSON document.
+//! Converts between an event and its JSON document.
 //!
-//! What lives here: the document of an event, made from an event and read back as an entry. What
-//! does not: the business document beside it (`documents.rs`), reading the change feed (`feed.rs`).
-//! Invariant: what looks like an event and can't be read becomes `Malformed` with its JSON as
-//! found, never an error that would stop the feed.
+//! Invariant: a document of type `domainEvent` that can't be decoded becomes a `Malformed` entry
+//! with its JSON. It never causes an error, which would stop the feed.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -20,17 +18,17 @@ use crate::documents::key_layout::KeyLayout;
 /// The document type that marks an event.
 pub(crate) const EVENT_TYPE: &str = "domainEvent";
 const JSON: &str = "application/json";
-/// Below 2^53 every whole number is a float of 64 bits, and no other is rounded to it.
+/// 2^53. A 64-bit float holds every whole number below it exactly.
 const EXACT: f64 = 9_007_199_254_740_992.0;
 /// The payload property that names the event's type.
 const ACTION: &str = "action";
 
 /// Encodes an event as a document.
 ///
-/// A payload that is a JSON object, its numbers below 2^53, is the document's `data` itself, so
-/// that every client of the database reads it as such; it comes back as an equal object, with its
-/// properties in alphabetical order and without white space. Any other payload is kept byte for
-/// byte: as text in `dataText` or, where it is none, in `dataBase64`.
+/// If the payload is a JSON object whose numbers are below 2^53, it is stored as the document's
+/// `data`, so that any client of the database can read it as JSON. It is read back as an equal
+/// object, with its properties in alphabetical order and without white space. Any other payload is
+/// stored byte for byte: in `dataText` if it is UTF-8, or else in `dataBase64`.
 pub(crate) fn encode_event(
     event: &Event,
     ttl_seconds: i64,
@@ -75,16 +73,17 @@ fn insert_payload(document: &mut Map<String, Value>, payload: &Bytes) -> Option<
         Ok(text) => document.insert("dataText".to_owned(), json!(text)),
         Err(_) => document.insert("dataBase64".to_owned(), json!(BASE64.encode(payload))),
     };
-    // The article's own mark of a document that is worth reading.
+    // Every document has a `data` property, as in Microsoft's article on the outbox pattern.
     document.insert("data".to_owned(), Value::Null);
     None
 }
 
-/// The deepest payload that is stored as JSON. The service and its clients read about 120 levels,
-/// and an unreadable document stops its range.
+/// The deepest nesting of a payload that is stored as JSON. The service and its clients read about
+/// 120 levels, and a document that they can't read stops the change feed of its range.
 const MAX_DEPTH: usize = 64;
 
-/// The SDK's JSON parser gives properties with this prefix a meaning, and fails on other values.
+/// The SDK's JSON parser reserves property names with this prefix, and fails if such a property has
+/// an ordinary value.
 pub(crate) const PARSER_PREFIX: &str = "$serde_json::private::";
 
 /// Returns whether the SDK can read the value back: it has at most `levels` levels, and no property
@@ -102,7 +101,8 @@ pub(crate) fn is_readable(value: &Value, levels: usize) -> bool {
     }
 }
 
-/// Returns whether the service stores every number of a value exactly. It only has 64-bit floats.
+/// Returns whether the service, which only has 64-bit floats, stores every number of a value
+/// exactly.
 pub(crate) fn has_exact_numbers(value: &Value) -> bool {
     match value {
         Value::Number(number) => number.as_f64().is_some_and(|float| float.abs() < EXACT),
@@ -112,7 +112,7 @@ pub(crate) fn has_exact_numbers(value: &Value) -> bool {
     }
 }
 
-/// Returns whether a document is an event, or was meant to be one.
+/// Returns whether a document has the type of an event, even if it is malformed.
 pub(crate) fn is_event(document: &Value) -> bool {
     document.get("type").and_then(Value::as_str) == Some(EVENT_TYPE)
 }
@@ -133,7 +133,7 @@ pub(crate) fn read_text<'a>(document: &'a Value, name: &str) -> Option<&'a str> 
     document.get(name).and_then(Value::as_str)
 }
 
-/// Reads an event's document.
+/// Decodes an event's document into a record, or into a `Malformed` entry if that fails.
 pub(crate) fn decode_entry(
     document: &Value,
     position: Position,

@@ -1,9 +1,7 @@
-//! A business document as JSON: its properties, and the number of its last event.
+//! Converts between a business document and its stored JSON.
 //!
-//! What lives here: both directions, and what a document may be here. What does not: events
-//! (`documents/event.rs`).
-//! Invariant: a member is written only where the article has it, but for `lastSeq`, and for
-//! `deleted` where the document's own `data` does not say the same.
+//! Invariant: the JSON has the properties that Microsoft's article on the outbox pattern uses, and
+//! at most two more: `lastSeq`, and `deleted` if the flag differs from `data.deleted`.
 
 use bytes::Bytes;
 use postrider_core::{Document, ETag, Error, Result, Timestamp};
@@ -18,9 +16,9 @@ pub(crate) const NOTE_TYPE: &str = "inboxNote";
 pub(crate) const NOTE_PREFIX: &str = "inbox-";
 /// Deepest nesting of a document's data. The SDK reads 127 levels, and a page adds four.
 const MAX_DATA_LEVELS: usize = 120;
-/// What the service refuses in an id.
+/// The characters that the service does not allow in an id.
 const ILLEGAL_IN_ID: [char; 4] = ['/', '\\', '?', '#'];
-/// Longest id: 1,023 bytes, as the service counts them.
+/// The service's limit on the length of an id.
 const MAX_ID_BYTES: usize = 1_023;
 
 /// A stored document, with the number of its last event.
@@ -77,7 +75,8 @@ impl From<WireDocument> for StoredDocument {
 }
 
 impl StoredDocument {
-    /// Returns whether this document equals `written`.
+    /// Returns whether this document has the same type, time to live, `deleted` flag and content as
+    /// `written`.
     pub(crate) fn is(&self, written: &Document) -> bool {
         let content = |data| serde_json::from_slice::<Value>(data).ok();
         let now = &self.document;

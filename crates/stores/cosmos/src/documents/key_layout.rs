@@ -1,8 +1,6 @@
-//! How a key becomes a partition key of the container, which may be hierarchical.
+//! Maps a key to the container's partition key, which may be hierarchical.
 //!
-//! What lives here: the paths, splitting a key into their values, and the members that hold them.
-//! What does not: the lease container, whose only path is `/partitionKey`.
-//! Invariant: a key names exactly one logical partition, so its events have one order. The member
+//! Invariant: a key names exactly one logical partition, so its events have one order. The property
 //! `partitionKey` always holds the whole key.
 
 use azure_data_cosmos::PartitionKey;
@@ -12,17 +10,19 @@ use serde_json::Value;
 
 use crate::error::map_error;
 
-/// The member that holds the whole key.
+/// The property that holds the whole key.
 const WHOLE_KEY: &str = "partitionKey";
-/// Separates the levels in a key. An id may contain it, so an entity's id can be its key.
+/// Separates the levels in a key. Document ids may contain this character, so an entity's id can
+/// equal its key.
 const SEPARATOR: char = ':';
-/// The service's limit.
+/// The service's limit on the levels of a hierarchical partition key.
 const MAX_LEVELS: usize = 3;
-/// Members that differ between a document and its events, or that have another meaning.
+/// The properties that can't be a level of the partition key. They differ between a document and
+/// its events, or the store uses them for something else.
 const RESERVED: &str =
     "id type data dataText dataBase64 ttl seq lastSeq deleted eventType topic contentType headers";
 
-/// The members of a document that are the levels of its partition key, from the top.
+/// The names of the properties that form the partition key, from the top level down.
 #[derive(Debug, Clone)]
 pub(crate) struct KeyLayout(Vec<String>);
 
@@ -35,9 +35,11 @@ impl Default for KeyLayout {
 impl KeyLayout {
     /// Parses the setting `partition_key_paths`.
     pub(crate) fn parse(paths: &[String]) -> Result<Self> {
-        let refuse = |why: String| Err(Error::permanent(format!("partition_key_paths: {why}")));
+        let refuse = |why: String| {
+            Error::permanent(format!("partition_key_paths: {why}")).with_key("partition_key_paths")
+        };
         if paths.len() > MAX_LEVELS {
-            return refuse(format!("a partition key has at most {MAX_LEVELS} levels"));
+            return Err(refuse(format!("a partition key has at most {MAX_LEVELS} levels")));
         }
         let mut members: Vec<String> = Vec::new();
         for path in paths {
@@ -45,20 +47,18 @@ impl KeyLayout {
             let is_plain = name.starts_with(|c: char| c.is_ascii_alphabetic())
                 && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
             if !is_plain {
-                return refuse(format!(
-                    "{path:?} is not a top-level property such as \"/tenantId\""
-                ));
+                let why = format!("{path:?} is not a top-level property such as \"/tenantId\"");
+                return Err(refuse(why));
             }
             if RESERVED.split(' ').any(|reserved| reserved == name) {
-                return refuse(format!(
-                    "{path} would put a document and its events in different partitions; use \
-                     another property"
-                ));
+                let why =
+                    format!("{path} would put a document and its events in different partitions");
+                return Err(refuse(why).with_remedy("use another property"));
             }
             if members.iter().any(|earlier| earlier == name || earlier == WHOLE_KEY) {
-                return refuse(format!(
-                    "list each path only once, and put /{WHOLE_KEY} last if you use it"
-                ));
+                let why =
+                    format!("list each path only once, and put /{WHOLE_KEY} last if you use it");
+                return Err(refuse(why));
             }
             members.push(name.to_owned());
         }
@@ -70,7 +70,7 @@ impl KeyLayout {
         self.0.iter().map(|name| format!("/{name}")).collect()
     }
 
-    /// Returns each level's member and value. The last level takes the rest of the key.
+    /// Returns each level's property name and value. The last level takes the rest of the key.
     fn split<'a>(&'a self, key: &'a str) -> Result<Vec<(&'a str, &'a str)>> {
         let levels = self.0.iter().zip(key.splitn(self.0.len(), SEPARATOR));
         let levels: Vec<_> = levels
@@ -93,7 +93,7 @@ impl KeyLayout {
         PartitionKey::try_from(values).map_err(map_error("build the partition key"))
     }
 
-    /// Adds the members of all levels to a document of `key`.
+    /// Sets the property of each level in a document, with the values taken from `key`.
     pub(crate) fn add_levels(&self, mut document: Value, key: &str) -> Result<Value> {
         for (name, value) in self.split(key)? {
             document[name] = value.into();
@@ -101,8 +101,9 @@ impl KeyLayout {
         Ok(document)
     }
 
-    /// Gives a document the whole key of its levels. Another writer's entity may lack it, and would
-    /// then seem to end its batch.
+    /// Sets `partitionKey` to the joined values of the document's levels. An entity from another
+    /// writer may lack this property, and would then seem to belong to another batch than its
+    /// events.
     pub(crate) fn add_whole_key(&self, document: &mut Value) {
         if self.0.iter().any(|name| name == WHOLE_KEY) {
             return;

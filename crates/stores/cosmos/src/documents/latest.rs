@@ -1,8 +1,7 @@
-//! Reads that no lagging replica can answer.
+//! Reads a document from the primary replica, in a batch that only reads. The service runs every
+//! batch on the primary replica.
 //!
-//! What lives here: reading one document in a batch of its own. The service runs a batch where it
-//! runs writes, also if the batch only reads. What does not: when that is needed (`documents.rs`).
-//! Invariant: the answer has every write that any client had saved before the call.
+//! Invariant: the read sees every write that any client had saved before the call.
 
 use azure_data_cosmos::TransactionalBatch;
 use azure_data_cosmos::models::TransactionalBatchResponse;
@@ -18,8 +17,9 @@ const READ: &str = "read the document's latest version";
 impl CosmosStore {
     /// Returns a store whose reads by id see every saved write, also those of other processes.
     ///
-    /// Use it if you refuse a request because of what you read, such as a version that differs from
-    /// the caller's `If-Match`. These reads go to the write region. Pages of documents do not.
+    /// Use this store if you refuse a request because of what you read, such as a version that
+    /// differs from the caller's `If-Match`. Reads by id then go to the write region, but
+    /// `read_page` does not.
     #[must_use]
     pub fn with_latest_reads(self) -> Self {
         Self { reads: Replica::Primary, ..self }
@@ -32,7 +32,7 @@ impl CosmosStore {
         let container = self.current_container().await;
         let answer = match sdk::execute_reading_batch(&container, batch).await {
             Ok(answer) => answer,
-            // A batch of one operation may fail as that one does.
+            // A batch with one operation may fail as a whole, with the status of that operation.
             Err(error) if is_missing(&error) => return Ok(None),
             Err(error) => return Err(cosmos_error(READ, &error)),
         };

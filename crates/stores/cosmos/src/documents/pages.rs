@@ -1,8 +1,7 @@
-//! Pages of a type's documents.
+//! Lists the documents of one type, page by page.
 //!
-//! What lives here: the query, pages and their continuations. What does not: reading by id.
-//! Invariant: a continuation names the container and the type that it is of, and is refused for any
-//! other; what comes after one is what a whole reading would have shown then.
+//! Invariant: a continuation token is valid only for the container and the type that it came from.
+//! The next page shows what a query without paging would show there at that time.
 
 use std::num::NonZeroU32;
 
@@ -22,11 +21,12 @@ use crate::documents::json::{StoredDocument, WireDocument};
 use crate::error::map_error;
 
 const READ_PAGE: &str = "read a page of documents";
-/// Most requests for one page: a range without documents of the type answers with an empty one.
+/// The most requests for one page. A range without documents of the type costs a request and
+/// returns nothing.
 const MAX_REQUESTS: usize = 16;
 
-/// Selects the documents of a type. The content's `deleted` applies if the document has none
-/// (`documents/json.rs`).
+/// Selects the documents of a type that are not deleted. If a document has no `deleted` property,
+/// `data.deleted` applies.
 const OF_A_TYPE: &str = "SELECT * FROM c WHERE c.type = @type AND (\
     (IS_BOOL(c.deleted) AND c.deleted = false) OR \
     (NOT IS_BOOL(c.deleted) AND (NOT IS_BOOL(c.data.deleted) OR c.data.deleted = false)))";
@@ -53,7 +53,8 @@ impl CosmosStore {
         Ok(DocumentPage { documents, continuation })
     }
 
-    /// Returns at most `most` documents after a token, and the next token unless they are the last.
+    /// Returns at most `limit` documents after a token, and the next token unless the query has
+    /// ended.
     async fn query_part(
         &self,
         document_type: &str,

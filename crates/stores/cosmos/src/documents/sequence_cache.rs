@@ -1,32 +1,31 @@
-//! The numbers of events: `seq` of an event, `lastSeq` of its entity.
+//! Caches each entity's `lastSeq`, the number of its latest event, by the entity's ETag.
 //!
-//! What lives here: what was last seen of a version's number.
-//! What does not: looking for gaps (`feed/expired.rs`).
-//! Invariant: a number is taken from the very version that the batch demands, so that no two
-//! batches of one entity use the same.
+//! Invariant: a batch takes `lastSeq` from the version whose ETag it requires, so two batches of
+//! one entity never give out the same number.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, PoisonError};
 
 use postrider_core::ETag;
 
-/// Most versions remembered: a few hundred kilobytes.
+/// The most versions in the cache. Together they take a few hundred kilobytes.
 const MAX_VERSIONS: usize = 4_096;
 
-/// The last numbers of versions that this process has read or written, so that most commits need
-/// no read of their own.
+/// The `lastSeq` of the document versions that this process has read or written, so that most
+/// commits need no extra read.
 #[derive(Debug, Default)]
 pub(crate) struct SequenceCache(Mutex<Versions>);
 
 #[derive(Debug, Default)]
 struct Versions {
     known: HashMap<(String, ETag), Option<u64>>,
-    /// In the order in which they came.
+    /// The keys of `known`, oldest first.
     order: VecDeque<(String, ETag)>,
 }
 
 impl SequenceCache {
-    /// Remembers the number of a version.
+    /// Caches the `lastSeq` of a document's version, and evicts the oldest entry if the cache is
+    /// full.
     pub(crate) fn insert(&self, partition_key: &str, etag: &ETag, last_seq: Option<u64>) {
         let version = (partition_key.to_owned(), etag.clone());
         let mut versions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -40,7 +39,8 @@ impl SequenceCache {
         }
     }
 
-    /// Returns the number of a version, if it is cached.
+    /// Returns `None` if the version is not cached, and `Some(None)` if the version has no
+    /// `lastSeq`.
     pub(crate) fn get(&self, partition_key: &str, etag: &ETag) -> Option<Option<u64>> {
         let versions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         versions.known.get(&(partition_key.to_owned(), etag.clone())).copied()

@@ -1,9 +1,7 @@
-//! Warnings about events that may expire before they are delivered.
+//! Warns about events that may expire before they are delivered.
 //!
-//! What lives here: the forecast of unsent events that will expire, and the database's own time.
-//! What does not: events that have expired (`feed/expired.rs`).
-//! Invariant: ages are judged in the database's time, which is what it writes into a document of
-//! ours.
+//! Invariant: ages are measured in the database's time. The store learns that time from the `_ts`
+//! of a document that it writes.
 //!
 //! # Metrics
 //!
@@ -22,9 +20,9 @@ use crate::control::{Write, WriteOutcome, build_id};
 const CLOCK: &str = "clock";
 /// How often to retry writing the clock document after a conflict.
 const TRIES: u32 = 20;
-/// How long the database's time is estimated from its last reported value.
+/// How long the database's time is extrapolated from its last reading before it is read again.
 const CLOCK_MAX_AGE: Duration = Duration::from_secs(60);
-/// The time to live should be this many times an event's longest wait. Below that, `advice` warns.
+/// `advice` warns once an unsent event's age, multiplied by this number, reaches its time to live.
 const TTL_TO_LAG: u32 = 4;
 
 impl CosmosStore {
@@ -48,7 +46,7 @@ impl CosmosStore {
                 break;
             }
         }
-        // Whoever wrote it last, just now: its time is the database's.
+        // This process or another has just written the document, so its `_ts` is the current time.
         let time = control.read::<serde_json::Value>(&id).await?;
         let time = time.map_or_else(Timestamp::default, |found| found.written_at);
         *self.inner.clock.lock().unwrap_or_else(PoisonError::into_inner) =
@@ -71,7 +69,7 @@ impl CosmosStore {
     pub(crate) fn record_expiry_metric(&self, all: &[ConsumerProgress], now: Timestamp) {
         let left =
             all.iter().filter_map(|progress| self.compute_time_to_expiry(progress, now)).min();
-        // With nothing unsent an event that came now would have its whole time to live.
+        // If nothing is unsent, report the whole time to live, which a new event would have.
         let ttl = Duration::from_secs(self.inner.event_ttl_seconds.unsigned_abs());
         let left = left.unwrap_or(ttl);
         metrics::gauge!("postrider_seconds_until_unsent_event_expires", self.inner.labels.iter())

@@ -1,8 +1,7 @@
-//! Events of one batch in the order in which they were saved.
+//! Restores the order of the events within each batch of a change feed page.
 //!
-//! What lives here: which documents of a page are of one batch, and their order. What does not:
-//! reading pages (`feed.rs`).
-//! Invariant: events of different batches stay as they stand; those of one come by their numbers.
+//! Invariant: the events of one batch are sorted by their numbers. Events of different batches keep
+//! the order that they have in the page.
 
 use std::collections::HashMap;
 
@@ -13,7 +12,7 @@ use crate::documents::event::{read_seq, read_text};
 /// The property with a document's log sequence number, if the service provides it.
 pub(crate) const LSN: &str = "_lsn";
 
-/// Returns a document's LSN, or else its timestamp. Documents of one batch share it.
+/// Returns a document's LSN, or else its timestamp. The documents of one batch share an LSN.
 fn read_write_order(document: &Value) -> Option<u64> {
     document.get(LSN).or_else(|| document.get("_ts")).and_then(Value::as_u64)
 }
@@ -21,10 +20,9 @@ fn read_write_order(document: &Value) -> Option<u64> {
 /// Returns whether two neighbours may belong to one batch although their timestamps differ.
 /// Timestamps are whole seconds, and a batch can be written across two seconds.
 fn may_share_batch(one: &Value, other: &Value) -> bool {
-    let second = |document: &Value| match document.get(LSN) {
-        Some(_) => None,
-        None => read_write_order(document)
-            .filter(|_| read_seq(document).is_some_and(|number| number > 0)),
+    let second = |document: &Value| {
+        let has_entity = read_seq(document).is_some_and(|number| number > 0);
+        if has_entity && document.get(LSN).is_none() { read_write_order(document) } else { None }
     };
     matches!((second(one), second(other)), (Some(one), Some(other)) if one.abs_diff(other) <= 1)
 }
@@ -34,11 +32,11 @@ fn may_share_batch(one: &Value, other: &Value) -> bool {
 /// within their batch, and a recreated entity starts counting again. After a merge of ranges,
 /// documents of another key may lie between those of one batch.
 ///
-/// Where the service tells no more than the second of a change, batches of one key and one second
-/// are distinguished by the sign of their numbers only, and events of one or of neighbouring
-/// seconds are put in order if their numbers follow each other without a gap: one batch may have
-/// two seconds. (An entity made again within such a second, whose numbers happen to end where its
-/// last ones began, is then taken for the same.)
+/// If the service gives no LSN, only the second of each write is known. A key's batches within one
+/// second then differ only by the sign of their numbers. A batch can span two seconds, so events of
+/// the same or neighbouring seconds are also sorted together if their numbers have no gap. This
+/// misjudges one case: an entity that is recreated within that time, and whose new numbers end just
+/// before its old ones begin.
 pub(crate) fn sort_within_batches(documents: &mut [Value]) {
     let mut by_key: HashMap<String, Vec<EventLocation>> = HashMap::new();
     let mut run = 0;
@@ -69,7 +67,7 @@ pub(crate) fn sort_within_batches(documents: &mut [Value]) {
 #[derive(Debug, Clone, Copy)]
 struct EventLocation {
     at: usize,
-    /// The index of its run of consecutive documents with one key.
+    /// The index of the event's run. A run is a series of consecutive documents with the same key.
     run: usize,
 }
 
@@ -93,7 +91,7 @@ fn group_by_batch(documents: &[Value], locations: &[EventLocation]) -> Vec<Vec<u
         |nearby: &[EventLocation]| nearby.iter().map(|location| location.at).collect::<Vec<_>>();
     let mut all = Vec::new();
     for nearby in locations.chunk_by(close) {
-        // The number of a change tells a batch exactly, whatever numbers its events have.
+        // An LSN identifies a batch exactly, whatever numbers its events have.
         if nearby.iter().all(|location| document(location).get(LSN).is_some()) {
             all.extend(nearby.chunk_by(together).map(to_indexes));
             continue;
@@ -115,13 +113,13 @@ fn group_by_batch(documents: &[Value], locations: &[EventLocation]) -> Vec<Vec<u
     all
 }
 
-/// Returns whether a row, which is sorted, has all of a group.
+/// Returns whether `sequence`, a sorted list of page indexes, contains every event of `group`.
 fn has_all(sequence: &[usize], group: &[EventLocation]) -> bool {
     group.iter().all(|location| sequence.binary_search(&location.at).is_ok())
 }
 
-/// Returns the indexes of each run of numbers without a gap, in page order. Returns nothing if a
-/// number occurs twice.
+/// Splits pairs of event number and page index into sequences of consecutive numbers, and returns
+/// the sorted page indexes of each sequence. Returns nothing if a number occurs twice.
 fn find_sequences(mut numbered: Vec<(i64, usize)>) -> Vec<Vec<usize>> {
     numbered.sort_unstable();
     if numbered.windows(2).any(|pair| pair[0].0 == pair[1].0) {
@@ -156,16 +154,16 @@ mod tests {
         let entity = json!({ "type": "order", "partitionKey": "k", "_ts": 1, "lastSeq": 3 });
         let batch = vec![event("k", 1, 3), entity, event("k", 1, 1), event("k", 1, 2)];
         assert_eq!(sort_numbers(batch), [1, 2, 3]);
-        // Without their entity, twice: each has numbers of its own.
+        // Two batches without an entity: each has its own numbers.
         let twice =
             vec![event("k", 1, -1), event("k", 1, -2), event("k", 2, -1), event("k", 2, -3)];
         assert_eq!(sort_numbers(twice), [-2, -1, -3, -1]);
-        // With the entity, and then without.
+        // A batch with the entity, and then a batch without it.
         assert_eq!(
             sort_numbers(vec![event("k", 1, 1), event("k", 1, -1), event("k", 1, -2)]),
             [1, -2, -1]
         );
-        // Deleted and made again.
+        // The entity was deleted and created again.
         assert_eq!(sort_numbers(vec![event("k", 1, 6), event("k", 2, 1)]), [6, 1]);
         // One batch, written across the end of a second.
         assert_eq!(
@@ -177,7 +175,7 @@ mod tests {
             [6, 7, 8]
         );
         assert_eq!(sort_numbers(vec![event("k", 5, 8), event("k", 1, 7)]), [8, 7]);
-        // Another key between them, as after a merge.
+        // A document of another key lies within the batch, as after a merge.
         assert_eq!(
             sort_numbers(vec![event("k", 1, 2), event("l", 1, 9), event("k", 1, 1)]),
             [1, 9, 2]
@@ -185,7 +183,8 @@ mod tests {
         let both = [("k", 3), ("l", 2), ("k", 1), ("l", 1), ("k", 2)];
         let both = both.map(|(key, number)| event(key, 1, number));
         assert_eq!(sort_numbers(both.to_vec()), [1, 1, 2, 2, 3]);
-        // Made again, with another key between: in the order in which they stand.
+        // The entity was created again, after a document of another key. The batches keep their
+        // order.
         let anew = [("k", 5), ("k", 6), ("l", 9), ("k", 2), ("k", 1)];
         let anew = anew.map(|(key, number)| event(key, 1, number));
         assert_eq!(sort_numbers(anew.to_vec()), [5, 6, 9, 1, 2]);
@@ -205,12 +204,13 @@ mod tests {
             document[LSN] = json!(change);
         }
         assert_eq!(sort_numbers(documents), [-2, -1, -1]);
-        // A batch, and one of another key between, that had the same number before a merge.
+        // Two interleaved batches of different keys, which had the same LSN before their ranges
+        // merged.
         let both = [("k", -1), ("l", -1), ("k", -2), ("l", -2)];
         let mut both = both.map(|(key, number)| event(key, 1, number)).to_vec();
         both.iter_mut().for_each(|document| document[LSN] = json!(7));
         assert_eq!(sort_numbers(both), [-2, -2, -1, -1]);
-        // The same, with a number that is missing.
+        // Interleaved batches again, with a gap in the numbers of one key.
         let both = [("k", 5), ("l", 9), ("k", 3)];
         let mut both = both.map(|(key, number)| event(key, 1, number)).to_vec();
         both.iter_mut().for_each(|document| document[LSN] = json!(7));

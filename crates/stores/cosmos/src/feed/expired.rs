@@ -1,11 +1,9 @@
-//! Events that were deleted before they were read: gaps in the numbers of a key.
+//! Detects events that expired before they were read, by gaps in the numbers of a key.
 //!
-//! What lives here: what was seen of each key's numbers, and what is missing between them. What
-//! does not: the forecast (`feed/advice.rs`).
-//! Invariant: a gap is reported once, and only where it can't be an event that comes later, nor one
-//! that another relay has read: between two events of a key that one reader met, going on each time
-//! just where it stood, or between the last of them and the number that an entity had when it was
-//! written longer ago than an event lives.
+//! Invariant: a gap is reported once, and only if the missing events can neither come later nor
+//! have been read by another relay. That holds in two cases. One reader, which always continued at
+//! its own last position, saw events on both sides of the gap. Or an entity that is older than the
+//! events' time to live has a `lastSeq` above the last event that this reader saw.
 //!
 //! # Metrics
 //!
@@ -21,17 +19,17 @@ use serde_json::Value;
 
 use crate::documents::event::{is_event, read_text, read_written_seconds};
 
-/// The most keys remembered, across all readers. Beyond it the least recent readers are forgotten,
-/// and a single reader forgets its own keys. Gaps can then go unnoticed.
+/// The most keys tracked across all readers. Above this limit the least recent readers are
+/// forgotten, and a single reader that reaches it forgets its own keys. Gaps can then go unnoticed.
 const MAX_KEYS: usize = 100_000;
-/// The most readers remembered. Beyond it the least recent one is forgotten.
+/// The most readers that are tracked. At this limit, the least recent reader is forgotten.
 const MAX_READERS: usize = 1_024;
 
 /// Tracks each key's event numbers to find gaps.
 #[derive(Debug, Default)]
 pub(crate) struct ExpiryTracker {
     readers: Mutex<VecDeque<(PartitionId, Position, ReaderState)>>,
-    /// By key: the number up to which gaps were reported.
+    /// For each key: the event number up to which gaps were reported.
     reported: Mutex<HashMap<String, u64>>,
     count: AtomicU64,
 }
@@ -39,23 +37,24 @@ pub(crate) struct ExpiryTracker {
 /// The event numbers that one reader has seen.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct ReaderState {
-    /// The last number of each key.
+    /// The highest event number of each key.
     last: HashMap<String, u64>,
-    /// Whether it started at a saved position, and not at the start of the feed.
+    /// Whether the reader started at a saved position, and not at the start of the feed.
     resumed: bool,
 }
 
-/// Missing numbers of a key. The count is 0 if only an entity suggests that some may be missing.
+/// A run of missing event numbers of one key. `count` is 0 if events may be missing, but the reader
+/// saw only their entity and can't tell how many.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Gap {
     pub(crate) key: String,
     pub(crate) count: u64,
-    /// Which number comes after them.
+    /// The first event number after the gap.
     next: u64,
 }
 
 impl ExpiryTracker {
-    /// How many events were found missing.
+    /// Returns how many events were found missing.
     pub(crate) fn count(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
     }
@@ -64,8 +63,8 @@ impl ExpiryTracker {
         self.readers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the state of the reader at this position, or returns an empty one. A range that
-    /// another relay held comes back at a different position.
+    /// Removes and returns the state of the reader at this position, or returns an empty state. If
+    /// another relay has read the range in between, the position differs, so its events are no gap.
     pub(crate) fn take_or_create(&self, partition: &PartitionId, at: &Position) -> ReaderState {
         let empty = || ReaderState { resumed: *at != Position::START, ..ReaderState::default() };
         self.take_state(partition, at).unwrap_or_else(empty)
@@ -155,8 +154,8 @@ impl ExpiryTracker {
 }
 
 impl ReaderState {
-    /// Finds the gaps in a page, in delivery order. Events written before the second
-    /// `expired_before` have expired by now.
+    /// Finds the gaps in a page whose documents are in delivery order. Events that were written
+    /// before `expired_before`, in seconds since 1970, have expired by now.
     pub(crate) fn find_gaps(&mut self, documents: &[Value], expired_before: u64) -> Vec<Gap> {
         let mut gaps = Vec::new();
         let last = &mut self.last;
@@ -184,8 +183,9 @@ impl ReaderState {
             if read_written_seconds(document) >= expired_before {
                 continue;
             }
-            // Of a key of which nothing was met here some may have been read before; in a reading
-            // from the beginning, all of them, by whoever was there then.
+            // This reader has seen no event of the key, so the events may have been delivered
+            // before it started. A resumed reader reports a possible gap. A reader from the start
+            // of the feed reports nothing, because all old events have expired for it.
             let Some(known) = last.get_mut(key) else {
                 insert(last, key, number);
                 if self.resumed {
@@ -202,7 +202,8 @@ impl ReaderState {
     }
 }
 
-/// Reads an event number. The service counts exactly only below 2^53, so a larger one is forged.
+/// Reads an event number. Ignores a number of 2^53 or more: the service can't count that high
+/// exactly, so the number must be forged.
 fn read_number(document: &Value, name: &str) -> Option<u64> {
     document.get(name)?.as_u64().filter(|number| *number < 1 << 53)
 }
@@ -240,7 +241,7 @@ mod tests {
         Position::from_bytes(text.as_bytes()).expect("short enough")
     }
 
-    /// Reads a page from one place to another.
+    /// Reads a page that starts at the position `from` and ends at `to`.
     fn read(expired: &ExpiryTracker, from: &str, to: &str, page: &[Value]) -> Vec<Gap> {
         let mut state = expired.take_or_create(&range(), &position(from));
         let gaps = state.find_gaps(page, 0);
@@ -253,7 +254,7 @@ mod tests {
         let expired = ExpiryTracker::default();
         assert_eq!(read(&expired, "0", "1", &[event("a", 7), event("b", 1)]), []);
         assert_eq!(read(&expired, "1", "2", &[event("a", 8), event("a", 11)]), [gap("a", 2, 11)]);
-        // Read again, by another consumer or after a failure.
+        // The page is read again, by another consumer or after a failure.
         assert_eq!(read(&expired, "1", "2", &[event("a", 8), event("a", 11)]), []);
         assert_eq!(read(&expired, "2", "3", &[event("a", 12), event("b", 2)]), []);
         assert_eq!(expired.count(), 2);
@@ -263,8 +264,8 @@ mod tests {
     fn what_another_relay_has_read_is_no_gap() {
         let expired = ExpiryTracker::default();
         assert_eq!(read(&expired, "0", "1", &[event("a", 1), event("a", 2)]), []);
-        // The range was away, and comes back where the other one stood; or a consumer begins there
-        // while one of this process lags.
+        // The reader continues at another relay's position. Or a second consumer starts there,
+        // while the first consumer of this process lags.
         assert_eq!(read(&expired, "7", "8", &[event("a", 9)]), []);
         assert_eq!(read(&expired, "8", "9", &[event("a", 11)]), [gap("a", 1, 11)]);
         assert_eq!(read(&expired, "1", "2", &[event("a", 3)]), []);
@@ -273,14 +274,14 @@ mod tests {
     #[test]
     fn an_entity_tells_of_events_that_have_expired_with_it() {
         let mut state = ReaderState::default();
-        // Its event comes in a later page, as far as anybody can tell.
+        // The entity's events have not expired, so they may come in a later page.
         assert_eq!(state.find_gaps(&[entity("a", 3, 100)], 100), []);
         assert_eq!(state.find_gaps(&[event("a", 2), entity("a", 3, 99)], 100), [gap("a", 1, 4)]);
         assert_eq!(state.find_gaps(&[entity("a", 3, 99)], 100), []);
         assert_eq!(state.find_gaps(&[event("b", 3), entity("b", 3, 99)], 100), []);
-        // Of one that nothing was met of, all may have been read long ago.
+        // No event of this key was seen, but all of them may have been read long ago.
         assert_eq!(state.find_gaps(&[entity("c", 5_000, 99)], 100), []);
-        // It changed after the place where this reader went on: some may be missing.
+        // The entity changed after this reader's starting position, so events may be missing.
         let mut resumed = ExpiryTracker::default().take_or_create(&range(), &position("7"));
         assert_eq!(resumed.find_gaps(&[entity("c", 5_000, 99)], 100), [gap("c", 0, 5_001)]);
         assert_eq!(resumed.find_gaps(&[entity("c", 5_000, 99)], 100), []);
@@ -294,7 +295,7 @@ mod tests {
         assert_eq!(read(&expired, "a", "b", &page), []);
         let kept = |name: &str| expired.take_or_create(&range(), &position(name)).last.len();
         assert_eq!([kept("b"), kept("1")], [1, 10]);
-        // The eldest makes room.
+        // The oldest reader is forgotten to make room.
         assert_eq!(read(&expired, "0", "1", &page[..10]), []);
         assert_eq!(read(&expired, "0", "2", &page[..20]), []);
         assert_eq!(read(&expired, "a", "b", &page[..MAX_KEYS - 20]), []);

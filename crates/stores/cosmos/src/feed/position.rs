@@ -1,10 +1,8 @@
-//! Positions in the change feed.
+//! Encodes positions in the change feed, and tracks which events of a page were already read.
 //!
-//! What lives here: the parts of a position, their bytes, and which of two comes first. What does
-//! not: reading on from one (`feed.rs`).
-//! Invariant: within one consumer's work on one range, and on into its successors, the ordinal
-//! grows with every document that is passed; a token never says more than was handed out. Its size
-//! does not depend on a page's, and it passes only events that it can prove to have been read.
+//! Invariant: a position covers only events that were provably read, and its size does not depend
+//! on the page's size. A consumer's ordinal grows with every event that it reads from a range and
+//! from that range's successors.
 
 use std::collections::BTreeSet;
 
@@ -18,30 +16,32 @@ use crate::control::hash_parts;
 
 /// The format version. A position with another version is refused.
 const VERSION: u8 = 1;
-/// The most marks that a position gets: those of a full page and a batch. They take 1,600 bytes.
+/// The most fingerprints in a position: 50 for a full page and 100 for a batch. In base64 they take
+/// 1,600 bytes.
 const MAX_FINGERPRINTS: usize = 150;
-/// The most marks kept for a later page. Documents that changed or were deleted never appear again.
+/// The most fingerprints that are carried over to a later page. The limit is needed because a
+/// document that was changed or deleted never appears again, so its fingerprint would stay forever.
 const MAX_CARRIED: usize = 50;
 
 /// A position in a range's change feed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum FeedPosition {
-    /// Before everything: what every store calls the start.
+    /// Before the first document: [`Position::START`].
     Start,
-    /// After the events that were read.
+    /// At a continuation token, or within the page that follows it.
     At(TokenPosition),
 }
 
-/// After a page, or after one document within it.
+/// A position after a page, or after one event within a page.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TokenPosition {
     #[serde(rename = "v")]
     version: u8,
-    /// The number of documents read since the consumer started. It orders the positions of one
-    /// range.
+    /// The number of events read since the consumer started. It orders the positions of one range.
     #[serde(rename = "n")]
     pub(crate) ordinal: u64,
-    /// When the last document passed was written: seconds since 1970, by the database.
+    /// When the newest event that was read was written, in seconds since 1970 by the database's
+    /// clock.
     #[serde(rename = "s")]
     pub(crate) seconds: u64,
     /// If the consumer started at a time: events written before this second are skipped.
@@ -56,17 +56,20 @@ pub(crate) struct TokenPosition {
     /// The events after the token that were already read.
     #[serde(rename = "p", default, skip_serializing_if = "Fingerprints::is_empty")]
     passed: Fingerprints,
-    /// The events that were read after those. A program without this member repeats them.
+    /// The events that were read after `passed` was full. An older program ignores this field, and
+    /// delivers these events again.
     #[serde(rename = "m", default, skip_serializing_if = "ReadRun::is_empty")]
     run: ReadRun,
 }
 
-/// A page's first events without a mark. A stored procedure can fill a page with thousands.
+/// A summary of the events that were read from a page after a position's fingerprints were full. A
+/// stored procedure can fill one page with thousands of events.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ReadRun {
     #[serde(rename = "n")]
     count: usize,
-    /// The sum of their marks. It shows whether the page still has the same events there.
+    /// The wrapping sum of the events' fingerprints. When the page is read again, the sum shows
+    /// whether it still has the same events at these indexes.
     #[serde(rename = "s")]
     sum: u64,
 }
@@ -85,8 +88,8 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// The events already read from an unfinished page. Each has its own mark, because their order and
-/// their page can differ when they are read again.
+/// The fingerprints of the events that were already read from an unfinished page. A count would not
+/// be enough: when events are read again, their order and their page can differ.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Fingerprints(BTreeSet<u64>);
 
@@ -107,7 +110,7 @@ impl Fingerprints {
     }
 }
 
-/// Base64 of eight bytes each: a page's worth fits into a position.
+/// Writes eight bytes for each fingerprint, in base64, so that a whole page's fit into a position.
 impl Serialize for Fingerprints {
     fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
         let bytes: Vec<u8> =
@@ -139,7 +142,8 @@ impl TokenPosition {
     /// Encodes the position.
     ///
     /// # Errors
-    /// `Permanent` when it is too long for a position: a range in very many pieces.
+    /// `Permanent` if the encoding is too long for a position, because the token covers very many
+    /// physical ranges.
     pub(crate) fn write(&self) -> Result<Position> {
         let bytes = serde_json::to_vec(self).map_err(|error| {
             Error::permanent("could not serialize a position").with_source(error)
@@ -152,12 +156,13 @@ impl TokenPosition {
         self.passed.0.len().saturating_add(self.run.count)
     }
 
-    /// Returns whether it is further into a page than marks can say.
+    /// Returns whether more events of the page were read than `MAX_FINGERPRINTS` can record.
     pub(crate) fn is_in_large_page(&self) -> bool {
         !self.run.is_empty()
     }
 
-    /// Starts on a page with the marks of those events that were read, as far as there is room.
+    /// Prepares to read a page. Records the fingerprints of the page's events that are in `read`,
+    /// up to `MAX_FINGERPRINTS`.
     pub(crate) fn enter_page(&mut self, page: &[u64], read: &Fingerprints) {
         self.carry_fingerprints(page, read);
         let room = MAX_FINGERPRINTS - self.passed.0.len();
@@ -173,7 +178,8 @@ impl TokenPosition {
         }
     }
 
-    /// Moves to the token after a page. `ahead` are the events that were read beyond it.
+    /// Moves to the token after a page. `ahead` has the fingerprints of the events that were
+    /// already read from later pages.
     pub(crate) fn leave_page(&mut self, token: String, page: &[u64], ahead: &[u64]) {
         let read = std::mem::take(&mut self.passed);
         self.carry_fingerprints(page, &read);
@@ -181,7 +187,8 @@ impl TokenPosition {
         self.token = token;
     }
 
-    /// Keeps only the marks that this page does not have: pages may be smaller than they were.
+    /// Keeps only the fingerprints in `read` that are not in this page. Their events may come in a
+    /// later page, because pages can be smaller when they are read again.
     fn carry_fingerprints(&mut self, page: &[u64], read: &Fingerprints) {
         let mut carried = read.0.clone();
         for fingerprint in page {
@@ -196,10 +203,10 @@ impl TokenPosition {
 }
 
 impl FeedPosition {
-    /// Reads a position.
+    /// Decodes a position.
     ///
     /// # Errors
-    /// `Permanent` for bytes that are not this store's.
+    /// `Permanent` for a position of another kind of source, or of another format version.
     pub(crate) fn read(position: &Position) -> Result<Self> {
         if *position == Position::START {
             return Ok(Self::Start);
@@ -213,16 +220,16 @@ impl FeedPosition {
         let at: TokenPosition =
             serde_json::from_slice(position.as_bytes()).map_err(|_| foreign())?;
         if at.version != VERSION {
+            let found = at.version;
             return Err(Error::permanent(format!(
-                "the position has format version {}, but this program supports {VERSION}; run the \
-                 Postrider version that wrote it",
-                at.version
-            )));
+                "the position has format version {found}, but this program supports {VERSION}"
+            ))
+            .with_remedy("run the Postrider version that wrote it"));
         }
         Ok(Self::At(at))
     }
 
-    /// Returns `None` for the start of the feed.
+    /// Returns the position's token and counters, or `None` at the start of the feed.
     pub(crate) fn as_token(&self) -> Option<&TokenPosition> {
         if let Self::At(at) = self { Some(at) } else { None }
     }
@@ -232,8 +239,9 @@ impl FeedPosition {
         self.as_token().map_or(0, |at| at.ordinal)
     }
 
-    /// Returns the marks of the events that were already read, given those of the token's page.
-    /// If the run is not there as it was read, its events come again.
+    /// Returns the fingerprints of the events that were already read. `page` has the fingerprints
+    /// of the page after the token. If the page no longer matches the position's [`ReadRun`], the
+    /// events of that run count as unread and are delivered again.
     pub(crate) fn find_read(&self, page: &[u64]) -> Fingerprints {
         let Self::At(at) = self else { return Fingerprints::default() };
         let mut read = at.passed.clone();
@@ -244,12 +252,12 @@ impl FeedPosition {
         read
     }
 
-    /// Returns the first second whose events are wanted; 0 for all.
+    /// Returns the second, since 1970, before which events are skipped; 0 if none are skipped.
     pub(crate) fn since(&self) -> u64 {
         self.as_token().map_or(0, |at| at.since)
     }
 
-    /// Returns when the last document read was written, in seconds since 1970; 0 if there was none.
+    /// Returns when the newest event read was written, in seconds since 1970; 0 if none was read.
     pub(crate) fn seconds(&self) -> u64 {
         self.as_token().map_or(0, |at| at.seconds)
     }

@@ -1,10 +1,8 @@
-//! Partitions: ranges of hash values, and who takes over when the service splits one.
+//! Maps the container's ranges of hash values to partitions, and finds the successors after a
+//! split.
 //!
-//! What lives here: their names, the ranges that all consumers begin with, and successors. What
-//! does not: reading a range (`feed.rs`).
-//! Invariant: the ranges to begin with are written down once, before anybody reads; from there on a
-//! consumer comes to a smaller range only by finishing the one that held it, so that no two
-//! partitions of one consumer ever overlap.
+//! Invariant: the initial ranges are stored once, before any consumer reads. A consumer reaches a
+//! child range only by finishing its parent, so the partitions of one consumer never overlap.
 
 use azure_data_cosmos::feed::FeedRange;
 use postrider_core::{
@@ -21,9 +19,9 @@ use crate::error::map_error;
 
 const RANGES: &str = "ranges";
 const SPLITS: &str = "splits";
-/// The name of the lowest value, which is an empty string in the service.
+/// Stands for the lowest hash value in a range's name. The service uses an empty string for it.
 const LOWEST: &str = "00";
-/// Between the two ends of a range.
+/// Separates the two ends of a range in its name.
 const TO: char = '-';
 
 /// The ranges that consumers begin with.
@@ -61,7 +59,7 @@ pub(crate) fn to_partition_id(range: &FeedRange) -> Result<PartitionId> {
 /// Parses a range from its name.
 ///
 /// # Errors
-/// `Permanent` for a name that is none of a range.
+/// `Permanent` if the name is not that of a range.
 pub(crate) fn parse(partition: &PartitionId) -> Result<FeedRange> {
     let unknown = || {
         Error::permanent(format!(
@@ -96,8 +94,8 @@ impl CosmosStore {
         ranges.map_err(map_error("read the container's ranges"))
     }
 
-    /// Returns the successors of a split range, which start where it ends. Returns `None` if it is
-    /// not split.
+    /// Returns the successors of a split range, which all start at the position `at`. Returns
+    /// `None` if the range is not split.
     pub(crate) async fn find_successors(
         &self,
         range: &FeedRange,
@@ -147,7 +145,7 @@ impl CosmosStore {
                     (SplitHistory { ranges }, None)
                 }
             };
-            // Refreshes what `successors` uses.
+            // Refresh the SDK's cached ranges, which `find_successors` uses.
             self.list_ranges(true).await?;
             let known = splits.list()?;
             for open in known.iter().filter(|listed| listed.state == PartitionState::Open) {
@@ -179,13 +177,14 @@ impl CosmosStore {
             let document = control.build_document(RANGES, &id, &InitialRanges { ranges })?;
             match control.write(&[Write::Create(document)]).await? {
                 WriteOutcome::All(_) => return Ok(names),
-                // Somebody else was first: theirs are the ones.
+                // Another process stored its ranges first. The next pass reads and returns those
+                // ranges.
                 WriteOutcome::Stale => {}
             }
         }
     }
 
-    /// Returns the successor that now has a key.
+    /// Returns the successor whose range contains the key.
     pub(crate) async fn find_successor_for_key<'a>(
         &self,
         key: &str,

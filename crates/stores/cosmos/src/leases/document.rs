@@ -1,7 +1,6 @@
 //! The documents of leases and of live relays.
 //!
-//! What lives here: their fields. What does not: when they are written (`leases.rs`, `leases/relays.rs`).
-//! Invariant: every write changes a counter, so the document's version changes too.
+//! Invariant: every write changes a counter in the document, so that its ETag changes too.
 
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ pub(crate) const LEASE: &str = "lease";
 
 pub(crate) const RELAY: &str = "relay";
 
-/// A lease; kept also when free, because its epoch must never repeat.
+/// A lease. Its document stays after a release, because an epoch must never repeat.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Lease {
     #[serde(rename = "leaseGroup")]
@@ -26,7 +25,7 @@ pub(crate) struct Lease {
     pub(crate) ttl_ms: u64,
     /// Changes with each renewal, which extends the lease.
     pub(crate) renewals: u64,
-    /// Changes with every other write, so that the document gets a new version.
+    /// Changes with each write that is not a renewal, so that the document gets a new ETag.
     pub(crate) beat: u64,
 }
 
@@ -72,6 +71,7 @@ pub(crate) struct RelayDocument {
     pub(crate) relay: String,
     pub(crate) ttl_ms: u64,
     pub(crate) beat: u64,
-    /// The database's time to live, which removes the documents of old relays.
+    /// The document's time to live in seconds. The database deletes a stopped relay's document
+    /// after it.
     pub(crate) ttl: u64,
 }

@@ -1,9 +1,7 @@
-//! The list of live relays.
+//! Keeps the list of live relays.
 //!
-//! What lives here: their documents, and who is still alive. What does not: leases (`leases.rs`),
-//! how relays share partitions by the list.
-//! Invariant: a relay is off the list once it has said nothing for its time to live, as seen by
-//! whoever asks; one that has left is put back by nobody but itself.
+//! Invariant: a relay is off the list once the reading process has seen no write of its document
+//! for the relay's time to live. A relay that has left returns only by joining again.
 
 use std::time::Duration;
 
@@ -17,9 +15,9 @@ use crate::history::{EntryNumber, NEWEST};
 use crate::leases::document::{LEASE, Lease, RELAY, RelayDocument, to_ms};
 use crate::leases::{TRIES, contention_error};
 
-/// How long a relay's document stays after its last write, by the database's time to live.
+/// How long the database keeps a relay's document after its last write.
 const RELAY_TTL_SECONDS: u64 = 3_600;
-/// The database tells a document's time and its own only to the second.
+/// The resolution of the database's timestamps.
 const CLOCK_STEP: Duration = Duration::from_secs(1);
 
 fn build_relay_id(group: &str, relay: &str) -> String {
@@ -30,9 +28,9 @@ fn build_relay_id(group: &str, relay: &str) -> String {
 #[derive(Default)]
 pub(crate) struct GroupSnapshot {
     pub(crate) leases: Vec<Versioned<Lease>>,
-    /// Those that are alive.
+    /// The relays that are alive.
     relays: Vec<Versioned<RelayDocument>>,
-    /// The number of the history's newest entry, if it was asked for; else 0.
+    /// The number of the history's newest entry. It is 0 unless the kind `NEWEST` was read.
     history: u64,
 }
 
@@ -56,7 +54,7 @@ impl CosmosStore {
         Ok(true)
     }
 
-    /// Puts a relay on the list for another time to live.
+    /// Adds a relay to the list, or restarts its time to live.
     pub(crate) async fn register_relay(
         &self,
         group: &GroupName,
@@ -163,8 +161,8 @@ impl CosmosStore {
         Ok(live)
     }
 
-    /// Returns the live relays for a caller that reads only once. It has not watched them, so this
-    /// also compares each one's last write with the database's time.
+    /// Returns the live relays for a caller that reads only once. Such a caller has not watched the
+    /// relays over time, so each relay's last write is also compared with the database's time.
     pub(crate) async fn list_recent_relays(&self, group: &GroupName) -> Result<Vec<RelayId>> {
         let mut found = self.read_group(group, &[RELAY]).await?;
         let now = self.estimate_now().await?;
@@ -174,7 +172,8 @@ impl CosmosStore {
         found.list_relays()
     }
 
-    /// Reads the group's state for an idle relay, and keeps its leases' holders on the list.
+    /// Renews the list entries of the leases' holders, and returns the group's state: its live
+    /// relays, whether a dead letter is requeued, and the history's newest number.
     pub(crate) async fn read_news(
         &self,
         group: &GroupName,

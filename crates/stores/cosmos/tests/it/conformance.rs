@@ -1,8 +1,5 @@
-//! The shared suites, on this store: what relays keep, and what of a feed holds here.
-//!
-//! What lives here: the harness. What does not: what this store alone promises (`feed.rs`).
-//! Positions are no ULIDs here, and the same record may be met at places that are written
-//! differently: behaviours that compare positions have siblings in `feed.rs`.
+//! Runs the shared suites on this store. One record can have several positions here, so the
+//! behaviours that compare positions have their own tests in `feed.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,8 +1,5 @@
-//! What this store keeps for relays, beyond what the shared suites ask: large letters, heartbeats,
-//! and the end of a range.
-//!
-//! What lives here: tests against the emulator. What does not: the feed (`feed.rs`).
-//! Invariant: a letter is whole or not there; a decision that letters follow is never unmade.
+//! Tests the lease container beyond the shared suites: large dead letters, heartbeats, and the end
+//! of a range.
 
 use std::time::Duration;
 

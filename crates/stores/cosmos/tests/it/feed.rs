@@ -1,8 +1,5 @@
-//! What this store promises of the change feed: exact places, splits, order, expiry.
-//!
-//! What lives here: behaviours that differ from a SQL store's feed. What does not: the shared ones
-//! (`conformance.rs`).
-//! Invariant: the emulator is Microsoft's own; events are written as any client would.
+//! Tests where the change feed differs from a SQL store's feed: positions, splits, order and
+//! expiry.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;

@@ -1,8 +1,6 @@
-//! Containers with a hierarchical partition key, or with another path than `/partitionKey`.
+//! Tests containers with a hierarchical partition key, or with another path than `/partitionKey`.
 //!
-//! What lives here: saving, reading, the inbox, the feed and a split in such a container. What does
-//! not: which paths are possible (`src/documents/key_layout.rs`).
-//! Invariant: the tests name partition keys by their values, without the store's help.
+//! Invariant: the tests build partition keys from their values, without the store's help.
 
 use std::collections::HashMap;
 

@@ -1,9 +1,7 @@
-//! Pages of the change feed that are far larger than `max_items`.
+//! Tests change feed pages that are far larger than `max_items`, as a stored procedure causes them.
 //!
-//! What lives here: one transaction of thousands of events, as a stored procedure writes it. What
-//! does not: ordinary pages (`feed.rs`).
-//! Invariant: the emulator has no stored procedures and cuts pages anywhere. So the documents name
-//! their transaction themselves, and a proxy takes the limit out of each request for a page.
+//! The emulator has no stored procedures and ends a page anywhere. So the documents name their
+//! transaction themselves, and a proxy removes the limit from each request for a page.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;

@@ -1,7 +1,6 @@
-//! An account of the emulator with a store in it, and events as other writers write them.
+//! The shared fixture: an emulator account with a store, and events as other writers write them.
 //!
-//! What lives here: what several tests share. What does not: any test.
-//! Invariant: each fixture has an account of its own, which ends with it.
+//! Invariant: each fixture has its own account, which ends when the fixture is dropped.
 
 use std::collections::HashMap;
 use std::sync::Mutex;

@@ -1,7 +1,5 @@
-//! Events in a batch of the caller's own, and the inbox.
+//! Tests events in a batch that the caller builds, and the inbox.
 //!
-//! What lives here: writers that build the SDK's batch themselves. What does not: the document
-//! store's commit (`saving.rs`).
 //! Invariant: an event is saved if and only if the caller's own change is.
 
 use azure_data_cosmos::TransactionalBatch;

@@ -1,7 +1,4 @@
-//! What operations cost, as a metric.
-//!
-//! What lives here: the counters after a commit. What does not: figures, which are the service's.
-//! Invariant: a refused batch is counted as well.
+//! Tests the metrics of request charges, which also count a refused batch.
 
 use metrics_exporter_prometheus::PrometheusBuilder;
 

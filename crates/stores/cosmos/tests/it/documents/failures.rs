@@ -1,9 +1,7 @@
-//! A commit that fails at each of its steps.
+//! Tests a commit that fails at each of its steps.
 //!
-//! What lives here: refusals, throttling, and answers lost before and after the batch was carried
-//! out. What does not: commits that meet no fault (`saving.rs`).
-//! Invariant: never an event without its change, nor a change without its event; and a commit that
-//! is made again doubles neither.
+//! Invariant: an event and its change are saved together or not at all, and a retry doubles
+//! neither.
 
 use std::time::Duration;
 

@@ -1,8 +1,6 @@
-//! An account, a container and short words for what tests do with them.
+//! An account, a container and sample documents for the tests.
 //!
-//! What lives here: set-up, sample documents and events, and looking at the container as any client
-//! sees it. What does not: judging.
-//! Invariant: what a test looks at comes from the service and not from the store under test.
+//! Invariant: a test reads its results from the service, not from the store under test.
 
 use azure_data_cosmos::Query;
 use azure_data_cosmos::feed::FeedScope;

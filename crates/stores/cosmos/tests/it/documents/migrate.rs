@@ -1,8 +1,4 @@
-//! Making containers, and refusing those that won't do.
-//!
-//! What lives here: what `create_containers` makes, and the checks when a store is opened. What
-//! does not: settings without an account (`src/config.rs`).
-//! Invariant: a container that would lose events or keep them for ever is never opened.
+//! Tests creating containers, and refusing a container that would lose events or keep them forever.
 
 use postrider_core::ErrorKind;
 use postrider_servers::cosmos::Cosmos;

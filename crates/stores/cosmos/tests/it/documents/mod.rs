@@ -1,8 +1,5 @@
-//! Documents and their events, on Microsoft's in-memory emulator over HTTP.
-//!
-//! What lives here: what the document store and `append` promise, and what becomes of a commit that
-//! fails at each of its steps. What does not: the change feed and what a relay keeps.
-//! Invariant: each test has an account of its own.
+//! Tests documents and their events on Microsoft's in-memory emulator. Each test has its own
+//! account.
 
 mod append;
 mod charges;

@@ -1,8 +1,6 @@
-//! Regions that can't be reached, answers that don't come, and replicas that are behind.
+//! Tests reads and commits with unreachable regions, missing responses and lagging replicas.
 //!
-//! What lives here: what becomes of reads and commits meanwhile. What does not: one batch's own
-//! refusals (`failures.rs`).
-//! Invariant: whatever a commit says, what is in the container is one change and its event, or
+//! Invariant: whatever a commit returns, the container has both the change and its event, or
 //! neither.
 
 use std::time::Duration;

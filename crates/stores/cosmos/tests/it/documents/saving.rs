@@ -1,7 +1,4 @@
-//! What is saved, under which versions, and what the documents look like.
-//!
-//! What lives here: a commit that meets no fault. What does not: faults (`failures.rs`).
-//! Invariant: all of a batch is there, or nothing of it.
+//! Tests commits without faults: what is saved, with which ETags, and in which format.
 
 use postrider_core::{
     Document, DocumentBatch, DocumentError, DocumentOperation, DocumentRead, DocumentStore, ETag,

@@ -1,7 +1,5 @@
-//! Commits by a process whose reads lack what another process has written.
-//!
-//! What lives here: what a commit and a read answer then. What does not: regions (`regions.rs`).
-//! Invariant: only plain reads are behind. The emulator has no lag, so a fault answers them.
+//! Tests a process whose reads lack what another process has written. The emulator has no lag, so
+//! an injected fault answers the plain reads.
 
 use postrider_core::{DocumentError, DocumentRead, DocumentStore, ETag, ErrorKind};
 use serde_json::{Value, json};

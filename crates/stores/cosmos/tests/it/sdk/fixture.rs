@@ -1,7 +1,4 @@
-//! An account, a store on it, and a contact.
-//!
-//! What lives here: set-up, and what the store sees in the end. What does not: the clients.
-//! Invariant: each test has an account of its own.
+//! An account, a store on it, and a sample contact. Each test has its own account.
 
 use postrider_core::{
     BatchLimit, ConsumerName, ContentType, Document, DocumentBatch, DocumentOperation,

@@ -1,8 +1,4 @@
-//! The guide's own code, as its readers copy it.
-//!
-//! What lives here: taking the blocks out of the page and running them. What does not: the page
-//! (`docs/stores/cosmos.md`).
-//! Invariant: a block that no longer works fails here.
+//! Runs the code blocks of `docs/stores/cosmos.md`.
 
 use postrider_servers::cosmos_sdk::Sdk;
 

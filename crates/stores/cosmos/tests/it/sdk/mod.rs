@@ -1,8 +1,5 @@
-//! Microsoft's own clients for Python and JavaScript beside the store, on one container.
-//!
-//! What lives here: running their scripts and the guide's. What does not: what they do (`steps.py`,
-//! `steps.mjs`, `docs/stores/cosmos.md`).
-//! Invariant: what a client wrote, the store reads, and what the store wrote, a client reads.
+//! Tests that the store and Microsoft's clients for Python and JavaScript can read each other's
+//! writes.
 
 mod fixture;
 mod guide;

@@ -1,8 +1,5 @@
-//! Runs a script with one of the clients.
-//!
-//! What lives here: where a script lies so that it finds its client, its arguments, and its output.
-//! What does not: scripts.
-//! Invariant: a script that ends with a failure, or hangs, fails the test with what it printed.
+//! Runs a script with one of Microsoft's clients. A script that fails or hangs fails the test with
+//! its output.
 
 use std::path::PathBuf;
 use std::process::Stdio;
