@@ -1,4 +1,4 @@
-//! Who may use whom: the table in ARCHITECTURE.md against `cargo metadata`.
+//! Who may use whom: the table in crates/README.md against `cargo metadata`.
 //!
 //! What lives here: reading the table, and judging each dependency between crates of this
 //! workspace. What does not: the table itself, which is for people first.
@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::finding::Finding;
 use crate::workspace::{TextFile, is_frozen, strip_layer};
 
-const PAGE: &str = "ARCHITECTURE.md";
+const PAGE: &str = "crates/README.md";
 const HEAD: &str = "| crate | may use | its tests may also use |";
 /// In the table: every crate of the workspace.
 const EVERYTHING: &str = "everything";
@@ -153,7 +153,7 @@ mod tests {
         assert_eq!(
             list_findings(folder, name, &[("crates/conformance", None)]),
             ["crates/stores/sqlite/Cargo.toml:1: edges: stores/sqlite may not use conformance \
-              (table in ARCHITECTURE.md)"]
+              (table in crates/README.md)"]
         );
         assert_eq!(list_findings(folder, name, &[("crates/sinks/jsonl", Some("dev"))]).len(), 1);
         assert_eq!(

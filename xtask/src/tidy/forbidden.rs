@@ -63,7 +63,7 @@ pub(super) fn open_ends(file: &TextFile) -> Vec<Finding> {
 pub(super) fn check_panicking_reads(file: &TextFile) -> Vec<Finding> {
     let has_any = |text: &str, parts: &[&str]| parts.iter().any(|part| text.contains(part));
     let readers = [
-        "postgres-session/src/",
+        "postgres/session/src/",
         "stores/postgres/src/",
         "stores/sqlserver/src/",
         "sources/postgres-changes/src/",
