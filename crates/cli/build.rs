@@ -1,6 +1,6 @@
-//! Finds the commit that `--version` shows: `POSTRIDER_COMMIT`, or else that of the checkout.
+//! Finds the commit that `--version` shows: `POSTRIDER_COMMIT`, or else the Git checkout's commit.
 //!
-//! A build from an archive has none.
+//! A build from a source archive shows no commit.
 
 use std::path::Path;
 use std::process::Command;
@@ -16,7 +16,7 @@ fn find_commit() -> Option<String> {
     if !Path::new("../../.git").exists() {
         return None;
     }
-    // The first changes with a checkout, and the second with a commit.
+    // `HEAD` changes with each checkout, and `logs/HEAD` with each commit.
     for name in ["HEAD", "logs/HEAD"] {
         let path = ask_git(&["rev-parse", "--git-path", name])?;
         if Path::new(&path).exists() {

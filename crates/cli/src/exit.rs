@@ -1,6 +1,5 @@
-//! How the process ends.
+//! The exit codes, and which error leads to which code.
 //!
-//! What lives here: the exit codes and which error means which. What does not: printing.
 //! Invariant: the codes are those that `--help` lists.
 
 use std::process::ExitCode;
@@ -9,7 +8,7 @@ use postrider_core::{Error, ErrorKind, codes};
 use postrider_host::error::{NotReady, Usage};
 use postrider_settings::Problems;
 
-/// It failed, or not everything could be done.
+/// The command failed, completely or in part.
 pub(crate) const FAILURE: u8 = 1;
 /// The command line or the configuration is wrong.
 pub(crate) const USAGE: u8 = 2;
@@ -21,7 +20,7 @@ const OPERATOR_REQUIRED: u8 = 4;
 pub(crate) const EVENTS_LEFT: u8 = 5;
 /// `run --once` has left only dead letters.
 pub(crate) const DEAD_LETTERS_LEFT: u8 = 6;
-/// Stopped by a second signal.
+/// A second signal stopped the process before it had drained.
 pub(crate) const INTERRUPTED: u8 = 130;
 
 /// Marks an error as one that no restart corrects.
@@ -29,9 +28,10 @@ pub(crate) const INTERRUPTED: u8 = 130;
 #[error("the relay can't start, and a restart will not help")]
 struct OperatorRequired;
 
-/// Gives an error of `run` its own exit code if the source is newer or foreign.
+/// Marks an error of `run` as [`OperatorRequired`] if the source has a newer schema, or if the
+/// error's kind is `Unsupported`.
 ///
-/// Other `Corrupt` errors keep their code: one garbled answer must not prevent every restart.
+/// Other `Corrupt` errors are not marked: one garbled answer must not prevent every restart.
 pub(crate) fn mark_if_lasting(error: anyhow::Error) -> anyhow::Error {
     let is_lasting = error.downcast_ref::<Error>().is_some_and(|cause| {
         cause.code() == Some(codes::SOURCE_NEWER_SCHEMA) || cause.kind() == ErrorKind::Unsupported

@@ -1,8 +1,7 @@
-//! Failpoints for the fault tests: die at the N-th passage of a named place.
+//! Failpoints for the fault tests: with `POSTRIDER_FAILPOINT="name:N"`, the process kills itself
+//! when it reaches the named failpoint for the N-th time.
 //!
-//! What lives here: arming one by the variable `POSTRIDER_FAILPOINT="name:N"`. What does not: the
-//! places, which the relay and the stores name.
-//! Invariant: without the cargo feature `failpoints` nothing of it is in the binary.
+//! Invariant: without the cargo feature `failpoints`, the binary contains none of this code.
 
 /// Arms the failpoint that the environment names, if it names one.
 ///
@@ -24,7 +23,7 @@ pub(crate) fn arm_failpoint() -> anyhow::Result<()> {
     let passed = AtomicU64::new(0);
     let die = move || {
         if passed.fetch_add(1, Ordering::SeqCst) + 1 == fatal {
-            // As an outside kill -9: no destructor runs and nothing is flushed.
+            // SIGKILL acts like `kill -9` from outside: no destructor runs and nothing is flushed.
             let own = rustix::process::getpid();
             let _ = rustix::process::kill_process(own, rustix::process::Signal::KILL);
         }

@@ -1,7 +1,6 @@
-//! The binary `postrider`.
+//! The binary `postrider`: parses the command line, runs the command, and reports its error.
 //!
-//! What lives here: parse, dispatch, end with the right code. What does not: any command.
-//! Invariant: every way out goes through `exit.rs`, and a closed pipe ends quietly.
+//! Invariant: `exit.rs` chooses every error's exit code, and a closed pipe is not an error.
 
 mod args;
 mod commands;
@@ -23,7 +22,8 @@ use rustix::process::umask;
 
 use crate::output::Output;
 
-/// Only for Rust. As `malloc` itself, jemalloc deadlocks with preloaded libraries such as faketime.
+/// jemalloc serves only Rust's allocations. If it also replaced C's `malloc`, it would deadlock
+/// with preloaded libraries such as faketime.
 #[cfg(all(feature = "jemalloc", target_arch = "x86_64", target_os = "linux", target_env = "gnu"))]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -38,8 +38,8 @@ fn main() -> ExitCode {
         return exit::to_exit_code(&error);
     }
     restrict_new_files();
-    // Two providers may be linked in some builds; then rustls needs an explicit choice. An error
-    // means that one is installed already.
+    // Some builds link two crypto providers, and rustls then needs an explicit choice. An error
+    // means that a provider is installed already.
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let output = Output::new(&cli.global);
     match commands::run(cli, output) {
@@ -52,7 +52,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Denies other users every file that this process creates, from its first moment.
+/// Extends the umask, so that other users never have access to a file that this process creates.
 fn restrict_new_files() {
     let before = umask(Mode::RWXO);
     umask(before | Mode::RWXO);
@@ -61,7 +61,7 @@ fn restrict_new_files() {
 /// Prints the error and its causes, one layer a line.
 fn report(error: &anyhow::Error) {
     let mut layers: Vec<String> = error.chain().map(ToString::to_string).collect();
-    // Drivers like to say the same twice, the second time with a number.
+    // Drivers often repeat a cause with an error number added. Keep only the longer text.
     for index in (1..layers.len()).rev() {
         if layers[index].contains(layers[index - 1].as_str()) && index > 1 {
             layers.remove(index - 1);
@@ -69,10 +69,11 @@ fn report(error: &anyhow::Error) {
     }
     for (depth, text) in layers.iter().enumerate() {
         let label = if depth == 0 { "error" } else { "  because" };
-        // Only a list of problems has line breaks of our own. A server's could forge a line.
+        // Only a list of configuration problems has line breaks of our own. Other line breaks are
+        // escaped, because a server's message could use them to forge a line.
         let is_list = error.is::<Problems>();
         let lines: Vec<_> = text.split(|c| is_list && c == '\n').map(escape).collect();
-        // Nobody may be there to read it: that changes nothing about the exit code.
+        // A failed write to standard error must not change the exit code.
         let _ = writeln!(std::io::stderr(), "{label}: {}", lines.join("\n"));
     }
     if let Some(code) = postrider_host::error::find_code(error) {

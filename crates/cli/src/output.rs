@@ -1,7 +1,5 @@
-//! What people and programs see.
+//! Prints results as text, tables or JSON on standard output, and progress on standard error.
 //!
-//! What lives here: text or JSON on standard output, colours, tables, progress on standard error.
-//! What does not: what is said (`commands/`), logs (`logging.rs`).
 //! Invariant: no control character of a key, topic or reason reaches a terminal.
 
 use std::io::{self, IsTerminal, Write};
@@ -14,22 +12,23 @@ use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use crate::args::{Color, GlobalArgs};
 
-/// A column is never shortened below this: the longest heading.
+/// A column is never shortened below this width, which fits the longest heading.
 const MIN_COLUMN: usize = 12;
-/// In a pipe, a wider value stays whole, but does not widen the other rows.
+/// When the output is not a terminal, a value wider than this is printed whole but does not widen
+/// its column.
 const MAX_PADDED: usize = 64;
 const GAP: usize = 2;
 
 /// How a command prints its results.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Output {
-    /// JSON for programs.
+    /// Whether to print JSON instead of text.
     pub(crate) json: bool,
     color: bool,
     progress: bool,
 }
 
-/// A colour with a meaning.
+/// The style of a text, named for its meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TextStyle {
     /// Headings.
@@ -75,7 +74,8 @@ impl Output {
     /// Prints one line to standard output, and flushes it.
     ///
     /// # Errors
-    /// When it can't be written. A reader that went away lets `main` end quietly.
+    /// When the line can't be written. If the cause is a closed pipe, `main` exits without an
+    /// error.
     pub(crate) fn print_line(&self, text: impl AsRef<str>) -> io::Result<()> {
         let mut out = io::stdout().lock();
         let written = writeln!(out, "{}", text.as_ref()).and_then(|()| out.flush());
@@ -110,8 +110,8 @@ impl Output {
         if self.json { self.print_json_line(document) } else { self.print_line(text) }
     }
 
-    /// Prints a table with a heading. Long values are shortened to keep all columns on the screen.
-    /// The last column stays whole, and so does everything in a pipe.
+    /// Prints a table with a heading. On a terminal, long values are shortened to keep all columns
+    /// on the screen, except in the last column. In a pipe, nothing is shortened.
     ///
     /// # Errors
     /// As [`print_line`](Self::print_line).
@@ -177,7 +177,7 @@ fn measure_screen() -> Option<usize> {
     measured.or_else(|| io::stdout().is_terminal().then_some(120))
 }
 
-/// Narrows the widest columns until the last one begins on the screen.
+/// Narrows the widest columns until the start of the last column fits on the screen.
 fn fit_columns(widths: &mut [usize], screen: usize) {
     let Some((last, others)) = widths.split_last_mut() else { return };
     let room = screen.saturating_sub((*last).min(MIN_COLUMN) + GAP * others.len());
@@ -203,12 +203,12 @@ pub(crate) struct Cell {
 }
 
 impl Cell {
-    /// Plain text; control characters are escaped.
+    /// Returns a cell of plain text, with its control characters escaped.
     pub(crate) fn plain(text: impl AsRef<str>) -> Self {
         Self { text: escape(text.as_ref()).into_owned(), style: None }
     }
 
-    /// Text in a style; control characters are escaped.
+    /// Returns a cell of styled text, with its control characters escaped.
     pub(crate) fn styled(text: impl AsRef<str>, style: TextStyle) -> Self {
         Self { text: escape(text.as_ref()).into_owned(), style: Some(style) }
     }
@@ -217,12 +217,11 @@ impl Cell {
         self.text.width()
     }
 
-    /// A number.
     pub(crate) fn number(number: u64) -> Self {
         Self { text: number.to_string(), style: None }
     }
 
-    /// A number, or a dash if it is not known.
+    /// Returns a cell with the number, or with a dash if the number is unknown.
     pub(crate) fn number_or_dash(number: Option<u64>) -> Self {
         number.map_or_else(|| Self::plain("-"), Self::number)
     }

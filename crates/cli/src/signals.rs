@@ -1,7 +1,6 @@
 //! SIGINT and SIGTERM: the first drains, the second ends the process at once.
 //!
-//! What lives here: turning signals into a token. What does not: the drain.
-//! Invariant: after the first signal a person can always get out with a second one.
+//! Invariant: after the first signal, a second one can always end the process.
 
 use std::time::Duration;
 
@@ -16,10 +15,10 @@ use crate::exit::INTERRUPTED;
 /// repeat within this time is ignored.
 const ECHO: Duration = Duration::from_millis(200);
 
-/// Listens for both signals from now on; the token is cancelled by the first.
+/// Listens for SIGINT and SIGTERM. Returns a token that the first signal cancels.
 ///
 /// # Errors
-/// When the system gives no signal handler.
+/// When a signal handler can't be installed.
 pub(crate) fn stop_token(tasks: &mut JoinSet<()>) -> Result<CancellationToken> {
     let mut interrupt = signal(SignalKind::interrupt()).context("listen for SIGINT")?;
     let mut terminate = signal(SignalKind::terminate()).context("listen for SIGTERM")?;

@@ -1,8 +1,7 @@
 //! Tells systemd that the relay has started, still runs, or stops.
 //!
-//! What lives here: the messages of `sd_notify`. What does not: what ready means (the relay).
-//! Invariant: the watchdog asks what `/healthz` asks. A database or sink that is away causes no
-//! restart, because a restart would not bring it back.
+//! Invariant: like `/healthz`, the watchdog checks only that the process responds. An unreachable
+//! database or sink causes no restart, because a restart would not help.
 
 use std::time::Duration;
 
@@ -10,21 +9,21 @@ use postrider_console::Handle;
 use sd_notify::NotifyState;
 use tokio_util::sync::CancellationToken;
 
-/// The longest time between two messages.
+/// The longest time between two notifications to systemd.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
-/// Reports until it is dropped. Returns at once if systemd did not ask for messages.
+/// Notifies systemd until the future is dropped. Returns at once if `NOTIFY_SOCKET` is not set.
 pub(crate) async fn report(handle: Handle, stop: CancellationToken) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
     }
-    // Three messages in each period of the watchdog, so that one may be late.
+    // Send three notifications in each watchdog period, so that one of them may be late.
     let every = sd_notify::watchdog_enabled().map_or(REPORT_EVERY, |period| period / 3);
     let mut has_failed = false;
     loop {
         let is_stopping = stop.is_cancelled();
 
-        // Every user can read this text, so it has no reasons.
+        // Every local user can read this status, so it does not say why the relay is not ready.
         let (state, text) = match (is_stopping, handle.is_ready()) {
             (true, _) => (NotifyState::Stopping, "draining"),
             (false, true) => (NotifyState::Ready, "ready"),

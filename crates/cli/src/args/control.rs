@@ -1,6 +1,5 @@
 //! The flags of the commands that change what running relays do.
 //!
-//! What lives here: what can be typed, and its help. What does not: what it means (`control.rs`).
 //! Invariant: every change takes a reason for the history.
 
 use std::time::Duration;
@@ -10,7 +9,7 @@ use postrider_core::{ConsumerName, Key, PartitionId, Position, RelayId};
 use postrider_host::control::Scope;
 use postrider_settings::units::parse_duration;
 
-/// The commands.
+/// The commands that change what running relays do.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ControlCommand {
     /// Pause delivery for a sink, a partition or a key; the events wait
@@ -97,7 +96,7 @@ need a restart. The exit code is 1 unless every relay has applied its whole file
     },
 }
 
-/// `partitions`.
+/// The subcommands of `partitions`.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:

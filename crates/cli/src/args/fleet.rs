@@ -1,4 +1,4 @@
-//! The flags of the commands that visit every route or member.
+//! The flags of the commands that work on the database of every route or fleet member.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use postrider_settings::units::parse_duration;
 
 pub(super) const HEADING: &str = "With several routes or a fleet";
 
-/// How the databases are visited.
+/// The concurrency and the timeout of a command that works on several databases.
 #[derive(Debug, Args)]
 pub(crate) struct VisitArgs {
     /// Work on this many databases of each server at once, within the limits on connections

@@ -1,8 +1,7 @@
 //! The command line: every flag, defined once.
 //!
-//! What lives here: what can be typed, and its help. What does not: what it means (`commands/`).
-//! Invariant: a value that clap accepted is well-formed; what is impossible was refused with exit
-//! code 2 before anything was opened.
+//! Invariant: a value that clap accepted is well-formed. Clap refuses any other value with exit
+//! code 2, before a database is opened.
 
 pub(crate) mod control;
 mod fleet;
@@ -61,7 +60,7 @@ Examples:
 static VERSION: std::sync::LazyLock<String> =
     std::sync::LazyLock::new(postrider_host::build::describe_version);
 
-/// The heading of the global flags, which follow each command's own.
+/// The heading of the global flags in `--help`, which lists them after the command's own flags.
 const EVERYWHERE: &str = "Options of every command";
 
 /// Reliable, ordered events out of your database.
@@ -185,7 +184,7 @@ pub(crate) enum Command {
     Completions(CompletionsArgs),
 }
 
-/// `demo`.
+/// The flags of `demo`.
 #[cfg(feature = "demo-sqlite")]
 #[derive(Debug, Args)]
 pub(crate) struct DemoArgs {
@@ -220,7 +219,7 @@ pub(crate) struct DemoArgs {
     pub(crate) host: Vec<String>,
 }
 
-/// `init`.
+/// The flags of `init`.
 #[derive(Debug, Args)]
 pub(crate) struct InitArgs {
     /// Print the SQL for your migration tool or psql, without running it
@@ -250,7 +249,7 @@ pub(crate) struct InitArgs {
     pub(crate) visit: VisitArgs,
 }
 
-/// `run`.
+/// The flags of `run`.
 #[derive(Debug, Args)]
 pub(crate) struct RunArgs {
     /// The admin listener's address; overrides [admin] listen
@@ -270,7 +269,7 @@ pub(crate) struct RunArgs {
     pub(crate) timeout: Option<Duration>,
 }
 
-/// `status`.
+/// The flags of `status`.
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
     /// Show the leases of this group of relays; useful without a configuration file
@@ -288,7 +287,7 @@ pub(crate) struct StatusArgs {
     pub(crate) visit: VisitArgs,
 }
 
-/// `doctor`.
+/// The flags of `doctor`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The doctor publishes nothing, and changes nothing without --fix. It is safe while relays are
@@ -314,7 +313,7 @@ pub(crate) struct DoctorArgs {
     pub(crate) visit: VisitArgs,
 }
 
-/// `tail`.
+/// The flags of `tail`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -342,7 +341,7 @@ pub(crate) struct TailArgs {
     pub(crate) payload: bool,
 }
 
-/// `dead-letters`.
+/// The subcommands of `dead-letters`.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 Examples:
@@ -376,7 +375,7 @@ pub(crate) enum DeadLettersCommand {
     Drop(SettleArgs),
 }
 
-/// Which dead letters to settle.
+/// The flags of `dead-letters requeue`, `skip` and `drop`.
 #[derive(Debug, Args)]
 pub(crate) struct SettleArgs {
     /// The filter.
@@ -393,7 +392,7 @@ pub(crate) struct SettleArgs {
     pub(crate) yes: bool,
 }
 
-/// Which dead letters are meant; all given parts must match.
+/// The flags that select dead letters. A dead letter must match every flag that is given.
 #[derive(Debug, Args)]
 pub(crate) struct FilterArgs {
     /// Only the dead letter with this number; may be repeated
@@ -440,7 +439,7 @@ pub(crate) enum State {
     Skipped,
 }
 
-/// `replay`.
+/// The flags of `replay`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -467,7 +466,7 @@ pub(crate) struct ReplayArgs {
     pub(crate) new_ids: bool,
 }
 
-/// `verify`.
+/// The flags of `verify`.
 #[derive(Debug, Args)]
 pub(crate) struct VerifyArgs {
     /// Where to start: oldest, a time (UTC by default), or an age such as 2h
@@ -478,7 +477,7 @@ pub(crate) struct VerifyArgs {
     pub(crate) to: StartFrom,
 }
 
-/// `consumers`.
+/// The subcommands of `consumers`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConsumersCommand {
     /// List the consumers and their checkpoints
@@ -493,7 +492,7 @@ pub(crate) enum ConsumersCommand {
     },
 }
 
-/// `prune`.
+/// The flags of `prune`.
 #[derive(Debug, Args)]
 pub(crate) struct PruneArgs {
     /// Keep events younger than this (default: [relay] retention)
@@ -504,7 +503,7 @@ pub(crate) struct PruneArgs {
     pub(crate) dry_run: bool,
 }
 
-/// `config`.
+/// The subcommands of `config`.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\
 A file that delivers a SQLite outbox to a webhook:
@@ -543,7 +542,7 @@ pub(crate) enum ConfigCommand {
     },
 }
 
-/// `completions`.
+/// The arguments of `completions`.
 #[derive(Debug, Args)]
 pub(crate) struct CompletionsArgs {
     /// The shell to print completions for

@@ -1,7 +1,6 @@
 //! The flags of `probe`.
 //!
-//! What lives here: what can be typed, and its help. What does not: what it means (`probe/`).
-//! Invariant: `--remove` accepts only a name that a probe can have made.
+//! Invariant: `--remove` accepts only names of the form that a probe generates.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,7 +9,7 @@ use clap::Args;
 use postrider_adapter::PROBE_PREFIX;
 use postrider_settings::units::parse_duration;
 
-/// `probe`.
+/// The flags of `probe`.
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
 The probe creates a temporary outbox and removes it afterwards. For nats, redis and jsonl it also

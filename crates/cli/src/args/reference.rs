@@ -1,13 +1,13 @@
 //! Generates `docs/reference/commands.md` from the help of each command.
 //!
-//! Only `demo` changes the help, so every build with that feature renders the same page.
+//! Only the cargo feature `demo` changes the help, so every build with it renders the same page.
 
 use clap::{Command, CommandFactory};
 
 use super::Cli;
 use postrider_servers::pages::compare_or_write;
 
-/// The width of the help, in columns. Without it, clap asks the terminal.
+/// The width of the help, in columns. Without a fixed width, clap uses the terminal's width.
 const WIDTH: usize = 100;
 
 const NOTICE: &str = "<!-- Generated from the help texts in crates/cli/src/args. Do not edit. -->";

@@ -1,13 +1,12 @@
-//! The flags by which a command asks a running relay.
+//! The flags with which `status` queries a running relay instead of the database.
 //!
-//! What lives here: the relay's address, and whom to trust. What does not: the request.
 //! Invariant: the token is not a flag, because every user of a host can read command lines.
 
 use std::path::PathBuf;
 
 use clap::Args;
 
-/// Which relay to ask.
+/// The URL of the relay to query, and the certificate authorities to trust.
 #[derive(Debug, Args)]
 pub(crate) struct RemoteArgs {
     /// Get the status from the relay at this URL, not from the database; set POSTRIDER_TOKEN if the

@@ -1,11 +1,10 @@
 //! The flags of `init --remove`.
 //!
-//! What lives here: their names and help. What does not: the removal (`commands/remove.rs`).
-//! Invariant: `--yes` skips only the question; only `--force` gives up undelivered events.
+//! Invariant: `--yes` only skips the confirmation. Deleting undelivered events needs `--force`.
 
 use clap::Args;
 
-/// `init --remove`.
+/// The flags of `init --remove`.
 #[derive(Debug, Args)]
 pub(crate) struct RemoveArgs {
     /// Delete the outbox with its events, dead letters and replication slots, after confirmation

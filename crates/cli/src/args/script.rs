@@ -2,7 +2,7 @@
 
 use clap::{Args, ValueEnum};
 
-/// `init --sql`.
+/// The flags of `init --sql`.
 #[derive(Debug, Args)]
 #[group(requires = "sql", conflicts_with_all = ["remove", "tables"])]
 pub(crate) struct ScriptArgs {
@@ -20,7 +20,7 @@ pub(crate) struct ScriptArgs {
     pub(crate) inbox: bool,
 }
 
-/// The databases that have SQL.
+/// The databases for which `init --sql` can print a script.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum Database {
     #[value(alias = "postgresql")]

@@ -1,7 +1,6 @@
 //! The flags of `serve`.
 //!
-//! What lives here: those flags and their examples. What does not: `[serve]` of the configuration.
-//! Invariant: no flag gives anybody access; only the file does.
+//! Invariant: no flag grants access to the feed; only the configuration file does.
 
 use std::net::SocketAddr;
 
@@ -20,7 +19,7 @@ const EXAMPLES: &str = r#"Examples:
 
 postrider run serves the feed, too, if the file has [serve] or a reader."#;
 
-/// `serve`.
+/// The flags of `serve`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ServeArgs {

@@ -1,14 +1,13 @@
 //! The flags of `snapshot`.
 //!
-//! What lives here: their names and help. What does not: the request (`commands/snapshot.rs`).
-//! Invariant: `--dry-run` excludes every flag that needs a request.
+//! Invariant: `--dry-run` conflicts with every flag that applies only to a real snapshot request.
 
 use clap::Args;
 use postrider_core::ConsumerName;
 
 use super::control::ReasonArgs;
 
-/// `snapshot`.
+/// The flags of `snapshot`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 For kind = \"postgres-changes\". The relays send each existing row as an event, and keep delivering

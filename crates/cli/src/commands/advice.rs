@@ -1,4 +1,4 @@
-//! Warnings, advice and findings, as several commands show them.
+//! Formats warnings, advice and the doctor's findings for the commands that show them.
 
 use anyhow::Result;
 use postrider_adapter::Finding;
@@ -51,7 +51,8 @@ pub(super) fn format_finding(level: Level, check: &Code, subject: &str, finding:
     })
 }
 
-/// Adds the texts to an answer as `warnings` and `advice`, and with their codes as `findings`.
+/// Adds the notices to a JSON answer: their texts as `warnings` and `advice`, and all of them with
+/// their codes as `findings`.
 pub(super) fn add_advice(mut answer: Json, warnings: &[Notice], weaker: &[Notice]) -> Json {
     answer["warnings"] = Notice::into_texts(warnings.to_vec()).into();
     answer["advice"] = Notice::into_texts(weaker.to_vec()).into();

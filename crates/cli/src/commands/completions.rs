@@ -1,7 +1,6 @@
-//! `completions`: what a shell needs to complete our command line.
+//! `completions`: prints a shell's completion script for our command line.
 //!
-//! What lives here: printing it. What does not: the flags it is made of (`args.rs`).
-//! Invariant: made from the same definition that parses the command line.
+//! Invariant: the script is generated from the same definition that parses the command line.
 
 use std::process::ExitCode;
 

@@ -1,7 +1,5 @@
 //! `config check`, `config schema` and `config upgrade`.
 //!
-//! What lives here: printing a file's problems, and the schema. What does not: the checks
-//! themselves (`postrider_host::config`, and each sink's own).
 //! Invariant: no server is contacted, except to find the row of a `--member`.
 
 use std::path::Path;
@@ -23,7 +21,7 @@ use crate::output::{Output, TextStyle};
 /// Runs the subcommand.
 ///
 /// # Errors
-/// All problems of the file.
+/// When the file is invalid. The error lists all its problems.
 pub(super) fn run(global: &GlobalArgs, command: ConfigCommand, output: Output) -> Result<ExitCode> {
     match command {
         ConfigCommand::Schema => output.print_json(&schema::build_schema(KINDS))?,
@@ -46,7 +44,7 @@ pub(super) fn run(global: &GlobalArgs, command: ConfigCommand, output: Output) -
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns a usable file, and what it runs in a few words.
+/// Loads and checks the file. Returns its deployment, and a short description of what it runs.
 fn check(file: &Path, name: Option<&str>, lookup: Lookup) -> Result<(Deployment, String)> {
     let deployment = load_file(file, name, Requirement::SourceAndSinks, lookup)?;
     if lookup == Lookup::Resolve {
@@ -105,7 +103,7 @@ fn upgrade_file(file: &Path, dry_run: bool, output: Output) -> Result<()> {
 fn as_json(problems: &Problems) -> serde_json::Value {
     let list = problems.list().iter().map(|one @ Problem { place, key, text }| {
         let variable = one.find_variable(problems.file());
-        let place = place.filter(|_| variable.is_none());
+        let place = if variable.is_none() { *place } else { None };
         json!({
             "file": problems.file().display().to_string(),
             "line": place.map(|place| place.line),

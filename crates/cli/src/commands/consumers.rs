@@ -1,8 +1,6 @@
 //! `consumers list` and `consumers remove`.
 //!
-//! What lives here: listing consumers, and removing one. What does not: lag and warnings
-//! (`status.rs`).
-//! Invariant: a removal asks first, and says that it is permanent.
+//! Invariant: `remove` asks for confirmation, and warns that the removal is permanent.
 
 use std::process::ExitCode;
 

@@ -1,8 +1,7 @@
 //! `pause`, `resume`, `skip`, `drain`, `partitions`, `reload` and `history`.
 //!
-//! What lives here: waiting for the relays, and printing. What does not: the changes themselves
-//! (`control.rs`).
-//! Invariant: a change is durable before anything is waited for, so Ctrl-C does not undo it.
+//! Invariant: a control is stored in the database before the command waits for the relays, so
+//! Ctrl-C does not undo it.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -29,20 +28,20 @@ use crate::output::{Cell, Output, TextStyle};
 
 /// The time between two polls while a command waits for the relays.
 const POLL_EVERY: Duration = Duration::from_millis(200);
-/// Entries in one read; each carries the controls of its time.
+/// The number of history entries in one read. Each entry lists all controls then in force.
 const PAGE: usize = 50;
 
 /// Runs the command.
 ///
 /// # Errors
-/// When the database fails, a name is unknown, or the relays do not obey in time.
+/// When the database fails, a name is unknown, or the relays do not apply the request in time.
 pub(super) fn run(
     global: &GlobalArgs,
     command: ControlCommand,
     output: Output,
 ) -> Result<ExitCode> {
     let deployment = load_selected(global, Requirement::Source)?;
-    // The relays of a fleet meet in its control database.
+    // A fleet's relays coordinate through its control database, so commands about relays go there.
     let is_about_relays = matches!(
         command,
         ControlCommand::Drain { .. }
@@ -50,9 +49,12 @@ pub(super) fn run(
             | ControlCommand::Reload { .. }
             | ControlCommand::History { .. }
     );
-    let control = find_control(&deployment)?.filter(|_| is_about_relays);
-    let config = control.map_or_else(|| require_single(deployment), Ok)?;
-    // The file is the same for all members, so a reload for one of them reaches every relay too.
+    let config = match find_control(&deployment)? {
+        Some(control) if is_about_relays => control,
+        _ => require_single(deployment)?,
+    };
+    // All members share one configuration file. A reload for one member is therefore also requested
+    // in the control database, where it reaches every relay.
     let is_reload = matches!(command, ControlCommand::Reload { .. });
     let of_fleet = if is_reload && config.member().is_some() && config.file.is_file() {
         find_control(&load_file(&config.file, None, Requirement::Source, Lookup::Resolve)?)?
@@ -177,7 +179,7 @@ async fn change_partitions<'a>(
     }
 }
 
-/// Waits until the running leases of the group's partitions satisfy `is_done`.
+/// Waits until the unexpired leases of the group's partitions satisfy `is_done`.
 async fn wait_for_leases(
     operator: &Operator<'_>,
     timeout: Duration,

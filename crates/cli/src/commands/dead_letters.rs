@@ -1,7 +1,6 @@
 //! `dead-letters list|show|requeue|skip|drop`.
 //!
-//! What lives here: showing them and settling them. What does not: their rules (core, stores).
-//! Invariant: payloads are shown only when asked for; deleting asks first.
+//! Invariant: payloads are shown only with `--payload`, and `skip` and `drop` need confirmation.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -25,7 +24,7 @@ use crate::output::{Cell, Output, TextStyle, is_interactive};
 /// Runs the subcommand.
 ///
 /// # Errors
-/// When the database fails, or nothing matches what was named.
+/// When the database fails, the action is not confirmed, or `show` finds no such dead letter.
 pub(super) fn run(
     global: &GlobalArgs,
     command: DeadLettersCommand,
@@ -76,7 +75,7 @@ fn confirm_selection(verb: SettleAction, args: &SettleArgs) -> Result<DeadLetter
 /// Asks for confirmation, unless `yes` is set. Without a terminal, `yes` is required.
 ///
 /// # Errors
-/// When the answer is not yes, or nobody can be asked.
+/// When the answer is not yes, or there is no terminal to ask on.
 pub(super) fn confirm(question: &str, yes: bool) -> Result<()> {
     if yes {
         return Ok(());
@@ -97,7 +96,7 @@ pub(super) fn confirm(question: &str, yes: bool) -> Result<()> {
     Ok(())
 }
 
-/// Dead letters are read with their payloads, so a page is small.
+/// The number of dead letters in one read. It is small, because each includes its payload.
 const PAGE: usize = 16;
 
 async fn list(
@@ -198,7 +197,8 @@ async fn show(
     Ok(ExitCode::SUCCESS)
 }
 
-/// An answer may quote the payload, so it is shown only with it.
+/// Returns the attempt as JSON. The receiver's answer may quote the event's payload, so the answer
+/// is included only if `payload` is set.
 fn attempt_to_json(attempt: &FailedAttempt, payload: bool) -> Json {
     let evidence = attempt.evidence.as_ref();
     let shown = evidence.filter(|one| payload && !one.answer().is_empty());
@@ -222,7 +222,7 @@ fn print_attempt(attempt: &FailedAttempt, payload: bool, output: Output) -> Resu
     if !payload {
         return Ok(output.print_line("  add --payload to see the receiver's answer")?);
     }
-    // The bar keeps a line of the answer from passing for one of ours.
+    // The `|` prefix keeps a line of the receiver's answer from looking like our own output.
     for line in evidence.answer().lines() {
         output.print_line(format!("  | {}", escape(line)))?;
     }
@@ -263,7 +263,7 @@ async fn settle(
              key; --state parked leaves skipped events out"
         );
     }
-    // Numbers that were named and match nothing are a mistake worth a code of its own.
+    // If `--id` was given and nothing changed, the user has made a mistake, so the command fails.
     let named = !filter.ids.is_empty();
     Ok(if named && count == 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }

@@ -1,7 +1,7 @@
 //! `demo`: a service, a relay and a receiver in one process, on SQLite or on a user's database.
 //!
-//! Invariant: at the end the relay drains while its receiver still listens. A temporary folder, and
-//! whatever the demo has created in a user's database, is gone when the process is.
+//! Invariant: at shutdown the relay drains while its receiver still listens. Before the process
+//! exits, it removes its temporary folder and whatever it has created in a user's database.
 
 mod accidents;
 mod database;
@@ -51,12 +51,13 @@ const USUAL: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHO
 /// # Errors
 /// When the address is taken, or the folder or the database can't be made or removed.
 pub(super) fn run(args: &DemoArgs, output: Output) -> Result<ExitCode> {
-    // A variable that is set to nothing counts as unset.
+    // An empty `POSTRIDER_DEMO_DATABASE` counts as unset, unless a flag needs the database.
     let url =
         args.database.as_deref().filter(|url| !url.is_empty() || args.wal || args.remove.is_some());
     let scratch = url.map(|url| Scratch::plan(url, args)).transpose()?;
     let mut log = logging::quiet_config();
-    // Advice on a server's settings is for production, and would scroll the addresses away.
+    // Hide the advice on server settings. It is meant for production, and would scroll the demo's
+    // addresses off the screen.
     log.level += ",postrider_host::start=error";
     let tracing = logging::start(&log, None)?;
     let result = match &scratch {
@@ -80,12 +81,12 @@ pub(super) fn run(args: &DemoArgs, output: Output) -> Result<ExitCode> {
     result.map(|()| ExitCode::SUCCESS)
 }
 
-/// Removes the demo's schema or database. It comes after the demo's runtime, whose connections
-/// could hold locks or the slot.
+/// Removes the demo's schema or database. Call it after the demo's runtime has shut down, because
+/// that runtime's connections could hold locks or the replication slot.
 fn remove(scratch: &Scratch, output: Output) -> Result<()> {
     run_future(scratch.remove())?;
     let text = format!("Nothing is left of {}.", scratch.describe());
-    // The terminal may be closed.
+    // A failed write is ignored, because the terminal may have been closed.
     let _ = if output.json {
         output.print_json_line(&serde_json::json!({ "removed": scratch.name }))
     } else {
@@ -94,7 +95,7 @@ fn remove(scratch: &Scratch, output: Output) -> Result<()> {
     Ok(())
 }
 
-/// Writes to standard error, which may be closed.
+/// Writes a line to standard error, and ignores a failure to write.
 fn print_hint(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
 }
@@ -104,7 +105,7 @@ fn run_in_folder(args: &DemoArgs, scratch: Option<&Scratch>, output: Output) -> 
     let runtime = tokio::runtime::Runtime::new().context("start the runtime")?;
     let data = Data { folder: &folder, is_temporary: temporary.is_some(), scratch };
     let result = runtime.block_on(show(args, &data, output));
-    // Blocking reads may still hold the database open; they end at once.
+    // Wait for blocking reads, which may still hold the database open. They finish quickly.
     runtime.shutdown_timeout(Duration::from_secs(5));
     if let Some(temporary) = temporary {
         temporary.close().with_context(|| format!("remove {}", folder.display()))?;
@@ -116,7 +117,8 @@ fn run_in_folder(args: &DemoArgs, scratch: Option<&Scratch>, output: Output) -> 
 struct Data<'a> {
     folder: &'a Path,
     is_temporary: bool,
-    /// With it, the folder has only what the receiver keeps.
+    /// The schema or database of `--database`. If it is set, `folder` holds only the receiver's
+    /// data.
     scratch: Option<&'a Scratch>,
 }
 
@@ -141,7 +143,7 @@ impl Data<'_> {
         contacts::open(service).await.context("open the contacts service")
     }
 
-    /// Returns the lines of the greeting that say where it is.
+    /// Returns two lines for the greeting: where the data is, and whether it is removed at the end.
     fn describe(&self) -> [String; 2] {
         match self.scratch {
             Some(scratch) => [scratch.describe(), "(removed at the end)".to_owned()],
@@ -168,7 +170,7 @@ fn prepare_folder(given: Option<&Path>) -> Result<(PathBuf, Option<tempfile::Tem
     }
 }
 
-/// Binds the given address. Without one, binds the default port or a free one.
+/// Binds the given address. If none is given, binds the default port, or else any free port.
 async fn bind(asked: Option<SocketAddr>) -> Result<TcpListener> {
     if let Some(address) = asked {
         let bound = TcpListener::bind(address).await;
@@ -184,7 +186,8 @@ async fn bind(asked: Option<SocketAddr>) -> Result<TcpListener> {
     }
 }
 
-/// Generates a new secret for each start: sender and receiver are in this process.
+/// Generates a key for signing webhooks. It need not be stored, because the sender and the receiver
+/// are both in this process.
 fn generate_signing_key() -> Result<Secret> {
     let mut bytes = [0; 32];
     SysRng.try_fill_bytes(&mut bytes).context("get random bytes from the system")?;
@@ -210,18 +213,19 @@ fn build_relay_config(
     );
     text.extend(bus.map(Bus::describe_sink));
     if args.wal {
-        // The visitor waits for the lease of a relay that was killed.
+        // The lease is short, because after a kill the visitor has to wait until it expires.
         text += &format!("max_rate = {}\n\n[relay]\nlease_ttl = \"5s\"\n", accidents::RATE);
     }
     let mut config =
         configuration::from_text(KINDS, &text, "demo", configuration::Requirement::SourceAndSinks)?;
-    // Nobody has this file, and its receiver is this process.
+    // Warnings about weak settings would not help: the user cannot edit this configuration, and the
+    // receiver is this process.
     config.weak.clear();
     Ok(config)
 }
 
-/// Returns a token that the first signal cancels. A closed terminal counts, so that the demo still
-/// cleans up.
+/// Returns a token that the first SIGINT, SIGTERM or SIGHUP cancels. SIGHUP is included so that the
+/// demo also cleans up when its terminal is closed.
 fn listen_for_stop(
     tasks: &mut JoinSet<()>,
     scratch: Option<&Scratch>,
@@ -233,7 +237,7 @@ fn listen_for_stop(
     tasks.spawn(async move {
         token.run_until_cancelled(hangup.recv()).await;
         token.cancel();
-        // A second Ctrl-C ends the process at once.
+        // A second Ctrl-C would exit without cleaning up, so print the clean-up command now.
         hint.iter().for_each(|text| print_hint(text));
     });
     Ok(stop)
@@ -244,14 +248,15 @@ async fn show(args: &DemoArgs, data: &Data<'_>, output: Output) -> Result<()> {
     let stop = listen_for_stop(&mut tasks, data.scratch)?;
     let listener = bind(args.listen).await?;
     let mut own = listener.local_addr().context("read the listener's address")?;
-    // A service that listens everywhere is reached by its own receiver's sender on loopback.
+    // If the service listens on all interfaces, the relay reaches it over loopback.
     if own.ip().is_unspecified() {
         own.set_ip(Ipv4Addr::LOCALHOST.into());
     }
     let key = generate_signing_key()?;
     let service = data.open_service(args, &key).await?;
 
-    // Ends only after the relay: the last deliveries need their receiver, and a probe its answer.
+    // This token is cancelled only after the relay has stopped. Until then, the receiver must
+    // accept the last deliveries, and the admin listener must answer health checks.
     let over = CancellationToken::new();
     let has_bus = args.servicebus || args.wal;
     let mut bus =
@@ -308,7 +313,8 @@ async fn show(args: &DemoArgs, data: &Data<'_>, output: Output) -> Result<()> {
     Ok(())
 }
 
-/// Makes traffic from when somebody opens the console. Sooner, it would scroll the addresses away.
+/// Starts the task that appends sample events once somebody opens the console. Earlier events would
+/// scroll the demo's addresses off the screen.
 fn start_traffic(
     args: &DemoArgs,
     tasks: &mut JoinSet<()>,
@@ -335,7 +341,7 @@ fn start_traffic(
     demo
 }
 
-/// Delivers until the end and prints until all of it was received.
+/// Runs `delivering` until the relay stops, and `printing` until every received event is printed.
 async fn deliver(
     delivering: impl Future<Output = Result<()>>,
     printing: impl Future<Output = Result<()>>,
@@ -348,14 +354,15 @@ async fn deliver(
     let delivered = tokio::select! {
         delivered = &mut delivering => delivered,
         closed = &mut printing => {
-            // Nobody reads our output any more: a reason to end, not to lose anything.
+            // The output has been closed. Stop the relay, but let it drain so that no event is
+            // lost.
             printed = Some(closed);
             stop.cancel();
             delivering.await
         }
     };
     over.cancel();
-    // What is received ends with the service, after the last event.
+    // The stream of received events ends after its last event, once the service has stopped.
     let printed = match printed {
         Some(printed) => printed,
         None => printing.await,
@@ -416,7 +423,7 @@ fn print_greeting(
     Ok(())
 }
 
-/// Prints each event when the receiver has it.
+/// Prints each event as the receiver gets it.
 async fn print_events(mut received: contacts::EventStream, output: Output) -> Result<()> {
     loop {
         let event = match received.next().await {

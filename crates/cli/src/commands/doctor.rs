@@ -1,7 +1,5 @@
-//! `doctor`: what is wrong, why it matters, and what to do.
+//! `doctor`: runs the checks, and prints what is wrong, why it matters, and what to do.
 //!
-//! What lives here: the text and the JSON of the results. What does not: the checks (`checks/`,
-//! `doctor/`).
 //! Invariant: the exit code is 1 exactly if a problem is shown.
 
 use std::collections::BTreeMap;
@@ -28,7 +26,7 @@ use super::prepare::{block_on, load_selected, require_single};
 use crate::args::{DoctorArgs, GlobalArgs};
 use crate::output::{Output, TextStyle};
 
-/// A longer list of checks that were not run would push the findings off the screen.
+/// The most skipped checks that are listed by id. More would push the findings off the screen.
 const MAX_LISTED: usize = 12;
 
 /// Runs the checks and prints their results.
@@ -49,14 +47,16 @@ pub(super) fn run(global: &GlobalArgs, args: &DoctorArgs, output: Output) -> Res
     };
     let (checklists, fixed) = block_on(async {
         let checklists = examine(config.as_ref(), problems.as_ref(), &scope).await;
-        let Some(config) = config.as_ref().filter(|_| args.fix) else {
-            return Ok((checklists, Vec::new()));
+        let config = match &config {
+            Some(config) if args.fix => config,
+            _ => return Ok((checklists, Vec::new())),
         };
         let fixed = apply_fixes(config, &checklists, args.yes, output).await?;
         if fixed.is_empty() {
             return Ok((checklists, fixed));
         }
-        // Finding a member starts a runtime, which this thread has already.
+        // Loading a fleet member starts a Tokio runtime, which this thread cannot do inside its
+        // own.
         let global = global.clone();
         let (deployment, problems) = spawn_blocking(move || load_config(&global)).await??;
         let config = deployment.map(require_single).transpose()?;
@@ -80,7 +80,7 @@ pub(super) fn run(global: &GlobalArgs, args: &DoctorArgs, output: Output) -> Res
     Ok(if is_ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Asks, applies the safe remedies, and returns those that worked.
+/// Asks for confirmation, applies the safe remedies, and returns the remedies that worked.
 async fn apply_fixes(
     config: &Config,
     checklists: &[Checklist],
@@ -124,7 +124,8 @@ async fn apply_fixes(
     Ok(fixed)
 }
 
-/// Loads as much as is usable: a sink's missing secret does not prevent the checks of the source.
+/// Loads as much of the configuration as is usable, and returns its problems too. For example, the
+/// source is still checked if a sink's secret is missing.
 fn load_config(global: &GlobalArgs) -> Result<(Option<Deployment>, Option<Problems>)> {
     let first =
         if global.source.is_some() { Requirement::Source } else { Requirement::SourceAndSinks };
@@ -204,7 +205,7 @@ fn print_skipped(checklist: &Checklist, output: Output) -> Result<()> {
     Ok(())
 }
 
-/// Returns one object for each check, or for each of its findings.
+/// Returns one JSON object for each finding, and one for each check that has no finding.
 fn format_json(checklist: &Checklist) -> Vec<Json> {
     let mut objects = Vec::new();
     for (check, outcome) in checklist.list_outcomes() {

@@ -11,14 +11,14 @@ use serde_json::json;
 
 use crate::output::{Output, TextStyle};
 
-/// Prints one code, or all.
+/// Prints the reason and the remedy of the given code, or of all codes.
 ///
 /// # Errors
 /// When this build has no such code.
 pub(super) fn run(given: Option<&str>, output: Output) -> Result<ExitCode> {
     let mut all = KINDS.list_codes();
     if let Some(given) = given {
-        // Messages show a code in brackets, and Rust names it in capitals.
+        // Ignore case and punctuation: messages show a code as `[net.login]`, Rust as `NET_LOGIN`.
         let plain = |id: &str| id.replace(|c: char| !c.is_alphanumeric(), "").to_lowercase();
         let hint = suggest(given, all.iter().map(|code| code.id));
         all.retain(|code| plain(code.id) == plain(given));

@@ -1,7 +1,5 @@
 //! `init`: create the outbox and Postrider's other tables.
 //!
-//! What lives here: opening the source with a migration, and printing the result. What does not:
-//! the SQL (each store).
 //! Invariant: running it again changes nothing.
 
 use std::process::ExitCode;
@@ -79,14 +77,15 @@ pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Resul
     })
 }
 
-/// Finds the sinks that need a new setting after an upgrade. Uses their secrets if it can get them.
+/// Returns a notice for each sink that needs a new setting after an upgrade. It loads the sinks'
+/// secrets too, if they are available.
 fn list_refused_sinks(global: &GlobalArgs, config: &Config) -> Vec<Notice> {
-    // A pipe can't be read twice.
+    // Only a regular file is loaded again, because a pipe can't be read twice.
     let full = config.file.is_file().then(|| load_full_config(global).ok()).flatten();
     full.as_ref().unwrap_or(config).list_refused_sinks()
 }
 
-/// Prints a script for review.
+/// Prints a SQL script, without running it.
 ///
 /// # Errors
 /// When standard output is closed.

@@ -1,8 +1,6 @@
-//! The status of the log, as `status` shows it.
+//! Formats the state of PostgreSQL's replication slots and checkpoint mirrors for `status`.
 //!
-//! What lives here: the words for it. What does not: what is asked (`compose/log.rs`), and what
-//! should be done about it, which the source's advice says.
-//! Invariant: what is not known is not shown as a number.
+//! Invariant: an unknown figure is never shown as a number.
 
 use std::io;
 
@@ -28,7 +26,7 @@ pub(super) fn to_json(log: &LogStatus, mirrors: &[LogMirror]) -> Json {
         "lostInSeconds": log.lost_in.map(|left| left.as_secs()),
         "consumers": consumers.collect::<Vec<_>>(),
         "mirrors": mirrors.iter().map(mirror_to_json).collect::<Vec<_>>(),
-        // For scripts from the time when there was only one.
+        // Released scripts may read this field, which holds only the first mirror.
         "mirror": mirrors.first().map(mirror_to_json),
     })
 }
@@ -74,7 +72,7 @@ fn mirror_to_json(mirror: &LogMirror) -> Json {
     })
 }
 
-/// Returns where a consumer reads next.
+/// Returns where a consumer reads next: the outbox table during a catch-up, else the WAL stream.
 fn name_next_source(catches_up: bool) -> &'static str {
     if catches_up { "table" } else { "stream" }
 }
@@ -125,7 +123,7 @@ pub(super) fn print(log: &LogStatus, mirrors: &[LogMirror], output: Output) -> i
     output.print_table(&["SINK", "POSITION", "BEHIND", "NEXT FROM"], &rows)
 }
 
-/// Says how far the sinks are behind, where each has its own slot.
+/// Returns the WAL lag and the number of unfinished snapshots, for a source with a slot per sink.
 pub(super) fn summarise(log: &LogStatus) -> String {
     let snapshots: usize = log.consumers.iter().map(|one| one.snapshots().len()).sum();
     format!("WAL lag {}, snapshots {snapshots}", format_bytes(log.lag_bytes))

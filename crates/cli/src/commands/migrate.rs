@@ -1,4 +1,4 @@
-//! What `init` does to one database: tables, repairs, its owner's name, and grants.
+//! The steps of `init` for one database: migrate, repair, record the owner, and grant rights.
 
 use std::io::Write;
 
@@ -45,7 +45,8 @@ async fn migrate_as_configured(config: &Config, args: &InitArgs) -> Result<OpenS
         owner::take_over(&Operator::from_local_user(opened, config, None)).await
     };
     let mut former = None;
-    // The owner is settled first, because migrating replaces its captured tables with this file's.
+    // Check or change the outbox's owner first, because the migration replaces the owner's captured
+    // tables with the tables of this configuration.
     if !args.take_over {
         owner::check_before_init(config).await?;
     } else if let Ok(opened) = config.source.open(SchemaOnOpen::Require).await {
@@ -59,7 +60,8 @@ async fn migrate_as_configured(config: &Config, args: &InitArgs) -> Result<OpenS
     if config.route().is_some() {
         owner::claim(&opened, config, false).await?;
     }
-    // Not in `run --init`: a restart alone must approve nothing, and accept no missed changes.
+    // `run --init` leaves out the steps below, because a mere restart must neither approve tables
+    // nor accept that changes were missed.
     if let Some(tables) = &opened.tables {
         let prefix = config.route().map(|name| format!("{name}: ")).unwrap_or_default();
         let name = |text: String| {

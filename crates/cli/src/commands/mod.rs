@@ -1,7 +1,5 @@
-//! The commands: one file each.
+//! Dispatches the parsed command line to the module of its command.
 //!
-//! What lives here: dispatch. What does not: flags
-//! (`args.rs`), stores and sinks by name (`postrider-kinds`).
 //! Invariant: a command opens nothing before its flags and the configuration are checked.
 
 mod advice;
@@ -44,7 +42,7 @@ use crate::output::Output;
 /// Runs the command that was typed.
 ///
 /// # Errors
-/// The command's own. `exit.rs` chooses the exit code.
+/// When the command fails. `exit.rs` chooses the exit code.
 pub(crate) fn run(cli: Cli, output: Output) -> Result<ExitCode> {
     let global = cli.global;
     match cli.command {

@@ -1,8 +1,4 @@
-//! The first steps that several commands share.
-//!
-//! What lives here: loading the configuration, opening the source, starting a runtime. What does
-//! not: any command.
-//! Invariant: a source that can't be opened is reported as "not ready".
+//! The first steps that commands share: loading the configuration, and starting a runtime.
 
 use std::future::Future;
 use std::path::Path;
@@ -21,10 +17,10 @@ use postrider_telemetry::logging::{self, Tracing};
 use crate::args::GlobalArgs;
 use crate::exit::mark_if_lasting;
 
-/// Returns the value of `--route` or `--member`. Each of them works for both.
+/// Returns the value of `--route` or `--member`. Either flag may name a route or a member.
 ///
 /// # Errors
-/// When both are given. Clap misses that if the command stands between them.
+/// When both flags are given. Clap does not detect that if the subcommand stands between them.
 pub(super) fn find_selection(global: &GlobalArgs) -> Result<Option<&str>, Usage> {
     if global.route.is_some() && global.member.is_some() {
         return Err(Usage("give either --route or --member, not both".to_owned()));
@@ -32,10 +28,11 @@ pub(super) fn find_selection(global: &GlobalArgs) -> Result<Option<&str>, Usage>
     Ok(global.route.as_deref().or(global.member.as_deref()))
 }
 
-/// Loads the file or `--source`. A route or member that the flags select comes as a single one.
+/// Loads the configuration file, or builds a configuration from `--source`. A route or member that
+/// the flags select is returned as [`Deployment::Single`].
 ///
 /// # Errors
-/// All problems of the file, an unknown name, or `--source` where sinks are needed.
+/// When the file is invalid, the name is unknown, or `--source` is used where sinks are needed.
 pub(super) fn load_selected(global: &GlobalArgs, requirement: Requirement) -> Result<Deployment> {
     let name = find_selection(global)?;
     let Some(path) = &global.source else {
@@ -50,10 +47,10 @@ pub(super) fn load_selected(global: &GlobalArgs, requirement: Requirement) -> Re
     select(Deployment::Single(Box::new(config)), name)
 }
 
-/// Loads a file, or with `name` one route or member of it.
+/// Loads a configuration file. With `name`, returns only that route or member.
 ///
 /// # Errors
-/// All problems of the file, or an unknown name.
+/// When the file is invalid, or the name is unknown.
 pub(super) fn load_file(
     file: &Path,
     name: Option<&str>,
@@ -61,7 +58,8 @@ pub(super) fn load_file(
     lookup: Lookup,
 ) -> Result<Deployment> {
     match (configuration::load_deployment(KINDS, file, requirement, lookup), name) {
-        // One route needs none of the others' secrets. A pipe can't be read twice.
+        // The selected route does not need the other routes' secrets, so try to load it alone. That
+        // reads the file again, which a pipe does not allow.
         (Err(problems), Some(name)) if file.is_file() || !file.exists() => {
             let route = configuration::load_route(KINDS, file, name, requirement, lookup);
             Ok(Deployment::Single(Box::new(route.map_err(|_| problems)?)))
@@ -94,7 +92,7 @@ fn list_routes(routes: &[Config]) -> String {
 /// Returns the configuration for a command that works on one database.
 ///
 /// # Errors
-/// When there are several, and none was selected.
+/// When the deployment has several databases, and none was selected.
 pub(super) fn require_single(deployment: Deployment) -> Result<Config> {
     let remedy = match deployment {
         Deployment::Single(config) => return Ok(*config),
@@ -104,10 +102,11 @@ pub(super) fn require_single(deployment: Deployment) -> Result<Config> {
     bail!(Usage(format!("this command works on one database at a time; {remedy}")))
 }
 
-/// Returns a fleet's control database, with the group in which relays lease the slots.
+/// Returns the configuration of a fleet's control database, if there is one. Its `group` is set to
+/// the group in which the relays lease the fleet's slots.
 ///
 /// # Errors
-/// When that group's name is too long.
+/// When the name of the slots' group would be too long.
 pub(super) fn find_control(deployment: &Deployment) -> Result<Option<Config>> {
     let Deployment::Fleet(fleet) = deployment else { return Ok(None) };
     let Some(mut control) = fleet.control.clone() else { return Ok(None) };
@@ -134,14 +133,14 @@ pub(super) fn load_full_config(global: &GlobalArgs) -> Result<Config> {
 /// Runs a command that lasts until a signal, with the configured logs and traces.
 ///
 /// # Errors
-/// The command's own, marked if a restart will not help.
+/// When the command fails. An error that no restart corrects gets its own exit code.
 pub(super) fn run_until_stopped(
     config: &Config,
     command: impl AsyncFnOnce(&Arc<Tracing>) -> Result<()>,
 ) -> Result<ExitCode> {
     let runtime = tokio::runtime::Runtime::new().context("start the runtime")?;
     let result = runtime.block_on(async {
-        // Within the runtime: the exporter may need it.
+        // Start logging within the runtime, because the trace exporter may need the runtime.
         let tracing = Arc::new(logging::start(&config.log, Some(&config.trace))?);
         let result = command(&tracing).await.map_err(mark_if_lasting);
         let _ = tokio::task::spawn_blocking(move || tracing.finish()).await;
@@ -154,7 +153,7 @@ pub(super) fn run_until_stopped(
 /// Runs a short command's future; warnings go to standard error.
 ///
 /// # Errors
-/// The future's own.
+/// When the runtime can't start, or the future fails.
 pub(super) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     let tracing = logging::start(&logging::quiet_config(), None)?;
     let result = run_future(future);
@@ -165,14 +164,14 @@ pub(super) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> 
 /// Runs a future on a runtime of its own.
 ///
 /// # Errors
-/// The future's own.
+/// When the runtime can't start, or the future fails.
 pub(super) fn run_future<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .context("start the runtime")?;
     let result = runtime.block_on(future);
-    // A blocking call that hangs (a locked file) must not keep the process.
+    // A blocking call that hangs, for example on a locked file, must not keep the process alive.
     runtime.shutdown_timeout(Duration::from_secs(1));
     result
 }

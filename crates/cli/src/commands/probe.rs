@@ -1,8 +1,7 @@
 //! `probe`: send test events through the real source and sinks, and write a report.
 //!
-//! What lives here: signals, printing, and the report's file. What does not: the steps (`probe/`).
-//! Invariant: the clean-up runs after a failure, a first signal and a closed pipe, and only when no
-//! task of the steps is left.
+//! Invariant: the clean-up also runs after a failure, a first signal or a closed pipe. It starts
+//! only when all tasks of the probe's steps have ended.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -43,7 +42,7 @@ pub(super) fn run(global: &GlobalArgs, args: &ProbeArgs, output: Output) -> Resu
     let path = &args.report;
     let file = args.remove.is_none().then(|| std::fs::File::create(path)).transpose();
     let file = file.with_context(|| format!("create the report {path:?}"))?;
-    // Nobody may be reading, and the clean-up must run all the same.
+    // A failed write is ignored, because the clean-up must run even if the output is closed.
     let print = move |text: String| drop((!output.json).then(|| output.print_line(text)));
     if file.is_some() {
         print(format!(
@@ -82,8 +81,8 @@ pub(super) fn run(global: &GlobalArgs, args: &ProbeArgs, output: Output) -> Resu
     Ok(if report.find_failure().is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Runs the steps on a runtime of their own. Its end closes every connection, so that no task
-/// creates a slot again after the clean-up.
+/// Runs the steps on a separate runtime. Shutting that runtime down closes every connection, so
+/// that no task creates a replication slot again after the clean-up.
 fn run_steps(plan: &Plan, mut report: Report, interrupted: CancellationToken) -> Result<Report> {
     let runtime = tokio::runtime::Runtime::new().context("start the runtime")?;
 

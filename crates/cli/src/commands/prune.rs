@@ -1,8 +1,6 @@
 //! `prune`: delete events that every consumer has passed.
 //!
-//! What lives here: repeating the store's batches with progress, and when age alone decides. What
-//! does not: deciding what may go, which is the store's.
-//! Invariant: nothing beyond the slowest consumer's checkpoint is deleted; the store holds it.
+//! Invariant: nothing beyond the slowest consumer's checkpoint is deleted. The store enforces this.
 
 use std::process::ExitCode;
 
@@ -48,7 +46,7 @@ pub(super) fn run(global: &GlobalArgs, args: &PruneArgs, output: Output) -> Resu
         let horizon = horizon.map(|position| position.to_string());
         let document = json!({ "events": events, "horizon": horizon, "dryRun": args.dry_run });
         let verb = if args.dry_run { "could be pruned" } else { "pruned" };
-        // A store may free their room later than it forgets them.
+        // A store may make events unreadable before it deletes them, so report the horizon too.
         let unread = match horizon {
             Some(horizon) if args.dry_run => {
                 format!("; the oldest readable position would be {horizon}")
@@ -63,7 +61,7 @@ pub(super) fn run(global: &GlobalArgs, args: &PruneArgs, output: Output) -> Resu
     })
 }
 
-/// Returns what was pruned, and the end of the sentence that says why.
+/// Prunes the outbox. Returns the result, and the end of the sentence that explains it to the user.
 async fn prune(
     opened: &OpenSource,
     config: &Config,
@@ -84,7 +82,7 @@ async fn prune(
             are kept for the first one";
         return Ok((pruned, reason));
     }
-    // A command that was killed may have left it behind.
+    // An earlier `prune` that was killed may have left its stand-in consumer behind.
     stand_in.remove().await.source_context("prepare to prune")?;
     let by_age = async {
         stand_in.pass_all().await.source_context("prepare to prune")?;

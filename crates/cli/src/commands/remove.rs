@@ -1,6 +1,5 @@
 //! `init --remove`: delete the outbox and Postrider's other tables.
 //!
-//! What lives here: what would be lost, and the question. What does not: the SQL (each store).
 //! Invariant: without `--force`, it removes no undelivered event and no dead letter.
 
 use std::collections::BTreeSet;
@@ -47,7 +46,8 @@ pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Resul
                 Ok(Vec::new())
             }
         };
-        // The mark comes before the count, so each append is either counted or changes the mark.
+        // This value changes with every append. It is read before the losses are counted, so each
+        // append is either counted or makes the removal fail.
         let mark = match (args.removal.force, is_installed) {
             (true, _) => None,
             (false, true) => {
@@ -61,7 +61,7 @@ pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Resul
             // The application may have appended while the question was open.
             lost = check().await?;
         }
-        // Also without an outbox: its slot may still need a warning.
+        // This runs even without an outbox, because a remaining slot may need a warning.
         let warnings = remover.remove(mark).await.source_context("nothing was removed")?;
         if output.json {
             output.print_json_line(&json!({
@@ -89,7 +89,7 @@ fn format_question(shown: &str, lost: &[String]) -> String {
     }
 }
 
-/// Returns what a removal loses. Refuses while a relay runs, and any loss unless `is_forced`.
+/// Lists what a removal would lose. Fails while a relay runs, and on any loss unless `is_forced`.
 async fn check_losses(config: &Config, is_forced: bool) -> Result<Vec<String>> {
     let opened = open(config).await?;
     let relays = opened.store.leases.relays(&config.group).await.source_context("list relays")?;
@@ -106,7 +106,7 @@ async fn check_losses(config: &Config, is_forced: bool) -> Result<Vec<String>> {
     let mut lost = Vec::new();
     for consumer in consumers {
         let own: Vec<_> = progress.iter().filter(|one| one.consumer == consumer).collect();
-        // A checkpoint of the log is not a position of the feed.
+        // A WAL checkpoint is not a position in the feed, so use the source's own count.
         let pending = if opened.log.is_some() && !own.is_empty() {
             own.iter().map(|one| one.pending).sum()
         } else {
@@ -163,8 +163,8 @@ async fn list_unread_changes(log: &dyn Log, tables: &dyn Tables) -> Result<Vec<S
     Ok(lost)
 }
 
-/// Counts one page beyond each checkpoint. A store's own count leaves out the partitions in which
-/// the consumer has no checkpoint yet.
+/// Counts a consumer's unread events, up to one page for each partition. The store's own count
+/// would leave out the partitions in which the consumer has no checkpoint yet.
 async fn count_unread(
     feed: &dyn Feed,
     consumer: &ConsumerName,

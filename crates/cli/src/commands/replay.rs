@@ -1,8 +1,6 @@
 //! `replay`: publish a part of the feed to one sink again.
 //!
-//! What lives here: choosing the sink and the range, progress, the report. What does not: sending
-//! (the relay's `Replay`).
-//! Invariant: no checkpoint moves and no lease is taken, so that it can run beside a relay.
+//! Invariant: a replay moves no checkpoint and takes no lease, so it can run beside a relay.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -23,7 +21,7 @@ use super::prepare::{block_on, load_full_config};
 use crate::args::{GlobalArgs, ReplayArgs};
 use crate::output::{Cell, Output, TextStyle};
 
-/// How many blocked keys the text names. JSON has all that the replay keeps.
+/// How many blocked keys the text output lists. The JSON output has all that the replay recorded.
 const SHOWN_KEYS: usize = 20;
 
 /// Replays, or counts with `--dry-run`.

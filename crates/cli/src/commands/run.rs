@@ -1,4 +1,5 @@
-//! `run`: routes or a fleet, with this process's signals, admin listener and messages to systemd.
+//! `run`: runs routes or a fleet, with signal handling, the admin listener and systemd
+//! notifications.
 
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -25,8 +26,8 @@ use crate::{exit, failpoints, signals, systemd};
 /// Delivers until SIGTERM or SIGINT, or with `--once` until nothing is pending.
 ///
 /// # Errors
-/// The configuration's problems; a source that is not ready; a listener that can't be bound; the
-/// relay's own failure.
+/// When the configuration is invalid, the source is not ready, a listener can't be bound, or the
+/// relay fails.
 pub(super) fn run(global: &GlobalArgs, args: &RunArgs) -> Result<ExitCode> {
     let mut options = RouteOptions::default();
     options.init = args.init;
@@ -53,7 +54,8 @@ fn run_route(config: Config, mut options: RouteOptions) -> Result<ExitCode> {
     })
 }
 
-/// Runs the routes side by side. No listener is bound, so that runs may overlap.
+/// Runs the routes concurrently until nothing is pending. It binds no listener, so that several
+/// runs may overlap.
 fn run_once(
     configs: Vec<Config>,
     options: &RouteOptions,
@@ -120,7 +122,7 @@ fn run_fleet(deployment: Deployment, options: RouteOptions) -> Result<ExitCode> 
     })
 }
 
-/// The tasks around the delivery.
+/// The background tasks of `run`: signal handlers, the admin listener and systemd notifications.
 struct Process {
     handle: Handle,
     tasks: JoinSet<()>,
@@ -142,7 +144,7 @@ impl Process {
         Ok(Self { handle, tasks, stop })
     }
 
-    /// Serves the admin listener and systemd while `deliver` runs.
+    /// Runs the admin listener and the systemd notifications while `deliver` runs.
     async fn serve<F: Future<Output = Result<()>>>(
         self,
         tracing: &Tracing,
@@ -153,7 +155,8 @@ impl Process {
         let metrics = postrider_telemetry::metrics::install()?;
         tracing.export_metrics(&metrics);
         let delivery = deliver(&metrics, stop.clone());
-        // The listener answers until the drain is over, so that a probe sees the truth to the end.
+        // The listener stops only after the drain, so that health checks get an answer until the
+        // end.
         let over = CancellationToken::new();
         if let Some(listener) = admin::bind(&config.admin).await? {
             postrider_console::spawn(&mut tasks, listener, handle.clone(), metrics, over.clone());

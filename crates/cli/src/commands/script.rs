@@ -12,10 +12,11 @@ use super::prepare::{block_on, find_selection, load_source_config};
 use super::table_plan::make_plan;
 use crate::args::{Database, GlobalArgs, ScriptArgs};
 
-/// Returns the script. It connects only to plan the first capture of tables.
+/// Returns the SQL script. It connects to the database only for a first installation of a source
+/// that captures tables.
 ///
 /// # Errors
-/// When the source has no SQL, or none from that version.
+/// When the source has no SQL script, or no upgrade from the given version.
 pub(super) fn format_script(global: &GlobalArgs, args: &ScriptArgs) -> Result<String> {
     let config = choose_config(global, args.database)?;
     let source = &config.source;
@@ -43,7 +44,7 @@ fn choose_config(global: &GlobalArgs, database: Option<Database>) -> Result<Conf
     let is_named = global.source.is_some()
         || find_selection(global)?.is_some()
         || global.config != Path::new("postrider.toml");
-    // Nothing connects to these addresses.
+    // These URLs are placeholders, and nothing connects to them.
     let (kind, url) = match database {
         Some(_) if is_named => {
             let text = "--database would ignore the source that you named; leave out one";

@@ -1,6 +1,5 @@
 //! `serve`: the feed over HTTP, without a relay.
 //!
-//! What lives here: the life of the process. What does not: the listener (`serve.rs`).
 //! Invariant: it delivers to no sink and deletes no event.
 
 use std::process::ExitCode;
@@ -24,7 +23,7 @@ use crate::signals;
 /// Serves until SIGTERM or SIGINT.
 ///
 /// # Errors
-/// The configuration's problems; a source that is not ready; a listener that can't be bound.
+/// When the configuration is invalid, the source is not ready, or a listener can't be bound.
 pub(super) fn run(global: &GlobalArgs, args: &ServeArgs) -> Result<ExitCode> {
     if global.source.is_some() {
         let text = "postrider serve needs readers, which --source cannot define; use a \

@@ -1,8 +1,7 @@
 //! `snapshot`: send the rows of a table again.
 //!
-//! What lives here: the estimate, the request and the wait. What does not: reading the rows, which
-//! the relays do.
-//! Invariant: the request is durable before anything is waited for, so Ctrl-C does not undo it.
+//! Invariant: the request is stored in the database before the command waits, so Ctrl-C does not
+//! undo it.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -74,7 +73,7 @@ pub(super) fn run(global: &GlobalArgs, args: &SnapshotArgs, output: Output) -> R
     })
 }
 
-/// Returns the state of the request, at once or when it is finished.
+/// Returns the request's state. With `is_waiting`, it first waits until the snapshots are finished.
 async fn follow_request(
     operator: &Operator<'_>,
     sinks: &[&str],

@@ -1,8 +1,7 @@
 //! `status`: the state of partitions, relays and consumers.
 //!
-//! What lives here: one snapshot of partitions, leases, consumers and lag, and what needs
-//! attention. What does not: the live view of one relay (`/readyz`, `/metrics`).
-//! Invariant: read only; a consumer's counts add up to the events appended since it began.
+//! Invariant: the command changes nothing. A consumer's counts add up to the number of events that
+//! were appended since the consumer started.
 
 use std::collections::{BTreeSet, HashSet};
 use std::process::ExitCode;
@@ -32,11 +31,12 @@ use crate::output::{Cell, Output, TextStyle};
 
 /// How much of each partition is read to count events for a sink that has not run.
 const COUNTED: BatchLimit = BatchLimit { records: 1_000, bytes: 1024 * 1024 };
-/// The longest wait for that count.
+/// The timeout for counting the events of a sink that has not run.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long `--check` waits for a slot's reader: a restart, or the default `lease_ttl` and a start.
+/// How long `--check` waits for a relay to read an idle slot. This covers a relay's restart, or a
+/// takeover after the default `lease_ttl`.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(7);
-/// A source reuses its report of the log for this long.
+/// The interval for polling a slot's state. The source caches that state for this long.
 const SLOT_POLL: Duration = Duration::from_secs(1);
 
 /// Prints the status.
@@ -95,23 +95,25 @@ struct StatusSnapshot {
     log: Option<LogStatus>,
     mirrors: Vec<LogMirror>,
     progress: Progress,
-    /// The rows of `progress` without the events of their successors.
+    /// The same rows as `progress.consumers`, but without the pending events of successor
+    /// partitions.
     own: Vec<ConsumerProgress>,
     /// Whether pending events and their age are known. The changes of tables can't be counted.
     is_counted: bool,
 }
 
-/// Where a partition ends now.
+/// The newest position of a partition.
 struct Head {
     partition: String,
     position: String,
-    /// The same for people.
+    /// The position in a form for people to read.
     shown: String,
-    /// It takes no more events, but a consumer has not finished it.
+    /// Whether the partition takes no more events. It is listed until every consumer has finished
+    /// it.
     is_closed: bool,
 }
 
-/// Waits while a slot has no reader, so that a restart does not fail the check.
+/// Waits briefly while the slot has no reader, so that a relay's restart does not fail `--check`.
 async fn wait_for_readers(opened: &OpenSource) -> Result<()> {
     let Some(log) = &opened.log else { return Ok(()) };
     let deadline = Instant::now() + RESTART_TIMEOUT;
@@ -123,7 +125,8 @@ async fn wait_for_readers(opened: &OpenSource) -> Result<()> {
     Ok(())
 }
 
-/// Counts the events on the first page of each partition, also of raised ones.
+/// Counts the events on the first page of each partition, including the partitions that `partitions
+/// raise` has added.
 async fn count_first_pages(feed: &dyn Feed) -> Result<usize> {
     let mut count = 0;
     let mut all = feed.partitions(&ConsumerName::new("postrider-status")?).await?;
@@ -174,8 +177,9 @@ impl StatusSnapshot {
         Ok(Self { heads, log, mirrors, progress, own, is_counted: opened.tables.is_none() })
     }
 
-    /// Reports a slot that nobody reads, with the cause if a relay is running. Unlike an outbox, a
-    /// slot grows without any event.
+    /// Reports a replication slot that nobody reads, with the cause if a relay is running. Unlike
+    /// an outbox table, an unread slot uses more and more disk space even when no event is
+    /// appended.
     async fn explain_idle_slot(&self, opened: &OpenSource) -> Option<Notice> {
         let log = self.log.as_ref().filter(|log| log.reader.is_none())?;
         let remedy = if self.progress.has_relay() {
@@ -187,7 +191,7 @@ impl StatusSnapshot {
         } else {
             "start postrider run"
         };
-        // Where each sink has a slot of its own, other warnings name them.
+        // If each sink has its own slot, `describe_unread_slots` and other warnings report them.
         (log.state == "idle" && self.is_counted).then(|| {
             format!("nobody reads slot {}, so the server retains all new WAL; {remedy}", log.slot)
                 .into()
@@ -196,8 +200,10 @@ impl StatusSnapshot {
 
     /// Names the sinks whose own slot has no reader, although a relay runs and nothing is paused.
     fn describe_unread_slots(&self, config: &Config) -> Vec<Notice> {
-        let log = self.log.as_ref().filter(|_| self.progress.has_relay());
-        let consumers = log.iter().flat_map(|log| &log.consumers);
+        if !self.progress.has_relay() {
+            return Vec::new();
+        }
+        let consumers = self.log.iter().flat_map(|log| &log.consumers);
         let idle = consumers.filter_map(|one| {
             let slot = one.slot.as_ref().filter(|slot| slot.state == "idle")?;
             let own =
@@ -215,8 +221,9 @@ impl StatusSnapshot {
         idle.map(|text| codes::RELAY_READING.notice(text)).collect()
     }
 
-    /// Says what waits for a sink that has not run: stores count only from a checkpoint. The sink
-    /// has a warning already, so a count that fails is left out.
+    /// Reports how many events wait for a sink that has never run, because stores count pending
+    /// events only from a checkpoint. Such a sink has a warning already, so a failed count is
+    /// ignored.
     async fn describe_unread(&self, opened: &OpenSource, config: &Config) -> Option<Notice> {
         let totals = self.progress.sum_by_consumer();
         let have_all_run = config.sinks.iter().all(|sink| totals.contains_key(&sink.options.name));
@@ -282,7 +289,7 @@ impl StatusSnapshot {
         })
     }
 
-    /// Prints the verdict and the figures of all consumers in one line.
+    /// Prints one line with the number of warnings and the totals of all consumers.
     fn print_summary(&self, warnings: usize, output: Output) -> Result<()> {
         let verdict = match warnings {
             0 => output.paint(TextStyle::Good, "no warnings"),
@@ -296,9 +303,9 @@ impl StatusSnapshot {
         let events = lag.map_or("no sink has run yet".to_owned(), |lag| {
             let pending: u64 = totals.values().map(|total| total.pending).sum();
             let parked: u64 = totals.values().map(|total| total.parked).sum();
-            let backlog = match self.log.as_ref().filter(|_| !self.is_counted) {
-                Some(log) => log_status::summarise(log),
-                None => format!("pending {pending}, lag {}", format_duration(lag)),
+            let backlog = match &self.log {
+                Some(log) if !self.is_counted => log_status::summarise(log),
+                _ => format!("pending {pending}, lag {}", format_duration(lag)),
             };
             format!("{backlog}, dead letters {parked}")
         });
@@ -394,7 +401,8 @@ impl StatusSnapshot {
     }
 }
 
-/// Returns one consumer's progress in one partition as JSON, from both ways to count it.
+/// Returns one consumer's progress in one partition as JSON. `one` counts only this partition's
+/// pending events, and `whole` also counts those of its successors.
 pub(super) fn progress_to_json(
     (one, whole): (&ConsumerProgress, &ConsumerProgress),
     is_counted: bool,

@@ -1,7 +1,6 @@
 //! `status --url`: the overview of a running relay, from its API.
 //!
-//! What lives here: the request, and printing the answer. What does not: the figures (`console/`).
-//! Invariant: the token never crosses the network in plain text, and follows no redirect.
+//! Invariant: the token never crosses the network in plain text, and no redirect is followed.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -23,12 +22,13 @@ use crate::args::remote::RemoteArgs;
 use crate::args::{GlobalArgs, StatusArgs};
 use crate::output::{Cell, Output, TextStyle};
 
-/// The relay gives up after 30 s, and then says why.
+/// The request's timeout. It exceeds the relay's own 30 s, after which the relay sends an error.
 const TIMEOUT: Duration = Duration::from_secs(40);
-/// Far more than an overview needs.
+/// The size limit of the relay's answer. It is far more than an overview needs.
 const MAX_ANSWER_BYTES: usize = 4 * 1024 * 1024;
-/// The same for each member of a list, and the most members that are asked for.
+/// The limit on the answer's size grows by this much for each member in a list.
 const MAX_MEMBER_BYTES: usize = 1024;
+/// The most members that are requested.
 const MAX_MEMBERS: u64 = 100_000;
 
 /// Prints the relay's overview.
@@ -41,13 +41,13 @@ pub(super) fn run(global: &GlobalArgs, args: &StatusArgs, output: Output) -> Res
     });
     let overview = block_on(async {
         let overview = fetch(&args.remote, &format!("{base}/api/v1/overview"), 0).await?;
-        // As from the databases, JSON has all members.
-        match overview["matching"].as_u64().filter(|_| args.all || output.json) {
-            Some(total) => {
+        // A fleet's overview has only its worst members, but `--all` and `--json` show all members.
+        match overview["matching"].as_u64() {
+            Some(total) if args.all || output.json => {
                 let path = format!("/api/v1/members?limit={MAX_MEMBERS}");
                 fetch(&args.remote, &path, total.min(MAX_MEMBERS).try_into()?).await
             }
-            None => Ok(overview),
+            _ => Ok(overview),
         }
     })?;
     if output.json {
@@ -76,7 +76,8 @@ async fn fetch(args: &RemoteArgs, path: &str, members: usize) -> Result<Json> {
         let text = "--url: the token would cross the network in plain text; use https://";
         return Err(Usage(text.to_owned()).into());
     } else {
-        // Without this, the client would need the system's authorities even for plain text.
+        // Trust no authority. Otherwise the client would load the system's certificates, even for
+        // HTTP.
         client = client.tls_certs_only([]);
     }
     let client = client.redirect(reqwest::redirect::Policy::none()).build();

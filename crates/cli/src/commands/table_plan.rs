@@ -1,7 +1,6 @@
-//! `init --tables`: show what `init` would do for the tables.
+//! `init --tables`: shows what `init` would do to capture the changes of tables.
 //!
-//! What lives here: printing the plan. What does not: making it (the source).
-//! Invariant: read only; it works before `init` has run.
+//! Invariant: the command changes nothing, and works before `init` has run.
 
 use std::process::ExitCode;
 
@@ -21,7 +20,7 @@ use crate::output::{Cell, Output, TextStyle};
 /// Prints the plan.
 ///
 /// # Errors
-/// When the source reads no tables, or the tables don't fit their entries.
+/// When the source captures no tables, or the database's tables do not match the configuration.
 pub(super) fn run(global: &GlobalArgs, output: Output) -> Result<ExitCode> {
     let config = load_source_config(global)?;
     let plan = block_on(make_plan(&config))?.ok_or_else(|| refuse_kind("--tables", &config))?;
@@ -41,7 +40,7 @@ pub(super) async fn make_plan(config: &Config) -> Result<Option<TablePlan>> {
     plan.with_context(|| NotReady(format!("inspect the tables of {}", adapter.describe(section))))
 }
 
-/// Refuses a command or flag because the source reads no tables.
+/// Returns the error for a command or flag that needs a source that captures tables.
 pub(super) fn refuse_kind(what: &str, config: &Config) -> Usage {
     let kind = config.source.kind;
     Usage(format!(
@@ -49,7 +48,7 @@ pub(super) fn refuse_kind(what: &str, config: &Config) -> Usage {
     ))
 }
 
-/// Prints what one sink reads, after `subject`, and what that costs.
+/// Prints how much the snapshot that `subject` names would read for each sink, and its costs.
 pub(super) fn print_estimate(subject: &str, estimate: &Estimate, output: Output) -> Result<()> {
     let rows = estimate.rows;
     let bytes = format_size(estimate.bytes);

@@ -1,9 +1,7 @@
-//! `tail`: follow the feed.
+//! `tail`: prints the feed's events as they are appended, without keeping a checkpoint.
 //!
-//! What lives here: reading all partitions side by side and printing what matches. What does not:
-//! checkpoints: tail has none and holds nothing back.
-//! Invariant: within a partition events are printed in feed order; across partitions in the order
-//! of their positions as far as pages reach. Memory holds one page a partition.
+//! Invariant: the events of a partition are printed in feed order. The pages of different
+//! partitions are merged by position, and memory holds one page for each partition.
 
 use std::collections::VecDeque;
 use std::process::ExitCode;
@@ -28,7 +26,7 @@ use crate::args::{GlobalArgs, TailArgs};
 use crate::output::{Output, TextStyle};
 
 const PAGE: BatchLimit = BatchLimit { records: 256, bytes: 1024 * 1024 };
-/// Waits at the head double between these two.
+/// While there are no new events, the wait between reads doubles from the shortest to the longest.
 const SHORTEST_WAIT: Duration = Duration::from_millis(20);
 const LONGEST_WAIT: Duration = Duration::from_millis(500);
 
@@ -53,7 +51,8 @@ pub(super) fn run(global: &GlobalArgs, args: &TailArgs, output: Output) -> Resul
 struct Tail<'a> {
     feed: &'a dyn Feed,
     partitions: Vec<Partition>,
-    /// A page was used up: its partition's next page may begin lower than the others' rest.
+    /// Whether a partition's page has run out. The merge must then wait for that partition's next
+    /// page, which may begin below the entries that the other partitions still hold.
     used_up: bool,
 }
 
@@ -68,7 +67,8 @@ impl<'a> Tail<'a> {
         let feed = &*opened.feed;
         let nobody = ConsumerName::new("postrider-tail")?;
         let ids = match from {
-            // The successors of closed partitions would be read from their start.
+            // Start in the open partitions. Reached from a closed partition, they would be read
+            // from their beginning.
             StartFrom::Now if opened.log.is_none() => list_open(opened).await,
             _ => feed.partitions(&nobody).await,
         };
@@ -112,14 +112,15 @@ impl<'a> Tail<'a> {
             if args.no_follow {
                 return Ok(());
             }
-            // Whichever comes first; a change that is missed is found by the next read.
+            // Wait for a notification or the timeout. The next read makes up for a missed
+            // notification.
             let _ = tokio::time::timeout(wait, self.feed.changed()).await;
             wait = (wait * 2).min(LONGEST_WAIT);
         }
     }
 
-    /// Reads a page of every partition that has none. Returns whether there may be more to read at
-    /// once.
+    /// Reads the next page of every partition whose page is empty. Returns whether more events may
+    /// be available without waiting.
     async fn fill(&mut self) -> Result<bool> {
         self.used_up = false;
         let mut news = false;
@@ -157,7 +158,8 @@ impl<'a> Tail<'a> {
         Ok(news)
     }
 
-    /// Takes the entry with the lowest position. Returns `None` once a page is used up.
+    /// Takes the entry with the lowest position. Returns `None` once any partition's page has run
+    /// out.
     fn pop_next(&mut self) -> Option<(PartitionId, Entry)> {
         if self.used_up {
             return None;
@@ -266,7 +268,7 @@ pub(super) fn headers_to_json(headers: &Headers) -> Json {
     headers.iter().collect()
 }
 
-/// Adds the bytes as `payload` if they are text, else as `payloadBase64`.
+/// Adds the payload to the document: as `payload` if it is UTF-8, else as `payloadBase64`.
 pub(super) fn insert_payload(document: &mut Json, payload: &Bytes) {
     match std::str::from_utf8(payload) {
         Ok(text) => document["payload"] = Json::from(text),

@@ -1,9 +1,7 @@
 //! `verify`: compare the outbox with the checkpoints and the dead letters.
 //!
-//! What lives here: counting the feed, each consumer's balance, the report. What does not: counting
-//! the table, which is the store's.
-//! Invariant: it takes no lease and moves no checkpoint. Events that are appended or deleted
-//! meanwhile can hide a difference; they must not cause one.
+//! Invariant: it takes no lease and moves no checkpoint. Events that are appended or deleted during
+//! the count may hide a difference, but must never cause one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -27,21 +25,22 @@ use crate::args::{GlobalArgs, VerifyArgs};
 use crate::output::{Cell, Output, TextStyle};
 
 const PAGE: BatchLimit = BatchLimit { records: 1024, bytes: 4 * 1024 * 1024 };
-/// Below this, the log source counts pending events exactly. It may estimate more.
+/// The WAL source counts pending events exactly below this number, and may estimate above it.
 const EXACT_PENDING_EVENTS: u64 = 10_000;
 const UNSUPPORTED: &str = "postrider verify does not support Cosmos DB, or events that are \
      written as WAL messages; use postrider status --check";
 
-/// One consumer's numbers. They are sums over partitions, because dead letters move to successors.
+/// One consumer's counts. They are summed over all partitions, because dead letters move to
+/// successor partitions.
 #[derive(Default)]
 struct ConsumerCounts {
-    /// Events in the range that its checkpoints have passed.
+    /// The events in the range that the consumer's checkpoints have passed.
     passed: u64,
-    /// Events that it has ever published, filtered or dropped, and its dead letters.
+    /// All events that the consumer has ever published, filtered, dropped or kept as dead letters.
     recorded: u64,
-    /// The part of `recorded` that its filter has left out.
+    /// The part of `recorded` that the consumer's filter has left out.
     filtered: u64,
-    /// Events beyond its checkpoints, whatever the range.
+    /// The events after the consumer's checkpoints, inside or outside the range.
     pending: u64,
     is_estimated: bool,
 }
@@ -50,7 +49,7 @@ struct ConsumerCounts {
 struct Counts {
     feed: Option<u64>,
     table: Option<u64>,
-    /// Events that wait for their time. They are in neither the table nor the feed.
+    /// The events that are scheduled for later. They are in neither the outbox table nor the feed.
     later: Option<u64>,
     accounts: BTreeMap<String, ConsumerCounts>,
 }
@@ -104,7 +103,7 @@ async fn count(
     if first.iter().any(|id| id.to_numbers().is_none()) {
         return Err(Usage(UNSUPPORTED.into()).into());
     }
-    // The first partitions may have ended.
+    // The initial partitions may have ended, so the head is also read from the open partitions.
     let open = list_open(opened).await.source_context("list partitions")?;
     let later = open.iter().filter(|id| id.to_numbers().is_some() && !first.contains(id));
     let mut head = Position::START.to_ulid()?;
@@ -115,8 +114,8 @@ async fn count(
     let range = (from, to.unwrap_or(head).min(head));
     let mut counts = Counts::default();
     if opened.log.is_some() {
-        // The log's positions name no rows, so a consumer has passed all that is not pending.
-        // Counting before and after leaves out rows that come or go meanwhile.
+        // A WAL position identifies no row, so every row that is not pending counts as passed. The
+        // smaller of two counts is used, in case rows are added or deleted meanwhile.
         let before = count_table(opened, range).await?.ok_or_else(|| Usage(UNSUPPORTED.into()))?;
         bar.set_position(before);
         progress = read_standing(opened).await.source_context("read the checkpoints")?.whole;
@@ -130,7 +129,7 @@ async fn count(
         }
     } else {
         counts = count_feed(&*opened.feed, first, range, &progress, bar).await?;
-        // After the feed, so that a row deleted in between does not look unread.
+        // Count the table after the feed, so that a row deleted in between does not look unread.
         counts.table = count_table(opened, range).await?;
     }
     for one in &progress {
@@ -145,13 +144,15 @@ async fn count(
         }
     }
     if let Some(later) = opened.source.later_events() {
-        // An older role may lack the right, and the balance does not need this count.
+        // A role from an older installation may lack the right to count these events. The error is
+        // ignored, because the comparison does not need this count.
         counts.later = later.count_later().await.ok().map(|counted| counted.waiting);
     }
     Ok(counts)
 }
 
-/// Call it after reading the checkpoints: an older count would make events look missing.
+/// Counts each consumer's filtered events. Call it after reading the checkpoints, because an older
+/// count would make events look missing.
 async fn count_filtered(opened: &OpenSource) -> Result<BTreeMap<ConsumerName, u64>> {
     opened.store.checkpoints.count_filtered().await.source_context("count filtered events")
 }
@@ -164,7 +165,8 @@ async fn count_table(opened: &OpenSource, (from, to): (Ulid, Ulid)) -> Result<Op
         .source_context("count the table's rows")
 }
 
-/// Reads the partition that is furthest behind first, which keeps all ahead of retention.
+/// Counts the feed's events in the range. It always reads the partition that is furthest behind,
+/// which keeps every cursor ahead of retention.
 async fn count_feed(
     feed: &dyn Feed,
     first: Vec<PartitionId>,
@@ -205,7 +207,7 @@ async fn count_feed(
 enum Verdict {
     Balanced,
     Missing(u64),
-    /// The numbers prove nothing, for this reason.
+    /// The counts allow no conclusion, for the given reason.
     Unknown(&'static str),
 }
 
@@ -225,7 +227,7 @@ fn check_balance(account: &ConsumerCounts, starts_at_oldest: bool) -> Verdict {
     }
 }
 
-/// Says which consumers have events to come. A balance says nothing about those.
+/// Returns a line for each consumer with pending events, which the comparison does not cover.
 fn list_pending(counts: &Counts, config: &Config) -> Vec<String> {
     let behind = counts.accounts.iter().filter(|(_, account)| account.pending > 0);
     let behind = behind.map(|(name, ConsumerCounts { pending, .. })| {

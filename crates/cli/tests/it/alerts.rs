@@ -1,7 +1,5 @@
 //! Alerts on real faults, and their silence in health, with the real binary and a real Prometheus.
 //!
-//! What lives here: the faults that `health.rs`, `monitoring.rs` and `cosmos.rs` do not have. What
-//! does not: the commands of the long runs (CONTRIBUTING.md).
 //! Invariant: no alert is active before its fault.
 
 use std::net::SocketAddr;

@@ -1,7 +1,5 @@
 //! The table of causes in docs/operations/monitoring.md, cell by cell, with the real binary.
 //!
-//! What lives here: one test for each row, which reads what it expects from the page. What does
-//! not: how soon each sign shows (`cargo xtask faults field`).
 //! Invariant: no sign shows before its cause.
 
 use std::net::SocketAddr;

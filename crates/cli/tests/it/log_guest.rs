@@ -1,4 +1,4 @@
-//! Both log sources as guests of a server: beside synchronous standbys, and beside other databases.
+//! Both log sources on a shared server: beside synchronous standbys, and beside other databases.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -1,6 +1,5 @@
 //! The real binary, as a person or a program meets it.
 //!
-//! What lives here: tests that start `postrider` and look at its output, exit code and effects.
 //! Invariant: each test has a folder and ports of its own, and leaves nothing behind.
 
 #[cfg(feature = "webhook")]

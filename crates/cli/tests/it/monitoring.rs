@@ -1,7 +1,5 @@
 //! The shipped alert rules and dashboard, with Prometheus' own programs.
 //!
-//! What lives here: each rule on made-up series; the dashboard and some rules on a real relay.
-//! What does not: the other faults (`health.rs`, `alerts.rs`, `cosmos.rs`).
 //! Invariant: every rule is seen both silent and firing.
 
 use std::process::Command;

@@ -1,6 +1,5 @@
 //! The stable names of metrics and log events, compared with a running relay.
 //!
-//! What lives here: the tables of metrics and log events. What does not: spans (`traces.rs`).
 //! Invariant: what is expected is read from the page.
 
 use std::collections::BTreeSet;

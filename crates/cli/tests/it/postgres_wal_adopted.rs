@@ -1,7 +1,5 @@
 //! An application's own table, read from PostgreSQL's log by the binary.
 //!
-//! What lives here: a table as Debezium's event router has it, from `init` to a lost slot. What
-//! does not: its values and its faults, which are the store's tests.
 //! Invariant: a row that is deleted in the transaction that made it is delivered.
 
 use std::collections::HashSet;

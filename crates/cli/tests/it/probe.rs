@@ -1,6 +1,5 @@
 //! `probe` against real servers and the stand-ins of Azure.
 //!
-//! What lives here: its report, its failures, and what it leaves. What does not: how fast it is.
 //! Invariant: every run is checked for secrets. `--no-capture` shows what each run printed.
 
 use postrider_servers::nats::{self, Nats};

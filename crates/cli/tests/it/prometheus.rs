@@ -1,7 +1,5 @@
 //! A real Prometheus that scrapes relays and evaluates the shipped alert rules.
 //!
-//! What lives here: queries, and waiting for alerts. What does not: starting it
-//! (`harness/servers/`).
 //! Invariant: the rules are the shipped ones, changed by nothing but [`shorten_rules`].
 
 use std::net::SocketAddr;

@@ -70,7 +70,8 @@ fn start_relay() -> (Home, RunningProcess) {
 fn dump(connection: &Connection, with_rows: bool) -> String {
     let objects = "SELECT sql FROM sqlite_schema WHERE name NOT LIKE 'sqlite_%' AND type";
     let mut script = select_texts(connection, &format!("{objects} = 'table'"));
-    for table in select_texts(connection, TABLES).iter().filter(|_| with_rows) {
+    let tables = if with_rows { select_texts(connection, TABLES) } else { Vec::new() };
+    for table in tables {
         let sql = format!("SELECT 'quote(' || name || ')' FROM pragma_table_info('{table}')");
         let values = select_texts(connection, &sql).join(" || ',' || ");
         let sql = format!("SELECT 'INSERT INTO {table} VALUES (' || {values} || ')' FROM {table}");

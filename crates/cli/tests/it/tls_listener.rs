@@ -1,6 +1,5 @@
 //! A server that does a TLS handshake with any adapter, and nothing more.
 //!
-//! What lives here: certificates, what each protocol says before TLS, and how the handshake ended.
 //! Invariant: a client counts as refusing only after it has been sent the server's certificate.
 
 use std::io::{self, Read, Write};

@@ -1,6 +1,5 @@
 //! Traces, metrics and logs by OTLP, decoded with OpenTelemetry's own message types.
 //!
-//! What lives here: what a collector gets, and collectors that misbehave.
 //! Invariant: no request holds a payload.
 
 use std::collections::BTreeMap;

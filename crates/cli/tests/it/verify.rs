@@ -1,7 +1,4 @@
 //! `verify` on PostgreSQL: rows that were passed over, and ordinary changes.
-//!
-//! What lives here: the feed and the log of an adopted table. What does not: dead letters and
-//! SQLite (`dead_letters.rs`).
 
 use postrider_servers::postgres::{Database, Options, Version, shared};
 use rustix::process::Signal;

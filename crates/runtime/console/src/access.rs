@@ -1,7 +1,5 @@
-//! Who may see what at the admin listener.
+//! Tokens and sessions, which decide the role of a request to the admin listener.
 //!
-//! What lives here: tokens, sessions, and the role of a request. What does not: the checks of
-//! `Host` and `Origin` (`postrider-http`).
 //! Invariant: the client's address gives no rights, because a local proxy forwards for anybody.
 
 use std::time::Duration;
@@ -18,7 +16,7 @@ use sha2::{Digest, Sha256};
 /// How long a browser stays signed in: one long shift.
 pub(crate) const SESSION_LIFE: Duration = Duration::from_secs(12 * 60 * 60);
 
-/// What a request may do. Each role includes those before it.
+/// What a request may do. Each role includes the rights of the roles listed before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
     /// Sees whether the relay is alive and ready.
@@ -38,7 +36,7 @@ pub(crate) fn find_role(config: &AdminConfig, headers: &HeaderMap) -> Role {
 }
 
 fn find_role_of_token(config: &AdminConfig, given: &str) -> Role {
-    // The time that it takes to compare two hashes says nothing about the token.
+    // Compare hashes, so that the time of the comparison reveals nothing about the token.
     let given = Sha256::digest(given);
     select_role(config, |token| Sha256::digest(token.expose()) == given)
 }
@@ -51,16 +49,16 @@ fn select_role(config: &AdminConfig, is_proven: impl Fn(&Secret) -> bool) -> Rol
         .map_or(Role::Anonymous, |(_, role)| role)
 }
 
-/// Returns a session for a valid token: its end, signed with that token.
+/// Returns a session cookie's value if the token is valid: the expiry time, signed with that token.
 ///
-/// Every relay with the same token accepts it, and a new token ends it.
+/// Every relay with the same token accepts the session, and changing the token ends it.
 pub(crate) fn start_session(config: &AdminConfig, token: &str, now: Timestamp) -> Option<String> {
     let end = now.plus(SESSION_LIFE).as_millis();
     let signature = BASE64.encode(sign_session(token, end).finalize().into_bytes());
     (find_role_of_token(config, token) != Role::Anonymous).then(|| format!("{end}.{signature}"))
 }
 
-/// Returns the role of a session of [`start_session`].
+/// Verifies a session from [`start_session`], and returns its role.
 pub(crate) fn find_role_of_session(config: &AdminConfig, session: &str, now: Timestamp) -> Role {
     let (end, signature) = session.split_once('.').unwrap_or_default();
     let end = end.parse().unwrap_or(0);

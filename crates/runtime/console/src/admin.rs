@@ -1,6 +1,6 @@
 //! The admin listener, with its routes for metrics and health.
 //!
-//! Invariant: these routes never wait for the relay: a stalled one still answers.
+//! Invariant: these routes never wait for the relay, so they answer even while it is stalled.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -36,12 +36,12 @@ pub struct Listener {
     socket: TcpListener,
     handshake: Option<Handshake>,
     options: ServerOptions,
-    /// Scheme and address, without a path.
+    /// The listener's URL: its scheme and address, without a path.
     pub url: String,
 }
 
-/// Binds the configured address. Without one, binds the default address or a free port. Returns
-/// `None` if the listener is off.
+/// Binds the configured address. If none is configured, binds the default address, or else any free
+/// port. Returns `None` if the listener is off.
 ///
 /// # Errors
 /// When the address can't be bound, or the certificate can't be used.
@@ -84,7 +84,7 @@ pub async fn bind(config: &AdminConfig) -> Result<Option<Listener>> {
     Ok(Some(Listener { socket: listener, handshake, options: build_options(config), url }))
 }
 
-/// The parameters of `/readyz`. A single route has only the first.
+/// The parameters of `/readyz`. A process with a single route accepts only `format`.
 const READINESS: [Param; 3] = [
     Param::new("format", "", Input::Choice(&["json", "text"]), ""),
     Param::new("member", "", Input::Text, ""),
@@ -92,17 +92,17 @@ const READINESS: [Param; 3] = [
 ];
 
 struct Admin {
-    /// Changes at a reload.
+    /// The current configuration, which a reload replaces.
     config: watch::Receiver<Arc<Config>>,
     metrics: Metrics,
     readiness: Readiness,
 }
 
-/// What `/readyz` asks.
+/// The component whose readiness `/readyz` reports.
 pub enum Readiness {
     /// A route.
     Relay(RouteHandle),
-    /// Several routes, or a fleet. No member makes it unready.
+    /// Several routes, or a fleet. A failing member does not make the process unready.
     Fleet(FleetHandle),
     /// The feed's server, in a process without a relay.
     Feed(FeedServer),
@@ -155,11 +155,12 @@ async fn render(State(admin): State<Arc<Admin>>, uri: Uri, headers: HeaderMap) -
              public_metrics = true";
         return ask_for_token(text);
     }
-    let route = config.route().filter(|_| !matches!(admin.readiness, Readiness::Fleet(_)));
+    let route = if matches!(admin.readiness, Readiness::Fleet(_)) { None } else { config.route() };
     postrider_telemetry::metrics::answer_scrape(&admin.metrics, route, &headers)
 }
 
-/// Returns `None` if there is no such member. One that sleeps or runs elsewhere has no reasons.
+/// Returns why a member is failing, or `None` if there is no such member. The list is empty for a
+/// member that is healthy, asleep or on another relay.
 fn list_member_reasons(fleet: &FleetHandle, name: &str) -> Option<Vec<Reason>> {
     let member = fleet.find_member(name)?;
     if member.state != MemberState::Failing {
@@ -179,7 +180,8 @@ async fn answer_readiness(
     headers: HeaderMap,
 ) -> Response {
     let config = admin.config.borrow().clone();
-    // Local users need no token, and a web page whose name points at loopback looks like one.
+    // Without tokens, local users are viewers. A foreign web page whose host name resolves to
+    // loopback (DNS rebinding) looks like a local user, so an unknown host gets no reasons.
     let may_be_other_site = unknown_host.is_some() && !config.admin.has_tokens();
     let is_viewer = !may_be_other_site && find_role(&config.admin, &headers) >= Role::Viewer;
     let is_fleet = matches!(admin.readiness, Readiness::Fleet(_));
@@ -190,7 +192,7 @@ async fn answer_readiness(
     let mut reasons = match &admin.readiness {
         Readiness::Fleet(fleet) => match params.get("member").or(params.get("route")) {
             None => fleet.list_reasons(),
-            // The answer would show which tenants exist.
+            // Without a token, the answer would reveal which members exist.
             Some(_) if !is_viewer => {
                 return ask_for_token("send the value of [admin] viewer_token as a bearer token");
             }

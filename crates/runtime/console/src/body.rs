@@ -1,18 +1,20 @@
 //! Shows a payload or a receiver's answer.
 //!
-//! Invariant: it stays text, and formatting changes only the white space between JSON's tokens.
+//! Invariant: the content is shown as text, never as markup. Formatting changes only the white
+//! space between JSON tokens.
 
 use maud::{Markup, html};
 use postrider_adapter::text::{escape, escape_json};
 use serde::de::IgnoredAny;
 
-/// Indentation may make a text this many times as long. Deep nesting would square its size.
+/// Indenting is given up if the text would grow by more than this factor. With deep nesting, the
+/// growth is quadratic.
 const MAX_GROWTH: usize = 6;
 
 /// Shows untrusted text, indented if it is JSON. The button copies the original.
 pub(crate) fn render_body(caption: Markup, text: &str) -> Markup {
     let indented = indent_json(text);
-    // HTML's parser would change line ends and NUL in an attribute.
+    // Encode the original as a JSON string: in an attribute, browsers change line ends and NUL.
     let original = serde_json::Value::from(text).to_string();
     html! {
         .body {
@@ -27,7 +29,8 @@ pub(crate) fn render_body(caption: Markup, text: &str) -> Markup {
     }
 }
 
-/// Indents JSON, or its start. A parsed value would lose digits, order and repeated names.
+/// Indents JSON, which may be truncated. It works on the text, because parsing and printing would
+/// lose digits, the order of keys, and duplicate keys. Returns `None` for other text.
 fn indent_json(text: &str) -> Option<String> {
     if serde_json::from_str::<IgnoredAny>(text).is_err_and(|error| !error.is_eof()) {
         return None;

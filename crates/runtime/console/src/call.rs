@@ -1,7 +1,5 @@
-//! One request to the console, after its checks.
+//! The context of one request to the console, which pages and changes work with.
 //!
-//! What lives here: what a page or a change may use, and how it refuses. What does not: HTTP
-//! (`serve.rs`).
 //! Invariant: a request sees one configuration from its start to its end.
 
 use std::sync::Arc;
@@ -20,24 +18,24 @@ use crate::handle::Handle;
 use crate::params::Params;
 use crate::state::Console;
 
-/// An answer other than success, with its reason for a person.
+/// An HTTP error status, with a message for the user.
 #[derive(Debug, thiserror::Error)]
 #[error("{1}")]
 pub(crate) struct Refusal(pub(crate) StatusCode, pub(crate) String);
 
-/// Fails with this status.
+/// Returns an error that is answered with this HTTP status and message.
 pub(crate) fn refuse<T>(status: StatusCode, text: impl Into<String>) -> Result<T> {
     Err(Refusal(status, text.into()).into())
 }
 
-/// The member that a request is about. Its connections stay reserved while this lives.
+/// The fleet member that a request is about. Its connections stay reserved until this is dropped.
 pub(crate) struct OpenMember {
     pub(crate) snapshot: MemberSnapshot,
     pub(crate) visit: Visit,
     pub(crate) _permit: OwnedSemaphorePermit,
 }
 
-/// One request.
+/// One request to the console: its role, its parameters, and the route that it is about.
 #[derive(Clone)]
 pub(crate) struct Call {
     pub(crate) console: Arc<Console>,
@@ -48,12 +46,12 @@ pub(crate) struct Call {
     pub(crate) role: Role,
     pub(crate) params: Params,
     pub(crate) is_api: bool,
-    /// The counts that the menu shows, by path.
+    /// The count that the menu shows beside each entry, with the entry's path.
     pub(crate) counts: Vec<(&'static str, u64)>,
 }
 
 impl Call {
-    /// Starts a request without a role and without a member.
+    /// Creates an anonymous request that is not yet about a member.
     pub(crate) fn new(handle: Handle, console: Arc<Console>, is_api: bool) -> Self {
         let config = handle.config().borrow().clone();
         let started = match &handle {
@@ -65,17 +63,18 @@ impl Call {
         Self { console, config, started, handle, member, role, params, is_api, counts }
     }
 
-    /// Returns whether it is about several routes or a fleet as a whole.
+    /// Returns whether the request is about all routes or the whole fleet, not about one member.
     pub(crate) fn is_for_fleet(&self) -> bool {
         self.handle.fleet().is_some() && self.member.is_none()
     }
 
-    /// Returns its member, if no relay runs for it here. `started` is then good only for queries.
+    /// Returns the request's member if this process runs no relay for it. In that case, `started`
+    /// can query the member's database, but has no live status.
     pub(crate) fn find_inactive(&self) -> Option<&MemberSnapshot> {
         self.member.as_ref().filter(|one| !one.visit.is_running).map(|one| &one.snapshot)
     }
 
-    /// Returns what keeps events from flowing.
+    /// Returns the reasons why events are not being delivered.
     pub(crate) fn list_reasons(&self) -> Vec<Reason> {
         match (&self.member, &self.handle) {
             (Some(one), _) => {
@@ -107,7 +106,7 @@ impl Call {
         Ok(&self.require_running()?.opened.store)
     }
 
-    /// Returns who makes changes for this request.
+    /// Returns the operator that makes this request's changes and records them in the history.
     pub(crate) fn build_operator(&self) -> Result<Operator<'_>> {
         Ok(Operator {
             opened: &self.require_running()?.opened,

@@ -1,7 +1,5 @@
-//! Everything that an operator can do in the console, and the form that asks first.
+//! The changes that an operator can make in the console, and the forms that confirm them.
 //!
-//! What lives here: the list, and turning parameters into calls of `Operator`. What does not: the
-//! rules of a change (`control.rs`), dead letters and replays (`pages/`).
 //! Invariant: every change is recorded in the history.
 
 use anyhow::Result;
@@ -127,7 +125,8 @@ pub(crate) const CHANGES: &[Change] = &[
     replay::CANCEL,
 ];
 
-/// Renders the form of a change. A change with a count runs dry first, and shows that count.
+/// Renders the form of a change. If the change takes `dryRun` and `expected`, a dry run comes
+/// first, and the form shows its count.
 pub(crate) async fn render_form(call: &Call, change: &Change) -> Result<Markup> {
     let has = |name: &str| change.params.iter().any(|param| param.name == name);
     let mut counted = None;
@@ -137,7 +136,7 @@ pub(crate) async fn render_form(call: &Call, change: &Change) -> Result<Markup> 
     }
     let mut relays = Vec::new();
     if has("relay") {
-        // Without the list, the name can still be typed.
+        // If the relays can't be listed, the user can still type a relay's name.
         let live = call.store()?.leases.relays(&call.config.group).await.unwrap_or_default();
         relays.extend(live.iter().map(RelayId::to_string));
     }
@@ -188,15 +187,15 @@ fn report(message: String, undo: Option<String>) -> Outcome {
 async fn pause(call: &Call) -> Result<Outcome> {
     let operator = call.build_operator()?;
     let scope = read_scope(call)?;
-    // Resuming this scope would also end the pauses that were there before.
+    // Offer no undo if the scope has older pauses, because resuming would end them too.
     let can_undo = !operator.list_controls().await?.iter().any(|old| scope.is_match(&old.control));
     let outcome = describe_controls(call, "Paused", &operator.pause(&scope).await?, "/resume");
-    Ok(Outcome { undo: outcome.undo.filter(|_| can_undo), ..outcome })
+    Ok(if can_undo { outcome } else { Outcome { undo: None, ..outcome } })
 }
 
 async fn resume(call: &Call) -> Result<Outcome> {
     let ended = call.build_operator()?.resume(&read_scope(call)?).await?;
-    // Pausing the same scope could stop more than was paused before.
+    // Offer no undo, because pausing the same scope could stop more than was paused before.
     Ok(Outcome { undo: None, ..describe_controls(call, "Resumed", &ended, "") })
 }
 

@@ -1,7 +1,7 @@
 //! Line charts as inline SVG.
 //!
-//! What lives here: scales and lines. What does not: the points (`series.rs`).
-//! Invariant: a time without data is a gap, never a zero; lines differ by more than colour.
+//! Invariant: a period without data is a gap, never a zero. Lines differ in dashes as well as
+//! colour.
 
 use std::fmt::Write;
 
@@ -13,21 +13,22 @@ use postrider_host::to_f64;
 use crate::html::render_text;
 use crate::series::Point;
 
-/// The size of the picture in its own units. CSS stretches it.
+/// The size of the plot in SVG units. CSS scales it to fit the page.
 const WIDTH: f64 = 720.0;
 const HEIGHT: f64 = 200.0;
-/// The style sheet has this many kinds of line.
+/// The most lines in one chart. The style sheet defines this many line styles.
 pub(crate) const MAX_LINES: usize = 6;
-/// A young relay's few points are spread over at least this many steps.
+/// The time axis spans at least this many steps, even if a new relay has fewer points.
 const MIN_STEPS: u64 = 6;
 
-/// One figure over time.
+/// A chart of one figure, such as the lag, over time.
 pub(crate) struct Chart {
     pub(crate) title: &'static str,
     pub(crate) note: &'static str,
     pub(crate) select: fn(&Point) -> Option<f64>,
     pub(crate) format: fn(f64) -> String,
-    /// The tops that the scale may have, before it goes on in steps of 2.
+    /// The values at which the y axis may end. For a higher peak, the last value is doubled until
+    /// the peak fits.
     pub(crate) tops: &'static [f64],
 }
 
@@ -109,7 +110,7 @@ impl Chart {
             let Some(value) = (self.select)(point) else { continue };
             let x = to_f64(point.at_ms - start) / to_f64((end - start).max(1)) * WIDTH;
             let y = HEIGHT - value / top * HEIGHT;
-            // Readings drift against the steps, so one missing point is not a gap.
+            // Samples are not aligned with the steps, so one missing point does not break the line.
             let _ = match previous.replace(point.at_ms) {
                 Some(at) if point.at_ms - at <= 2 * step_ms => write!(path, "L{x:.0} {y:.0}"),
                 _ => write!(path, "M{x:.0} {y:.0}m-4 0h4"),

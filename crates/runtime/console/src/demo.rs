@@ -17,33 +17,34 @@ pub(crate) const SWITCHES: [Param; 3] = [
     Param::new("press", "", Input::Text, ""),
 ];
 
-/// A button that one set-up of the demo adds.
+/// An extra button that some modes of the demo add to the console.
 #[derive(Debug)]
 pub struct DemoButton {
-    /// Its value in the form.
+    /// The button's value in the form.
     pub name: &'static str,
-    /// Its text.
+    /// The button's text.
     pub label: &'static str,
-    /// Wakes the task that does the work.
+    /// Wakes the task that handles the button.
     pub pressed: Notify,
 }
 
-/// What the demo shares with its console.
+/// The state that the demo shares with its console.
 #[derive(Debug, Default)]
 pub struct Demo {
-    /// The address of the sample's page.
+    /// The URL of the contacts service's web page.
     pub page: String,
     /// Whether the receiver refuses every event.
     pub is_failing: Arc<AtomicBool>,
-    /// Whether a person is watching. A script gets no events but its own.
+    /// Whether somebody has opened the console. The demo generates no traffic before that, so a
+    /// script sees only the events that it has created itself.
     pub is_watched: AtomicBool,
     /// Whether the visitor has stopped the traffic.
     pub is_quiet: AtomicBool,
-    /// The buttons of this set-up.
+    /// The extra buttons of this mode of the demo.
     pub buttons: Vec<DemoButton>,
-    /// What the last button has done.
+    /// A sentence about the effect of the button that was pressed last.
     pub note: watch::Sender<String>,
-    /// What the receivers have counted.
+    /// A sentence with the counts of the demo's receivers or readers.
     pub figures: watch::Sender<String>,
 }
 
@@ -66,7 +67,7 @@ impl Demo {
         Ok(())
     }
 
-    /// Shows the switches and the visitor's next step, and notes that there is a visitor.
+    /// Renders the switches and the visitor's next step, and sets `is_watched`.
     pub(crate) fn greet_visitor(&self, has_dead_letters: bool) -> Markup {
         self.is_watched.store(true, Relaxed);
         let is_failing = self.is_failing.load(Relaxed);

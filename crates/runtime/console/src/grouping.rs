@@ -1,6 +1,6 @@
 //! Selects dead letters by cause, type and time, and groups them by key or by cause.
 //!
-//! Invariant: it reads no payload, its time and memory are bounded, and it says if it ends early.
+//! Invariant: a scan reads no payload, is bounded in time and memory, and reports if it ends early.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -15,21 +15,23 @@ use tokio::time::Instant;
 use crate::call::Call;
 use crate::params::Params;
 
-/// Rows on one page.
+/// The number of rows on one page of the list.
 pub(crate) const PAGE_SIZE: usize = 25;
-/// Dead letters in one read, and in one change.
+/// The number of dead letters that one query reads or changes.
 pub(crate) const CHUNK: usize = 1_000;
-/// A caller keeps 8 bytes of each dead letter, so this is a few megabytes.
+/// The most chunks that a scan reads. A caller keeps 8 bytes for each dead letter, which adds up to
+/// a few megabytes.
 const MAX_CHUNKS: usize = 400;
-/// A third of the time that a request may take.
+/// The time limit of a scan: a third of a request's timeout.
 const BUDGET: Duration = Duration::from_secs(10);
-/// A reason can hold a number, so there may be as many causes as dead letters.
+/// The most causes that are kept. A reason may contain a number, so every dead letter could have a
+/// different cause.
 const MAX_CAUSES: usize = 1_000;
 
-/// The dead letters that a request means.
+/// The criteria by which a request selects dead letters.
 #[derive(Default, PartialEq)]
 pub(crate) struct Selection {
-    /// The part that a store can apply.
+    /// The criteria that the store can apply in its query. The others need a scan.
     pub(crate) filter: DeadLetterFilter,
     cause: Option<String>,
     event_type: Option<String>,
@@ -53,12 +55,13 @@ impl Selection {
         })
     }
 
-    /// Returns whether `filter` alone would select too much.
+    /// Returns whether the selection has criteria beyond `filter`, which only a scan can apply.
     pub(crate) fn needs_scan(&self) -> bool {
         *self != Self { filter: self.filter.clone(), ..Self::default() }
     }
 
-    /// Judges a dead letter that has the filter's number, sink and key.
+    /// Returns whether a dead letter matches. The store must have matched its id, sink and key
+    /// already.
     pub(crate) fn is_match(&self, head: &DeadLetterHead) -> bool {
         let event_type = head.event_type.as_ref().map(|name| name.as_str());
         self.filter.state.is_none_or(|state| head.state == state)
@@ -69,7 +72,8 @@ impl Selection {
     }
 }
 
-/// Visits the matching dead letters, oldest first. Returns whether it reached the last one.
+/// Calls `visit` for each dead letter that matches the filter, oldest first. Returns `false` if a
+/// limit ended the scan early.
 pub(crate) async fn scan(
     call: &Call,
     filter: &DeadLetterFilter,
@@ -92,12 +96,14 @@ pub(crate) async fn scan(
 
 /// Dead letters of one sink that share a key or a cause.
 pub(crate) struct Group {
-    /// The number of the oldest one.
+    /// The id of the group's oldest dead letter.
     pub(crate) first: DeadLetterId,
-    /// The one that stands for all: the one that blocks its key, or the newest of its cause.
+    /// The dead letter that represents the group: the one that blocks the key, or the newest one
+    /// with the cause.
     pub(crate) shown: DeadLetterHead,
     pub(crate) count: u64,
-    /// Those of its key that wait behind `shown`, selected or not.
+    /// The number of the key's dead letters that wait behind `shown`, whether or not they are
+    /// selected.
     pub(crate) waiting: u64,
 }
 
@@ -110,15 +116,16 @@ impl Group {
 /// Collects one page of groups.
 #[derive(Default)]
 pub(crate) struct Groups {
-    /// The hashes of all groups, also those of other pages.
+    /// The hashes of all groups, including the groups on other pages.
     seen: HashSet<u64>,
     kept: HashMap<u64, Group>,
 }
 
 impl Groups {
-    /// Keeps one more than a page of the keys that begin after the number `after`.
+    /// Adds a dead letter to its key's group. Only groups whose first id is above `after` are kept:
+    /// one page of them, and one more to show that a next page exists.
     pub(crate) fn add_by_key(&mut self, head: DeadLetterHead, is_match: bool, after: u64) {
-        // An unreadable event without a key blocks no other.
+        // An unreadable event without a key blocks no other event, so it forms its own group.
         let hash = compute_hash((&head.consumer, head.key.as_ref().ok_or(head.id)));
         if let Some(group) = self.kept.get_mut(&hash) {
             group.count += u64::from(is_match);
@@ -146,7 +153,7 @@ impl Groups {
         }
     }
 
-    /// Returns the number of all groups, and the kept ones, oldest first.
+    /// Returns the total number of groups, and the kept groups, oldest first.
     pub(crate) fn finish(self) -> (u64, Vec<Group>) {
         let mut kept: Vec<_> = self.kept.into_values().collect();
         kept.sort_by_key(|group| group.first);

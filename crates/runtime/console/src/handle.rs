@@ -1,4 +1,4 @@
-//! What a console shows: one route, or many.
+//! The handle through which a console reaches one route, several routes or a fleet.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use postrider_host::config::Config;
 use postrider_host::{FleetHandle, RouteHandle};
 use tokio::sync::watch;
 
-/// The handle of whatever a process runs.
+/// A handle to the route, routes or fleet that a process runs.
 #[derive(Clone)]
 #[non_exhaustive]
 pub enum Handle {
@@ -37,7 +37,7 @@ impl Handle {
         }
     }
 
-    /// Returns what `/readyz` says.
+    /// Returns whether the process is ready, as `/readyz` reports it.
     pub fn is_ready(&self) -> bool {
         match self {
             Self::Route(route) => route.is_ready(),
@@ -45,7 +45,7 @@ impl Handle {
         }
     }
 
-    /// Asks for the file to be read again.
+    /// Requests a reload of the configuration file.
     pub fn request_reload(&self) {
         match self {
             Self::Route(route) => route.request_reload(),

@@ -1,7 +1,5 @@
-//! The parts that pages are made of.
+//! The HTML components that pages share: tables, form fields, badges and formatted values.
 //!
-//! What lives here: tables, fields, badges, and how values are written. What does not: the frame
-//! of a page (`layout.rs`).
 //! Invariant: all markup comes from `html!`, which escapes every value; nothing is pasted in raw.
 
 use std::time::Duration;
@@ -15,7 +13,7 @@ use crate::params::{Input, Param, build_link};
 /// The most characters of untrusted text that a list shows.
 const BRIEF_CHARS: usize = 160;
 
-/// Shows untrusted text so that it can't hide characters or reverse its surroundings.
+/// Shows untrusted text so that it can't hide characters or reverse the direction of nearby text.
 pub(crate) fn render_text(value: &str) -> Markup {
     html! { bdi { (escape(value)) } }
 }
@@ -55,12 +53,12 @@ pub(crate) fn format_seconds(value: f64) -> String {
     format_duration(Duration::try_from_secs_f64(value).unwrap_or_default())
 }
 
-/// Shows a time of RFC 3339 to the second. The script makes it relative and local.
+/// Shows an RFC 3339 time to the second. `console.js` turns it into an age and a local time.
 pub(crate) fn render_time(time: &str) -> Markup {
     html! { time datetime=(time) { (time.get(..19).unwrap_or(time).replace('T', " ")) " UTC" } }
 }
 
-/// Shows a message, with its times like all others.
+/// Shows a message, and formats the timestamps in it with [`render_time`].
 pub(crate) fn render_message(text: &str) -> Markup {
     let is_time = |word: &str| {
         let shape = word.chars().map(|c| if c.is_ascii_digit() { '0' } else { c });
@@ -81,7 +79,7 @@ pub(crate) fn render_sink(call: &Call, name: &str) -> Markup {
     }
 }
 
-/// Shows figures, each with its name and the address of its details.
+/// Shows one tile for each figure, given as its name, its value and the link to its details.
 pub(crate) fn render_tiles(tiles: &[(&str, String, &str)]) -> Markup {
     html! {
         .tiles { @for (name, value, path) in tiles {
@@ -90,7 +88,7 @@ pub(crate) fn render_tiles(tiles: &[(&str, String, &str)]) -> Markup {
     }
 }
 
-/// Shows a state as a word. Its colour only repeats the word.
+/// Shows a state as a coloured word. The colour carries no information that the word lacks.
 pub(crate) fn render_badge(state: &str) -> Markup {
     let style = match state {
         "flowing" | "confirmed" | "passed" | "ready" | "done" | "working" | "active" => "good",
@@ -103,7 +101,8 @@ pub(crate) fn render_badge(state: &str) -> Markup {
     html! { span class={ "badge " (style) } { (state) } }
 }
 
-/// Shows a table, or `empty` if it has no rows. A heading that starts with `#` is over numbers.
+/// Shows a table, or the text `empty` if there are no rows. A heading that starts with `#` marks a
+/// right-aligned column.
 pub(crate) fn render_table(
     label: &str,
     headings: &[&str],
@@ -164,7 +163,8 @@ pub(crate) fn render_filters(call: &Call, path: &str, params: &[Param], button: 
     }
 }
 
-/// Shows one field with the request's value. Without `relays`, a relay's name is typed.
+/// Shows one form field with the request's value. A relay's field offers `relays` as choices, or is
+/// a text field if that list is empty.
 pub(crate) fn render_field(call: &Call, param: &Param, relays: &[String]) -> Markup {
     let name = param.name;
     let value = call.params.get(param.name);
@@ -174,7 +174,8 @@ pub(crate) fn render_field(call: &Call, param: &Param, relays: &[String]) -> Mar
         Input::Relay => relays.iter().map(String::as_str).collect(),
         Input::Text | Input::Time | Input::Switch | Input::Number | Input::Numbers => Vec::new(),
     };
-    // Otherwise the form would drop the value, and select more than the link did.
+    // Add a value that is not among the choices. Otherwise the form would drop it, and select more
+    // than the link did.
     choices.extend(value.filter(|value| !choices.is_empty() && !choices.contains(value)));
     let hint = (!param.doc.is_empty()).then(|| format!("{name}-hint"));
     html! {
@@ -218,7 +219,8 @@ pub(crate) fn render_pager(
     }
 }
 
-/// Marks the part that the script replaces with the same part of `url`, every few seconds.
+/// Wraps the content that `console.js` refreshes. `refresh` holds the URL to fetch it from, and the
+/// interval in seconds.
 pub(crate) fn render_live(refresh: Option<(String, u32)>, content: Markup) -> Markup {
     let (url, every) = refresh.unzip();
     html! { #live data-url=[url] data-seconds=[every] { (content) } }

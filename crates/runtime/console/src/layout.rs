@@ -1,8 +1,7 @@
-//! The frame of every page, and its files.
+//! The frame around every page, and the console's static files.
 //!
-//! What lives here: head, navigation, the sign-in form and errors. What does not: any page's data.
-//! Invariant: a page loads nothing but these three files, and shows nothing of the relay to a
-//! client without a role.
+//! Invariant: a page loads nothing but the three files in [`ASSETS`], and shows an anonymous client
+//! nothing about the relay.
 
 use std::sync::LazyLock;
 
@@ -24,7 +23,7 @@ pub(crate) const ASSETS: [(&str, &str, &str); 3] = [
     ("/icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
 ];
 
-/// Changes with the files, so that browsers can keep them.
+/// A hash of the static files. It is part of their URLs, so that browsers can cache them.
 static VERSION: LazyLock<String> = LazyLock::new(|| {
     let digest = Sha256::digest(ASSETS.map(|(.., content)| content).concat());
     digest[..4].iter().map(|byte| format!("{byte:02x}")).collect()
@@ -43,6 +42,7 @@ impl Frame<'_> {
     pub(crate) fn render(&self, call: &Call, content: Markup) -> Markup {
         let version = VERSION.as_str();
         let is_known = call.role >= Role::Viewer;
+        let demo = if is_known { call.console.demo.as_ref() } else { None };
         let member = call.member.as_ref().map(|one| &one.snapshot);
         html! {
             (DOCTYPE)
@@ -69,7 +69,7 @@ impl Frame<'_> {
                         @if is_known { (self.render_menu(call)) }
                     }
                     main #main tabindex="-1" {
-                        @if let Some(demo) = call.console.demo.as_ref().filter(|_| is_known) {
+                        @if let Some(demo) = demo {
                             (demo.greet_visitor(find_count(call, "/dead-letters").is_some()))
                         }
                         .title {

@@ -1,8 +1,6 @@
 //! The web console and its JSON API, at the admin listener.
 //!
-//! What lives here: starting both. What does not: probes and metrics (`admin.rs`), and the changes
-//! themselves (`control.rs`).
-//! Invariant: a page and its JSON come from one function and one struct.
+//! Invariant: a page's HTML and its JSON come from the same function and the same struct.
 
 mod access;
 pub mod admin;
@@ -73,12 +71,12 @@ pub fn router(handle: impl Into<Handle>, metrics: Metrics) -> Result<Router> {
     let mut tasks = JoinSet::new();
     let router = build_router(&mut tasks, handle, metrics, None)
         .layer(axum::middleware::from_fn_with_state(config, mount::answer))
-        // The tasks end with the router.
+        // The router owns the background tasks, so dropping the router stops them.
         .layer(Extension(Arc::new(tasks)));
     Ok(postrider_http::guard(router, admin::build_options(&admin)))
 }
 
-/// Returns the routes for an admin listener. Only `postrider demo` has a `demo`.
+/// Returns the routes for an admin listener. Only `postrider demo` passes a value for `demo`.
 #[doc(hidden)]
 pub fn build_router(
     tasks: &mut JoinSet<()>,
@@ -89,7 +87,7 @@ pub fn build_router(
     let handle: Handle = handle.into();
     let site = Arc::new(Site::new(handle.clone(), demo));
     tasks.spawn(Arc::clone(&site).follow_progress(metrics.clone()));
-    // A fallback would not learn where it is nested.
+    // Use wildcard routes, because axum does not tell a fallback the path under which it is nested.
     let all = axum::routing::any(serve::answer);
     let pages = Router::new().route("/", all.clone()).route("/{*path}", all).with_state(site);
     let config = handle.config().clone();

@@ -1,6 +1,7 @@
-//! A console under a path: that of another application's choice, or that of a member.
+//! Serves a console under a path prefix: an embedding application's path, or `/members/NAME`.
 //!
-//! Invariant: pages escape every quote in a text, so only their own links are changed here.
+//! Invariant: pages escape every quote in their text, so the rewriting here changes only their
+//! links.
 
 use std::sync::Arc;
 
@@ -14,10 +15,11 @@ use tokio::sync::watch;
 
 pub(crate) const NO_TOKEN: &str =
     "an embedded console needs a token; set viewer_token or operator_token in [admin]";
-/// The attributes of the pages that hold a path.
+/// The HTML attributes whose paths get the prefix.
 const LINKS: [&str; 4] = ["href", "src", "action", "data-url"];
 
-/// Puts the console's path before the paths in an answer.
+/// The middleware of an embedded console: adds the path under which the console is nested to the
+/// links in each response.
 pub(crate) async fn answer(
     State(config): State<watch::Receiver<Arc<Config>>>,
     request: Request,
@@ -35,7 +37,8 @@ pub(crate) async fn answer(
     add_base(response, base, &[]).await
 }
 
-/// Puts `base` before the paths in an answer, except for links that begin with one of `shared`.
+/// Puts `base` before the paths in a response's HTML, redirect and cookie. Links that begin with
+/// one of `shared` stay as they are.
 pub(crate) async fn add_base(response: Response, base: &str, shared: &[&str]) -> Response {
     let (mut head, body) = response.into_parts();
     let mut change = |name: HeaderName, change: &dyn Fn(&str) -> String| {

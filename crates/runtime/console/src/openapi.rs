@@ -1,6 +1,5 @@
 //! The OpenAPI document of `/api/v1`.
 //!
-//! What lives here: turning routes and shapes into OpenAPI 3.1. What does not: the routes.
 //! Invariant: it is built from the declarations that serve the requests, so it cannot drift.
 
 use serde_json::{Map, Value as Json, json};
@@ -12,7 +11,7 @@ use crate::state::Outcome;
 
 type Object = Map<String, Json>;
 
-/// The parts that no route changes.
+/// The fixed parts of the OpenAPI document, which depend on no route.
 const FRAME: &str = r#"{
     "openapi": "3.1.0",
     "info": {

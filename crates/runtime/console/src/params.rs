@@ -1,6 +1,5 @@
 //! The parameters of a request: declared once for forms, links, JSON and OpenAPI.
 //!
-//! What lives here: reading and checking them. What does not: what they mean.
 //! Invariant: an unknown name is refused, because a mistyped filter would select everything.
 
 use std::fmt::{self, Display};
@@ -30,7 +29,7 @@ pub(crate) enum Input {
     Relay,
     Switch,
     Number,
-    /// Any number of numbers.
+    /// A list of numbers: the parameter may be repeated.
     Numbers,
 }
 
@@ -38,7 +37,7 @@ pub(crate) enum Input {
 #[derive(Clone, Copy)]
 pub(crate) struct Param {
     pub(crate) name: &'static str,
-    /// Empty if forms do not show it.
+    /// The field's label. It is empty for a parameter that forms do not show.
     pub(crate) label: &'static str,
     pub(crate) doc: &'static str,
     pub(crate) input: Input,
@@ -77,7 +76,7 @@ pub(crate) const REASON: Param =
 pub(crate) const DRY_RUN: Param =
     Param::new("dryRun", "", Input::Switch, "Only counts; changes nothing.");
 
-/// The values of one request, none of them empty.
+/// The parameters of one request, as pairs of a name and a non-empty value.
 #[derive(Clone, Default)]
 pub(crate) struct Params(Vec<(&'static str, String)>);
 
@@ -150,7 +149,7 @@ impl Params {
         self.get(name) == Some("true")
     }
 
-    /// Returns a copy in which `name` has this value, or none.
+    /// Returns a copy in which `name` is set to `value`, or is removed if `value` is `None`.
     pub(crate) fn with(&self, name: &'static str, value: Option<&str>) -> Self {
         let mut values = self.0.clone();
         values.retain(|(own, _)| *own != name);
@@ -172,7 +171,8 @@ impl Params {
         self.parse(name)?.ok_or_else(|| Usage(format!("{name}: is missing")))
     }
 
-    /// Reads what the commands take for `--from`.
+    /// Parses a parameter as the command line parses `--from`: oldest, now, a time, an age or a
+    /// position.
     pub(crate) fn parse_place(&self, name: &str) -> Result<Option<StartFrom>, Usage> {
         self.get(name).map(parse_start).transpose().map_err(|text| Usage(format!("{name}: {text}")))
     }
@@ -187,13 +187,14 @@ impl Params {
         }
     }
 
-    /// Returns the address of `path` with these values.
+    /// Returns the URL of `path` with these parameters as its query.
     pub(crate) fn to_link(&self, path: &str) -> String {
         build_link(path, &self.iter().collect::<Vec<_>>())
     }
 }
 
-/// The members of a JSON object. Unlike a map, it keeps both of a name that is given twice.
+/// The members of a JSON object. Unlike a map, this list keeps duplicate names, so that they can be
+/// refused.
 struct Members(Vec<(String, Json)>);
 
 impl<'de> Deserialize<'de> for Members {

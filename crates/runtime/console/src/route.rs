@@ -1,7 +1,7 @@
 //! How a page and a change are declared.
 //!
-//! What lives here: the two kinds of route. What does not: their lists (`pages/`, `changes.rs`).
-//! Invariant: one declaration gives the HTML at `PATH`, the JSON at `/api/v1PATH`, and its OpenAPI.
+//! Invariant: one declaration produces the HTML at a path, the JSON at `/api/v1` plus that path,
+//! and the OpenAPI description.
 
 use anyhow::Result;
 use futures_util::future::BoxFuture;
@@ -15,7 +15,7 @@ use crate::state::Outcome;
 /// The prefix of the API's paths.
 pub(crate) const API: &str = "/api/v1";
 
-/// The list of members. The console of each is below it.
+/// The path of the list of members. Each member's console is at `/members/NAME`.
 pub(crate) const MEMBERS: &str = "/members";
 
 /// The data of a page.
@@ -24,7 +24,7 @@ pub(crate) trait View: ToJson + Send {
     fn render(&self, call: &Call) -> Markup;
 }
 
-/// Serialisation for trait objects.
+/// Serialises to JSON through a trait object, which `serde::Serialize` does not allow.
 pub(crate) trait ToJson {
     fn to_json(&self) -> String;
 }
@@ -35,10 +35,10 @@ impl<T: serde::Serialize> ToJson for T {
     }
 }
 
-/// What reading a page gives.
+/// The result of reading a page's data.
 pub(crate) type ViewResult = Result<Box<dyn View>>;
 
-/// Something that a viewer can read with GET.
+/// A page that a viewer can read with GET.
 pub(crate) struct Page {
     /// OpenAPI's `operationId`. Generated clients use it, so it never changes.
     pub(crate) id: &'static str,
@@ -48,25 +48,25 @@ pub(crate) struct Page {
     pub(crate) doc: &'static str,
     pub(crate) params: &'static [Param],
     pub(crate) shape: &'static Shape,
-    /// Whether it may wait for the database. If not, it needs no permit.
+    /// Whether reading the page may wait for the database, and so needs a database permit.
     pub(crate) needs_database: bool,
     pub(crate) read: for<'a> fn(&'a Call) -> BoxFuture<'a, ViewResult>,
 }
 
-/// Something that an operator can do with POST. In the console, GET shows its form.
+/// An action that an operator can request with POST. In the console, GET shows its form.
 pub(crate) struct Change {
     /// OpenAPI's `operationId`. Generated clients use it, so it never changes.
     pub(crate) id: &'static str,
     pub(crate) path: &'static str,
     /// The title of the form, and the text of its button.
     pub(crate) title: &'static str,
-    /// What will happen.
+    /// The text above the form, which says what the change will do.
     pub(crate) doc: &'static str,
-    /// With `dryRun` and `expected` among them, the form shows a count first.
+    /// The parameters. If they include `dryRun` and `expected`, the form shows a dry run's count.
     pub(crate) params: &'static [Param],
-    /// The page that shows the result.
+    /// The path of the page that shows the result.
     pub(crate) back: &'static str,
-    /// Whether it deletes something permanently.
+    /// Whether the change deletes something permanently.
     pub(crate) is_final: bool,
     pub(crate) run: for<'a> fn(&'a Call) -> BoxFuture<'a, Result<Outcome>>,
 }

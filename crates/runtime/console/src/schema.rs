@@ -1,21 +1,19 @@
 //! Declares a view once, for JSON and for OpenAPI.
 //!
-//! What lives here: the macro `views!`, and the shape of a value as constant data. What does not:
-//! the OpenAPI document (`openapi.rs`).
 //! Invariant: a field cannot be in an answer without being in the schema.
 
 /// The shape of a JSON value. It is data, because a schema library's derive would add code to the
 /// binary for every field.
 pub(crate) enum Shape {
-    /// A type of JSON Schema, such as `string`.
+    /// A primitive type of JSON Schema, such as `string`.
     Plain(&'static str),
     Nullable(&'static Shape),
     List(&'static Shape),
-    /// A name, and each field's name in Rust, description and shape.
+    /// The object's name, and for each field its Rust name, its description and its shape.
     Object(&'static str, &'static [(&'static str, &'static str, &'static Shape)]),
 }
 
-/// A type that can be part of an answer.
+/// A type that can appear in an API response, and knows its JSON shape.
 pub(crate) trait Schema {
     const SHAPE: Shape;
 }

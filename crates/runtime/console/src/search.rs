@@ -1,8 +1,7 @@
-//! Finds events in the feed, which has no index but time.
+//! Finds events by scanning a time range of the feed, because the feed is indexed only by time.
 //!
-//! What lives here: reading a range of time within a budget, and widening it. What does not:
-//! showing events (`pages/events.rs`).
-//! Invariant: memory holds one page and [`MAX_FOUND`] results; a search that stops early says so.
+//! Invariant: memory holds one page and [`MAX_FOUND`] results. A search that stops early reports
+//! it.
 
 use std::time::Duration;
 
@@ -23,13 +22,13 @@ use crate::schema::views;
 /// The most events that a search returns.
 pub(crate) const MAX_FOUND: usize = 50;
 const PAGE: BatchLimit = BatchLimit { records: 512, bytes: 1024 * 1024 };
-/// How far back a search looks, step by step: 2 s, 20 s, 5 min, an hour, a day, and all.
+/// The time windows that a search tries in turn: 2 s, 20 s, 5 min, an hour, a day, and all time.
 const WINDOWS_MS: [u64; 6] = [2_000, 20_000, 300_000, 3_600_000, 86_400_000, u64::MAX];
-/// Without a filter, only this many partitions are read: each costs queries.
+/// Without a filter, only this many partitions are read, because each partition costs queries.
 const MAX_UNFILTERED_PARTITIONS: usize = 16;
 
 views! {
-    /// An event without its payload. An unreadable one has no id, topic and type.
+    /// An event without its payload. An unreadable event has no id, topic or type.
     struct EventHead {
         id: Option<String>,
         key: Option<String>,
@@ -64,31 +63,31 @@ impl EventHead {
     }
 }
 
-/// One event that matches.
+/// An event that matches the search's filter.
 pub(crate) struct Match {
     pub(crate) head: EventHead,
     pub(crate) partition: PartitionId,
     pub(crate) position: Position,
     /// For each sink, whether its filter passes the event.
     pub(crate) is_wanted: Vec<bool>,
-    /// Only in a search by id.
+    /// The whole entry, with its payload. It is kept only in a search by id.
     pub(crate) entry: Option<Entry>,
 }
 
 /// The result of a search.
 #[derive(Default)]
 pub(crate) struct SearchResult {
-    /// Oldest first.
+    /// The matching events, oldest first.
     pub(crate) matches: Vec<Match>,
-    /// Where the searched range begins; `None` at the oldest event.
+    /// The start of the searched range, or `None` if the search began at the oldest event.
     pub(crate) since: Option<Timestamp>,
-    /// Whether the budget ended the search.
+    /// Whether the search ran out of time.
     pub(crate) is_cut: bool,
-    /// Partitions that were left out because there is no filter.
+    /// The number of partitions that were not read because the search has no filter.
     pub(crate) unread_partitions: u64,
 }
 
-/// Which events to find. All given parts must match.
+/// The criteria of a search. An event must match every field that is set.
 #[derive(Default, PartialEq)]
 pub(crate) struct Filter<'a> {
     pub(crate) id: Option<EventId>,
@@ -119,7 +118,7 @@ pub(crate) fn is_named(partition: &str, name: &str) -> bool {
     partition == name || partition.split_once('/').is_some_and(|(number, _)| number == name)
 }
 
-/// One search with its budget.
+/// A search of the feed, with its filter and its deadline.
 pub(crate) struct Search<'a> {
     feed: &'a dyn Feed,
     sinks: &'a [SinkConfig],
@@ -137,7 +136,8 @@ impl<'a> Search<'a> {
         let mut partitions = listed.source_context("list partitions")?;
         if let Some(name) = filter.partition {
             partitions.retain(|partition| is_named(partition.as_str(), name));
-            // A successor is not listed. The store refuses a name that it does not know.
+            // Successor partitions are not in the list, so try the name as it was given. The store
+            // refuses an unknown name.
             if partitions.is_empty() {
                 partitions.extend(PartitionId::new(name));
             }
@@ -158,7 +158,8 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// Finds the newest events up to `to`, at most `max_age_ms` before `near`.
+    /// Finds the newest events up to `to`. It searches ever wider windows that start before `near`,
+    /// by at most `max_age_ms`.
     pub(crate) async fn find_newest(
         &self,
         near: Timestamp,
@@ -169,8 +170,12 @@ impl<'a> Search<'a> {
         for window in WINDOWS_MS.into_iter().filter(|window| *window <= max_age_ms) {
             let wider =
                 self.scan(&StartFrom::Time(subtract(near, window)), to, ResultEnd::Newest).await?;
-            // A scan that was cut lacks its newest events, which the one before it has.
-            if let Some(before) = found.filter(|_| wider.is_cut && !self.is_found(&wider)) {
+            // A scan that ran out of time lacks the newest events, so return the previous, narrower
+            // scan.
+            if wider.is_cut
+                && !self.is_found(&wider)
+                && let Some(before) = found
+            {
                 return Ok(SearchResult { is_cut: true, ..before });
             }
             let is_full = wider.matches.len() >= MAX_FOUND;
@@ -201,7 +206,9 @@ impl<'a> Search<'a> {
             let after = self.find_start(&partition, from, &mut found).await?;
             let mut successors = self.read(&partition, after, to, keep, &mut found).await?;
             successors.retain(|one| self.filter.can_hold_key(one) && !queue.contains(one));
-            queue.extend(successors.into_iter().filter(|_| self.filter.partition.is_none()));
+            if self.filter.partition.is_none() {
+                queue.extend(successors);
+            }
             if found.is_cut || self.is_found(&found) {
                 break;
             }
@@ -246,7 +253,9 @@ impl<'a> Search<'a> {
             }
             let page = self.feed.read(partition, &after, PAGE).await;
             let mut page = page.source_context("read the feed")?;
-            if let Some(successors) = page.ended.take().filter(|_| page.entries.is_empty()) {
+            if let Some(successors) = page.ended.take()
+                && page.entries.is_empty()
+            {
                 return Ok(successors.into_iter().map(|one| one.partition).collect());
             }
             let is_last = self.feed.is_head(&page, &after)
@@ -274,7 +283,7 @@ impl<'a> Search<'a> {
     }
 }
 
-/// Which end of a long result is kept.
+/// Which events are kept if a search finds more than [`MAX_FOUND`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ResultEnd {
     Oldest,

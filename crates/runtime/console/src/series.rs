@@ -1,7 +1,6 @@
-//! Rate, lag and latency of the last hour and day, in memory.
+//! Keeps each sink's rate, lag and latency of the last hour and the last day in two ring buffers.
 //!
-//! What lives here: two rings of points for each sink. What does not: drawing them (`chart.rs`).
-//! Invariant: a sink has at most [`POINTS`] points in each ring, and a time without data has none.
+//! Invariant: a ring buffer has at most [`POINTS`] points, and a period without data has no point.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,12 +9,12 @@ use postrider_telemetry::metrics;
 
 use crate::schema::views;
 
-/// Points in each ring.
+/// The number of points in each ring buffer.
 const POINTS: u64 = 360;
 /// The time that one point covers: 10 s for the hour, 4 min for the day.
 const STEPS_MS: [u64; 2] = [10_000, 240_000];
 
-/// Which ring; the index into [`STEPS_MS`].
+/// The period that a chart covers. It is also the index into [`STEPS_MS`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Span {
     Hour,
@@ -28,7 +27,7 @@ impl Span {
     }
 }
 
-/// What is known of a sink at one moment. The counts only grow.
+/// A sink's figures at one moment. `published` and `latency` are cumulative.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Sample {
     pub(crate) at: Timestamp,
@@ -61,20 +60,25 @@ struct Bucket {
     latency: (f64, f64),
 }
 
-/// The rings of all sinks.
+/// For each sink's name, its latest sample and its two ring buffers.
 #[derive(Default)]
 pub(crate) struct Series(BTreeMap<String, (Sample, [VecDeque<Bucket>; 2])>);
 
 impl Series {
-    /// Adds what has happened since each sink's previous reading. Forgets all other sinks.
+    /// Records the difference to each sink's previous sample. Forgets the sinks that are not in
+    /// `readings`.
     pub(crate) fn record(&mut self, readings: BTreeMap<String, Sample>) {
         self.0.retain(|sink, _| readings.contains_key(sink));
         for (sink, new) in readings {
-            let (old, rings) = self.0.entry(sink).or_insert_with(|| (new, Default::default()));
+            let (latest, rings) = self.0.entry(sink).or_insert_with(|| (new, Default::default()));
+            let old = std::mem::replace(latest, new);
             let seconds = new.at.since(old.at).as_secs_f64();
-            for (ring, step) in rings.iter_mut().zip(STEPS_MS).filter(|_| seconds > 0.0) {
+            if seconds <= 0.0 {
+                continue;
+            }
+            for (ring, step) in rings.iter_mut().zip(STEPS_MS) {
                 let at_ms = new.at.as_millis() / step * step;
-                // After the clock was set back, the newest points lie in the future.
+                // If the clock was set back, the newest points lie in the future. Remove them.
                 while ring.pop_back_if(|last| last.at_ms > at_ms).is_some() {}
                 while ring.pop_front_if(|first| at_ms - first.at_ms >= POINTS * step).is_some() {}
                 let current = ring.pop_back_if(|last| last.at_ms == at_ms);
@@ -86,7 +90,6 @@ impl Series {
                 bucket.latency.1 += (new.latency.1 - old.latency.1).max(0.0);
                 ring.push_back(bucket);
             }
-            *old = new;
         }
     }
 
@@ -103,7 +106,7 @@ impl Series {
     }
 }
 
-/// Returns the sum and the count of a sink's delivery times, from the text of `/metrics`.
+/// Returns the sum and the count of a sink's histogram `postrider_delivery_seconds`.
 pub(crate) fn find_latency(all: &[metrics::Series], route: Option<&str>, sink: &str) -> (f64, f64) {
     let own = all.iter().filter(|one| one.name == "postrider_delivery_seconds").find(|one| {
         let label = |name| one.labels.iter().find(|(key, _)| key == name).map(|(_, text)| &**text);

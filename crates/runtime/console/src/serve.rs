@@ -1,8 +1,7 @@
-//! From an HTTP request to a page or a change, and back.
+//! Checks each HTTP request, passes it to a page or a change, and builds the response.
 //!
-//! What lives here: roles, the sign-in, the defence against other sites, and errors. What does
-//! not: the checks of `Host` and of a foreign `Origin` (`postrider-http`).
-//! Invariant: GET changes nothing, and only an operator's POST from this site or a program does.
+//! Invariant: GET changes nothing. A change needs an operator's POST, from the console's own pages
+//! or from an API client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,19 +34,19 @@ use crate::route::{API, Change, MEMBERS, Page, ToJson};
 use crate::site::Site;
 use crate::state::{KEPT, Outcome};
 
-/// The listener's usual policy, but forms may go to this server.
+/// The listener's usual Content-Security-Policy, except that forms may be sent to this server.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
      connect-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
-/// The links of a member's pages that lead out of its console.
+/// The paths that all members share. Links to them do not get the prefix `/members/NAME`.
 const SHARED: [&str; 4] = ["/console.", "/icon.", "/logout", MEMBERS];
 const COOKIE: &str = "postrider_session";
-/// The longest wait for an answer.
+/// The time after which a request is answered with 504 Gateway Timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Names the result of a change in the address of the page that shows it.
+/// After a change, the redirect carries this parameter to identify the outcome to show.
 const DONE: Param = Param::new("done", "", Input::Text, "");
 const LOGIN: [Param; 2] = [Param { name: "token", ..DONE }, Param { name: "next", ..DONE }];
 
-/// Answers every request that is not a probe or a scrape.
+/// Answers every request except health checks and `/metrics`.
 pub(crate) async fn answer(State(site): State<Arc<Site>>, head: Parts, body: Bytes) -> Response {
     let path = head.uri.path();
     if let Some((_, kind, content)) = ASSETS.iter().find(|(own, ..)| *own == path) {
@@ -95,7 +94,10 @@ async fn route(site: &Site, call: &mut Call, head: &Parts, body: &[u8]) -> Resul
     let Ok(_permit) = Arc::clone(&call.console.requests).try_acquire_owned() else {
         return refuse(StatusCode::SERVICE_UNAVAILABLE, "the console is busy; try again");
     };
-    if let Some(demo) = call.console.demo.as_ref().filter(|_| is_post && path == demo::PATH) {
+    if is_post
+        && path == demo::PATH
+        && let Some(demo) = &call.console.demo
+    {
         demo.set_switches(&Params::from_form(body, &demo::SWITCHES)?)?;
         return Ok(Redirect::to("/").into_response());
     }
@@ -106,7 +108,8 @@ async fn route(site: &Site, call: &mut Call, head: &Parts, body: &[u8]) -> Resul
     dispatch(call, path, head, body).await
 }
 
-/// Refuses parameters where no route reads them. Ignoring `dryRun` or a filter would do harm.
+/// Refuses a POST with a query, and a GET with a body. No route reads parameters from there, and
+/// silently ignoring `dryRun` or a filter would do harm.
 fn check_places(head: &Parts, body: &[u8]) -> Result<()> {
     let has_query = head.uri.query().is_some_and(|query| !query.is_empty());
     if head.method == Method::POST && has_query {
@@ -121,7 +124,7 @@ fn check_places(head: &Parts, body: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// Finds the page or the change at a path of one console.
+/// Serves the page or the change at `path`, which is relative to the route's or member's console.
 async fn dispatch(call: &mut Call, path: &str, head: &Parts, body: &[u8]) -> Result<Response> {
     let is_post = head.method == Method::POST;
     let query = head.uri.query().unwrap_or_default().as_bytes();
@@ -161,7 +164,8 @@ fn read_header<'a>(head: &'a Parts, name: &str) -> Option<&'a str> {
     head.headers.get(name)?.to_str().ok()
 }
 
-/// Keeps tokens and payloads off a network without TLS. `allow_plain` is not enough for them.
+/// Refuses the request if other hosts can reach the console and it lacks a token or TLS.
+/// `allow_plain` does not lift this rule, because requests carry tokens and payloads.
 fn check_transport(call: &Call, head: &Parts) -> Result<()> {
     let admin = &call.config.admin;
     let host = read_header(head, "host").and_then(|host| host.split(':').next()).unwrap_or("");
@@ -178,7 +182,7 @@ fn check_transport(call: &Call, head: &Parts) -> Result<()> {
     Ok(())
 }
 
-/// Refuses what another site makes a browser send. Such a site may only link to a page.
+/// Refuses cross-site requests (CSRF). Another site may only link to a page.
 fn check_site(call: &Call, head: &Parts) -> Result<()> {
     let is_foreign =
         matches!(read_header(head, "sec-fetch-site"), Some("cross-site" | "same-site"));
@@ -186,7 +190,8 @@ fn check_site(call: &Call, head: &Parts) -> Result<()> {
     if is_foreign && (is_post || read_header(head, "sec-fetch-dest") != Some("document")) {
         return refuse(StatusCode::FORBIDDEN, "other sites may not call the console");
     }
-    // The server has refused a foreign `Origin`. No other site can send JSON without one.
+    // The HTTP server has refused a foreign `Origin` already. Browsers always send that header with
+    // a cross-site JSON request, so requiring JSON protects the API.
     let kind = read_header(head, "content-type").and_then(|kind| kind.split(';').next());
     if is_post && call.is_api && kind != Some("application/json") {
         return refuse(StatusCode::UNSUPPORTED_MEDIA_TYPE, "send Content-Type: application/json");
@@ -211,7 +216,7 @@ fn find_cookie_role(call: &Call, head: &Parts) -> Role {
 
 fn sign_in(call: &mut Call, head: &Parts, body: &[u8]) -> Result<Response> {
     let form = Params::from_form(body, &LOGIN)?;
-    // Only a path of this server: `//host` and `/\host` would lead elsewhere.
+    // Redirect only to a path on this server: `//host` and `/\host` would lead to another site.
     let is_own = |next: &&str| {
         matches!(next.as_bytes(), [b'/', b'a'..=b'z', ..])
             && next.bytes().all(|byte| byte.is_ascii_graphic())
@@ -249,7 +254,7 @@ async fn show_page(call: &mut Call, page: &Page, query: &[u8]) -> Result<Respons
     if call.is_api {
         return Ok(answer_json(&*view));
     }
-    // A change outdates what is cached.
+    // Right after a change, the cached counts are out of date, so they are read again.
     call.counts = count_for_menu(call, params.get(DONE.name).is_none()).await;
     let is_named = |(name, _): &&(String, Outcome)| Some(name.as_str()) == params.get(DONE.name);
     let outcome = call.console.lock().outcomes.iter().find(is_named).map(|(_, one)| one.clone());
@@ -271,7 +276,8 @@ async fn make_change(call: &mut Call, change: &'static Change, body: &[u8]) -> R
     call.params = read(body, change.params)?;
     let (sender, result) = oneshot::channel();
     let own = call.clone();
-    // A closed tab must not stop a change halfway, before its entry in the history.
+    // Run the change in its own task, so that a closed connection cannot cancel it before it is
+    // recorded in the history.
     call.console.spawn(Box::pin(async move {
         let outcome = (change.run)(&own).await;
         if let (Ok(_), Some(fleet), Some(member)) = (&outcome, own.handle.fleet(), &own.member) {
@@ -313,14 +319,15 @@ fn answer_error(site: &Site, call: &Call, head: &Parts, error: &anyhow::Error) -
         return (status, [kind, (header::WWW_AUTHENTICATE, "Bearer")], problem).into_response();
     }
     if status == StatusCode::UNAUTHORIZED {
-        let next = head.uri.path_and_query().filter(|_| head.uri.path() != "/login");
+        let next = if head.uri.path() == "/login" { None } else { head.uri.path_and_query() };
         return ask_for_token(call, next.map_or("/", |next| next.as_str()), None);
     }
     let page = find_page(call, site.split_path(head.uri.path()).1);
     let (path, title) = page.map_or(("", "The request failed"), |page| (page.path, page.title));
+    let retry_page = if status == StatusCode::BAD_REQUEST { page } else { None };
     let content = html! {
         (render_error(&detail))
-        @if let Some(page) = page.filter(|_| status == StatusCode::BAD_REQUEST) {
+        @if let Some(page) = retry_page {
             (super::html::render_filters(call, path, page.params, "Try again"))
         }
     };

@@ -1,6 +1,6 @@
-//! The consoles behind one listener: that of the process, and one for each member that is viewed.
+//! The consoles behind one listener: the process's own, and one for each member that is viewed.
 //!
-//! Invariant: between requests and replays, a member's console holds none of its connections.
+//! Invariant: a member's console holds database connections only during a request or a replay.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,15 +17,16 @@ use crate::handle::Handle;
 use crate::route::MEMBERS;
 use crate::state::Console;
 
-/// So many members of a fleet keep their charts and results. Routes all keep theirs.
+/// The number of fleet members whose consoles, with their charts and results, stay in memory. The
+/// consoles of routes all stay.
 const KEPT_MEMBERS: usize = 32;
-/// A relay reads its progress this often.
+/// The interval for sampling the members. It matches how often a relay reads its progress.
 const SAMPLE_EVERY: Duration = Duration::from_secs(10);
 
 pub(crate) struct Site {
     pub(crate) handle: Handle,
     pub(crate) console: Arc<Console>,
-    /// The one that was used last comes first.
+    /// The members' consoles with their names, most recently used first.
     members: Mutex<VecDeque<(String, Arc<Console>)>>,
 }
 
@@ -47,7 +48,8 @@ impl Site {
         }
     }
 
-    /// Turns the request into one to a member's console. This may connect, so check the role first.
+    /// Directs the request to a member's console. This may connect to the member's database, so
+    /// check the request's role first.
     pub(crate) async fn enter_member(&self, call: &mut Call, name: &str) -> Result<()> {
         let found = self.handle.fleet().and_then(|fleet| Some((fleet, fleet.find_member(name)?)));
         let Some((fleet, snapshot)) = found else {
@@ -72,7 +74,7 @@ impl Site {
         let known = all.iter().position(|(own, _)| own == name).and_then(|at| all.remove(at));
         let console = known.map_or_else(|| Arc::new(Console::for_member()), |(_, own)| own);
         all.push_front((name.to_owned(), Arc::clone(&console)));
-        // A console with a running replay must stay, or nobody could stop that replay.
+        // Evict only an unused console. Otherwise nobody could stop a replay that runs in it.
         let unused = all.iter().rposition(|(_, one)| Arc::strong_count(one) == 1);
         if let Some(oldest) = unused.filter(|at| fleet.is_fleet() && *at >= KEPT_MEMBERS) {
             all.remove(oldest);
@@ -80,7 +82,7 @@ impl Site {
         console
     }
 
-    /// Fills the charts until it is dropped.
+    /// Records samples for the charts until the future is dropped.
     pub(crate) async fn follow_progress(self: Arc<Self>, metrics: Metrics) {
         match &self.handle {
             Handle::Route(route) => self.console.follow_progress(route, &metrics).await,
@@ -92,7 +94,7 @@ impl Site {
     }
 
     fn sample_members(&self, fleet: &FleetHandle, metrics: &Metrics) {
-        // Only routes have a latency of their own.
+        // Only routes have their own latency histograms. A fleet's members share one.
         let mut series = Vec::new();
         if !fleet.is_fleet() {
             series = metrics.list_series();

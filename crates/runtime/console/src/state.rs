@@ -1,7 +1,7 @@
 //! What the console keeps between requests.
 //!
-//! What lives here: caches, the rings, replays and the results of changes. What does not: pages.
-//! Invariant: all of it is bounded. Open tabs share one cache, so their number costs no query.
+//! Invariant: all of this state is bounded. All browser tabs share one cache, so more tabs cause no
+//! more queries.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,21 +22,22 @@ use crate::params::Params;
 use crate::schema::views;
 use crate::series::{Sample, Series, find_latency};
 
-/// Requests that may use the database at once. The relay needs the other connections.
+/// The most requests that may use the database at once. The relay needs the other connections.
 const DATABASE_PERMITS: usize = 2;
-/// Requests that may be open at once. The listener needs its other connections for probes.
+/// The most concurrent requests. The listener needs its other connections for health checks.
 const REQUEST_PERMITS: usize = 32;
-/// The part of them that one member may take, in case its database hangs.
+/// The most concurrent requests for one member, so that a hanging database cannot block the others.
 const MEMBER_PERMITS: usize = 8;
-/// A page that refreshes itself makes two queries this often: one a minute.
+/// How long a [`GroupSnapshot`] is cached. It takes two queries, so a page that refreshes itself
+/// costs one query a minute.
 const GROUP_MAX_AGE: Duration = Duration::from_secs(120);
-/// The overview must show even when the database hangs.
+/// The timeout for the overview's queries. The overview must load even when the database hangs.
 const GROUP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a page waits for new progress before it shows the previous one.
+/// How long a page waits for fresh progress before it shows the cached progress.
 const PROGRESS_WAIT: Duration = Duration::from_millis(100);
-/// The pause after a read of progress that a page has asked for.
+/// The shortest time between two reads of progress that pages request.
 const PROGRESS_PAUSE: Duration = Duration::from_millis(500);
-/// The shortest time between two readings for the rings; each copies the metrics.
+/// The shortest time between two samples for the charts. Each sample copies all metrics.
 const READING_EVERY: Duration = Duration::from_secs(4);
 /// How many results of changes, and how many replays, are kept.
 pub(crate) const KEPT: usize = 20;
@@ -97,23 +98,25 @@ views! {
     }
 }
 
-/// What only a query can tell about the group.
+/// The group's leases and its number of parked dead letters, cached from the database.
 #[derive(Clone, Default)]
 pub(crate) struct GroupSnapshot {
     pub(crate) leases: Vec<LeaseInfo>,
     pub(crate) parked: u64,
-    /// The number of all dead letters at the last try.
+    /// The number of dead letters in any state when the last read was attempted.
     letters: u64,
     tried: Option<Instant>,
 }
 
-/// What is kept in memory alone.
+/// The console's state that exists only in memory, and is lost at a restart.
 #[derive(Default)]
 pub(crate) struct MemoryState {
     pub(crate) series: Series,
-    /// Newest first, each with its cancellation token, and its parameters with fixed times.
+    /// The replays, newest first. Each has its cancellation token, and its parameters with ages
+    /// turned into absolute times.
     pub(crate) replays: VecDeque<(ReplayJob, CancellationToken, Params)>,
-    /// Newest first, each with a random name.
+    /// The results of recent changes, newest first. Each has a random id, by which a redirect names
+    /// it.
     pub(crate) outcomes: VecDeque<(String, Outcome)>,
     tasks: JoinSet<()>,
 }
@@ -125,7 +128,8 @@ pub(crate) struct Console {
     pub(crate) requests: Arc<Semaphore>,
     memory: Mutex<MemoryState>,
     group: tokio::sync::Mutex<GroupSnapshot>,
-    /// `None` for a member: a task that read for it would keep its connections open.
+    /// Asks the background task to read progress. A member has no such task, because the task would
+    /// keep the member's connections open.
     wants_progress: Option<Notify>,
 }
 
@@ -150,18 +154,20 @@ impl Console {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs work that must go on when its client goes away.
+    /// Spawns work that must continue even if the client disconnects.
     pub(crate) fn spawn(&self, work: BoxFuture<'static, ()>) {
         let tasks = &mut self.lock().tasks;
         while tasks.try_join_next().is_some() {}
         tasks.spawn(work);
     }
 
-    /// Fills the rings from each read of progress, and reads it when a page asks for that.
+    /// Records a sample for the charts after reads of progress, and reads progress when a page
+    /// asks.
     pub(crate) async fn follow_progress(&self, route: &RouteHandle, metrics: &Metrics) {
         let mut started = route.started.clone();
         loop {
-            // The value stays readable even if its sender is gone.
+            // The error is ignored, because the last value stays readable after its sender is
+            // dropped.
             drop(started.wait_for(Result::is_ok).await);
             let Ok(running) = started.borrow_and_update().clone() else { return };
             tokio::select! {
@@ -179,7 +185,7 @@ impl Console {
         let read_on_demand = async {
             while let Some(wanted) = &self.wants_progress {
                 wanted.notified().await;
-                // Pages find an error in `progress`.
+                // A failed read stores its error in `progress`, where the pages find it.
                 let _ = running.read_progress().await;
                 tokio::time::sleep(PROGRESS_PAUSE).await;
             }
@@ -217,7 +223,7 @@ impl Console {
         self.lock().series.record(readings);
     }
 
-    /// Asks for new progress, and returns it if it comes soon, or else the previous one.
+    /// Requests fresh progress. Returns it if it arrives in time, or else the cached progress.
     pub(crate) async fn refresh_progress(&self, running: &RunningRelay) -> ProgressSnapshot {
         let mut progress = running.progress.subscribe();
         if let Some(wanted) = &self.wants_progress {
@@ -229,8 +235,8 @@ impl Console {
         progress.borrow().clone()
     }
 
-    /// Returns the leases and the number of parked dead letters. If they can't be read, they stay
-    /// old.
+    /// Returns the leases and the number of parked dead letters. If they can't be read, returns the
+    /// cached values.
     pub(crate) async fn read_group(
         &self,
         running: &RunningRelay,
@@ -240,10 +246,11 @@ impl Console {
         let asked = Instant::now();
         let mut facts = self.group.lock().await;
         let letters = running.progress.borrow().rows.iter().map(|row| row.parked).sum();
-        // The first parked dead letter must not wait for the cache.
+        // Bypass the cache if it has no parked dead letter but new dead letters have appeared, so
+        // that the first parked one is reported at once.
         let may_be_old = may_be_old && (facts.parked > 0 || letters <= facts.letters);
         let max_age = if may_be_old { GROUP_MAX_AGE } else { Duration::ZERO };
-        // Requests that waited for the lock share the read of its holder.
+        // A request that waited for the lock reuses the result that the lock's holder has read.
         if facts.tried.is_some_and(|tried| tried + max_age > asked) {
             return facts.clone();
         }

@@ -1,4 +1,5 @@
-//! The accidents that a visitor can cause with a button, and the relay that survives them.
+//! The faults that a visitor of the demo can inject with a button, and the relay's restart after
+//! them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,19 +21,19 @@ use super::database::{CONTACTS, Scratch};
 use crate::args::DemoArgs;
 use crate::output::{Output, TextStyle};
 
-/// The events a second that the sink may send, so that a large transaction takes a while.
+/// The sink's rate limit, in events per second. It makes a large transaction take a few seconds.
 pub(super) const RATE: u64 = 40;
-/// The events of the transaction during which the relay is killed.
+/// The number of events in the transaction during whose delivery the relay is killed.
 const LARGE: u64 = 3 * RATE;
 const HALFWAY_WITHIN: Duration = Duration::from_secs(30);
-/// The events that are appended as soon as the slot is gone.
+/// The number of events that are appended right after the replication slot is dropped.
 const SMALL: u64 = 5;
 
 const SPLIT: &str = "split";
 const DROP_SLOT: &str = "drop-slot";
 const KILL: &str = "kill";
 
-/// Returns the buttons that the flags ask for.
+/// Returns the fault buttons that the command line's flags enable.
 pub(super) fn list_buttons(args: &DemoArgs) -> Vec<DemoButton> {
     let all = [
         (args.cosmos_emulator, SPLIT, "Split a range"),
@@ -43,7 +44,7 @@ pub(super) fn list_buttons(args: &DemoArgs) -> Vec<DemoButton> {
     offered.map(|(_, name, label)| DemoButton { name, label, pressed: Notify::new() }).collect()
 }
 
-/// One relay after another, behind one handle.
+/// Runs the relay, and starts a new one after each kill. One handle shows the current relay.
 pub(super) struct Relays {
     config: Config,
     started: watch::Sender<StartResult>,
@@ -51,7 +52,7 @@ pub(super) struct Relays {
 }
 
 impl Relays {
-    /// Also returns the handle that shows whichever relay runs.
+    /// Returns the runner, and a handle that always shows the current relay.
     pub(super) fn new(config: Config, first: &Route) -> (Self, RouteHandle) {
         let mut handle = first.handle();
         let started = watch::Sender::new(handle.started.borrow().clone());
@@ -63,7 +64,7 @@ impl Relays {
     /// writes a checkpoint, nor releases its lease.
     ///
     /// # Errors
-    /// A relay's own.
+    /// When a relay fails.
     pub(super) async fn run(&self, mut route: Route, stop: &CancellationToken) -> Result<()> {
         loop {
             let mut own = route.handle().started;
@@ -83,7 +84,7 @@ impl Relays {
         }
     }
 
-    /// Returns what the running relay has published to Service Bus.
+    /// Returns the number of events that the current relay has published to Service Bus.
     fn count_published(&self) -> u64 {
         let started = self.started.borrow();
         let sinks = started.iter().flat_map(|running| running.status.snapshot().sinks);
@@ -134,12 +135,13 @@ impl Relays {
         ))
     }
 
-    /// Causes each accident whose button is pressed, and says so. It never ends.
+    /// Injects a fault whenever its button is pressed, and prints what happened. It never returns.
     pub(super) async fn obey(&self, demo: &Demo, scratch: Option<&Scratch>, output: Output) {
         let buttons =
             || demo.buttons.iter().filter(|one| [SPLIT, DROP_SLOT, KILL].contains(&one.name));
-        let Some(scratch) = scratch.filter(|_| buttons().next().is_some()) else {
-            return std::future::pending().await;
+        let scratch = match scratch {
+            Some(scratch) if buttons().next().is_some() => scratch,
+            _ => return std::future::pending().await,
         };
         let mut ranges = VecDeque::from([0]);
         loop {
@@ -151,7 +153,8 @@ impl Relays {
                 _ => self.kill_in_transaction().await,
             };
             let note = done.unwrap_or_else(|error| format!("That failed: {error:#}"));
-            // The printing of events notices a closed output.
+            // A failed write is ignored, because the task that prints events handles a closed
+            // output.
             let _ = if output.json {
                 output.print_json_line(&json!({ "pressed": name, "note": note }))
             } else {

@@ -1,6 +1,7 @@
 //! `demo --database`: the demo's own schema or database on a user's server.
 //!
-//! Invariant: everything that the demo creates there has its name, and only that is removed.
+//! Invariant: every object that the demo creates on the server carries the demo's random name, and
+//! only objects with that name are removed.
 
 use anyhow::{Context, Result, bail, ensure};
 use postrider_adapter::{DEMO_PREFIX, Finding, run_bounded};
@@ -13,7 +14,7 @@ use toml::Table;
 
 use crate::args::DemoArgs;
 
-/// The Cosmos DB container, and the topic of all events.
+/// The name of the Cosmos DB container, and the topic of all events.
 pub(super) const CONTACTS: &str = "contacts";
 
 /// A schema or database that lasts as long as the demo.
@@ -21,7 +22,7 @@ pub(super) struct Scratch {
     pub(super) server: Server,
     pub(super) url: Secret,
     pub(super) name: String,
-    /// The section `[source]`.
+    /// The `[source]` section of the relay's configuration.
     pub(super) source: Table,
     config: Config,
 }
@@ -65,7 +66,8 @@ fn choose_name(removed: Option<&str>) -> Result<String, Usage> {
 }
 
 impl Scratch {
-    /// Plans it without connecting. Call it before any thread starts: it may restart the process.
+    /// Chooses the name and the settings, without connecting. Call it before any thread starts,
+    /// because it may restart the process.
     ///
     /// # Errors
     /// When the URL is wrong, or this build lacks its kind of source.
@@ -90,7 +92,7 @@ impl Scratch {
         let mut source =
             Table::from_iter(keys.iter().map(|&(key, text)| (key.into(), text.into())));
         if args.readers && server != Server::Cosmos {
-            // Each reader then has a single cursor.
+            // With one partition, each reader of `--readers` has a single cursor.
             source.insert("partitions".to_owned(), 1.into());
         }
         let text = format!("[source]\n{source}");
@@ -103,37 +105,41 @@ impl Scratch {
         Ok(Self { server, url: Secret::new(url), name, source, config })
     }
 
-    /// Says what it is, such as `schema pr_demo_0123abcd`.
+    /// Returns the kind and the name, such as `schema pr_demo_0123abcd`.
     pub(super) fn describe(&self) -> String {
         let is_schema = matches!(self.server, Server::Postgres | Server::SqlServer);
         format!("{} {}", if is_schema { "schema" } else { "database" }, self.name)
     }
 
-    /// Returns the command that removes it. It leaves out the URL, which may hold a password.
+    /// Returns the command that removes the schema or database. The command leaves out the URL,
+    /// which may hold a password.
     fn format_removal(&self) -> String {
         format!("postrider demo --database URL --remove {}", self.name)
     }
 
-    /// Says what to do if the demo cannot remove it.
+    /// Returns a sentence that says how to clean up if the demo is killed.
     pub(super) fn explain_removal(&self) -> String {
         format!("If the demo is killed before it cleans up, run: {}", self.format_removal())
     }
 
-    /// Returns whether its outbox exists.
+    /// Returns whether the schema or database has an outbox.
     async fn is_found(&self) -> Result<bool> {
         let Err(error) = postrider_host::open(&self.config).await else { return Ok(true) };
         match find_code(&error) {
             Some(code) if code == codes::SOURCE_SCHEMA => Ok(false),
-            // The error for a missing Cosmos DB database has no code, unlike that for a login.
+            // Cosmos DB's error for a missing database has no code, unlike its error for a failed
+            // login.
             None if self.server == Server::Cosmos => Ok(false),
             _ => Err(error),
         }
     }
 
-    /// Refuses a `--remove` that finds no outbox, for its URL may name the wrong database.
+    /// Checks that `--remove` finds an outbox. If there is none, the URL may name the wrong
+    /// database.
     ///
     /// # Errors
-    /// In that case, after it has removed what a demo may have left before it had an outbox.
+    /// When there is no outbox. It first removes whatever a demo may have created before its
+    /// outbox.
     pub(super) async fn require_found(&self) -> Result<()> {
         if !self.is_found().await? {
             self.remove().await?;
@@ -145,7 +151,7 @@ impl Scratch {
     /// Checks that the server answers, and that creating the outbox harms nothing there.
     ///
     /// # Errors
-    /// When it does not, or the name is taken. Nothing needs to be removed then.
+    /// When a check fails, or the name is taken. Nothing has been created at that point.
     pub(super) async fn check(&self) -> Result<()> {
         ensure!(!self.is_found().await?, "{} exists already; try again", self.describe());
         let source = &self.config.source;
@@ -158,7 +164,7 @@ impl Scratch {
         }
     }
 
-    /// Creates the outbox. On Cosmos DB, the service creates its containers.
+    /// Creates the outbox, except on Cosmos DB, where the contacts service creates the containers.
     ///
     /// # Errors
     /// When the server refuses.
@@ -172,7 +178,7 @@ impl Scratch {
         Ok(())
     }
 
-    /// Removes it, as far as it exists.
+    /// Removes whatever exists of the schema or database.
     ///
     /// # Errors
     /// When the server refuses, or does not answer.

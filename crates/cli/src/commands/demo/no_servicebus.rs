@@ -1,4 +1,4 @@
-//! Takes the place of `servicebus.rs` in a build that has only the feature `demo-sqlite`.
+//! Replaces `servicebus.rs` in a build that has the feature `demo-sqlite` but not `demo`.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::output::Output;
 
-/// No value of it exists.
+/// An uninhabited type: in this build, `start` always fails.
 pub(super) enum Bus {}
 
 impl Bus {

@@ -14,15 +14,15 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::output::{Output, TextStyle};
 
 const PAGE: BatchLimit = BatchLimit { records: 256, bytes: 1024 * 1024 };
-/// How often the fast reader reads all that is new.
+/// How often the fast reader polls for new events.
 const FAST: Duration = Duration::from_millis(250);
-/// How often the slow reader reads one event. The traffic is faster, so it falls behind.
+/// How often the slow reader reads one event. Events arrive faster, so this reader falls behind.
 const SLOW: Duration = Duration::from_secs(2);
 
 /// A position in each partition of a feed.
 pub(super) struct Cursor {
     feed: Arc<dyn Feed>,
-    /// Empty before the first read.
+    /// The position in each partition. The map is empty before the first read.
     positions: BTreeMap<PartitionId, Position>,
 }
 
@@ -32,8 +32,8 @@ impl Cursor {
         Self { feed, positions: BTreeMap::new() }
     }
 
-    /// Adds the next events to `records`, until it has `max`. After an error, the cursor is behind
-    /// the last one that was added.
+    /// Adds the next events to `records`, until it holds `max` of them. After an error, the next
+    /// call continues after the last event that was added.
     pub(super) async fn read(
         &mut self,
         records: &mut Vec<Record>,
@@ -68,7 +68,7 @@ impl Cursor {
     }
 }
 
-/// Logs a failed read. The next one goes on at the same cursor.
+/// Logs a failed read. The next read retries at the same cursor.
 pub(super) fn log_failure(error: &postrider_core::Error) {
     tracing::warn!(
         event = "demo_read_failed",
@@ -81,7 +81,7 @@ struct Reader {
     name: &'static str,
     cursor: Cursor,
     count: usize,
-    /// The position of the last event.
+    /// The position of the last event that was read, as it is printed.
     last: String,
 }
 
@@ -121,7 +121,7 @@ impl Reader {
     }
 }
 
-/// Returns the button that [`print`] obeys.
+/// Returns the button that makes [`print`] rewind the slow reader.
 pub(super) fn create_button() -> DemoButton {
     DemoButton { name: "rewind", label: "Rewind the slow reader", pressed: Notify::new() }
 }
@@ -129,7 +129,7 @@ pub(super) fn create_button() -> DemoButton {
 /// Runs a fast and a slow reader, and prints what they read.
 ///
 /// # Errors
-/// When nobody reads the output any more. It ends for no other reason.
+/// When standard output is closed. The function returns for no other reason.
 pub(super) async fn print(feed: Arc<dyn Feed>, demo: &Demo, output: Output) -> Result<()> {
     let [mut fast, mut slow] = ["fast", "slow"].map(|name| Reader::new(name, &feed));
     let [mut fast_turn, mut slow_turn] = [FAST, SLOW].map(interval);

@@ -1,10 +1,7 @@
-//! `demo --servicebus`: a local Service Bus, and receivers of its sessions.
+//! `demo --servicebus`: runs a Service Bus emulator, and checks what its session receivers get.
 //!
-//! What lives here: the bus, receivers that take one contact's session after another, and the
-//! comparison of what they got with what was appended. What does not: the service and the relay
-//! (`../demo.rs`).
-//! Invariant: an event is printed before it is completed, so that none is completed unseen; a
-//! session is given back long before its lock ends.
+//! Invariant: a message is queued for printing before it is completed, and a session is released
+//! long before its lock expires.
 
 mod appended;
 
@@ -38,7 +35,7 @@ use self::appended::Appended;
 use super::readers::log_failure;
 use crate::output::{Output, TextStyle};
 
-/// The queue or topic; one session is one contact.
+/// The name of the queue or topic. Each contact's events form one session.
 const QUEUE: &str = "contacts";
 /// The topic's subscription from which the demo receives.
 const OWN_SUBSCRIPTION: &str = "demo";
@@ -48,41 +45,41 @@ const USERS_SUBSCRIPTION: &str = "receiver";
 const COUNT_EVERY: Duration = Duration::from_millis(500);
 /// How long the queue remembers an event's id.
 const DEDUP_WINDOW: &str = "10m";
-/// So many contacts are received side by side.
+/// The number of receivers, and so of contacts whose sessions are received concurrently.
 const RECEIVERS: usize = 4;
-/// How long a receiver waits for a session before it looks whether all is over.
+/// How long a receiver waits for a session before it checks whether the demo is shutting down.
 const SESSION_WAIT_MS: u32 = 500;
-/// A session that is quiet for so long is given back, for another contact's turn.
+/// A receiver releases a session after this long without a message, to serve another contact.
 const QUIET: Duration = Duration::from_millis(200);
-/// The longest that a session is kept; its lock lasts a minute.
+/// The longest time for which a receiver holds a session. The session's lock lasts a minute.
 const TURN: Duration = Duration::from_secs(20);
-/// How long receivers may need at the end for what is left.
+/// How long receivers may take at shutdown to receive the remaining messages.
 const DRAIN: Duration = Duration::from_secs(20);
-/// Messages that a receiver asks for at a time.
+/// The AMQP link credit: the number of messages that a receiver asks for at a time.
 const CREDIT: u32 = 20;
 
-/// An event as a receiver of its session got it.
+/// An event as it was received from a Service Bus session.
 struct ReceivedEvent {
     contact: String,
     id: String,
     event_type: String,
 }
 
-/// The bus and whoever receives from it. Dropping it ends both.
+/// The Service Bus emulator and its receivers. Dropping this value stops both.
 pub(super) struct Bus {
     emulator: Arc<Emulator>,
     receivers: JoinSet<Result<()>>,
     arrivals: mpsc::Receiver<ReceivedEvent>,
-    /// By contact, in the order of arrival.
+    /// The ids of the received events for each contact, in the order of arrival.
     seen: HashMap<String, Vec<String>>,
     is_topic: bool,
-    /// Set by [`watch`](Self::watch).
+    /// The events in the feed. It is `None` until [`watch`](Self::watch) is called.
     appended: Option<Appended>,
 }
 
 impl Bus {
-    /// Starts the bus and its receivers; they end when `over` is cancelled and nothing is left.
-    /// A topic also has a subscription for the user's own client.
+    /// Starts the emulator and its receivers, which stop once `over` is cancelled and no message is
+    /// left. With `is_topic`, it creates a topic with an extra subscription for the user's client.
     pub(super) async fn start(is_topic: bool, over: &CancellationToken) -> Result<Self> {
         let duplicate_detection_window = Some(parse_duration(DEDUP_WINDOW));
         let sessions = Entity { requires_session: true, ..Entity::default() };
@@ -110,7 +107,7 @@ impl Bus {
         Ok(Self { emulator, receivers, arrivals, seen: HashMap::new(), is_topic, appended: None })
     }
 
-    /// Begins to count the feed's events. Those that it has now belong to an earlier demo.
+    /// Starts to track the feed's events. Events that exist already belong to an earlier demo.
     ///
     /// # Errors
     /// When the feed can't be read.
@@ -119,14 +116,14 @@ impl Bus {
         Ok(())
     }
 
-    /// Returns where a client finds it, as pairs of a label and a text.
+    /// Returns the emulator's addresses for the greeting, as pairs of a label and a text.
     pub(super) fn list_addresses(&self) -> Vec<(&'static str, String)> {
         let topic = ("topic", format!("{QUEUE} (subscription \"{USERS_SUBSCRIPTION}\" is yours)"));
         let bus = ("bus", self.emulator.connection_string());
         [bus].into_iter().chain(self.is_topic.then_some(topic)).collect()
     }
 
-    /// Returns the part of the configuration that delivers to it.
+    /// Returns the `[[sink]]` section that delivers to the emulator.
     pub(super) fn describe_sink(&self) -> String {
         format!(
             "\n[[sink]]\nkind = \"servicebus\"\nconnection_string = \"{}\"\n\
@@ -135,10 +132,10 @@ impl Bus {
         )
     }
 
-    /// Prints each event when the receiver of its contact has it, until all receivers have ended.
+    /// Prints each event as it is received, until all receivers have stopped.
     ///
     /// # Errors
-    /// A receiver's, or when nobody reads the output any more.
+    /// When a receiver fails, or standard output is closed.
     pub(super) async fn print(&mut self, demo: &Demo, output: Output) -> Result<()> {
         let appended = self.appended.as_mut().expect("the feed is watched");
         let mut count_at = Instant::now();
@@ -147,7 +144,8 @@ impl Bus {
                 event = self.arrivals.recv() => event,
                 () = sleep_until(count_at) => {
                     demo.figures.send_replace(appended.describe(&self.seen));
-                    // Read afterwards, so that these events have time to arrive before they count.
+                    // Read the feed after updating the figures, so that new events have time to
+                    // arrive before they count as missing.
                     appended.read_new().await.unwrap_or_else(|error| log_failure(&error));
                     count_at = Instant::now() + COUNT_EVERY;
                     continue;
@@ -179,11 +177,11 @@ impl Bus {
         Ok(())
     }
 
-    /// Compares what was received with what was appended, and says so.
+    /// Compares the received events with the appended events, and prints the result.
     ///
     /// # Errors
-    /// When an event came twice, behind a later one of its contact, or not at all though a later
-    /// one did; when the feed can't be read.
+    /// When a contact's events arrived with a duplicate, a gap or in the wrong order, or when the
+    /// feed can't be read.
     pub(super) async fn verify(&mut self, output: Output) -> Result<()> {
         let appended = self.appended.as_mut().expect("the feed is watched");
         appended.read_new().await.source_context("read the feed")?;
@@ -227,7 +225,7 @@ fn parse_duration(text: &str) -> Duration {
     parsed.unsigned_abs()
 }
 
-/// Takes one session after the other until all is over.
+/// Receives from one session after another, until the demo shuts down.
 async fn receive(
     number: usize,
     emulator: &Emulator,
@@ -241,7 +239,8 @@ async fn receive(
     for turn in 0_u64.. {
         if over.is_cancelled() {
             let until = *until.get_or_insert_with(|| Instant::now() + DRAIN);
-            // What another receiver holds is its own to end.
+            // Stop when no message is left or the drain times out. A receiver that still holds a
+            // session finishes that session itself.
             if emulator.entity(path).messages().is_empty() || Instant::now() >= until {
                 break;
             }
@@ -256,7 +255,7 @@ async fn receive(
             let Ok(came) = timeout(QUIET, receiver.recv::<Body<Value>>()).await else { break };
             let came = came.context("receive a message")?;
             if arrivals.send(parse_delivery(&came)).await.is_err() {
-                // Nobody listens any more: what is not completed stays in the queue.
+                // The printing task is gone. A message that is not completed stays in the queue.
                 return Ok(());
             }
             receiver.accept(&came).await.context("complete a message")?;
@@ -286,7 +285,8 @@ async fn connect(
     Ok((connection, session))
 }
 
-/// Accepts any session that has messages and no receiver. Returns `None` after the wait.
+/// Accepts any session that has messages and no receiver. Returns `None` if there is no such
+/// session within [`SESSION_WAIT_MS`].
 async fn accept_next_session(
     session: &mut SessionHandle<()>,
     path: &str,
@@ -308,7 +308,7 @@ async fn accept_next_session(
         .await;
     match attached {
         Ok(receiver) => Ok(Some(receiver)),
-        // A detach means that there is no session.
+        // The broker detaches the link when no session is available.
         Err(ReceiverAttachError::RemoteClosedWithError(_)) => {
             sleep(Duration::from_millis(10)).await;
             Ok(None)

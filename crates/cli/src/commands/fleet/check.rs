@@ -1,6 +1,6 @@
 //! `config check` for several routes or a fleet.
 //!
-//! Invariant: no server is contacted, so the rows of a query are not checked.
+//! Invariant: no server is contacted, so members that come from a query are not checked.
 
 use anyhow::Result;
 use postrider_host::config::{Deployment, summarize_problems};
@@ -9,10 +9,10 @@ use postrider_settings::{Lookup, Problem, Problems};
 use super::members::Members;
 use crate::commands::prepare::block_on;
 
-/// Checks the members of a folder, and describes what the file runs.
+/// Checks the members' files, if the fleet has a folder, and describes what the deployment runs.
 ///
 /// # Errors
-/// The problems of the folder and of all its members.
+/// When the folder can't be read, or any member is invalid.
 pub(crate) fn check_members(deployment: &Deployment, lookup: Lookup) -> Result<String> {
     let Deployment::Fleet(fleet) = deployment else {
         let names: Vec<_> = deployment.configs().iter().filter_map(|one| one.route()).collect();
@@ -26,14 +26,15 @@ pub(crate) fn check_members(deployment: &Deployment, lookup: Lookup) -> Result<S
         Problems::new(file, vec![fleet.section.refuse("folder", &format!("{error:#}"))])
     })?;
     let mut problems = Vec::new();
-    // While one member's sinks live, the others share their clients and need not build them.
+    // Keep the first member's sinks alive, so that the other members reuse their clients.
     let mut first = None;
     for (name, entry) in &members.entries {
         let config = entry.configure();
         match config.and_then(|one| one.build_sinks().map_err(|all| summarize_problems(&all))) {
             Ok(sinks) => first = first.or(Some(sinks)),
             Err(why) => {
-                // A key would be shown as the name of a variable.
+                // The key is empty, because a configuration from the environment would show any key
+                // as the name of a variable.
                 let text = format!("member {name:?}: {}", why.text);
                 problems.push(Problem { place: None, key: String::new(), text });
             }

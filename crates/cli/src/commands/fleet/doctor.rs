@@ -22,11 +22,11 @@ use crate::args::DoctorArgs;
 use crate::commands::advice::{format_finding, print_finding};
 use crate::output::{Cell, Output, TextStyle};
 
-/// Several steps of an examination may take 30 s each.
+/// The default timeout for examining one member. Several of the steps may take 30 s each.
 const TIMEOUT: Duration = Duration::from_secs(120);
 const LEVELS: [Level; 3] = [Level::Problem, Level::Warning, Level::Note];
 
-/// One check that has found something.
+/// A check that has at least one finding.
 #[derive(PartialEq)]
 struct Failure {
     level: Level,
@@ -36,14 +36,17 @@ struct Failure {
 }
 
 impl Failure {
-    /// Returns what is wrong with an entry of the list, without the place. One code covers all.
+    /// For an invalid member, returns the problem without its leading file, line and column. All
+    /// such problems share one code, so only this text tells them apart when findings are grouped.
     fn mistake(&self) -> Option<&str> {
-        let finding = self.findings.first().filter(|_| self.check == FLEET_MEMBER)?;
-        Some(finding.found.split_once(": ")?.1)
+        if self.check != FLEET_MEMBER {
+            return None;
+        }
+        Some(self.findings.first()?.found.split_once(": ")?.1)
     }
 }
 
-/// The results of one member, or without a name those that concern all.
+/// The results of one member's checks. If `member` is `None`, they concern the whole fleet.
 #[derive(Default)]
 struct Report {
     member: Option<String>,
@@ -66,7 +69,8 @@ impl Report {
         }
     }
 
-    /// What prevents an examination is a problem, whatever the level of its code.
+    /// Records an error that prevented an examination. It counts as a problem, whatever the level
+    /// of its code. `general` is the code for an error that has none.
     fn add_error(&mut self, subject: &str, general: &'static Code, why: &Notice) {
         let check = why.code.unwrap_or(general);
         let findings = vec![Finding::from_text(check, why)];
@@ -79,7 +83,7 @@ impl Report {
     }
 }
 
-/// Examines what is shared, and then every route or member.
+/// Runs the checks that all routes or members share, and then examines each route or member.
 ///
 /// # Errors
 /// When the output can't be written.
@@ -179,7 +183,7 @@ fn print_summary(reports: &[Report], examined: &str, limit: usize, output: Outpu
     Ok(())
 }
 
-/// Prints each check's findings for its worst member, and names the others.
+/// Prints each failed check once, with its worst member's findings and the other members' names.
 fn print_failures(reports: &[Report], level: Level, limit: usize, output: Output) -> Result<()> {
     let mut groups: BTreeMap<_, (&Failure, Vec<&str>)> = BTreeMap::new();
     for Report { member, failures, .. } in reports {

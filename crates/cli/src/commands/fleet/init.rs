@@ -1,6 +1,7 @@
 //! `init` for the control database and every route or member.
 //!
-//! Invariant: each database records its own version, so a second run resumes and needs no state.
+//! Invariant: each database records its own schema version, so a second run continues where the
+//! first one failed, without any other state.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -22,7 +23,7 @@ use crate::commands::migrate::migrate;
 use crate::commands::prepare::{block_on, find_control};
 use crate::output::{Output, TextStyle};
 
-/// An upgrade may have to wait for a lock, or build an index.
+/// The default timeout for one database. An upgrade may wait for a lock, or build an index.
 const TIMEOUT: Duration = Duration::from_secs(600);
 const CONTROL: &str = "control database";
 
@@ -44,7 +45,7 @@ pub(crate) fn run(
     args: &InitArgs,
     output: Output,
 ) -> Result<ExitCode> {
-    // Lines instead of a bar, because a deployment's log is not a terminal.
+    // Progress is printed as lines and not as a bar, because a deployment's log is not a terminal.
     let show_progress = |subject: &str, result: &InitResult| {
         let state = result.as_ref().err().map_or("ready".into(), |why| format!("failed: {why}"));
         if !global.quiet {

@@ -1,7 +1,9 @@
-//! Finds the replication slots that members have left behind on the servers of the others.
+//! Finds the replication slots that removed members have left on the servers of the current
+//! members.
 //!
-//! Invariant: a slot counts as left only if its database has an owner, and the list has no entry
-//! of that name, valid or not. The remedy is to drop it, which would cost a member its events.
+//! Invariant: a slot is reported only if its database records an owner, and the member list has no
+//! entry of that name, valid or not. The remedy is to drop the slot, which would lose the events of
+//! a member that still needs it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,17 +15,17 @@ use postrider_core::Notice;
 use postrider_host::config::Config;
 use postrider_host::owner;
 
-/// How the name of each slot begins, unless `slot` is set.
+/// The prefix of our slots' names, unless the setting `slot` chooses another name.
 const DEFAULT_PREFIX: &str = "postrider_";
 
 struct Server {
-    /// The member whose login asks.
+    /// The first member on this server. Its login is used to query the server.
     first: Config,
-    /// The databases of the listed members.
+    /// The databases of the current members on this server.
     databases: Vec<String>,
 }
 
-/// Describes each idle slot of Postrider's in a database whose owner `is_listed` does not know.
+/// Returns a notice for each idle Postrider slot in a database whose owner `is_listed` rejects.
 pub(super) async fn find_left_slots(
     members: impl Iterator<Item = Config>,
     is_listed: impl Fn(&str) -> bool,
@@ -41,11 +43,11 @@ pub(super) async fn find_left_slots(
         server.databases.push(location.database);
     }
     let found = servers.values().map(async |server| {
-        // A server that does not answer is reported for its members.
+        // A timeout is ignored here, because the checks of the server's members report it.
         tokio::time::timeout(timeout, server.describe_left_slots(&is_listed)).await.ok().flatten()
     });
     let mut notices = Vec::from_iter(join_all(found).await.into_iter().flatten().flatten());
-    // Members may spell one server in two ways.
+    // Members may spell one server's address in two ways, which finds the same slot twice.
     notices.sort_by(|a, b| a.text.cmp(&b.text));
     notices.dedup_by(|a, b| a.text == b.text);
     notices
@@ -78,7 +80,8 @@ impl Server {
         Some(notices)
     }
 
-    /// Another program's slot in such a database is not ours to name.
+    /// Returns whether the slot is named like a Postrider slot. Other programs' slots are not
+    /// reported.
     fn is_named_like_ours(&self, slot: &str) -> bool {
         let first_word = |name: &str| name.split('_').next().map(str::to_owned);
         let configured = self.first.source.section.find::<String>("slot");

@@ -1,7 +1,7 @@
-//! Lists the routes or members, and visits them in parallel.
+//! Lists the routes or members, and runs a command on their databases in parallel.
 //!
-//! Invariant: a visit waits for its server's limits before the common one, so a server that hangs
-//! takes no more than its own share.
+//! Invariant: a task takes its server's permits before it takes the fleet-wide permits, so a server
+//! that hangs holds no more than its own share of them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::args::VisitArgs;
 /// How many members a table shows without `--all`.
 pub(super) const WORST: usize = 10;
 
-/// A route or a member. A member's configuration is large, so it is made when it is needed.
+/// A route or a fleet member. A member's configuration is large, so it is built on demand.
 pub(super) enum Entry<'a> {
     Route(&'a Config),
     Member(&'a FleetTemplate, Arc<Member>),
@@ -47,13 +47,13 @@ impl Entry<'_> {
 /// All routes or members, by name.
 pub(super) struct Members<'a> {
     pub(super) entries: BTreeMap<String, Entry<'a>>,
-    /// `route` or `member`.
+    /// The word for an entry in messages: `route` or `member`.
     pub(super) noun: &'static str,
     settings: FleetConfig,
 }
 
 impl<'a> Members<'a> {
-    /// Reads the list, or fails as "not ready".
+    /// Reads the list of routes or members. A failure has the exit code for "not ready".
     pub(super) async fn list(deployment: &'a Deployment) -> Result<Self> {
         let Deployment::Fleet(fleet) = deployment else {
             let name = |config: &Config| config.route().unwrap_or_default().to_owned();
@@ -69,7 +69,7 @@ impl<'a> Members<'a> {
         Ok(Self { entries, noun: "member", settings: fleet.settings.clone() })
     }
 
-    /// Returns their number with its noun: `1 route`, `40 members`.
+    /// Returns the number of entries with its noun: `1 route`, `40 members`.
     pub(super) fn describe_count(&self) -> String {
         let count = self.entries.len();
         format!("{count} {}{}", self.noun, if count == 1 { "" } else { "s" })
@@ -79,14 +79,14 @@ impl<'a> Members<'a> {
     pub(super) async fn list_problems(&self, timeout: Duration) -> Vec<Notice> {
         let mut problems = Vec::from_iter(describe_empty_list(self.entries.len()));
         let members = self.entries.values().filter_map(|entry| entry.configure().ok());
-        // An entry that is refused may have lost only its name.
+        // An invalid entry may be a member whose name is unreadable, so it could own any slot.
         let has_refused = self.entries.values().any(|entry| matches!(entry, Entry::Refused(_)));
         let is_listed = |name: &str| has_refused || self.entries.contains_key(name);
         problems.extend(find_left_slots(members, is_listed, timeout).await);
         problems
     }
 
-    /// Does `work` for each, and gives each result to `report` as soon as it is there.
+    /// Runs `work` for each entry in parallel, and passes each result to `report` when it is ready.
     pub(super) async fn visit<T>(
         &self,
         args: &VisitArgs,
@@ -106,7 +106,7 @@ impl<'a> Members<'a> {
                 let server = source.adapter.locate(&source.section).map(|place| place.server);
                 let limits = servers.entry(server);
                 let limits = limits.or_insert_with(|| Arc::new(of_server.map(Limit::new)));
-                // Advice and examinations use a connection of their own.
+                // Reserve one extra connection, which advice and the doctor's checks open.
                 (Arc::clone(limits), source.adapter.count_connections(&source.section, 0) + 1)
             });
             let visit = async move {
@@ -135,14 +135,14 @@ impl Limit {
         Self { free: Semaphore::new(size), size }
     }
 
-    /// A visit that needs more than there is runs alone.
+    /// Waits for `count` permits. A task that needs more than the limit takes all, and runs alone.
     async fn take(&self, count: usize) -> SemaphorePermit<'_> {
         let count = u32::try_from(count.min(self.size)).unwrap_or(u32::MAX);
         self.free.acquire_many(count).await.expect("nobody closes the semaphore")
     }
 }
 
-/// Turns an error or a time-out into one line.
+/// Runs `work` with a timeout, and turns its error or the timeout into a one-line notice.
 pub(super) async fn run_within<T>(
     timeout: Duration,
     work: impl Future<Output = Result<T>>,

@@ -1,6 +1,6 @@
 //! The commands that cover all routes of a file, or all members of a fleet.
 //!
-//! Invariant: one member's failure is a result, and never ends the command.
+//! Invariant: a member's failure is reported as that member's result, and never ends the command.
 
 pub(super) mod check;
 pub(super) mod doctor;

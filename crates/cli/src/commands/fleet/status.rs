@@ -1,6 +1,7 @@
 //! `status` for several routes or a fleet: the sums, and the worst members first.
 //!
-//! Invariant: its JSON has the names of `/api/v1/members`, so one function prints both.
+//! Invariant: the JSON has the field names of `/api/v1/members`, so one function prints both this
+//! command's result and a relay's answer.
 
 use std::cmp::Reverse;
 use std::process::ExitCode;
@@ -23,14 +24,15 @@ use crate::commands::advice::{add_advice, print_advice};
 use crate::commands::prepare::{block_on, find_control};
 use crate::output::{Cell, Output, TextStyle};
 
-/// Longer than the stores' own time-outs, whose errors say more.
+/// The default timeout for one database. It exceeds the stores' own timeouts, whose errors say
+/// more.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Its database can't be read; a relay holds a lease there; none does.
+/// A member's states: its database can't be read, a relay holds a lease there, or no relay does.
 const FAILING: &str = "failing";
 const AWAKE: &str = "awake";
 const IDLE: &str = "idle";
 
-/// The figures of one member, over all its consumers. `None` is unknown.
+/// The figures of one member, over all its consumers. `None` means that a figure is unknown.
 #[derive(Default)]
 pub(crate) struct MemberStatus {
     state: &'static str,
@@ -46,12 +48,13 @@ impl MemberStatus {
         let totals = progress.sum_by_consumer();
         let sum = |figure: fn(&Total) -> u64| Some(totals.values().map(figure).sum::<u64>());
         let is_counted = config.source.adapter.has_outbox() && !totals.is_empty();
+        let lag = totals.values().map(|total| total.lag(progress.now)).max();
         Self {
             state: if progress.has_relay() { AWAKE } else { IDLE },
             published: sum(|total| total.published),
             dead_letters: sum(|total| total.parked),
-            pending: sum(|total| total.pending).filter(|_| is_counted),
-            lag: totals.values().map(|total| total.lag(progress.now)).max().filter(|_| is_counted),
+            pending: if is_counted { sum(|total| total.pending) } else { None },
+            lag: if is_counted { lag } else { None },
             warnings,
         }
     }
@@ -128,7 +131,7 @@ pub(crate) fn run(
     Ok(if args.check && !is_well { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// Returns each live relay with the number of its slots.
+/// Returns each live relay with the number of fleet slots that it holds.
 async fn read_relays(control: &Config) -> Result<Vec<Json>> {
     let store = open(control).await?.store;
     let relays = store.leases.relays(&control.group).await.source_context("list relays")?;
@@ -166,7 +169,7 @@ fn sum_up(members: &Members<'_>, all: &[(String, MemberStatus)], warnings: usize
     })
 }
 
-/// Prints the document of [`run`], or that of a relay.
+/// Prints a fleet's status as text. `document` comes from [`run`] or from a relay's API.
 pub(crate) fn print(document: &Json, shows_all: bool, output: Output) -> Result<()> {
     let text = |value: &Json| value.as_str().unwrap_or("-").to_owned();
     let list = |name: &str| document[name].as_array().into_iter().flatten();

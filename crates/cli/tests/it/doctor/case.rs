@@ -1,8 +1,7 @@
 //! A running relay whose sink refuses an event.
 //!
-//! What lives here: appending the event, waiting for the relay's evidence, and seeing the event
-//! arrive after the remedy. What does not: any cause.
-//! Invariant: the relay has its default retries and time-outs, so it is ready for 20 s of a stall.
+//! Invariant: the relay has its default retries and timeouts, so it stays ready for 20 s of a
+//! stall.
 
 use std::net::SocketAddr;
 use std::time::Duration;

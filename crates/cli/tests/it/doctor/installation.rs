@@ -1,6 +1,5 @@
 //! A folder with a configuration, and what the doctor says about it.
 //!
-//! What lives here: running the doctor and reading its report. What does not: any cause.
 //! Invariant: every report is checked for secrets, and against its exit code.
 
 use std::net::SocketAddr;
@@ -68,7 +67,7 @@ fn read<'a>(entry: &'a Json, field: &str) -> &'a str {
 #[track_caller]
 pub(super) fn extract_between<'a>(remedy: &'a str, start: &str, end: &str) -> &'a str {
     let rest = &remedy[remedy.find(start).expect(remedy)..];
-    rest.find(end).filter(|_| !end.is_empty()).map_or(rest, |at| &rest[..at])
+    if end.is_empty() { rest } else { rest.find(end).map_or(rest, |at| &rest[..at]) }
 }
 
 pub(super) fn stop(relay: RunningProcess) {

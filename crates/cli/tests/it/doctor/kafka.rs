@@ -1,6 +1,5 @@
-//! Causes at Apache Kafka.
+//! What the doctor finds at Apache Kafka.
 //!
-//! What lives here: these causes, with SQLite as the source. What does not: those of other brokers.
 //! Invariant: only the test of replicas starts brokers; the others share one.
 
 use postrider_servers::kafka::protocol::INVALID_RECORD;

@@ -1,6 +1,5 @@
-//! Causes in the configuration, the process, files, SQLite and the consumers.
+//! What the doctor finds in the configuration, the process, files, SQLite and the consumers.
 //!
-//! What lives here: these causes, and the form of the output. What does not: any server.
 //! Invariant: no test depends on who runs it; that of a full disk needs user namespaces.
 
 use postrider_store_sqlite::rusqlite::Connection;

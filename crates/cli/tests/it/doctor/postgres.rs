@@ -1,7 +1,7 @@
-//! Causes in PostgreSQL, read as a feed and from its log.
+//! What the doctor finds in PostgreSQL, read as a feed and from its log, with only a relay's
+//! rights.
 //!
-//! What lives here: these causes, seen by a role with no more than a relay's rights. What does not:
-//! sinks. Invariant: each test has a server of its own, because it changes the server's settings.
+//! Invariant: each test has a server of its own, because it changes the server's settings.
 
 use postrider_servers::pgbouncer::PgBouncer;
 use postrider_servers::postgres::{Options, Server, Shutdown, Version};

@@ -1,6 +1,5 @@
-//! Causes at RabbitMQ.
+//! What the doctor finds at RabbitMQ, in one test because the server takes long to start.
 //!
-//! What lives here: all of them, because a server takes long to start. What does not: other sinks.
 //! Invariant: causes that are seeded side by side share no exchange, queue or user.
 
 use postrider_servers::fixtures::block_on;

@@ -1,7 +1,5 @@
-//! Causes that show only when a relay publishes.
+//! The doctor's findings that appear only when a relay publishes.
 //!
-//! What lives here: these causes, with SQLite as the source. What does not: those at RabbitMQ
-//! and Kafka.
 //! Invariant: causes that are seeded side by side share no relay and no destination.
 
 use std::io::{Read, Write};

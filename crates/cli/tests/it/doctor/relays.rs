@@ -1,6 +1,5 @@
-//! Causes that need a running relay, and `--fix`.
+//! The doctor's findings that need a running relay, and `--fix`.
 //!
-//! What lives here: these causes, with SQLite as the source. What does not: those of PostgreSQL.
 //! Invariant: a relay's state is awaited, never assumed after a time.
 
 use postrider_store_sqlite::rusqlite::Connection;

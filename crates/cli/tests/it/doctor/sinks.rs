@@ -1,7 +1,5 @@
-//! Causes at brokers, and in certificates.
+//! What the doctor finds at brokers, and in certificates.
 //!
-//! What lives here: these causes, with SQLite as the source. What does not: the rules behind a
-//! sink's advice, which its own crate tests.
 //! Invariant: the doctor leaves no destination and no message behind.
 
 use std::time::Duration;

@@ -5,7 +5,8 @@
 const hold = document.getElementById("hold");
 const offline = document.getElementById("offline");
 const findLive = () => document.querySelector("#live[data-url]");
-// Ages are measured by the relay's clock. A page from the cache has an old stamp, so it is ignored.
+// Ages are measured by the relay's clock. A page from the browser's history has an old
+// timestamp, so the browser's clock is used for it.
 const isFromHistory = performance.getEntriesByType("navigation")[0]?.type === "back_forward";
 const skew = isFromHistory ? 0 : document.body.dataset.now - Date.now();
 const relative = new Intl.RelativeTimeFormat("en", { style: "narrow" });
@@ -86,7 +87,7 @@ async function refresh(old) {
   latest.forEach((part, at) => {
     if (shown[at]?.textContent !== part.textContent) shown[at]?.replaceChildren(...part.childNodes);
   });
-  // Somebody is reading or copying a text.
+  // Keep the old content while somebody is reading or copying a text in it.
   if (old.querySelector("details[open], .body:hover")) return;
   if (!getSelection().isCollapsed && old.contains(getSelection().anchorNode)) return;
   const stops = (part) => [...part.querySelectorAll("a, button, summary, [tabindex]")];

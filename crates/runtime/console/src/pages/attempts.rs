@@ -61,14 +61,15 @@ impl Attempt {
     }
 }
 
-/// Returns the attempts that a dead letter keeps, oldest first.
+/// Returns the failed attempts that are stored with a dead letter, oldest first.
 pub(super) async fn read_attempts(call: &Call, id: u64) -> Result<Vec<Attempt>> {
     let log = call.store()?.dead_letters.attempt_log(DeadLetterId::new(id)).await;
     let log = log.source_context("read the dead letter's attempts")?;
     Ok(log.as_slice().iter().map(|attempt| Attempt::new(call, attempt)).collect())
 }
 
-/// Shows attempts, each with more about it. Only the first answer is unfolded.
+/// Shows a list of attempts, each with its extra markup. Only the first receiver's answer is
+/// expanded.
 pub(super) fn render_attempts(call: &Call, all: &[(&Attempt, Markup)], empty: &str) -> Markup {
     let first = all.iter().position(|(one, _)| one.answer.is_some());
     html! {

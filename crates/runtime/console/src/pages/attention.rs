@@ -1,7 +1,5 @@
-//! What needs attention, with the doctor's ids and remedies.
+//! The page that lists problems, warnings and pauses, with the doctor's codes and remedies.
 //!
-//! What lives here: giving the relay's messages to the doctor's checks, and the pauses in force.
-//! What does not: the checks (`checks/`), and those that need connections of their own (`doctor/`).
 //! Invariant: a relay that is not ready always has a finding.
 
 use std::collections::BTreeSet;
@@ -80,15 +78,15 @@ async fn read(call: &Call) -> ViewResult {
     Ok(Box::new(Attention { findings, pauses }))
 }
 
-/// Puts together what `status` reads. With `may_be_old`, it uses only what the relay has anyway,
-/// and leases that may be two minutes old.
+/// Returns the same progress that `postrider status` reads. With `may_be_old`, it uses the relay's
+/// last read of progress, and cached leases that may be two minutes old.
 pub(super) async fn read_progress(call: &Call, may_be_old: bool) -> anyhow::Result<Progress> {
     let running = call.require_running()?;
     let group = call.config.group.clone();
     if !may_be_old {
         call.console.refresh_progress(running).await;
     }
-    // A member gives up its leases whenever it falls asleep.
+    // A member releases its leases when it falls asleep, so cached leases would be wrong for it.
     let may_be_old = may_be_old && call.find_inactive().is_none();
     let known = call.console.read_group(running, &group, may_be_old).await;
     let progress = running.progress.borrow().clone();
@@ -104,7 +102,8 @@ pub(super) async fn read_progress(call: &Call, may_be_old: bool) -> anyhow::Resu
         later: progress.later,
         consumers: progress.rows.to_vec(),
         controls,
-        // Listing them would cost a query. Each relay reports its own drain.
+        // The relays are left out, because listing them costs a query. Each relay reports its own
+        // drain.
         relays: Vec::new(),
         any_parked: known.parked > 0 && progress.rows.iter().any(|row| row.parked > 0),
     })
@@ -127,7 +126,7 @@ pub(super) fn list_findings(
     let snapshot = running.status.snapshot();
     let reasons = call.list_reasons();
     let mut seen = BTreeSet::new();
-    // A database that is away fails leases, reads and checkpoints, with one cause.
+    // An unreachable database makes leases, reads and checkpoints fail. Show that cause only once.
     let causes = reasons.iter().filter(|one| seen.insert((&one.sink, one.code.id)));
     let mut findings: Vec<_> = causes.map(describe_reason).collect();
     let error = running.progress.borrow().error.clone();
@@ -141,7 +140,8 @@ pub(super) fn list_findings(
     problems.retain(|notice| !notice.code_id().is_some_and(is_shown));
     checklist.record_notices(codes::SOURCE_HEALTH, &problems);
     checklist.record_notices(codes::SOURCE_ADVICE, &advice.weaker);
-    // Cached leases and checkpoints may be older than this relay's own.
+    // Cached leases and checkpoints may predate this relay's start. So while this relay holds a
+    // partition, leave out the findings that say no relay or sink has started.
     let not_started = [codes::RELAYS_RUNNING.id, codes::CONSUMER_NEW.id];
     let is_current =
         |one: &Finding| !not_started.contains(&one.id) || snapshot.partitions.is_empty();

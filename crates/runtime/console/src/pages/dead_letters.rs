@@ -1,9 +1,7 @@
 //! Requeues, skips and drops dead letters.
 //!
-//! What lives here: counts, and when a change can be undone. What does not: the pages
-//! (`letter_list.rs`, `letter.rs`).
-//! Invariant: a missing filter never selects all, and a drop never exceeds the count that it
-//! showed.
+//! Invariant: a request without a filter selects nothing unless it sets `all`, and a drop is
+//! refused if more dead letters match than its form showed.
 
 use anyhow::Result;
 use axum::http::StatusCode;
@@ -90,7 +88,7 @@ pub(super) const VERBS: [(&str, &Change, SettleAction); 3] = [
     ("Drop", &DROP, SettleAction::Drop),
 ];
 
-/// Returns the states of the dead letters that a verb changes.
+/// Returns the states of the dead letters that an action changes.
 pub(super) fn list_states(verb: SettleAction) -> &'static [DeadLetterState] {
     match verb {
         SettleAction::Requeue => &[Parked, Skipped],
@@ -139,7 +137,8 @@ async fn settle(call: &Call, verb: SettleAction) -> Result<Outcome> {
         );
         return refuse(StatusCode::CONFLICT, text);
     }
-    // The undo would also requeue dead letters that were skipped before.
+    // A skip can be undone only if none of the matching dead letters was skipped before, because
+    // the undo would requeue those too.
     let can_undo =
         verb == SettleAction::Skip && count_dead_letters(call, &in_state(Skipped)).await? == 0;
     let count = match ids {
@@ -151,7 +150,7 @@ async fn settle(call: &Call, verb: SettleAction) -> Result<Outcome> {
     Ok(Outcome { message: format!("{} {done}.", format_count(count, "dead letter")), count, undo })
 }
 
-/// Names the keys of dead letters that a form selects by number.
+/// Returns the first few keys of the dead letters that a form selects by id, for its confirmation.
 async fn name_keys(call: &Call, filter: &DeadLetterFilter) -> Result<String> {
     if call.is_api || filter.ids.is_empty() {
         return Ok(String::new());
@@ -188,7 +187,8 @@ async fn settle_ids(
     filter: &DeadLetterFilter,
     mut ids: Vec<DeadLetterId>,
 ) -> Result<u64> {
-    // Oldest first would free a key, and the relay would send what a later chunk is to remove.
+    // Skip and drop the newest first. Removing the oldest first would unblock its key, and the
+    // relay would send dead letters that a later chunk is meant to remove.
     if verb != SettleAction::Requeue {
         ids.reverse();
     }

@@ -1,8 +1,7 @@
-//! What became of an event at each sink, and how an event is shown.
+//! Derives an event's delivery state at each sink, and renders the event's details.
 //!
-//! What lives here: deriving that from checkpoints and dead letters; payloads. What does not:
-//! finding the event (`search.rs`).
-//! Invariant: "confirmed" is said only when nothing else can explain the checkpoint.
+//! Invariant: the state is "confirmed" only if nothing but a confirmation can explain why the
+//! checkpoint has passed the event.
 
 use std::collections::HashMap;
 
@@ -25,7 +24,7 @@ use crate::params::build_link;
 use crate::schema::views;
 use crate::search::{EventHead, Match};
 
-/// Dead letters in one read. Each comes with its payload.
+/// The number of dead letters in one read. It is small, because each includes its payload.
 const CHUNK: usize = 5;
 /// The most dead letters of a key that are searched for an event's id.
 const MAX_DEAD_LETTERS_OF_KEY: usize = 100;
@@ -111,13 +110,14 @@ pub(super) async fn list_dead_letters(
     }
 }
 
-/// Returns, for each of these events of one key, what became of it at each sink.
+/// Returns each event's delivery state at each sink. All `events` must have the given key.
 pub(super) async fn find_deliveries(
     call: &Call,
     key: Option<&Key>,
     events: &[Match],
 ) -> Result<Vec<Vec<Delivery>>> {
-    // Checkpoints first: a dead letter is written before a checkpoint passes its event.
+    // Read the checkpoints before the dead letters. A dead letter is written before a checkpoint
+    // passes its event, so in this order a parked event never looks confirmed.
     let rows = call.store()?.checkpoints.progress().await.source_context("read checkpoints")?;
     let filtered = call.store()?.checkpoints.count_filtered().await;
     let filtered = filtered.source_context("read checkpoints")?;
@@ -131,7 +131,8 @@ pub(super) async fn find_deliveries(
         let mut letters: HashMap<_, _> =
             letters.into_iter().filter_map(|one| Some((one.event.id.clone()?, one))).collect();
         for (event, deliveries) in events.iter().zip(&mut all) {
-            // Only positions of a SQL feed can be compared; the log and Cosmos DB have others.
+            // Only a SQL feed's checkpoints can be compared with an event's position. The WAL
+            // source and Cosmos DB have other kinds of position.
             let is_of_feed = |row: &&ConsumerProgress| row.partition.to_numbers().is_some();
             let row =
                 own.iter().copied().find(|row| is_of_feed(row) && row.partition == event.partition);
@@ -147,7 +148,7 @@ pub(super) async fn find_deliveries(
                 }
                 Some(row) => describe_passed(sink, &[row]),
                 None if own.is_empty() => "pending",
-                // A sink has not begun this partition yet.
+                // The sink has not started to read this partition yet.
                 None if event.partition.to_numbers().is_some() && own.iter().all(is_of_feed) => {
                     "pending"
                 }
@@ -157,7 +158,8 @@ pub(super) async fn find_deliveries(
             };
             let state = match state {
                 "confirmed" | "passed" | "unknown" if !event.is_wanted[index] => "filtered",
-                // Nothing records which filter was in force for this event.
+                // The sink has filtered some events, and nothing records whether it filtered this
+                // one.
                 "confirmed" if filtered.contains_key(&sink.options.name) => "passed",
                 state => state,
             };
@@ -208,7 +210,8 @@ impl EventHead {
         }
     }
 
-    /// Returns the address of the event's page, with the hint that makes its search short.
+    /// Returns the URL of the event's page. The URL includes the append time, to speed up the
+    /// search.
     pub(super) fn build_link(&self) -> Option<String> {
         Some(build_link("/event", &[("id", self.id.as_ref()?), ("at", &self.appended_at)]))
     }

@@ -1,7 +1,5 @@
-//! The tail of the feed, and the life of one event.
+//! The pages that show the feed's newest events, and the delivery of one event.
 //!
-//! What lives here: both pages. What does not: reading the feed (`search.rs`), and the state at a
-//! sink (`delivery.rs`).
 //! Invariant: the tail reads the database again only while somebody has switched on `live`.
 
 use std::time::Duration;
@@ -30,12 +28,13 @@ const LIVE_BUDGET: Duration = Duration::from_secs(1);
 const LIVE_SECONDS: u32 = 3;
 /// The live tail shows the last five minutes.
 const LIVE_AGE_MS: u64 = 300_000;
-/// How far an event's time may be from the time in its id.
+/// How far an event's append time may differ from the timestamp in its id.
 const ID_SLACK: Duration = Duration::from_secs(5);
-/// The end of a range that reaches the head, whatever the database's clock says.
+/// An end time beyond every event, so that a search reaches the head whatever the database's clock
+/// says.
 const NO_END: Timestamp = Timestamp::from_millis(u64::MAX);
 
-/// What else can explain a checkpoint that has passed an event.
+/// The end of a sentence that lists the other reasons why a checkpoint may have passed an event.
 const UNLESS: &str =
     ", unless it was dropped as a dead letter, or the sink's start or an old filter left it out";
 
@@ -155,8 +154,9 @@ async fn read_life(call: &Call) -> ViewResult {
     }
     let trimmed = call.params.with("id", call.params.get("id").map(str::trim));
     let id: EventId = trimmed.require("id")?;
-    // Before the feed, so that an event that moves meanwhile is found in one of them.
-    // A role from before events for later may lack the right, and must still find the others.
+    // Search the events for later before the feed, so that an event that becomes due meanwhile is
+    // still found. An error is ignored: a role from an older installation may lack the right to
+    // read these events, and must still be able to search the feed.
     if let Some(later) = call.require_running()?.opened.source.later_events()
         && let Ok(Some(one)) = later.find_later(id).await
     {

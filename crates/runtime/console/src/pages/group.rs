@@ -1,6 +1,5 @@
-//! Who works on what: partitions and their leases, relays, and consumers.
+//! The pages that list partitions with their leases, relays, and consumers.
 //!
-//! What lives here: these three pages. What does not: moving and draining (`changes.rs`).
 //! Invariant: leases and controls are read for each request; only progress may be seconds old.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,9 +23,9 @@ use crate::route::{Page, View, ViewResult};
 use crate::schema::{Schema, views};
 use crate::search::is_named;
 
-/// Partitions on one page.
+/// The number of partitions on one page.
 const PAGE_SIZE: usize = 50;
-/// How far back the history is searched for what each relay runs.
+/// How many history entries are searched for each relay's version and configuration.
 const SETUP_ENTRIES: usize = 50;
 
 pub(super) const PARTITIONS: Page = Page {
@@ -190,7 +189,7 @@ async fn read_relays(call: &Call) -> ViewResult {
     let history =
         store.history.list(None, SETUP_ENTRIES).await.source_context("read the history")?;
     let controls = history.first().map_or(&[][..], |newest| &newest.controls);
-    // A store that can't list its relays still shows those that hold a lease.
+    // If the store can't list its relays, the page still shows the relays that hold a lease.
     let mut ids = store.leases.relays(&call.config.group).await.unwrap_or_default();
     ids.extend(leases.iter().map(|lease| lease.holder.clone()));
     ids.extend(call.find_inactive().is_none().then(|| running.id.clone()));

@@ -1,6 +1,5 @@
 //! The history: who did what, and when.
 //!
-//! What lives here: its page. What does not: writing it (`control.rs`).
 //! Invariant: one request reads one page of entries.
 
 use maud::{Markup, html};
@@ -14,7 +13,7 @@ use crate::params::{Input, Param};
 use crate::route::{Page, View, ViewResult};
 use crate::schema::{Schema, views};
 
-/// Entries on one page.
+/// The number of history entries on one page.
 const PAGE_SIZE: usize = 50;
 
 pub(super) const PAGE: Page = Page {

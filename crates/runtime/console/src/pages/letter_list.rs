@@ -1,6 +1,7 @@
 //! The list of dead letters: by key, by cause, or one by one.
 //!
-//! Invariant: one stuck key is one row, and the buttons for all select what the heading counts.
+//! Invariant: grouped by key, each blocked key has one row. The "Requeue all", "Skip all" and "Drop
+//! all" buttons use the same filter as the count in the heading.
 
 use anyhow::Result;
 use maud::{Markup, html};
@@ -86,7 +87,7 @@ async fn read(call: &Call) -> ViewResult {
     let selection = Selection::read(&call.params)?;
     let after = call.params.parse("after")?.unwrap_or(0);
     if !call.is_api {
-        // The menu's count stands beside this page's.
+        // Refresh the menu's count of dead letters, so that it agrees with this page's count.
         call.console.refresh_progress(call.require_running()?).await;
     }
     Ok(Box::new(match read_tab(call) {
@@ -123,7 +124,7 @@ async fn list_groups(call: &Call, selection: &Selection, after: u64) -> Result<L
     let is_by_key = read_tab(call) == "key";
     let mut list = Letters::default();
     let mut groups = Groups::default();
-    // A parked key's row also counts the events behind it.
+    // A parked key's row also counts its waiting events, so the scan must include every state.
     let state = selection.filter.state.filter(|state| !is_by_key || *state != Parked);
     let filter = DeadLetterFilter { state, ..selection.filter.clone() };
     let is_whole = scan(call, &filter, |head| {
@@ -164,7 +165,8 @@ async fn list_groups(call: &Call, selection: &Selection, after: u64) -> Result<L
     Ok(Letters { total_groups, ..list })
 }
 
-/// Returns the request's filter. Ages become times, so that a later click means the same range.
+/// Returns the request's filter with ages such as `2h` turned into absolute times, so that a link
+/// still selects the same range when it is clicked later.
 fn fix_filter(call: &Call) -> Params {
     let filter = call.params.with("after", None).with("by", None);
     ["from", "to"].into_iter().fold(filter, |filter, name| {

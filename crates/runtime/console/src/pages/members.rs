@@ -1,4 +1,4 @@
-//! Several routes or a fleet: the sums, and the worst members first.
+//! The page for several routes or a fleet: the totals, and the members with the worst first.
 //!
 //! Invariant: it reads only memory, so it wakes no member and waits for no database.
 
@@ -157,7 +157,8 @@ fn is_match(one: &MemberSnapshot, search: &str) -> bool {
 
 fn describe(one: &MemberSnapshot) -> Member {
     let here = (one.state != MemberState::Elsewhere).then_some(one);
-    // Nobody may have been able to count, and a zero would say that nothing waits.
+    // A failing member's count may never have been read. Show its zero as unknown, because a zero
+    // would claim that no event is pending.
     let counted = here.filter(|one| one.state != MemberState::Failing || one.pending > 0);
     Member {
         name: one.name.clone(),
@@ -176,7 +177,7 @@ fn describe(one: &MemberSnapshot) -> Member {
 
 impl Member {
     fn render_row(&self) -> Markup {
-        // An entry that was refused may be called anything.
+        // An invalid entry may have any name, and only a valid name has a page.
         let has_page = self.name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
         html! {
             th scope="row" {

@@ -1,6 +1,5 @@
-//! The pages: for each, its data, the function that reads it, and its markup.
+//! The list of pages and the menu. Each page's module holds its data, its query and its markup.
 //!
-//! What lives here: their list, in the order of the menu. What does not: changes (`changes.rs`).
 //! Invariant: a page's data holds a payload only if the request is an operator's.
 
 mod attempts;
@@ -28,7 +27,7 @@ pub(super) const MENU: &[(&str, &[&Page])] = &[
     ("Records", &[&history::PAGE, &settings::PAGE]),
 ];
 
-/// Returns all pages, also those that only a link leads to.
+/// Returns all pages, including the pages that are not in the menu.
 pub(super) fn list_pages() -> impl Iterator<Item = &'static Page> {
     MENU.iter().flat_map(|(_, pages)| pages.iter().copied()).chain([&letter::PAGE, &sink::PAGE])
 }
@@ -50,7 +49,7 @@ pub(super) fn find_menu_entry(page: &Page) -> &'static str {
     }
 }
 
-/// Counts problems, sinks and dead letters.
+/// Returns the counts of problems, sinks and dead letters that the menu shows.
 pub(super) async fn count_for_menu(call: &Call, may_be_old: bool) -> Vec<(&'static str, u64)> {
     let progress = attention::read_progress(call, may_be_old).await.ok();
     let findings = attention::list_findings(call, progress.as_ref(), &Default::default());

@@ -1,7 +1,6 @@
 //! The overview: one verdict, the sinks, and their charts.
 //!
-//! What lives here: the page that stays open. What does not: the findings (`attention.rs`).
-//! Invariant: it shows even if the database is down, and its refresh reads almost only memory.
+//! Invariant: the page loads even if the database is down, and a refresh rarely needs a query.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,13 +27,13 @@ use crate::schema::{Schema, views};
 use crate::series::{Point, Span};
 
 const REFRESH_SECONDS: u32 = 5;
-/// A visitor of the demo waits to see what a switch does.
+/// The demo refreshes faster, because its visitor is waiting to see the effect of a switch.
 const DEMO_REFRESH_SECONDS: u32 = 2;
-/// Each refresh for a member that does not run here connects to its database.
+/// A member that does not run here refreshes slowly, because each refresh connects to its database.
 const INACTIVE_REFRESH_SECONDS: u32 = 30;
 /// Progress is read every 10 s. Three missing reads mean that the database does not answer.
 const STALE_AFTER: Duration = Duration::from_secs(35);
-/// The overview must show even when the database hangs.
+/// The timeout for reading the controls. The overview must load even when the database hangs.
 const CONTROLS_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) const SPAN: Param =
@@ -172,7 +171,8 @@ async fn read(call: &Call) -> ViewResult {
     let running = call.started.as_ref().ok();
     let is_cached = call.params.is_on("cached");
     let mut progress = read_progress(call, is_cached).await.ok();
-    if let Some(progress) = progress.as_mut().filter(|_| !is_cached)
+    if !is_cached
+        && let Some(progress) = &mut progress
         && let Ok(Ok(controls)) =
             tokio::time::timeout(CONTROLS_TIMEOUT, call.build_operator()?.list_controls()).await
     {
@@ -199,7 +199,8 @@ async fn read(call: &Call) -> ViewResult {
     let leases = progress.iter().flat_map(|progress| &progress.leases);
     let held = leases.filter(|lease| !lease.remaining.is_zero()).map(|lease| &lease.holder);
     let own = snapshot.as_ref().map_or(0, |snapshot| snapshot.partitions.len() as u64);
-    let holders: BTreeSet<_> = held.chain(running.filter(|_| own > 0).map(|one| &one.id)).collect();
+    let own_id = running.map(|running| &running.id);
+    let holders: BTreeSet<_> = held.chain(if own > 0 { own_id } else { None }).collect();
     let source = &call.config.source;
     let later = progress.as_ref().and_then(|progress| progress.later);
     Ok(Box::new(Overview {
@@ -208,7 +209,7 @@ async fn read(call: &Call) -> ViewResult {
         ready,
         source: source.adapter.describe(&source.section),
         group: call.config.group.to_string(),
-        relay: running.filter(|_| inactive.is_none()).map(|running| running.id.to_string()),
+        relay: if inactive.is_none() { own_id.map(ToString::to_string) } else { None },
         relays_at_work: holders.len() as u64,
         partitions_held: own,
         read_at: read_at.map(format_time),
@@ -431,7 +432,7 @@ pub(super) fn render_charts(call: &Call, path: &str, sinks: &[Sink]) -> Markup {
     let lines: Vec<_> = lines.map(|sink| (sink.name.as_str(), &sink.points[..])).collect();
     let has_lag = sinks.iter().all(|sink| sink.lag_seconds.is_some());
     let charts = CHARTS.iter().filter(|chart| has_lag || chart.title != "Lag");
-    // The members of a fleet share one histogram.
+    // A fleet's members share one latency histogram, so a single member has no latency chart.
     let has_latency = call.handle.fleet().is_none_or(|fleet| !fleet.is_fleet());
     let charts = charts.filter(|chart| has_latency || chart.title != "Latency");
     let tabs = [("Last hour", None, Span::Hour), ("Last day", Some("day"), Span::Day)];
@@ -480,7 +481,8 @@ impl View for Overview {
                 @if style == "bad" { a.button href="/attention" { "Show remedies" } }
             }
             @for one in problems {
-                // The button takes the place of the command in the text.
+                // Cut a suggested `postrider` command from the text, because the button replaces
+                // it.
                 @let found = one.found.split(": postrider ").next().unwrap_or_default();
                 .card.line {
                     (render_badge(one.level))

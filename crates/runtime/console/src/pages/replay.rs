@@ -1,8 +1,7 @@
 //! Replays that run inside the relay: a dry run first, then the real one, with progress.
 //!
-//! What lives here: starting, following and cancelling them. What does not: their rules
-//! (`replay.rs` of the binary, and the relay's `Replay`).
-//! Invariant: one runs at a time, and "Publish" uses exactly the range that its dry run counted.
+//! Invariant: only one replay runs at a time, and "Publish" uses exactly the range that the dry run
+//! counted.
 
 use anyhow::{Context, Result};
 use axum::http::StatusCode;
@@ -25,7 +24,7 @@ use crate::schema::{Schema, views};
 use crate::state::{BlockedKey, KEPT, Outcome, ReplayJob};
 
 const RUNNING: &str = "running";
-/// How many reasons of failures a job keeps.
+/// How many error messages a job keeps.
 const MAX_ERRORS: usize = 5;
 /// How many blocked keys a job names.
 const MAX_BLOCKED: usize = 20;
@@ -87,7 +86,8 @@ fn read(call: &Call) -> ViewResult {
     Ok(Box::new(Replays { replays }))
 }
 
-/// Formats a start so that it means the same when it is read later.
+/// Formats the start or end of a range. `Now` becomes the current time, so that the text means the
+/// same when it is parsed later.
 fn format_fixed_start(place: &StartFrom) -> String {
     match place {
         StartFrom::Oldest => "oldest".to_owned(),
@@ -105,7 +105,7 @@ async fn start(call: &Call) -> Result<Outcome> {
     };
     call.require_running()?;
     let from = call.params.parse_place("from")?.ok_or(Usage("from: is missing".to_owned()))?;
-    // An end in the future would publish events that the dry run has not counted.
+    // Limit the end to now. A later end would publish events that the dry run has not counted.
     let is_past = |to: &StartFrom| !matches!(to, StartFrom::Time(at) if *at > SystemClock.now());
     let to = call.params.parse_place("to")?.filter(is_past).unwrap_or(StartFrom::Now);
     let mut job = ReplayJob {
@@ -164,10 +164,11 @@ async fn follow(call: Call, job: ReplayJob, range: Range, stop: CancellationToke
     update(&call, &|job| job.state = state);
 }
 
-/// Returns how many events were not published.
+/// Runs the replay, and returns the number of events that could not be published.
 async fn run(call: &Call, job: &ReplayJob, range: Range) -> Result<u64> {
     let config = std::sync::Arc::clone(&call.config);
-    // A sink of its own, as the command has: the relay's may be paused, or closed by a reload.
+    // Build a separate sink, as `postrider replay` does. The relay's sink may be paused, or be
+    // closed by a reload.
     let sinks = tokio::task::spawn_blocking(move || config.build_sinks()).await??;
     let own = sinks.into_iter().find(|(options, _)| options.name.as_str() == job.sink);
     let ((_, sink), chosen) = own.zip(call.find_sink(&job.sink)).context("find the sink")?;
@@ -247,11 +248,11 @@ fn render_left_out(job: &ReplayJob) -> Markup {
 
 fn render_job(call: &Call, job: &ReplayJob) -> Markup {
     let memory = call.console.lock();
-    // Only the newest job offers to publish, so that nobody does it twice by mistake.
+    // Only the newest job has a "Publish" button, so that nobody publishes twice by mistake.
     let newest = memory.replays.front().filter(|(own, ..)| own.id == job.id);
-    let params = newest.map(|(.., params)| params);
     let free = job.matching.saturating_sub(job.blocked_events);
     let can_publish = job.dry_run && job.state == "done" && free > 0 && call.is_operator();
+    let publish_params = if can_publish { newest.map(|(.., params)| params) } else { None };
     let place = |place: &str| {
         if place.ends_with('Z') && place.contains(':') {
             render_time(place)
@@ -290,7 +291,7 @@ fn render_job(call: &Call, job: &ReplayJob) -> Markup {
                  duplicates." } }
             @if let Some(warning) = &job.warning { p { strong { "Warning: " } (warning) "." } }
             (render_left_out(job))
-            @if let Some(params) = params.filter(|_| can_publish) {
+            @if let Some(params) = publish_params {
                 a.button.primary href=(params.to_link(START.path)) {
                     "Publish " (format_count(free, "event"))
                 }

@@ -1,6 +1,5 @@
 //! The configuration in force, without secrets.
 //!
-//! What lives here: the page. What does not: which values are hidden (`Config::is_hidden`).
 //! Invariant: no secret, no text behind `env:` or `file:`, and no URL reaches a client.
 
 use std::time::Duration;
@@ -58,10 +57,9 @@ fn read(call: &Call) -> ViewResult {
     let fixed = config.fixed.iter().chain(serve).map(|section| (section.name.clone(), section));
     let list = |(name, section): (String, &Section)| {
         let settings = section.list_values().map(|(key, value)| {
-            let place = section.place_of(key.name);
-            let is_shown = !config.is_hidden(section, key, &value);
-            let value = show_value(key, value).filter(|_| is_shown);
-            Setting { name: key.name, value, is_default: place.is_none() }
+            let is_hidden = config.is_hidden(section, key, &value);
+            let value = if is_hidden { None } else { show_value(key, value) };
+            Setting { name: key.name, value, is_default: section.place_of(key.name).is_none() }
         });
         Settings { name, settings: settings.collect() }
     };

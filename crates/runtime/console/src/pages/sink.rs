@@ -1,6 +1,6 @@
 //! One sink: where it delivers, how it is doing, and what has failed lately.
 //!
-//! Invariant: like the overview, it shows while the database is down.
+//! Invariant: like the overview, this page loads even while the database is down.
 
 use axum::http::StatusCode;
 use maud::{Markup, html};
@@ -21,7 +21,7 @@ use crate::params::{SINK, build_link};
 use crate::route::{Page, View, ViewResult};
 use crate::schema::{Schema, views};
 
-/// The failures that the page shows. The API has all that the relay keeps.
+/// The number of failures that the page shows. The API returns all that the relay keeps.
 const SHOWN_FAILURES: usize = 5;
 
 pub(super) const PAGE: Page = Page {
@@ -91,7 +91,7 @@ async fn read(call: &Call) -> ViewResult {
 
 impl Failure {
     fn render(&self, call: &Call) -> Markup {
-        let id = self.event_id.as_ref().filter(|_| call.config.source.adapter.has_outbox());
+        let id = if call.config.source.adapter.has_outbox() { &self.event_id } else { &None };
         html! {
             p { (render_text(&self.reason)) }
             p.note {

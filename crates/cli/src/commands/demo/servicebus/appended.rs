@@ -1,4 +1,4 @@
-//! What was appended, read from the feed, for a comparison with what Service Bus has delivered.
+//! Reads the appended events from the feed, to compare them with what Service Bus has delivered.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use crate::commands::demo::readers::Cursor;
 /// The events in the feed.
 pub(super) struct Appended {
     cursor: Cursor,
-    /// Their ids by contact, in the order of the feed.
+    /// The event ids for each contact, in the order of the feed.
     pub(super) ids: HashMap<String, Vec<String>>,
-    /// Those of an earlier demo in the same folder.
+    /// The ids of the events that an earlier demo appended in the same data folder.
     earlier: HashSet<String>,
 }
 
@@ -31,7 +31,7 @@ impl Appended {
         Ok(appended)
     }
 
-    /// Reads the events that are new.
+    /// Reads the events that were appended since the last read.
     pub(super) async fn read_new(&mut self) -> postrider_core::Result<()> {
         let mut records = Vec::new();
         let result = self.cursor.read(&mut records, usize::MAX).await;
@@ -42,7 +42,8 @@ impl Appended {
         result
     }
 
-    /// Compares them with the ids that were received. An event that is under way counts as missing.
+    /// Compares the appended ids with the received ids in `seen`, and returns the counts as a
+    /// sentence. An event that is still in flight counts as missing.
     pub(super) fn describe(&self, seen: &HashMap<String, Vec<String>>) -> String {
         let received = seen.values().map(Vec::len).sum::<usize>();
         let distinct: HashSet<_> = seen.values().flatten().collect();
