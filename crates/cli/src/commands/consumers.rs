@@ -35,7 +35,7 @@ pub(super) fn run(
             ConsumersCommand::List => {
                 let opened = open(&config).await?;
                 let standing = read_standing(&opened).await.source_context("read checkpoints")?;
-                list(&standing, &opened, output)
+                list(&standing, &opened, output)?;
             }
             ConsumersCommand::Remove { name, yes } => {
                 let question = format!(
@@ -44,52 +44,45 @@ pub(super) fn run(
                 );
                 confirm(&question, yes)?;
                 let opened = open(&config).await?;
-                remove(&Operator::from_local_user(&opened, &config, None), &name, output).await
+                remove(&Operator::from_local_user(&opened, &config, None), &name, output).await?;
             }
         }
+        Ok(ExitCode::SUCCESS)
     })
 }
 
-fn list(standing: &Standing, opened: &OpenSource, output: Output) -> Result<ExitCode> {
+fn list(standing: &Standing, opened: &OpenSource, output: Output) -> Result<()> {
     let progress = &standing.whole;
     let is_counted = opened.tables.is_none();
     if output.json {
         let rows = standing.own.iter().zip(progress);
         let list = Vec::from_iter(rows.map(|row| progress_to_json(row, is_counted)));
-        output.print_json(&json!({ "consumers": list }))?;
-        return Ok(ExitCode::SUCCESS);
+        return Ok(output.print_json(&json!({ "consumers": list }))?);
     }
     if progress.is_empty() {
-        output.print_line(
-            "there are no consumers yet; a sink is listed after its first checkpoint",
-        )?;
-        return Ok(ExitCode::SUCCESS);
+        let text = "there are no consumers yet; a sink is listed after its first checkpoint";
+        return Ok(output.print_line(text)?);
     }
-    let rows: Vec<_> = progress
-        .iter()
-        .map(|one| {
-            vec![
-                Cell::plain(one.consumer.as_str()),
-                Cell::plain(one.partition.as_str()),
-                Cell::plain(opened.feed.describe(&one.checkpoint.position)),
-                Cell::plain(format_time(one.checkpoint.updated_at)),
-                Cell::number_or_dash(is_counted.then_some(one.pending)),
-                Cell::plain(if one.ended { "ended" } else { "" }),
-            ]
-        })
-        .collect();
-    output
-        .print_table(&["CONSUMER", "PARTITION", "CHECKPOINT", "WRITTEN", "PENDING", ""], &rows)?;
-    Ok(ExitCode::SUCCESS)
+    let rows = progress.iter().map(|one| {
+        vec![
+            Cell::plain(one.consumer.as_str()),
+            Cell::plain(one.partition.as_str()),
+            Cell::plain(opened.feed.describe(&one.checkpoint.position)),
+            Cell::plain(format_time(one.checkpoint.updated_at)),
+            Cell::number_or_dash(is_counted.then_some(one.pending)),
+            Cell::plain(if one.ended { "ended" } else { "" }),
+        ]
+    });
+    let heading = ["CONSUMER", "PARTITION", "CHECKPOINT", "WRITTEN", "PENDING", ""];
+    Ok(output.print_table(&heading, &rows.collect::<Vec<_>>())?)
 }
 
-async fn remove(operator: &Operator<'_>, name: &ConsumerName, output: Output) -> Result<ExitCode> {
+async fn remove(operator: &Operator<'_>, name: &ConsumerName, output: Output) -> Result<()> {
     let removed = operator.opened.store.checkpoints.remove_consumer(name).await;
     if !removed.source_context("remove the consumer")? {
         bail!("there is no consumer {}; see postrider consumers list", escape(name.as_str()));
     }
     operator.record_done("remove", format!("consumer {name}")).await;
     let text = format!("removed consumer {}", escape(name.as_str()));
-    output.print_result(&json!({ "removed": name.as_str() }), &text)?;
-    Ok(ExitCode::SUCCESS)
+    Ok(output.print_result(&json!({ "removed": name.as_str() }), &text)?)
 }

@@ -250,13 +250,11 @@ async fn settle(
         SettleAction::Skip => ("skipped", "is parked or requeued"),
         SettleAction::Drop => ("dropped", "exists"),
     };
-    if output.json {
-        output.print_json_line(&json!({ name: count }))?;
-    } else if count == 0 {
-        output.print_line(format!("0 {name}: the filter selects no dead letter that {which}"))?;
-    } else {
-        output.print_line(format!("{count} {name}"))?;
-    }
+    let text = match count {
+        0 => format!("0 {name}: the filter selects no dead letter that {which}"),
+        _ => format!("{count} {name}"),
+    };
+    output.print_result(&json!({ name: count }), &text)?;
     if skipped > 0 {
         eprintln!(
             "warning: {skipped} had been skipped, and may arrive after later events of the same \

@@ -9,7 +9,6 @@ mod readers;
 #[cfg_attr(not(feature = "demo"), path = "demo/no_servicebus.rs")]
 mod servicebus;
 
-use std::future::Future;
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -87,11 +86,7 @@ fn remove(scratch: &Scratch, output: Output) -> Result<()> {
     run_future(scratch.remove())?;
     let text = format!("Nothing is left of {}.", scratch.describe());
     // A failed write is ignored, because the terminal may have been closed.
-    let _ = if output.json {
-        output.print_json_line(&serde_json::json!({ "removed": scratch.name }))
-    } else {
-        output.print_line(text)
-    };
+    let _ = output.print_result(&serde_json::json!({ "removed": scratch.name }), &text);
     Ok(())
 }
 
@@ -157,17 +152,14 @@ impl Data<'_> {
 }
 
 fn prepare_folder(given: Option<&Path>) -> Result<(PathBuf, Option<tempfile::TempDir>)> {
-    match given {
-        Some(path) => {
-            let made = std::fs::create_dir_all(path).and_then(|()| path.canonicalize());
-            Ok((made.with_context(|| format!("create the folder {}", path.display()))?, None))
-        }
-        None => {
-            let made = tempfile::Builder::new().prefix("postrider-demo-").tempdir();
-            let folder = made.context("create a temporary folder")?;
-            Ok((folder.path().to_owned(), Some(folder)))
-        }
+    if let Some(path) = given {
+        let created = std::fs::create_dir_all(path).and_then(|()| path.canonicalize());
+        let folder = created.with_context(|| format!("create the folder {}", path.display()))?;
+        return Ok((folder, None));
     }
+    let created = tempfile::Builder::new().prefix("postrider-demo-").tempdir();
+    let folder = created.context("create a temporary folder")?;
+    Ok((folder.path().to_owned(), Some(folder)))
 }
 
 /// Binds the given address. If none is given, binds the default port, or else any free port.

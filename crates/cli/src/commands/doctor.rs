@@ -149,11 +149,8 @@ fn require_sink(deployment: &Deployment, name: &ConsumerName) -> Result<(), Usag
 }
 
 fn count(checklists: &[Checklist], counts: impl Fn(&Outcome) -> bool) -> usize {
-    checklists
-        .iter()
-        .flat_map(Checklist::list_outcomes)
-        .filter(|(_, outcome)| counts(outcome))
-        .count()
+    let outcomes = checklists.iter().flat_map(Checklist::list_outcomes);
+    outcomes.filter(|(_, outcome)| counts(outcome)).count()
 }
 
 fn summarise(checklists: &[Checklist]) -> String {

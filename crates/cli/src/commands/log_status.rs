@@ -86,21 +86,18 @@ pub(super) fn print(log: &LogStatus, mirrors: &[LogMirror], output: Output) -> i
     let style = choose_style(log.state);
     let mut text = format!("slot {}: {}", escape(&log.slot), output.paint(style, log.state));
     if let Some(pid) = log.reader {
-        text.push_str(&format!(", read by server process {pid}"));
+        text += &format!(", read by server process {pid}");
     }
     if let Some(bytes) = log.retained_bytes {
-        text.push_str(&format!("; the server retains {} of WAL for it", format_size(bytes)));
+        text += &format!("; the server retains {} of WAL for it", format_size(bytes));
     }
     if let Some(bytes) = log.lag_bytes {
-        text.push_str(&format!(", {} not yet acknowledged", format_size(bytes)));
+        text += &format!(", {} not yet acknowledged", format_size(bytes));
     }
     if let Some(bytes) = log.safe_bytes {
-        text.push_str(&format!(
-            "; the slot will be lost after another {} of WAL",
-            format_size(bytes)
-        ));
+        text += &format!("; the slot will be lost after another {} of WAL", format_size(bytes));
         if let Some(left) = log.lost_in {
-            text.push_str(&format!(", in {} at the current rate", format_duration(left)));
+            text += &format!(", in {} at the current rate", format_duration(left));
         }
     }
     output.print_line(text)?;

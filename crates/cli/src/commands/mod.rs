@@ -25,7 +25,6 @@ mod run;
 mod script;
 mod serve;
 mod snapshot;
-
 mod status;
 mod status_url;
 mod table_plan;

@@ -1,6 +1,5 @@
 //! The first steps that commands share: loading the configuration, and starting a runtime.
 
-use std::future::Future;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;

@@ -92,12 +92,13 @@ fn run_steps(plan: &Plan, mut report: Report, interrupted: CancellationToken) ->
 }
 
 fn format_entry(Entry { step, subject, result, text }: &Entry, output: Output) -> String {
-    let (style, remedy) = match result {
-        Verdict::Passed => (TextStyle::Good, String::new()),
-        Verdict::NotRun => (TextStyle::Warn, String::new()),
-        Verdict::Failed(remedy) => (TextStyle::Bad, format!("\n  remedy: {}", escape(remedy))),
+    let (style, word, remedy) = match result {
+        Verdict::Passed => (TextStyle::Good, "passed", None),
+        Verdict::NotRun => (TextStyle::Warn, "not run", None),
+        Verdict::Failed(remedy) => (TextStyle::Bad, "failed", Some(remedy)),
     };
-    let word = output.paint(style, format!("{:8}", result.name().replace("not-made", "not run")));
+    let word = output.paint(style, format!("{word:8}"));
+    let remedy = remedy.map(|text| format!("\n  remedy: {}", escape(text))).unwrap_or_default();
     format!("{word} {step} ({}): {}{remedy}", escape(subject), escape(text))
 }
 

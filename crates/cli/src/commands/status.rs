@@ -141,14 +141,12 @@ async fn count_first_pages(feed: &dyn Feed) -> Result<usize> {
 
 impl StatusSnapshot {
     async fn take(opened: &OpenSource, group: GroupName) -> Result<Self> {
-        let log = match &opened.log {
-            Some(log) => Some(log.read_status().await.source_context("read the state of the log")?),
-            None => None,
-        };
-        let mirrors = match &opened.log {
-            Some(log) => log.read_mirrors().await,
-            None => Vec::new(),
-        };
+        let mut log: Option<LogStatus> = None;
+        let mut mirrors = Vec::new();
+        if let Some(source) = &opened.log {
+            log = Some(source.read_status().await.source_context("read the state of the log")?);
+            mirrors = source.read_mirrors().await;
+        }
         let mut heads = Vec::new();
         let (progress, own) = Progress::read_with_own(opened, group).await?;
         let open = list_open(opened).await.source_context("list partitions")?;
@@ -162,11 +160,8 @@ impl StatusSnapshot {
             let (position, shown) = match &log {
                 Some(log) => (log.head.clone(), log.head.clone()),
                 None => {
-                    let head = opened
-                        .feed
-                        .head(&partition)
-                        .await
-                        .source_context("read the newest position")?;
+                    let head = opened.feed.head(&partition).await;
+                    let head = head.source_context("read the newest position")?;
                     (head.to_string(), opened.feed.describe(&head))
                 }
             };
@@ -329,19 +324,15 @@ impl StatusSnapshot {
         let rows = self.heads.iter().map(|Head { partition, shown, is_closed, .. }| {
             let lease =
                 self.progress.leases.iter().find(|lease| lease.partition.as_str() == partition);
-            let (holder, left) = match lease {
-                Some(lease) if !lease.remaining.is_zero() => {
-                    (lease.holder.as_str().to_owned(), format_duration(lease.remaining))
-                }
-                Some(_) | None => ("-".to_owned(), "-".to_owned()),
-            };
+            let held = lease.filter(|lease| !lease.remaining.is_zero());
+            let left = held.map_or("-".to_owned(), |lease| format_duration(lease.remaining));
             let epoch = lease.map_or("-".to_owned(), |lease| lease.epoch.get().to_string());
             vec![
                 Cell::plain(partition),
                 Cell::plain(if *is_closed { "closed" } else { shown }),
                 Cell::plain(epoch),
                 Cell::plain(left),
-                Cell::plain(holder),
+                Cell::plain(held.map_or("-", |lease| lease.holder.as_str())),
             ]
         });
         output.print_table(

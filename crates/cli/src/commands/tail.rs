@@ -130,15 +130,14 @@ impl<'a> Tail<'a> {
                 news = true;
                 continue;
             }
-            let page = self
-                .feed
-                .read(&partition.id, &partition.after, PAGE)
-                .await
-                .source_context(format!("read partition {}", partition.id))?;
+            let page = self.feed.read(&partition.id, &partition.after, PAGE).await;
+            let page = page.source_context(format!("read partition {}", partition.id))?;
             news |= !self.feed.is_head(&page, &partition.after);
             partition.after = page.position;
             partition.page = page.entries.into();
-            if let (true, Some(successors)) = (partition.page.is_empty(), page.ended) {
+            if partition.page.is_empty()
+                && let Some(successors) = page.ended
+            {
                 ended.push((index, successors));
             }
         }

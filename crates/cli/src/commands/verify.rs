@@ -159,10 +159,8 @@ async fn count_filtered(opened: &OpenSource) -> Result<BTreeMap<ConsumerName, u6
 
 async fn count_table(opened: &OpenSource, (from, to): (Ulid, Ulid)) -> Result<Option<u64>> {
     let Some(rows) = &opened.rows else { return Ok(None) };
-    rows.count_between(from.into(), to.into())
-        .await
-        .map(Some)
-        .source_context("count the table's rows")
+    let count = rows.count_between(from.into(), to.into()).await;
+    count.map(Some).source_context("count the table's rows")
 }
 
 /// Counts the feed's events in the range. It always reads the partition that is furthest behind,

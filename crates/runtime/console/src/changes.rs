@@ -227,13 +227,11 @@ async fn resume_relay(call: &Call) -> Result<Outcome> {
 
 async fn reload(call: &Call) -> Result<Outcome> {
     let number = call.build_operator()?.request_reload().await?;
-    Ok(report(
-        format!(
-            "Reload requested. The request is entry {number} in the history. Each relay \
-         adds its result there."
-        ),
-        None,
-    ))
+    let message = format!(
+        "Reload requested. The request is entry {number} in the history. Each relay adds its \
+         result there."
+    );
+    Ok(report(message, None))
 }
 
 async fn pin(call: &Call) -> Result<Outcome> {

@@ -148,14 +148,8 @@ impl<'a> Search<'a> {
             partitions.truncate(MAX_UNFILTERED_PARTITIONS);
         }
         let unread_partitions = (all - partitions.len()) as u64;
-        Ok(Self {
-            feed,
-            sinks,
-            filter,
-            partitions,
-            unread_partitions,
-            deadline: Instant::now() + budget,
-        })
+        let deadline = Instant::now() + budget;
+        Ok(Self { feed, sinks, filter, partitions, unread_partitions, deadline })
     }
 
     /// Finds the newest events up to `to`. It searches ever wider windows that start before `near`,

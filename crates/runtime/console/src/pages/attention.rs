@@ -191,13 +191,8 @@ pub(super) fn list_pauses(controls: &[ActiveControl]) -> Vec<Pause> {
         let scope = active.control.to_string();
         let origin = active.describe_origin();
         let partition = partition.map(ToString::to_string);
-        Some(Pause {
-            sink: sink.to_string(),
-            partition,
-            key: key.map(Key::to_string),
-            scope,
-            origin,
-        })
+        let key = key.map(Key::to_string);
+        Some(Pause { sink: sink.to_string(), partition, key, scope, origin })
     };
     controls.iter().filter_map(describe).collect()
 }

@@ -204,13 +204,8 @@ async fn read_relays(call: &Call) -> ViewResult {
         };
         let mut own = history.iter().filter(|entry| entry.action.actor == id.as_str());
         let setup = own.find_map(find_setup).map(str::to_owned);
-        relays.push(Relay {
-            id: id.to_string(),
-            is_this: id == running.id,
-            state,
-            partitions,
-            setup,
-        });
+        let is_this = id == running.id;
+        relays.push(Relay { id: id.to_string(), is_this, state, partitions, setup });
     }
     Ok(Box::new(Relays { relays }))
 }

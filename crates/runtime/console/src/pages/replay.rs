@@ -100,7 +100,7 @@ fn format_fixed_start(place: &StartFrom) -> String {
 async fn start(call: &Call) -> Result<Outcome> {
     call.config.require_outbox("a replay")?;
     let name: ConsumerName = call.params.require("sink")?;
-    let Some(sink) = call.config.sinks.iter().find(|sink| sink.options.name == name) else {
+    let Some(sink) = call.find_sink(name.as_str()) else {
         return Err(Usage(format!("sink: there is no sink {name}")).into());
     };
     call.require_running()?;
