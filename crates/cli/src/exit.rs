@@ -32,11 +32,11 @@ struct OperatorRequired;
 /// error's kind is `Unsupported`.
 ///
 /// Other `Corrupt` errors are not marked: one garbled answer must not prevent every restart.
-pub(crate) fn mark_if_lasting(error: anyhow::Error) -> anyhow::Error {
-    let is_lasting = error.downcast_ref::<Error>().is_some_and(|cause| {
+pub(crate) fn flag_if_operator_required(error: anyhow::Error) -> anyhow::Error {
+    let needs_operator = error.downcast_ref::<Error>().is_some_and(|cause| {
         cause.code() == Some(codes::SOURCE_NEWER_SCHEMA) || cause.kind() == ErrorKind::Unsupported
     });
-    if is_lasting { error.context(OperatorRequired) } else { error }
+    if needs_operator { error.context(OperatorRequired) } else { error }
 }
 
 /// Returns whether the reader of standard output has gone away.

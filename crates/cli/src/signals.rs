@@ -13,7 +13,7 @@ use crate::exit::INTERRUPTED;
 
 /// Programs such as `timeout` signal both the process and its group, so one signal arrives twice. A
 /// repeat within this time is ignored.
-const ECHO: Duration = Duration::from_millis(200);
+const DUPLICATE_WINDOW: Duration = Duration::from_millis(200);
 
 /// Listens for SIGINT and SIGTERM. Returns a token that the first signal cancels.
 ///
@@ -32,10 +32,10 @@ pub(crate) fn stop_token(tasks: &mut JoinSet<()>) -> Result<CancellationToken> {
             "stopping: finishing what is under way"
         );
         token.cancel();
-        let mut echo = std::pin::pin!(tokio::time::sleep(ECHO));
+        let mut window = std::pin::pin!(tokio::time::sleep(DUPLICATE_WINDOW));
         let name = loop {
             tokio::select! {
-                () = &mut echo => break wait_for_signal(&mut interrupt, &mut terminate).await,
+                () = &mut window => break wait_for_signal(&mut interrupt, &mut terminate).await,
                 name = wait_for_signal(&mut interrupt, &mut terminate) => {
                     if name != first {
                         break name;

@@ -103,11 +103,11 @@ fn upgrade_file(file: &Path, dry_run: bool, output: Output) -> Result<()> {
 fn as_json(problems: &Problems) -> serde_json::Value {
     let list = problems.list().iter().map(|one @ Problem { place, key, text }| {
         let variable = one.find_variable(problems.file());
-        let place = if variable.is_none() { *place } else { None };
+        let location = if variable.is_none() { *place } else { None };
         json!({
             "file": problems.file().display().to_string(),
-            "line": place.map(|place| place.line),
-            "column": place.map(|place| place.column),
+            "line": location.map(|location| location.line),
+            "column": location.map(|location| location.column),
             "key": key,
             "variable": variable,
             "problem": text,

@@ -16,11 +16,11 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use accidents::Relays;
 use anyhow::{Context, Result};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use database::Scratch;
+use accidents::Relays;
 use postrider_adapter::text::escape;
 use postrider_console::{Demo, admin};
 use postrider_core::Secret;
@@ -43,7 +43,8 @@ use crate::output::{Output, TextStyle};
 use crate::signals;
 
 /// The service's default address, if the port is free.
-const USUAL: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
+const DEFAULT_ADDRESS: SocketAddr =
+    SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
 
 /// Runs the demonstration until a signal.
 ///
@@ -163,16 +164,16 @@ fn prepare_folder(given: Option<&Path>) -> Result<(PathBuf, Option<tempfile::Tem
 }
 
 /// Binds the given address. If none is given, binds the default port, or else any free port.
-async fn bind(asked: Option<SocketAddr>) -> Result<TcpListener> {
-    if let Some(address) = asked {
+async fn bind(given: Option<SocketAddr>) -> Result<TcpListener> {
+    if let Some(address) = given {
         let bound = TcpListener::bind(address).await;
         return bound.with_context(|| {
             format!("cannot listen on {address}; choose another address with --listen")
         });
     }
-    match TcpListener::bind(USUAL).await {
+    match TcpListener::bind(DEFAULT_ADDRESS).await {
         Ok(listener) => Ok(listener),
-        Err(_) => TcpListener::bind(SocketAddr::new(USUAL.ip(), 0))
+        Err(_) => TcpListener::bind(SocketAddr::new(DEFAULT_ADDRESS.ip(), 0))
             .await
             .context("listen on a free port of 127.0.0.1"),
     }
@@ -249,10 +250,10 @@ async fn show(args: &DemoArgs, data: &Data<'_>, output: Output) -> Result<()> {
 
     // This token is cancelled only after the relay has stopped. Until then, the receiver must
     // accept the last deliveries, and the admin listener must answer health checks.
-    let over = CancellationToken::new();
+    let done = CancellationToken::new();
     let has_bus = args.servicebus || args.wal;
     let mut bus =
-        if has_bus { Some(Bus::start(data.scratch.is_some(), &over).await?) } else { None };
+        if has_bus { Some(Bus::start(data.scratch.is_some(), &done).await?) } else { None };
     let config = build_relay_config(args, data, (own, &key), bus.as_ref())?;
     let mut route = Route::new(config.clone(), RouteOptions::default())?;
     route.prepare().await?;
@@ -269,19 +270,19 @@ async fn show(args: &DemoArgs, data: &Data<'_>, output: Output) -> Result<()> {
         service.console_url().get_or_init(|| listener.url.clone());
         let demo = Some(Arc::clone(&demo));
         let pages = postrider_console::build_router(&mut tasks, handle, metrics, demo);
-        tasks.spawn(listener.serve(pages, over.clone()));
+        tasks.spawn(listener.serve(pages, done.clone()));
     }
     let more = bus.as_ref().map(Bus::list_addresses).unwrap_or_default();
     print_greeting(own, admin_address, data, &more, output)?;
     let mut serving = JoinSet::new();
     let received = service.received();
-    let end = over.clone();
+    let end = done.clone();
     serving.spawn(async move { service.serve(listener, end.cancelled_owned()).await });
     let printing = async {
         if let Some(bus) = &mut bus {
             bus.print(&demo, output).await
         } else if args.readers {
-            over.run_until_cancelled(readers::print(feed, &demo, output)).await.unwrap_or(Ok(()))
+            done.run_until_cancelled(readers::print(feed, &demo, output)).await.unwrap_or(Ok(()))
         } else {
             print_events(received, output).await
         }
@@ -289,10 +290,10 @@ async fn show(args: &DemoArgs, data: &Data<'_>, output: Output) -> Result<()> {
     let delivering = async {
         tokio::select! {
             delivered = relays.run(route, &stop) => delivered,
-            () = relays.obey(&demo, data.scratch, output) => Ok(()),
+            () = relays.handle_buttons(&demo, data.scratch, output) => Ok(()),
         }
     };
-    let shown = deliver(delivering, printing, &stop, &over).await;
+    let shown = deliver(delivering, printing, &stop, &done).await;
     while serving.join_next().await.is_some() {}
     tasks.shutdown().await;
     shown?;
@@ -338,7 +339,7 @@ async fn deliver(
     delivering: impl Future<Output = Result<()>>,
     printing: impl Future<Output = Result<()>>,
     stop: &CancellationToken,
-    over: &CancellationToken,
+    done: &CancellationToken,
 ) -> Result<()> {
     let mut delivering = std::pin::pin!(delivering);
     let mut printing = std::pin::pin!(printing);
@@ -353,7 +354,7 @@ async fn deliver(
             delivering.await
         }
     };
-    over.cancel();
+    done.cancel();
     // The stream of received events ends after its last event, once the service has stopped.
     let printed = match printed {
         Some(printed) => printed,
@@ -392,10 +393,10 @@ fn print_greeting(
     for (label, text) in more {
         output.print_line(format!("  {label:<8} {text}"))?;
     }
-    let [place, fate] = data.describe();
-    output.print_line(format!("  data     {}", escape(&place)))?;
-    if !fate.is_empty() {
-        output.print_line(format!("           {fate}"))?;
+    let [location, note] = data.describe();
+    output.print_line(format!("  data     {}", escape(&location)))?;
+    if !note.is_empty() {
+        output.print_line(format!("           {note}"))?;
     }
     output.print_line("")?;
     if let Some(admin) = admin {

@@ -14,7 +14,7 @@ use postrider_settings::Lookup;
 use postrider_telemetry::logging::{self, Tracing};
 
 use crate::args::GlobalArgs;
-use crate::exit::mark_if_lasting;
+use crate::exit::flag_if_operator_required;
 
 /// Returns the value of `--route` or `--member`. Either flag may name a route or a member.
 ///
@@ -141,7 +141,7 @@ pub(super) fn run_until_stopped(
     let result = runtime.block_on(async {
         // Start logging within the runtime, because the trace exporter may need the runtime.
         let tracing = Arc::new(logging::start(&config.log, Some(&config.trace))?);
-        let result = command(&tracing).await.map_err(mark_if_lasting);
+        let result = command(&tracing).await.map_err(flag_if_operator_required);
         let _ = tokio::task::spawn_blocking(move || tracing.finish()).await;
         result
     });

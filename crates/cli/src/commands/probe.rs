@@ -119,12 +119,12 @@ fn summarise(report: &Report, output: Output) -> Vec<String> {
             "assumptions about the service: {same} confirmed, {other} wrong, {unseen} not tested"
         ));
     }
-    let not_made = report.entries.iter().filter(|one| one.result == Verdict::NotRun).count();
+    let not_run = report.entries.iter().filter(|one| one.result == Verdict::NotRun).count();
     lines.push(match report.find_failure() {
         Some(Entry { step, subject, .. }) => {
             output.paint(TextStyle::Bad, format!("failed at step {step} ({})", escape(subject)))
         }
-        None => output.paint(TextStyle::Good, format!("no step failed; not run: {not_made}")),
+        None => output.paint(TextStyle::Good, format!("no step failed; not run: {not_run}")),
     });
     lines
 }

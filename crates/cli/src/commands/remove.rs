@@ -23,7 +23,7 @@ use crate::args::{GlobalArgs, InitArgs};
 use crate::output::{Output, TextStyle};
 
 /// How much of each partition is read to count undelivered events.
-const COUNTED: BatchLimit = BatchLimit { records: 1_000, bytes: 1024 * 1024 };
+const COUNT_LIMIT: BatchLimit = BatchLimit { records: 1_000, bytes: 1024 * 1024 };
 
 /// Removes the outbox, or prints the SQL that would.
 ///
@@ -48,7 +48,7 @@ pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Resul
         };
         // This value changes with every append. It is read before the losses are counted, so each
         // append is either counted or makes the removal fail.
-        let mark = match (args.removal.force, is_installed) {
+        let append_state = match (args.removal.force, is_installed) {
             (true, _) => None,
             (false, true) => {
                 Some(remover.read_mark().await.source_context(format!("open {shown}"))?)
@@ -62,7 +62,7 @@ pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Resul
             lost = check().await?;
         }
         // This runs even without an outbox, because a remaining slot may need a warning.
-        let warnings = remover.remove(mark).await.source_context("nothing was removed")?;
+        let warnings = remover.remove(append_state).await.source_context("nothing was removed")?;
         if output.json {
             output.print_json_line(&json!({
                 "source": shown,
@@ -179,7 +179,7 @@ async fn count_unread(
         }
         let checkpoint = own.iter().find(|one| one.partition == partition);
         let after = checkpoint.map_or(Position::START, |one| one.checkpoint.position.clone());
-        let page = feed.read(&partition, &after, COUNTED).await?;
+        let page = feed.read(&partition, &after, COUNT_LIMIT).await?;
         count += page.entries.len() as u64;
         waiting.extend(page.ended.into_iter().flatten().map(|successor| successor.partition));
     }

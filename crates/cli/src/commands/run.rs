@@ -157,13 +157,13 @@ impl Process {
         let delivery = deliver(&metrics, stop.clone());
         // The listener stops only after the drain, so that health checks get an answer until the
         // end.
-        let over = CancellationToken::new();
+        let done = CancellationToken::new();
         if let Some(listener) = admin::bind(&config.admin).await? {
-            postrider_console::spawn(&mut tasks, listener, handle.clone(), metrics, over.clone());
+            postrider_console::spawn(&mut tasks, listener, handle.clone(), metrics, done.clone());
         }
         tasks.spawn(systemd::report(handle, stop));
         let result = delivery.await;
-        over.cancel();
+        done.cancel();
         tasks.shutdown().await;
         result
     }

@@ -30,7 +30,7 @@ use crate::args::{GlobalArgs, StatusArgs};
 use crate::output::{Cell, Output, TextStyle};
 
 /// How much of each partition is read to count events for a sink that has not run.
-const COUNTED: BatchLimit = BatchLimit { records: 1_000, bytes: 1024 * 1024 };
+const COUNT_LIMIT: BatchLimit = BatchLimit { records: 1_000, bytes: 1024 * 1024 };
 /// The timeout for counting the events of a sink that has not run.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long `--check` waits for a relay to read an idle slot. This covers a relay's restart, or a
@@ -134,7 +134,7 @@ async fn count_first_pages(feed: &dyn Feed) -> Result<usize> {
         all = feed.list_partitions().await?.into_iter().map(|one| one.id).collect();
     }
     for partition in all {
-        count += feed.read(&partition, &Position::START, COUNTED).await?.entries.len();
+        count += feed.read(&partition, &Position::START, COUNT_LIMIT).await?.entries.len();
     }
     Ok(count)
 }

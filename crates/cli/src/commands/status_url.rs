@@ -36,11 +36,11 @@ const MAX_MEMBERS: u64 = 100_000;
 /// # Errors
 /// When the relay can't be reached, or refuses the request.
 pub(super) fn run(global: &GlobalArgs, args: &StatusArgs, output: Output) -> Result<ExitCode> {
-    let base = find_selection(global)?.map_or(String::new(), |name| {
+    let prefix = find_selection(global)?.map_or(String::new(), |name| {
         format!("/members/{}", String::from_iter(byte_serialize(name.as_bytes())))
     });
     let overview = block_on(async {
-        let overview = fetch(&args.remote, &format!("{base}/api/v1/overview"), 0).await?;
+        let overview = fetch(&args.remote, &format!("{prefix}/api/v1/overview"), 0).await?;
         // A fleet's overview has only its worst members, but `--all` and `--json` show all members.
         match overview["matching"].as_u64() {
             Some(total) if args.all || output.json => {

@@ -53,7 +53,7 @@ struct Tail<'a> {
     partitions: Vec<Partition>,
     /// Whether a partition's page has run out. The merge must then wait for that partition's next
     /// page, which may begin below the entries that the other partitions still hold.
-    used_up: bool,
+    needs_fill: bool,
 }
 
 struct Partition {
@@ -65,12 +65,12 @@ struct Partition {
 impl<'a> Tail<'a> {
     async fn begin(opened: &'a OpenSource, from: &StartFrom) -> Result<Self> {
         let feed = &*opened.feed;
-        let nobody = ConsumerName::new("postrider-tail")?;
+        let consumer = ConsumerName::new("postrider-tail")?;
         let ids = match from {
             // Start in the open partitions. Reached from a closed partition, they would be read
             // from their beginning.
             StartFrom::Now if opened.log.is_none() => list_open(opened).await,
-            _ => feed.partitions(&nobody).await,
+            _ => feed.partitions(&consumer).await,
         };
         let mut partitions = Vec::new();
         for id in ids.source_context("list partitions")? {
@@ -87,14 +87,14 @@ impl<'a> Tail<'a> {
             };
             partitions.push(Partition { id, after, page: VecDeque::new() });
         }
-        Ok(Self { feed, partitions, used_up: false })
+        Ok(Self { feed, partitions, needs_fill: false })
     }
 
     async fn follow(&mut self, args: &TailArgs, output: Output) -> Result<()> {
         let mut left = args.limit;
         let mut wait = SHORTEST_WAIT;
         loop {
-            let news = self.fill().await?;
+            let has_more = self.fill().await?;
             while let Some((partition, entry)) = self.pop_next() {
                 if !matches(args, &entry) {
                     continue;
@@ -105,7 +105,7 @@ impl<'a> Tail<'a> {
                     return Ok(());
                 }
             }
-            if news {
+            if has_more {
                 wait = SHORTEST_WAIT;
                 continue;
             }
@@ -122,17 +122,17 @@ impl<'a> Tail<'a> {
     /// Reads the next page of every partition whose page is empty. Returns whether more events may
     /// be available without waiting.
     async fn fill(&mut self) -> Result<bool> {
-        self.used_up = false;
-        let mut news = false;
+        self.needs_fill = false;
+        let mut has_more = false;
         let mut ended = Vec::new();
         for (index, partition) in self.partitions.iter_mut().enumerate() {
             if !partition.page.is_empty() {
-                news = true;
+                has_more = true;
                 continue;
             }
             let page = self.feed.read(&partition.id, &partition.after, PAGE).await;
             let page = page.source_context(format!("read partition {}", partition.id))?;
-            news |= !self.feed.is_head(&page, &partition.after);
+            has_more |= !self.feed.is_head(&page, &partition.after);
             partition.after = page.position;
             partition.page = page.entries.into();
             if partition.page.is_empty()
@@ -150,24 +150,24 @@ impl<'a> Tail<'a> {
                         after: successor.from,
                         page: VecDeque::new(),
                     });
-                    news = true;
+                    has_more = true;
                 }
             }
         }
-        Ok(news)
+        Ok(has_more)
     }
 
     /// Takes the entry with the lowest position. Returns `None` once any partition's page has run
     /// out.
     fn pop_next(&mut self) -> Option<(PartitionId, Entry)> {
-        if self.used_up {
+        if self.needs_fill {
             return None;
         }
         let waiting = self.partitions.iter_mut().filter(|partition| !partition.page.is_empty());
         let lowest = waiting
             .min_by(|a, b| a.page[0].position().as_bytes().cmp(b.page[0].position().as_bytes()))?;
         let entry = lowest.page.pop_front()?;
-        self.used_up = lowest.page.is_empty();
+        self.needs_fill = lowest.page.is_empty();
         Some((lowest.id.clone(), entry))
     }
 }

@@ -97,8 +97,8 @@ async fn count(
 ) -> Result<Counts> {
     let mut progress = read_standing(opened).await.source_context("read the checkpoints")?.whole;
     let mut filtered = count_filtered(opened).await?;
-    let nobody = ConsumerName::new("postrider-verify")?;
-    let first = opened.feed.partitions(&nobody).await.source_context("list partitions")?;
+    let consumer = ConsumerName::new("postrider-verify")?;
+    let first = opened.feed.partitions(&consumer).await.source_context("list partitions")?;
     // Only the SQL stores number their partitions, and only their positions can be compared.
     if first.iter().any(|id| id.to_numbers().is_none()) {
         return Err(Usage(UNSUPPORTED.into()).into());

@@ -84,9 +84,9 @@ impl Monitor {
     pub(crate) fn repeat_until_alert(&self, name: &str, mut fault: impl FnMut()) {
         let began = Instant::now();
         // The longest `for` is an hour.
-        let patience = if has_shipped_rules() { Duration::from_secs(4_000) } else { 2 * DEADLINE };
+        let timeout = if has_shipped_rules() { Duration::from_secs(4_000) } else { 2 * DEADLINE };
         while self.query(&format!("ALERTS{{alertname='{name}', alertstate='firing'}}")).is_empty() {
-            assert!(began.elapsed() < patience, "{name} is not in {:?}", self.query("ALERTS"));
+            assert!(began.elapsed() < timeout, "{name} is not in {:?}", self.query("ALERTS"));
             fault();
             std::thread::sleep(self.interval);
         }

@@ -31,23 +31,23 @@ pub(crate) async fn answer(
     }
     let nested = request.extensions().get::<NestedPath>().cloned();
     let response = next.run(request).await;
-    let Some(base) = nested.as_ref().map(|path| path.as_str().trim_end_matches('/')) else {
+    let Some(prefix) = nested.as_ref().map(|path| path.as_str().trim_end_matches('/')) else {
         return response;
     };
-    add_base(response, base, &[]).await
+    add_prefix(response, prefix, &[]).await
 }
 
-/// Puts `base` before the paths in a response's HTML, redirect and cookie. Links that begin with
+/// Puts `prefix` before the paths in a response's HTML, redirect and cookie. Links that begin with
 /// one of `shared` stay as they are.
-pub(crate) async fn add_base(response: Response, base: &str, shared: &[&str]) -> Response {
+pub(crate) async fn add_prefix(response: Response, prefix: &str, shared: &[&str]) -> Response {
     let (mut head, body) = response.into_parts();
     let mut change = |name: HeaderName, change: &dyn Fn(&str) -> String| {
         let new = change(head.headers.get(&name)?.to_str().ok()?).parse().ok()?;
         head.headers.insert(name, new)
     };
     // A nested router's root has no slash at its end.
-    change(header::LOCATION, &|path| format!("{base}{}", if path == "/" { "" } else { path }));
-    change(header::SET_COOKIE, &|cookie| cookie.replace("Path=/;", &format!("Path={base};")));
+    change(header::LOCATION, &|path| format!("{prefix}{}", if path == "/" { "" } else { path }));
+    change(header::SET_COOKIE, &|cookie| cookie.replace("Path=/;", &format!("Path={prefix};")));
     let kind = head.headers.get(header::CONTENT_TYPE);
     if !kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/html")) {
         return Response::from_parts(head, body);
@@ -55,7 +55,7 @@ pub(crate) async fn add_base(response: Response, base: &str, shared: &[&str]) ->
     head.headers.remove(header::CONTENT_LENGTH);
     let page = to_bytes(body, usize::MAX).await.unwrap_or_default();
     let page = LINKS.iter().fold(String::from_utf8_lossy(&page).into_owned(), |page, name| {
-        let start = format!(" {name}=\"{base}");
+        let start = format!(" {name}=\"{prefix}");
         let page = page
             .replace(&format!(" {name}=\"/"), &format!("{start}/"))
             .replace(&format!("{start}/?"), &format!("{start}?"))

@@ -63,14 +63,14 @@ impl Param {
     }
 }
 
-const PLACE: &str = "A time in UTC such as 2026-11-27 14:00, or an age such as 2h.";
+const TIME_HINT: &str = "A time in UTC such as 2026-11-27 14:00, or an age such as 2h.";
 pub(crate) const SINK: Param = Param::new("sink", "Sink", Input::Sink, "");
 pub(crate) const RELAY: Param = Param::new("relay", "Relay", Input::Relay, "");
 pub(crate) const KEY: Param = Param::new("key", "Key", Input::Text, "The exact key.");
 pub(crate) const PARTITION: Param =
     Param::new("partition", "Partition", Input::Text, "The partition's name, such as 3/8.");
-pub(crate) const FROM: Param = Param::new("from", "From", Input::Time, PLACE);
-pub(crate) const TO: Param = Param::new("to", "To", Input::Time, PLACE);
+pub(crate) const FROM: Param = Param::new("from", "From", Input::Time, TIME_HINT);
+pub(crate) const TO: Param = Param::new("to", "To", Input::Time, TIME_HINT);
 pub(crate) const REASON: Param =
     Param::new("reason", "Reason", Input::Text, "Recorded in the history.");
 pub(crate) const DRY_RUN: Param =
@@ -118,7 +118,7 @@ impl Params {
     }
 
     fn push(&mut self, param: &Param, value: String) -> Result<(), Usage> {
-        let usual = match param.input {
+        let canonical = match param.input {
             Input::Switch => parse_switch(&value).map(|is_on| is_on.to_string()),
             Input::Choice(words) => find_choice(&value, words.iter().copied()).map(str::to_owned),
             Input::Number | Input::Numbers => Some(value.trim().to_owned()),
@@ -127,13 +127,13 @@ impl Params {
         let problem = match param.input {
             Input::Numbers => None,
             _ if self.get(param.name).is_some() => Some("is given twice".to_owned()),
-            Input::Switch if usual.is_none() => Some("must be true or false".into()),
-            Input::Choice(words) if usual.is_none() => {
+            Input::Switch if canonical.is_none() => Some("must be true or false".into()),
+            Input::Choice(words) if canonical.is_none() => {
                 Some(format!("must be one of {}", words.join(", ")))
             }
             _ => None,
         };
-        self.0.push((param.name, usual.unwrap_or(value)));
+        self.0.push((param.name, canonical.unwrap_or(value)));
         problem.map_or(Ok(()), |text| Err(Usage(format!("{}: {text}", param.name))))
     }
 
@@ -173,13 +173,13 @@ impl Params {
 
     /// Parses a parameter as the command line parses `--from`: oldest, now, a time, an age or a
     /// position.
-    pub(crate) fn parse_place(&self, name: &str) -> Result<Option<StartFrom>, Usage> {
+    pub(crate) fn parse_start(&self, name: &str) -> Result<Option<StartFrom>, Usage> {
         self.get(name).map(parse_start).transpose().map_err(|text| Usage(format!("{name}: {text}")))
     }
 
     /// Reads a time or an age.
     pub(crate) fn parse_time(&self, name: &str) -> Result<Option<Timestamp>, Usage> {
-        match self.parse_place(name)? {
+        match self.parse_start(name)? {
             None => Ok(None),
             Some(StartFrom::Now) => Ok(Some(SystemClock.now())),
             Some(StartFrom::Time(time)) => Ok(Some(time)),
@@ -248,7 +248,7 @@ mod tests {
         let form = b"state=Parked&dryRun=Yes&from=1970-01-01+00:00:01+UTC";
         let params = Params::from_form(form, &known).expect("valid");
         assert_eq!((params.get("state"), params.is_on("dryRun")), (Some("parked"), true));
-        let from = params.parse_place("from").expect("a time");
+        let from = params.parse_start("from").expect("a time");
         assert_eq!(from, Some(StartFrom::Time(Timestamp::from_millis(1_000))));
     }
 }

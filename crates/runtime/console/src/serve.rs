@@ -26,13 +26,13 @@ use crate::call::{Call, Refusal, refuse};
 use crate::changes::{CHANGES, render_form};
 use crate::demo;
 use crate::layout::{ASSETS, Frame, render_error, render_login, render_outcome};
-use crate::mount::add_base;
+use crate::mount::add_prefix;
 use crate::openapi::describe_api;
 use crate::pages::{MENU, count_for_menu, find_menu_entry, find_page, list_pages, members};
 use crate::params::{Input, Param, Params, build_link};
 use crate::route::{API, Change, MEMBERS, Page, ToJson};
 use crate::site::Site;
-use crate::state::{KEPT, Outcome};
+use crate::state::{MAX_KEPT, Outcome};
 
 /// The listener's usual Content-Security-Policy, except that forms may be sent to this server.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -62,8 +62,8 @@ pub(crate) async fn answer(State(site): State<Arc<Site>>, head: Parts, body: Byt
     });
     let mut response = answered.unwrap_or_else(|error| answer_error(&site, &call, &head, &error));
     if let Some(member) = &call.member {
-        let base = format!("{MEMBERS}/{}", member.snapshot.name);
-        response = add_base(response, &base, &SHARED).await;
+        let prefix = format!("{MEMBERS}/{}", member.snapshot.name);
+        response = add_prefix(response, &prefix, &SHARED).await;
     }
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
@@ -78,7 +78,7 @@ async fn route(site: &Site, call: &mut Call, head: &Parts, body: &[u8]) -> Resul
     if !is_post && head.method != Method::GET && head.method != Method::HEAD {
         return refuse(StatusCode::METHOD_NOT_ALLOWED, "use GET or POST");
     }
-    check_places(head, body)?;
+    check_param_location(head, body)?;
     match (path, is_post) {
         ("/login", true) => return sign_in(call, head, body),
         ("/logout", true) => return Ok(set_session(head, "", Duration::ZERO, "/")),
@@ -110,7 +110,7 @@ async fn route(site: &Site, call: &mut Call, head: &Parts, body: &[u8]) -> Resul
 
 /// Refuses a POST with a query, and a GET with a body. No route reads parameters from there, and
 /// silently ignoring `dryRun` or a filter would do harm.
-fn check_places(head: &Parts, body: &[u8]) -> Result<()> {
+fn check_param_location(head: &Parts, body: &[u8]) -> Result<()> {
     let has_query = head.uri.query().is_some_and(|query| !query.is_empty());
     if head.method == Method::POST && has_query {
         let text = "a POST takes no query; put all parameters into the body";
@@ -298,7 +298,7 @@ async fn make_change(call: &mut Call, change: &'static Change, body: &[u8]) -> R
     let next = build_link(change.back, &[(DONE.name, &name)]);
     let outcomes = &mut call.console.lock().outcomes;
     outcomes.push_front((name, outcome));
-    outcomes.truncate(KEPT);
+    outcomes.truncate(MAX_KEPT);
     Ok(Redirect::to(&next).into_response())
 }
 

@@ -40,7 +40,7 @@ const PROGRESS_PAUSE: Duration = Duration::from_millis(500);
 /// The shortest time between two samples for the charts. Each sample copies all metrics.
 const READING_EVERY: Duration = Duration::from_secs(4);
 /// How many results of changes, and how many replays, are kept.
-pub(crate) const KEPT: usize = 20;
+pub(crate) const MAX_KEPT: usize = 20;
 
 views! {
     /// The result of a change.
@@ -105,7 +105,7 @@ pub(crate) struct GroupSnapshot {
     pub(crate) parked: u64,
     /// The number of dead letters in any state when the last read was attempted.
     letters: u64,
-    tried: Option<Instant>,
+    attempted_at: Option<Instant>,
 }
 
 /// The console's state that exists only in memory, and is lost at a restart.
@@ -243,16 +243,16 @@ impl Console {
         group: &GroupName,
         may_be_old: bool,
     ) -> GroupSnapshot {
-        let asked = Instant::now();
-        let mut facts = self.group.lock().await;
+        let requested_at = Instant::now();
+        let mut cached = self.group.lock().await;
         let letters = running.progress.borrow().rows.iter().map(|row| row.parked).sum();
         // Bypass the cache if it has no parked dead letter but new dead letters have appeared, so
         // that the first parked one is reported at once.
-        let may_be_old = may_be_old && (facts.parked > 0 || letters <= facts.letters);
+        let may_be_old = may_be_old && (cached.parked > 0 || letters <= cached.letters);
         let max_age = if may_be_old { GROUP_MAX_AGE } else { Duration::ZERO };
         // A request that waited for the lock reuses the result that the lock's holder has read.
-        if facts.tried.is_some_and(|tried| tried + max_age > asked) {
-            return facts.clone();
+        if cached.attempted_at.is_some_and(|attempted_at| attempted_at + max_age > requested_at) {
+            return cached.clone();
         }
         let store = &running.opened.store;
         let state = Some(DeadLetterState::Parked);
@@ -261,9 +261,9 @@ impl Console {
             tokio::try_join!(store.leases.leases(group), store.dead_letters.count(&parked))
         };
         if let Ok(Ok((leases, parked))) = timeout(GROUP_TIMEOUT, read).await {
-            (facts.leases, facts.parked) = (leases, parked);
+            (cached.leases, cached.parked) = (leases, parked);
         }
-        (facts.letters, facts.tried) = (letters, Some(Instant::now()));
-        facts.clone()
+        (cached.letters, cached.attempted_at) = (letters, Some(Instant::now()));
+        cached.clone()
     }
 }

@@ -25,7 +25,7 @@ use crate::output::{Output, TextStyle};
 pub(super) const RATE: u64 = 40;
 /// The number of events in the transaction during whose delivery the relay is killed.
 const LARGE: u64 = 3 * RATE;
-const HALFWAY_WITHIN: Duration = Duration::from_secs(30);
+const HALFWAY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of events that are appended right after the replication slot is dropped.
 const SMALL: u64 = 5;
 
@@ -116,7 +116,9 @@ impl Relays {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(HALFWAY_WITHIN, halfway).await.context("wait for the sink, which may be paused")?;
+        timeout(HALFWAY_TIMEOUT, halfway)
+            .await
+            .context("wait for the sink, which may be paused")?;
         self.kill.notify_one();
         Ok(format!(
             "The relay was killed halfway through a transaction of {LARGE} events. The next relay \
@@ -136,7 +138,12 @@ impl Relays {
     }
 
     /// Injects a fault whenever its button is pressed, and prints what happened. It never returns.
-    pub(super) async fn obey(&self, demo: &Demo, scratch: Option<&Scratch>, output: Output) {
+    pub(super) async fn handle_buttons(
+        &self,
+        demo: &Demo,
+        scratch: Option<&Scratch>,
+        output: Output,
+    ) {
         let buttons =
             || demo.buttons.iter().filter(|one| [SPLIT, DROP_SLOT, KILL].contains(&one.name));
         let scratch = match scratch {
@@ -171,9 +178,9 @@ async fn split(scratch: &Scratch, ranges: &mut VecDeque<u64>) -> Result<String> 
     let endpoint = parts.find_map(|part| part.strip_prefix("AccountEndpoint="));
     let endpoint = endpoint.context("find the emulator's address")?.trim_end_matches('/');
     let range = *ranges.front().context("find a range")?;
-    let asked = json!({ "database": scratch.name, "container": CONTACTS, "ranges": [range] });
+    let body = json!({ "database": scratch.name, "container": CONTACTS, "ranges": [range] });
     let client = reqwest::Client::builder().no_proxy().build()?;
-    let request = client.post(format!("{endpoint}/_emu/split")).body(asked.to_string());
+    let request = client.post(format!("{endpoint}/_emu/split")).body(body.to_string());
     let answer = request.send().await?.error_for_status()?.bytes().await?;
     let answer: serde_json::Value = serde_json::from_slice(&answer)?;
     let halves: [u64; 2] = serde_json::from_value(answer["ranges"].clone())?;

@@ -31,7 +31,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use self::appended::Appended;
+use self::appended::AppendedEvents;
 use super::readers::log_failure;
 use crate::output::{Output, TextStyle};
 
@@ -50,11 +50,11 @@ const RECEIVERS: usize = 4;
 /// How long a receiver waits for a session before it checks whether the demo is shutting down.
 const SESSION_WAIT_MS: u32 = 500;
 /// A receiver releases a session after this long without a message, to serve another contact.
-const QUIET: Duration = Duration::from_millis(200);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 /// The longest time for which a receiver holds a session. The session's lock lasts a minute.
-const TURN: Duration = Duration::from_secs(20);
+const MAX_SESSION_TIME: Duration = Duration::from_secs(20);
 /// How long receivers may take at shutdown to receive the remaining messages.
-const DRAIN: Duration = Duration::from_secs(20);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The AMQP link credit: the number of messages that a receiver asks for at a time.
 const CREDIT: u32 = 20;
 
@@ -74,13 +74,14 @@ pub(super) struct Bus {
     seen: HashMap<String, Vec<String>>,
     is_topic: bool,
     /// The events in the feed. It is `None` until [`watch`](Self::watch) is called.
-    appended: Option<Appended>,
+    appended: Option<AppendedEvents>,
 }
 
 impl Bus {
-    /// Starts the emulator and its receivers, which stop once `over` is cancelled and no message is
-    /// left. With `is_topic`, it creates a topic with an extra subscription for the user's client.
-    pub(super) async fn start(is_topic: bool, over: &CancellationToken) -> Result<Self> {
+    /// Starts the emulator and its receivers, which stop once `done` is cancelled and no
+    /// message is left. With `is_topic`, it creates a topic with an extra subscription for the
+    /// user's client.
+    pub(super) async fn start(is_topic: bool, done: &CancellationToken) -> Result<Self> {
         let duplicate_detection_window = Some(parse_duration(DEDUP_WINDOW));
         let sessions = Entity { requires_session: true, ..Entity::default() };
         let (config, path) = if is_topic {
@@ -99,10 +100,10 @@ impl Bus {
         let mut receivers = JoinSet::new();
         for number in 0..RECEIVERS {
             let sender = sender.clone();
-            let over = over.clone();
+            let done = done.clone();
             let emulator = Arc::clone(&emulator);
             let path = path.clone();
-            receivers.spawn(async move { receive(number, &emulator, &path, &sender, &over).await });
+            receivers.spawn(async move { receive(number, &emulator, &path, &sender, &done).await });
         }
         Ok(Self { emulator, receivers, arrivals, seen: HashMap::new(), is_topic, appended: None })
     }
@@ -112,7 +113,7 @@ impl Bus {
     /// # Errors
     /// When the feed can't be read.
     pub(super) async fn watch(&mut self, feed: Arc<dyn Feed>) -> Result<()> {
-        self.appended = Some(Appended::open(feed).await?);
+        self.appended = Some(AppendedEvents::open(feed).await?);
         Ok(())
     }
 
@@ -231,14 +232,14 @@ async fn receive(
     emulator: &Emulator,
     path: &str,
     arrivals: &mpsc::Sender<ReceivedEvent>,
-    over: &CancellationToken,
+    done: &CancellationToken,
 ) -> Result<()> {
     let (mut connection, mut session) =
         connect(number, emulator.address()).await.context("connect to Service Bus")?;
     let mut until = None;
-    for turn in 0_u64.. {
-        if over.is_cancelled() {
-            let until = *until.get_or_insert_with(|| Instant::now() + DRAIN);
+    for attempt in 0_u64.. {
+        if done.is_cancelled() {
+            let until = *until.get_or_insert_with(|| Instant::now() + DRAIN_TIMEOUT);
             // Stop when no message is left or the drain times out. A receiver that still holds a
             // session finishes that session itself.
             if emulator.entity(path).messages().is_empty() || Instant::now() >= until {
@@ -246,19 +247,21 @@ async fn receive(
             }
         }
         let Some(mut receiver) =
-            accept_next_session(&mut session, path, format!("{number}-{turn}")).await?
+            accept_next_session(&mut session, path, format!("{number}-{attempt}")).await?
         else {
             continue;
         };
-        let turn_ends = Instant::now() + TURN;
-        while Instant::now() < turn_ends {
-            let Ok(came) = timeout(QUIET, receiver.recv::<Body<Value>>()).await else { break };
-            let came = came.context("receive a message")?;
-            if arrivals.send(parse_delivery(&came)).await.is_err() {
+        let deadline = Instant::now() + MAX_SESSION_TIME;
+        while Instant::now() < deadline {
+            let Ok(delivery) = timeout(IDLE_TIMEOUT, receiver.recv::<Body<Value>>()).await else {
+                break;
+            };
+            let delivery = delivery.context("receive a message")?;
+            if arrivals.send(parse_delivery(&delivery)).await.is_err() {
                 // The printing task is gone. A message that is not completed stays in the queue.
                 return Ok(());
             }
-            receiver.accept(&came).await.context("complete a message")?;
+            receiver.accept(&delivery).await.context("complete a message")?;
         }
         receiver.close().await.context("release a session")?;
     }

@@ -17,7 +17,7 @@ use postrider_host::config::{Config, Deployment};
 use postrider_settings::Problems;
 use serde_json::{Value as Json, json};
 
-use super::members::{Members, WORST, to_notice};
+use super::members::{MAX_ROWS, Members, to_notice};
 use crate::args::DoctorArgs;
 use crate::commands::advice::{format_finding, print_finding};
 use crate::output::{Cell, Output, TextStyle};
@@ -38,7 +38,7 @@ struct Failure {
 impl Failure {
     /// For an invalid member, returns the problem without its leading file, line and column. All
     /// such problems share one code, so only this text tells them apart when findings are grouped.
-    fn mistake(&self) -> Option<&str> {
+    fn problem(&self) -> Option<&str> {
         if self.check != FLEET_MEMBER {
             return None;
         }
@@ -127,7 +127,7 @@ pub(crate) async fn run(
     if output.json {
         output.print_json(&to_json(&reports, is_ok))?;
     } else {
-        let limit = if args.all { usize::MAX } else { WORST };
+        let limit = if args.all { usize::MAX } else { MAX_ROWS };
         print_summary(&reports, &examined, limit, output)?;
         LEVELS.into_iter().try_for_each(|level| print_failures(&reports, level, limit, output))?;
     }
@@ -188,7 +188,7 @@ fn print_failures(reports: &[Report], level: Level, limit: usize, output: Output
     let mut groups: BTreeMap<_, (&Failure, Vec<&str>)> = BTreeMap::new();
     for Report { member, failures, .. } in reports {
         for one in failures.iter().filter(|one| one.level == level) {
-            let group = groups.entry((member.is_some(), &one.subject, one.check.id, one.mistake()));
+            let group = groups.entry((member.is_some(), &one.subject, one.check.id, one.problem()));
             group.or_insert((one, Vec::new())).1.extend(member.as_deref());
         }
     }

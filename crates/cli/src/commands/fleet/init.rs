@@ -28,12 +28,12 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 const CONTROL: &str = "control database";
 
 #[derive(Default)]
-struct Prepared {
+struct InitReport {
     changes: Vec<String>,
     advice: Advice,
 }
 
-type InitResult = Result<Prepared, Notice>;
+type InitResult = Result<InitReport, Notice>;
 
 /// Creates or upgrades every schema.
 ///
@@ -99,15 +99,15 @@ pub(crate) fn run(
     })
 }
 
-async fn prepare(config: &Config, args: &InitArgs, writer: Option<&str>) -> Result<Prepared> {
+async fn prepare(config: &Config, args: &InitArgs, writer: Option<&str>) -> Result<InitReport> {
     let opened = migrate(config, args, writer).await?;
     let advice = opened.collect_advice().await;
-    Ok(Prepared { changes: opened.changes, advice })
+    Ok(InitReport { changes: opened.changes, advice })
 }
 
 fn to_json(name: &str, result: InitResult) -> Json {
     let error = result.as_ref().err().cloned();
-    let Prepared { changes, advice } = result.unwrap_or_default();
+    let InitReport { changes, advice } = result.unwrap_or_default();
     let answer = json!({
         "name": name,
         "ready": error.is_none(),
@@ -124,8 +124,8 @@ fn print_result(name: &str, result: &InitResult, output: Output) -> Result<()> {
         let word = output.paint(style, word);
         output.print_line(format!("{}: {word} {}{code}", escape(name), escape(notice)))
     };
-    let Prepared { changes, advice } = match result {
-        Ok(prepared) => prepared,
+    let InitReport { changes, advice } = match result {
+        Ok(report) => report,
         Err(why) => return Ok(print(TextStyle::Bad, "failed:", why)?),
     };
     for change in changes {

@@ -26,7 +26,7 @@ struct Server {
 }
 
 /// Returns a notice for each idle Postrider slot in a database whose owner `is_listed` rejects.
-pub(super) async fn find_left_slots(
+pub(super) async fn find_orphaned_slots(
     members: impl Iterator<Item = Config>,
     is_listed: impl Fn(&str) -> bool,
     timeout: Duration,
@@ -44,7 +44,10 @@ pub(super) async fn find_left_slots(
     }
     let found = servers.values().map(async |server| {
         // A timeout is ignored here, because the checks of the server's members report it.
-        tokio::time::timeout(timeout, server.describe_left_slots(&is_listed)).await.ok().flatten()
+        tokio::time::timeout(timeout, server.describe_orphaned_slots(&is_listed))
+            .await
+            .ok()
+            .flatten()
     });
     let mut notices = Vec::from_iter(join_all(found).await.into_iter().flatten().flatten());
     // Members may spell one server's address in two ways, which finds the same slot twice.
@@ -54,7 +57,10 @@ pub(super) async fn find_left_slots(
 }
 
 impl Server {
-    async fn describe_left_slots(&self, is_listed: impl Fn(&str) -> bool) -> Option<Vec<Notice>> {
+    async fn describe_orphaned_slots(
+        &self,
+        is_listed: impl Fn(&str) -> bool,
+    ) -> Option<Vec<Notice>> {
         let section = &self.first.source.section;
         let server = self.first.source.adapter.administration()?;
         let (group, partition) = owner::name_lease(&self.first);

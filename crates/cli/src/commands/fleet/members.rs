@@ -19,11 +19,11 @@ use postrider_host::error::{NotReady, find_code};
 use postrider_host::fleet::describe_empty_list;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::left_slots::find_left_slots;
+use super::left_slots::find_orphaned_slots;
 use crate::args::VisitArgs;
 
 /// How many members a table shows without `--all`.
-pub(super) const WORST: usize = 10;
+pub(super) const MAX_ROWS: usize = 10;
 
 /// A route or a fleet member. A member's configuration is large, so it is built on demand.
 pub(super) enum Entry<'a> {
@@ -82,7 +82,7 @@ impl<'a> Members<'a> {
         // An invalid entry may be a member whose name is unreadable, so it could own any slot.
         let has_refused = self.entries.values().any(|entry| matches!(entry, Entry::Refused(_)));
         let is_listed = |name: &str| has_refused || self.entries.contains_key(name);
-        problems.extend(find_left_slots(members, is_listed, timeout).await);
+        problems.extend(find_orphaned_slots(members, is_listed, timeout).await);
         problems
     }
 
@@ -103,7 +103,7 @@ impl<'a> Members<'a> {
         for (name, entry) in &self.entries {
             let needs = entry.configure().map(|config| {
                 let source = &config.source;
-                let server = source.adapter.locate(&source.section).map(|place| place.server);
+                let server = source.adapter.locate(&source.section).map(|location| location.server);
                 let limits = servers.entry(server);
                 let limits = limits.or_insert_with(|| Arc::new(of_server.map(Limit::new)));
                 // Reserve one extra connection, which advice and the doctor's checks open.

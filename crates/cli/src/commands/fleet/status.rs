@@ -18,7 +18,7 @@ use postrider_host::progress::{Progress, Total};
 use postrider_kinds::KINDS;
 use serde_json::{Value as Json, json};
 
-use super::members::{Members, WORST, run_within};
+use super::members::{MAX_ROWS, Members, run_within};
 use crate::args::StatusArgs;
 use crate::commands::advice::{add_advice, print_advice};
 use crate::commands::prepare::{block_on, find_control};
@@ -193,7 +193,8 @@ pub(crate) fn print(document: &Json, shows_all: bool, output: Output) -> Result<
             Cell::plain(lag.map_or("-".to_owned(), format_duration)),
         ]
     };
-    let shown: Vec<_> = list("members").take(if shows_all { usize::MAX } else { WORST }).collect();
+    let shown: Vec<_> =
+        list("members").take(if shows_all { usize::MAX } else { MAX_ROWS }).collect();
     let rows = [document].into_iter().chain(shown.iter().copied()).map(format_row);
     let heading = ["NAME", "STATE", "PUBLISHED", "DEAD LETTERS", "PENDING", "LAG"];
     output.print_table(&heading, &rows.collect::<Vec<_>>())?;

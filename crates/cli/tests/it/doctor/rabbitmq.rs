@@ -10,7 +10,7 @@ use super::case::{Case, run_all};
 use super::installation::{Installation, SECRET, SQLITE, assert_says, extract_between};
 use super::sinks::{check_creating_sink, start};
 
-const PATIENCE: &str = "connect_timeout = '20s'";
+const CONNECT_TIMEOUT: &str = "connect_timeout = '20s'";
 const GUEST: &str = "user = 'guest'\npassword = 'file:guest'";
 
 struct Broker {
@@ -28,7 +28,8 @@ impl Broker {
     /// Returns a sink with these keys, and a folder in which its passwords are.
     fn prepare(&self, keys: &str) -> (Installation, String) {
         let address = self.server.address();
-        let sink = format!("kind = 'rabbitmq'\nservers = ['amqp://{address}']\n{PATIENCE}\n{keys}");
+        let sink =
+            format!("kind = 'rabbitmq'\nservers = ['amqp://{address}']\n{CONNECT_TIMEOUT}\n{keys}");
         let installation = start(&sink);
         installation.write_with_mode("guest", "guest", 0o600);
         (installation, sink)
@@ -64,7 +65,7 @@ impl Broker {
         let servers = format!("servers = ['rabbitmq-stream://{}']", self.server.stream_address());
         let sink = format!("kind = 'rabbitmq-stream'\n{servers}\n{GUEST}\nstream = 'log'");
         let (installation, _) = self.prepare("");
-        installation.configure(SQLITE, &format!("{sink}\nproducer = 'test'\n{PATIENCE}"));
+        installation.configure(SQLITE, &format!("{sink}\nproducer = 'test'\n{CONNECT_TIMEOUT}"));
         installation.expect_saying("sink.destination", "create the destination");
         self.declare("log", &[("x-queue-type", AMQPValue::LongString("stream".into()))]);
         installation.await_clean();

@@ -111,7 +111,7 @@ views! {
 }
 
 fn parse_time(call: &Call, name: &str) -> Result<Option<Timestamp>> {
-    match call.params.parse_place(name)? {
+    match call.params.parse_start(name)? {
         None | Some(StartFrom::Now) => Ok(None),
         Some(_) => Ok(call.params.parse_time(name)?),
     }
@@ -127,7 +127,7 @@ async fn read_tail(call: &Call) -> ViewResult {
     let partition = params.get("partition");
     let filter = Filter { id: None, key: key.clone(), topic, event_type, partition };
     let (budget, max_age) = if is_live { (LIVE_BUDGET, LIVE_AGE_MS) } else { (BUDGET, u64::MAX) };
-    let from = params.parse_place("from")?;
+    let from = params.parse_start("from")?;
     let to = parse_time(call, "to")?;
     let search = Search::new(call, filter, budget).await?;
     let end = to.unwrap_or(NO_END);
@@ -168,7 +168,7 @@ async fn read_life(call: &Call) -> ViewResult {
         });
         return Ok(Box::new(life));
     }
-    let of_id = id.as_uuid().get_timestamp().map(|made| made.to_unix().0.saturating_mul(1_000));
+    let of_id = id.as_uuid().get_timestamp().map(|time| time.to_unix().0.saturating_mul(1_000));
     let filter = Filter { id: Some(id), ..Filter::default() };
     let search = Search::new(call, filter, BUDGET).await?;
     let mut found = SearchResult::default();

@@ -167,7 +167,7 @@ async fn list_groups(call: &Call, selection: &Selection, after: u64) -> Result<L
 
 /// Returns the request's filter with ages such as `2h` turned into absolute times, so that a link
 /// still selects the same range when it is clicked later.
-fn fix_filter(call: &Call) -> Params {
+fn freeze_filter(call: &Call) -> Params {
     let filter = call.params.with("after", None).with("by", None);
     ["from", "to"].into_iter().fold(filter, |filter, name| {
         let time = call.params.parse_time(name).ok().flatten().map(format_time);
@@ -230,7 +230,8 @@ impl LetterGroup {
     }
 
     fn render_cause_row(&self, call: &Call) -> Markup {
-        let own = fix_filter(call).with("sink", Some(&self.sink)).with("cause", Some(&self.reason));
+        let own =
+            freeze_filter(call).with("sink", Some(&self.sink)).with("cause", Some(&self.reason));
         html! {
             td.wide {
                 @if let Some(code) = &self.code { div { strong { (render_brief(code)) } } }
@@ -263,7 +264,7 @@ impl Letters {
 impl View for Letters {
     fn render(&self, call: &Call) -> Markup {
         let tab = read_tab(call);
-        let filter = fix_filter(call);
+        let filter = freeze_filter(call);
         let is_all = filter.iter().next().is_none();
         let filter = filter.with("all", is_all.then_some("true"));
         let can_settle = call.is_operator() && self.total > 0;

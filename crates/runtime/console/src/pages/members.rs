@@ -18,7 +18,7 @@ use crate::route::{MEMBERS, Page, View, ViewResult};
 use crate::schema::{Schema, views};
 
 const REFRESH_SECONDS: u32 = 5;
-const WORST: usize = 10;
+const DEFAULT_LIMIT: usize = 10;
 const STATES: &[&str] = &["failing", "waiting", "awake", "asleep", "elsewhere"];
 
 pub(crate) const PAGE: Page = Page {
@@ -97,7 +97,7 @@ views! {
 
 fn read(call: &Call) -> ViewResult {
     let fleet = call.handle.fleet().context("list the members of a single route")?;
-    let limit = call.params.parse("limit")?.unwrap_or(WORST);
+    let limit = call.params.parse("limit")?.unwrap_or(DEFAULT_LIMIT);
     let offset: usize = call.params.parse("offset")?.unwrap_or(0);
     let sums = fleet.summarize();
     let mut all = fleet.list_members();

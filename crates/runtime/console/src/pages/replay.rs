@@ -21,7 +21,7 @@ use crate::html::{
 use crate::params::{DRY_RUN, FROM, Input, KEY, Param, REASON, SINK, TO, build_link};
 use crate::route::{Change, Page, View, ViewResult};
 use crate::schema::{Schema, views};
-use crate::state::{BlockedKey, KEPT, Outcome, ReplayJob};
+use crate::state::{BlockedKey, MAX_KEPT, Outcome, ReplayJob};
 
 const RUNNING: &str = "running";
 /// How many error messages a job keeps.
@@ -88,8 +88,8 @@ fn read(call: &Call) -> ViewResult {
 
 /// Formats the start or end of a range. `Now` becomes the current time, so that the text means the
 /// same when it is parsed later.
-fn format_fixed_start(place: &StartFrom) -> String {
-    match place {
+fn format_bound(bound: &StartFrom) -> String {
+    match bound {
         StartFrom::Oldest => "oldest".to_owned(),
         StartFrom::Now => format_time(SystemClock.now()),
         StartFrom::Time(at) => format_time(*at),
@@ -104,14 +104,14 @@ async fn start(call: &Call) -> Result<Outcome> {
         return Err(Usage(format!("sink: there is no sink {name}")).into());
     };
     call.require_running()?;
-    let from = call.params.parse_place("from")?.ok_or(Usage("from: is missing".to_owned()))?;
+    let from = call.params.parse_start("from")?.ok_or(Usage("from: is missing".to_owned()))?;
     // Limit the end to now. A later end would publish events that the dry run has not counted.
     let is_past = |to: &StartFrom| !matches!(to, StartFrom::Time(at) if *at > SystemClock.now());
-    let to = call.params.parse_place("to")?.filter(is_past).unwrap_or(StartFrom::Now);
+    let to = call.params.parse_start("to")?.filter(is_past).unwrap_or(StartFrom::Now);
     let mut job = ReplayJob {
         sink: name.to_string(),
-        from: format_fixed_start(&from),
-        to: format_fixed_start(&to),
+        from: format_bound(&from),
+        to: format_bound(&to),
         key: call.params.get("key").map(str::to_owned),
         new_ids: call.params.is_on("newIds"),
         dry_run: call.params.is_on("dryRun"),
@@ -136,7 +136,7 @@ async fn start(call: &Call) -> Result<Outcome> {
         job.expected = counted.filter(|old| old.state == "done").map(|old| old.matching);
         job.id = replays.front().map_or(1, |(newest, ..)| newest.id + 1);
         replays.push_front((job.clone(), stop.clone(), params.with("dryRun", None)));
-        replays.truncate(KEPT);
+        replays.truncate(MAX_KEPT);
     }
     let message = if job.dry_run { "The dry run has started." } else { "The replay has started." };
     let outcome = Outcome { message: message.to_owned(), count: job.id, undo: None };
@@ -253,11 +253,11 @@ fn render_job(call: &Call, job: &ReplayJob) -> Markup {
     let free = job.matching.saturating_sub(job.blocked_events);
     let can_publish = job.dry_run && job.state == "done" && free > 0 && call.is_operator();
     let publish_params = if can_publish { newest.map(|(.., params)| params) } else { None };
-    let place = |place: &str| {
-        if place.ends_with('Z') && place.contains(':') {
-            render_time(place)
+    let render_bound = |bound: &str| {
+        if bound.ends_with('Z') && bound.contains(':') {
+            render_time(bound)
         } else {
-            render_code(place)
+            render_code(bound)
         }
     };
     html! {
@@ -268,8 +268,8 @@ fn render_job(call: &Call, job: &ReplayJob) -> Markup {
                 (job.id)
             }
             p {
-                "To " strong { (render_text(&job.sink)) } ", from " (place(&job.from))
-                " to " (place(&job.to))
+                "To " strong { (render_text(&job.sink)) } ", from " (render_bound(&job.from))
+                " to " (render_bound(&job.to))
                 @if let Some(key) = &job.key { ", key " (render_code(key)) }
                 @if job.new_ids { ", with new ids" }
             }

@@ -10,7 +10,7 @@ use postrider_host::error::SourceContext;
 use crate::commands::demo::readers::Cursor;
 
 /// The events in the feed.
-pub(super) struct Appended {
+pub(super) struct AppendedEvents {
     cursor: Cursor,
     /// The event ids for each contact, in the order of the feed.
     pub(super) ids: HashMap<String, Vec<String>>,
@@ -18,7 +18,7 @@ pub(super) struct Appended {
     earlier: HashSet<String>,
 }
 
-impl Appended {
+impl AppendedEvents {
     /// Reads the events that exist before the service starts.
     ///
     /// # Errors
