@@ -3,8 +3,8 @@
 //! Invariant: at shutdown the relay drains while its receiver still listens. Before the process
 //! exits, it removes its temporary folder and whatever it has created in a user's database.
 
-mod accidents;
 mod database;
+mod faults;
 mod readers;
 #[cfg_attr(not(feature = "demo"), path = "demo/no_servicebus.rs")]
 mod servicebus;
@@ -20,7 +20,7 @@ use anyhow::{Context, Result};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use database::Scratch;
-use accidents::Relays;
+use faults::Relays;
 use postrider_adapter::text::escape;
 use postrider_console::{Demo, admin};
 use postrider_core::Secret;
@@ -207,7 +207,7 @@ fn build_relay_config(
     text.extend(bus.map(Bus::describe_sink));
     if args.wal {
         // The lease is short, because after a kill the visitor has to wait until it expires.
-        text += &format!("max_rate = {}\n\n[relay]\nlease_ttl = \"5s\"\n", accidents::RATE);
+        text += &format!("max_rate = {}\n\n[relay]\nlease_ttl = \"5s\"\n", faults::RATE);
     }
     let mut config =
         configuration::from_text(KINDS, &text, "demo", configuration::Requirement::SourceAndSinks)?;
@@ -321,7 +321,7 @@ fn start_traffic(
         buttons: if args.readers {
             vec![readers::create_button()]
         } else {
-            accidents::list_buttons(args)
+            faults::list_buttons(args)
         },
         ..Demo::default()
     });

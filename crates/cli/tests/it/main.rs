@@ -41,8 +41,6 @@ mod input;
 #[cfg(feature = "webhook")]
 #[cfg(feature = "kafka")]
 mod kafka;
-#[cfg(feature = "postgres")]
-mod log_guest;
 #[cfg(all(feature = "postgres", feature = "webhook"))]
 mod monitoring;
 #[cfg(feature = "mysql")]
@@ -55,12 +53,15 @@ mod nats;
 mod once;
 #[cfg(feature = "default")]
 mod operate;
+mod pending_and_pruning;
 #[cfg(feature = "postgres")]
 mod postgres;
 #[cfg(feature = "postgres")]
 mod postgres_changes;
 #[cfg(feature = "postgres")]
 mod postgres_services;
+#[cfg(feature = "postgres")]
+mod postgres_shared_server;
 #[cfg(feature = "postgres")]
 mod postgres_upgrade;
 #[cfg(feature = "postgres")]
@@ -92,7 +93,6 @@ mod shared_clients;
 mod sqlite_copies;
 #[cfg(feature = "sqlserver")]
 mod sqlserver;
-mod standing;
 #[cfg(feature = "default")]
 mod tls;
 #[cfg(feature = "default")]

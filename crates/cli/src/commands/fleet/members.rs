@@ -19,7 +19,7 @@ use postrider_host::error::{NotReady, find_code};
 use postrider_host::fleet::describe_empty_list;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::left_slots::find_orphaned_slots;
+use super::orphaned_slots::find_orphaned_slots;
 use crate::args::VisitArgs;
 
 /// How many members a table shows without `--all`.

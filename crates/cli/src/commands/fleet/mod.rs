@@ -5,6 +5,6 @@
 pub(super) mod check;
 pub(super) mod doctor;
 pub(super) mod init;
-mod left_slots;
 mod members;
+mod orphaned_slots;
 pub(super) mod status;
