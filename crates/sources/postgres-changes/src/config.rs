@@ -7,7 +7,7 @@
 use postrider_core::Secret;
 use postrider_settings::{Section, Setting, Settings, Shape, TableKeys, Value, choices};
 
-use crate::modes::{
+use crate::values::modes::{
     BinaryHandling, DecimalHandling, HstoreHandling, IntervalHandling, Modes, TimePrecision,
 };
 

@@ -12,10 +12,10 @@ use postrider_store_postgres::tables::Names;
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 
+use crate::catalog::history::{can_read, has_records};
 use crate::catalog::parse_row;
 use crate::codes;
 use crate::config::ChangesConfig;
-use crate::history::{can_read, has_records};
 
 const FIRST: u64 = 1;
 const LATEST: u64 = 2;

@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::output::Page;
+use crate::session::output::Page;
 use crate::shared::{Progress, SharedState};
 
 /// For so long, one look at the stored entries serves all parts of its page.

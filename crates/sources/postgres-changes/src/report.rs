@@ -13,14 +13,16 @@ use postrider_postgres_session::{ReadCell, only_row};
 use postrider_source_postgres_wal::SlotStatus;
 use tokio_postgres::types::Type;
 
-use crate::approval::{self, Approval};
-use crate::blocked::{self, BlockedTable};
+use crate::publication::blocked::{self, BlockedTable};
+use crate::publication::selection::{UncapturedKind, UncapturedTable};
 use crate::publication::{self, PublicationSetup, Scope};
-use crate::selection::{UncapturedKind, UncapturedTable};
+use crate::rules::approval::{self, Approval};
+use crate::session::checkpoints;
+use crate::session::slot::{Gap, can_resume, can_take_snapshot};
+use crate::session::state::TableState;
 use crate::shared::SharedState;
-use crate::slot::{Gap, can_resume, can_take_snapshot};
-use crate::state::TableState;
-use crate::{catalog, checkpoints, codes, rights};
+use crate::snapshot::rights;
+use crate::{catalog, codes};
 
 const SLOTS: &str = "SELECT s.consumer, s.state ->> 'slot' FROM {schema}.change_state AS s
     WHERE s.outbox = {outbox_text} AND s.relation = 0 ORDER BY s.consumer";

@@ -17,9 +17,9 @@ use uuid::Uuid;
 
 use crate::catalog::{self, TableInfo};
 use crate::config::{ChangesConfig, TableConfigs};
-use crate::guard::{Guard, RuleView};
-use crate::state::TableState;
-use crate::type_cache::TypeCache;
+use crate::rules::guard::{Guard, RuleView};
+use crate::session::state::TableState;
+use crate::values::type_cache::TypeCache;
 
 pub(crate) struct SharedState {
     pub(crate) store: Database,

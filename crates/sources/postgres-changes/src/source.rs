@@ -31,15 +31,17 @@ use tokio_postgres::types::Type;
 
 use crate::config::{ChangesConfig, TableConfigs};
 use crate::edition::Edition;
-use crate::guard::Guard;
-use crate::init::{self, Actor};
-use crate::output::Output;
+use crate::publication::capture;
+use crate::publication::init::{self, Actor};
 use crate::reader::ChangesReader;
 use crate::report::{self, ChangesReport};
-use crate::request::{self, SnapshotRequest};
+use crate::rules::guard::Guard;
+use crate::session::output::Output;
+use crate::session::{checkpoints, keys};
 use crate::shared::{Progress, SharedState, lock};
-use crate::type_cache::TypeCache;
-use crate::{capture, checkpoints, codes, keys, publication, session};
+use crate::snapshot::request::{self, SnapshotRequest};
+use crate::values::type_cache::TypeCache;
+use crate::{codes, publication, session};
 
 const CAN_KEEP: &str = "SELECT bool_and(has_table_privilege(c.oid, p))
     FROM pg_class AS c, unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS p

@@ -19,8 +19,8 @@ use super::old_rows::is_known;
 use super::weak_keys::{has_whole_key, refuse_without_key};
 use super::{ChangePart, ORDINALS_PER_CHANGE, Stream, describe_stray_message};
 use crate::envelope::RowChange;
-use crate::keys;
-use crate::state::TableSchema;
+use crate::session::keys;
+use crate::session::state::TableSchema;
 use crate::table::{Op, Table};
 
 /// The buffer keeps at most this after a large row, in bytes.

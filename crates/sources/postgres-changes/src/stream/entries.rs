@@ -11,19 +11,19 @@ use postrider_core::{Error, Result};
 use postrider_postgres_replication::pgoutput::Relation;
 
 use super::Stream;
+use crate::catalog::history::{self, Refused, TableHistory};
 use crate::catalog::{PublishedTable, TableInfo};
 use crate::codes;
 use crate::config::SnapshotMode;
-use crate::former_columns::TablePast;
-use crate::guard::{EntryUse, RuleView};
-use crate::history::{self, Refused, TableHistory};
-use crate::names::fill_topic;
-use crate::privacy::fold;
-use crate::row_key::is_sent;
+use crate::rules::guard::{EntryUse, RuleView};
+use crate::rules::privacy::fold;
+use crate::rules::stored_rules::TableNames;
 use crate::shared::lock;
-use crate::stored_rules::TableNames;
+use crate::table::former_columns::TablePast;
+use crate::table::names::fill_topic;
+use crate::table::row_key::is_sent;
+use crate::table::topics::{TableTopic, TopicOwners};
 use crate::table::{Table, Visibility};
-use crate::topics::{TableTopic, TopicOwners};
 
 impl Stream<'_> {
     pub(super) fn has_new_rules(&self) -> bool {

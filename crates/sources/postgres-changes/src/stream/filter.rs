@@ -21,11 +21,11 @@ use super::old_rows::is_known;
 use super::schedule::RowSource;
 use super::{ChangePart, Stream, describe_stray_message};
 use crate::catalog::{ColumnInfo, PublishedTable, TableInfo};
-use crate::chunk::{self, CopyResult, RowQuery};
 use crate::codes;
 use crate::config::{SnapshotMode, TableConfig};
 use crate::filter::{self, FilterState, Predicate, Texts, Verdict};
-use crate::state::{SnapshotStep, TableState};
+use crate::session::state::{SnapshotStep, TableState};
+use crate::snapshot::chunk::{self, CopyResult, RowQuery};
 use crate::table::Table;
 
 /// A batch takes no further row at this size, in bytes. The known verdicts of a table are forgotten

@@ -16,12 +16,12 @@ use tokio::time::Instant;
 
 use super::Stream;
 use crate::catalog::PublishedTable;
+use crate::catalog::footprint::{self, Footprint, Overview};
+use crate::catalog::sample::sample_files;
+use crate::catalog::silent::{Comparison, SilentChange, SilentKind};
 use crate::config::{SnapshotMode, TableConfig};
 use crate::envelope::{EventOrigin, EventStamp};
-use crate::footprint::{self, Footprint, Overview};
-use crate::sample::sample_files;
-use crate::silent::{Comparison, SilentChange, SilentKind};
-use crate::state::{Notice, TableState};
+use crate::session::state::{Notice, TableState};
 use crate::table::{Op, to_relation};
 
 /// How old the stored horizon may get. An older one makes `VACUUM FULL` harder to recognise.

@@ -12,8 +12,8 @@ use postrider_core::Result;
 
 use super::Stream;
 use crate::catalog::PublishedTable;
+use crate::catalog::history::{self, TableHistory};
 use crate::config::TableConfig;
-use crate::history::{self, TableHistory};
 use crate::shared::lock;
 
 impl Stream<'_> {

@@ -18,13 +18,13 @@ use tokio_postgres::types::Type;
 use super::Stream;
 use super::schedule::{Chunk, ChunkEffect, Mark, RowSource, Scan};
 use crate::catalog::{self, TableInfo};
-use crate::checkpoints::durably;
-use crate::chunk::{self, CHUNK_BYTES, CHUNK_ROWS, ChunkRows, CopyResult};
-use crate::heap::HeapCursor;
-use crate::keys;
-use crate::state::{SnapshotJob, SnapshotStep, TableState};
+use crate::session::checkpoints::durably;
+use crate::session::keys;
+use crate::session::state::{SnapshotJob, SnapshotStep, TableState};
+use crate::snapshot::chunk::{self, CHUNK_BYTES, CHUNK_ROWS, ChunkRows, CopyResult};
+use crate::snapshot::heap::HeapCursor;
+use crate::snapshot::view::{self, ExportedSnapshot};
 use crate::table::{Table, to_relation};
-use crate::view::{self, ExportedSnapshot};
 
 /// How long, and in which steps, the stream pauses until what it has received is visible.
 const VISIBLE_WITHIN: Duration = Duration::from_millis(500);

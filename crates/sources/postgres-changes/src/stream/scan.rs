@@ -19,9 +19,9 @@ use super::schedule::{
     CHUNK_TIMEOUT, Chunk, ChunkEffect, HeldTransaction, RowSource, Scan, ScanImpact,
 };
 use super::{Stream, is_visible};
-use crate::row_key::has_old_rows;
-use crate::state::SnapshotStep;
-use crate::view;
+use crate::session::state::SnapshotStep;
+use crate::snapshot::view;
+use crate::table::row_key::has_old_rows;
 
 /// Most bytes of the log that are held to see what they change.
 const HELD_BYTES: usize = 8 << 20;

@@ -16,11 +16,11 @@ use postrider_postgres_session::log::Snapshot;
 use tokio::time::Instant;
 
 use crate::catalog::TableInfo;
-use crate::chunk::ChunkRows;
-use crate::heap::HeapCursor;
-use crate::state::SnapshotStep;
+use crate::session::state::SnapshotStep;
+use crate::snapshot::chunk::ChunkRows;
+use crate::snapshot::heap::HeapCursor;
+use crate::snapshot::view::ExportedSnapshot;
 use crate::table::Table;
-use crate::view::ExportedSnapshot;
 
 pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 /// The server's own time-out is shorter; this one is for a silent network.

@@ -9,8 +9,8 @@ use postrider_postgres_session::log::WalPosition;
 use super::Stream;
 use super::schedule::{Chunk, ChunkEffect};
 use crate::envelope::{Encoder, EventOrigin, EventStamp, RowChange};
-use crate::output::{PAGE_BYTES, PageSender};
-use crate::state::SnapshotStep;
+use crate::session::output::{PAGE_BYTES, PageSender};
+use crate::session::state::SnapshotStep;
 use crate::table::Op;
 
 /// Each page costs one look at the stored entries, so these hold four reads of the relay.

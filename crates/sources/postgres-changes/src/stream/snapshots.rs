@@ -13,9 +13,9 @@ use tokio::time::{Instant, timeout};
 
 use super::schedule::{BACKOFF, CHUNK_TIMEOUT, Chunk, ChunkEffect};
 use super::{ChangePart, Stream, describe_stray_message, is_visible};
-use crate::chunk::ChunkRows;
 use crate::envelope::{EventOrigin, EventStamp, RowChange};
-use crate::state::{SnapshotStep, TableState};
+use crate::session::state::{SnapshotStep, TableState};
+use crate::snapshot::chunk::ChunkRows;
 use crate::table::{Op, Table};
 
 /// A snapshot that has failed so often in a row is reported.

@@ -18,15 +18,16 @@ use uuid::Uuid;
 
 use super::footprints::Look;
 use super::{ChangePart, RelationState, Stream, describe_stray_message};
-use crate::catalog::{self, PublishedTable, TableInfo};
+use crate::catalog::history::TableHistory;
+use crate::catalog::{self, PublishedTable, TableInfo, footprint};
 use crate::config::SnapshotMode;
 use crate::envelope::{EventOrigin, EventStamp};
-use crate::history::TableHistory;
+use crate::session::keys;
+use crate::session::state::{TableSchema, TableState};
 use crate::shared::StateUpdate;
 use crate::shared::lock;
-use crate::state::{TableSchema, TableState};
 use crate::table::{Op, Table};
-use crate::{codes, footprint, keys, publication};
+use crate::{codes, publication};
 
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// With many tables the look at the catalog takes at most one part in so many of the time,

@@ -17,7 +17,7 @@ use super::scalars::{
 use super::scan::{Scanner, write_hstore, write_vector};
 use super::schemas::{describe_documented, describe_enum, set_schema_name};
 use super::temporal::write_time_in_utc;
-use crate::modes::{BinaryHandling, HstoreHandling, IntervalHandling};
+use crate::values::modes::{BinaryHandling, HstoreHandling, IntervalHandling};
 
 /// Stands for a large value that an update did not change.
 const UNAVAILABLE: &str = "__debezium_unavailable_value";

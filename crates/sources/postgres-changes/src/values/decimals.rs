@@ -13,7 +13,7 @@ use super::binary::write_decimal;
 use super::kind::{ColumnType, Kind};
 use super::scalars::write_string;
 use super::schemas::describe_documented;
-use crate::modes::DecimalHandling;
+use crate::values::modes::DecimalHandling;
 
 /// Debezium's default for `money.fraction.digits`. A currency with more decimals keeps them.
 const MIN_MONEY_SCALE: u8 = 2;

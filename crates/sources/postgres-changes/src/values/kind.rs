@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crate::config::BigintForm;
-use crate::modes::Modes;
+use crate::values::modes::Modes;
 
 /// How the values of one column are written.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -12,7 +12,7 @@ use super::kind::{ColumnType, Kind};
 use super::scalars::write_string;
 use super::schemas::set_schema_name;
 use super::time::{DateParts, Interval, parse_clock, write_seconds};
-use crate::modes::{IntervalHandling, TimePrecision};
+use crate::values::modes::{IntervalHandling, TimePrecision};
 
 const DAY_MICROS: i64 = 86_400_000_000;
 /// Debezium counts a month as 30.4375 days.

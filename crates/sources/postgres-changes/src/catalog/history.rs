@@ -1,0 +1,252 @@
+//! What is known of a published table beyond its name: its parents, its former membership, its
+//! past, and what was approved of it.
+//!
+//! What lives here: reading and storing that. What does not: choosing an entry (`matching.rs`).
+//! Invariant: a parent is stored no later than its child is published, and is kept while a slot
+//! can hold a change of that child. The records are rows of `change_setup`.
+
+use std::collections::{BTreeSet, HashMap};
+
+use postrider_core::{Error, Result};
+use postrider_postgres_session::{Connections, Param, ReadCell, only_row, quote_literal};
+use postrider_store_postgres::tables::Names;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio_postgres::types::Type;
+
+use crate::catalog::parse_row;
+use crate::rules::approval::Approvals;
+use crate::rules::past::{Column, Past};
+
+/// Names the database in which an `oid` has its meaning.
+macro_rules! here {
+    () => {
+        "(SELECT concat(system_identifier, ':', d.oid)
+        FROM pg_control_system(), pg_database AS d WHERE d.datname = current_database())"
+    };
+}
+
+const CAN_READ: &str = "SELECT EXISTS (SELECT FROM pg_class AS c
+    JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE n.nspname = {schema_text} AND c.relname = '{table}'
+        AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT'))";
+
+/// All that the tables `$1` inherit from, or are partitions of. It takes no lock.
+const ANCESTORS: &str = "WITH RECURSIVE up (id, parent) AS (
+        SELECT inhrelid, inhparent FROM pg_inherits WHERE inhrelid IN (SELECT unnest($1::oid[]))
+        UNION SELECT up.id, h.inhparent FROM up JOIN pg_inherits AS h ON h.inhrelid = up.parent)
+    SELECT up.id, k.oid, n.nspname || '.' || k.relname, k.relkind = 'p'
+    FROM up JOIN pg_class AS k ON k.oid = up.parent
+    JOIN pg_namespace AS n ON n.oid = k.relnamespace";
+
+/// The records of the tables `$1`. After a dump, a record belongs to the table of its name, and
+/// comes with that table's columns, whose numbers may be others.
+const RECORDS: &str = concat!(
+    "SELECT r.state, r.id, r.kind, CASE WHEN NOT r.is_here THEN (SELECT coalesce(json_agg(
+            json_build_array(attnum, attname) ORDER BY attnum), '[]')::text
+        FROM pg_attribute WHERE attrelid = r.id AND attnum > 0 AND NOT attisdropped) END
+    FROM (SELECT s.state::text, s.kind, h.is_here,
+            CASE WHEN h.is_here THEN s.relation ELSE (SELECT c.oid FROM pg_class AS c
+                JOIN pg_namespace AS n ON n.oid = c.relnamespace
+                WHERE c.relname = (s.state ->> 'table')::name
+                    AND n.nspname = (s.state ->> 'schema')::name) END AS id
+        FROM {schema}.change_setup AS s, LATERAL (SELECT s.state ->> 'place' = ",
+    here!(),
+    ") AS h (is_here)
+        WHERE s.outbox = {outbox_text}
+            AND s.kind IN ('parents', 'member', 'past', 'approved', 'refused')) AS r
+    WHERE r.id IN (SELECT unnest($1::oid[])) ORDER BY r.is_here"
+);
+
+/// Stores the record `g.state` of kind `g.kind` for table `g.id`. It locks only that row.
+const STORE: [&str; 2] = [
+    concat!(
+        "INSERT INTO {schema}.change_setup (outbox, kind, relation, state)
+    SELECT {outbox_text}, g.kind, c.oid, (g.state::jsonb || jsonb_build_object(
+        'schema', n.nspname, 'table', c.relname, 'place', ",
+        here!(),
+        ",
+        'row', (SELECT min(concat(r.oid, ':', r.xmin)) FROM pg_publication_rel AS r
+            JOIN pg_publication AS p ON p.oid = r.prpubid
+            WHERE r.prrelid = c.oid AND p.pubname = g.state::json ->> 'publication')))::json
+    FROM"
+    ),
+    "AS g (id, kind, state)
+    JOIN pg_class AS c ON c.oid = g.id JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    ON CONFLICT (outbox, kind, relation) DO UPDATE SET state = excluded.state",
+];
+
+/// Notes where the log ends in the record of each dropped table. A later call deletes the record
+/// once every slot has passed that place. It locks only those rows.
+const PRUNE: &str = concat!(
+    "WITH gone AS (SELECT s.kind, s.relation, (s.state ->> 'gone_at')::pg_lsn AS at
+        FROM {schema}.change_setup AS s
+        WHERE s.outbox = {outbox_text}
+            AND s.kind IN ('parents', 'member', 'past', 'approved', 'refused')
+            AND NOT EXISTS (SELECT FROM pg_class WHERE oid = s.relation)
+            AND s.state ->> 'place' = ",
+    here!(),
+    " FOR UPDATE OF s SKIP LOCKED),
+    noted AS (UPDATE {schema}.change_setup AS s SET state = (s.state::jsonb
+            || jsonb_build_object('gone_at', pg_current_wal_insert_lsn()))::json
+        FROM gone AS g WHERE s.outbox = {outbox_text} AND s.kind = g.kind
+            AND s.relation = g.relation AND g.at IS NULL)
+    DELETE FROM {schema}.change_setup AS s USING gone AS g
+    WHERE s.outbox = {outbox_text} AND s.kind = g.kind AND s.relation = g.relation
+        AND g.at <= (SELECT min(confirmed_flush_lsn) FROM pg_replication_slots
+            WHERE database = current_database())"
+);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct TableHistory {
+    /// The tables that it inherits from, or once did, at any depth.
+    pub(crate) parents: BTreeSet<String>,
+    /// Those that it inherits from now.
+    pub(crate) parent_ids: BTreeSet<u32>,
+    /// The partitioned tables above it.
+    pub(crate) levels: BTreeSet<String>,
+    /// Whether `parents` has a name that is not stored yet.
+    pub(crate) has_new_parent: bool,
+    pub(crate) member: Option<MemberRecord>,
+    pub(crate) past: Past,
+    /// What a person has approved of it in this database.
+    pub(crate) approvals: Approvals,
+}
+
+/// How `init` has published a table.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub(crate) struct MemberRecord {
+    /// The `oid` and `xmin` of its row in `pg_publication_rel`.
+    pub(crate) row: Option<String>,
+    /// The former such row, if a consumer gets the same rows and columns from both.
+    pub(crate) replaces: Option<String>,
+    /// The row filter, as the settings spell it.
+    pub(crate) filter: Option<String>,
+}
+
+/// The columns of a table at which a sink has waited for an approval.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Refused {
+    pub(crate) columns: BTreeSet<Column>,
+}
+
+#[derive(Deserialize)]
+struct Record {
+    parents: Option<BTreeSet<String>>,
+    #[serde(flatten)]
+    member: MemberRecord,
+}
+
+impl TableHistory {
+    /// Returns the text of a membership as it was before `init` made an equal one.
+    pub(crate) fn find_former_membership(&self, membership: &str) -> Option<String> {
+        let member = self.member.as_ref()?;
+        let new = format!(":{}", member.row.as_ref()?);
+        Some(membership.replace(&new, &format!(":{}", member.replaces.as_ref()?)))
+    }
+
+    /// Returns the statement that stores the parents. `table` is SQL for its `oid`.
+    pub(crate) fn format_parents(&self, names: &Names, table: &str) -> String {
+        format_store(names, table, "parents", &json!({ "parents": self.parents }))
+    }
+}
+
+impl MemberRecord {
+    /// Returns the statement that stores it for the table's present row in `publication`.
+    pub(crate) fn format(&self, names: &Names, table: &str, publication: &str) -> String {
+        let Self { replaces, filter, .. } = self;
+        let state = json!({ "publication": publication, "replaces": replaces, "filter": filter });
+        format_store(names, table, "member", &state)
+    }
+}
+
+fn format_store(names: &Names, table: &str, kind: &str, state: &serde_json::Value) -> String {
+    let [head, tail] = STORE;
+    let state = quote_literal(&state.to_string());
+    format!("{} (VALUES ({table}::oid, '{kind}', {state})) {tail}", names.fill(head))
+}
+
+/// Stores a record of this kind for each of the tables that still exists.
+pub(crate) async fn store(
+    connections: &Connections,
+    names: &Names,
+    kind: &str,
+    records: &[(u32, impl Serialize + Sync)],
+) -> Result<()> {
+    if records.is_empty() {
+        return Ok(());
+    }
+    let ids = Vec::from_iter(records.iter().map(|(id, _)| *id));
+    let states = Vec::from_iter(records.iter().map(|(_, record)| json!(record).to_string()));
+    let [head, tail] = STORE;
+    let rows = "(SELECT unnest($1::oid[]), $2::text, unnest($3::text[]))";
+    let sql = format!("{} {rows} {tail}", names.fill(head));
+    let params: [Param<'_>; 3] =
+        [(&ids, Type::OID_ARRAY), (&kind, Type::TEXT), (&states, Type::TEXT_ARRAY)];
+    connections.query("store the tables' records", &sql, &params).await.map(drop)
+}
+
+/// Returns whether the records can be read. Before the first `init` there are none.
+pub(crate) async fn has_records(connections: &Connections, names: &Names) -> Result<bool> {
+    can_read(connections, names, "change_setup").await
+}
+
+/// Returns whether one of Postrider's tables exists, and this role may read it.
+pub(crate) async fn can_read(
+    connections: &Connections,
+    names: &Names,
+    table: &'static str,
+) -> Result<bool> {
+    let sql = names.fill(&CAN_READ.replace("{table}", table));
+    only_row(&connections.query("look for the tables' state", &sql, &[]).await?)?.cell(0)
+}
+
+/// Removes the records that no reader needs any more.
+pub(crate) async fn prune(connections: &Connections, names: &Names) -> Result<()> {
+    connections.query("prune the tables' history", &names.fill(PRUNE), &[]).await.map(drop)
+}
+
+/// Returns a history for each of `ids`, also for a table that is gone. Without `names` it has only
+/// what the catalog says.
+pub(crate) async fn read(
+    connections: &Connections,
+    names: Option<&Names>,
+    ids: &[u32],
+) -> Result<HashMap<u32, TableHistory>> {
+    let mut all: HashMap<_, _> = ids.iter().map(|id| (*id, TableHistory::default())).collect();
+    let params: [Param<'_>; 1] = [(&ids, Type::OID_ARRAY)];
+    let ancestors = connections.query("list the tables' parents", ANCESTORS, &params).await?;
+    if let Some(sql) = names.map(|names| names.fill(RECORDS)) {
+        for row in connections.query("read the tables' history", &sql, &params).await? {
+            let history = all.entry(row.cell(1)?).or_default();
+            let restored = row.cell::<Option<&str>>(3)?.map(serde_json::from_str).transpose();
+            let restored: Option<Vec<Column>> = restored
+                .map_err(|error| Error::corrupt("the columns can't be read").with_source(error))?;
+            match (row.cell(2)?, restored) {
+                ("past", None) => history.past = parse_row(&row)?,
+                ("past", Some(columns)) => history.past = parse_row::<Past>(&row)?.carry(&columns),
+                ("approved", None) => history.approvals.load(parse_row(&row)?),
+                ("refused", None) => {
+                    history.approvals.refused = parse_row::<Refused>(&row)?.columns
+                }
+                // A restore may have changed anything, so a person has to look again.
+                ("approved" | "refused", Some(_)) => {}
+                _ => match parse_row(&row)? {
+                    Record { parents: Some(parents), .. } => history.parents.extend(parents),
+                    Record { member, .. } => history.member = Some(member),
+                },
+            }
+        }
+    }
+    for row in ancestors {
+        let history = all.entry(row.cell(0)?).or_default();
+        if row.cell(3)? {
+            history.levels.insert(row.cell(2)?);
+        } else {
+            history.parent_ids.insert(row.cell(1)?);
+            history.has_new_parent |= history.parents.insert(row.cell(2)?);
+        }
+    }
+    Ok(all)
+}

@@ -1,0 +1,53 @@
+//! Tells from a table's first pages whether its rows have survived a change of its files.
+//!
+//! Invariant: it gives up soon if the table is locked.
+
+use std::collections::BTreeMap;
+
+use postrider_core::{Error, Result};
+use postrider_postgres_session::{Connections, Param, ReadCell, query_rows};
+use tokio_postgres::types::Type;
+
+use crate::catalog::footprint::Content;
+use crate::snapshot::{chunk, view};
+
+/// The pages at the start of a file in which an old row is looked for.
+const SAMPLED_PAGES: u32 = 64;
+
+/// Looks at the first pages of table `id` and its partitions, for rows older than `horizon`. It
+/// takes the lock of a snapshot's chunk, and reads no value. It needs SELECT on the whole table.
+pub(crate) async fn sample_files(
+    connections: &Connections,
+    id: u32,
+    files: &[u32],
+    horizon: Option<u64>,
+) -> Result<BTreeMap<u32, Content>> {
+    let connection = connections.connect_dedicated().await?;
+    let changed = || Error::transient("the table was changed while it was read");
+    if !view::begin(connections, &connection, &[id], None).await? {
+        return Err(changed());
+    }
+    let facts = view::describe(&connection, &[id], &[]).await?.0.pop().ok_or_else(changed)?;
+    let only = if facts.is_partitioned { "" } else { "ONLY " };
+    let sql = format!(
+        "SELECT f.oid, coalesce(pg_relation_size(f.oid) = 0, false), f.oid IN (
+            SELECT DISTINCT t.tableoid FROM {only}{} AS t WHERE t.tableoid = ANY ($1)
+                AND t.ctid < '({SAMPLED_PAGES},0)' AND age(t.xmin) > age($2::text::xid8::xid))
+        FROM unnest($1) AS f (oid)",
+        facts.quote_name()
+    );
+    let horizon = horizon.map(|horizon| horizon.to_string());
+    let params: [Param<'_>; 2] = [(&files, Type::OID_ARRAY), (&horizon, Type::TEXT)];
+    let rows = query_rows(&connection.client, &sql, &params).await.map_err(chunk::explain)?;
+    view::end(&connection).await?;
+    let mut all = BTreeMap::new();
+    for row in rows {
+        let content = match (row.cell(1)?, row.cell(2)?) {
+            (true, _) => Content::Empty,
+            (false, true) => Content::OldRow,
+            (false, false) => Content::Unknown,
+        };
+        all.insert(row.cell(0)?, content);
+    }
+    Ok(all)
+}

@@ -1,0 +1,191 @@
+//! Silent changes: those that alter a table's values without writing a row to the log.
+//!
+//! What lives here: telling them from harmless changes, by two footprints. What does not: reading
+//! those (`footprint.rs`), and what follows (`stream/footprints.rs`).
+//! Invariant: a change that may be a silent one counts as one.
+
+use std::collections::BTreeMap;
+
+use tokio_postgres::types::Type;
+
+use crate::catalog::footprint::{
+    ColumnFootprint, Content, FileFootprint, Footprint, TypeFootprint,
+};
+
+/// One silent change.
+pub(crate) struct SilentChange {
+    /// What happened, for people.
+    pub(crate) cause: String,
+    pub(crate) kind: SilentKind,
+    /// Whether rows may have other keys now.
+    pub(crate) alters_key: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SilentKind {
+    /// A column is new or has another type, so a row's schema shows it.
+    Column,
+    /// All partitions have new files. The log may yet show that the whole table was truncated.
+    AllFiles,
+    Other,
+}
+
+/// One table at two looks, and what else is known of it.
+pub(crate) struct Comparison<'a> {
+    pub(crate) id: u32,
+    pub(crate) old: &'a Footprint,
+    pub(crate) new: &'a Footprint,
+    /// The columns that the consumer's copy does not depend on.
+    pub(crate) unsent: Vec<String>,
+    /// The columns of the events' key.
+    pub(crate) key: Vec<String>,
+    /// Whether the log has shown a truncate of the whole table in between.
+    pub(crate) was_truncated: bool,
+    /// What is known of the files, by `oid`.
+    pub(crate) contents: BTreeMap<u32, Content>,
+}
+
+impl Comparison<'_> {
+    /// Returns whether the table's name, key or columns differ.
+    pub(crate) fn has_other_schema(&self) -> bool {
+        let list = |table: &Footprint| {
+            let sent = table.columns.values().filter(|column| self.is_sent(column));
+            sent.map(|one| (one.name.clone(), one.type_id, one.modifier)).collect::<Vec<_>>()
+        };
+        self.old.name != self.new.name
+            || self.old.key != self.new.key
+            || list(self.old) != list(self.new)
+    }
+
+    pub(crate) fn list_changes(&self) -> Vec<SilentChange> {
+        let columns = self.new.columns.iter().filter(|(_, column)| self.is_sent(column));
+        let mut changes: Vec<_> = columns
+            .filter_map(|(number, new)| self.compare_column(self.old.columns.get(number), new))
+            .collect();
+        // A rewrite of a column replaces all files.
+        let are_files_explained = !changes.is_empty();
+        let mut add = |names: Vec<&str>, what: &str, kind| {
+            let cause = match names[..] {
+                [] => return,
+                [name] => format!("partition {name} was {what}"),
+                [name, ..] => format!("{} partitions were {what}, such as {name}", names.len()),
+            };
+            changes.push(SilentChange { cause, kind, alters_key: false });
+        };
+        add(self.list_attached(), "attached", SilentKind::Other);
+        let gone = self.old.files.iter().filter(|(id, _)| !self.new.files.contains_key(id));
+        add(gone.map(|(_, file)| &*file.name).collect(), "detached or dropped", SilentKind::Other);
+        let kind = if self.has_only_new_files() { SilentKind::AllFiles } else { SilentKind::Other };
+        if !are_files_explained && (kind == SilentKind::Other || !self.was_truncated) {
+            add(self.list_emptied(), "truncated or rewritten", kind);
+        }
+        changes
+    }
+
+    fn is_sent(&self, column: &ColumnFootprint) -> bool {
+        !self.unsent.contains(&column.name)
+    }
+
+    fn is(&self, id: u32, content: Content) -> bool {
+        self.contents.get(&id) == Some(&content)
+    }
+
+    /// Returns the files that exist at both looks, as they were and as they are.
+    fn list_kept(&self) -> impl Iterator<Item = (u32, &FileFootprint, &FileFootprint)> {
+        let files = self.new.files.iter().filter(|(_, new)| new.node != 0);
+        files.filter_map(|(id, new)| Some((*id, self.old.files.get(id)?, new)))
+    }
+
+    /// `VACUUM FULL` and `CLUSTER` make a new file too, but keep the rows as they are.
+    fn list_replaced(&self) -> impl Iterator<Item = (u32, &FileFootprint, &FileFootprint)> {
+        self.list_kept()
+            .filter(|(id, old, new)| old.node != new.node && !self.is(*id, Content::OldRow))
+    }
+
+    fn are_all_replaced(&self) -> bool {
+        let count = self.list_replaced().count();
+        count > 0 && count == self.list_kept().count()
+    }
+
+    fn has_only_new_files(&self) -> bool {
+        let first = self.list_kept().next().map(|(.., new)| new.version);
+        self.list_kept().all(|(_, old, new)| old.node != new.node && Some(new.version) == first)
+    }
+
+    fn list_attached(&self) -> Vec<&str> {
+        let attached = self.new.files.iter().filter(|(id, new)| match self.old.files.get(id) {
+            Some(old) => old.attached_by.zip(new.attached_by).is_some_and(|(old, new)| old != new),
+            None => !new.began_as_partition && (new.node == 0 || !self.is(**id, Content::Empty)),
+        });
+        attached.map(|(_, file)| &*file.name).collect()
+    }
+
+    /// The log has the truncates of the table itself.
+    fn list_emptied(&self) -> Vec<&str> {
+        let partitions = self.list_replaced().filter(|(id, ..)| *id != self.id);
+        let emptied = partitions.filter(|(_, old, new)| old.has_rows || !new.has_all_rows);
+        emptied.map(|(.., new)| &*new.name).collect()
+    }
+
+    fn compare_column(
+        &self,
+        old: Option<&ColumnFootprint>,
+        new: &ColumnFootprint,
+    ) -> Option<SilentChange> {
+        let name = &new.name;
+        let alters_key = self.key.contains(name) || self.new.key.contains(name);
+        let mut files = self.new.files.iter().filter(|(_, file)| file.node != 0);
+        // Rows that were deleted under their new keys are still in the copy.
+        if !alters_key && files.all(|(id, _)| self.is(*id, Content::Empty)) {
+            return None;
+        }
+        let is_same = |one: &ColumnFootprint| one.name == *name;
+        if !old.is_some_and(is_same) && self.old.columns.values().any(is_same) {
+            let cause = format!("column {name:?} was replaced by another of that name");
+            return Some(SilentChange { cause, kind: SilentKind::Other, alters_key });
+        }
+        let Some(old) = old else {
+            // `VACUUM FULL` writes a default into the rows, and then nothing tells of it.
+            let is_filled =
+                new.is_filled || self.list_kept().any(|(_, old, new)| old.node != new.node);
+            let cause = format!("column {name:?} was added with values for the existing rows");
+            return is_filled.then_some(SilentChange {
+                cause,
+                kind: SilentKind::Column,
+                alters_key,
+            });
+        };
+        // The server changes between these two without a rewrite if its time zone is UTC.
+        let is_time = |id| id == Type::TIMESTAMP.oid() || id == Type::TIMESTAMPTZ.oid();
+        let is_converted = old.type_id != new.type_id && is_time(old.type_id);
+        let is_rewritten = old.version != new.version && self.are_all_replaced();
+        let cause = if is_rewritten || is_converted && is_time(new.type_id) {
+            format!("column {name:?} was rewritten")
+        } else {
+            let pair = |id| self.old.types.get(id).zip(self.new.types.get(id));
+            let mut types = new.types.iter().filter_map(pair);
+            let change = types.find_map(|(old, new)| compare_type(old, new))?;
+            format!("{change}, which column {name:?} uses")
+        };
+        let has_other_type = (old.type_id, old.modifier) != (new.type_id, new.modifier);
+        let kind = if has_other_type { SilentKind::Column } else { SilentKind::Other };
+        Some(SilentChange { cause, kind, alters_key })
+    }
+}
+
+/// Names no label, because that may be a value of a hashed column.
+fn compare_type(old: &TypeFootprint, new: &TypeFootprint) -> Option<String> {
+    // A label's row is also written when a new label needs room in the order. If not for that, it
+    // was renamed, even if it has its former text again.
+    let is_renamed = old.labels.iter().any(|(id, old)| {
+        new.labels.get(id).is_none_or(|new| {
+            old.text != new.text || old.version != new.version && old.order == new.order
+        })
+    });
+    if is_renamed {
+        Some(format!("a label was renamed in type {}", new.name))
+    } else {
+        (old.attributes != new.attributes)
+            .then(|| format!("an attribute was changed in type {}", new.name))
+    }
+}

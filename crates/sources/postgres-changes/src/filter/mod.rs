@@ -1,0 +1,137 @@
+//! An entry's `filter`: an SQL condition that the server evaluates for the relay.
+//!
+//! What lives here: compiling a condition for one description of a table, and the check of `init`.
+//! What does not: what follows for a change (`stream/filter.rs`).
+//! Invariant: the stream, a snapshot and `init` compile a condition here alike.
+
+mod columns;
+mod predicate;
+
+use postrider_core::Result;
+use postrider_postgres_replication::pgoutput::{Column, Relation};
+use postrider_postgres_session::{Connections, Param, ReadCell, only_row};
+use tokio_postgres::types::Type;
+
+use crate::catalog::TableInfo;
+use crate::config::TableConfig;
+use crate::filter::columns::{BoundColumn, may_name};
+use crate::filter::predicate::{Input, Subject};
+use crate::publication::remedy::advise_full_identity;
+use crate::table::row_key::has_old_rows;
+
+pub(crate) use columns::FilterState;
+pub(crate) use predicate::{NeededTexts, Predicate, Texts, Verdict};
+
+/// Waits for a lock on table `$1`, so it runs only for a generated column that the log lacks.
+const EXPRESSION: &str =
+    "SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef WHERE adrelid = $1 AND adnum = $2";
+
+/// Whether publication `$2` has a row filter for table `$1`. It locks no table.
+const HAS_ROW_FILTER: &str = "SELECT EXISTS (SELECT FROM pg_publication_rel AS r
+    JOIN pg_publication AS p ON p.oid = r.prpubid AND p.pubname = $2
+    WHERE r.prrelid = $1 AND to_jsonb(r) ->> 'prqual' IS NOT NULL)";
+
+pub(crate) async fn has_row_filter(connections: &Connections, facts: &TableInfo) -> Result<bool> {
+    let params: [Param<'_>; 2] = [(&facts.id, Type::OID), (&facts.publication, Type::TEXT)];
+    only_row(&connections.query("check the publications", HAS_ROW_FILTER, &params).await?)?.cell(0)
+}
+
+/// Compiles the filter for rows that `relation` describes. `now` is `None` if the table is gone.
+/// The inner error says why the condition does not fit these rows.
+pub(crate) async fn compile(
+    connections: &Connections,
+    (rule, state): (&TableConfig, &FilterState),
+    relation: &Relation,
+    now: Option<&TableInfo>,
+) -> Result<Result<Predicate, String>> {
+    let condition = rule.filter.as_deref().unwrap_or("true");
+    let present = now.map_or(&[][..], |facts| &facts.columns);
+    let mut subject = Subject::new(condition, relation, find_alias(rule, relation));
+    for bound in &state.columns {
+        let column = present.iter().find(|column| column.number == bound.number);
+        if let Some(index) = bound.locate(relation, present) {
+            subject.inputs.push(Input::new(&bound.name, bound.number, relation, index));
+        } else if let Some(column) = column.filter(|column| !column.generated.is_empty()) {
+            let params: [Param<'_>; 2] = [(&relation.id, Type::OID), (&column.number, Type::INT2)];
+            for row in connections.query("read a generated column", EXPRESSION, &params).await? {
+                subject.add_generated(&bound.name, column, row.cell(0)?);
+            }
+        }
+    }
+    // These were dropped before the relay could learn their numbers.
+    for (index, Column { name, .. }) in relation.columns.iter().enumerate() {
+        if may_name(condition, name) && !state.columns.iter().any(|bound| bound.name == *name) {
+            subject.inputs.push(Input::new(name, 0, relation, index));
+        }
+    }
+    for column in present {
+        if subject.list_expressions().any(|sql| may_name(sql, &column.name))
+            && let Some(index) = BoundColumn::new(column).locate(relation, present)
+        {
+            subject.bases.push(Input::new(&column.name, column.number, relation, index));
+        }
+    }
+    subject.compile(connections).await
+}
+
+/// Compiles the filter for the table as it is now. The rows' values are all its columns.
+pub(crate) async fn compile_present(
+    connections: &Connections,
+    entry: (&TableConfig, &FilterState),
+    facts: &TableInfo,
+) -> Result<Result<Predicate, String>> {
+    let columns = facts.columns.iter().map(|column| Column {
+        name: column.name.clone(),
+        type_id: column.type_id,
+        modifier: column.modifier,
+        key: false,
+    });
+    let relation = Relation {
+        id: facts.id,
+        namespace: facts.schema.clone(),
+        name: facts.table.clone(),
+        replica_identity: b'd',
+        columns: columns.collect(),
+    };
+    compile(connections, entry, &relation, Some(facts)).await
+}
+
+/// Returns the schema and table by which the condition may qualify a column. The entry's name also
+/// serves a renamed table and a partition.
+fn find_alias<'a>(rule: &'a TableConfig, relation: &'a Relation) -> (&'a str, &'a str) {
+    let is_own =
+        rule.is_pattern() || rule.name == format!("{}.{}", relation.namespace, relation.name);
+    let named = rule.name.split_once('.').filter(|_| !is_own);
+    named.unwrap_or((&relation.namespace, &relation.name))
+}
+
+/// Returns why the entry's filter can't be applied to a table, with the remedy.
+pub(crate) async fn find_problem(
+    connections: &Connections,
+    facts: &TableInfo,
+    rule: &TableConfig,
+) -> Result<Option<String>> {
+    let Some(condition) = &rule.filter else { return Ok(None) };
+    let mut state = FilterState::default();
+    state.bind(Some(condition), &facts.columns);
+    let predicate = match compile_present(connections, (rule, &state), facts).await? {
+        Ok(predicate) => predicate,
+        Err(reason) => {
+            return Ok(Some(format!(
+                "its filter {condition:?} is refused: {reason}; correct `filter` in the \
+                 [[source.table]] named {:?}",
+                rule.name
+            )));
+        }
+    };
+    let needs_old_row = facts.has_identity && !facts.is_full && has_old_rows(rule);
+    let mut used = predicate.indexes.iter().filter_map(|index| facts.columns.get(*index));
+    let outside = used.find(|column| needs_old_row && !facts.is_key(&column.name));
+    let Some(column) = outside else { return Ok(None) };
+    Ok(Some(format!(
+        "its filter uses column {:?}, which is not in its replica identity, so the log does not \
+         show whether an updated or deleted row met the filter; {}",
+        column.name,
+        advise_full_identity(facts)
+    )))
+}

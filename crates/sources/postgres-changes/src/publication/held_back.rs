@@ -1,0 +1,74 @@
+//! The new tables that only a person may publish.
+//!
+//! Strict mode holds back all of them. Without it, a copy of protected data can only be guessed
+//! from the names of its columns.
+
+use postrider_core::Result;
+use postrider_postgres_session::{Param, ReadCell};
+use tokio_postgres::types::Type;
+
+use crate::config::{TableConfig, TableConfigs};
+use crate::publication::MatchedTable;
+use crate::publication::member::is_sent;
+use crate::shared::SharedState;
+
+/// The tables in the publications `$2` of whose columns table `$1` has every name.
+const LOOKALIKES: &str = "WITH own AS MATERIALIZED (SELECT ARRAY(SELECT attname FROM pg_attribute
+        WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped ORDER BY 1) AS names)
+    SELECT n.nspname || '.' || c.relname FROM own, pg_publication AS p
+    JOIN pg_publication_rel AS r ON r.prpubid = p.oid JOIN pg_class AS c ON c.oid = r.prrelid
+    JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE p.pubname = ANY ($2) AND own.names @> ARRAY(SELECT attname FROM pg_attribute
+        WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped ORDER BY 1)";
+
+/// Returns why a table is left to a person's `init`. A backup or the next version of a protected
+/// table has its data, but may match only a pattern.
+pub(crate) async fn find_reason(
+    shared: &SharedState,
+    table: &MatchedTable,
+    rules: &TableConfigs,
+) -> Result<Option<String>> {
+    let MatchedTable { facts, chosen, .. } = table;
+    if shared.is_strict() && chosen.history.approvals.is_empty() {
+        return Ok(Some("strict mode has no approval for it".to_owned()));
+    }
+    if chosen.is_exact || !chosen.rule.is_pattern() || facts.publication.is_some() {
+        return Ok(None);
+    }
+    if let Some(name) = find_unprotected(table, rules) {
+        return Ok(Some(format!("column {name:?} would be sent, but another entry protects it")));
+    }
+    if !rules.0.iter().any(|other| is_stricter(other, table)) {
+        return Ok(None);
+    }
+    let publications = shared.config.list_publications();
+    let params: [Param<'_>; 2] = [(&facts.id, Type::OID), (&&publications[..], Type::TEXT_ARRAY)];
+    for row in shared.store.connections().query("compare tables", LOOKALIKES, &params).await? {
+        let name: &str = row.cell(0)?;
+        if rules.find(&[name]).is_some_and(|other| is_stricter(other, table)) {
+            return Ok(Some(format!("it has the columns of {name:?}, whose entry sends less")));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns a column that is sent as it is, although an entry hides or hashes its name.
+fn find_unprotected<'a>(table: &MatchedTable, rules: &'a TableConfigs) -> Option<&'a String> {
+    let MatchedTable { facts, chosen, .. } = table;
+    let mut protected = rules.0.iter().flat_map(|rule| rule.hide.iter().chain(&rule.hash));
+    protected.find(|name| {
+        facts.columns.iter().any(|column| column.name == **name)
+            && is_sent(facts, &chosen.rule, name)
+            && !chosen.rule.hash.contains(name)
+    })
+}
+
+/// Returns whether `other` would send less of the table than its own entry does.
+fn is_stricter(other: &TableConfig, table: &MatchedTable) -> bool {
+    let MatchedTable { facts, chosen, .. } = table;
+    let own = &chosen.rule;
+    let mut names = facts.columns.iter().map(|column| &column.name);
+    // A child has the filters of its parents already.
+    other.filter.is_some() && other.filter != own.filter && chosen.history.parents.is_empty()
+        || names.any(|name| is_sent(facts, own, name) && !is_sent(facts, other, name))
+}

@@ -1,0 +1,100 @@
+//! Runs `init` for the tables, for a person or for a relay that starts with `--init`.
+//!
+//! Invariant: only a person's `init` publishes or approves what is held back, and it approves no
+//! more than it has named.
+
+use std::sync::Arc;
+
+use postrider_core::Result;
+use postrider_postgres_session::{ReadCell, only_row};
+
+use crate::catalog::history;
+use crate::config::TableConfigs;
+use crate::publication::{MatchedTable, PublicationSetup, held_back, script};
+use crate::rules::approval::{self, Approval, Approvals};
+use crate::rules::{past, stored_rules};
+use crate::shared::SharedState;
+
+/// How often `init` makes its plan if tables change meanwhile.
+const ATTEMPTS: usize = 3;
+
+/// Who runs `init`.
+#[derive(Clone, Copy)]
+pub(crate) enum Actor<'a> {
+    /// Hears of each table before it is approved.
+    Person(&'a (dyn Fn(String) + Sync)),
+    Relay,
+}
+
+/// Runs the plan. After a failure, what was committed stays, and another run does the rest.
+pub(crate) async fn run(shared: &SharedState, actor: Actor<'_>) -> Result<()> {
+    let rules = shared.rules();
+    let mut attempt = 1;
+    loop {
+        match try_once(shared, &rules, actor).await {
+            Err(error) if script::is_outdated(&error) && attempt < ATTEMPTS => attempt += 1,
+            done => return done.map_err(script::explain),
+        }
+    }
+}
+
+async fn try_once(shared: &SharedState, rules: &Arc<TableConfigs>, actor: Actor<'_>) -> Result<()> {
+    let setup = PublicationSetup::new(shared);
+    let PublicationSetup { connections, names, config, .. } = setup;
+    let stored = stored_rules::find(connections, names).await?;
+    let is_first = stored.is_none();
+    let was_strict = stored.is_some_and(|stored| stored.is_strict());
+    let store = setup.plan_store(rules).await?;
+    past::record(connections, names, rules, &shared.exclude()).await?;
+    let mut selection = setup.select_for_init(rules).await?;
+    let mut approvals = Vec::new();
+    match actor {
+        // Such a start must not loosen anything, whichever file it has.
+        Actor::Relay if was_strict => return Ok(()),
+        Actor::Relay if config.strict => {
+            selection.matched.clear();
+            selection.unwanted.clear();
+        }
+        Actor::Person(name) if config.strict => {
+            let at = read_log_end(shared).await?;
+            approvals.extend(selection.matched.iter().filter_map(|table| approve(table, at, name)));
+        }
+        _ if is_first => {}
+        _ => {
+            for table in std::mem::take(&mut selection.matched) {
+                match (held_back::find_reason(shared, &table, rules).await?, actor) {
+                    (Some(_), Actor::Relay) => continue,
+                    (Some(reason), Actor::Person(name)) => {
+                        let columns = Approval::new(&table).list_new(&Approvals::default());
+                        let subject = approval::describe(&table.facts.name(), &columns);
+                        name(format!("approving {subject}, although {reason}"));
+                    }
+                    (None, _) => {}
+                }
+                selection.matched.push(table);
+            }
+        }
+    }
+    let script = setup.build_init(store, &selection).await?;
+    history::store(connections, names, "approved", &approvals).await?;
+    script.run(connections).await?;
+    shared.record_stored(rules);
+    Ok(())
+}
+
+async fn read_log_end(shared: &SharedState) -> Result<u64> {
+    let sql = "SELECT (pg_current_wal_insert_lsn() - '0/0')::bigint";
+    let rows = shared.store.connections().query("read the log's end", sql, &[]).await?;
+    Ok(only_row(&rows)?.cell::<i64>(0)?.cast_unsigned())
+}
+
+/// Returns the table's approvals with a new one, unless the latest one says the same.
+fn approve(table: &MatchedTable, at: u64, name: &dyn Fn(String)) -> Option<(u32, Approvals)> {
+    let old = &table.chosen.history.approvals;
+    let new = Approval::new(table);
+    let columns = new.list_new(old);
+    if !columns.is_empty() {
+        name(format!("approving {}", approval::describe(&table.facts.name(), &columns)));
+    }
+    Some((table.facts.id, old.add(at, new)?))
+}

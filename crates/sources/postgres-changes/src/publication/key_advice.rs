@@ -1,0 +1,236 @@
+//! What `init`, `status` and `doctor` say about a table's key and replica identity.
+//!
+//! Invariant: the statements of a remedy can be run as they are, in their order, and none makes the
+//! table's updates fail.
+
+use std::collections::HashMap;
+
+use postrider_core::{Notice, Result};
+use postrider_postgres_session::{Connections, ReadCell, quote_identifier};
+use serde::Deserialize;
+use tokio_postgres::types::Type;
+
+use crate::catalog::{TableInfo, UniqueIndex, parse_row};
+use crate::codes;
+use crate::config::{ChangesConfig, Envelope, TableConfig};
+use crate::edition::Edition;
+use crate::publication::member::can_publish;
+use crate::publication::remedy::find_full_obstacle;
+use crate::table::row_key::{KeyChoice, has_old_rows, is_deferrable, is_sent, list_declared};
+use crate::table::to_relation;
+
+/// The partitions of the tables `$1`, on every level. It takes no lock.
+const PARTITIONS: &str = "SELECT json_build_object('schema', n.nspname, 'table', c.relname,
+        'identity', c.relreplident::text,
+        'indexes', (SELECT coalesce(json_object_agg(r.relname,
+                json_build_array(x.relname, i.indisreplident)), '{}')
+            FROM pg_index AS i JOIN pg_class AS x ON x.oid = i.indexrelid
+            JOIN pg_class AS r ON r.oid = pg_partition_root(i.indexrelid)
+            WHERE i.indrelid = c.oid AND i.indisunique))::text,
+        pg_partition_root(c.oid)::oid
+    FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE c.relispartition AND c.relkind = 'r' AND pg_partition_root(c.oid)::oid = ANY ($1)
+    ORDER BY n.nspname, c.relname";
+
+#[derive(Debug, Deserialize)]
+struct Partition {
+    schema: String,
+    table: String,
+    /// As `pg_class.relreplident`.
+    identity: String,
+    /// For an index of the partitioned table: the partition's, and whether that is its identity.
+    indexes: HashMap<String, (String, bool)>,
+}
+
+/// The partitions of some tables.
+pub(crate) struct Partitions(HashMap<u32, Vec<Partition>>);
+
+impl Partitions {
+    pub(crate) async fn read(connections: &Connections, tables: &[TableInfo]) -> Result<Self> {
+        let ids = Vec::from_iter(tables.iter().filter(|one| one.is_partitioned).map(|one| one.id));
+        let mut all = HashMap::<u32, Vec<Partition>>::new();
+        if !ids.is_empty() {
+            let params = [(&ids as _, Type::OID_ARRAY)];
+            for row in connections.query("list the partitions", PARTITIONS, &params).await? {
+                all.entry(row.cell(1)?).or_default().push(parse_row(&row)?);
+            }
+        }
+        Ok(Self(all))
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Identity<'a> {
+    Default,
+    Full,
+    Index(&'a UniqueIndex),
+}
+
+/// One table under its entry.
+pub(crate) struct KeyAdvice<'a> {
+    facts: &'a TableInfo,
+    rule: &'a TableConfig,
+    partitions: &'a [Partition],
+    version: i32,
+    /// The key that a new sink gets.
+    pub(crate) key: Vec<String>,
+}
+
+impl<'a> KeyAdvice<'a> {
+    pub(crate) fn new(
+        facts: &'a TableInfo,
+        rule: &'a TableConfig,
+        (config, edition, version): (&ChangesConfig, &Edition, i32),
+        partitions: &'a Partitions,
+    ) -> Self {
+        // The table as it is once `init` has published it.
+        let mut published = facts.clone();
+        for column in &mut published.columns {
+            column.is_published |= can_publish(&column.generated, version);
+        }
+        let choice = KeyChoice {
+            relation: &to_relation(&published),
+            now: Some(&published),
+            rule,
+            previous: &[],
+            inherited: &[],
+            is_debezium: config.envelope != Envelope::Native,
+            is_first_edition: edition.is_first(),
+        };
+        let key = list_declared(Some(facts), rule, &choice.choose().unwrap_or_default());
+        let partitions = partitions.0.get(&facts.id).map_or(&[][..], Vec::as_slice);
+        Self { facts, rule, partitions, version, key }
+    }
+
+    /// Returns why the entry's `key` does not fit the table.
+    pub(crate) fn find_problem(&self) -> Option<String> {
+        let Self { facts, rule, .. } = self;
+        rule.key.iter().find_map(|name| {
+            let column = facts.columns.iter().find(|column| column.name == *name);
+            let is_logged = facts.is_full || !facts.has_identity || facts.is_key(name);
+            match column {
+                None => Some(format!(
+                    "`key` names column {name:?}, which the table lacks; correct its \
+                     [[source.table]]"
+                )),
+                Some(column) if !can_publish(&column.generated, self.version) => Some(format!(
+                    "`key` names the generated column {name:?}, which this server does not \
+                     publish; choose another key"
+                )),
+                Some(_) if has_old_rows(rule) && !is_logged => Some(format!(
+                    "`key` names column {name:?}, which is not in the replica identity, so updates \
+                     and deletes would lack it; set operations = [\"insert\", \"truncate\"], or {}",
+                    self.format_remedy()
+                )),
+                Some(_) => None,
+            }
+        })
+    }
+
+    /// Returns how to give the table a replica identity that has its key, as an imperative.
+    pub(crate) fn format_remedy(&self) -> String {
+        let facts = self.facts;
+        let can_identify = |index: &&UniqueIndex| {
+            let names = index.list_names();
+            let is_published = |name: &String| {
+                facts.columns.iter().any(|column| {
+                    column.name == *name && can_publish(&column.generated, self.version)
+                })
+            };
+            // In place of an identity, an index could lack the columns of a row filter.
+            !facts.has_identity
+                && index.is_not_null
+                && !index.is_deferrable
+                && self.rule.key.iter().all(|name| names.contains(name))
+                && names.iter().all(|name| is_sent(self.rule, name) && is_published(name))
+        };
+        let fitting = facts.indexes.iter().filter(can_identify);
+        let index = fitting.min_by_key(|index| (!index.is_within(&self.key), !index.is_primary));
+        let identity = match index {
+            Some(index) if index.is_primary => Identity::Default,
+            Some(index) => Identity::Index(index),
+            None => Identity::Full,
+        };
+        let has_primary = facts.indexes.iter().any(|index| index.is_primary);
+        let other = match identity {
+            Identity::Full if !has_primary && self.rule.key.is_empty() => "add a primary key, or ",
+            _ => "",
+        };
+        format!("{other}{}", self.format_statements(identity))
+    }
+
+    /// Returns how to give each partition the table's replica identity, as an imperative.
+    pub(crate) fn format_partition_remedy(&self) -> String {
+        let index = self.facts.indexes.iter().find(|index| index.is_identity);
+        self.format_statements(match index {
+            _ if self.facts.is_full => Identity::Full,
+            Some(index) if self.facts.identity == "i" => Identity::Index(index),
+            _ => Identity::Default,
+        })
+    }
+
+    /// The partitions come first: the table's own identity decides whether updates are published.
+    fn format_statements(&self, identity: Identity<'_>) -> String {
+        let facts = self.facts;
+        let letter = match identity {
+            Identity::Default => "d",
+            Identity::Full => match find_full_obstacle(facts) {
+                Some(first) => return first,
+                None => "f",
+            },
+            Identity::Index(_) => "i",
+        };
+        let format = |[schema, table, present]: [&String; 3], index: Option<(&String, bool)>| {
+            let clause = match identity {
+                Identity::Default => "DEFAULT".to_owned(),
+                Identity::Full => "FULL".to_owned(),
+                Identity::Index(_) => format!("USING INDEX {}", quote_identifier(index?.0)),
+            };
+            let [schema, table] = [schema, table].map(|name| quote_identifier(name));
+            (present != letter || index.is_some_and(|(_, is_identity)| !is_identity))
+                .then(|| format!("ALTER TABLE {schema}.{table} REPLICA IDENTITY {clause}"))
+        };
+        let index = match identity {
+            Identity::Index(index) => Some(index),
+            Identity::Default | Identity::Full => None,
+        };
+        let partitions = self.partitions.iter().filter_map(|one| {
+            let own = index.and_then(|index| one.indexes.get(&index.name));
+            format([&one.schema, &one.table, &one.identity], own.map(|(name, is)| (name, *is)))
+        });
+        let own = index.map(|index| (&index.name, index.is_identity));
+        let all = partitions.chain(format([&facts.schema, &facts.table, &facts.identity], own));
+        format!("run {}", Vec::from_iter(all).join("; "))
+    }
+
+    /// Returns what the table can't do for want of a better key, a sentence each.
+    pub(crate) fn list_notes(&self) -> Vec<Notice> {
+        let Self { facts, rule, key, .. } = self;
+        let mut notes = Vec::new();
+        if has_old_rows(rule) && !facts.has_identity {
+            notes.push(codes::TABLES_IDENTITY.notice(format!(
+                "the table has no replica identity, so its updates and deletes are not sent; {}; \
+                 then run postrider init",
+                self.format_remedy()
+            )));
+        }
+        let columns = key.join(", ");
+        if key.is_empty() {
+            notes.push(codes::TABLES_LIMITS.notice(
+                "the table has no key, so its events are delivered one after another; add a \
+                 primary key, or set `key` in its [[source.table]]",
+            ));
+        } else if !facts.indexes.iter().any(|index| index.is_strict() && index.is_within(key)) {
+            notes.push(codes::TABLES_LIMITS.notice(format!(
+                "rows can share the key ({columns}), and a copy by key then loses some; add a \
+                 unique index and NOT NULL to these columns, or set `key` to others"
+            )));
+        } else if is_deferrable(facts, key) && facts.has_identity && has_old_rows(rule) {
+            notes.push(codes::TABLES_LIMITS.notice(format!(
+                "the key ({columns}) is deferrable, so after a transaction that reuses a key, a \
+                 copy can lack rows until the relay has read them again"
+            )));
+        }
+        notes
+    }
+}

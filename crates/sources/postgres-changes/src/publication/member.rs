@@ -1,0 +1,321 @@
+//! How one table stands in the publications, how it should, and the statements between the two.
+//!
+//! What lives here: column lists and row filters. What does not: running statements (`script.rs`).
+//! Invariant: a table leaves and enters the publications in one transaction, so no change is
+//! missed. A column that a list keeps back is not published while it may be a hidden one.
+
+use std::collections::{BTreeSet, HashMap};
+
+use postrider_core::{Error, Result};
+use postrider_postgres_connect::error::{code_of, failed};
+use postrider_postgres_session::{
+    Connections, Param, ReadCell, only_row, query_rows, quote_identifier, quote_literal,
+};
+use postrider_store_postgres::tables::Names;
+use serde::Deserialize;
+use tokio_postgres::types::Type;
+
+use crate::catalog::history::{MemberRecord, TableHistory};
+use crate::catalog::{self, ColumnInfo, TableInfo, parse_row};
+use crate::config::TableConfig;
+use crate::publication::script::{self, TableChange};
+use crate::publication::selection::ChosenTable;
+
+/// The tables of the publications `$1`. It takes no lock. `to_jsonb` reads what older servers lack.
+const PRESENT: &str = "SELECT json_build_object('table', format('%I.%I', n.nspname, c.relname),
+        'publication', array_position($1, p.pubname::text) - 1, 'row', concat(r.oid, ':', r.xmin),
+        'columns', to_jsonb(r) -> 'prattrs',
+        'has_filter', to_jsonb(r) ->> 'prqual' IS NOT NULL)::text, c.oid
+    FROM pg_publication AS p JOIN pg_publication_rel AS r ON r.prpubid = p.oid
+    JOIN pg_class AS c ON c.oid = r.prrelid JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE p.pubname = ANY ($1) ORDER BY p.pubname";
+
+/// Takes the lock of a `SELECT` on the table.
+const ROW_FILTER: &str = "SELECT pg_get_expr(prqual, prrelid) FROM pg_publication_rel
+    WHERE oid = split_part($1, ':', 1)::oid";
+
+/// A table's place in a publication.
+#[derive(Debug, Clone, Deserialize)]
+pub(crate) struct PresentMember {
+    /// Quoted.
+    table: String,
+    pub(crate) publication: usize,
+    /// As in [`MemberRecord::row`].
+    row: String,
+    pub(crate) columns: Option<BTreeSet<i16>>,
+    pub(crate) has_filter: bool,
+}
+
+/// The place that a table should have.
+pub(crate) struct WantedMember {
+    /// 0 for all operations, 1 for inserts and truncates.
+    pub(crate) publication: usize,
+    pub(crate) columns: Option<BTreeSet<i16>>,
+    pub(crate) filter: Option<String>,
+}
+
+impl PresentMember {
+    pub(crate) fn is_limited(&self) -> bool {
+        self.publication > 0 || self.columns.is_some() || self.has_filter
+    }
+
+    /// Returns whether it lacks one of the columns `sent`, or has a row filter other than `filter`.
+    /// Release 1516d68 kept no record of its filters, so those count as right.
+    pub(crate) fn is_narrower(
+        &self,
+        sent: &BTreeSet<i16>,
+        filter: Option<&String>,
+        history: &TableHistory,
+    ) -> bool {
+        let is_other = |record: &MemberRecord| {
+            record.row.as_ref() != Some(&self.row) || record.filter.as_ref() != filter
+        };
+        self.columns.as_ref().is_some_and(|listed| !listed.is_superset(sent))
+            || self.has_filter && (filter.is_none() || history.member.iter().any(is_other))
+    }
+}
+
+impl WantedMember {
+    /// Says so if the server sends more of a published table than it should.
+    pub(crate) fn describe_widened(&self, present: &[PresentMember]) -> Option<String> {
+        let is_wider = |one: &PresentMember| {
+            let has_more =
+                |wanted| one.columns.as_ref().is_none_or(|listed| !listed.is_subset(wanted));
+            self.columns.as_ref().is_some_and(has_more) || self.filter.is_some() && !one.has_filter
+        };
+        present.iter().any(is_wider).then(|| {
+            "it is not published as configured, so its `columns`, `hide` or `filter` apply only in \
+             the relay; run postrider init as the table's owner"
+                .to_owned()
+        })
+    }
+}
+
+/// What is known of a table that is to be published.
+#[derive(Clone, Copy)]
+pub(crate) struct Transition<'a> {
+    pub(crate) facts: &'a TableInfo,
+    pub(crate) rule: &'a TableConfig,
+    pub(crate) history: &'a TableHistory,
+    pub(crate) present: &'a [PresentMember],
+    pub(crate) wanted: &'a WantedMember,
+    /// The server's.
+    pub(crate) version: i32,
+}
+
+pub(crate) async fn list_present(
+    connections: &Connections,
+    publications: &[String],
+) -> Result<HashMap<u32, Vec<PresentMember>>> {
+    let params: [Param<'_>; 1] = [(&publications, Type::TEXT_ARRAY)];
+    let mut all = HashMap::<u32, Vec<PresentMember>>::new();
+    for row in connections.query("list the publications' tables", PRESENT, &params).await? {
+        all.entry(row.cell(1)?).or_default().push(parse_row(&row)?);
+    }
+    Ok(all)
+}
+
+/// Stored generated columns are published from version 18 on, virtual ones never.
+pub(crate) fn can_publish(generated: &str, version: i32) -> bool {
+    generated.is_empty() || generated == "s" && version >= 180_000
+}
+
+/// Returns whether the entry lets a column's value, or its hash, reach the consumer.
+pub(crate) fn is_sent(facts: &TableInfo, rule: &TableConfig, name: &String) -> bool {
+    facts.is_key(name) || rule.key.contains(name) || rule.has_column(name)
+}
+
+/// Returns the columns that the present list keeps back, and that may be a hidden one under a new
+/// name. The hidden name is then gone, or belongs to a later column or to one that was published.
+pub(crate) fn list_held<'a>(
+    facts: &'a TableInfo,
+    rule: &TableConfig,
+    present: &[PresentMember],
+    version: i32,
+) -> Vec<&'a ColumnInfo> {
+    let Some(listed) = present.iter().find_map(|one| one.columns.as_ref()) else {
+        return Vec::new();
+    };
+    let could_have_been = |column: &ColumnInfo, name: &String| {
+        let holder = facts.columns.iter().find(|one| one.name == *name);
+        holder.is_none_or(|one| one.number > column.number || listed.contains(&one.number))
+    };
+    let is_held = |column: &&ColumnInfo| {
+        let name = &column.name;
+        let is_named =
+            facts.is_key(name) || rule.columns.contains(name) || rule.hash.contains(name);
+        !listed.contains(&column.number)
+            && !is_named
+            && can_publish(&column.generated, version)
+            && is_sent(facts, rule, name)
+            && rule.hide.iter().any(|hidden| could_have_been(column, hidden))
+    };
+    facts.columns.iter().filter(is_held).collect()
+}
+
+/// Returns, for each child that is not published yet, a column that a parent's list holds back. The
+/// child has that column too.
+pub(crate) async fn list_held_by_parents(
+    connections: &Connections,
+    chosen: &HashMap<u32, ChosenTable>,
+    present: &HashMap<u32, Vec<PresentMember>>,
+    version: i32,
+) -> Result<HashMap<u32, String>> {
+    let mut children = HashMap::<u32, Vec<u32>>::new();
+    for (id, child) in chosen {
+        for parent in &child.history.parent_ids {
+            let has_list = present.get(parent).into_iter().flatten().any(|m| m.columns.is_some());
+            if has_list && !present.contains_key(id) {
+                children.entry(*parent).or_default().push(*id);
+            }
+        }
+    }
+    let mut all = HashMap::new();
+    if children.is_empty() {
+        return Ok(all);
+    }
+    let ids: Vec<u32> = children.keys().copied().collect();
+    for facts in catalog::describe(connections, &ids, &[]).await? {
+        let Some((parent, present)) = chosen.get(&facts.id).zip(present.get(&facts.id)) else {
+            continue;
+        };
+        if let Some(column) = list_held(&facts, &parent.rule, present, version).first() {
+            let own = children.remove(&facts.id).unwrap_or_default();
+            all.extend(own.into_iter().map(|id| (id, column.name.clone())));
+        }
+    }
+    Ok(all)
+}
+
+/// Returns the change that takes a table out of the publications.
+pub(crate) fn remove(id: u32, present: &[PresentMember], publications: &[String]) -> TableChange {
+    let drop = |one: &PresentMember| {
+        let publication = quote_identifier(&publications[one.publication]);
+        format!("ALTER PUBLICATION {publication} DROP TABLE ONLY {}", one.table)
+    };
+    let table = present.first().map(|one| one.table.clone()).unwrap_or_default();
+    let statements = present.iter().map(drop).collect();
+    TableChange { id, table, statements, ..TableChange::default() }
+}
+
+impl Transition<'_> {
+    /// Returns what has to be done, which may be nothing.
+    pub(crate) async fn plan(
+        self,
+        connections: &Connections,
+        names: &Names,
+        publications: &[String],
+    ) -> Result<TableChange> {
+        let Self { facts, history, present, wanted, .. } = self;
+        let table = facts.quote_name();
+        let id = format!("{}::regclass", quote_literal(&table));
+        let publication = &publications[wanted.publication];
+        let mut change = remove(facts.id, present, publications);
+        let same = match present {
+            [one] if one.publication == wanted.publication => Some(one),
+            _ => None,
+        };
+        let has_same_rows = match same {
+            Some(one) => self.has_same_rows(connections, one).await?,
+            None => false,
+        };
+        let same = same.filter(|_| has_same_rows);
+        let mut record = MemberRecord { filter: wanted.filter.clone(), ..MemberRecord::default() };
+        let is_kept = same.is_some_and(|one| {
+            one.columns == wanted.columns && one.has_filter == wanted.filter.is_some()
+        });
+        let needs_record = if is_kept {
+            change.statements.clear();
+            wanted.filter.is_some() && !same.is_some_and(|one| self.is_filter_recorded(one))
+        } else {
+            let member = self.format_member(&table);
+            let name = quote_identifier(publication);
+            change.statements.push(format!("ALTER PUBLICATION {name} ADD TABLE ONLY {member}"));
+            record.replaces = same.filter(|one| self.has_same_columns(one)).map(|m| m.row.clone());
+            record != MemberRecord::default()
+        };
+        if needs_record {
+            change.statements.push(record.format(names, &id, publication));
+        }
+        if history.has_new_parent {
+            change.statements.push(history.format_parents(names, &id));
+        }
+        let has_filter = wanted.filter.is_some();
+        Ok(TableChange { table, is_added: !is_kept, has_filter, ..change })
+    }
+
+    fn format_member(self, table: &str) -> String {
+        let list = self.wanted.columns.as_ref().map(|numbers| {
+            let columns = self.facts.columns.iter().filter(|one| numbers.contains(&one.number));
+            let names: Vec<_> = columns.map(|one| quote_identifier(&one.name)).collect();
+            format!(" ({})", names.join(", "))
+        });
+        let filter = self.wanted.filter.as_ref().map(|filter| format!(" WHERE ({filter}\n)"));
+        format!("{table}{}{}", list.unwrap_or_default(), filter.unwrap_or_default())
+    }
+
+    /// Returns whether `member` has published every column that is sent from now on.
+    fn has_same_columns(self, member: &PresentMember) -> bool {
+        let is_wanted = |column: &&ColumnInfo| match &self.wanted.columns {
+            Some(numbers) => numbers.contains(&column.number),
+            None => {
+                can_publish(&column.generated, self.version)
+                    && is_sent(self.facts, self.rule, &column.name)
+            }
+        };
+        let mut wanted = self.facts.columns.iter().filter(is_wanted);
+        member.columns.as_ref().is_none_or(|had| wanted.all(|one| had.contains(&one.number)))
+    }
+
+    fn is_filter_recorded(self, member: &PresentMember) -> bool {
+        self.history.member.as_ref().is_some_and(|record| {
+            record.row.as_ref() == Some(&member.row)
+                && record.filter.is_some()
+                && record.filter == self.rule.filter
+        })
+    }
+
+    /// Returns whether `member` has published every row that is sent from now on.
+    async fn has_same_rows(
+        self,
+        connections: &Connections,
+        member: &PresentMember,
+    ) -> Result<bool> {
+        match &self.rule.filter {
+            _ if !member.has_filter || self.is_filter_recorded(member) => Ok(true),
+            Some(filter) => is_same_filter(connections, self.facts.id, member, filter).await,
+            None => Ok(false),
+        }
+    }
+}
+
+/// The server accepts `SELECT DISTINCT a ORDER BY b` only if both are one expression. Parsing is
+/// enough for that, so nothing is planned or run.
+async fn is_same_filter(
+    connections: &Connections,
+    id: u32,
+    member: &PresentMember,
+    filter: &str,
+) -> Result<bool> {
+    const PLACE: &str = "compare a row filter";
+    let select = format!("SELECT DISTINCT ({filter}\n) IS TRUE FROM ONLY {}", member.table);
+    let row = member.row.clone();
+    let compared = connections.transaction(PLACE, move |tx| {
+        Box::pin(async move {
+            tx.batch_execute(script::LONG_WAIT).await.map_err(failed(PLACE))?;
+            let rows = query_rows(tx.client(), ROW_FILTER, &[(&row, Type::TEXT)]).await;
+            let present: String = only_row(&rows.map_err(failed(PLACE))?)?.cell(0)?;
+            let sql = format!("{select} ORDER BY ({present}) IS TRUE");
+            tx.prepare(&sql).await.map(drop).map_err(failed(PLACE))
+        })
+    });
+    let is_refusal = |error: &Error| code_of(error).is_some_and(script::is_refusal);
+    match compared.await {
+        Ok(()) => Ok(true),
+        Err(error) if is_refusal(&error) => Ok(false),
+        Err(error) if script::is_lock_timeout(&error) => {
+            Err(script::name_blocker(connections, id, &member.table).await?)
+        }
+        Err(error) => Err(error),
+    }
+}

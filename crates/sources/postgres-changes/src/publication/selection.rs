@@ -1,0 +1,284 @@
+//! The tables that the entries match, and those among them that can't be captured.
+//!
+//! What lives here: the list of the database's tables, and what follows from their names and kinds.
+//! What does not: whether an entry fits a table's columns (`publication.rs`).
+//! Invariant: whatever holds rows and matches an entry is chosen, excluded, or named with a remedy.
+//! No query here locks a table.
+
+use std::collections::HashMap;
+
+use postrider_core::{Notice, Result};
+use postrider_postgres_session::{Connections, Param, ReadCell};
+use postrider_store_postgres::tables::Names;
+use tokio_postgres::types::Type;
+
+use crate::catalog::TableInfo;
+use crate::catalog::history::{self, TableHistory};
+use crate::codes;
+use crate::config::{ChangesConfig, PartitionName, TableConfig, TableConfigs};
+use crate::edition::Edition;
+use crate::rules::matching::{
+    describe_excluded_partition, find_entry, find_former_exclusion, is_excluded, keep_protection,
+};
+use crate::table::names::fill_topic;
+use crate::table::topics::{TableTopic, TopicOwners};
+
+/// What an entry can match: not the system's tables, Postrider's own (`$1`), or the work tables of
+/// pg_repack, which hold whole rows. The first two booleans say whether this role, and whether the
+/// owner of publication `$2`, may publish it. The third says whether it is published.
+const CANDIDATES: &str = "SELECT c.oid, n.nspname || '.' || c.relname, c.relkind::text,
+        CASE WHEN c.relispartition THEN pg_partition_root(c.oid)::oid END,
+        pg_has_role(c.relowner, 'USAGE') AND coalesce(pg_has_role(p.pubowner, 'USAGE'), true),
+        coalesce(pg_has_role(p.pubowner, c.relowner, 'USAGE'), false),
+        c.oid IN (SELECT r.prrelid FROM pg_publication_rel AS r JOIN pg_publication AS o
+            ON o.oid = r.prpubid AND o.pubname IN ($2, $2 || '_inserts')),
+        n.nspname::text, c.relname::text
+    FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    LEFT JOIN pg_publication AS p ON p.pubname = $2
+    WHERE c.relkind IN ('r', 'p', 'f', 'm', 'v') AND c.relpersistence <> 't'
+        AND n.nspname NOT IN ('pg_catalog', 'information_schema', $1)
+        AND NOT (n.nspname = 'repack'
+            AND EXISTS (SELECT FROM pg_extension WHERE extname = 'pg_repack'))
+    ORDER BY 2";
+
+/// Why changes of a table are not sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum UncapturedKind {
+    /// An entry has an exact name that no table has.
+    Missing,
+    /// No publication can send its rows: it is unlogged or foreign, for example.
+    Unsupported,
+    /// It is in no publication.
+    Unpublished,
+    /// It is published, but not as its entry asks: without updates and deletes, for example.
+    Partial,
+}
+
+impl UncapturedKind {
+    /// Returns the kind of a table that is not published as configured.
+    pub(crate) fn of(facts: &TableInfo) -> Self {
+        match facts.publication {
+            _ if !facts.is_logged => Self::Unsupported,
+            None => Self::Unpublished,
+            Some(_) => Self::Partial,
+        }
+    }
+}
+
+/// A table that an entry asks for, and that is not captured as configured.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UncapturedTable {
+    /// The schema and the table, without quotes.
+    pub table: String,
+    /// What keeps its changes from being sent.
+    pub kind: UncapturedKind,
+    /// One sentence with the name, the reason and the remedy.
+    pub problem: Notice,
+    /// Whether a relay should count as not ready: the table is unpublished, and an entry has its
+    /// exact name or a sink has captured a table of that name.
+    pub is_required: bool,
+    /// Whether an entry has exactly this name. Unless it is only unpublished, `init` then fails.
+    pub(crate) is_exact: bool,
+}
+
+impl UncapturedTable {
+    fn new(name: &str, kind: UncapturedKind, is_exact: bool, problem: Notice) -> Self {
+        Self { table: name.to_owned(), kind, problem, is_required: false, is_exact }
+    }
+
+    pub(crate) fn unfit(name: &str, kind: UncapturedKind, is_exact: bool, problem: &str) -> Self {
+        let other = if is_exact { "" } else { "; to leave it out, add it to `exclude`" };
+        let problem = format!("table {name:?} can't be published: {problem}{other}");
+        let is_lasting = kind == UncapturedKind::Unsupported && !is_exact;
+        let code = if is_lasting { codes::TABLES_SKIPPED } else { codes::TABLES_ENTRY };
+        Self::new(name, kind, is_exact, code.notice(problem))
+    }
+
+    pub(crate) fn unpublished(facts: &TableInfo, is_exact: bool) -> Self {
+        let name = facts.name();
+        let problem = codes::TABLES_UNPUBLISHED.notice(format!(
+            "table {name:?} is not published as configured, so changes are missed; run postrider \
+             init as the table's owner"
+        ));
+        Self::new(&name, UncapturedKind::of(facts), is_exact, problem)
+    }
+
+    fn unsupported(name: &str, is_exact: bool, problem: &str) -> Self {
+        Self::unfit(name, UncapturedKind::Unsupported, is_exact, problem)
+    }
+
+    fn missing(name: &str) -> Self {
+        let problem = codes::TABLES_ENTRY.notice(format!(
+            "there is no table {name:?}; correct its [[source.table]]; for a partition, name the \
+             partitioned table instead"
+        ));
+        Self::new(name, UncapturedKind::Missing, true, problem)
+    }
+}
+
+struct Candidate {
+    id: u32,
+    name: String,
+    /// As `pg_class.relkind`.
+    kind: String,
+    /// Set for a partition.
+    root: Option<u32>,
+    can_publish: bool,
+    can_owner_publish: bool,
+    is_published: bool,
+    /// The schema and the table.
+    names: [String; 2],
+}
+
+/// A table that an entry matches.
+pub(crate) struct ChosenTable {
+    /// With the protection of its parents.
+    pub(crate) rule: TableConfig,
+    pub(crate) is_exact: bool,
+    pub(crate) history: TableHistory,
+    /// Whether this role may add it to the publications.
+    pub(crate) can_publish: bool,
+    /// Whether this role or the publications' owner may.
+    pub(crate) is_owned: bool,
+}
+
+/// Returns the chosen tables by `oid`, and what can't be captured. `stored` is set if Postrider's
+/// tables can be read.
+pub(crate) async fn choose(
+    connections: &Connections,
+    (names, stored): (&Names, Option<&Names>),
+    (config, edition): (&ChangesConfig, &Edition),
+    (rules, exclude): (&TableConfigs, &[String]),
+) -> Result<(HashMap<u32, ChosenTable>, Vec<UncapturedTable>)> {
+    let candidates = list_candidates(connections, names, config).await?;
+    let ids: Vec<u32> = candidates.iter().map(|one| one.id).collect();
+    let mut histories = history::read(connections, stored, &ids).await?;
+    let (partitions, tables): (Vec<_>, Vec<_>) =
+        candidates.iter().partition(|one| one.root.is_some());
+    let exact = || rules.0.iter().filter(|rule| !rule.is_pattern()).map(|rule| &rule.name);
+    let missing = exact().filter(|name| !tables.iter().any(|one| one.name == **name));
+    let mut uncaptured: Vec<_> = missing.map(|name| UncapturedTable::missing(name)).collect();
+    let mut chosen = HashMap::new();
+    for table in &tables {
+        let history = histories.remove(&table.id).unwrap_or_default();
+        let find = |is_first| find_entry(rules, &[&table.name], &history.parents, is_first);
+        let own = find(edition.is_first());
+        let is_held_back = own.is_none();
+        let Some(rule) = own.or_else(|| find(false)) else { continue };
+        let is_exact = exact().any(|name| *name == table.name);
+        let is_excluded = is_excluded(exclude, &[&table.name], &history);
+        let former = find_former_exclusion((rules, exclude), &[&table.name], &history.past.names);
+        let problem = match &*table.kind {
+            _ if is_excluded => "`exclude` matches its parent; remove the entry or that pattern",
+            _ if let Some(former) = former => &format!(
+                "it was excluded as {former:?}; to send it, add a [[source.table]] with its \
+                 exact name"
+            ),
+            _ if is_held_back => {
+                "it inherits from a captured table, but in edition 1 it needs a [[source.table]] \
+                 of its own; add one, or set edition = 2 to send all such tables"
+            }
+            "v" => "it is a view, which has no rows of its own; capture the tables that it reads",
+            "m" => "the server publishes no materialized view; capture the tables that it reads",
+            "f" => "it is a foreign table, whose rows are elsewhere; capture them there",
+            _ => {
+                let can_publish = table.can_publish;
+                let is_owned = can_publish || table.can_owner_publish;
+                let rule =
+                    keep_protection(rule, rules, &[&table.name], &history.past.names).into_owned();
+                let one = ChosenTable { rule, is_exact, history, can_publish, is_owned };
+                chosen.insert(table.id, one);
+                continue;
+            }
+        };
+        if is_exact || !is_excluded && table.kind != "v" {
+            uncaptured.push(UncapturedTable::unsupported(&table.name, is_exact, problem));
+        }
+    }
+    for partition in partitions {
+        let history = histories.remove(&partition.id).unwrap_or_default();
+        let is_excluded = is_excluded(exclude, &[&partition.name], &history);
+        let is_withdrawn = is_excluded && config.partition_name == PartitionName::Root;
+        let root = tables.iter().find(|one| Some(one.id) == partition.root);
+        let Some(root) = root else { continue };
+        if let Some(withdrawn) = is_withdrawn.then(|| chosen.remove(&root.id)).flatten() {
+            let problem = describe_excluded_partition(&partition.name);
+            uncaptured.push(UncapturedTable::unsupported(&root.name, withdrawn.is_exact, &problem));
+        } else if !is_excluded {
+            uncaptured.extend(judge_partition(partition, root, rules));
+        }
+    }
+    uncaptured.extend(remove_collisions(&mut chosen, tables, config, edition));
+    Ok((chosen, uncaptured))
+}
+
+/// Removes each table that would get another one's topic by accident. A published one comes first.
+fn remove_collisions(
+    chosen: &mut HashMap<u32, ChosenTable>,
+    mut tables: Vec<&Candidate>,
+    config: &ChangesConfig,
+    edition: &Edition,
+) -> Vec<UncapturedTable> {
+    tables.retain(|table| table.kind != "p" || config.partition_name == PartitionName::Root);
+    tables.sort_by_key(|table| !table.is_published);
+    let mut owners = TopicOwners::default();
+    let mut refused = Vec::new();
+    for table in tables {
+        let Some(template) = chosen.get(&table.id).map(|one| &*one.rule.topic) else { continue };
+        let names = table.names.each_ref().map(String::as_str);
+        let topic = &fill_topic(template, names, config.envelope, edition);
+        let own = TableTopic { id: table.id, names, template, topic };
+        let Some(problem) = owners.find_collision(own) else {
+            owners.add(own);
+            continue;
+        };
+        chosen.remove(&table.id);
+        // Skipping it would end the capture of a published table, so `init` must fail.
+        let kind = UncapturedKind::Unpublished;
+        let unfit = UncapturedTable::unfit(&table.name, kind, false, &problem);
+        refused.push(UncapturedTable { is_exact: true, ..unfit });
+    }
+    refused
+}
+
+/// A partition is published with its root, or not at all.
+fn judge_partition(
+    partition: &Candidate,
+    root: &Candidate,
+    rules: &TableConfigs,
+) -> Option<UncapturedTable> {
+    let problem = match rules.find(&[&root.name]) {
+        Some(_) if partition.kind == "f" => {
+            "it is a foreign table, whose rows are elsewhere; capture them there".to_owned()
+        }
+        None if rules.find(&[&partition.name]).is_some_and(TableConfig::is_pattern) => {
+            format!("it is a partition of {:?}; add a [[source.table]] for that table", root.name)
+        }
+        _ => return None,
+    };
+    Some(UncapturedTable::unsupported(&partition.name, false, &problem))
+}
+
+async fn list_candidates(
+    connections: &Connections,
+    names: &Names,
+    config: &ChangesConfig,
+) -> Result<Vec<Candidate>> {
+    let params: [Param<'_>; 2] = [(&names.schema(), Type::TEXT), (&config.publication, Type::TEXT)];
+    let rows = connections.query("list the tables", CANDIDATES, &params).await?;
+    let read = |row: &tokio_postgres::Row| {
+        Ok(Candidate {
+            id: row.cell(0)?,
+            name: row.cell(1)?,
+            kind: row.cell(2)?,
+            root: row.cell(3)?,
+            can_publish: row.cell(4)?,
+            can_owner_publish: row.cell(5)?,
+            is_published: row.cell(6)?,
+            names: [row.cell(7)?, row.cell(8)?],
+        })
+    };
+    rows.iter().map(read).collect()
+}

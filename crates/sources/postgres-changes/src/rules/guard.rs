@@ -1,0 +1,91 @@
+//! Under which entries one reader has encoded rows, and whether those are still allowed.
+//!
+//! What lives here: that record, and the recall of the reader's events. What does not: reading and
+//! storing entries (`rule_sync.rs`).
+//! Invariant: an entry is recorded before a row is encoded under it, and a recall is final.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use postrider_core::{Error, Result};
+use tokio::sync::watch;
+
+use crate::codes;
+use crate::config::TableConfigs;
+use crate::rules::stored_rules::{StoredRules, TableNames};
+
+/// A relay's entries and the stored ones, at one moment.
+#[derive(Clone)]
+pub(crate) struct RuleView {
+    pub(crate) own: Arc<TableConfigs>,
+    pub(crate) stored: Option<Arc<StoredRules>>,
+    /// Whether the two are the same, or nothing is stored.
+    pub(crate) is_current: bool,
+}
+
+/// One table, and the entries under which a stream sends it.
+pub(crate) struct EntryUse {
+    pub(crate) rules: Arc<TableConfigs>,
+    pub(crate) names: TableNames,
+    pub(crate) key: Vec<String>,
+}
+
+impl EntryUse {
+    fn has_entry_of(&self, rules: &Arc<TableConfigs>) -> bool {
+        Arc::ptr_eq(&self.rules, rules) || self.names.find(&self.rules) == self.names.find(rules)
+    }
+}
+
+impl RuleView {
+    /// Refuses an entry that is laxer for its table than the stored ones.
+    pub(crate) fn check(&self, used: &EntryUse) -> Result<()> {
+        let is_stored = self.is_current && Arc::ptr_eq(&used.rules, &self.own);
+        let Some(stored) = self.stored.as_ref().filter(|_| !is_stored) else { return Ok(()) };
+        let Some(excess) = stored.find_excess(&used.rules, &used.names, &used.key) else {
+            return Ok(());
+        };
+        Err(Error::permanent(format!(
+            "this relay's entry for table {:?} would send {excess}, which the last init or reload \
+             does not allow; the relay waits, and nothing is lost. Give it the right file and run \
+             postrider reload, or run postrider init with its file",
+            used.names.own[0]
+        ))
+        .with_code(codes::TABLES_STORED))
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Guard {
+    used: Mutex<HashMap<TableNames, EntryUse>>,
+    /// True once the reader's events are recalled. A consumer that has promised to drop them holds
+    /// a receiver until it has.
+    pub(crate) recall: watch::Sender<bool>,
+}
+
+impl Guard {
+    pub(crate) fn record(&self, new: EntryUse) {
+        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        if used.get(&new.names).is_some_and(|old| !old.has_entry_of(&new.rules)) {
+            self.recall.send_replace(true);
+        }
+        used.insert(new.names.clone(), new);
+    }
+
+    /// Recalls the reader's events if any entry in use was replaced, or is no longer allowed.
+    pub(crate) fn judge(&self, view: &RuleView) {
+        let used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_outdated = |one: &EntryUse| !one.has_entry_of(&view.own) || view.check(one).is_err();
+        if !self.is_recalled() && used.values().any(is_outdated) {
+            self.recall.send_replace(true);
+        }
+    }
+
+    pub(crate) fn is_recalled(&self) -> bool {
+        *self.recall.borrow()
+    }
+
+    /// Cancel-safe.
+    pub(crate) async fn wait_for_recall(&self) {
+        let _ = self.recall.subscribe().wait_for(|is_recalled| *is_recalled).await;
+    }
+}

@@ -1,0 +1,160 @@
+//! Which entry applies to a table that has parents, and which tables are excluded.
+//!
+//! What lives here: these two decisions. What does not: patterns (`rules.rs`).
+//! Invariant: a child is never sent with less protection than one of its parents, and `exclude`
+//! wins over every entry.
+
+use std::borrow::Cow;
+
+use postrider_core::{Error, Result};
+use postrider_postgres_session::{Connections, Param, ReadCell};
+use tokio_postgres::types::Type;
+
+use crate::catalog::history::TableHistory;
+use crate::codes;
+use crate::config::{ApplyOn, TableConfig, TableConfigs};
+use crate::rules::is_like;
+
+/// The partitions whose rows the publications `$1` send under their root's name, with that name.
+const PARTITIONS: &str = "SELECT n.nspname || '.' || c.relname, s.nspname || '.' || k.relname
+    FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    JOIN pg_publication_rel AS r ON r.prrelid = pg_partition_root(c.oid)
+    JOIN pg_publication AS p ON p.oid = r.prpubid AND p.pubviaroot AND p.pubname = ANY ($1)
+    JOIN pg_class AS k ON k.oid = r.prrelid JOIN pg_namespace AS s ON s.oid = k.relnamespace
+    WHERE c.relispartition";
+
+/// Refuses to exclude a partition whose rows a running relay would go on sending.
+pub(crate) async fn check_partitions(
+    connections: &Connections,
+    publications: &[String],
+    rules: &TableConfigs,
+    exclude: &[String],
+) -> Result<()> {
+    let params: [Param<'_>; 1] = [(&publications, Type::TEXT_ARRAY)];
+    let none = TableHistory::default();
+    for row in connections.query("list the partitions", PARTITIONS, &params).await? {
+        let partition: &str = row.cell(0)?;
+        let root: &str = row.cell(1)?;
+        let is_sent = rules.find(&[root]).is_some() && !is_excluded(exclude, &[root], &none);
+        if is_sent && is_excluded(exclude, &[partition], &none) {
+            let problem = describe_excluded_partition(partition);
+            return Err(Error::permanent(format!("table {root:?} can't be published: {problem}"))
+                .with_code(codes::TABLES_ENTRY));
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn describe_excluded_partition(partition: &str) -> String {
+    format!(
+        "`exclude` matches its partition {partition:?}, but the server sends all rows under the \
+         table's name; set partition_name = \"leaf\", or change `exclude`"
+    )
+}
+
+/// Returns whether `exclude` matches one of a table's names, or a table above it.
+pub(crate) fn is_excluded(exclude: &[String], names: &[&str], history: &TableHistory) -> bool {
+    let above = history.parents.iter().chain(&history.levels).map(String::as_str);
+    let mut all = names.iter().copied().chain(above);
+    all.any(|name| exclude.iter().any(|pattern| is_like(pattern, name)))
+}
+
+/// Returns the entry for a table that is known under `names`: its own if that is exact, otherwise
+/// the first among its own and its parents'. The others add what they hide, hash and filter. In
+/// the first edition, only its own entry can apply.
+pub(crate) fn find_entry<'a, 'p>(
+    rules: &'a TableConfigs,
+    names: &[&str],
+    parents: impl IntoIterator<Item = &'p String>,
+    is_first_edition: bool,
+) -> Option<Cow<'a, TableConfig>> {
+    let own = rules.find(names);
+    let mut found: Vec<_> = parents.into_iter().filter_map(|name| rules.find(&[name])).collect();
+    if found.is_empty() || is_first_edition && own.is_none() {
+        return own.map(Cow::Borrowed);
+    }
+    found.extend(own);
+    let mut ordered = rules.0.iter().filter(|rule| found.contains(rule));
+    let first =
+        own.filter(|own| is_first_edition || !own.is_pattern()).or_else(|| ordered.next())?;
+    let mut entry = Cow::Borrowed(first);
+    for other in ordered.filter(|other| *other != first) {
+        add_protection(entry.to_mut(), other);
+    }
+    Some(entry)
+}
+
+fn has_exact_entry(rules: &TableConfigs, names: &[&str]) -> bool {
+    rules.0.iter().any(|rule| names.contains(&rule.name.as_str()))
+}
+
+/// Returns a former name under which a table is excluded, unless an entry has one of its `names`.
+pub(crate) fn find_former_exclusion<'f>(
+    (rules, exclude): (&TableConfigs, &[String]),
+    names: &[&str],
+    former: impl IntoIterator<Item = &'f String>,
+) -> Option<&'f String> {
+    let is_excluded = |name: &&String| exclude.iter().any(|pattern| is_like(pattern, name));
+    if has_exact_entry(rules, names) { None } else { former.into_iter().find(is_excluded) }
+}
+
+/// Adds the protection of a table's former names, unless an entry has one of its present `names`.
+pub(crate) fn keep_protection<'a, 'f>(
+    mut entry: Cow<'a, TableConfig>,
+    rules: &TableConfigs,
+    names: &[&str],
+    former: impl IntoIterator<Item = &'f String>,
+) -> Cow<'a, TableConfig> {
+    if has_exact_entry(rules, names) {
+        return entry;
+    }
+    for other in former.into_iter().filter_map(|name| rules.find(&[name])) {
+        if entry.find_excess(other, &[]).is_some() {
+            add_protection(entry.to_mut(), other);
+        }
+    }
+    entry
+}
+
+fn add_protection(entry: &mut TableConfig, other: &TableConfig) {
+    // As in a pattern, a column that it names need not exist.
+    "*.*".clone_into(&mut entry.name);
+    entry.hide.extend_from_slice(&other.hide);
+    entry.hash.extend_from_slice(&other.hash);
+    if entry.columns.is_empty() {
+        entry.columns.clone_from(&other.columns);
+    } else if !other.columns.is_empty() {
+        entry.columns.retain(|name| other.columns.contains(name));
+        // An empty list would mean all columns. No column has this name.
+        entry.columns.push(String::new());
+    }
+    entry.filter = match (entry.filter.take(), &other.filter) {
+        (Some(one), Some(two)) if one != *two => Some(format!("({one}\n) AND ({two}\n)")),
+        (one, two) => one.or_else(|| two.clone()),
+    };
+    if other.apply_on == ApplyOn::Server {
+        entry.apply_on = ApplyOn::Server;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_child_has_the_protection_of_every_parent_in_any_order() {
+        let entries = [
+            TableConfig::new("parts.*").columns(vec!["a".into()]),
+            TableConfig::new("a.one").hide(vec!["pin".into()]).filter("id > 0"),
+            TableConfig::new("a.two").hash(vec!["mail".into()]).columns(vec!["b".into()]),
+        ];
+        for turn in 0..entries.len() {
+            let mut rules = TableConfigs(entries.to_vec());
+            rules.0.rotate_left(turn);
+            let parents = ["a.one".to_owned(), "a.two".to_owned()];
+            let entry = find_entry(&rules, &["parts.child"], &parents, false).unwrap();
+            assert_eq!([&entry.hide, &entry.hash, &entry.columns], [&["pin"], &["mail"], &[""]]);
+            assert_eq!(entry.filter.as_deref(), Some("id > 0"));
+        }
+    }
+}

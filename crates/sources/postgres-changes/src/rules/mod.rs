@@ -1,0 +1,304 @@
+//! Which entry of the settings applies to a table, and the checks of the settings.
+//!
+//! What lives here: patterns, operations, and default names. What does not: the settings themselves
+//! (`config.rs`).
+//! Invariant: the first entry that matches any of a table's names applies.
+
+pub(crate) mod approval;
+pub(crate) mod entry_checks;
+pub(crate) mod guard;
+pub(crate) mod matching;
+pub(crate) mod past;
+pub(crate) mod privacy;
+pub(crate) mod rule_sync;
+pub(crate) mod stored_rules;
+
+use postrider_core::{Error, Notice, Result, Topic};
+use postrider_settings::Settings;
+use postrider_source_postgres_wal::MAX_SLOT_NAME_BYTES;
+
+use crate::codes;
+use crate::config::{ChangesConfig, Envelope, PartitionName, TableConfig, TableConfigs};
+use crate::table::row_key;
+
+/// Ends the name of the publication for tables whose updates and deletes are not published.
+pub(crate) const INSERTS_SUFFIX: &str = "_inserts";
+/// Leaves room in a slot's name for a part of the sink's name and a hash.
+const MAX_SLOT_PREFIX_BYTES: usize = 40;
+pub(crate) const OPERATIONS: [&str; 4] = ["insert", "update", "delete", "truncate"];
+
+impl ChangesConfig {
+    /// Refuses impossible settings without connecting.
+    ///
+    /// # Errors
+    /// `Permanent`, starting with the key.
+    pub fn check(&self, outbox: &str) -> Result<()> {
+        self.clone().complete(outbox).map(drop)
+    }
+
+    /// Fills in the default names, and checks all settings.
+    pub(crate) fn complete(mut self, outbox: &str) -> Result<Self> {
+        self.check_ranges()?;
+        if self.slot.is_empty() {
+            self.slot = to_slot_name(&format!("postrider_{outbox}"));
+            self.slot.truncate(MAX_SLOT_PREFIX_BYTES);
+        }
+        if self.slot.len() > MAX_SLOT_PREFIX_BYTES || self.slot != to_slot_name(&self.slot) {
+            return Err(Error::permanent(format!(
+                "slot: use up to {MAX_SLOT_PREFIX_BYTES} lower-case letters, digits and _"
+            )));
+        }
+        if self.publication.is_empty() {
+            self.publication = format!("postrider_{outbox}");
+        }
+        let longest = MAX_SLOT_NAME_BYTES - INSERTS_SUFFIX.len();
+        if self.publication.len() > longest || self.publication.contains(char::is_control) {
+            return Err(Error::permanent(format!(
+                "publication: use a name of up to {longest} bytes, without control characters"
+            )));
+        }
+        if let Some(Err(error)) = self.transaction_topic.as_deref().map(Topic::new) {
+            return Err(Error::permanent(format!("transaction_topic: {error}")));
+        }
+        if self.table_events && self.envelope != Envelope::Native {
+            return Err(Error::permanent(
+                "table_events: not supported with Debezium's envelope or the flat one; remove \
+                 table_events",
+            ));
+        }
+        if self.strict && self.partition_name == PartitionName::Leaf {
+            return Err(Error::permanent(
+                "strict: not supported with partition_name = \"leaf\"; remove one of the two",
+            ));
+        }
+        if let Some(problem) = self.find_ignored_mode() {
+            return Err(Error::permanent(problem));
+        }
+        self.check_tables(&self.tables, &self.exclude)?;
+        Ok(self)
+    }
+
+    pub(crate) fn check_tables(&self, tables: &TableConfigs, exclude: &[String]) -> Result<()> {
+        check_exclude(tables, exclude)?;
+        if tables.0.is_empty() {
+            return Err(Error::permanent("table: add at least one [[source.table]] with a name"));
+        }
+        for (index, rule) in tables.0.iter().enumerate() {
+            if let Some(problem) = rule.find_problem(self) {
+                return Err(Error::permanent(format!("table[{index}].{problem}")));
+            }
+            if let Some((earlier, first)) = tables.find_cover(index)
+                && let Some(excess) = first.find_excess(rule, &[])
+            {
+                return Err(Error::permanent(format!(
+                    "table[{index}].name: this entry can never apply: table[{earlier}] ({:?}) \
+                     comes first and would send {excess}; move this entry before that one, or \
+                     merge the two",
+                    first.name
+                ))
+                .with_code(codes::TABLES_PRIVACY));
+            }
+            // A partition that was detached or dropped no longer names its root.
+            let is_protected =
+                !(rule.hide.is_empty() && rule.hash.is_empty() && rule.columns.is_empty());
+            let is_overlapped = tables.0[index + 1..].iter().any(TableConfig::is_pattern);
+            if self.partition_name == PartitionName::Leaf && is_protected && is_overlapped {
+                return Err(Error::permanent(format!(
+                    "table[{index}].name: a later entry has a pattern as its name. With \
+                     partition_name = \"leaf\", that entry could expose the hidden columns of a \
+                     detached partition; use exact names in the entries after this one"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the publication of all operations, and that of inserts and truncates.
+    pub(crate) fn list_publications(&self) -> [String; 2] {
+        [self.publication.clone(), format!("{}{INSERTS_SUFFIX}", self.publication)]
+    }
+}
+
+/// Replaces each character that a slot's name can't have.
+pub(crate) fn to_slot_name(text: &str) -> String {
+    let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '_' };
+    text.chars().map(plain).collect()
+}
+
+/// Returns whether a name matches a pattern, in which `*` stands for any characters.
+pub(crate) fn is_like(pattern: &str, name: &str) -> bool {
+    let mut parts = pattern.split('*');
+    let rest = parts.next().and_then(|first| name.strip_prefix(first));
+    let Some(rest) = rest.filter(|_| !name.is_empty()) else { return false };
+    let Some(last) = parts.next_back() else { return rest.is_empty() };
+    let rest = parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1));
+    rest.is_some_and(|rest| rest.ends_with(last))
+}
+
+/// Refuses a pattern of `exclude` that can match nothing, or that cancels an entry.
+fn check_exclude(tables: &TableConfigs, exclude: &[String]) -> Result<()> {
+    for pattern in exclude {
+        if !pattern.contains('.') {
+            return Err(Error::permanent(format!(
+                "exclude: {pattern:?} lacks the schema; write it as in \"public.orders\""
+            )));
+        }
+        if let Some(index) = tables.0.iter().position(|rule| is_like(pattern, &rule.name)) {
+            return Err(Error::permanent(format!(
+                "table[{index}].name: {pattern:?} in `exclude` cancels this entry; remove one of \
+                 the two"
+            )));
+        }
+    }
+    Ok(())
+}
+
+impl TableConfigs {
+    /// Returns the entry for a table that is known under these names.
+    pub(crate) fn find(&self, names: &[&str]) -> Option<&TableConfig> {
+        self.0.iter().find(|rule| names.iter().any(|name| rule.is_match(name)))
+    }
+
+    /// Returns the first earlier entry that matches every table that entry `index` can match. Only
+    /// a star matches the star in a later name.
+    fn find_cover(&self, index: usize) -> Option<(usize, &TableConfig)> {
+        self.0[..index].iter().enumerate().find(|(_, first)| first.is_match(&self.0[index].name))
+    }
+
+    /// Describes each entry that stands behind one that matches all its tables.
+    pub(crate) fn list_unreachable(&self) -> Vec<Notice> {
+        let describe = |(index, entry): (usize, &TableConfig)| {
+            Some(codes::TABLES_IDLE.notice(format!(
+                "[[source.table]] {:?} has no effect so far: {:?} comes first and matches all its \
+                 tables; move it before that entry, or remove it",
+                entry.name,
+                self.find_cover(index)?.1.name
+            )))
+        };
+        self.0.iter().enumerate().filter_map(describe).collect()
+    }
+
+    /// Refuses that `first` sends something of a table that another matching entry protects.
+    pub(crate) fn check_overruled(
+        &self,
+        first: &TableConfig,
+        names: &[&str],
+        columns: &[String],
+        key: &[String],
+    ) -> Result<()> {
+        for later in self.0.iter().filter(|entry| names.iter().any(|name| entry.is_match(name))) {
+            if let Some(excess) = first.find_overruled(later, columns, key) {
+                return Err(Error::permanent(format!(
+                    "[[source.table]] {:?} can never apply to table {:?}: entry {:?} applies \
+                     instead, and would send {excess}; repeat the protection there, or send it \
+                     on purpose by giving that entry its own `columns` or `filter`",
+                    later.name,
+                    names.first().unwrap_or(&""),
+                    first.name
+                ))
+                .with_code(codes::TABLES_PRIVACY));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl TableConfig {
+    pub(crate) fn is_match(&self, name: &str) -> bool {
+        is_like(&self.name, name)
+    }
+
+    pub(crate) fn is_pattern(&self) -> bool {
+        self.name.contains('*')
+    }
+
+    pub(crate) fn has_operation(&self, word: &str) -> bool {
+        self.operations.is_empty() || self.operations.iter().any(|given| given == word)
+    }
+
+    fn find_problem(&self, config: &ChangesConfig) -> Option<String> {
+        let has_unknown = |template: &str, known: &[&str]| {
+            let rest = known.iter().fold(template.to_owned(), |text, one| text.replace(one, ""));
+            rest.contains(['{', '}']) || template.is_empty()
+        };
+        let unknown = self.operations.iter().find(|word| !OPERATIONS.contains(&word.as_str()));
+        let text = if !self.name.contains('.') {
+            "name: the schema is missing; write it as in \"public.orders\""
+        } else if let Some(word) = unknown {
+            &format!("operations: {word:?} is not an operation; use {}", OPERATIONS.join(", "))
+        } else if !self.hash.is_empty() && config.hash_secret.is_none() {
+            "hash: set hash_secret in [source]; without a secret, short values can be guessed"
+        } else if self.find_deletes && !self.has_operation("delete") {
+            "find_deletes: add \"delete\" to operations"
+        } else if self.changed_only && config.envelope != Envelope::Native {
+            "changed_only needs envelope = \"native\"; Debezium's consumers expect whole rows"
+        } else if has_unknown(&self.topic, &["{schema}", "{table}"]) {
+            "topic: only the placeholders {schema} and {table} are allowed"
+        } else if has_unknown(&self.event_type, &["{schema}", "{table}", "{op}"]) {
+            "type: only the placeholders {schema}, {table} and {op} are allowed"
+        } else {
+            return row_key::find_problem(self);
+        };
+        Some(text.to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_star_stands_for_any_characters() {
+        for (pattern, name, is_match) in [
+            ("public.orders", "public.orders", true),
+            ("public.orders", "public.orders2", false),
+            ("public.*", "public.orders", true),
+            ("public.*", "publics.orders", false),
+            ("*.order_*_old", "shop.order_1_old", true),
+            ("*.order_*_old", "shop.order_old", false),
+            ("a.b*b", "a.b", false),
+            ("*.*", "", false),
+        ] {
+            assert_eq!(TableConfig::new(pattern).is_match(name), is_match, "{pattern} {name}");
+        }
+    }
+
+    #[test]
+    fn an_entry_behind_one_that_covers_it_is_refused_if_it_protects_more() {
+        let hiding = |name| TableConfig::new(name).hide(vec!["card".into()]);
+        for (first, later, is_refused, is_idle) in [
+            (TableConfig::new("a.*"), hiding("a.b"), true, true),
+            (TableConfig::new("*.*"), hiding("a.b*"), true, true),
+            (TableConfig::new("a.b"), hiding("a.b"), true, true),
+            (TableConfig::new("a.*"), TableConfig::new("a.b").filter("n > 0"), true, true),
+            (TableConfig::new("a.*"), TableConfig::new("a.b").topic("t"), false, true),
+            (hiding("a.*"), hiding("a.b"), false, true),
+            (TableConfig::new("a.b"), hiding("a.*"), false, false),
+            (TableConfig::new("a.b*c"), hiding("a.b*"), false, false),
+        ] {
+            let tables = TableConfigs(vec![first, later]);
+            assert_eq!(tables.list_unreachable().len(), usize::from(is_idle), "{tables:?}");
+            let error = ChangesConfig::new(tables.clone()).check("x").err();
+            let has_place = error.map(|error| error.chain().starts_with("table[1].name: this"));
+            assert_eq!(has_place, is_refused.then_some(true), "{tables:?}");
+        }
+    }
+
+    #[test]
+    fn impossible_entries_are_refused_with_their_place() {
+        let table = || TableConfig::new("a.b");
+        for (rule, words) in [
+            (TableConfig::new("orders"), "the schema is missing"),
+            (table().operations(vec!["upsert".into()]), "not an operation"),
+            (table().hash(vec!["mail".into()]), "hash_secret"),
+            (table().operations(vec!["insert".into()]).find_deletes(true), "find_deletes"),
+            (table().key(vec!["a".into(), "a".into()]), "key: column \"a\" is named twice"),
+            (table().key(vec!["a".into()]).hide(vec!["a".into()]), "key: column \"a\" is hidden"),
+            (table().topic("{op}"), "topic: only the"),
+            (table().event_type("{key}"), "type: only the"),
+        ] {
+            let text = ChangesConfig::new(TableConfigs(vec![rule])).check("x").unwrap_err().chain();
+            assert!(text.contains(words) && text.starts_with("table[0]."), "{text}");
+        }
+    }
+}

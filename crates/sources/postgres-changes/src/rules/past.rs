@@ -1,0 +1,160 @@
+//! Records under which names a table and its columns were excluded or protected.
+//!
+//! Invariant: a record only grows while its table lives, and is written before any entries are
+//! stored. What an entry no longer names is no longer protected, whatever is recorded.
+
+use std::collections::{BTreeSet, HashMap};
+
+use postrider_core::Result;
+use postrider_postgres_session::Connections;
+use postrider_store_postgres::tables::Names;
+use serde::{Deserialize, Serialize};
+
+use crate::catalog::history::{self, TableHistory};
+use crate::config::{TableConfig, TableConfigs};
+use crate::rules::entry_checks::{TableColumns, list_tables};
+use crate::rules::is_like;
+
+/// A column's number, which survives a rename but not a dump, and a name.
+pub(crate) type Column = (i16, String);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Past {
+    /// The names under which it, or a table above it, was excluded or protected, and later ones.
+    pub(crate) names: BTreeSet<String>,
+    /// Each column that has had a name in `hide` or `hash`, with that name.
+    pub(crate) protected: BTreeSet<Column>,
+    /// Its name and its columns at the last look, by which a restored table is recognised.
+    seen_as: String,
+    columns: Vec<Column>,
+}
+
+impl Past {
+    /// Applies it to a restored table with these columns. If a protected column is missing, each
+    /// unknown one may be that column under a name that nobody has seen.
+    pub(crate) fn carry(self, restored: &[Column]) -> Self {
+        let is_known = |name: &String| self.columns.iter().any(|(_, known)| known == name);
+        let mut protected = BTreeSet::new();
+        for (number, listed) in &self.protected {
+            let Some((_, last)) = self.columns.iter().find(|(own, _)| own == number) else {
+                continue;
+            };
+            let is_missing = restored.iter().all(|(_, name)| name != last);
+            let successors =
+                restored.iter().filter(|(_, name)| name == last || is_missing && !is_known(name));
+            protected.extend(successors.map(|(number, _)| (*number, listed.clone())));
+        }
+        // The empty name makes the next look store it for this database.
+        Self { names: self.names, protected, seen_as: String::new(), columns: restored.to_vec() }
+    }
+
+    /// Returns whether the column has had a name that the entry protects, and has another now.
+    pub(crate) fn is_renamed(&self, (number, name): (i16, &String), rule: &TableConfig) -> bool {
+        let was_protected = |(own, former): &Column| *own == number && rule.is_protected(former);
+        !rule.is_protected(name)
+            && !rule.columns.contains(name)
+            && self.protected.iter().any(was_protected)
+    }
+}
+
+/// A protected column that has another name now.
+struct ColumnRename<'a> {
+    table: &'a str,
+    from: &'a str,
+    to: &'a str,
+}
+
+fn list_column_renames<'a>(table: &'a TableColumns, past: &'a Past) -> Vec<ColumnRename<'a>> {
+    let renames = past.protected.iter().filter_map(|(number, from)| {
+        let to = &table.columns[table.numbers.iter().position(|own| own == number)?];
+        (from != to).then_some(ColumnRename { table: &table.name, from, to })
+    });
+    renames.collect()
+}
+
+/// Returns the table's record with what is true of it now.
+fn extend(
+    table: &TableColumns,
+    history: &TableHistory,
+    (renames, column_renames): (&HashMap<&str, &str>, &[ColumnRename<'_>]),
+    (rules, exclude): (&TableConfigs, &[String]),
+) -> Past {
+    let mut past = history.past.clone();
+    // A detached partition stays with the entry of its former table when that gets another name.
+    let followed = history.past.names.iter().filter_map(|name| renames.get(name.as_str()));
+    past.names.extend(followed.map(|name| (*name).to_owned()));
+    let is_guarded = |name: &&String| {
+        exclude.iter().any(|pattern| is_like(pattern, name))
+            || rules.find(&[name]).is_some_and(TableConfig::is_protective)
+    };
+    let present = [&table.name].into_iter().chain(&history.levels).chain(&history.parents);
+    past.names.extend(present.filter(is_guarded).cloned());
+    if past.names.is_empty() {
+        return past;
+    }
+    past.seen_as.clone_from(&table.name);
+    past.columns = table.numbers.iter().copied().zip(table.columns.iter().cloned()).collect();
+    // It also stays protected when that entry is corrected after the rename of a column.
+    for rename in column_renames.iter().filter(|rename| past.names.contains(rename.table)) {
+        if past.columns.iter().all(|(_, name)| name != rename.to) {
+            let own = history.past.protected.iter().filter(|(_, name)| name == rename.from);
+            past.protected.extend(own.map(|(number, _)| (*number, rename.to.to_owned())));
+        }
+    }
+    for entry in past.names.iter().filter_map(|name| rules.find(&[name])) {
+        past.protected
+            .extend(past.columns.iter().filter(|(_, name)| entry.is_protected(name)).cloned());
+    }
+    past
+}
+
+/// Brings the records of all tables up to date.
+pub(crate) async fn record(
+    connections: &Connections,
+    names: &Names,
+    rules: &TableConfigs,
+    exclude: &[String],
+) -> Result<()> {
+    if exclude.is_empty() && !rules.0.iter().any(TableConfig::is_protective) {
+        return Ok(());
+    }
+    let tables = list_tables(connections, names).await?;
+    let ids = Vec::from_iter(tables.iter().map(|table| table.id));
+    let histories = history::read(connections, Some(names), &ids).await?;
+    let renamed = tables.iter().filter_map(|table| {
+        let former = &histories.get(&table.id)?.past.seen_as;
+        (*former != table.name).then_some((former.as_str(), table.name.as_str()))
+    });
+    let renames = renamed.collect();
+    let pasts = tables.iter().filter_map(|table| Some((table, &histories.get(&table.id)?.past)));
+    let column_renames =
+        Vec::from_iter(pasts.flat_map(|(table, past)| list_column_renames(table, past)));
+    let changed = tables.iter().filter_map(|table| {
+        let history = histories.get(&table.id)?;
+        let past = extend(table, history, (&renames, &column_renames), (rules, exclude));
+        (past != history.past).then_some((table.id, past))
+    });
+    history::store(connections, names, "past", &Vec::from_iter(changed)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn number(first: i16, names: &[&str]) -> Vec<Column> {
+        (first..).zip(names.iter().map(|name| (*name).to_owned())).collect()
+    }
+
+    #[test]
+    fn a_protected_column_is_found_after_a_restore_also_if_its_rename_was_not_seen() {
+        let find = |seen: &[&str], restored: &[&str]| {
+            let protected = BTreeSet::from([(4, "password".to_owned())]);
+            let past = Past { protected, columns: number(3, seen), ..Past::default() };
+            Vec::from_iter(past.carry(&number(1, restored)).protected.into_iter().map(|one| one.0))
+        };
+        assert_eq!(find(&["id", "hash"], &["id", "hash", "new"]), [2]);
+        assert_eq!(find(&["id", "password"], &["id", "hash", "new"]), [2, 3]);
+        assert_eq!(find(&["id"], &["id", "new"]), [0; 0]);
+    }
+}

@@ -1,0 +1,201 @@
+//! Keeps a relay's entries and the stored ones in step.
+//!
+//! What lives here: storing new entries, reading the stored ones, and telling the readers. What
+//! does not: comparing them (`guard.rs`), and their form (`stored_rules.rs`).
+//! Invariant: only `init` and a reload store entries. A start never does, so an old file can't
+//! loosen them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use postrider_core::Result;
+use postrider_core::store::Advice;
+use postrider_postgres_connect::error::failed;
+use tokio::time::{Instant, sleep};
+
+use crate::codes;
+use crate::config::TableConfigs;
+use crate::publication::check_new_filters;
+use crate::rules::entry_checks::EntryCheck;
+use crate::rules::guard::RuleView;
+use crate::rules::matching::check_partitions;
+use crate::rules::past;
+use crate::rules::stored_rules::{self, Loaded, StoredRules, describe_rules};
+use crate::shared::{Progress, SharedState, lock};
+
+/// How soon a relay whose sink takes nothing learns of stricter entries.
+const WATCH_EVERY: Duration = Duration::from_secs(1);
+
+impl SharedState {
+    /// Returns whether this relay's entries are those of the last `init` or `reload`.
+    pub(crate) async fn has_current_rules(&self) -> Result<bool> {
+        Ok(self.sync_rules().await?.is_current)
+    }
+
+    /// Stores entries that were set since the last call, reads the stored ones, and recalls the
+    /// events that they don't allow. It usually costs one small query.
+    pub(crate) async fn sync_rules(&self) -> Result<RuleView> {
+        self.store_pending_rules().await?;
+        let known = lock(&self.book).view.as_ref().and_then(|view| view.stored.clone());
+        let revision = known.as_ref().map_or("", |stored| &stored.revision);
+        let loaded = stored_rules::load(self.store.connections(), self.store.names(), revision);
+        let stored = match loaded.await? {
+            Loaded::Unchanged => known,
+            Loaded::Changed(stored) => stored.map(Arc::new),
+        };
+        lock(&self.book).read_at = Some(Instant::now());
+        Ok(self.judge_readers(stored))
+    }
+
+    fn judge_readers(&self, stored: Option<Arc<StoredRules>>) -> RuleView {
+        let own = self.rules();
+        let readers = self.list_readers();
+        let mut book = lock(&self.book);
+        let address = |stored: &Option<Arc<StoredRules>>| stored.as_ref().map(Arc::as_ptr);
+        let same = book.view.take().filter(|view| {
+            Arc::ptr_eq(&view.own, &own) && address(&view.stored) == address(&stored)
+        });
+        let view = same.unwrap_or_else(|| {
+            let rules = describe_rules(&own, &self.exclude(), self.config.strict);
+            let is_current = stored.as_ref().is_none_or(|stored| stored.rules == rules);
+            RuleView { own, stored, is_current }
+        });
+        let is_different = !view.is_current && !book.is_pending && !readers.is_empty();
+        if is_different && !book.is_difference_logged {
+            tracing::warn!(
+                event = "changes_entries_differ",
+                code = codes::TABLES_STORED.id,
+                "this relay's [[source.table]] entries are not those of the last init or reload; \
+                 give it the right file, and run postrider reload"
+            );
+        }
+        book.is_difference_logged = is_different;
+        book.view = Some(view.clone());
+        drop(book);
+        readers.iter().for_each(|reader| reader.guard.judge(&view));
+        view
+    }
+
+    /// Returns whether this file or the stored entries ask for strict mode.
+    pub(crate) fn is_strict(&self) -> bool {
+        let stored = lock(&self.book).view.as_ref().and_then(|view| view.stored.clone());
+        self.config.strict || stored.is_some_and(|stored| stored.is_strict())
+    }
+
+    fn list_readers(&self) -> Vec<Arc<Progress>> {
+        lock(&self.progress).values().cloned().collect()
+    }
+
+    pub(crate) fn check_entries<'a>(&'a self, rules: &'a TableConfigs) -> EntryCheck<'a> {
+        let store = &self.store;
+        EntryCheck {
+            connections: store.connections(),
+            names: store.names(),
+            config: &self.config,
+            exclude: self.exclude(),
+            rules,
+        }
+    }
+
+    /// Makes these the relay's entries. With `is_pending`, the next look stores them.
+    pub(crate) fn set_rules(
+        &self,
+        tables: Arc<TableConfigs>,
+        exclude: Arc<[String]>,
+        is_pending: bool,
+    ) {
+        let mut book = lock(&self.book);
+        let mut own = lock(&self.rules);
+        let former = std::mem::replace(&mut *lock(&self.exclude), exclude);
+        if *own != tables || former != self.exclude() {
+            *own = tables;
+        }
+        book.is_pending = is_pending;
+        let stored = book.view.as_ref().and_then(|view| view.stored.clone());
+        drop((own, book));
+        self.judge_readers(stored);
+    }
+
+    async fn store_pending_rules(&self) -> Result<()> {
+        while lock(&self.book).is_pending {
+            let rules = self.rules();
+            let statements = self.check_entries(&rules).plan_store().await?.join(";\n");
+            past::record(self.store.connections(), self.store.names(), &rules, &self.exclude())
+                .await?;
+            let stored = self.store.connections().transaction("store the entries", move |tx| {
+                Box::pin(async move {
+                    tx.batch_execute(&statements).await.map_err(failed("store the entries"))
+                })
+            });
+            stored.await?;
+            self.record_stored(&rules);
+        }
+        Ok(())
+    }
+
+    /// Notes that `rules` were checked and stored. Newer ones may have been set meanwhile.
+    pub(crate) fn record_stored(&self, rules: &Arc<TableConfigs>) {
+        let mut book = lock(&self.book);
+        book.is_pending = !Arc::ptr_eq(rules, &self.rules());
+        book.checked = Some(Arc::clone(rules));
+    }
+
+    /// Checks, stores and applies new entries. After an error the former ones stay in force.
+    pub(crate) async fn replace_rules(
+        &self,
+        tables: TableConfigs,
+        exclude: Arc<[String]>,
+    ) -> Result<()> {
+        self.config.check_tables(&tables, &exclude)?;
+        let check = EntryCheck { exclude: Arc::clone(&exclude), ..self.check_entries(&tables) };
+        check.plan_store().await?;
+        check_new_filters(self, &tables, &exclude).await?;
+        let former = self.rules();
+        let former_exclude = self.exclude();
+        if exclude != former_exclude {
+            let publications = self.config.list_publications();
+            check_partitions(self.store.connections(), &publications, &tables, &exclude).await?;
+        }
+        past::record(self.store.connections(), self.store.names(), &tables, &exclude).await?;
+        self.set_rules(Arc::new(tables), exclude, true);
+        if let Err(error) = self.sync_rules().await {
+            self.set_rules(former, former_exclude, false);
+            return Err(error);
+        }
+        self.wait_for_recalls().await;
+        Ok(())
+    }
+
+    /// Waits until each relay in this process has dropped the events that are recalled.
+    pub(crate) async fn wait_for_recalls(&self) {
+        for reader in self.list_readers().iter().filter(|reader| reader.guard.is_recalled()) {
+            reader.guard.recall.closed().await;
+        }
+    }
+
+    /// Looks at the stored entries while the stream does not, because it waits for its sink.
+    pub(crate) async fn watch_rules(self: Arc<Self>) {
+        loop {
+            sleep(WATCH_EVERY).await;
+            if lock(&self.book).read_at.is_none_or(|at| at.elapsed() >= WATCH_EVERY) {
+                // The stream meets the same error, and reports it.
+                let _ = self.sync_rules().await;
+            }
+        }
+    }
+
+    /// Adds the entries that have no effect, and a difference from the stored ones.
+    pub(crate) async fn advise_on_rules(&self, advice: &mut Advice) -> Result<()> {
+        let view = self.sync_rules().await?;
+        if !view.is_current {
+            advice.attention.push(codes::TABLES_STORED.notice(
+                "the [[source.table]] entries of this file are not those of the last init or \
+                 reload; if this file is the right one, run postrider init and \
+                 postrider reload",
+            ));
+        }
+        let check = self.check_entries(&view.own);
+        advice.weaker.extend(check.run(view.stored.as_deref(), &[].into()).await?.warnings);
+        Ok(())
+    }
+}

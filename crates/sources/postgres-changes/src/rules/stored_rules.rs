@@ -1,0 +1,315 @@
+//! The entries as the last `init` or `reload` stored them in the database.
+//!
+//! What lives here: the stored form and its SQL. What does not: what a relay does about a
+//! difference (`guard.rs`, `rule_sync.rs`).
+//! Invariant: stored text is compared, never run. It holds no secret, and only a filter's hash.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use postrider_core::{Error, Result};
+use postrider_postgres_session::{Connections, Frequency, ReadCell, quote_literal};
+use postrider_store_postgres::tables::Names;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+use tokio_postgres::types::Type;
+
+use crate::catalog::history;
+use crate::codes;
+use crate::config::{TableConfig, TableConfigs};
+use crate::rules::matching::{find_entry, find_former_exclusion, keep_protection};
+use crate::rules::{OPERATIONS, is_like};
+
+/// The row's version, and its text unless the version is `$1`. It locks no row.
+const LOAD: &str = "SELECT s.xmin::text, CASE WHEN s.xmin::text <> $1 THEN s.state::text END
+    FROM {schema}.change_setup AS s
+    WHERE s.outbox = {outbox_text} AND s.kind = 'entries' AND s.relation = 0";
+
+/// Locks only that row. Without Postrider's tables no relay can run, so nothing needs to be stored.
+const STORE: &str = "DO $do$
+BEGIN
+    IF EXISTS (SELECT FROM pg_class
+        WHERE relnamespace = to_regnamespace({schema_ident_text}) AND relname = 'change_setup')
+    THEN
+        INSERT INTO {schema}.change_setup AS s (outbox, kind, relation, state)
+        VALUES ({outbox_text}, 'entries', 0, current_setting('postrider.entries')::json)
+        ON CONFLICT (outbox, kind, relation) DO UPDATE SET state = excluded.state
+        WHERE s.state::text <> excluded.state::text;
+        IF current_setting('synchronous_commit') = 'off' THEN
+            SET LOCAL synchronous_commit = local;
+        END IF;
+    END IF;
+END
+$do$";
+
+/// The number and name of each column that was in `hide` or `hash` when the entries were stored. A
+/// sink that first meets a table after a rename learns from them which column to hide.
+#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ProtectedColumns {
+    /// The cluster in which the tables' `oid`s hold.
+    pub(crate) system: u64,
+    pub(crate) tables: BTreeMap<u32, BTreeSet<(i16, String)>>,
+    /// The name under which each table had an entry that protects it. It serves after a rename, and
+    /// for a backlog from before one.
+    #[serde(default)]
+    pub(crate) names: BTreeMap<u32, String>,
+    /// By the name of an entry, all that it has ever had in `hide` or `hash`.
+    #[serde(default)]
+    pub(crate) ever: BTreeMap<String, BTreeSet<String>>,
+}
+
+pub(crate) struct StoredRules {
+    /// Changes with each write.
+    pub(crate) revision: String,
+    /// The result of [`describe_rules`].
+    pub(crate) rules: Value,
+    pub(crate) protected: ProtectedColumns,
+    /// Only the keys that decide what is sent.
+    pub(crate) tables: TableConfigs,
+    pub(crate) exclude: Vec<String>,
+}
+
+/// All names by which a table gets its entry, or is excluded.
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+pub(crate) struct TableNames {
+    /// Its present name, its root's, its first one, and its protected one. Only the first is never
+    /// empty.
+    pub(crate) own: [String; 4],
+    pub(crate) parents: Vec<String>,
+    /// The partitioned tables above it.
+    pub(crate) levels: Vec<String>,
+    /// Those under which it, or a table above it, was protected.
+    pub(crate) former: Vec<String>,
+    pub(crate) is_first_edition: bool,
+}
+
+impl TableNames {
+    pub(crate) fn find<'a>(&self, rules: &'a TableConfigs) -> Option<Cow<'a, TableConfig>> {
+        let own = self.own.each_ref().map(String::as_str);
+        let entry = find_entry(rules, &own, &self.parents, self.is_first_edition)?;
+        Some(keep_protection(entry, rules, &own[..2], &self.former))
+    }
+
+    /// Returns its entry, unless it is excluded under a present or a former name.
+    pub(crate) fn find_unless_excluded<'a>(
+        &self,
+        rules: &'a TableConfigs,
+        exclude: &[String],
+    ) -> Option<Cow<'a, TableConfig>> {
+        let own = self.own.each_ref().map(String::as_str);
+        let mut all = self.own[..2].iter().chain(&self.parents).chain(&self.levels);
+        let is_excluded = all.any(|name| exclude.iter().any(|pattern| is_like(pattern, name)))
+            || find_former_exclusion((rules, exclude), &own, &self.former).is_some();
+        if is_excluded { None } else { self.find(rules) }
+    }
+}
+
+#[derive(Deserialize)]
+struct StoredForm {
+    rules: Value,
+    protected: ProtectedColumns,
+}
+
+/// What reading the stored entries gave.
+pub(crate) enum Loaded {
+    Unchanged,
+    /// `None` if nothing was stored yet.
+    Changed(Option<StoredRules>),
+}
+
+fn hash_filter(filter: &str) -> String {
+    let hash = Sha256::digest(filter.trim().as_bytes());
+    format!("{:032x}", hash[..16].iter().fold(0u128, |all, byte| all << 8 | u128::from(*byte)))
+}
+
+/// Returns every key of an entry. A key that limits what is sent also belongs in [`parse_entry`].
+fn describe_entry(entry: &TableConfig) -> Value {
+    json!({
+        "name": entry.name,
+        "operations": entry.operations,
+        "filter": entry.filter.as_deref().map(hash_filter),
+        "key": entry.key,
+        "columns": entry.columns,
+        "hide": entry.hide,
+        "apply_on": format!("{:?}", entry.apply_on),
+        "hash": entry.hash,
+        "topic": entry.topic,
+        "type": entry.event_type,
+        "changed_only": entry.changed_only,
+        "find_deletes": entry.find_deletes,
+    })
+}
+
+fn parse_entry(stored: &Value) -> serde_json::Result<TableConfig> {
+    let list =
+        |key| Option::<Vec<String>>::deserialize(&stored[key]).map(Option::unwrap_or_default);
+    let mut entry = TableConfig::new(String::deserialize(&stored["name"])?)
+        .operations(list("operations")?)
+        .key(list("key")?)
+        .columns(list("columns")?)
+        .hide(list("hide")?)
+        .hash(list("hash")?);
+    entry.filter = Option::deserialize(&stored["filter"])?;
+    Ok(entry)
+}
+
+/// Returns what is stored and compared. Defaults are left out, so that a later version with more
+/// keys gives the same.
+pub(crate) fn describe_rules(tables: &TableConfigs, exclude: &[String], is_strict: bool) -> Value {
+    let defaults = describe_entry(&TableConfig::new(""));
+    let describe = |entry| {
+        let mut keys = describe_entry(entry);
+        if let Some(keys) = keys.as_object_mut() {
+            keys.retain(|key, value| defaults[key] != *value);
+        }
+        keys
+    };
+    let tables = Vec::from_iter(tables.0.iter().map(describe));
+    let mut rules = json!({ "tables": tables, "exclude": exclude });
+    if is_strict {
+        rules["strict"] = true.into();
+    }
+    rules
+}
+
+/// Returns the statements that store the entries. They need one transaction.
+pub(crate) fn format_store(
+    names: &Names,
+    rules: &Value,
+    protected: &ProtectedColumns,
+) -> [String; 2] {
+    let text = quote_literal(&json!({ "rules": rules, "protected": protected }).to_string());
+    [format!("SET LOCAL postrider.entries = {text}"), names.fill(STORE)]
+}
+
+/// Reads the entries, unless they still have the revision `known`.
+pub(crate) async fn load(connections: &Connections, names: &Names, known: &str) -> Result<Loaded> {
+    let sql = names.fill(LOAD);
+    let rows = connections
+        .query_with(
+            "read the stored entries",
+            None,
+            &sql,
+            &[(&known, Type::TEXT)],
+            Frequency::Often,
+        )
+        .await?;
+    let Some(row) = rows.first() else {
+        return Ok(if known.is_empty() { Loaded::Unchanged } else { Loaded::Changed(None) });
+    };
+    let Some(text) = row.cell::<Option<&str>>(1)? else { return Ok(Loaded::Unchanged) };
+    let stored = StoredRules::parse(row.cell(0)?, text).map_err(|error| {
+        Error::permanent("the stored [[source.table]] entries can't be read; run postrider init")
+            .with_code(codes::TABLES_STORED)
+            .with_source(error)
+    })?;
+    Ok(Loaded::Changed(Some(stored)))
+}
+
+/// Returns the stored entries, if there are any that can be read.
+pub(crate) async fn find(connections: &Connections, names: &Names) -> Result<Option<StoredRules>> {
+    if !history::has_records(connections, names).await? {
+        return Ok(None);
+    }
+    match load(connections, names, "").await {
+        Ok(Loaded::Changed(found)) => Ok(found),
+        Err(error) if error.is_retryable() => Err(error),
+        // An unreadable row is replaced.
+        Ok(Loaded::Unchanged) | Err(_) => Ok(None),
+    }
+}
+
+impl StoredRules {
+    fn parse(revision: String, text: &str) -> serde_json::Result<Self> {
+        let StoredForm { rules, protected } = serde_json::from_str(text)?;
+        let entries = Vec::<Value>::deserialize(&rules["tables"])?;
+        let tables = entries.iter().map(parse_entry).collect::<serde_json::Result<_>>()?;
+        let exclude = Vec::deserialize(&rules["exclude"])?;
+        Ok(Self { revision, rules, protected, tables: TableConfigs(tables), exclude })
+    }
+
+    pub(crate) fn is_strict(&self) -> bool {
+        self.rules["strict"] == true
+    }
+
+    /// Names something that `own` sends of a table with these names, and the stored entries don't.
+    pub(crate) fn find_excess(
+        &self,
+        own: &TableConfigs,
+        names: &TableNames,
+        key: &[String],
+    ) -> Option<String> {
+        // A child's filter joins those of its parents, so each is hashed before that.
+        let all = || names.own.iter().chain(&names.parents).chain(&names.former);
+        let matching = own.0.iter().filter(|entry| all().any(|name| entry.is_match(name)));
+        let mut own = TableConfigs(matching.cloned().collect());
+        for entry in &mut own.0 {
+            entry.filter = entry.filter.as_deref().map(hash_filter);
+        }
+        let own = names.find(&own)?;
+        let Some(stored) = names.find_unless_excluded(&self.tables, &self.exclude) else {
+            return Some("its rows".to_owned());
+        };
+        let is_extra = |word: &&&str| own.has_operation(word) && !stored.has_operation(word);
+        let operation = OPERATIONS.iter().find(is_extra).map(|word| format!("each {word}"));
+        own.find_excess(&stored, key).or(operation)
+    }
+
+    /// Returns the names that any entry for a table has ever had in `hide` or `hash`.
+    pub(crate) fn list_ever_protected(&self, names: &TableNames) -> BTreeSet<String> {
+        let is_own =
+            |entry: &str| names.own.iter().chain(&names.parents).any(|name| is_like(entry, name));
+        let own = self.protected.ever.iter().filter(|(entry, _)| is_own(entry));
+        own.flat_map(|(_, columns)| columns).cloned().collect()
+    }
+
+    /// Returns a table's name in [`ProtectedColumns::names`], or nothing.
+    pub(crate) fn find_protected_name(&self, system: u64, id: u32) -> &str {
+        let found = self.protected.names.get(&id).filter(|_| self.protected.system == system);
+        found.map_or("", String::as_str)
+    }
+
+    /// Returns the protected columns of a table, if the entries were stored in this cluster.
+    pub(crate) fn list_protected(&self, system: u64, id: u32) -> BTreeSet<(i16, String)> {
+        let found = self.protected.tables.get(&id).filter(|_| self.protected.system == system);
+        found.cloned().unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use postrider_settings::Settings;
+
+    use super::*;
+
+    #[test]
+    fn every_key_of_an_entry_is_stored() {
+        let described = describe_entry(&TableConfig::new("a.b"));
+        let stored = BTreeSet::from_iter(described.as_object().unwrap().keys().map(String::as_str));
+        assert_eq!(stored, BTreeSet::from_iter(TableConfig::keys().iter().map(|key| key.name)));
+    }
+
+    #[test]
+    fn stored_entries_allow_themselves_and_hold_no_filter() {
+        let texts = |word: &str| vec![word.to_owned()];
+        let entry = TableConfig::new("a.*").filter("token = 'xyz'").operations(texts("insert"));
+        let entry = entry.columns(texts("c")).hide(texts("d")).hash(texts("c"));
+        let tables = TableConfigs(vec![entry.clone()]);
+        let rules = describe_rules(&tables, &texts("a.tmp*"), false);
+        let text =
+            json!({ "rules": rules, "protected": { "system": 1, "tables": {} } }).to_string();
+        assert!(!text.contains("xyz") && !text.contains("topic"), "{text}");
+        let stored = StoredRules::parse(String::new(), &text).unwrap();
+        let excess = |own: &TableConfig, name: &str| {
+            let names =
+                TableNames { own: [name, "", "", ""].map(str::to_owned), ..Default::default() };
+            stored.find_excess(&TableConfigs(vec![own.clone()]), &names, &[])
+        };
+        assert_eq!(excess(&entry, "a.b"), None);
+        assert_eq!(excess(&TableConfig::new("b.*"), "b.b").unwrap(), "its rows");
+        assert_eq!(excess(&entry, "a.tmp1").unwrap(), "its rows");
+        assert_eq!(excess(&entry.clone().operations(Vec::new()), "a.b").unwrap(), "each update");
+        assert_eq!(excess(&entry.clone().hash(Vec::new()), "a.b").unwrap(), "column \"c\"");
+    }
+}

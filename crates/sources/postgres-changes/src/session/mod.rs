@@ -1,0 +1,291 @@
+//! One connection to a consumer's slot after another.
+//!
+//! What lives here: connecting, receiving, and telling the server how far all is durable. What does
+//! not: what messages mean (`stream/`).
+//! Invariant: a session starts from the database's state, after all that the last one handed out is
+//! checkpointed. The server hears from a session in time, whatever its sink does.
+
+pub(crate) mod checkpoints;
+pub(crate) mod keys;
+pub(crate) mod output;
+pub(crate) mod slot;
+pub(crate) mod state;
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use postrider_core::{Backoff, Error, ErrorKind, Result};
+use postrider_postgres_connect::error::{code_of, failed};
+use postrider_postgres_replication::{Frame, Lsn, Walsender};
+use postrider_postgres_session::log::{
+    ReadPacer, SILENCE, SlotState, SlotStream, StreamRequest, check_backend, read_slot_state,
+};
+use postrider_postgres_session::{Connection, ReadCell, only_row, query_pinned, quote_identifier};
+use postrider_source_postgres_wal::origin::mark_copied_checkpoints;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep, sleep_until, timeout};
+
+use crate::config::SnapshotMode;
+use crate::publication::{self, former_relays};
+use crate::session::output::Output;
+use crate::session::slot::{SessionStart, to_confirmed};
+use crate::shared::{Progress, SharedState};
+use crate::stream::Stream;
+
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+/// After a session of this length, the next failure counts as a first one.
+const LASTED: Duration = Duration::from_secs(10);
+/// Longest wait for an answer that the server has at hand.
+const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+/// After a read of this size more is probably waiting, so the next one comes at once.
+const FULL_READ_BYTES: u64 = 64 << 10;
+const LAST_WORD_WITHIN: Duration = Duration::from_millis(100);
+/// The time between two reports in milliseconds: a third of the server's time-out, at most 1 s.
+const STATUS_EVERY: &str = "SELECT least(nullif(setting::bigint / 3, 0), 1000) FROM pg_settings
+    WHERE name = 'wal_sender_timeout'";
+/// The setting would change the text of a `regclass` and its relatives.
+const PLAIN_NAMES: &str = "SET quote_all_identifiers = off";
+
+/// Reads until the task is dropped, or an error comes that no new session can mend.
+pub(crate) async fn run(mut output: Output) {
+    let mut backoff = BACKOFF;
+    loop {
+        let began = Instant::now();
+        let Err(error) = read_session(&mut output).await;
+        let error = output.join_task().await.err().unwrap_or(error);
+        output.shared.reconnects.fetch_add(1, Ordering::Relaxed);
+        if began.elapsed() > LASTED {
+            backoff.reset();
+        }
+        if output.shared.config.snapshot == SnapshotMode::WhenNeeded {
+            output.is_slot_unreadable |= is_publication_missing(&error);
+        }
+        let wait = backoff.next_wait(&error);
+        let is_retryable = error.is_retryable();
+        if error.kind() == ErrorKind::Permanent {
+            // The relay opens another reader, which can start only at the checkpoint.
+            output.wait_for_checkpoint().await;
+        }
+        output.send_error(error).await;
+        if !is_retryable {
+            return std::future::pending().await;
+        }
+        output.wait_for_checkpoint().await;
+        sleep(wait).await;
+    }
+}
+
+async fn answer_soon<T>(answer: impl Future<Output = Result<T>>) -> Result<T> {
+    let late = |_| Err(Error::transient("no answer from the server in time; reconnecting"));
+    timeout(ANSWER_WITHIN, answer).await.unwrap_or_else(late)
+}
+
+async fn read_session(output: &mut Output) -> Result<std::convert::Infallible> {
+    let shared = Arc::clone(&output.shared);
+    let connections = shared.store.connections();
+    mark_copied_checkpoints(&shared.store).await?;
+    let stored = checkpoints::load(&shared.store, &output.consumer).await?;
+    if stored.place != output.sent {
+        return Err(Error::fenced(
+            "the checkpoint has changed; reading restarts at the checkpoint",
+        ));
+    }
+    // A slot that is older than its publication can't be read.
+    publication::check(&shared).await?;
+    let mut walsender = Walsender::connect(connections.hosts()).await?;
+    let system = answer_soon(walsender.identify()).await?;
+    let start = slot::prepare(output, &mut walsender, system, &stored).await?;
+    output.is_slot_unreadable = false;
+    let mut link = answer_soon(ReplicationLink::start(output, walsender, &start)).await?;
+    let mut stream = Stream::new(output, system, &start, stored, Arc::clone(&link.limit))?;
+    link.keep_alive(stream.begin(&start)).await?;
+    let mut pacer = ReadPacer::new(Instant::now());
+    loop {
+        let received = link.walsender.received_bytes();
+        let frame = link.receive(stream.next_deadline(), &mut pacer).await;
+        let mut frame = frame.map_err(|error| explain(&start.slot, error))?;
+        let mut count = 0;
+        while let Some(next) = frame {
+            count += 1;
+            while stream.filters.has_room()
+                && let Some(later) = link.take_buffered(&start)?
+            {
+                stream.filters.ahead.push_back(later);
+            }
+            link.keep_alive(stream.apply(next)).await?;
+            frame = match stream.filters.ahead.pop_front() {
+                None => link.take_buffered(&start)?,
+                later => later,
+            };
+        }
+        link.keep_alive(stream.catch_up()).await?;
+        while stream.is_waiting_for_scan() {
+            link.keep_alive(sleep_until(stream.next_deadline()).map(Ok)).await?;
+            link.keep_alive(stream.catch_up()).await?;
+        }
+        let is_behind = link.walsender.received_bytes() - received >= FULL_READ_BYTES;
+        let has_more = is_behind || stream.has_snapshot_work();
+        pacer.read(count, has_more, link.walsender.flow(), Instant::now());
+    }
+}
+
+/// Before version 18 the server stops for good at a change that was logged while a publication was
+/// missing. It gives the same code for a missing slot, which is replaced anyway.
+fn is_publication_missing(error: &Error) -> bool {
+    code_of(error) == Some("42704")
+}
+
+/// Whatever happened to the slot, the next session looks at it and names the remedy.
+fn explain(slot: &str, error: Error) -> Error {
+    let text = match code_of(&error) {
+        Some("42704") => format!(
+            "replication slot {slot} or a publication was dropped; if this error repeats, drop \
+             the slot and set snapshot = \"when_needed\""
+        ),
+        Some(code) if code.starts_with("22") || code == "54000" => format!(
+            "the server can't decode a change in replication slot {slot}; find the cause in the \
+             server's log and correct the data, then drop the slot and set snapshot = \
+             \"when_needed\""
+        ),
+        _ => return error,
+    };
+    Error::transient(text).with_source(error)
+}
+
+/// The replication connection, and what keeps it alive.
+struct ReplicationLink {
+    shared: Arc<SharedState>,
+    walsender: SlotStream,
+    /// Closes when the server shuts down, which then waits for this session to leave.
+    control: Connection,
+    progress: Arc<Progress>,
+    status: Interval,
+    /// The highest LSN that may be acknowledged to the slot; see [`Stream`].
+    limit: Arc<AtomicU64>,
+    confirmed: Lsn,
+    system: u64,
+    /// Since when this session has listened and received nothing.
+    silent_since: Option<(Instant, u64)>,
+}
+
+impl ReplicationLink {
+    async fn start(
+        output: &Output,
+        mut walsender: Walsender,
+        start: &SessionStart,
+    ) -> Result<Self> {
+        let shared = Arc::clone(&output.shared);
+        let connections = shared.store.connections();
+        let control = connections.connect_dedicated().await?;
+        former_relays::announce(&control, &start.slot).await?;
+        let rows = query_pinned(&control.client, STATUS_EVERY, &[]).await;
+        let every = only_row(&rows.map_err(failed("read a setting"))?)?.cell::<i64>(0)?;
+        let mut status = interval(Duration::from_millis(every.unsigned_abs().clamp(1, 1_000)));
+        status.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let system = walsender.identify().await?.system;
+        let names = shared.config.list_publications().map(|name| quote_identifier(&name)).join(",");
+        let options = vec![("proto_version", "1".to_owned()), ("publication_names", names)];
+        walsender.query(PLAIN_NAMES).await?;
+        let setup = Some(PLAIN_NAMES.to_owned());
+        let request = StreamRequest { slot: start.slot.clone(), options, setup };
+        let started = SlotStream::start(walsender, request, start.lsn).await;
+        let walsender = started.map_err(|error| explain(&start.slot, error))?;
+        // The server starts at the slot's own position if somebody has moved it meanwhile.
+        let state = read_slot_state(connections, &start.slot).await?;
+        if !matches!(state, SlotState::Ready { confirmed, .. } if confirmed <= start.lsn) {
+            return Err(Error::transient(format!(
+                "another process moved replication slot {}",
+                start.slot
+            )));
+        }
+        Ok(Self {
+            shared,
+            walsender,
+            control,
+            progress: Arc::clone(&output.progress),
+            status,
+            limit: Arc::new(AtomicU64::new(start.lsn.0)),
+            confirmed: start.lsn,
+            system,
+            silent_since: None,
+        })
+    }
+
+    /// Runs `work`, and reports to the server meanwhile.
+    async fn keep_alive<T>(&mut self, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let mut work = pin!(work);
+        loop {
+            tokio::select! {
+                biased;
+                done = &mut work => return done,
+                _ = self.status.tick() => self.send_status().await?,
+            }
+        }
+    }
+
+    async fn send_status(&mut self) -> Result<()> {
+        if self.control.client.is_closed() {
+            return Err(Error::transient("the server ended the connection"));
+        }
+        let durable = self.progress.durable.borrow().filter(|place| place.system == self.system);
+        if let Some(durable) = durable {
+            let limit = Lsn(self.limit.load(Ordering::Relaxed));
+            self.confirmed = self.confirmed.max(to_confirmed(durable).min(limit));
+        }
+        self.walsender.ping(true).await?;
+        Box::pin(self.walsender.acknowledge(&self.control, self.confirmed)).await
+    }
+
+    /// Returns a frame that has arrived already.
+    fn take_buffered(&mut self, start: &SessionStart) -> Result<Option<Frame>> {
+        self.walsender.buffered().map_err(|error| explain(&start.slot, error))
+    }
+
+    /// Returns the next frame, or `None` at the deadline.
+    async fn receive(&mut self, deadline: Instant, pacer: &mut ReadPacer) -> Result<Option<Frame>> {
+        pacer.wait_for_pause().await;
+        loop {
+            if self.walsender.is_renewal_due() {
+                let connections = self.shared.store.connections();
+                Box::pin(self.walsender.renew(connections, &self.control)).await?;
+                self.silent_since = None;
+            }
+            tokio::select! {
+                biased;
+                _ = self.status.tick() => self.send_status().await?,
+                frame = self.walsender.next() => {
+                    self.silent_since = None;
+                    return frame.map(Some);
+                }
+                () = sleep_until(deadline) => return self.check_silence().await,
+            }
+        }
+    }
+
+    /// A server that decodes a large transaction is silent too, so its process is looked at.
+    async fn check_silence(&mut self) -> Result<Option<Frame>> {
+        let received = self.walsender.received_bytes();
+        match self.silent_since.filter(|(_, before)| *before == received) {
+            Some((since, _)) if since.elapsed() < SILENCE => return Ok(None),
+            Some(_) => {
+                let shared = Arc::clone(&self.shared);
+                let pid = self.walsender.pid();
+                let connections = shared.store.connections();
+                let looked = self.keep_alive(check_backend(connections, pid)).await;
+                // The process may have spoken while it was looked at.
+                if let Ok(frame) = timeout(LAST_WORD_WITHIN, self.walsender.next()).await {
+                    self.silent_since = None;
+                    return frame.map(Some);
+                }
+                if self.walsender.received_bytes() == received {
+                    looked.inspect_err(|_| connections.invalidate_all(&self.control))?;
+                }
+            }
+            None => {}
+        }
+        self.silent_since = Some((Instant::now(), received));
+        Ok(None)
+    }
+}

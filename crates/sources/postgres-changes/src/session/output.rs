@@ -1,0 +1,191 @@
+//! What a reader's task hands out: pages of events, barriers, and errors.
+//!
+//! What lives here: collecting and sending pages, and waiting for the checkpoint. What does not:
+//! which events there are (`stream/`).
+//! Invariant: positions only grow, and a page is sent only after its keys are listed.
+
+use std::sync::Arc;
+
+use postrider_core::{Batch, ConsumerName, Entry, Error, Result};
+use postrider_postgres_session::log::WalPosition;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use crate::session::keys::KeyList;
+use crate::shared::{Progress, SharedState, StateUpdate, lock};
+
+/// A page is sent at this cost, in bytes; the relay reads as much at once.
+pub(crate) const PAGE_BYTES: usize = 1 << 20;
+
+pub(crate) struct Page {
+    pub(crate) batch: Batch,
+    /// Nothing follows until it is checkpointed.
+    pub(crate) is_barrier: bool,
+}
+
+/// The way to the relay, and how far it has been used.
+pub(crate) struct PageSender {
+    sender: mpsc::Sender<Result<Page>>,
+    sent: Option<WalPosition>,
+}
+
+impl PageSender {
+    /// Moves the entries into a page that ends at `place`. It waits while the relay has no room.
+    pub(crate) async fn send(
+        &mut self,
+        entries: &mut Vec<Entry>,
+        place: WalPosition,
+        is_barrier: bool,
+    ) -> Result<()> {
+        let entries = std::mem::replace(entries, Vec::with_capacity(entries.len()));
+        let page = Page { batch: Batch { entries, position: place.encode()? }, is_barrier };
+        let sent = self.sender.send(Ok(page)).await;
+        sent.map_err(|_| Error::transient("the reader was closed"))?;
+        self.sent = Some(place);
+        Ok(())
+    }
+}
+
+pub(crate) struct Output {
+    pub(crate) shared: Arc<SharedState>,
+    pub(crate) consumer: ConsumerName,
+    pub(crate) progress: Arc<Progress>,
+    sender: mpsc::Sender<Result<Page>>,
+    /// The position after the last page that was sent, or the checkpoint.
+    pub(crate) sent: Option<WalPosition>,
+    /// Sends the rows of a chunk. No other page is sent, and `sent` is old, until it is joined.
+    task: JoinSet<(PageSender, Result<()>)>,
+    /// The next session replaces the slot.
+    pub(crate) is_slot_unreadable: bool,
+}
+
+impl Output {
+    pub(crate) fn new(
+        shared: Arc<SharedState>,
+        consumer: ConsumerName,
+        progress: Arc<Progress>,
+        sender: mpsc::Sender<Result<Page>>,
+    ) -> Self {
+        let sent = *progress.durable.borrow();
+        let task = JoinSet::new();
+        Self { shared, consumer, progress, sender, sent, task, is_slot_unreadable: false }
+    }
+
+    fn to_sender(&self) -> PageSender {
+        PageSender { sender: self.sender.clone(), sent: self.sent }
+    }
+
+    /// Waits until the task has sent its pages. An error must end the session. Cancel-safe.
+    pub(crate) async fn join_task(&mut self) -> Result<()> {
+        let Some(ended) = self.task.join_next().await else { return Ok(()) };
+        let (pages, result) =
+            ended.map_err(|error| Error::corrupt("send a snapshot's rows").with_source(error))?;
+        self.sent = pages.sent;
+        result
+    }
+
+    /// Tells the relay of trouble, unless it has not yet taken what came before.
+    pub(crate) fn report(&self, error: Error) {
+        let _ = self.sender.try_send(Err(error));
+    }
+
+    /// Waits until the relay has room for the error.
+    pub(crate) async fn send_error(&self, error: Error) {
+        let _ = self.sender.send(Err(error)).await;
+    }
+
+    /// Waits until everything that was sent is checkpointed. Cancel-safe.
+    pub(crate) async fn wait_for_checkpoint(&self) {
+        let _ = self.progress.durable.subscribe().wait_for(|durable| *durable == self.sent).await;
+    }
+}
+
+/// The page that one session is filling.
+pub(crate) struct PageBuilder<'a> {
+    pub(crate) output: &'a mut Output,
+    /// The position after the last entry or skipped stretch of the log.
+    pub(crate) place: WalPosition,
+    pub(crate) keys: KeyList,
+    /// Whether an update waits for a later position.
+    pub(crate) has_update: bool,
+    entries: Vec<Entry>,
+    bytes: usize,
+    has_moved: bool,
+}
+
+impl<'a> PageBuilder<'a> {
+    /// Starts after `place`, and drops the updates of a former session.
+    pub(crate) fn new(output: &'a mut Output, place: WalPosition) -> Self {
+        lock(&output.progress.updates).clear();
+        let keys = KeyList::default();
+        let entries = Vec::new();
+        Self { output, place, keys, has_update: false, entries, bytes: 0, has_moved: false }
+    }
+
+    /// Returns whether `place` lies beyond what the consumer has.
+    pub(crate) fn is_new(&self, place: WalPosition) -> bool {
+        place.key() > self.place.key()
+    }
+
+    /// Makes an update durable together with the next position.
+    pub(crate) fn save(&mut self, update: StateUpdate) {
+        lock(&self.output.progress.updates).push_back((self.place, update));
+        self.has_update = true;
+    }
+
+    /// Moves on without an event.
+    pub(crate) fn advance_to(&mut self, place: WalPosition) {
+        if self.is_new(place) {
+            (self.place, self.has_moved, self.has_update) = (place, true, false);
+        }
+    }
+
+    pub(crate) fn push(&mut self, entry: Entry, place: WalPosition) {
+        self.bytes += entry.cost_bytes();
+        self.entries.push(entry);
+        self.advance_to(place);
+    }
+
+    /// Lets a task send all up to `end`. The page must be empty, and the last task joined.
+    pub(crate) fn hand_to_task<F>(&mut self, end: WalPosition, send: impl FnOnce(PageSender) -> F)
+    where
+        F: Future<Output = (PageSender, Result<()>)> + Send + 'static,
+    {
+        debug_assert!(self.entries.is_empty() && self.output.task.is_empty());
+        self.advance_to(end);
+        self.has_moved = false;
+        self.output.task.spawn(send(self.output.to_sender()));
+    }
+
+    /// Returns whether the page should be sent before more is added. It leaves room for an entry
+    /// of the usual size, so that the relay can take the page in one piece.
+    pub(crate) fn is_full(&self) -> bool {
+        self.bytes >= PAGE_BYTES - PAGE_BYTES / 32
+    }
+
+    /// Sends the page if anything has moved. It waits while the relay has no room.
+    pub(crate) async fn flush(&mut self) -> Result<()> {
+        let durable = *self.output.progress.durable.borrow();
+        self.keys.write(&self.output.shared.store, &self.output.consumer, durable).await?;
+        if self.has_moved { self.send(false).await } else { Ok(()) }
+    }
+
+    /// Waits until everything so far is checkpointed.
+    pub(crate) async fn wait_at_barrier(&mut self) -> Result<()> {
+        self.output.join_task().await?;
+        let durable = *self.output.progress.durable.borrow();
+        if self.has_moved || durable != self.output.sent {
+            self.keys.write(&self.output.shared.store, &self.output.consumer, None).await?;
+            self.send(true).await?;
+            self.output.wait_for_checkpoint().await;
+        }
+        Ok(())
+    }
+
+    async fn send(&mut self, is_barrier: bool) -> Result<()> {
+        self.output.join_task().await?;
+        self.output.to_sender().send(&mut self.entries, self.place, is_barrier).await?;
+        (self.output.sent, self.bytes, self.has_moved) = (Some(self.place), 0, false);
+        Ok(())
+    }
+}

@@ -1,0 +1,248 @@
+//! A consumer's replication slot: its name, and where reading can start.
+//!
+//! What lives here: finding, making and replacing it. What does not: reading (`session.rs`).
+//! Invariant: a consumer goes on without a snapshot only if the slot has not passed its checkpoint.
+//! This comparison is made at each start, so no crash can hide a gap.
+
+use std::time::Duration;
+
+use postrider_core::{Error, Feed, Result};
+use postrider_postgres_replication::{Lsn, SlotKind, System, Walsender};
+use postrider_postgres_session::log::{
+    SILENCE, SLOT_SUFFIX, SlotState, WalPosition, describe_oldest_writer, drop_slot, end_reader,
+    read_slot_state, watch_backend,
+};
+use postrider_postgres_session::{Param, ReadCell, only_row};
+use postrider_source_postgres_wal::MAX_SLOT_NAME_BYTES;
+use postrider_source_postgres_wal::origin::COPIED;
+use sha2::{Digest, Sha256};
+use tokio::time::{Instant, sleep};
+use tokio_postgres::types::Type;
+
+use crate::codes;
+use crate::config::SnapshotMode;
+use crate::rules::to_slot_name;
+use crate::session::checkpoints::{StoredState, durably};
+use crate::session::output::Output;
+use crate::table::write_hex;
+
+/// How long the slot's former reader may stay before its connection is ended. This relay holds the
+/// lease, so that reader is dead or frozen.
+const BUSY_FOR: Duration = Duration::from_secs(3);
+const LOOK_EVERY: Duration = Duration::from_millis(25);
+
+/// Written before the slot is made, so that no slot is ever unknown.
+const RECORD: &str = concat!(
+    "INSERT INTO {schema}.change_state (outbox, consumer, relation, state)
+    VALUES ({outbox_text}, $1, 0, json_build_object('slot', $2::text))
+    ON CONFLICT (outbox, consumer, relation)
+        DO UPDATE SET state = (change_state.state::jsonb || excluded.state::jsonb)::json
+    RETURNING ",
+    durably!()
+);
+
+/// Where a session starts.
+pub(crate) struct SessionStart {
+    pub(crate) slot: String,
+    /// The slot sends every transaction whose commit record begins here or later.
+    pub(crate) lsn: Lsn,
+    /// The checkpoint, if the slot has everything after it.
+    pub(crate) resumed: Option<WalPosition>,
+}
+
+/// Returns the LSN to acknowledge at a checkpoint. Log records begin at multiples of eight.
+pub(crate) fn to_confirmed(place: WalPosition) -> Lsn {
+    Lsn(place.lsn.0.next_multiple_of(8))
+}
+
+/// Returns whether the slot still has every change after `place`.
+pub(crate) fn can_resume(state: &SlotState, place: WalPosition, system: u64) -> bool {
+    matches!(state, SlotState::Ready { confirmed, .. }
+        if place.system == system && *confirmed <= to_confirmed(place))
+}
+
+/// Returns whether a snapshot may replace the changes that a consumer has missed.
+pub(crate) fn can_take_snapshot(mode: SnapshotMode, stored: &StoredState) -> bool {
+    mode == SnapshotMode::WhenNeeded || stored.is_snapshot_allowed
+}
+
+/// Changes that a consumer has missed, because its slot can't resume.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Gap {
+    /// The consumer's checkpoint.
+    pub(crate) after: WalPosition,
+    /// Whether `init` repairs it: it can come from a copy, and the settings allow snapshots.
+    pub(crate) is_repairable: bool,
+    cause: String,
+}
+
+impl Gap {
+    pub(crate) fn new(
+        (slot, state): (&str, &SlotState),
+        after: WalPosition,
+        system: u64,
+        mode: SnapshotMode,
+    ) -> Self {
+        let (cause, is_copy) = match state {
+            _ if after.system != system => {
+                ("the checkpoint comes from a copy of the database".to_owned(), true)
+            }
+            SlotState::Lost(why) => (format!("replication slot {slot} is lost ({why})"), false),
+            // A copy of the files has no slot, and looks the same otherwise.
+            SlotState::Missing | SlotState::Foreign(_) => {
+                (format!("replication slot {slot} is gone, or this database is a copy"), true)
+            }
+            _ => (format!("replication slot {slot} has passed the checkpoint"), false),
+        };
+        Self { after, is_repairable: is_copy && mode != SnapshotMode::Never, cause }
+    }
+
+    /// Says what has happened, and what to do.
+    pub(crate) fn describe(&self, consumer: &str) -> String {
+        let repair = if self.is_repairable { "run postrider init, or " } else { "" };
+        format!(
+            "{}, so sink {consumer} has missed changes; to read the tables again, {repair}set \
+             snapshot = \"when_needed\" and restart the relay",
+            self.cause
+        )
+    }
+}
+
+/// The hash keeps the slots of two outboxes apart, those of sinks with similar names, and those of
+/// a database and its copies. `database` is empty for the names of earlier releases.
+fn build_slot_name(output: &Output, database: &str) -> String {
+    let store = &output.shared.store;
+    // TRUNCATE of all tables changes the identity, and the slot must be found again after it.
+    let outbox = match database {
+        "" => Feed::identity(&store.0),
+        _ => store.names().fill("{schema}.{outbox}"),
+    };
+    let mut hash = Vec::new();
+    let owner = format!("{outbox}/{}{database}", output.consumer);
+    write_hex(&Sha256::digest(owner)[..4], &mut hash);
+    let mut name = to_slot_name(&format!("{}_{}", output.shared.config.slot, output.consumer));
+    name.truncate(MAX_SLOT_NAME_BYTES - 1 - hash.len());
+    format!("{name}_{}", String::from_utf8_lossy(&hash))
+}
+
+/// Returns the consumer's slot, free of readers: the stored one, unless it is another database's
+/// or is gone and would get another name now.
+async fn choose_slot(output: &Output, stored: &StoredState) -> Result<(String, SlotState)> {
+    if let Some(slot) = &stored.slot {
+        let is_original = stored.place != Some(COPIED);
+        match wait_until_free(output, slot).await? {
+            SlotState::Foreign(_) => {}
+            SlotState::Missing if !(is_original && *slot == build_slot_name(output, "")) => {}
+            state => return Ok((slot.clone(), state)),
+        }
+    }
+    let sql = format!("SELECT {SLOT_SUFFIX}");
+    let rows = output.shared.store.query("choose the slot's name", &sql, &[]).await?;
+    let slot = build_slot_name(output, only_row(&rows)?.cell(0)?);
+    let state = wait_until_free(output, &slot).await?;
+    Ok((slot, state))
+}
+
+/// Finds the slot free and usable, or makes one.
+///
+/// # Errors
+/// `Permanent` if changes were missed and the settings forbid a snapshot.
+pub(crate) async fn prepare(
+    output: &Output,
+    walsender: &mut Walsender,
+    system: System,
+    stored: &StoredState,
+) -> Result<SessionStart> {
+    let store = &output.shared.store;
+    let consumer = output.consumer.as_str();
+    let (slot, mut state) = choose_slot(output, stored).await?;
+    // A restore in place leaves the slot, with changes that it has undone.
+    let is_stale = output.is_slot_unreadable || stored.place == Some(COPIED);
+    if is_stale && matches!(state, SlotState::Ready { .. }) {
+        state = SlotState::Lost("the slot is older than its publication".to_owned());
+    }
+    let resumed = stored.place.filter(|place| can_resume(&state, *place, system.system));
+    if let SlotState::Foreign(text) = state {
+        return Err(Error::permanent(text).with_code(codes::TABLES_SLOT));
+    }
+    if let (Some(place), None) = (stored.place, resumed) {
+        let mode = output.shared.config.snapshot;
+        if !can_take_snapshot(mode, stored) {
+            let slot = stored.slot.as_ref().unwrap_or(&slot);
+            let gap = Gap::new((slot, &state), place, system.system, mode);
+            return Err(Error::permanent(gap.describe(consumer)).with_code(codes::TABLES_SLOT));
+        }
+        tracing::warn!(
+            event = "changes_slot_lost",
+            code = codes::TABLES_SLOT.id,
+            sink = consumer,
+            slot,
+            "the slot has lost changes; reading all tables again"
+        );
+    }
+    if stored.slot.as_ref() != Some(&slot) {
+        let params: [Param<'_>; 2] = [(&consumer, Type::TEXT), (&slot, Type::TEXT)];
+        store.query("record the slot", RECORD, &params).await?;
+    }
+    let lsn = match state {
+        SlotState::Ready { confirmed, .. } => confirmed,
+        SlotState::Lost(_) => {
+            drop_slot(store.connections(), &slot).await?;
+            create(output, walsender, &slot).await?
+        }
+        _ => create(output, walsender, &slot).await?,
+    };
+    Ok(SessionStart { slot, lsn, resumed })
+}
+
+async fn wait_until_free(output: &Output, slot: &str) -> Result<SlotState> {
+    let connections = output.shared.store.connections();
+    let since = Instant::now();
+    loop {
+        let is_late = since.elapsed() >= BUSY_FOR;
+        match read_slot_state(connections, slot).await? {
+            SlotState::Ready { reader: Some(pid), .. } if is_late => {
+                end_reader(connections, slot, pid).await?;
+                return Err(Error::transient(format!(
+                    "process {pid} was still reading replication slot {slot}; the relay asked the \
+                     server to end it"
+                )));
+            }
+            SlotState::Forming if is_late => return Err(describe_wait(output, slot).await),
+            SlotState::Ready { reader: Some(_), .. } | SlotState::Forming => {
+                sleep(LOOK_EVERY).await
+            }
+            state => return Ok(state),
+        }
+    }
+}
+
+async fn describe_wait(output: &Output, slot: &str) -> Error {
+    let who = describe_oldest_writer(output.shared.store.connections()).await.unwrap_or_default();
+    Error::transient(format!(
+        "creating replication slot {slot}: the server waits for open write transactions to end{who}"
+    ))
+}
+
+async fn create(output: &Output, walsender: &mut Walsender, slot: &str) -> Result<Lsn> {
+    let pid = walsender.pid().cast_signed();
+    let making = walsender.create_slot(slot, SlotKind::Permanent { failover: true });
+    let report = async {
+        loop {
+            sleep(SILENCE).await;
+            output.report(describe_wait(output, slot).await);
+        }
+    };
+    let exported = tokio::select! {
+        biased;
+        made = watch_backend(output.shared.store.connections(), pid, making) => made?,
+        never = report => never,
+    };
+    tracing::info!(
+        event = "changes_slot_created",
+        slot,
+        from = %exported.consistent,
+        "created the replication slot"
+    );
+    Ok(exported.consistent)
+}

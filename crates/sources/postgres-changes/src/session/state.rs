@@ -1,0 +1,205 @@
+//! What a consumer knows of one table, as it is stored with the checkpoint.
+//!
+//! What lives here: the stored form, and the list of snapshots that are still to be read. What does
+//! not: writing it (`checkpoints.rs`), and acting on it (`stream/`).
+//! Invariant: the stored state describes the table as of the checkpoint's position.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use postrider_core::Position;
+use serde::{Deserialize, Serialize};
+
+use crate::catalog::footprint::{Footprint, Ownership};
+use crate::filter::FilterState;
+
+/// Most causes that are kept of a stale table.
+const MAX_CAUSES: usize = 5;
+/// Most single rows that wait to be read again. Beyond that the whole table is read.
+pub(crate) const MAX_REREAD_KEYS: usize = 256;
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct TableState {
+    /// The name under which an entry of the settings first matched. It survives a rename.
+    pub(crate) first_name: String,
+    /// Changes whenever the publication may have left changes out. `None` while it is not followed.
+    pub(crate) membership: Option<String>,
+    /// Whether its publication sends no deletes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) lacks_deletes: bool,
+    /// Whether the consumer may have rows whose delete was not published.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) needs_truncate: bool,
+    /// Change with the table's definition, and with its partitions.
+    pub(crate) definition: String,
+    pub(crate) partitions: String,
+    /// The schema that was last sent to the consumer.
+    pub(crate) schema: Option<TableSchema>,
+    /// `None` in the state of a release that left filters to the publication.
+    pub(crate) filter: Option<FilterState>,
+    /// The entry's `columns`, `hide` and `hash` at the last look. Earlier releases stored none.
+    pub(crate) lists: Option<[Vec<String>; 3]>,
+    /// Listed keys before this position have another form.
+    pub(crate) key_since: Option<Position>,
+    /// The first one is in progress.
+    pub(crate) jobs: Vec<SnapshotJob>,
+    /// Keys, as texts of the key's columns, whose rows were sent without their large values.
+    pub(crate) reread: Vec<Vec<String>>,
+    /// Why the snapshot does not move.
+    pub(crate) error: Option<String>,
+    /// The table at the last look. Earlier releases stored none.
+    pub(crate) footprint: Option<Footprint>,
+    /// Its publication at that look.
+    pub(crate) ownership: Option<Ownership>,
+    /// The footprints of all tables show what transactions below this id have done.
+    pub(crate) horizon: Option<u64>,
+    /// Whether the log has shown a truncate of all its partitions since that look.
+    pub(crate) was_truncated: bool,
+    /// The partitions that the log has had changes of, and that look did not find, with names.
+    pub(crate) new_partitions: BTreeMap<u32, String>,
+    /// What has changed its rows without an event, since its last whole snapshot.
+    pub(crate) stale: Vec<String>,
+    /// The schema event that is due for that.
+    pub(crate) notice: Option<Notice>,
+    /// All that is kept of a table that has left: its names, which a new table may take.
+    pub(crate) former_names: Vec<String>,
+}
+
+/// When a schema event tells of a change that wrote no row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Notice {
+    /// The columns differ, so a row may have brought the event already.
+    UnlessSent,
+    Always,
+}
+
+/// What a consumer sees of a table.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TableSchema {
+    pub(crate) name: String,
+    pub(crate) topic: String,
+    /// Changes with the settings that decide how values are written.
+    pub(crate) form: String,
+    /// The name, type and type modifier of each column that is sent.
+    pub(crate) columns: Vec<(String, u32, i32)>,
+    pub(crate) key: Vec<String>,
+    /// The same columns in Debezium's order; empty if the key has the stable form (`key_form.rs`).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) key_order: Vec<String>,
+    /// The columns that are hidden or hashed.
+    pub(crate) protected: Vec<String>,
+    /// Those that are hidden because they may be a protected column under a new name.
+    pub(crate) inherited: Vec<String>,
+    /// The number of each column that has had a protected name, with that name.
+    pub(crate) numbers: BTreeSet<(i16, String)>,
+}
+
+impl TableSchema {
+    /// Returns whether a row has the same key in both.
+    pub(crate) fn has_same_key(&self, other: &Self) -> bool {
+        self.has_same_key_values(other) && self.key_order == other.key_order
+    }
+
+    /// The same, whichever form `key_form.rs` chooses.
+    pub(crate) fn has_same_key_values(&self, other: &Self) -> bool {
+        self.form == other.form && self.list_key_types().eq(other.list_key_types())
+    }
+
+    fn list_key_types(&self) -> impl Iterator<Item = &(String, u32, i32)> {
+        self.columns.iter().filter(|(name, ..)| self.key.contains(name))
+    }
+
+    /// Returns whether a consumer can see no difference between the two.
+    pub(crate) fn is_like(&self, other: &Self) -> bool {
+        self.name == other.name && self.columns == other.columns && self.has_same_key(other)
+    }
+}
+
+/// One snapshot of a table.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct SnapshotJob {
+    /// An operator's SQL condition. Without one the whole table is read.
+    pub(crate) filter: Option<String>,
+    /// Transactions that wrote before the table was published must end first.
+    pub(crate) awaits_writers: bool,
+    pub(crate) step: SnapshotStep,
+    /// Where it began.
+    pub(crate) since: Option<Position>,
+    pub(crate) rows: u64,
+    /// Whether rows have changed without an event since then.
+    pub(crate) is_outdated: bool,
+}
+
+/// What a snapshot does next.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum SnapshotStep {
+    #[default]
+    Begin,
+    /// Reads the rows after this key: the order and text of each column of the index.
+    Rows(Vec<(String, String)>),
+    /// Compares the listed keys after this hash.
+    Deletes(Vec<u8>),
+    End,
+}
+
+impl TableState {
+    /// Rewinds the jobs and empties `reread`. Returns whether `reread` had any key.
+    pub(crate) fn forget_keys(&mut self) -> bool {
+        self.jobs.iter_mut().for_each(|job| (job.step, job.rows) = (SnapshotStep::Begin, 0));
+        !std::mem::take(&mut self.reread).is_empty()
+    }
+
+    /// Replaces the snapshots of the whole table by one that starts anew.
+    pub(crate) fn restart_snapshot(&mut self, awaits_writers: bool) {
+        let awaits_writers = awaits_writers || self.jobs.iter().any(|job| job.awaits_writers);
+        self.jobs.retain(|job| job.filter.is_some());
+        self.jobs.insert(0, SnapshotJob { awaits_writers, ..SnapshotJob::default() });
+    }
+
+    /// Adds a snapshot, unless one that has not begun covers it.
+    pub(crate) fn queue_snapshot(&mut self, filter: Option<String>) {
+        if !self.has_new_job(filter.as_deref()) {
+            self.jobs.push(SnapshotJob { filter, ..SnapshotJob::default() });
+        }
+    }
+
+    /// Has one row read again.
+    pub(crate) fn queue_row(&mut self, key: Vec<String>) {
+        if self.reread.len() >= MAX_REREAD_KEYS {
+            self.queue_snapshot(None);
+        } else if !self.has_new_job(None) {
+            self.reread.push(key);
+        }
+    }
+
+    fn has_new_job(&self, filter: Option<&str>) -> bool {
+        let covers = |job: &SnapshotJob| job.filter.is_none() || job.filter.as_deref() == filter;
+        self.jobs.iter().any(|job| job.step == SnapshotStep::Begin && covers(job))
+    }
+
+    /// Records that the consumer's copy may be wrong until the next whole snapshot.
+    pub(crate) fn mark_stale(&mut self, cause: &str) {
+        self.jobs.iter_mut().for_each(|job| job.is_outdated = true);
+        if self.stale.len() < MAX_CAUSES && !self.stale.iter().any(|known| known == cause) {
+            self.stale.push(cause.to_owned());
+        }
+    }
+
+    /// Returns the names under which the table is or was captured.
+    pub(crate) fn list_names(&self) -> impl Iterator<Item = &String> {
+        let present = self.footprint.iter().map(|footprint| &footprint.name);
+        let names = present.chain([&self.first_name]).chain(&self.former_names);
+        names.filter(|name| !name.is_empty())
+    }
+
+    pub(crate) fn has_work(&self) -> bool {
+        !self.jobs.is_empty() || !self.reread.is_empty()
+    }
+
+    pub(crate) fn cancel_work(&mut self) {
+        (self.jobs, self.reread, self.error) = (Vec::new(), Vec::new(), None);
+    }
+}

@@ -1,0 +1,131 @@
+//! The transactions in which a snapshot reads tables.
+//!
+//! What lives here: taking or importing a database snapshot, and locking tables under it. What does
+//! not: their rows (`chunk.rs`, `heap.rs`).
+//! Invariant: no table was renamed, altered or rewritten between the database snapshot and the
+//! lock. So the columns, the filter and the rows are all of that one snapshot.
+
+use postrider_core::Result;
+use postrider_postgres_connect::error::failed;
+use postrider_postgres_connect::format_text_settings;
+use postrider_postgres_session::log::Snapshot;
+use postrider_postgres_session::{
+    Connection, Connections, PIN_LOCALLY, Param, ReadCell, only_row, query_rows, quote_literal,
+};
+use tokio_postgres::Row;
+use tokio_postgres::types::Type;
+
+use crate::catalog::{DESCRIBE, TableInfo, parse_row, tree};
+use crate::snapshot::chunk::{PLACE, explain};
+
+const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;";
+
+/// For each table of `$1`: its name for a query, and all else that a query of it depends on. It
+/// locks nothing. Two sessions compare the answers, and `%I` depends on a setting.
+const SHAPES: &str = concat!(
+    r#"SELECT format('%s"%s"."%s"', CASE WHEN c.relkind <> 'p' THEN 'ONLY ' END,
+            replace(n.nspname, '"', '""'), replace(c.relname, '"', '""')),
+        concat_ws(' ', c.oid, c.relfilenode,
+            ARRAY(SELECT (a.attname, a.atttypid, a.atttypmod)::text FROM pg_attribute AS a
+                WHERE a.attrelid = c.oid AND a.attnum > 0 ORDER BY a.attnum),
+            CASE WHEN c.relkind = 'p' THEN ARRAY(SELECT (k.oid, k.relfilenode)::text FROM "#,
+    tree!(),
+    " AS k ORDER BY k.oid) END)
+    FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+    WHERE c.oid = ANY ($1) ORDER BY c.oid"
+);
+
+/// Views are refused, because renaming the schema could put one under the table's name.
+const REFUSE_VIEWS: &str = "SELECT set_config(name, 'view', true)
+    FROM (VALUES ('restrict_nonsystem_relation_kind')) AS s (name)
+    WHERE current_setting(name, true) IS NOT NULL;";
+
+/// Locks no table. The time-out frees the snapshot, and so vacuum, while a sink takes nothing.
+const HOLD: &str = "SET LOCAL idle_in_transaction_session_timeout = '10min';
+    SELECT set_config(name, '0', true) FROM (VALUES ('transaction_timeout')) AS s (name)
+    WHERE current_setting(name, true) IS NOT NULL";
+
+/// A database snapshot that other transactions can import while this value lives.
+pub(crate) struct ExportedSnapshot {
+    holder: Connection,
+    name: String,
+}
+
+impl ExportedSnapshot {
+    pub(crate) async fn take(connections: &Connections) -> Result<Self> {
+        let holder = connections.connect_dedicated().await?;
+        let begin = format!("{BEGIN} {PIN_LOCALLY} {HOLD}");
+        holder.client.batch_execute(&begin).await.map_err(failed(PLACE))?;
+        let rows = query_rows(&holder.client, "SELECT pg_export_snapshot()", &[]).await;
+        let name = only_row(&rows.map_err(failed(PLACE))?)?.cell(0)?;
+        Ok(Self { holder, name })
+    }
+
+    /// Returns the server's time in microseconds since 1970, or `None` if the snapshot is gone. The
+    /// call also restarts the time-outs for idle transactions, the server's and a pooler's.
+    pub(crate) async fn touch(&self) -> Option<i64> {
+        let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint";
+        query_rows(&self.holder.client, sql, &[]).await.ok()?.first()?.cell(0).ok()
+    }
+}
+
+fn read_shapes(rows: &[Row]) -> Result<Vec<(&str, &str)>> {
+    rows.iter().map(|row| Ok((row.cell(0)?, row.cell(1)?))).collect()
+}
+
+/// Begins a transaction and locks the tables. Returns `false` if one of them is no longer as the
+/// transaction's snapshot shows it.
+///
+/// `LOCK TABLE` would come before the snapshot, but it needs a right on the whole table. A query
+/// needs one on any column.
+pub(crate) async fn begin(
+    connections: &Connections,
+    connection: &Connection,
+    ids: &[u32],
+    exported: Option<&ExportedSnapshot>,
+) -> Result<bool> {
+    let params: [Param<'_>; 1] = [(&ids, Type::OID_ARRAY)];
+    let before = connections.query(PLACE, SHAPES, &params).await?;
+    let before = read_shapes(&before)?;
+    let import =
+        exported.map(|one| format!("SET TRANSACTION SNAPSHOT {};", quote_literal(&one.name)));
+    // We do not wait for one table while we hold others.
+    let patience_ms = if ids.len() > 1 { 1 } else { 250 };
+    let locks = before.iter().map(|(name, _)| format!("SELECT FROM {name} LIMIT 0;"));
+    // With row_security off, a policy causes an error instead of hiding rows or running its code.
+    let begin = format!(
+        "{BEGIN} {} {PIN_LOCALLY} {} SET LOCAL quote_all_identifiers = off; SET LOCAL jit = off;
+        SET LOCAL lock_timeout = {patience_ms}; {REFUSE_VIEWS} {}",
+        import.unwrap_or_default(),
+        format_text_settings("SET LOCAL ", ";"),
+        locks.collect::<Vec<_>>().concat()
+    );
+    connection.client.batch_execute(&begin).await.map_err(explain)?;
+    let (seen, now) = tokio::try_join!(
+        async { query_rows(&connection.client, SHAPES, &params).await.map_err(failed(PLACE)) },
+        connections.query(PLACE, SHAPES, &params),
+    )?;
+    Ok(before.len() == ids.len() && before == read_shapes(&seen)? && before == read_shapes(&now)?)
+}
+
+/// Returns the tables as the transaction of [`begin`] sees them, and its snapshot.
+pub(crate) async fn describe(
+    connection: &Connection,
+    ids: &[u32],
+    publications: &[String],
+) -> Result<(Vec<TableInfo>, Snapshot)> {
+    let params: [Param<'_>; 3] =
+        [(&ids, Type::OID_ARRAY), (&publications, Type::TEXT_ARRAY), (&true, Type::BOOL)];
+    let (tables, snapshot) = tokio::try_join!(
+        query_rows(&connection.client, DESCRIBE, &params),
+        query_rows(&connection.client, "SELECT pg_current_snapshot()::text", &[]),
+    )
+    .map_err(failed(PLACE))?;
+    let tables = tables.iter().map(parse_row).collect::<Result<_>>()?;
+    Ok((tables, Snapshot::parse(only_row(&snapshot)?.cell(0)?)?))
+}
+
+/// Ends the transaction of [`begin`], and so its locks.
+pub(crate) async fn end(connection: &Connection) -> Result<()> {
+    connection.client.batch_execute("COMMIT").await.map_err(failed(PLACE))
+}

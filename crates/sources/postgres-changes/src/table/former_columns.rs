@@ -1,0 +1,61 @@
+//! Protects the columns of a backlog that the table no longer has.
+//!
+//! After a column was dropped or renamed, the operator corrects the entry. Older changes still have
+//! the column, and the log gives no numbers by which it could be followed.
+//! Invariant: a column that is gone is hidden if an entry ever protected its name, or if it took
+//! the place of one that was protected.
+
+use std::collections::BTreeSet;
+
+use postrider_postgres_replication::pgoutput::Relation;
+
+use crate::catalog::TableInfo;
+use crate::config::TableConfig;
+use crate::session::state::TableSchema;
+
+/// What is known of a table's past.
+pub(crate) struct TablePast {
+    /// The schema that was last sent. It has no columns if only `init` has seen the table.
+    pub(crate) schema: Option<TableSchema>,
+    /// The names that its entries have ever had in `hide` or `hash`.
+    pub(crate) protected: BTreeSet<String>,
+    /// Its key at the last look at the catalog, or else that of a table of the same name.
+    pub(crate) key: Vec<String>,
+}
+
+impl TablePast {
+    pub(crate) fn find_sent(&self) -> Option<&TableSchema> {
+        self.schema.as_ref().filter(|schema| !schema.columns.is_empty())
+    }
+
+    /// Adds such columns of `relation` to those that `new` hides. `new` must have its key.
+    pub(crate) fn hide_gone_columns(
+        &self,
+        new: &mut TableSchema,
+        relation: &Relation,
+        now: Option<&TableInfo>,
+        rule: &TableConfig,
+    ) {
+        let is_missing = |name: &String| !relation.columns.iter().any(|one| one.name == *name);
+        let sent = self.find_sent();
+        let has_lost_one = match sent {
+            Some(sent) => sent.protected.iter().any(is_missing),
+            // A pattern also names the columns of other tables.
+            None if rule.is_pattern() && self.schema.is_none() => false,
+            None => self.protected.iter().chain(&rule.hide).chain(&rule.hash).any(is_missing),
+        };
+        for name in relation.columns.iter().map(|column| &column.name) {
+            let is_gone = now.is_none_or(|now| now.columns.iter().all(|one| one.name != *name));
+            let was_protected = self.protected.contains(name)
+                || sent.is_some_and(|sent| sent.protected.contains(name));
+            let is_new = sent.is_none_or(|sent| sent.columns.iter().all(|(old, ..)| old != name));
+            let may_be_renamed = has_lost_one && is_new && !new.key.contains(name);
+            let is_decided = rule.is_protected(name)
+                || rule.columns.contains(name)
+                || new.inherited.contains(name);
+            if is_gone && !is_decided && (was_protected || may_be_renamed) {
+                new.inherited.push(name.clone());
+            }
+        }
+    }
+}

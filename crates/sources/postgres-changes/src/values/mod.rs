@@ -1,0 +1,26 @@
+//! A value's text, as PostgreSQL writes it, turned into JSON.
+//!
+//! What lives here: the entry points; docs/changes/types.md lists each type's form. What
+//! does not: rows and events (`table.rs`).
+//! Invariant: any bytes give valid JSON; a text that does not fit its type becomes a string.
+
+mod binary;
+mod catalog;
+mod debezium;
+mod decimals;
+mod kind;
+pub(crate) mod modes;
+mod native;
+mod scalars;
+mod scan;
+mod schemas;
+mod temporal;
+#[cfg(test)]
+mod tests;
+mod time;
+pub(crate) mod type_cache;
+
+pub(crate) use catalog::load_types;
+pub(crate) use kind::ColumnType;
+pub(crate) use scalars::write_string;
+pub(crate) use schemas::{describe_enum, describe_field, describe_struct, set_schema_name};
