@@ -112,10 +112,10 @@ async fn read_session(output: &mut Output) -> Result<std::convert::Infallible> {
             while stream.filters.has_room()
                 && let Some(later) = link.take_buffered(&start)?
             {
-                stream.filters.ahead.push_back(later);
+                stream.filters.push_ahead(later);
             }
             link.keep_alive(stream.apply(next)).await?;
-            frame = match stream.filters.ahead.pop_front() {
+            frame = match stream.filters.pop_ahead() {
                 None => link.take_buffered(&start)?,
                 later => later,
             };

@@ -5,17 +5,28 @@
 //! Invariant: positions only grow, and a page is sent only after its keys are listed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use postrider_core::{Batch, ConsumerName, Entry, Error, Result};
 use postrider_postgres_session::log::WalPosition;
+use postrider_postgres_session::{Param, ReadCell, only_row};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio_postgres::types::Type;
 
 use crate::session::keys::KeyList;
+use crate::session::state::{TableSchema, TableState};
 use crate::shared::{Progress, SharedState, StateUpdate, lock};
 
 /// A page is sent at this cost, in bytes; the relay reads as much at once.
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
+
+const DEAD_LETTER_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// An unreadable letter has no topic, and may be of any table.
+const COUNT_DEAD_LETTERS: &str = "SELECT count(*) FROM {schema}.dead_letter AS d
+    WHERE d.outbox = {outbox_text} AND d.consumer = $1 AND d.partition = 'wal'
+        AND d.state <> 'skipped' AND (d.topic = $2 OR d.topic IS NULL)";
 
 pub(crate) struct Page {
     pub(crate) batch: Batch,
@@ -122,6 +133,10 @@ impl<'a> PageBuilder<'a> {
         Self { output, place, keys, has_update: false, entries, bytes: 0, has_moved: false }
     }
 
+    pub(crate) fn consumer(&self) -> &ConsumerName {
+        &self.output.consumer
+    }
+
     /// Returns whether `place` lies beyond what the consumer has.
     pub(crate) fn is_new(&self, place: WalPosition) -> bool {
         place.key() > self.place.key()
@@ -131,6 +146,11 @@ impl<'a> PageBuilder<'a> {
     pub(crate) fn save(&mut self, update: StateUpdate) {
         lock(&self.output.progress.updates).push_back((self.place, update));
         self.has_update = true;
+    }
+
+    /// Stores a table's state with the next checkpoint. `None` deletes the stored state.
+    pub(crate) fn save_table(&mut self, id: u32, state: Option<&TableState>) {
+        self.save(StateUpdate::Table(id, state.cloned().map(Box::new)));
     }
 
     /// Moves on without an event.
@@ -180,6 +200,32 @@ impl<'a> PageBuilder<'a> {
             self.output.wait_for_checkpoint().await;
         }
         Ok(())
+    }
+
+    /// Waits until the table's events so far are delivered. A checkpoint also passes dead letters,
+    /// and one that is sent after a truncate would bring its row back.
+    pub(crate) async fn wait_for_table(&mut self, table: &TableSchema) -> Result<()> {
+        self.wait_at_barrier().await?;
+        let output = &self.output;
+        let params: [Param<'_>; 2] =
+            [(&output.consumer.as_str(), Type::TEXT), (&table.topic.as_str(), Type::TEXT)];
+        loop {
+            let rows = output
+                .shared
+                .store
+                .query("count dead letters", COUNT_DEAD_LETTERS, &params)
+                .await?;
+            let count = only_row(&rows)?.cell::<i64>(0)?;
+            if count == 0 {
+                return Ok(());
+            }
+            output.report(Error::transient(format!(
+                "table {:?} was truncated, or its key or a row's key columns changed; that event \
+                 waits for {count} dead letters, so requeue or skip them",
+                table.name
+            )));
+            tokio::time::sleep(DEAD_LETTER_POLL_INTERVAL).await;
+        }
     }
 
     async fn send(&mut self, is_barrier: bool) -> Result<()> {

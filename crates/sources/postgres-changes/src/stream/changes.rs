@@ -1,212 +1,224 @@
-//! The events of one insert, update, delete or truncate.
+//! Sends the events of one insert, update, delete or truncate.
 //!
-//! What lives here: old and new rows, changed keys, and the truncate's barrier. What does not: the
-//! tables' descriptions (`tables.rs`).
-//! Invariant: a consumer can apply each event knowing only its own key. A row that arrives under a
-//! new key without its large values is therefore read again.
+//! Invariant: a consumer can apply each event knowing only its own key. A row is therefore read
+//! again if it gets a new key without its large values, or if a duplicate key may have removed it
+//! from the consumer's copy. No value of a row that fails the filter is sent, except the key in a
+//! delete. A row that may meet the filter is sent or read again, or the stream waits.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_core::{Error, Result};
-use postrider_postgres_replication::pgoutput::OldRow;
-use postrider_postgres_replication::{Tuple, Value};
-use postrider_postgres_session::{Param, ReadCell, only_row};
-use tokio_postgres::types::Type;
+use postrider_core::Result;
+use postrider_postgres_replication::Tuple;
+use postrider_postgres_replication::pgoutput::{Message, OldRow};
+use tokio::time::{Instant, sleep};
 
-use super::old_rows::is_known;
-use super::weak_keys::{has_whole_key, refuse_without_key};
-use super::{ChangePart, ORDINALS_PER_CHANGE, Stream, describe_stray_message};
+use super::Stream;
+use super::filter::{RowFilter, Rows, Sides, describe_undecided, to_rows};
+use super::log::{ChangePart, describe_stray_message};
+use super::rows::{Crossing, encode, refuse_without_key};
 use crate::envelope::RowChange;
+use crate::filter::Verdict;
 use crate::session::keys;
-use crate::session::state::TableSchema;
+use crate::session::state::SnapshotStep;
 use crate::table::{Op, Table};
 
 /// The buffer keeps at most this after a large row, in bytes.
 const KEPT_BUFFER_BYTES: usize = 1 << 20;
-const DEAD_LETTER_POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// An unreadable letter has no topic, and may be of any table.
-const COUNT_DEAD_LETTERS: &str = "SELECT count(*) FROM {schema}.dead_letter AS d
-    WHERE d.outbox = {outbox_text} AND d.consumer = $1 AND d.partition = 'wal'
-        AND d.state <> 'skipped' AND (d.topic = $2 OR d.topic IS NULL)";
-
-/// How a change stands to the table's filter.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Crossing {
-    None,
-    /// The old row fails it, and only lends its large values to the new one.
-    Enters,
-    /// The old row may fail it, so only its key is sent.
-    Unknown,
-}
-
-/// Where the JSON of one change lies in a buffer.
-#[derive(Default)]
-struct EncodedChange {
-    old_key: Option<Range<usize>>,
-    new_key: Option<Range<usize>>,
-    before: Option<Range<usize>>,
-    after: Option<Range<usize>>,
-    unchanged: Range<usize>,
-    is_cut: bool,
-    is_key_change: bool,
-    /// The new key's texts, if the row has to be read again.
-    reread: Option<Vec<String>>,
-}
-
-impl Crossing {
-    fn hide_old_values(self, table: &Table, old: &mut Option<Vec<Value<'_>>>) {
-        match self {
-            Self::None => {}
-            Self::Enters => *old = None,
-            Self::Unknown => {
-                let values = old.iter_mut().flatten().zip(&table.columns);
-                values.filter(|(_, one)| !one.is_key).for_each(|(value, _)| *value = Value::Null);
-            }
-        }
-    }
-}
-
-fn append(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) -> Range<usize> {
-    let start = out.len();
-    write(out);
-    start..out.len()
-}
-
-fn list_values<'a>(table: &Table, row: &'a Tuple) -> Result<Vec<Value<'a>>> {
-    if row.column_count() != table.columns.len() {
-        return Err(Error::corrupt("the server sent a row with an unexpected number of columns"));
-    }
-    let mut values = Vec::with_capacity(table.columns.len());
-    values.extend(row.values());
-    Ok(values)
-}
-
-fn write_unchanged(table: &Table, new: &[Value<'_>], out: &mut Vec<u8>) {
-    let unchanged = table.list_sent(new).filter(|(_, value)| **value == Value::Unchanged);
-    for (index, (column, _)) in unchanged.enumerate() {
-        out.extend_from_slice(if index == 0 { b"" } else { b"," });
-        out.extend_from_slice(&column.label);
-    }
-}
-
-fn encode(
-    table: &Table,
-    (old, new): (Option<&OldRow>, Option<&Tuple>),
-    (is_update, crossing): (bool, Crossing),
-    out: &mut Vec<u8>,
-) -> Result<EncodedChange> {
-    let logged = old;
-    let is_full = old.is_some_and(|old| old.is_full);
-    let mut old = old.map(|old| list_values(table, &old.values)).transpose()?;
-    let mut new = new.map(|new| list_values(table, new)).transpose()?;
-    if let (Some(old), Some(new)) = (&old, &mut new) {
-        // A large value is never null, so a null in the old row means that the log lacks it.
-        let pairs = new.iter_mut().zip(old);
-        pairs
-            .filter(|(new, old)| **new == Value::Unchanged && **old != Value::Null)
-            .for_each(|(new, old)| *new = *old);
-    }
-    crossing.hide_old_values(table, &mut old);
-    let mut write_key = |row: &Option<Vec<Value<'_>>>, logged| {
-        let row = row.as_ref().filter(|row| has_whole_key(table, row, logged))?;
-        Some(append(out, |out| table.write_key(row, out)))
-    };
-    let mut encoded = EncodedChange {
-        old_key: write_key(&old, logged),
-        new_key: write_key(&new, None),
-        ..EncodedChange::default()
-    };
-    if let (Some(old), Some(new)) = (&encoded.old_key, &encoded.new_key) {
-        encoded.is_key_change = out[old.clone()] != out[new.clone()];
-    }
-    let is_trimmed =
-        table.rule.changed_only && is_full && table.has_key() && !encoded.is_key_change;
-    let pair = old.as_ref().zip(new.as_ref()).filter(|_| is_trimmed);
-    let is_changed = |index: usize| pair.is_none_or(|(old, new)| old[index] != new[index]);
-    let mut write_row = |row: &Vec<Value<'_>>, logged: Option<&OldRow>| {
-        let is_chosen = |index, column: &crate::table::TableColumn| {
-            (column.is_key || is_changed(index))
-                && logged.is_none_or(|old| is_known(old, row[index]))
-        };
-        // With a full identity, Debezium's consumers take a null for the row's value.
-        let is_part =
-            table.has_whole_rows && table.key_traits.is_full && !is_full && logged.is_some();
-        let write = if is_part { Table::write_part } else { Table::write_object };
-        append(out, |out| write(table, row, is_chosen, out))
-    };
-    // Debezium's schema of a row requires its key.
-    let is_valid = !table.has_whole_rows || encoded.old_key.is_some() || encoded.new_key.is_none();
-    encoded.before = old.as_ref().filter(|_| is_valid).map(|row| write_row(row, logged));
-    encoded.after = new.as_ref().map(|row| write_row(row, None));
-    let mut sent = old.iter().chain(&new).flat_map(|row| table.list_sent(row));
-    encoded.is_cut = sent.any(|(_, value)| matches!(value, Value::Oversize { .. }));
-    let Some(new) = &new else { return Ok(encoded) };
-    encoded.unchanged = append(out, |out| write_unchanged(table, new, out));
-    // Debezium's envelope has only null for some unchanged values, which would erase them.
-    let is_erased = |(column, value): (&crate::table::TableColumn, &Value<'_>)| {
-        *value == Value::Unchanged && column.kind.find_debezium_placeholder().is_none()
-    };
-    let is_erasing = table.has_whole_rows && table.list_sent(new).any(is_erased);
-    // An update that moves a row into a filter is an insert, and the consumer lacks the row.
-    if !encoded.unchanged.is_empty()
-        && encoded.new_key.is_some()
-        && (encoded.is_key_change || !is_update || is_erasing || crossing == Crossing::Unknown)
-    {
-        encoded.reread =
-            Some(table.list_key_texts(new).into_iter().map(|(_, text)| text).collect());
-    }
-    Ok(encoded)
-}
+const RETRY_EVERY: Duration = Duration::from_millis(500);
 
 impl Stream<'_> {
-    /// Counts a change, and returns whether the consumer lacks a part of its transaction.
-    pub(super) fn count_change(&mut self) -> Result<bool> {
-        let open = self.transaction.as_mut().ok_or_else(describe_stray_message)?;
-        if open.changes >= u32::MAX / ORDINALS_PER_CHANGE {
-            return Err(Error::unsupported(
-                "a transaction has more than 536 million changes, which \
-                 is more than this source supports",
-            ));
+    /// Sends the events of an insert, update or delete, as far as the table's filter allows.
+    pub(super) async fn filter_change(&mut self, id: u32, message: &Message) -> Result<()> {
+        let rows = to_rows(message).ok_or_else(describe_stray_message)?;
+        if self.relations.is_unfiltered(id) {
+            self.change(id, rows.old, rows.new, rows.is_update, Crossing::None).await
+        } else {
+            Box::pin(self.change_filtered(id, rows)).await
         }
-        open.changes += 1;
-        Ok(open.commit >= self.pages.place.lsn)
+    }
+
+    async fn change_filtered(&mut self, id: u32, rows: Rows<'_>) -> Result<()> {
+        use Verdict::{Meets, Raises, Unknown};
+        let Rows { old, new, is_update } = rows;
+        let Some((table, verdicts)) = self.wait_for_verdicts(id, rows).await? else {
+            return self.change(id, old, new, is_update, Crossing::None).await;
+        };
+        // An update without an old row has kept its key.
+        let bare = || {
+            let values = old.map(|old| &old.values).or(new)?.clone();
+            Some(OldRow { values, is_full: false })
+        };
+        match verdicts {
+            [Some(Meets), Some(Meets)] => self.change(id, old, new, true, Crossing::None).await?,
+            [Some(Unknown), Some(Meets)] => {
+                self.change(id, old.and(bare()).as_ref(), new, true, Crossing::Unknown).await?;
+            }
+            [_, Some(Meets)] => self.change(id, old, new, false, Crossing::Enters).await?,
+            [Some(Meets), _] if old.is_some() => {
+                self.change(id, old, None, false, Crossing::None).await?;
+            }
+            [Some(Meets | Unknown), _] if table.has_key() => {
+                self.change(id, bare().as_ref(), None, false, Crossing::Unknown).await?;
+            }
+            _ => self.log.transaction_mut()?.count_change()?,
+        }
+        for verdict in [Unknown, Raises] {
+            if verdicts.contains(&Some(verdict)) {
+                self.filters.warn_once(&table, verdict, self.pages.consumer());
+            }
+        }
+        let is_wanted =
+            table.rule.has_operation("insert") || is_update && table.rule.has_operation("update");
+        if verdicts[1] == Some(Unknown) && is_wanted && self.is_part_new(ChangePart::Insert) {
+            self.read_undecided(&table, rows).await?;
+        }
+        Ok(())
+    }
+
+    /// Has a row read from the table, where the filter can be decided.
+    async fn read_undecided(&mut self, table: &Table, rows: Rows<'_>) -> Result<()> {
+        // A later change of the key is noticed only by comparing it with this schema.
+        if !self.relations.is_schema_sent(table.id) && self.is_part_new(ChangePart::Schema) {
+            self.send_schema_in_transaction(table).await?;
+        }
+        // A snapshot that has not begun may have read its first rows already.
+        self.remove_from_chunk(table, None)?;
+        let state = self.tables.state_mut(table.id);
+        if state.jobs.iter().any(|job| job.filter.is_none() && job.step == SnapshotStep::Begin) {
+            return Ok(());
+        }
+        let key = table.list_key_texts(&rows.fill_new().unwrap_or_default());
+        if table.has_key() && key.len() == table.schema.key.len() {
+            self.reread(table.id, key.into_iter().map(|(_, text)| text).collect());
+        } else {
+            state.queue_snapshot(None);
+            self.snapshots.wake();
+            self.save(table.id);
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if no filter applies. It waits while the filter does not fit the table.
+    async fn wait_for_verdicts(
+        &mut self,
+        id: u32,
+        rows: Rows<'_>,
+    ) -> Result<Option<(Arc<Table>, Sides<Verdict>)>> {
+        if self.log.transaction()?.commit() < self.pages.place.lsn {
+            return Ok(None);
+        }
+        loop {
+            let table = match self.relations.find_table(id, self.log.reached())? {
+                Some(table) => table,
+                None => Box::pin(self.build_described(id)).await?,
+            };
+            let Some(table) = table.filter(|table| table.rule.filter.is_some()) else {
+                return Ok(None);
+            };
+            let kept = self.relations.take_filter(id).filter(|kept| kept.is_for(&table));
+            let compiled = match kept {
+                Some(filter) => Ok(filter),
+                None => Box::pin(self.compile_filter(&table)).await?,
+            };
+            let Self { shared, filters, relations, .. } = self;
+            let connections = shared.store.connections();
+            let reason = match compiled {
+                Err(reason) => reason,
+                Ok(mut filter) => {
+                    match filters.decide(&mut filter, &table, rows, relations, connections).await? {
+                        Err(reason) => reason,
+                        Ok(verdicts) => {
+                            relations.keep_filter(id, filter);
+                            return Ok(verdicts.map(|verdicts| (table, verdicts)));
+                        }
+                    }
+                }
+            };
+            Box::pin(self.wait_for_correction(&table, &reason)).await?;
+        }
+    }
+
+    async fn wait_for_correction(&mut self, table: &Table, reason: &str) -> Result<()> {
+        self.pages.flush().await?;
+        self.pages.output.report(describe_undecided(table, reason));
+        sleep(RETRY_EVERY).await;
+        if Instant::now() >= self.poll_at {
+            self.poll_catalog(false).await?;
+        }
+        Ok(())
+    }
+
+    /// Compiles the table's filter. The inner error says why the filter does not fit the table.
+    async fn compile_filter(&mut self, table: &Table) -> Result<Result<Box<RowFilter>, String>> {
+        let now = self.shared.describe(&[table.id]).await?.pop();
+        let state = self.bind_filter(table.id, &table.rule, now.as_ref()).await?;
+        let connections = self.shared.store.connections();
+        let relation = self.relations.get(table.id)?;
+        self.filters.compile(connections, (&table.rule, &state), relation, now.as_ref()).await
+    }
+
+    /// Builds a table from the log's description, and keeps it for the table's next changes.
+    async fn build_described(&mut self, id: u32) -> Result<Option<Arc<Table>>> {
+        let end = self.log.check_visibility(self.shared.store.connections()).await?;
+        let now = self.shared.describe(&[id]).await?;
+        let relation = self.relations.get(id)?;
+        let at = self.log.transaction()?.commit();
+        let states = self.tables.states();
+        let table = self.builder.build_from_log(states, (relation, at.0), now.first()).await?;
+        if table.is_none() && now.first().is_none_or(|facts| facts.publication.is_none()) {
+            tracing::warn!(
+                event = "changes_table_skipped",
+                sink = %self.pages.consumer(), table = relation.name,
+                "skipping changes: the table matches no [[source.table]] and is no longer published"
+            );
+        }
+        let incomplete = self.builder.take_incomplete();
+        // The log may not describe the table again after the approval that completes it.
+        let is_incomplete = incomplete.contains_key(&id);
+        self.tables.read_incomplete(incomplete, &mut self.snapshots, &mut self.pages);
+        let mut columns =
+            table.iter().filter(|table| !table.is_debezium).flat_map(|table| &table.columns);
+        let may_change = is_incomplete || columns.any(|column| column.kind.has_attributes());
+        self.relations.set_table(id, table.clone(), may_change.then_some(end));
+        Ok(table)
     }
 
     /// Counts a change, and returns its table unless it has no event or the consumer has its whole
     /// transaction already.
     async fn enter(&mut self, id: u32, op: Op) -> Result<Option<Arc<Table>>> {
-        if !self.count_change()? {
+        let open = self.log.transaction_mut()?;
+        open.count_change()?;
+        if open.commit() < self.pages.place.lsn {
             return Ok(None);
         }
-        let table = match self.find_built(id)? {
+        let table = match self.relations.find_table(id, self.log.reached())? {
             Some(table) => table,
             None => Box::pin(self.build_described(id)).await?,
         };
         let Some(table) = table.filter(|table| table.rule.has_operation(op.as_str())) else {
             return Ok(None);
         };
-        let open = self.transaction.as_mut().ok_or_else(describe_stray_message)?;
-        open.events += 1;
-        self.encoder.count_event(&table, open.events);
-        let begin = open.stamp(self.system, ChangePart::Begin);
-        if open.events == 1
+        let open = self.log.transaction_mut()?;
+        let events = open.count_event();
+        self.encoder.count_event(&table, events);
+        let begin = open.stamp(ChangePart::Begin);
+        if events == 1
             && self.pages.is_new(begin.place)
             && let Some(entry) = self.encoder.encode_transaction(None, begin)?
         {
             self.pages.push(entry, begin.place);
         }
-        if self.pages.is_new(open.stamp(self.system, ChangePart::Schema).place)
-            && !self.is_schema_sent(id)
+        if self.pages.is_new(open.stamp(ChangePart::Schema).place)
+            && !self.relations.is_schema_sent(id)
         {
             Box::pin(self.send_schema_in_transaction(&table)).await?;
         }
         Ok(Some(table))
     }
 
-    pub(super) async fn change(
+    async fn change(
         &mut self,
         id: u32,
         old: Option<&OldRow>,
@@ -241,10 +253,7 @@ impl Stream<'_> {
             let delete = RowChange { after: None, unchanged: b"", other_key: new_key, ..change };
             self.send_row(&table, Op::Delete, delete, ChangePart::Change)?;
             self.send_tombstone(&table, delete)?;
-            if let Some(open) = &mut self.transaction {
-                open.events += 1;
-                self.encoder.count_event(&table, open.events);
-            }
+            self.encoder.count_event(&table, self.log.transaction_mut()?.count_event());
             self.remove_from_chunk(&table, new_key)?;
             if self.shared.config.order_key_changes {
                 Box::pin(self.pages.wait_at_barrier()).await?;
@@ -265,9 +274,55 @@ impl Stream<'_> {
         Ok(())
     }
 
-    pub(super) fn is_part_new(&self, part: ChangePart) -> bool {
-        let open = self.transaction.as_ref();
-        open.is_some_and(|open| self.pages.is_new(open.stamp(self.system, part).place))
+    /// Looks at the keys of a change, before its events are sent.
+    fn follow_key(
+        &mut self,
+        table: &Table,
+        old: Option<&OldRow>,
+        [old_key, new_key]: [Option<&[u8]>; 2],
+        op: Op,
+    ) {
+        if op != Op::Insert && old_key.is_none() && table.has_key() {
+            self.relations.check_key_is_logged(table, self.pages.consumer());
+        } else if table.key_traits.is_deferrable && old_key != new_key {
+            self.follow_deferrable_key(table, old_key.zip(old), new_key);
+        }
+    }
+
+    /// Notes that a row leaves one deferrable key, arrives at one, or both. `SET id = id + 1` gives
+    /// a key to a row before another one leaves it. That delete removes the wrong row from a copy.
+    fn follow_deferrable_key(
+        &mut self,
+        table: &Table,
+        left: Option<(&[u8], &OldRow)>,
+        arrived: Option<&[u8]>,
+    ) {
+        let Ok(open) = self.log.transaction_mut() else { return };
+        let shared = left.filter(|(key, _)| open.can_have_inserted(table, key));
+        if let Some(key) = arrived {
+            open.record_inserted_key(table, key);
+        }
+        if let Some((_, old)) = shared.filter(|_| self.is_part_new(ChangePart::Change)) {
+            let texts = table.list_key_texts(&Vec::from_iter(old.values.values()));
+            self.reread(table.id, texts.into_iter().map(|(_, text)| text).collect());
+        }
+    }
+
+    /// Has one row read again. A NULL has no text in `key`, so then the whole table is read.
+    fn reread(&mut self, id: u32, key: Vec<String>) {
+        let state = self.tables.state_mut(id);
+        if state.schema.as_ref().is_some_and(|schema| schema.key.len() != key.len()) {
+            state.queue_snapshot(None);
+        } else {
+            state.queue_row(key);
+        }
+        self.snapshots.wake();
+        self.save(id);
+    }
+
+    /// Returns whether the consumer still lacks this event of the current change.
+    fn is_part_new(&self, part: ChangePart) -> bool {
+        self.log.transaction().is_ok_and(|open| self.pages.is_new(open.stamp(part).place))
     }
 
     /// Adds the event of a part of the present change, unless the consumer has it.
@@ -278,8 +333,7 @@ impl Stream<'_> {
         change: RowChange<'_>,
         part: ChangePart,
     ) -> Result<()> {
-        let open = self.transaction.as_ref().ok_or_else(describe_stray_message)?;
-        let stamp = open.stamp(self.system, part);
+        let stamp = self.log.transaction()?.stamp(part);
         if !self.pages.is_new(stamp.place) {
             return Ok(());
         }
@@ -299,8 +353,7 @@ impl Stream<'_> {
     }
 
     fn send_tombstone(&mut self, table: &Table, delete: RowChange<'_>) -> Result<()> {
-        let open = self.transaction.as_ref().ok_or_else(describe_stray_message)?;
-        let stamp = open.stamp(self.system, ChangePart::Tombstone);
+        let stamp = self.log.transaction()?.stamp(ChangePart::Tombstone);
         if self.encoder.has_tombstones() && delete.key.is_some() && self.pages.is_new(stamp.place) {
             self.pages.push(self.encoder.encode_tombstone(table, delete, stamp)?, stamp.place);
         }
@@ -311,41 +364,18 @@ impl Stream<'_> {
         let Some(table) = self.enter(id, Op::Truncate).await? else { return Ok(()) };
         self.snapshots.discard_chunk(id);
         if self.is_part_new(ChangePart::Change) {
-            self.wait_for_table(&table.schema).await?;
+            self.pages.wait_for_table(&table.schema).await?;
             self.send_row(&table, Op::Truncate, RowChange::default(), ChangePart::Change)?;
         }
         // Also after a restart right behind it: the truncate itself may be a dead letter.
         if self.is_part_new(ChangePart::Insert) {
-            self.wait_for_table(&table.schema).await?;
+            self.pages.wait_for_table(&table.schema).await?;
             if table.rule.find_deletes {
-                let output = &self.pages.output;
+                let consumer = self.pages.consumer();
                 let before = self.pages.place.encode()?;
-                keys::clear(&self.shared.store, &output.consumer, Some(id), Some(&before)).await?;
+                keys::clear(&self.shared.store, consumer, Some(id), Some(&before)).await?;
             }
         }
         Ok(())
-    }
-
-    /// Waits until the table's events so far are delivered. A checkpoint also passes dead letters,
-    /// and one that is sent after a truncate would bring its row back.
-    pub(super) async fn wait_for_table(&mut self, table: &TableSchema) -> Result<()> {
-        self.pages.wait_at_barrier().await?;
-        let output = &self.pages.output;
-        let params: [Param<'_>; 2] =
-            [(&output.consumer.as_str(), Type::TEXT), (&table.topic.as_str(), Type::TEXT)];
-        loop {
-            let rows =
-                self.shared.store.query("count dead letters", COUNT_DEAD_LETTERS, &params).await?;
-            let count = only_row(&rows)?.cell::<i64>(0)?;
-            if count == 0 {
-                return Ok(());
-            }
-            output.report(Error::transient(format!(
-                "table {:?} was truncated, or its key or a row's key columns changed; that event \
-                 waits for {count} dead letters, so requeue or skip them",
-                table.name
-            )));
-            tokio::time::sleep(DEAD_LETTER_POLL_INTERVAL).await;
-        }
     }
 }

@@ -47,7 +47,6 @@ impl Identity {
 pub(super) struct PartitionIdentities {
     /// The descriptions since the last change.
     described: Vec<Relation>,
-    written: Option<(u32, Relation)>,
     /// For each partitioned table, the partitions that have each identity.
     roots: HashMap<u32, HashMap<Identity, HashSet<u32>>>,
 }
@@ -64,21 +63,24 @@ impl PartitionIdentities {
         self.roots.get(&table.id).map_or_else(own, |all| all.keys().all(has_column))
     }
 
-    /// Returns the partition that was last described before a change, with its table's id first.
-    pub(super) fn take_written(&mut self) -> Option<(u32, Relation)> {
-        self.written.take()
-    }
-
-    /// Takes note of a message, and corrects whether its old row is full.
-    pub(super) fn follow(&mut self, message: &mut Message) {
+    /// Records a message's descriptions, and corrects whether its old row is marked as full. For a
+    /// change that follows a partition's description, returns the table's id and that partition.
+    pub(super) fn follow(&mut self, message: &mut Message) -> Option<(u32, Relation)> {
         let (id, old) = match message {
-            Message::Relation { relation, .. } => return self.described.push(relation.clone()),
-            Message::Truncate { .. } => return self.described.clear(),
+            Message::Relation { relation, .. } => {
+                self.described.push(relation.clone());
+                return None;
+            }
+            Message::Truncate { .. } => {
+                self.described.clear();
+                return None;
+            }
             Message::Insert { relation, .. } => (*relation, None),
             Message::Update { relation, old, .. } => (*relation, old.as_mut()),
             Message::Delete { relation, old, .. } => (*relation, Some(old)),
-            _ => return,
+            _ => return None,
         };
+        let mut written = None;
         if let [.., root, partition] = &self.described[..]
             && root.id == id
             && partition.id != id
@@ -86,7 +88,7 @@ impl PartitionIdentities {
             let identities = self.roots.entry(id).or_default();
             identities.retain(|_, ids| !(ids.remove(&partition.id) && ids.is_empty()));
             identities.entry(Identity::new(root, partition)).or_default().insert(partition.id);
-            self.written = Some((id, partition.clone()));
+            written = Some((id, partition.clone()));
         }
         self.described.clear();
         if let Some(old) = old
@@ -95,5 +97,6 @@ impl PartitionIdentities {
             old.is_full = identities.contains_key(&Identity::Full)
                 && !identities.keys().any(|identity| identity.is_index_of(old));
         }
+        written
     }
 }

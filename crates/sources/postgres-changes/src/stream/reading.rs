@@ -1,34 +1,38 @@
-//! Reading the next chunks of snapshots (docs/design/postgres-changes.md).
+//! Reads the next chunks of snapshots, and writes the watermark after them
+//! (docs/design/postgres-changes.md).
 //!
-//! What lives here: what is read for each table, and the mark that follows. What does not: the SQL
-//! (`chunk.rs`, `heap.rs`), and where the rows enter the stream (`snapshots.rs`, `scan.rs`).
 //! Invariant: a chunk sees every transaction that the consumer has had, and every transaction that
-//! it sees has committed below the mark.
+//! it sees has committed below the watermark.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_core::{Error, Result};
+use postrider_core::{ConsumerName, Error, Result};
 use postrider_postgres_replication::Lsn;
 use postrider_postgres_session::log::Snapshot;
 use postrider_postgres_session::{Connection, ReadCell, only_row};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 use tokio_postgres::types::Type;
 
 use super::Stream;
-use super::schedule::{Chunk, ChunkEffect, Mark, RowSource, Scan};
+use super::builder::TableBuilder;
+use super::filter::{RowFilters, describe_undecided};
+use super::log::LogState;
+use super::schedule::{Chunk, ChunkEffect, Mark, Scan, SnapshotScheduler};
+use super::tracker::TableStates;
 use crate::catalog::{self, TableInfo};
+use crate::filter::{self, Predicate, Verdict};
 use crate::session::checkpoints::durably;
 use crate::session::keys;
 use crate::session::state::{SnapshotJob, SnapshotStep, TableState};
-use crate::snapshot::chunk::{self, CHUNK_BYTES, CHUNK_ROWS, ChunkRows, CopyResult};
+use crate::shared::SharedState;
+use crate::snapshot::chunk::{self, CHUNK_BYTES, CHUNK_ROWS, ChunkRows, CopyResult, RowQuery};
 use crate::snapshot::heap::HeapCursor;
 use crate::snapshot::view::{self, ExportedSnapshot};
-use crate::table::{Table, to_relation};
+use crate::table::Table;
 
-/// How long, and in which steps, the stream pauses until what it has received is visible.
-const VISIBLE_WITHIN: Duration = Duration::from_millis(500);
-const VISIBLE_EVERY: Duration = Duration::from_millis(2);
+/// The server's own time-out is shorter; this one is for a silent network.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 /// After this time a group of tables gives up its locks, and leaves the rest for later.
 const GROUP_WITHIN: Duration = Duration::from_millis(250);
 
@@ -41,6 +45,13 @@ const MARK: &str = concat!(
         (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, ",
     durably!()
 );
+
+/// Where the rows of a chunk come from.
+enum RowSource<'a> {
+    /// One of these conditions after another, in the key's order.
+    Index(&'a [String]),
+    Heap(&'a mut HeapCursor),
+}
 
 /// One transaction that reads tables, and what it has found.
 struct Round {
@@ -56,7 +67,7 @@ struct Round {
 }
 
 /// Returns what follows the last rows of a job.
-pub(super) fn find_step_after_rows(table: &Table, condition: Option<&str>) -> SnapshotStep {
+fn find_step_after_rows(table: &Table, condition: Option<&str>) -> SnapshotStep {
     if condition.is_none() && table.rule.find_deletes && table.has_key() {
         SnapshotStep::Deletes(Vec::new())
     } else {
@@ -64,23 +75,50 @@ pub(super) fn find_step_after_rows(table: &Table, condition: Option<&str>) -> Sn
     }
 }
 
-impl Stream<'_> {
-    /// A chunk must see every transaction that the consumer has had, or its rows would be older.
-    async fn wait_until_visible(&mut self) -> Result<()> {
-        let deadline = Instant::now() + VISIBLE_WITHIN;
-        while !self.invisible.is_empty() {
-            self.check_visibility().await?;
-            if self.invisible.is_empty() {
-                break;
-            } else if Instant::now() >= deadline {
-                return Err(Error::transient(
-                    "a committed transaction is not visible yet; it may be waiting for a \
-                     synchronous standby",
-                ));
+fn describe_timeout() -> Error {
+    Error::transient("the server did not answer in time")
+}
+
+/// The parts of a stream that reading needs. A reader can't send an event or change a table's
+/// stored state, so a read that fails or times out can be repeated.
+pub(super) struct ChunkReader<'a> {
+    shared: &'a SharedState,
+    consumer: &'a ConsumerName,
+    states: &'a TableStates,
+    log: &'a mut LogState,
+    builder: &'a mut TableBuilder,
+    filters: &'a mut RowFilters,
+    snapshots: &'a mut SnapshotScheduler,
+}
+
+impl<'a> ChunkReader<'a> {
+    pub(super) fn new(stream: &'a mut Stream<'_>) -> Self {
+        let Stream { shared, pages, tables, log, builder, filters, snapshots, .. } = stream;
+        let consumer = pages.consumer();
+        Self { shared, consumer, states: tables.states(), log, builder, filters, snapshots }
+    }
+
+    /// Reads a chunk of each table as far as one transaction has room, or prepares a scan.
+    pub(super) async fn read_chunks(mut self, ids: &[u32]) -> Result<()> {
+        let read = async {
+            if !self.read_round(ids).await? {
+                self.read_round(&ids[..1]).await?;
             }
-            sleep(VISIBLE_EVERY).await;
-        }
-        Ok(())
+            Ok(())
+        };
+        timeout(CHUNK_TIMEOUT, read).await.map_err(|_| describe_timeout())?
+    }
+
+    /// Returns the scan's next chunk and the server's time, or `None` if the scan can't go on.
+    pub(super) async fn read_scan(mut self, scan: &mut Scan) -> Result<Option<(Chunk, i64)>> {
+        timeout(CHUNK_TIMEOUT, self.read_scan_chunk(scan)).await.map_err(|_| describe_timeout())?
+    }
+
+    pub(super) async fn write_mark(&self) -> Result<Mark> {
+        let params = [(&self.consumer.as_str() as _, Type::TEXT)];
+        let rows = self.shared.store.query("mark a chunk in the log", MARK, &params).await?;
+        let row = only_row(&rows)?;
+        Ok(Mark { lsn: Lsn::parse(row.cell(0)?)?, at_us: row.cell(1)? })
     }
 
     /// The publication lacks what a transaction wrote before the table was added to it.
@@ -113,60 +151,42 @@ impl Stream<'_> {
     }
 
     /// Only a connection whose transaction has ended is kept.
-    pub(super) async fn take_connection(&mut self) -> Result<Connection> {
-        match self.snapshots.connection.take() {
-            Some(connection) if !connection.client.is_closed() => Ok(connection),
-            _ => self.shared.store.connections().connect_dedicated().await,
+    async fn take_connection(&mut self) -> Result<Connection> {
+        match self.snapshots.take_connection() {
+            Some(connection) => Ok(connection),
+            None => self.shared.store.connections().connect_dedicated().await,
         }
     }
 
-    pub(super) async fn keep_connection(&mut self, connection: Connection) -> Result<()> {
+    async fn keep_connection(&mut self, connection: Connection) -> Result<()> {
         view::end(&connection).await?;
-        self.snapshots.connection = Some(connection);
-        Ok(())
-    }
-
-    pub(super) async fn write_mark(&mut self) -> Result<()> {
-        let params = [(&self.pages.output.consumer.as_str() as _, Type::TEXT)];
-        let rows = self.shared.store.query("mark a chunk in the log", MARK, &params).await?;
-        let row = only_row(&rows)?;
-        self.snapshots.mark = Mark { lsn: Lsn::parse(row.cell(0)?)?, at_us: row.cell(1)? };
+        self.snapshots.keep_connection(connection);
         Ok(())
     }
 
     /// Returns the most rows that are read at once.
-    pub(super) fn count_room(&self) -> usize {
+    fn count_room(&self) -> usize {
         let rate = self.shared.config.snapshot_rate;
         rate.map_or(CHUNK_ROWS, |rate| CHUNK_ROWS.min(rate.div_ceil(4) as usize))
     }
 
     /// Sizes the table's next chunk by this one, and rests for `snapshot_rate`.
-    pub(super) fn pace_after(&mut self, id: u32, copied: &CopyResult, limit: usize) {
+    fn pace_after(&mut self, id: u32, copied: &CopyResult, limit: usize) {
         let read = copied.lines;
         let fitting = CHUNK_BYTES * read.max(1) / copied.rows.size_bytes().max(1);
         let pace = self.snapshots.schedule_mut(id);
         pace.chunk_rows = fitting.clamp(1, CHUNK_ROWS.min(limit * 16));
         if let Some(rate) = self.shared.config.snapshot_rate {
-            let rest = Duration::from_secs_f64(read as f64 / rate as f64);
-            self.snapshots.rested_at = self.snapshots.rested_at.max(Instant::now()) + rest;
-            self.snapshots.wake();
+            self.snapshots.throttle(Duration::from_secs_f64(read as f64 / rate as f64));
         }
-    }
-
-    /// Reads a chunk of each table as far as one transaction has room, or prepares a scan.
-    pub(super) async fn read_chunks(&mut self, ids: &[u32]) -> Result<()> {
-        if !self.read_round(ids).await? {
-            self.read_round(&ids[..1]).await?;
-        }
-        Ok(())
     }
 
     /// Returns `false` if it has only found that its tables need scans.
     async fn read_round(&mut self, ids: &[u32]) -> Result<bool> {
-        let shared = Arc::clone(&self.shared);
+        let shared = self.shared;
         let connections = shared.store.connections();
         self.check_writers(ids).await?;
-        self.wait_until_visible().await?;
+        self.log.wait_until_visible(connections).await?;
         let connection = self.take_connection().await?;
         let exported = match ids {
             [id] if self.snapshots.schedule_mut(*id).needs_scan => {
@@ -205,9 +225,8 @@ impl Stream<'_> {
         if round.chunks.is_empty() && round.scan.is_none() {
             return Ok(false);
         }
-        self.write_mark().await?;
-        self.snapshots.chunks = round.chunks.into();
-        self.snapshots.scan = round.scan;
+        let mark = self.write_mark().await?;
+        self.snapshots.enqueue(round.chunks, round.scan, mark);
         Ok(true)
     }
 
@@ -218,7 +237,7 @@ impl Stream<'_> {
                 "the table is not in the publication; run postrider init",
             ));
         }
-        let table = self.build_table(&to_relation(&facts), Some(&facts)).await?;
+        let table = self.builder.build_from_catalog(self.states, &facts).await?;
         let table =
             table.ok_or_else(|| Error::transient("no [[source.table]] matches the table"))?;
         let state = self.states.get(&facts.id).cloned().unwrap_or_default();
@@ -337,6 +356,41 @@ impl Stream<'_> {
         Ok(())
     }
 
+    async fn read_scan_chunk(&mut self, scan: &mut Scan) -> Result<Option<(Chunk, i64)>> {
+        let id = scan.table.id;
+        let Some(at_us) = scan.exported.touch().await else { return Ok(None) };
+        let connection = self.take_connection().await?;
+        let connections = self.shared.store.connections();
+        if !view::begin(connections, &connection, &[id], Some(&scan.exported)).await? {
+            return Ok(None);
+        }
+        let limit = self.count_room().min(self.snapshots.schedule_mut(id).chunk_rows);
+        let condition = scan.condition.as_deref();
+        let mut cursor = scan.cursor;
+        let source = (RowSource::Heap(&mut cursor), condition);
+        let copied =
+            self.copy_filtered(&connection, (&scan.facts, &scan.table), source, limit).await?;
+        if !copied.is_cut {
+            self.keep_connection(connection).await?;
+        }
+        // Only now, because a chunk that fails is read again.
+        scan.cursor = cursor;
+        self.pace_after(id, &copied, limit);
+        let next = if cursor.is_done() {
+            find_step_after_rows(&scan.table, condition)
+        } else {
+            SnapshotStep::Rows(Vec::new())
+        };
+        let chunk = Chunk {
+            table: Arc::clone(&scan.table),
+            snapshot: Some(Arc::clone(&scan.snapshot)),
+            rows: copied.rows,
+            is_first: false,
+            effect: ChunkEffect::Job(next),
+        };
+        Ok(Some((chunk, at_us)))
+    }
+
     /// Since the job began, each row that exists was read or inserted. The other keys are gone.
     async fn find_deletes(
         &self,
@@ -346,7 +400,7 @@ impl Stream<'_> {
         chunk: &mut Chunk,
     ) -> Result<()> {
         let store = &self.shared.store;
-        let whose = (&self.pages.output.consumer, chunk.table.id);
+        let whose = (self.consumer, chunk.table.id);
         let since = job.since.as_ref();
         let key_since = state.key_since.as_ref();
         let (keys, next) = keys::find_untouched(store, whose, after, since, key_since).await?;
@@ -354,5 +408,57 @@ impl Stream<'_> {
         chunk.snapshot = None;
         chunk.effect = ChunkEffect::Job(next.map_or(SnapshotStep::End, SnapshotStep::Deletes));
         Ok(())
+    }
+
+    /// Reads up to `limit` rows. Returns those that meet the filter and an operator's condition.
+    async fn copy_filtered(
+        &mut self,
+        connection: &Connection,
+        (facts, table): (&TableInfo, &Table),
+        (source, condition): (RowSource<'_>, Option<&str>),
+        limit: usize,
+    ) -> Result<CopyResult> {
+        let predicate = self.compile_for_chunk(table, facts).await?;
+        // One row's error fails the whole query, so the next attempt judges the rows one by one.
+        let has_failed = self.snapshots.schedule_mut(table.id).has_failed();
+        let portable = predicate.as_ref().and_then(|one| one.portable.as_deref());
+        let portable = portable.filter(|_| !has_failed);
+        let predicate = predicate.as_ref().filter(|_| portable.is_none());
+        let conditions = condition.into_iter().chain(portable).collect();
+        let needed = predicate.map(|predicate| &predicate.indexes[..]);
+        let query = RowQuery { facts, table, conditions, needed };
+        let mut copied = match source {
+            RowSource::Index(parts) => chunk::copy(connection, &query, parts, limit).await?,
+            RowSource::Heap(cursor) => cursor.copy(connection, &query, limit).await?,
+        };
+        let Some(predicate) = predicate else { return Ok(copied) };
+        let verdicts =
+            predicate.evaluate(self.shared.store.connections(), &copied.texts.rows).await?;
+        let verdicts = verdicts.map_err(|reason| describe_undecided(table, &reason))?;
+        if verdicts.contains(&Verdict::Unknown) {
+            return Err(Error::transient("a type was altered while the table was read"));
+        }
+        if verdicts.contains(&Verdict::Raises) {
+            self.filters.warn_once(table, Verdict::Raises, self.consumer);
+        }
+        copied.rows.retain(&Vec::from_iter(verdicts.iter().map(|one| *one == Verdict::Meets)));
+        Ok(copied)
+    }
+
+    async fn compile_for_chunk(
+        &self,
+        table: &Table,
+        facts: &TableInfo,
+    ) -> Result<Option<Predicate>> {
+        let Some(condition) = &table.rule.filter else { return Ok(None) };
+        let stored = self.states.get(&table.id).and_then(|state| state.filter.clone());
+        let mut state = stored.unwrap_or_default();
+        state.bind(Some(condition), &facts.columns);
+        let connections = self.shared.store.connections();
+        let compiled = filter::compile_present(connections, (&table.rule, &state), facts).await?;
+        match compiled {
+            Err(_) if state.is_adopted && facts.filter.is_some() => Ok(None),
+            other => other.map(Some).map_err(|reason| describe_undecided(table, &reason)),
+        }
     }
 }

@@ -1,34 +1,35 @@
-//! The snapshots' state in memory: what waits to be sent, and when each table is read next.
+//! Decides which table a snapshot reads next, and holds the chunks that wait to be sent.
 //!
-//! What lives here: these types. What does not: reading and sending chunks (`reading.rs`,
-//! `snapshots.rs`, `scan.rs`).
 //! Invariant: nothing here is durable; a new session starts from the stored jobs.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use postrider_core::Backoff;
+use postrider_core::{Backoff, Error};
 use postrider_postgres_replication::Lsn;
 use postrider_postgres_session::Connection;
 use postrider_postgres_session::log::Snapshot;
 use tokio::time::Instant;
 
+use super::held::HeldLog;
+use super::tracker::TableStates;
 use crate::catalog::TableInfo;
-use crate::session::state::SnapshotStep;
+use crate::session::state::{SnapshotStep, TableState};
 use crate::snapshot::chunk::ChunkRows;
 use crate::snapshot::heap::HeapCursor;
 use crate::snapshot::view::ExportedSnapshot;
 use crate::table::Table;
 
-pub(super) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
-/// The server's own time-out is shorter; this one is for a silent network.
-pub(super) const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 /// The first chunk is small, because the size of the rows is not known yet.
 const FIRST_CHUNK_ROWS: usize = 256;
 /// Most tables whose first chunks share a transaction, a look at the catalog and a mark.
 const GROUP_TABLES: usize = 32;
+/// A snapshot that has failed so often in a row is reported.
+const QUIET_FAILURES: u32 = 6;
+/// A scan that has failed for good sends all its rows again, so it waits this long.
+const REST_AFTER_FAILURE: Duration = Duration::from_secs(30);
 
 /// What a chunk does once the stream has passed its mark.
 pub(super) enum ChunkEffect {
@@ -48,13 +49,6 @@ pub(super) struct Chunk {
     /// Whether the first job begins right before these rows.
     pub(super) is_first: bool,
     pub(super) effect: ChunkEffect,
-}
-
-/// Where the rows of a chunk come from.
-pub(super) enum RowSource<'a> {
-    /// One of these conditions after another, in the key's order.
-    Index(&'a [String]),
-    Heap(&'a mut HeapCursor),
 }
 
 /// A record in the log that the stream is sure to pass.
@@ -79,68 +73,66 @@ pub(super) struct Scan {
     pub(super) has_warned: bool,
 }
 
-/// What a transaction does to the table that is scanned, from the least to the most.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum ScanImpact {
-    None,
-    /// It changes the table, but depends on no row of the scan.
-    Adds,
-    /// It must come after the scan's rows.
-    NeedsRows,
-}
-
-/// A transaction that was received during a scan, and has no events yet.
-pub(super) struct HeldTransaction {
-    pub(super) xid: u32,
-    pub(super) commit: Lsn,
-    pub(super) messages: Vec<Bytes>,
-    pub(super) is_complete: bool,
-    pub(super) impact: ScanImpact,
-}
-
-/// The part of the log that a scan holds back.
-#[derive(Default)]
-pub(super) struct HeldLog {
-    pub(super) transactions: VecDeque<HeldTransaction>,
-    pub(super) bytes: usize,
-    /// Every transaction whose commit record begins below this is here, or was passed on.
-    pub(super) reached: u64,
-}
-
-/// How the reading of one table goes.
+/// When and how one table is read next. The public fields are for the code that reads its chunks.
 pub(super) struct TableSchedule {
-    pub(super) not_before: Instant,
-    pub(super) backoff: Backoff,
-    pub(super) failures: u32,
+    not_before: Instant,
+    backoff: Backoff,
+    /// The number of reads in a row that have failed.
+    failures: u32,
+    /// The size of the largest group of tables in which this table may be read.
+    group_tables: usize,
+    /// The row limit of the next chunk.
     pub(super) chunk_rows: usize,
-    /// Most tables that it is read together with, itself included.
-    pub(super) group_tables: usize,
-    /// It has no index to page by, and one chunk did not do.
+    /// Whether the table has no index to page by, and could not be sent as a single chunk.
     pub(super) needs_scan: bool,
-    /// Single rows and a job take turns.
+    /// Whether the next chunk belongs to the first job. Jobs and single rows take turns.
     pub(super) is_jobs_turn: bool,
-    /// The transactions that the first job waits for.
+    /// The open transactions that the first job waits for; `None` until they have been listed.
     pub(super) writers: Option<Vec<String>>,
 }
 
+impl TableSchedule {
+    pub(super) fn has_failed(&self) -> bool {
+        self.failures > 0
+    }
+
+    pub(super) fn record_success(&mut self) {
+        (self.failures, self.backoff) = (0, BACKOFF);
+    }
+
+    /// Delays the next read and halves its size. Returns whether the failure should be reported.
+    pub(super) fn record_failure(&mut self, error: &Error) -> bool {
+        self.not_before = Instant::now() + self.backoff.next_wait(error);
+        self.failures += 1;
+        self.chunk_rows = self.chunk_rows.div_ceil(2);
+        self.failures >= QUIET_FAILURES
+    }
+
+    /// Delays the next attempt after a scan was given up.
+    pub(super) fn record_lost_scan(&mut self) {
+        self.not_before = Instant::now() + REST_AFTER_FAILURE;
+    }
+}
+
+/// The snapshots of one session.
 pub(super) struct SnapshotScheduler {
-    /// Read, at most one for each table, and waiting for the stream to pass the mark.
-    pub(super) chunks: VecDeque<Chunk>,
-    /// No other table is read while there is one.
-    pub(super) scan: Option<Box<Scan>>,
-    /// Written after the chunks, or the scan's last chunk, were read.
-    pub(super) mark: Mark,
-    pub(super) held: HeldLog,
-    /// The tables that a new consumer began with, until their snapshots begin.
-    pub(super) unsent: HashSet<u32>,
-    pub(super) connection: Option<Connection>,
-    pub(super) paces: HashMap<u32, TableSchedule>,
-    /// When to look for work; `None` if there is none.
-    pub(super) due_at: Option<Instant>,
-    /// Set by `snapshot_rate`.
-    pub(super) rested_at: Instant,
-    /// The table that was read last. They take turns.
-    pub(super) last: u32,
+    /// The chunks that wait for the stream to pass the watermark, at most one for each table.
+    chunks: VecDeque<Chunk>,
+    /// The scan in progress. No other table is read meanwhile.
+    scan: Option<Box<Scan>>,
+    /// The watermark that was written after `chunks`, or the scan's latest chunk, had been read.
+    mark: Mark,
+    /// The tables that a new consumer started with, until their snapshots begin.
+    unsent: HashSet<u32>,
+    /// The connection that reads chunks, while it is idle. It is closed when no work is left.
+    connection: Option<Connection>,
+    paces: HashMap<u32, TableSchedule>,
+    /// When the next read is due; `None` if no table has work.
+    due_at: Option<Instant>,
+    /// `snapshot_rate` allows no read before this time.
+    rested_at: Instant,
+    /// The table that was read last. Tables take turns in the order of their `oid`s.
+    last: u32,
 }
 
 impl SnapshotScheduler {
@@ -150,7 +142,6 @@ impl SnapshotScheduler {
             chunks: VecDeque::new(),
             scan: None,
             mark: Mark { lsn: Lsn(0), at_us: 0 },
-            held: HeldLog::default(),
             unsent: HashSet::new(),
             connection: None,
             paces: HashMap::new(),
@@ -160,8 +151,157 @@ impl SnapshotScheduler {
         }
     }
 
+    /// Schedules a check for work, as soon as `snapshot_rate` allows.
     pub(super) fn wake(&mut self) {
         self.due_at = Some(self.rested_at);
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        self.due_at.is_some()
+    }
+
+    /// Restarts the snapshot of a whole table, and discards what was read for the former one.
+    pub(super) fn restart(&mut self, id: u32, state: &mut TableState, awaits_writers: bool) {
+        state.restart_snapshot(awaits_writers);
+        self.discard_chunk(id);
+        self.reset_schedule(id);
+        self.wake();
+    }
+
+    /// Delays the next read by the time that `snapshot_rate` allots to the last one.
+    pub(super) fn throttle(&mut self, pause: Duration) {
+        self.rested_at = self.rested_at.max(Instant::now()) + pause;
+        self.wake();
+    }
+
+    pub(super) fn schedule_mut(&mut self, id: u32) -> &mut TableSchedule {
+        self.paces.entry(id).or_insert_with(|| TableSchedule {
+            not_before: self.rested_at,
+            backoff: BACKOFF,
+            failures: 0,
+            chunk_rows: FIRST_CHUNK_ROWS,
+            group_tables: GROUP_TABLES,
+            needs_scan: false,
+            is_jobs_turn: false,
+            writers: None,
+        })
+    }
+
+    pub(super) fn reset_schedule(&mut self, id: u32) {
+        self.paces.remove(&id);
+    }
+
+    /// Returns when the next read is due, or `None` while the last read waits for the stream.
+    pub(super) fn find_deadline(&self, reached: Lsn, held: &HeldLog) -> Option<Instant> {
+        let is_free = match &self.scan {
+            Some(scan) => scan.is_begun && (reached >= self.mark.lsn || held.is_blocked()),
+            None => self.chunks.is_empty() && held.is_empty(),
+        };
+        if is_free { self.due_at } else { None }
+    }
+
+    /// Returns the next table whose read is due, and sets the next deadline if there is none.
+    pub(super) fn choose_table(&mut self, states: &TableStates) -> Option<u32> {
+        let now = Instant::now();
+        let in_turn = states.range(self.last.saturating_add(1)..).chain(states);
+        self.due_at = None;
+        for (id, _) in in_turn.filter(|(_, state)| state.has_work()) {
+            let at = self.paces.get(id).map_or(now, |pace| pace.not_before.max(now));
+            self.due_at = Some(self.due_at.map_or(at, |first| first.min(at)));
+            if at == now {
+                return Some(*id);
+            }
+        }
+        if self.due_at.is_none() {
+            (self.connection, self.paces) = (None, HashMap::new());
+        }
+        None
+    }
+
+    /// Returns `first` and the next tables that are read together with it. The look at the catalog
+    /// and the mark cost much more than a small table's rows.
+    pub(super) fn gather_group(&mut self, first: u32, states: &TableStates) -> Vec<u32> {
+        let most = self.schedule_mut(first).group_tables;
+        let busy = states.range(first..).filter(|(_, state)| state.has_work());
+        let fitting = busy.take(most).take_while(|(id, state)| {
+            let pace = self.schedule_mut(**id);
+            let is_plain = pace.failures == 0 && !pace.needs_scan && pace.group_tables >= most;
+            is_plain && can_join_group(state)
+        });
+        let mut ids = Vec::from_iter(fitting.map(|(id, _)| *id));
+        if ids.is_empty() {
+            ids.push(first);
+        }
+        self.last = ids.last().copied().unwrap_or(first);
+        ids
+    }
+
+    /// Halves the group size of these tables. Ever smaller groups find the table that fails.
+    pub(super) fn split_group(&mut self, ids: &[u32]) {
+        ids.iter().for_each(|id| self.schedule_mut(*id).group_tables = ids.len() / 2);
+    }
+
+    pub(super) fn take_connection(&mut self) -> Option<Connection> {
+        self.connection.take().filter(|connection| !connection.client.is_closed())
+    }
+
+    pub(super) fn keep_connection(&mut self, connection: Connection) {
+        self.connection = Some(connection);
+    }
+
+    pub(super) fn set_unsent(&mut self, ids: HashSet<u32>) {
+        self.unsent = ids;
+    }
+
+    /// Returns, once, whether this is the first snapshot of a table that a new consumer began with.
+    pub(super) fn take_unsent(&mut self, id: u32) -> bool {
+        self.unsent.remove(&id)
+    }
+
+    pub(super) fn mark(&self) -> Mark {
+        self.mark
+    }
+
+    pub(super) fn set_mark(&mut self, mark: Mark) {
+        self.mark = mark;
+    }
+
+    /// Queues what one transaction has read, with the watermark that was written afterwards.
+    pub(super) fn enqueue(&mut self, chunks: Vec<Chunk>, scan: Option<Box<Scan>>, mark: Mark) {
+        self.chunks = chunks.into();
+        self.scan = scan;
+        self.mark = mark;
+    }
+
+    pub(super) fn is_chunk_due(&self, reached: Lsn) -> bool {
+        !self.chunks.is_empty() && reached >= self.mark.lsn
+    }
+
+    pub(super) fn pop_chunk(&mut self) -> Option<Chunk> {
+        self.chunks.pop_front()
+    }
+
+    pub(super) fn find_chunk(&mut self, id: u32) -> Option<&mut Chunk> {
+        self.chunks.iter_mut().find(|chunk| chunk.table.id == id)
+    }
+
+    pub(super) fn scan(&self) -> Option<&Scan> {
+        self.scan.as_deref()
+    }
+
+    /// Removes the scan. It ends unless the caller gives it back.
+    pub(super) fn take_scan(&mut self) -> Option<Box<Scan>> {
+        self.scan.take()
+    }
+
+    pub(super) fn continue_scan(&mut self, scan: Box<Scan>) {
+        self.scan = Some(scan);
+    }
+
+    /// Gives back a scan whose chunk has failed. The chunk is read again after the table's backoff.
+    pub(super) fn retry_scan(&mut self, scan: Box<Scan>) {
+        self.due_at = Some(self.schedule_mut(scan.table.id).not_before);
+        self.scan = Some(scan);
     }
 
     /// Has the table's waiting chunk read again, or its scan begun again.
@@ -180,17 +320,12 @@ impl SnapshotScheduler {
         self.chunks.clear();
         self.scan = None;
     }
+}
 
-    pub(super) fn schedule_mut(&mut self, id: u32) -> &mut TableSchedule {
-        self.paces.entry(id).or_insert_with(|| TableSchedule {
-            not_before: self.rested_at,
-            backoff: BACKOFF,
-            failures: 0,
-            chunk_rows: FIRST_CHUNK_ROWS,
-            group_tables: GROUP_TABLES,
-            needs_scan: false,
-            is_jobs_turn: false,
-            writers: None,
-        })
-    }
+/// Returns whether the table's next chunk is a first one, which is small. A partitioned table is
+/// read alone, because each partition takes a lock.
+fn can_join_group(state: &TableState) -> bool {
+    state.jobs.first().is_some_and(|job| job.step == SnapshotStep::Begin)
+        && state.reread.is_empty()
+        && state.partitions.is_empty()
 }

@@ -3,10 +3,9 @@
 //! Invariant: the rows have the positions that the stream has reserved for them, and only the last
 //! page passes the position that stores the chunk's effect.
 
-use postrider_core::{Feed, Result};
+use postrider_core::Result;
 use postrider_postgres_session::log::WalPosition;
 
-use super::Stream;
 use super::schedule::{Chunk, ChunkEffect};
 use crate::envelope::{Encoder, EventOrigin, EventStamp, RowChange};
 use crate::session::output::{PAGE_BYTES, PageSender};
@@ -24,27 +23,7 @@ impl Chunk {
     }
 }
 
-impl Stream<'_> {
-    /// Reserves the rows' positions, stores the chunk's effect after them, and starts the task.
-    pub(super) async fn start_sending(&mut self, chunk: Chunk, origin: EventOrigin) -> Result<()> {
-        let encoder = Encoder::new(&self.shared.config, &Feed::identity(&self.shared.store.0))?;
-        self.pages.flush().await?;
-        self.pages.output.join_task().await?;
-        let first = self.find_next_place();
-        for _ in chunk.rows.iter() {
-            self.pages.advance_to(self.find_next_place());
-        }
-        let end = self.find_next_place();
-        self.finish_chunk(&chunk, EventStamp { origin: &origin, place: end, order: None }).await?;
-        self.pages.hand_to_task(end, |mut pages| async move {
-            let result = send_rows(&chunk, &origin, (first, end), encoder, &mut pages).await;
-            (pages, result)
-        });
-        Ok(())
-    }
-}
-
-async fn send_rows(
+pub(super) async fn send_rows(
     chunk: &Chunk,
     origin: &EventOrigin,
     (mut place, end): (WalPosition, WalPosition),

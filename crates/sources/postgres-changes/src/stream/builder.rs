@@ -1,0 +1,425 @@
+//! Finds the entry that applies to a table, and builds the table as its events show it.
+//!
+//! Invariant: a table whose entry can't protect what it names gives an error instead of rows. A
+//! table keeps the entries of its first name, of its name at the last `init` or `reload`, and of
+//! every parent that it has had.
+
+use std::borrow::Cow;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use postrider_core::{ConsumerName, Error, Result};
+use postrider_postgres_replication::pgoutput::Relation;
+
+use super::tracker::TableStates;
+use crate::catalog::history::{self, Refused, TableHistory};
+use crate::catalog::{PublishedTable, TableInfo};
+use crate::codes;
+use crate::config::{TableConfig, TableConfigs};
+use crate::edition::Edition;
+use crate::rules::guard::{EntryUse, RuleView};
+use crate::rules::privacy::fold;
+use crate::rules::stored_rules::TableNames;
+use crate::session::output::Output;
+use crate::shared::{Progress, SharedState, lock};
+use crate::table::former_columns::TablePast;
+use crate::table::names::fill_topic;
+use crate::table::topics::{TableTopic, TopicOwners};
+use crate::table::{Table, Visibility, to_relation};
+
+/// Applies the entries to tables, and runs every check that must pass before a row is encoded.
+pub(super) struct TableBuilder {
+    shared: Arc<SharedState>,
+    consumer: ConsumerName,
+    progress: Arc<Progress>,
+    /// The system identifier of the cluster, in which the tables' `oid`s are valid.
+    system: u64,
+    /// The entries as of the last catalog poll.
+    rules: Arc<TableConfigs>,
+    edition: Edition,
+    /// The topics of the captured tables, as of the last catalog poll.
+    topics: TopicOwners,
+    /// The histories of the published tables, as of the last catalog poll.
+    histories: HashMap<u32, TableHistory>,
+    /// The tables from whose changes strict mode has left out values that a snapshot would send.
+    /// The value is true if strict mode has left out whole changes.
+    incomplete: HashMap<u32, bool>,
+}
+
+impl TableBuilder {
+    pub(super) fn new(output: &Output, system: u64) -> Self {
+        Self {
+            shared: Arc::clone(&output.shared),
+            consumer: output.consumer.clone(),
+            progress: Arc::clone(&output.progress),
+            system,
+            rules: output.shared.rules(),
+            edition: Edition::default(),
+            topics: TopicOwners::default(),
+            histories: HashMap::new(),
+            incomplete: HashMap::new(),
+        }
+    }
+
+    pub(super) async fn load_edition(&mut self) -> Result<()> {
+        let store = &self.shared.store;
+        self.edition =
+            Edition::read(store.connections(), store.names(), &self.shared.config).await?;
+        self.edition.store_if_missing(store.connections(), store.names()).await
+    }
+
+    pub(super) fn rules(&self) -> &TableConfigs {
+        &self.rules
+    }
+
+    pub(super) fn history(&self, id: u32) -> Option<&TableHistory> {
+        self.histories.get(&id)
+    }
+
+    pub(super) fn has_new_rules(&self) -> bool {
+        !Arc::ptr_eq(&self.rules, &self.shared.rules())
+    }
+
+    /// Adopts the relay's current entries, and reads the stored ones. Entries that no `init` or
+    /// `reload` has seen are checked once. The boolean says whether the relay's entries are new.
+    pub(super) async fn update_rules(&mut self, states: &TableStates) -> Result<(RuleView, bool)> {
+        let rules = self.shared.rules();
+        let view = self.shared.sync_rules().await?;
+        let checked = lock(&self.shared.book).checked.clone();
+        let is_checked = checked.is_some_and(|checked| Arc::ptr_eq(&checked, &view.own));
+        if !is_checked && (view.stored.is_none() || !view.is_current) {
+            let schemas = states.values().filter_map(|state| state.schema.as_ref());
+            let followed = schemas.flat_map(|schema| &schema.numbers).map(|(_, name)| name.clone());
+            let followed: BTreeSet<String> = followed.collect();
+            self.shared.check_entries(&view.own).run(view.stored.as_deref(), &followed).await?;
+        }
+        lock(&self.shared.book).checked = Some(Arc::clone(&view.own));
+        let is_new = !Arc::ptr_eq(&rules, &self.rules);
+        self.rules = rules;
+        Ok((view, is_new))
+    }
+
+    /// Reads the histories of the published tables, and stores their new parents. Returns the
+    /// tables whose parents or former names have changed, which may now have other entries.
+    pub(super) async fn update_histories(
+        &mut self,
+        members: &[PublishedTable],
+    ) -> Result<Vec<u32>> {
+        let ids: Vec<u32> = members.iter().map(|member| member.id).collect();
+        let histories = self.load_histories(&ids).await?;
+        let store = &self.shared.store;
+        let mut changed = Vec::new();
+        for (id, history) in &histories {
+            if history.has_new_parent {
+                let sql = history.format_parents(store.names(), &id.to_string());
+                store.connections().query("store a table's parents", &sql, &[]).await?;
+            }
+            if self.histories.get(id).is_some_and(|known| {
+                known.parents != history.parents || known.past.names != history.past.names
+            }) {
+                changed.push(*id);
+            }
+        }
+        if self.histories.is_empty() && !histories.is_empty()
+            || self.histories.keys().any(|id| !histories.contains_key(id))
+        {
+            history::prune(store.connections(), store.names()).await?;
+        }
+        self.histories = histories;
+        Ok(changed)
+    }
+
+    async fn load_history(&self, id: u32) -> Result<TableHistory> {
+        Ok(self.load_histories(&[id]).await?.remove(&id).unwrap_or_default())
+    }
+
+    async fn load_histories(&self, ids: &[u32]) -> Result<HashMap<u32, TableHistory>> {
+        let store = &self.shared.store;
+        history::read(store.connections(), Some(store.names()), ids).await
+    }
+
+    /// Records the topics that the current entries give to the captured tables.
+    pub(super) fn update_topics(&mut self, states: &TableStates, tables: &[PublishedTable]) {
+        let mut owners = TopicOwners::default();
+        for member @ PublishedTable { id, names, .. } in tables {
+            let rule = self.find_member_rule(states, member);
+            let Some(template) = rule.as_ref().map(|rule| &*rule.topic) else { continue };
+            let names = names.each_ref().map(String::as_str);
+            let topic = &fill_topic(template, names, self.shared.config.envelope, &self.edition);
+            owners.add(TableTopic { id: *id, names, template, topic });
+        }
+        self.topics = owners;
+    }
+
+    /// Returns the entry of a table that the last catalog poll found published.
+    pub(super) fn find_member_rule(
+        &self,
+        states: &TableStates,
+        member: &PublishedTable,
+    ) -> Option<Cow<'_, TableConfig>> {
+        let history = self.histories.get(&member.id)?;
+        self.find_rule(states, member.id, [&member.name, &member.root], history)
+    }
+
+    /// Fails if a published table's entry would send more than the stored entries allow.
+    pub(super) fn check_member(
+        &self,
+        states: &TableStates,
+        member: &PublishedTable,
+        view: &RuleView,
+    ) -> Result<()> {
+        let Some(history) = self.histories.get(&member.id) else { return Ok(()) };
+        view.check(&self.describe_use(states, member.id, [&member.name, &member.root], history))
+    }
+
+    /// `names` are the table's own, and that of the partitioned table that it belongs to.
+    fn find_rule(
+        &self,
+        states: &TableStates,
+        id: u32,
+        names: [&str; 2],
+        history: &TableHistory,
+    ) -> Option<Cow<'_, TableConfig>> {
+        let names = self.describe_use(states, id, names, history).names;
+        names.find_unless_excluded(&self.rules, &self.shared.exclude())
+    }
+
+    /// Returns the name under which the last `init` or `reload` found the table protected.
+    fn find_protected_name(&self, id: u32) -> String {
+        let book = lock(&self.shared.book);
+        let stored = book.view.as_ref().and_then(|view| view.stored.as_ref());
+        stored.map_or("", |stored| stored.find_protected_name(self.system, id)).to_owned()
+    }
+
+    /// `names` are those of the table and its root. The key is the one that was last sent.
+    fn describe_use(
+        &self,
+        states: &TableStates,
+        id: u32,
+        names: [&str; 2],
+        history: &TableHistory,
+    ) -> EntryUse {
+        let find_first_name = |id: &u32| states.get(id).map(|state| state.first_name.clone());
+        let [name, root] = names.map(str::to_owned);
+        let renamed = history.parent_ids.iter().filter_map(find_first_name);
+        let names = TableNames {
+            own: [
+                name,
+                root,
+                find_first_name(&id).unwrap_or_default(),
+                self.find_protected_name(id),
+            ],
+            parents: history.parents.iter().cloned().chain(renamed).collect(),
+            levels: history.levels.iter().cloned().collect(),
+            former: history.past.names.iter().cloned().collect(),
+            is_first_edition: self.edition.is_first(),
+        };
+        let schema = states.get(&id).and_then(|state| state.schema.as_ref());
+        let key = schema.map(|schema| schema.key.clone()).unwrap_or_default();
+        EntryUse { rules: Arc::clone(&self.rules), names, key }
+    }
+
+    /// Returns the schema that was last sent, with the columns that `init` found protected.
+    fn find_past(
+        &self,
+        states: &TableStates,
+        id: u32,
+        names: [&str; 2],
+        history: &TableHistory,
+    ) -> TablePast {
+        let mut schema = states.get(&id).and_then(|state| state.schema.clone());
+        let stored = lock(&self.shared.book).view.as_ref().and_then(|view| view.stored.clone());
+        let mut protected = BTreeSet::new();
+        if !history.past.protected.is_empty() {
+            schema.get_or_insert_default().numbers.extend(history.past.protected.iter().cloned());
+        }
+        if let Some(stored) = stored {
+            let numbers = stored.list_protected(self.system, id);
+            if !numbers.is_empty() {
+                schema.get_or_insert_default().numbers.extend(numbers);
+            }
+            protected =
+                stored.list_ever_protected(&self.describe_use(states, id, names, history).names);
+        }
+        let own = states.get(&id).and_then(|state| state.footprint.as_ref());
+        let mut all = states.values().filter_map(|state| state.footprint.as_ref());
+        let seen = own.or_else(|| all.find(|other| other.name == names[0]));
+        TablePast { schema, protected, key: seen.map(|seen| seen.key.clone()).unwrap_or_default() }
+    }
+
+    /// Builds a table as the catalog describes it. Returns `None` if no entry matches.
+    pub(super) async fn build_from_catalog(
+        &mut self,
+        states: &TableStates,
+        facts: &TableInfo,
+    ) -> Result<Option<Arc<Table>>> {
+        let history = match self.histories.get(&facts.id) {
+            Some(history) => history.clone(),
+            None => self.load_history(facts.id).await?,
+        };
+        self.build(states, (&to_relation(facts), u64::MAX), Some(facts), &history).await
+    }
+
+    /// Builds a table as the log describes it at the LSN `at`. Returns `None` if no entry matches.
+    pub(super) async fn build_from_log(
+        &mut self,
+        states: &TableStates,
+        (relation, at): (&Relation, u64),
+        now: Option<&TableInfo>,
+    ) -> Result<Option<Arc<Table>>> {
+        // The description may follow a rename that the last poll's history does not show yet.
+        let history = self.load_history(relation.id).await?;
+        self.build(states, (relation, at), now, &history).await
+    }
+
+    /// Returns and clears the tables whose changes have lost values to strict mode. The value is
+    /// true if whole changes were left out.
+    pub(super) fn take_incomplete(&mut self) -> HashMap<u32, bool> {
+        std::mem::take(&mut self.incomplete)
+    }
+
+    async fn build(
+        &mut self,
+        states: &TableStates,
+        (relation, at): (&Relation, u64),
+        now: Option<&TableInfo>,
+        history: &TableHistory,
+    ) -> Result<Option<Arc<Table>>> {
+        let name = format!("{}.{}", relation.namespace, relation.name);
+        let names = [&*name, now.map_or("", |facts| &facts.root)];
+        let Some(rule) = self.find_rule(states, relation.id, names, history) else {
+            return Ok(None);
+        };
+        let past = self.find_past(states, relation.id, names, history);
+        let mut table =
+            Table::build((&self.shared, &self.edition), relation, now, &rule, &past).await?;
+        if self.shared.is_strict() {
+            let approved = Box::pin(self.keep_approved(table, (relation, at), now, &past)).await?;
+            let Some(approved) = approved else { return Ok(None) };
+            table = approved;
+        }
+        self.admit(states, &table, relation, now, history).await?;
+        Ok(Some(Arc::new(table)))
+    }
+
+    /// Refuses a table that a rename or an earlier release has given another table's topic.
+    fn check_topic(&self, table: &Table, relation: &Relation) -> Result<()> {
+        let names = [&*relation.namespace, &*relation.name];
+        let template = &table.rule.topic;
+        let own = TableTopic { id: table.id, names, template, topic: &table.schema.topic };
+        let Some(problem) = self.topics.find_collision(own) else { return Ok(()) };
+        Err(Error::permanent(format!(
+            "the sink waits at a change of table {:?}: {problem}. If the table no longer has that \
+             name, end the entry's name with *",
+            table.schema.name
+        ))
+        .with_code(codes::TABLES_ENTRY))
+    }
+
+    /// Leaves out of a table what strict mode has not approved, for a change at position `at`.
+    /// Returns `None` if that is its key.
+    ///
+    /// # Errors
+    /// `Permanent` if the table has a column now that a person has yet to approve.
+    async fn keep_approved(
+        &mut self,
+        table: Table,
+        (relation, at): (&Relation, u64),
+        now: Option<&TableInfo>,
+        past: &TablePast,
+    ) -> Result<Option<Table>> {
+        // An approval that is seconds old must count, so it is not taken from the last look.
+        let approvals = self.load_history(table.id).await?.approvals;
+        let sent = table.columns.iter().filter(|one| one.visibility != Visibility::Hidden);
+        let wanted = Vec::from_iter(sent.map(|column| column.name.as_str()));
+        let logged = Vec::from_iter(relation.columns.iter().map(|column| column.name.as_str()));
+        let present = now.map(Into::into);
+        let unapproved = present.as_ref().map(|now| approvals.list_unapproved(&wanted, now));
+        if let Some(new) = unapproved.filter(|new| !new.is_subset(&approvals.refused)) {
+            // If the table is dropped, nothing else will tell these from approved namesakes.
+            let record = (table.id, Refused { columns: &new | &approvals.refused });
+            let store = &self.shared.store;
+            history::store(store.connections(), store.names(), "refused", &[record]).await?;
+        }
+        let mut columns = approvals.select(&wanted, (&logged, at), present.as_ref())?;
+        if columns.len() == wanted.len() {
+            return Ok(Some(table));
+        }
+        tracing::warn!(
+            event = "changes_columns_unapproved",
+            sink = %self.consumer, table = table.schema.name,
+            "earlier changes have columns that were dropped or renamed; strict mode leaves them out"
+        );
+        let has_key = table.schema.key.iter().all(|name| columns.contains(name));
+        if now.is_some() && (!has_key || columns.len() < approvals.count_columns()) {
+            *self.incomplete.entry(table.id).or_default() |= !has_key;
+        }
+        if !has_key || columns.is_empty() {
+            return Ok(None);
+        }
+        // A protected key must not become a listed column, which could no longer be hidden.
+        columns.retain(|name| !table.schema.inherited.contains(name));
+        columns.push(String::new());
+        let rule = table.rule.columns(columns);
+        Table::build((&self.shared, &self.edition), relation, now, &rule, past).await.map(Some)
+    }
+
+    /// Allows rows to be encoded by `table`, and records that they are.
+    ///
+    /// # Errors
+    /// `Permanent` with the remedy if they would show more than they should.
+    async fn admit(
+        &self,
+        states: &TableStates,
+        table: &Table,
+        relation: &Relation,
+        now: Option<&TableInfo>,
+        history: &TableHistory,
+    ) -> Result<()> {
+        let root = now.map_or("", |facts| &facts.root);
+        let mut used = self.describe_use(states, table.id, [&table.schema.name, root], history);
+        used.key.clone_from(&table.schema.key);
+        // A key from a unique index or an entry is not sent under every entry.
+        used.key.retain(|name| now.is_none_or(|facts| facts.is_key(name)));
+        let last = lock(&self.shared.book).view.clone();
+        if last.is_none_or(|view| view.check(&used).is_err()) {
+            self.shared.sync_rules().await?.check(&used)?;
+        }
+        let shown = table.columns.iter().filter(|one| one.visibility == Visibility::Shown);
+        let shown: Vec<String> = shown.map(|column| column.name.clone()).collect();
+        let names = used.names.own.iter().chain(&used.names.levels);
+        let names: Vec<&str> = names.map(String::as_str).collect();
+        self.rules.check_overruled(&table.rule, &names, &shown, &used.key)?;
+        check_protected(table, relation, now, &shown)?;
+        self.check_topic(table, relation)?;
+        self.progress.guard.record(used);
+        Ok(())
+    }
+}
+
+/// Refuses a name in `hide` or `hash` that the table has never had, as far as anybody has seen. The
+/// column may be among those that are shown, under another name.
+fn check_protected(
+    table: &Table,
+    relation: &Relation,
+    now: Option<&TableInfo>,
+    shown: &[String],
+) -> Result<()> {
+    let rule = &table.rule;
+    // A table that was renamed keeps its entry, which may since be meant for its successor.
+    let is_named = now.is_some_and(|facts| facts.name() == rule.name || facts.root == rule.name);
+    for name in rule.hide.iter().chain(&rule.hash) {
+        let is_known = relation.columns.iter().any(|column| column.name == *name)
+            || table.schema.numbers.iter().any(|(_, known)| known == name);
+        let has_other_case = || shown.iter().any(|column| fold(column) == fold(name));
+        if !is_known && (is_named && rule.columns.is_empty() || has_other_case()) {
+            return Err(Error::permanent(format!(
+                "[[source.table]] {:?} can never apply: table {:?} has no column {name:?}, so its \
+                 rows wait; correct `hide` and `hash`, and run postrider reload",
+                rule.name, table.schema.name
+            ))
+            .with_code(codes::TABLES_PRIVACY));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,309 @@
+//! Polls the catalog for what the log does not announce: new entries, tables, and silent changes.
+//!
+//! Invariant: a table's new metadata is stored together with all that follows from it, so a
+//! restart finds the same change again or has its consequences.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use postrider_core::Result;
+use postrider_postgres_replication::Lsn;
+use tokio::time::Instant;
+
+use super::Stream;
+use crate::catalog::footprint::{self, Footprint, Overview};
+use crate::catalog::silent::{Comparison, SilentChange, SilentKind};
+use crate::catalog::{self, PublishedTable, TableInfo};
+use crate::config::{SnapshotMode, TableConfig};
+use crate::filter::{self, FilterState};
+use crate::publication;
+use crate::session::state::TableState;
+
+const POLL_EVERY: Duration = Duration::from_secs(1);
+/// With many tables the look at the catalog takes at most one part in so many of the time,
+const POLL_TIME_SHARE: u32 = 20;
+/// but comes at least this often.
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// One look at the catalog.
+struct Look {
+    /// From before the look.
+    horizon: u64,
+    overview: Overview,
+    /// The end of the log after it.
+    end: Lsn,
+}
+
+impl Stream<'_> {
+    /// Applies new entries, changed publications and tables, and operators' snapshot requests.
+    /// `has_gap` means that the consumer may have missed changes of any table.
+    pub(super) async fn poll_catalog(&mut self, has_gap: bool) -> Result<()> {
+        let began = Instant::now();
+        let shared = Arc::clone(&self.shared);
+        publication::check(&shared).await?;
+        let publications = shared.config.list_publications();
+        let connections = shared.store.connections();
+        let horizon = footprint::read_horizon(connections).await?;
+        let members = catalog::list_members(connections, &publications).await?;
+        let overview = footprint::read_overview(connections, &publications).await?;
+        for id in self.builder.update_histories(&members).await? {
+            self.snapshots.discard_chunk(id);
+            self.relations.invalidate_table(id);
+            self.relations.set_schema_sent(id, false);
+        }
+        let end = self.log.check_visibility(connections).await?;
+        let (view, has_new_rules) = self.builder.update_rules(self.tables.states()).await?;
+        if has_new_rules {
+            self.snapshots.discard_any_chunk();
+            self.relations.invalidate_all();
+        }
+        if has_gap {
+            self.tables.forget_footprints();
+        }
+        let mut followed = HashSet::new();
+        let mut captured = Vec::new();
+        for member in members {
+            self.follow_filter(&member).await?;
+            let Self { builder, tables, snapshots, pages, .. } = self;
+            if let Some(rule) = builder.find_member_rule(tables.states(), &member)
+                && followed.insert(member.id)
+            {
+                builder.check_member(tables.states(), &member, &view)?;
+                let lists_keys = if rule.find_deletes { ":keys" } else { "" };
+                let membership = format!("{}{lists_keys}", member.membership);
+                let member = PublishedTable { membership, ..member };
+                tables.follow_owner(&member, &overview, pages);
+                tables.carry_membership(&member, builder.history(member.id), pages);
+                tables.follow(&member, has_gap, builder.rules(), snapshots, pages);
+                captured.push(member);
+            }
+        }
+        self.builder.update_topics(self.tables.states(), &captured);
+        Box::pin(self.compare_footprints(&captured, &Look { horizon, overview, end })).await?;
+        let Self { builder, tables, relations, log, snapshots, pages, .. } = self;
+        for member in &captured {
+            if let Some(rule) = builder.find_member_rule(tables.states(), member) {
+                tables.follow_lists(member.id, &rule, snapshots, pages);
+            }
+        }
+        for id in tables.list_removed(&followed) {
+            if tables.stop_following(id, end, log, snapshots, pages).await? {
+                relations.set_schema_sent(id, false);
+            }
+        }
+        if has_new_rules {
+            self.read_newly_keyed().await?;
+        }
+        self.tables.forget_former_tables(self.builder.rules(), &mut self.pages);
+        self.tables.take_requests(&mut self.snapshots, &mut self.pages).await?;
+        let interval = (began.elapsed() * POLL_TIME_SHARE).clamp(POLL_EVERY, MAX_POLL_INTERVAL);
+        self.poll_at = Instant::now() + interval;
+        Ok(())
+    }
+
+    /// Starts a snapshot of each table whose events had no key, and get one from a new release or
+    /// a new entry. The first chunk sends the new schema, behind a barrier.
+    pub(super) async fn read_newly_keyed(&mut self) -> Result<()> {
+        let keyless = self.tables.states().iter().filter(|(_, state)| {
+            state.membership.is_some()
+                && state.schema.as_ref().is_some_and(|one| one.key.is_empty())
+        });
+        let ids: Vec<u32> = keyless.map(|(id, _)| *id).collect();
+        if ids.is_empty() || self.shared.config.snapshot == SnapshotMode::Never {
+            return Ok(());
+        }
+        let has_named = self.builder.rules().0.iter().any(|rule| !rule.key.is_empty());
+        for facts in self.shared.describe(&ids).await? {
+            if facts.indexes.is_empty() && !has_named {
+                continue;
+            }
+            // An entry that does not fit its table is reported at the table's next change.
+            let table = self.builder.build_from_catalog(self.tables.states(), &facts).await;
+            if table.ok().flatten().is_some_and(|table| table.has_key()) {
+                self.snapshots.restart(facts.id, self.tables.state_mut(facts.id), false);
+                self.save(facts.id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes up a changed filter, and changes of the columns that it names.
+    async fn follow_filter(&mut self, member: &PublishedTable) -> Result<()> {
+        let id = member.id;
+        let states = self.tables.states();
+        let Some(rule) = self.builder.find_member_rule(states, member) else { return Ok(()) };
+        let is_known = |state: &TableState| {
+            state.filter.as_ref().is_some_and(|filter| filter.condition == rule.filter)
+                && (rule.filter.is_none()
+                    || state.definition == member.definition && state.membership.is_some())
+        };
+        if states.get(&id).is_some_and(is_known) {
+            return Ok(());
+        }
+        let rule = rule.into_owned();
+        let mut now = None;
+        if rule.filter.is_some() {
+            now = self.shared.describe(&[id]).await?.pop();
+        }
+        self.bind_filter(id, &rule, now.as_ref()).await.map(drop)
+    }
+
+    /// Stores which columns the filter names, and starts a snapshot if other rows may meet it now.
+    pub(super) async fn bind_filter(
+        &mut self,
+        id: u32,
+        rule: &TableConfig,
+        now: Option<&TableInfo>,
+    ) -> Result<FilterState> {
+        let connections = self.shared.store.connections();
+        let is_on_server = match now {
+            Some(facts) => filter::has_row_filter(connections, facts).await?,
+            None => false,
+        };
+        let present = now.map_or(&[][..], |facts| &facts.columns);
+        let state = self.tables.state_mut(id);
+        let is_followed = state.membership.is_some();
+        let mut filter = state.filter.clone().unwrap_or_default();
+        // A release that stored no filter had it in the publication, whose change is noticed.
+        let is_changed = filter.bind(rule.filter.as_deref(), present) && state.filter.is_some();
+        filter.is_adopted |= is_on_server && state.filter.is_none();
+        filter.was_on_server |= is_on_server || is_followed && state.filter.is_none();
+        if state.filter.as_ref() == Some(&filter) {
+            return Ok(filter);
+        }
+        state.filter = Some(filter.clone());
+        let sink = self.pages.consumer().as_str();
+        let table = state.first_name.as_str();
+        for (old, new) in filter.list_renamed(present) {
+            tracing::warn!(
+                event = "changes_filter_renamed",
+                sink,
+                table,
+                detail = format!("{old} is now {new}"),
+                "the filter follows a renamed column; write the column's new name in `filter`"
+            );
+        }
+        if is_changed && is_followed {
+            tracing::info!(
+                event = "changes_filter_changed",
+                sink,
+                table,
+                "the table's filter has changed; with snapshot = \"never\", run postrider \
+                 snapshot to send the rows that meet it now"
+            );
+            self.filters.reset_warnings(id);
+            if self.shared.config.snapshot != SnapshotMode::Never {
+                self.snapshots.restart(id, state, false);
+            }
+        }
+        self.save(id);
+        Ok(filter)
+    }
+
+    /// Compares the tables whose hashes have changed.
+    async fn compare_footprints(&mut self, members: &[PublishedTable], look: &Look) -> Result<()> {
+        let mut changed = Vec::new();
+        for member in members {
+            let hash = [&*member.definition, &member.partitions, &member.storage].join(" ");
+            let state = self.tables.state_mut(member.id);
+            let is_same = state.footprint.as_ref().is_some_and(|old| {
+                old.hash == hash && (old.types.is_empty() || old.types_hash == look.overview.types)
+            });
+            if !is_same || !state.new_partitions.is_empty() {
+                changed.push((member, hash));
+            } else if std::mem::take(&mut state.was_truncated) {
+                self.save(member.id);
+            }
+        }
+        let ids: Vec<u32> = changed.iter().map(|(member, _)| member.id).collect();
+        self.watch.begin_poll(&ids, self.tables.states());
+        let mut found = footprint::read_footprints(self.shared.store.connections(), &ids).await?;
+        for (member, hash) in changed {
+            let Some(new) = found.remove(&member.id) else { continue };
+            let new = Footprint { hash, types_hash: look.overview.types.clone(), ..new };
+            self.compare_footprint(member, new, look.end).await;
+        }
+        // States are stored in order, so one table's can hold it for all.
+        if self.watch.advance_horizon(look.horizon, !ids.is_empty())
+            && let Some(member) = members.first()
+        {
+            self.tables.state_mut(member.id).horizon = Some(look.horizon);
+            self.watch.record_horizon_stored();
+            self.save(member.id);
+        }
+        self.queue_schema_events().await
+    }
+
+    async fn compare_footprint(&mut self, member: &PublishedTable, new: Footprint, end: Lsn) {
+        let id = member.id;
+        let state = self.tables.states().get(&id).cloned().unwrap_or_default();
+        let rule = self.builder.find_member_rule(self.tables.states(), member).map(Cow::into_owned);
+        if let (Some(old), Some(rule)) = (&state.footprint, rule) {
+            let key = state.schema.as_ref().map(|schema| schema.key.clone()).unwrap_or_default();
+            let mut comparison = Comparison {
+                id,
+                old,
+                new: &new,
+                unsent: list_unsent(&rule, [old, &new], &key),
+                key,
+                was_truncated: state.was_truncated,
+                contents: BTreeMap::new(),
+            };
+            let connections = self.shared.store.connections();
+            let found =
+                self.watch.find_changes(&mut comparison, end, self.log.reached(), connections);
+            let Some(mut changes) = found.await else { return };
+            let gone = state.new_partitions.iter().filter(|(id, _)| !new.files.contains_key(id));
+            changes.extend(gone.map(|(_, name)| SilentChange {
+                cause: format!("partition {name:?} was detached or dropped"),
+                kind: SilentKind::Other,
+                alters_key: false,
+            }));
+            let is_altered = comparison.has_other_schema();
+            let Self { tables, snapshots, pages, .. } = self;
+            tables.apply_silent_changes(
+                member,
+                &rule,
+                &changes,
+                is_altered,
+                snapshots,
+                pages.consumer(),
+            );
+            if self.shared.config.table_events && !changes.is_empty() {
+                self.schema_events.remove(id);
+            }
+            // Neither the log nor a row announces a new label or attribute.
+            if old.types_hash != new.types_hash {
+                self.relations.invalidate_table(id);
+            }
+        }
+        self.watch.finish_table(id);
+        let state = self.tables.state_mut(id);
+        (state.footprint, state.was_truncated) = (Some(new), false);
+        state.new_partitions.clear();
+        self.save(id);
+    }
+
+    async fn queue_schema_events(&mut self) -> Result<()> {
+        let ids = self.schema_events.list_missing(self.tables.states());
+        if !ids.is_empty() {
+            let connections = self.shared.store.connections();
+            let tables = self.shared.describe(&ids).await?;
+            let end = self.log.check_visibility(connections).await?;
+            self.schema_events.add(tables, end, footprint::read_time(connections).await?);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the columns that are not sent. A filter may depend on any column.
+fn list_unsent(rule: &TableConfig, tables: [&Footprint; 2], key: &[String]) -> Vec<String> {
+    let is_sent = |name: &String| {
+        let is_key = key.contains(name) || tables.iter().any(|table| table.key.contains(name));
+        rule.filter.is_some() || is_key || rule.has_column(name)
+    };
+    let names = tables.iter().flat_map(|table| table.columns.values()).map(|column| &column.name);
+    names.filter(|name| !is_sent(name)).cloned().collect()
+}

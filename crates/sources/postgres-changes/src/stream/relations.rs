@@ -1,0 +1,125 @@
+//! Keeps the log's latest description of each table, and what was built from that description.
+//!
+//! Invariant: a new description drops everything that was built from the former one.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use postrider_core::{ConsumerName, Result};
+use postrider_postgres_replication::Lsn;
+use postrider_postgres_replication::pgoutput::{Message, Relation};
+
+use super::filter::RowFilter;
+use super::log::describe_stray_message;
+use super::old_rows::PartitionIdentities;
+use crate::table::Table;
+
+/// A table as the log last described it.
+struct RelationState {
+    relation: Relation,
+    /// Built at its first change. The inner `None` means that no entry matches.
+    table: Option<Option<Arc<Table>>>,
+    is_schema_sent: bool,
+    /// Where the log ended before the table was built, if a later commit needs a new look. The log
+    /// announces neither a change of a composite type nor an approval.
+    valid_until: Option<Lsn>,
+    /// Compiled at its first change, if its entry has one.
+    filter: Option<Box<RowFilter>>,
+}
+
+/// The tables that the log has described in this session.
+#[derive(Default)]
+pub(super) struct Relations {
+    by_id: HashMap<u32, RelationState>,
+    partitions: PartitionIdentities,
+    /// The tables for which `changes_key_not_logged` has been logged.
+    unlogged_keys: HashSet<u32>,
+}
+
+impl Relations {
+    /// Passes a message to [`PartitionIdentities::follow`]. Call it for every message.
+    pub(super) fn follow_partitions(&mut self, message: &mut Message) -> Option<(u32, Relation)> {
+        self.partitions.follow(message)
+    }
+
+    pub(super) fn insert(&mut self, relation: Relation) {
+        self.by_id.insert(
+            relation.id,
+            RelationState {
+                relation,
+                table: None,
+                is_schema_sent: false,
+                valid_until: None,
+                filter: None,
+            },
+        );
+    }
+
+    pub(super) fn get(&self, id: u32) -> Result<&Relation> {
+        Ok(&self.by_id.get(&id).ok_or_else(describe_stray_message)?.relation)
+    }
+
+    /// Returns `None` if the table must be built first, and `Some(None)` if no entry matches it.
+    pub(super) fn find_table(&self, id: u32, reached: Lsn) -> Result<Option<Option<Arc<Table>>>> {
+        let state = self.by_id.get(&id).ok_or_else(describe_stray_message)?;
+        let is_current = state.valid_until.is_none_or(|until| reached < until);
+        Ok(if is_current { state.table.clone() } else { None })
+    }
+
+    pub(super) fn set_table(&mut self, id: u32, table: Option<Arc<Table>>, until: Option<Lsn>) {
+        self.by_id.entry(id).and_modify(|one| (one.table, one.valid_until) = (Some(table), until));
+    }
+
+    /// Makes the table's next change build the table again.
+    pub(super) fn invalidate_table(&mut self, id: u32) {
+        self.by_id.entry(id).and_modify(|one| one.table = None);
+    }
+
+    /// Makes the next change of each table build that table again, and compare its schema.
+    pub(super) fn invalidate_all(&mut self) {
+        self.by_id.values_mut().for_each(|one| (one.table, one.is_schema_sent) = (None, false));
+    }
+
+    pub(super) fn is_schema_sent(&self, id: u32) -> bool {
+        self.by_id.get(&id).is_some_and(|one| one.is_schema_sent)
+    }
+
+    pub(super) fn set_schema_sent(&mut self, id: u32, is_sent: bool) {
+        self.by_id.entry(id).and_modify(|one| one.is_schema_sent = is_sent);
+    }
+
+    /// Returns whether the table is built and has no filter.
+    pub(super) fn is_unfiltered(&self, id: u32) -> bool {
+        let built = self.by_id.get(&id).and_then(|one| one.table.as_ref());
+        built.is_some_and(|table| table.as_ref().is_none_or(|table| table.rule.filter.is_none()))
+    }
+
+    pub(super) fn take_filter(&mut self, id: u32) -> Option<Box<RowFilter>> {
+        self.by_id.get_mut(&id)?.filter.take()
+    }
+
+    pub(super) fn keep_filter(&mut self, id: u32, filter: Box<RowFilter>) {
+        self.by_id.entry(id).and_modify(|one| one.filter = Some(filter));
+    }
+
+    /// Returns whether the log has an old row for each update that changes the column at `index`.
+    pub(super) fn is_in_identity(&self, relation: &Relation, index: usize) -> bool {
+        self.partitions.is_in_identity(relation, index)
+    }
+
+    /// Warns once if the log can leave out the key that a row of this table had.
+    pub(super) fn check_key_is_logged(&mut self, table: &Table, sink: &ConsumerName) {
+        let Some(state) = self.by_id.get(&table.id) else { return };
+        let mut key = table.columns.iter().enumerate().filter(|(_, column)| column.is_key);
+        let is_logged = key.all(|(at, _)| self.partitions.is_in_identity(&state.relation, at));
+        if !is_logged && self.unlogged_keys.insert(table.id) {
+            tracing::warn!(
+                event = "changes_key_not_logged",
+                sink = %sink, table = table.schema.name,
+                "the replica identity of the table or of a partition lacks a column of the key, so \
+                 a changed key is not noticed and deletes become dead letters; run postrider \
+                 doctor for the remedy"
+            );
+        }
+    }
+}

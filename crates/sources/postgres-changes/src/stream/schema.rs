@@ -1,0 +1,175 @@
+//! Records the schema that a consumer has of each table, and sends the events about whole tables.
+//!
+//! Invariant: when a table's name or key changes, its earlier events are delivered before any later
+//! one is handed out.
+
+use postrider_core::Result;
+use tokio::time::Instant;
+
+use super::Stream;
+use super::log::ChangePart;
+use crate::codes;
+use crate::config::SnapshotMode;
+use crate::envelope::{EventOrigin, EventStamp};
+use crate::session::state::{Notice, TableSchema};
+use crate::table::{Op, Table};
+
+impl Stream<'_> {
+    pub(super) async fn send_schema_in_transaction(&mut self, table: &Table) -> Result<()> {
+        let open = self.log.transaction()?;
+        let EventStamp { origin, place, .. } = open.stamp(ChangePart::Schema);
+        let origin = EventOrigin::new(origin.xid, origin.at_us, open.commit());
+        self.send_schema(table, EventStamp { origin: &origin, place, order: None }).await?;
+        self.relations.set_schema_sent(table.id, true);
+        Ok(())
+    }
+
+    /// Records the table's schema at `stamp`, and tells the consumer if it has changed.
+    pub(super) async fn send_schema(&mut self, table: &Table, stamp: EventStamp<'_>) -> Result<()> {
+        let id = table.id;
+        let new = &table.schema;
+        let old = self.tables.states().get(&id).and_then(|state| state.schema.clone());
+        if old.as_ref() == Some(new) {
+            return Ok(());
+        }
+        let changed = old.as_ref().filter(|old| !old.is_like(new));
+        let has_event = self.shared.config.table_events && (old.is_none() || changed.is_some());
+        // A row's events have another key from here on, so only a barrier keeps their order.
+        let rekeyed = changed.filter(|old| old.name != new.name || !old.has_same_key(new));
+        if let Some(old) = rekeyed {
+            self.pages.wait_for_table(old).await?;
+        } else if has_event && changed.is_some() {
+            self.pages.wait_at_barrier().await?;
+        }
+        self.snapshots.discard_chunk(id);
+        self.relations.set_schema_sent(id, false);
+        let state = self.tables.state_mut(id);
+        state.schema = Some(new.clone());
+        if state.first_name.is_empty() {
+            state.first_name.clone_from(&new.name);
+        }
+        log_schema(self.pages.consumer().as_str(), old.as_ref(), new);
+        if let Some(old) = changed {
+            let config = &self.shared.config;
+            let mut is_stale = config.snapshot_on_schema_change;
+            if !old.has_same_key(new) {
+                state.key_since = Some(stamp.place.encode()?);
+                is_stale |= state.forget_keys();
+                let needs_rows = table.rule.find_deletes || old.key.is_empty();
+                is_stale |= needs_rows && config.snapshot != SnapshotMode::Never;
+            }
+            if is_stale {
+                self.snapshots.restart(id, state, false);
+                // The catalog shows this change too. A look after the snapshot would repeat it.
+                self.poll_at = Instant::now();
+            }
+        }
+        self.save(id);
+        if has_event {
+            let old_name = changed.map(|old| &*old.name).filter(|name| *name != new.name);
+            self.pages
+                .push(self.encoder.encode_table(table, Op::Schema, old_name, stamp)?, stamp.place);
+            match rekeyed {
+                Some(_) => self.pages.wait_for_table(new).await?,
+                None => self.pages.wait_at_barrier().await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the schema events that are due, between two transactions. Their positions follow that
+    /// of a quiet stream, and precede those of a chunk.
+    pub(super) async fn send_schema_events(&mut self) -> Result<()> {
+        let reached = self.log.reached();
+        let mut place = self.log.to_position(reached.0.saturating_sub(2), 1);
+        if !self.pages.is_new(place) {
+            return Ok(());
+        }
+        let (due, at_us) = self.schema_events.take_due(reached);
+        let origin = EventOrigin::new(None, at_us, reached);
+        for facts in due {
+            let id = facts.id;
+            let table = self.builder.build_from_catalog(self.tables.states(), &facts).await?;
+            let Some(state) = self.tables.get_mut(id) else { continue };
+            let notice = state.notice.take();
+            let table = table.filter(|_| facts.publication.is_some());
+            let Some(table) = table.filter(|_| notice.is_some() && self.shared.config.table_events)
+            else {
+                self.save(id);
+                continue;
+            };
+            let is_known = state.schema.as_ref().is_some_and(|old| old.is_like(&table.schema));
+            let stamp = EventStamp { origin: &origin, place, order: None };
+            if is_known && notice == Some(Notice::Always) {
+                self.save_with_event(&table, Some(Op::Schema), stamp).await?;
+            } else {
+                self.send_schema(&table, stamp).await?;
+                self.save(id);
+            }
+            place.ordinal += 1;
+        }
+        Ok(())
+    }
+
+    /// Stores the table's state. With `table_events`, the event `op` goes with it.
+    pub(super) async fn save_with_event(
+        &mut self,
+        table: &Table,
+        op: Option<Op>,
+        stamp: EventStamp<'_>,
+    ) -> Result<()> {
+        let Some(op) = op.filter(|_| self.shared.config.table_events) else {
+            self.save(table.id);
+            return Ok(());
+        };
+        self.pages.wait_at_barrier().await?;
+        self.save(table.id);
+        self.pages.push(self.encoder.encode_table(table, op, None, stamp)?, stamp.place);
+        self.pages.wait_at_barrier().await
+    }
+}
+
+fn log_schema(sink: &str, old: Option<&TableSchema>, new: &TableSchema) {
+    let table = new.name.as_str();
+    if let Some(old) = old.filter(|old| !old.is_like(new)) {
+        let list_missing = |from: &TableSchema, within: &TableSchema| {
+            let missing = from.columns.iter().filter(|column| !within.columns.contains(column));
+            missing.map(|(name, ..)| name.as_str()).collect::<Vec<_>>().join(", ")
+        };
+        let detail = format!(
+            "before: table {} with key ({}) and columns ({}); now: key ({}) and columns ({})",
+            old.name,
+            old.key.join(", "),
+            list_missing(old, new),
+            new.key.join(", "),
+            list_missing(new, old)
+        );
+        tracing::info!(
+            event = "changes_schema_changed",
+            sink,
+            table,
+            detail,
+            "the table's schema has changed"
+        );
+    }
+    if !new.inherited.is_empty() && old.is_none_or(|old| old.inherited != new.inherited) {
+        tracing::warn!(
+            event = "changes_columns_hidden",
+            sink,
+            table,
+            detail = new.inherited.join(", "),
+            "a column in `hide` or `hash` no longer exists. It may have been renamed, so all new \
+             columns are hidden too; update the `hide` and `hash` lists"
+        );
+    }
+    if new.key.is_empty() && old.is_none_or(|old| !old.key.is_empty()) {
+        tracing::warn!(
+            event = "changes_key_missing",
+            code = codes::TABLES_LIMITS.id,
+            sink,
+            table,
+            "the table has no key, so its events are delivered one after another, and a snapshot \
+             replaces all its rows; add a primary key"
+        );
+    }
+}

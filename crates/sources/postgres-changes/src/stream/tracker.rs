@@ -1,0 +1,434 @@
+//! Keeps each table's stored state up to date with what the catalog and the log show.
+//!
+//! Invariant: a table whose changes the consumer may have missed gets a snapshot, or a warning.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+
+use postrider_core::{ConsumerName, Result};
+use postrider_postgres_replication::Lsn;
+use postrider_postgres_replication::pgoutput::Relation;
+use postrider_postgres_session::ReadCell;
+use tokio_postgres::types::Type;
+use uuid::Uuid;
+
+use super::log::LogState;
+use super::schedule::SnapshotScheduler;
+use crate::catalog::footprint::Overview;
+use crate::catalog::history::TableHistory;
+use crate::catalog::silent::{SilentChange, SilentKind};
+use crate::catalog::{self, PublishedTable, TableInfo};
+use crate::config::{SnapshotMode, TableConfig, TableConfigs};
+use crate::session::keys;
+use crate::session::output::PageBuilder;
+use crate::session::state::{Notice, TableState};
+use crate::shared::{SharedState, StateUpdate};
+use crate::table::row_key::is_sent;
+
+/// Most tables that have left whose names are kept. Daily tables would add up without end.
+const MAX_FORMER_TABLES: usize = 1_000;
+
+const REQUESTS: &str = "SELECT r.id, r.relation, r.filter FROM {schema}.snapshot_request AS r
+    WHERE r.outbox = {outbox_text} AND r.consumer = $1 ORDER BY r.at LIMIT 1000";
+
+/// The state of each table, by `oid`.
+pub(super) type TableStates = BTreeMap<u32, TableState>;
+
+/// Owns the tables' states, and decides when a table starts and stops being captured.
+pub(super) struct TableTracker {
+    shared: Arc<SharedState>,
+    states: TableStates,
+    /// For each table that is no longer captured, the end of the log when a poll noticed that.
+    removed_at: HashMap<u32, Lsn>,
+    /// The snapshot requests that have become jobs. They stay stored until the next checkpoint.
+    taken_requests: HashSet<Uuid>,
+}
+
+impl TableTracker {
+    pub(super) fn new(shared: Arc<SharedState>, states: TableStates) -> Self {
+        Self { shared, states, removed_at: HashMap::new(), taken_requests: HashSet::new() }
+    }
+
+    pub(super) fn states(&self) -> &TableStates {
+        &self.states
+    }
+
+    pub(super) fn get_mut(&mut self, id: u32) -> Option<&mut TableState> {
+        self.states.get_mut(&id)
+    }
+
+    /// Returns the table's state, and creates an empty one if the table has none.
+    pub(super) fn state_mut(&mut self, id: u32) -> &mut TableState {
+        self.states.entry(id).or_default()
+    }
+
+    /// In another cluster, a table's `oid` may belong to another table, and its columns may have
+    /// other numbers. `pg_upgrade` keeps the `oid`s; a dump does not. Listed keys follow the name.
+    pub(super) async fn forget_other_cluster(&mut self, consumer: &ConsumerName) -> Result<()> {
+        let store = &self.shared.store;
+        let ids: Vec<u32> = self.states.keys().copied().collect();
+        let present = catalog::describe(store.connections(), &ids, &[]).await?;
+        let publications = self.shared.config.list_publications();
+        let mut successors = catalog::list_members(store.connections(), &publications).await?;
+        // Under a known `oid`, the keys of two tables would mix.
+        successors.retain(|member| !ids.contains(&member.id));
+        for (id, state) in &mut self.states {
+            state.filter.iter_mut().for_each(|filter| filter.columns.clear());
+            let name = present.iter().find(|facts| facts.id == *id).map(TableInfo::name);
+            match state.schema.as_mut().filter(|schema| Some(&schema.name) == name.as_ref()) {
+                Some(schema) => schema.numbers.clear(),
+                None => {
+                    let TableState { schema, key_since, .. } = std::mem::take(state);
+                    let name = schema.map(|schema| schema.name);
+                    let successor = successors.iter().find(|one| Some(&one.name) == name.as_ref());
+                    if let Some(successor) = successor {
+                        if let Some(since) = &key_since {
+                            keys::clear(store, consumer, Some(*id), Some(since)).await?;
+                        }
+                        keys::move_to_table(store, consumer, *id, successor.id).await?;
+                    }
+                    keys::clear(store, consumer, Some(*id), None).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// After a gap, the footprints may be of another cluster.
+    pub(super) fn forget_footprints(&mut self) {
+        self.states.values_mut().for_each(|state| (state.footprint, state.horizon) = (None, None));
+    }
+
+    /// Starts capturing a published table, or records that its publication or definition changed.
+    pub(super) fn follow(
+        &mut self,
+        member: &PublishedTable,
+        has_gap: bool,
+        rules: &TableConfigs,
+        snapshots: &mut SnapshotScheduler,
+        pages: &mut PageBuilder<'_>,
+    ) {
+        let id = member.id;
+        let config = &self.shared.config;
+        let sink = pages.consumer().as_str();
+        let table = member.name.as_str();
+        let state = self.states.entry(id).or_default();
+        let is_new = has_gap || state.membership.as_ref() != Some(&member.membership);
+        let has_other_partitions = state.partitions != member.partitions;
+        if !is_new && !has_other_partitions && state.definition == member.definition {
+            return;
+        }
+        // The log has none of the deletes from before this, and a snapshot alone removes no row.
+        state.needs_truncate |= state.lacks_deletes && member.has_deletes;
+        state.lacks_deletes = !member.has_deletes;
+        let needs_snapshot = if is_new {
+            tracing::info!(
+                event = "changes_table_added",
+                sink,
+                table,
+                "capturing the changes of the table"
+            );
+            config.snapshot != SnapshotMode::Never
+        } else {
+            // With a footprint, its comparison decides.
+            config.snapshot_on_schema_change && state.footprint.is_none()
+        };
+        let may_be_stale = is_new || has_other_partitions && state.footprint.is_none();
+        if !needs_snapshot && state.membership.is_some() && may_be_stale {
+            state.mark_stale("its publication or partitions have changed");
+            tracing::warn!(
+                event = "changes_publication_changed",
+                sink,
+                table,
+                "the table's publication or partitions have changed, so rows may have been added \
+                 or removed without an event; run postrider snapshot to send the current rows"
+            );
+        }
+        if state.first_name.is_empty() || rules.find(&[&state.first_name]).is_none() {
+            state.first_name.clone_from(&member.root);
+        }
+        state.membership = Some(member.membership.clone());
+        state.definition.clone_from(&member.definition);
+        state.partitions.clone_from(&member.partitions);
+        state.former_names.clear();
+        if needs_snapshot {
+            snapshots.restart(id, state, is_new);
+        }
+        pages.save_table(id, Some(state));
+    }
+
+    /// Keeps a new owner of the publication from counting as a gap. Any other change of the
+    /// publication's row counts, because its options may have left changes out for a while.
+    pub(super) fn follow_owner(
+        &mut self,
+        member: &PublishedTable,
+        overview: &Overview,
+        pages: &mut PageBuilder<'_>,
+    ) {
+        let mut publications = overview.publications.iter();
+        let found = publications.find(|one| member.membership.starts_with(&one.version));
+        let Some(publication) = found else { return };
+        let state = self.states.entry(member.id).or_default();
+        let before = state.ownership.replace(publication.now);
+        let old = state.membership.as_deref().and_then(split_membership);
+        let excused = old.filter(|(id, _)| publication.version.split(':').next() == Some(*id));
+        let excused = excused.map(|(_, rest)| format!("{}{rest}", publication.version));
+        let is_excused = excused.is_some()
+            && excused != state.membership
+            && publication.has_only_new_owner(before);
+        if is_excused {
+            state.membership = excused;
+        }
+        if is_excused || before != state.ownership {
+            pages.save_table(member.id, Some(state));
+        }
+    }
+
+    /// Spares a snapshot if `init` has only moved a column list or a filter to or from the server.
+    pub(super) fn carry_membership(
+        &mut self,
+        member: &PublishedTable,
+        history: Option<&TableHistory>,
+        pages: &mut PageBuilder<'_>,
+    ) {
+        let PublishedTable { id, membership, .. } = member;
+        let former = history.and_then(|one| one.find_former_membership(membership));
+        if let Some(former) = former.filter(|former| former != membership)
+            && let Some(state) = self.states.get_mut(id)
+            && state.membership == Some(former)
+        {
+            state.membership = Some(membership.to_owned());
+            pages.save_table(*id, Some(state));
+        }
+    }
+
+    /// Reads a table again, or warns, if a changed entry sends its present columns differently.
+    pub(super) fn follow_lists(
+        &mut self,
+        id: u32,
+        rule: &TableConfig,
+        snapshots: &mut SnapshotScheduler,
+        pages: &mut PageBuilder<'_>,
+    ) {
+        let Some(state) = self.states.get_mut(&id) else { return };
+        let lists = [&rule.columns, &rule.hide, &rule.hash];
+        if state.lists.as_ref().is_some_and(|old| old.each_ref() == lists) {
+            return;
+        }
+        let mut has_other_columns = false;
+        let mut has_other_hashes = false;
+        if let (Some(_), Some(sent), Some(now)) = (&state.lists, &state.schema, &state.footprint) {
+            for name in now.columns.values().map(|column| &column.name) {
+                let was_sent = sent.columns.iter().any(|(old, ..)| old == name);
+                let is_sent = sent.key.contains(name) || is_sent(rule, name);
+                has_other_columns |= was_sent != is_sent;
+                has_other_hashes |=
+                    is_sent && sent.protected.contains(name) != rule.is_protected(name);
+            }
+        }
+        let config = &self.shared.config;
+        state.lists = Some(lists.map(Vec::clone));
+        if has_other_columns || has_other_hashes {
+            state.mark_stale("its entry sends other columns, or hashes other ones");
+            let is_allowed = has_other_columns && config.snapshot != SnapshotMode::Never;
+            if is_allowed || config.snapshot_on_schema_change {
+                snapshots.restart(id, state, false);
+            }
+        }
+        pages.save_table(id, Some(state));
+    }
+
+    /// Reads the tables again whose changes have lost a value to strict mode.
+    pub(super) fn read_incomplete(
+        &mut self,
+        tables: HashMap<u32, bool>,
+        snapshots: &mut SnapshotScheduler,
+        pages: &mut PageBuilder<'_>,
+    ) {
+        for (id, has_lost_changes) in tables {
+            let Some(state) = self.states.get_mut(&id) else { continue };
+            state.needs_truncate |= has_lost_changes;
+            state.mark_stale("strict mode has left values out of its changes");
+            if self.shared.config.snapshot != SnapshotMode::Never {
+                snapshots.restart(id, state, false);
+            }
+            pages.save_table(id, Some(state));
+        }
+    }
+
+    /// Marks a table as stale after changes that wrote no row, and starts a snapshot if the
+    /// settings ask for one. The caller must save the state.
+    pub(super) fn apply_silent_changes(
+        &mut self,
+        member: &PublishedTable,
+        rule: &TableConfig,
+        changes: &[SilentChange],
+        has_other_schema: bool,
+        snapshots: &mut SnapshotScheduler,
+        sink: &ConsumerName,
+    ) {
+        let config = &self.shared.config;
+        let state = self.states.entry(member.id).or_default();
+        let mut needs_snapshot =
+            config.snapshot_on_schema_change && (has_other_schema || !changes.is_empty());
+        if changes.iter().any(|change| change.alters_key) {
+            needs_snapshot |= state.forget_keys();
+            needs_snapshot |= rule.find_deletes && config.snapshot != SnapshotMode::Never;
+            snapshots.discard_chunk(member.id);
+        }
+        for SilentChange { cause, kind, .. } in changes {
+            let remedy = if needs_snapshot {
+                "the relay reads the table again"
+            } else {
+                "run postrider snapshot to send the current rows"
+            };
+            tracing::warn!(
+                event = "changes_values_altered",
+                sink = %sink, table = member.name, cause,
+                "the table's rows have changed without an event; {remedy}"
+            );
+            state.mark_stale(cause);
+            snapshots.discard_first_chunk(member.id);
+            if config.table_events {
+                let is_shown = *kind == SilentKind::Column;
+                let notice = if is_shown { Notice::UnlessSent } else { Notice::Always };
+                state.notice = state.notice.max(Some(notice));
+            }
+        }
+        if needs_snapshot {
+            snapshots.restart(member.id, state, false);
+        }
+    }
+
+    /// Records a partition with a change in the log. If it comes and goes between two looks,
+    /// nothing else shows that its rows are gone.
+    pub(super) fn note_partition(
+        &mut self,
+        id: u32,
+        partition: &Relation,
+        pages: &mut PageBuilder<'_>,
+    ) {
+        let is_unknown = |state: &&mut TableState| {
+            state.footprint.as_ref().is_some_and(|old| !old.files.contains_key(&partition.id))
+        };
+        if let Some(state) = self.states.get_mut(&id).filter(is_unknown) {
+            state.new_partitions.insert(partition.id, partition.name.clone());
+            pages.save_table(id, Some(state));
+        }
+    }
+
+    /// Records that the log has a truncate of the whole table, which explains its new files.
+    pub(super) fn note_truncate(&mut self, id: u32, pages: &mut PageBuilder<'_>) {
+        let has_partitions = |state: &&mut TableState| !state.partitions.is_empty();
+        if let Some(state) = self.states.get_mut(&id).filter(has_partitions) {
+            state.was_truncated = true;
+            pages.save_table(id, Some(state));
+        }
+    }
+
+    /// Returns the tables that have a state but are not in `followed`. A table that is in
+    /// `followed` again no longer counts as removed.
+    pub(super) fn list_removed(&mut self, followed: &HashSet<u32>) -> Vec<u32> {
+        self.removed_at.retain(|id, _| !followed.contains(id));
+        let present = self.states.iter().filter(|(_, state)| state.former_names.is_empty());
+        present.map(|(id, _)| *id).filter(|id| !followed.contains(id)).collect()
+    }
+
+    /// Stops capturing a table. Its state stays until the stream has passed its last changes, which
+    /// lie below the LSN `end` of the first call. Returns whether the state was dropped.
+    pub(super) async fn stop_following(
+        &mut self,
+        id: u32,
+        end: Lsn,
+        log: &LogState,
+        snapshots: &mut SnapshotScheduler,
+        pages: &mut PageBuilder<'_>,
+    ) -> Result<bool> {
+        let Some(state) = self.states.get_mut(&id) else { return Ok(false) };
+        if state.membership.take().is_some() {
+            tracing::warn!(
+                event = "changes_table_removed",
+                sink = %pages.consumer(), table = state.first_name,
+                "the table is no longer published, so the relay does not capture its changes; if \
+                 that is not intended, run postrider init"
+            );
+            state.cancel_work();
+            snapshots.discard_chunk(id);
+            pages.save_table(id, Some(state));
+        }
+        if log.reached() < *self.removed_at.entry(id).or_insert(end) || log.is_in_transaction() {
+            return Ok(false);
+        }
+        self.removed_at.remove(&id);
+        let old = self.states.remove(&id).unwrap_or_default();
+        let former_names: Vec<String> = old.list_names().cloned().collect();
+        if !former_names.is_empty() {
+            self.states.insert(id, TableState { former_names, ..TableState::default() });
+        }
+        pages.save_table(id, self.states.get(&id));
+        pages.flush().await?;
+        // The keys of a table that still exists serve its next snapshot.
+        let store = &self.shared.store;
+        if catalog::describe(store.connections(), &[id], &[]).await?.is_empty() {
+            keys::clear(store, pages.consumer(), Some(id), None).await?;
+        }
+        Ok(true)
+    }
+
+    /// The names of a table that has left are kept while an entry matches them and no other table
+    /// is captured in its place. The report needs them to tell a recreated table from a new one.
+    pub(super) fn forget_former_tables(
+        &mut self,
+        rules: &TableConfigs,
+        pages: &mut PageBuilder<'_>,
+    ) {
+        let mut former = self.states.iter().filter(|(_, state)| !state.former_names.is_empty());
+        let Some(first) = former.next() else { return };
+        let followed = self.states.values().filter(|state| state.membership.is_some());
+        let taken: HashSet<_> = followed.filter_map(|state| state.list_names().next()).collect();
+        let is_awaited = |name: &String| !taken.contains(name) && rules.find(&[name]).is_some();
+        let (awaited, others): (Vec<_>, Vec<_>) = std::iter::once(first)
+            .chain(former)
+            .partition(|(_, state)| state.former_names.iter().any(is_awaited));
+        let oldest = &awaited[..awaited.len().saturating_sub(MAX_FORMER_TABLES)];
+        let ids: Vec<u32> = others.iter().chain(oldest).map(|(id, _)| **id).collect();
+        for id in ids {
+            self.states.remove(&id);
+            pages.save_table(id, None);
+        }
+    }
+
+    /// Turns the operators' stored snapshot requests into jobs.
+    pub(super) async fn take_requests(
+        &mut self,
+        snapshots: &mut SnapshotScheduler,
+        pages: &mut PageBuilder<'_>,
+    ) -> Result<()> {
+        let params = [(&pages.consumer().as_str() as _, Type::TEXT)];
+        let rows = self.shared.store.query("read the snapshot requests", REQUESTS, &params).await?;
+        let taken = std::mem::take(&mut self.taken_requests);
+        for row in rows {
+            let request: Uuid = row.cell(0)?;
+            let id: u32 = row.cell(1)?;
+            self.taken_requests.insert(request);
+            if taken.contains(&request) {
+                continue;
+            }
+            if let Some(state) = self.states.get_mut(&id).filter(|state| state.membership.is_some())
+            {
+                state.queue_snapshot(row.cell(2)?);
+                snapshots.discard_first_chunk(id);
+                snapshots.wake();
+                pages.save_table(id, Some(state));
+            }
+            pages.save(StateUpdate::RequestTaken(request));
+        }
+        Ok(())
+    }
+}
+
+/// Returns what precedes and what follows the version of the publication's row.
+fn split_membership(membership: &str) -> Option<(&str, &str)> {
+    let (publication, rest) = membership.split_once(':')?;
+    Some((publication, rest.split_once(':')?.1))
+}

@@ -1,0 +1,129 @@
+//! Remembers, from one catalog poll to the next, what the search for silent changes needs.
+//!
+//! Invariant: nothing here is stored, so a new session starts from the tables' stored states.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use postrider_postgres_replication::Lsn;
+use postrider_postgres_session::Connections;
+use tokio::time::Instant;
+
+use super::tracker::TableStates;
+use crate::catalog::TableInfo;
+use crate::catalog::sample::sample_files;
+use crate::catalog::silent::{Comparison, SilentChange, SilentKind};
+
+/// How old the stored horizon may get. An older one makes `VACUUM FULL` harder to recognise.
+const STORE_HORIZON_EVERY: Duration = Duration::from_secs(60);
+/// A table that stays locked for so many looks is judged without a sample of its rows.
+const MAX_POSTPONED_LOOKS: u32 = 10;
+
+/// Decides when a difference in a table's metadata counts as a silent change.
+#[derive(Default)]
+pub(super) struct SilentChangeWatch {
+    /// The tables' metadata reflects every transaction below this id. The horizon does not move
+    /// while a table is postponed.
+    horizon: Option<u64>,
+    horizon_stored_at: Option<Instant>,
+    /// The tables that the next poll compares again. Each has the end of the log at the first
+    /// attempt, and the number of failed attempts to sample its rows.
+    postponed: HashMap<u32, (Lsn, u32)>,
+}
+
+impl SilentChangeWatch {
+    /// Starts a poll's comparison of the tables `ids`. The first call adopts the stored horizon.
+    pub(super) fn begin_poll(&mut self, ids: &[u32], states: &TableStates) {
+        let stored = || states.values().filter_map(|state| state.horizon).max();
+        self.horizon = self.horizon.or_else(stored);
+        self.postponed.retain(|id, _| ids.contains(id));
+    }
+
+    /// Returns `None` if a later look can tell better.
+    pub(super) async fn find_changes(
+        &mut self,
+        comparison: &mut Comparison<'_>,
+        end: Lsn,
+        reached: Lsn,
+        connections: &Connections,
+    ) -> Option<Vec<SilentChange>> {
+        if comparison.list_changes().is_empty() {
+            return Some(Vec::new());
+        }
+        let id = comparison.id;
+        let files: Vec<u32> = comparison.new.files.keys().copied().collect();
+        let sampled = sample_files(connections, id, &files, self.horizon).await;
+        let (first_end, failures) = self.postponed.entry(id).or_insert((end, 0));
+        match sampled {
+            Ok(contents) => comparison.contents = contents,
+            Err(error) if error.is_retryable() && *failures < MAX_POSTPONED_LOOKS => {
+                *failures += 1;
+                return None;
+            }
+            // The role may not read the table, so the catalog alone decides.
+            Err(_) => {}
+        }
+        let changes = comparison.list_changes();
+        let may_be_truncate = changes.iter().any(|change| change.kind == SilentKind::AllFiles);
+        (!may_be_truncate || reached >= *first_end).then_some(changes)
+    }
+
+    pub(super) fn finish_table(&mut self, id: u32) {
+        self.postponed.remove(&id);
+    }
+
+    /// Moves the horizon unless a table is postponed. Returns whether the horizon should be stored.
+    pub(super) fn advance_horizon(&mut self, horizon: u64, has_changes: bool) -> bool {
+        if !self.postponed.is_empty() {
+            return false;
+        }
+        self.horizon = Some(horizon);
+        has_changes || self.horizon_stored_at.is_none_or(|at| at.elapsed() > STORE_HORIZON_EVERY)
+    }
+
+    pub(super) fn record_horizon_stored(&mut self) {
+        self.horizon_stored_at = Some(Instant::now());
+    }
+}
+
+/// Schema events for silent changes. Each event waits until the stream has passed its change.
+#[derive(Default)]
+pub(super) struct SchemaEventQueue {
+    /// For each table, the LSN at which its event is due, and the table's description.
+    events: BTreeMap<u32, (Lsn, TableInfo)>,
+    /// No event is due before this LSN.
+    first_due: Option<Lsn>,
+    /// When the latest event was queued, in the server's microseconds since 1970.
+    queued_at_us: i64,
+}
+
+impl SchemaEventQueue {
+    /// Returns the tables whose state asks for a schema event that is not queued yet.
+    pub(super) fn list_missing(&self, states: &TableStates) -> Vec<u32> {
+        let asking = states.iter().filter(|(_, state)| state.notice.is_some());
+        asking.map(|(id, _)| *id).filter(|id| !self.events.contains_key(id)).collect()
+    }
+
+    pub(super) fn add(&mut self, tables: Vec<TableInfo>, due: Lsn, at_us: i64) {
+        self.queued_at_us = at_us;
+        self.events.extend(tables.into_iter().map(|facts| (facts.id, (due, facts))));
+        self.first_due.get_or_insert(due);
+    }
+
+    pub(super) fn remove(&mut self, id: u32) {
+        self.events.remove(&id);
+    }
+
+    pub(super) fn is_due(&self, reached: Lsn) -> bool {
+        self.first_due.is_some_and(|due| reached >= due)
+    }
+
+    /// Removes the events that are due. Returns their tables, and the time for the events.
+    pub(super) fn take_due(&mut self, reached: Lsn) -> (Vec<TableInfo>, i64) {
+        let (due, waiting): (BTreeMap<_, _>, _) =
+            std::mem::take(&mut self.events).into_iter().partition(|(_, (due, _))| reached >= *due);
+        self.events = waiting;
+        self.first_due = self.events.values().map(|(due, _)| *due).min();
+        (due.into_values().map(|(_, facts)| facts).collect(), self.queued_at_us)
+    }
+}
