@@ -4,7 +4,7 @@
 //! database's tables (`rules.rs`).
 //! Invariant: impossible settings are refused before any connection.
 
-use postrider_core::Secret;
+use postrider_core::{Error, Secret};
 use postrider_settings::{Section, Setting, Settings, Shape, TableKeys, Value, choices};
 
 use crate::values::modes::{
@@ -176,9 +176,10 @@ impl ChangesConfig {
     }
 
     /// Returns why a setting for the form of values does not fit the envelope.
-    pub(crate) fn find_ignored_mode(&self) -> Option<String> {
+    pub(crate) fn find_ignored_mode(&self) -> Option<Error> {
         if self.envelope == Envelope::Flat && self.bigint != BigintForm::Number {
-            return Some("bigint: the flat envelope has only numbers; remove bigint".to_owned());
+            let error = Error::permanent("bigint: the flat envelope has only numbers");
+            return Some(error.with_remedy("remove bigint").with_key("bigint"));
         }
         let modes = [
             ("decimal_handling", self.decimal_handling.is_some()),
@@ -189,10 +190,10 @@ impl ChangesConfig {
         ];
         let (key, _) =
             modes.iter().find(|(_, is_set)| *is_set && self.envelope == Envelope::Native)?;
-        Some(format!(
-            "{key}: the native envelope has no modes; remove {key}, or set envelope to \
-             \"debezium\", \"debezium_schemas\" or \"flat\""
-        ))
+        let error = Error::permanent(format!("{key}: the native envelope has no modes"));
+        Some(error.with_key(key).with_remedy(format!(
+            "remove {key}, or set envelope to \"debezium\", \"debezium_schemas\" or \"flat\""
+        )))
     }
 }
 

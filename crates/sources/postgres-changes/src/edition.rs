@@ -145,8 +145,11 @@ pub(crate) fn format_fingerprint(hasher: Option<&Hmac<Sha256>>) -> String {
 fn describe_mixed_sinks() -> Error {
     Error::permanent(
         "edition: release 1516d68 last ran some sinks of this source, and a later release the \
-         others, so they have had different tables, topics or keys; in [source], set edition = 1 \
-         for the rules of 1516d68, or edition = 2 for the later ones",
+         others, so they have had different tables, topics or keys",
     )
+    .with_remedy(
+        "in [source], set edition = 1 for the rules of 1516d68, or edition = 2 for the later ones",
+    )
+    .with_key("edition")
     .with_code(codes::TABLES_ENTRY)
 }

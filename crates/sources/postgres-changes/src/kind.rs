@@ -2,7 +2,7 @@
 //!
 //! Invariant: of all sinks' slots, the figures for the whole log are those of the worst one.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -25,6 +25,7 @@ use postrider_store_postgres::tables::Database;
 use postrider_store_postgres::{PostgresConfig, PostgresStore, schema_sql};
 use tokio_postgres::types::Type;
 
+use crate::shared::lock;
 use crate::{
     ChangesConfig, ChangesReport, PostgresChanges, SinkReport, SnapshotMode, TableConfig,
     UncapturedKind, codes, plan_tables, prepare_removal,
@@ -240,9 +241,13 @@ fn check_empty_lists(section: &Section) -> Result<()> {
         for (key, list) in [("operations", &read.operations), ("columns", &read.columns)] {
             if list.is_empty() && entry.place_of(key).is_some() {
                 return Err(Error::permanent(format!(
-                    "table[{index}].{key}: an empty list is not allowed; to leave a table out, \
-                     name it in `exclude` under [source]; to send all {key}, remove this line"
-                )));
+                    "table[{index}].{key}: an empty list is not allowed"
+                ))
+                .with_remedy(format!(
+                    "to leave a table out, name it in `exclude` under [source]; to send all \
+                     {key}, remove this line"
+                ))
+                .with_key("table"));
             }
         }
     }
@@ -308,7 +313,7 @@ impl ChangesMonitor {
     fn estimate_write_time(&self, head: &str, bytes: Option<u64>) -> Option<Duration> {
         let (high, low) = head.split_once('/')?;
         let head = u64::from_str_radix(&format!("{high}{low:0>8}"), 16).ok()?;
-        let mut last = self.head.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.head);
         let (at, before) = last.replace((Instant::now(), head))?;
         let span = Some(at.elapsed()).filter(|span| *span >= MIN_RATE_SPAN)?;
         let written = u128::from(head.checked_sub(before)?);

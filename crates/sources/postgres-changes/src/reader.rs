@@ -89,9 +89,12 @@ impl ChangesReader {
             }
             self.checked_at = Some(Instant::now());
         }
-        self.rest.take().filter(|_| !guard.is_recalled()).ok_or_else(|| {
-            Error::fenced("a table's entry has changed; reading restarts at the checkpoint")
-        })
+        match self.rest.take() {
+            Some(page) if !guard.is_recalled() => Ok(page),
+            _ => Err(Error::fenced(
+                "a table's entry has changed; reading restarts at the checkpoint",
+            )),
+        }
     }
 }
 

@@ -214,12 +214,12 @@ impl PostgresChanges {
             check_relay_rights(store.connections(), store.names()).await?;
             let rows = store.query("check the relay's privileges", CAN_KEEP, &[]).await?;
             if !only_row(&rows)?.cell::<bool>(0)? {
-                return Err(Error::permanent(format!(
-                    "the role may not read and write the snapshot state; as the outbox's owner, \
-                     run SELECT {}('<relay role>')",
-                    store.names().fill("{schema}.grant_relay")
-                ))
-                .with_code(codes::POSTGRES_RIGHTS));
+                return Err(Error::permanent("the role may not read and write the snapshot state")
+                    .with_remedy(format!(
+                        "as the outbox's owner, run SELECT {}('<relay role>')",
+                        store.names().fill("{schema}.grant_relay")
+                    ))
+                    .with_code(codes::POSTGRES_RIGHTS));
             }
             publication::check(&self.shared).await?;
             Walsender::connect(store.connections().hosts()).await.map(drop)
@@ -322,9 +322,9 @@ impl Source for PostgresChanges {
         let stored = checkpoints::load(&self.shared.store, consumer).await?;
         if partition.as_str() != PARTITION || stored.place.is_some() && stored.slot.is_none() {
             return Err(Error::permanent(format!(
-                "the checkpoint of sink {consumer} was written by another kind of source; set \
-                 `outbox` to an unused name"
-            )));
+                "the checkpoint of sink {consumer} was written by another kind of source"
+            ))
+            .with_remedy("set `outbox` to an unused name"));
         }
         let asked = match from {
             StartFrom::After(position) if stored.place.is_some() => {
@@ -332,9 +332,8 @@ impl Source for PostgresChanges {
             }
             StartFrom::Oldest | StartFrom::Now => None,
             StartFrom::After(_) | StartFrom::Time(_) => {
-                return Err(Error::permanent(
-                    "this source can't start at a time or position; remove the setting `from`",
-                ));
+                return Err(Error::permanent("this source can't start at a time or position")
+                    .with_remedy("remove the setting `from`"));
             }
         };
         if asked != stored.place {

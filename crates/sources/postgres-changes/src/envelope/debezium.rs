@@ -88,14 +88,14 @@ impl Encoder {
         }
         write!(out, r#","lsn":{lsn},"sequence":"[\"{lsn}\",\"{ordinal}\"]""#)?;
         write!(out, r#","xmin":null,"origin":null,"origin_lsn":null}},"transaction":"#)?;
-        match origin.xid.filter(|_| self.transaction_topic.is_some()) {
-            Some(xid) => write!(
+        match origin.xid {
+            Some(xid) if self.transaction_topic.is_some() => write!(
                 out,
                 r#"{{"id":"{xid}:{lsn}","total_order":{},"data_collection_order":{}}}"#,
                 self.counts.total,
                 self.counts.by_table.get(&table.schema.name).unwrap_or(&0)
             )?,
-            None => write!(out, "null")?,
+            _ => write!(out, "null")?,
         }
         write!(out, r#","op":"{}""#, op.to_letter())?;
         out.extend_from_within(times);

@@ -109,9 +109,10 @@ impl BoundColumn {
         let is_next = below.last().map_or(self.number == 1, |last| {
             last.number + 1 == self.number && names.get(index - 1) == Some(&&last.name)
         });
-        let column = relation.columns.get(index).filter(|_| names.len() == published.len())?;
+        let column = relation.columns.get(index)?;
         let is_other = present.iter().any(|one| one.name == column.name);
-        (is_next && !is_other && self.find(present)?.type_id == column.type_id).then_some(index)
+        let is_same = names.len() == published.len() && is_next && !is_other;
+        (is_same && self.find(present)?.type_id == column.type_id).then_some(index)
     }
 }
 

@@ -101,7 +101,7 @@ pub(crate) async fn compile_present(
 fn find_alias<'a>(rule: &'a TableConfig, relation: &'a Relation) -> (&'a str, &'a str) {
     let is_own =
         rule.is_pattern() || rule.name == format!("{}.{}", relation.namespace, relation.name);
-    let named = rule.name.split_once('.').filter(|_| !is_own);
+    let named = if is_own { None } else { rule.name.split_once('.') };
     named.unwrap_or((&relation.namespace, &relation.name))
 }
 

@@ -212,14 +212,11 @@ impl Transition<'_> {
         let publication = &publications[wanted.publication];
         let mut change = remove(facts.id, present, publications);
         let same = match present {
-            [one] if one.publication == wanted.publication => Some(one),
+            [one] if one.publication == wanted.publication => {
+                self.has_same_rows(connections, one).await?.then_some(one)
+            }
             _ => None,
         };
-        let has_same_rows = match same {
-            Some(one) => self.has_same_rows(connections, one).await?,
-            None => false,
-        };
-        let same = same.filter(|_| has_same_rows);
         let mut record = MemberRecord { filter: wanted.filter.clone(), ..MemberRecord::default() };
         let is_kept = same.is_some_and(|one| {
             one.columns == wanted.columns && one.has_filter == wanted.filter.is_some()

@@ -289,19 +289,16 @@ pub(crate) async fn check(shared: &SharedState) -> Result<()> {
     let found = PublicationSetup::new(shared).read_publications().await?;
     for (name, found) in shared.config.list_publications().iter().zip(&found) {
         if found.wal_level != "logical" {
-            return Err(Error::permanent(format!(
-                "the server's wal_level is {}; run ALTER SYSTEM SET wal_level = logical and \
-                 restart the server",
-                found.wal_level
-            ))
-            .with_code(codes::WAL_LEVEL));
+            return Err(Error::permanent(format!("the server's wal_level is {}", found.wal_level))
+                .with_remedy("run ALTER SYSTEM SET wal_level = logical and restart the server")
+                .with_code(codes::WAL_LEVEL));
         }
         if !found.has_options {
             return Err(Error::permanent(format!(
-                "publication {} is missing or has different options; run postrider init as the \
-                 tables' owner",
+                "publication {} is missing or has different options",
                 quote_identifier(name)
             ))
+            .with_remedy("run postrider init as the tables' owner")
             .with_code(codes::TABLES_PUBLICATIONS));
         }
     }
@@ -340,10 +337,10 @@ impl<'a> PublicationSetup<'a> {
             };
             if found.exists && !found.is_closed_to_former_relays && suffix != Some("") {
                 return Err(Error::permanent(format!(
-                    "publication {} was not created for this source; set publication to another \
-                     name",
+                    "publication {} was not created for this source",
                     quote_identifier(name)
                 ))
+                .with_remedy("set publication to another name")
                 .with_code(codes::TABLES_PUBLICATIONS));
             }
             all.push(found);
@@ -433,7 +430,7 @@ impl<'a> PublicationSetup<'a> {
         // A filter in the relay shuts the first release out for good, so its owner must ask for it.
         let keeps_filter = (waits || selection.edition.is_first() && version >= 150_000)
             && (has_filter || !selection.is_closed_to_former_relays());
-        let filter = rule.filter.clone().filter(|_| is_on_server || keeps_filter);
+        let filter = if is_on_server || keeps_filter { rule.filter.clone() } else { None };
         let held = member::list_held(&facts, rule, present, version);
         let held_note = held.first().map(|column| describe_held(&column.name));
         // The server refuses updates of a table with a column list and a full identity.
@@ -450,13 +447,9 @@ impl<'a> PublicationSetup<'a> {
         let sent = sent.filter(|column| can_publish(&column.generated, version));
         let sent: BTreeSet<i16> = sent.map(|column| column.number).collect();
         let can_have_filter = filter.is_some() || !selection.is_closed_to_former_relays();
-        let is_narrowed = present.iter().any(|one| {
-            one.is_narrower(
-                &sent,
-                rule.filter.as_ref().filter(|_| can_have_filter),
-                &chosen.history,
-            )
-        });
+        let allowed = if can_have_filter { rule.filter.as_ref() } else { None };
+        let is_narrowed =
+            present.iter().any(|one| one.is_narrower(&sent, allowed, &chosen.history));
         let columns = is_listed.then_some(sent);
         let publication = usize::from(!(facts.has_identity && has_old_rows(rule)));
         let wanted = WantedMember { publication, columns, filter };
@@ -469,14 +462,16 @@ impl<'a> PublicationSetup<'a> {
         let keys =
             KeyAdvice::new(&facts, rule, (self.config, &selection.edition, version), partitions);
         let problem = find_problem(&facts, rule, version, &keys)
-            .or_else(|| held_note.clone().filter(|_| !can_list))
+            .or_else(|| if can_list { None } else { held_note.clone() })
             .or_else(|| (is_changed && !chosen.is_owned).then(|| describe_owner(&facts)));
         if let Some(problem) = problem {
             return Err(problem);
         }
         let mut notes = [keys.list_notes(), list_notes(&facts, rule, version)].concat();
         notes.extend(held_note.map(|text| codes::TABLES_SKIPPED.notice(text)));
-        notes.extend(wanted.describe_widened(present).filter(|_| is_on_server).map(Notice::from));
+        if is_on_server {
+            notes.extend(wanted.describe_widened(present).map(Notice::from));
+        }
         notes.extend(describe_server_form(&wanted, rule, selection, (has_list, has_filter)));
         let present = match present {
             [one] if !is_narrowed => Some(one.publication),
@@ -643,7 +638,9 @@ fn find_problem(
             "it is UNLOGGED, or a partition is; run ALTER TABLE {table} SET LOGGED, or the same \
              for the partition; that rewrites it, and blocks its use meanwhile"
         )
-    } else if let Some(name) = unknown.filter(|_| rule.name == facts.name()) {
+    } else if let Some(name) = unknown
+        && rule.name == facts.name()
+    {
         format!("the table has no column {name:?}; correct its [[source.table]]")
     } else if let Some(name) = rule.hide.iter().find(|name| keys.key.contains(name)) {
         format!(

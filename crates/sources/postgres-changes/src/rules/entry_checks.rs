@@ -19,10 +19,10 @@ use crate::catalog::{history, parse_row};
 use crate::codes;
 use crate::config::{ChangesConfig, PartitionName, TableConfig, TableConfigs};
 use crate::edition::Edition;
-use crate::rules::is_like;
 use crate::rules::matching::{find_entry, is_excluded};
 use crate::rules::privacy::fold;
 use crate::rules::stored_rules::{self, ProtectedColumns, StoredRules};
+use crate::rules::{is_any_like, is_like};
 
 /// All tables outside the system's schemas and Postrider's own (`$1`). It locks none.
 const TABLES: &str = "SELECT json_build_object('id', c.oid::bigint,
@@ -134,7 +134,10 @@ impl EntryCheck<'_> {
             let entry = find_entry(self.rules, &names, &history.parents, edition.is_first());
             let is_sent = !is_excluded(&self.exclude, &[&table.name], &history)
                 && table.root.as_ref().is_none_or(|root| self.rules.find(&[root]).is_some());
-            let Some(entry) = entry.filter(|_| is_sent) else { continue };
+            let entry = match entry {
+                Some(entry) if is_sent => entry,
+                _ => continue,
+            };
             let all = [&table.name].into_iter().chain(&history.levels).map(String::as_str);
             let all: Vec<&str> = all.collect();
             self.rules.check_overruled(&entry, &all, &table.columns, &table.key)?;
@@ -191,7 +194,7 @@ impl EntryCheck<'_> {
 
     /// Refuses a new name in `exclude` that misses a captured table by a typo.
     fn check_exclude(&self, stored: Option<&StoredRules>, tables: &[TableColumns]) -> Result<()> {
-        let is_excluded = |name: &str| self.exclude.iter().any(|pattern| is_like(pattern, name));
+        let is_excluded = |name: &str| is_any_like(&self.exclude, name);
         let sent = tables.iter().map(|table| table.name.as_str());
         let sent = sent.filter(|name| self.rules.find(&[name]).is_some() && !is_excluded(name));
         let is_new = |name: &&String| stored.is_none_or(|stored| !stored.exclude.contains(name));
@@ -205,8 +208,11 @@ impl EntryCheck<'_> {
             };
             if let Some(near) = sent.clone().find(is_near) {
                 return Err(Error::permanent(format!(
-                    "there is no table {name:?}; in `exclude`, write {near:?} if you mean that \
-                     table. For a table that will be created later, end the name with *"
+                    "there is no table {name:?}"
+                ))
+                .with_remedy(format!(
+                    "in `exclude`, write {near:?} if you mean that table. For a table that will \
+                     be created later, end the name with *"
                 ))
                 .with_code(codes::TABLES_ENTRY));
             }
@@ -244,10 +250,9 @@ impl EntryCheck<'_> {
                 None => return Ok(()),
             },
         };
-        Err(Error::permanent(format!(
-            "there is no table {name:?}; correct its [[source.table]]; {remedy}"
-        ))
-        .with_code(codes::TABLES_ENTRY))
+        Err(Error::permanent(format!("there is no table {name:?}"))
+            .with_remedy(format!("correct its [[source.table]]; {remedy}"))
+            .with_code(codes::TABLES_ENTRY))
     }
 }
 
@@ -289,10 +294,13 @@ fn check_columns(
     tables: &[&TableColumns],
     is_known: &dyn Fn(&String) -> bool,
 ) -> Result<Vec<Notice>> {
+    if tables.is_empty() {
+        return Ok(Vec::new());
+    }
     let present: BTreeSet<&String> = tables.iter().flat_map(|table| &table.columns).collect();
     let is_used = entry.list_named().any(|(_, name)| present.contains(name) || is_known(name));
     let mut warnings = Vec::new();
-    for (list, name) in entry.list_named().filter(|_| !tables.is_empty()) {
+    for (list, name) in entry.list_named() {
         let is_free = |column: &&String| !entry.list_named().any(|(_, named)| named == *column);
         let is_missing = !present.contains(name);
         let lacking = tables.iter().filter(|table| !table.columns.contains(name));
@@ -335,7 +343,7 @@ fn find_near<'a>(name: &str, columns: impl Iterator<Item = &'a String>) -> Optio
     let name = fold(name);
     let columns: Vec<_> = columns.map(|column| (fold(column), column)).collect();
     let folded = columns.iter().map(|(folded, _)| folded.as_str());
-    let similar = nearest(&name, folded).filter(|_| name.len() >= MIN_MISSPELT_BYTES);
+    let similar = if name.len() >= MIN_MISSPELT_BYTES { nearest(&name, folded) } else { None };
     let has_word = |folded: &str| format!("_{folded}_").contains(&format!("_{name}_"));
     let found = columns.iter().find(|(folded, _)| Some(folded.as_str()) == similar);
     found.or_else(|| columns.iter().find(|(folded, _)| has_word(folded))).map(|(_, column)| *column)

@@ -5,7 +5,7 @@
 //! Invariant: an entry is recorded before a row is encoded under it, and a recall is final.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use postrider_core::{Error, Result};
 use tokio::sync::watch;
@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use crate::codes;
 use crate::config::TableConfigs;
 use crate::rules::stored_rules::{StoredRules, TableNames};
+use crate::shared::lock;
 
 /// A relay's entries and the stored ones, at one moment.
 #[derive(Clone)]
@@ -40,10 +41,9 @@ impl RuleView {
     /// Refuses an entry that is laxer for its table than the stored ones.
     pub(crate) fn check(&self, used: &EntryUse) -> Result<()> {
         let is_stored = self.is_current && Arc::ptr_eq(&used.rules, &self.own);
-        let Some(stored) = self.stored.as_ref().filter(|_| !is_stored) else { return Ok(()) };
-        let Some(excess) = stored.find_excess(&used.rules, &used.names, &used.key) else {
-            return Ok(());
-        };
+        let stored = if is_stored { None } else { self.stored.as_ref() };
+        let excess = stored.and_then(|all| all.find_excess(&used.rules, &used.names, &used.key));
+        let Some(excess) = excess else { return Ok(()) };
         Err(Error::permanent(format!(
             "this relay's entry for table {:?} would send {excess}, which the last init or reload \
              does not allow; the relay waits, and nothing is lost. Give it the right file and run \
@@ -64,7 +64,7 @@ pub(crate) struct Guard {
 
 impl Guard {
     pub(crate) fn record(&self, new: EntryUse) {
-        let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut used = lock(&self.used);
         if used.get(&new.names).is_some_and(|old| !old.has_entry_of(&new.rules)) {
             self.recall.send_replace(true);
         }
@@ -73,7 +73,7 @@ impl Guard {
 
     /// Recalls the reader's events if any entry in use was replaced, or is no longer allowed.
     pub(crate) fn judge(&self, view: &RuleView) {
-        let used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let used = lock(&self.used);
         let is_outdated = |one: &EntryUse| !one.has_entry_of(&view.own) || view.check(one).is_err();
         if !self.is_recalled() && used.values().any(is_outdated) {
             self.recall.send_replace(true);

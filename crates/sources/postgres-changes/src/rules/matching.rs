@@ -13,7 +13,7 @@ use tokio_postgres::types::Type;
 use crate::catalog::history::TableHistory;
 use crate::codes;
 use crate::config::{ApplyOn, TableConfig, TableConfigs};
-use crate::rules::is_like;
+use crate::rules::is_any_like;
 
 /// The partitions whose rows the publications `$1` send under their root's name, with that name.
 const PARTITIONS: &str = "SELECT n.nspname || '.' || c.relname, s.nspname || '.' || k.relname
@@ -56,7 +56,7 @@ pub(crate) fn describe_excluded_partition(partition: &str) -> String {
 pub(crate) fn is_excluded(exclude: &[String], names: &[&str], history: &TableHistory) -> bool {
     let above = history.parents.iter().chain(&history.levels).map(String::as_str);
     let mut all = names.iter().copied().chain(above);
-    all.any(|name| exclude.iter().any(|pattern| is_like(pattern, name)))
+    all.any(|name| is_any_like(exclude, name))
 }
 
 /// Returns the entry for a table that is known under `names`: its own if that is exact, otherwise
@@ -94,7 +94,7 @@ pub(crate) fn find_former_exclusion<'f>(
     names: &[&str],
     former: impl IntoIterator<Item = &'f String>,
 ) -> Option<&'f String> {
-    let is_excluded = |name: &&String| exclude.iter().any(|pattern| is_like(pattern, name));
+    let is_excluded = |name: &&String| is_any_like(exclude, name);
     if has_exact_entry(rules, names) { None } else { former.into_iter().find(is_excluded) }
 }
 

@@ -46,7 +46,8 @@ impl ChangesConfig {
         if self.slot.len() > MAX_SLOT_PREFIX_BYTES || self.slot != to_slot_name(&self.slot) {
             return Err(Error::permanent(format!(
                 "slot: use up to {MAX_SLOT_PREFIX_BYTES} lower-case letters, digits and _"
-            )));
+            ))
+            .with_key("slot"));
         }
         if self.publication.is_empty() {
             self.publication = format!("postrider_{outbox}");
@@ -55,24 +56,27 @@ impl ChangesConfig {
         if self.publication.len() > longest || self.publication.contains(char::is_control) {
             return Err(Error::permanent(format!(
                 "publication: use a name of up to {longest} bytes, without control characters"
-            )));
+            ))
+            .with_key("publication"));
         }
         if let Some(Err(error)) = self.transaction_topic.as_deref().map(Topic::new) {
-            return Err(Error::permanent(format!("transaction_topic: {error}")));
+            return Err(Error::permanent(format!("transaction_topic: {error}"))
+                .with_key("transaction_topic"));
         }
         if self.table_events && self.envelope != Envelope::Native {
             return Err(Error::permanent(
-                "table_events: not supported with Debezium's envelope or the flat one; remove \
-                 table_events",
-            ));
+                "table_events: not supported with Debezium's envelope or the flat one",
+            )
+            .with_remedy("remove table_events")
+            .with_key("table_events"));
         }
         if self.strict && self.partition_name == PartitionName::Leaf {
-            return Err(Error::permanent(
-                "strict: not supported with partition_name = \"leaf\"; remove one of the two",
-            ));
+            return Err(Error::permanent("strict: not supported with partition_name = \"leaf\"")
+                .with_remedy("remove one of the two")
+                .with_key("strict"));
         }
-        if let Some(problem) = self.find_ignored_mode() {
-            return Err(Error::permanent(problem));
+        if let Some(error) = self.find_ignored_mode() {
+            return Err(error);
         }
         self.check_tables(&self.tables, &self.exclude)?;
         Ok(self)
@@ -80,6 +84,10 @@ impl ChangesConfig {
 
     pub(crate) fn check_tables(&self, tables: &TableConfigs, exclude: &[String]) -> Result<()> {
         check_exclude(tables, exclude)?;
+        self.check_entries(tables).map_err(|error| error.with_key("table"))
+    }
+
+    fn check_entries(&self, tables: &TableConfigs) -> Result<()> {
         if tables.0.is_empty() {
             return Err(Error::permanent("table: add at least one [[source.table]] with a name"));
         }
@@ -92,10 +100,10 @@ impl ChangesConfig {
             {
                 return Err(Error::permanent(format!(
                     "table[{index}].name: this entry can never apply: table[{earlier}] ({:?}) \
-                     comes first and would send {excess}; move this entry before that one, or \
-                     merge the two",
+                     comes first and would send {excess}",
                     first.name
                 ))
+                .with_remedy("move this entry before that one, or merge the two")
                 .with_code(codes::TABLES_PRIVACY));
             }
             // A partition that was detached or dropped no longer names its root.
@@ -106,8 +114,9 @@ impl ChangesConfig {
                 return Err(Error::permanent(format!(
                     "table[{index}].name: a later entry has a pattern as its name. With \
                      partition_name = \"leaf\", that entry could expose the hidden columns of a \
-                     detached partition; use exact names in the entries after this one"
-                )));
+                     detached partition"
+                ))
+                .with_remedy("use exact names in the entries after this one"));
             }
         }
         Ok(())
@@ -129,25 +138,33 @@ pub(crate) fn to_slot_name(text: &str) -> String {
 pub(crate) fn is_like(pattern: &str, name: &str) -> bool {
     let mut parts = pattern.split('*');
     let rest = parts.next().and_then(|first| name.strip_prefix(first));
-    let Some(rest) = rest.filter(|_| !name.is_empty()) else { return false };
+    let rest = match rest {
+        Some(rest) if !name.is_empty() => rest,
+        _ => return false,
+    };
     let Some(last) = parts.next_back() else { return rest.is_empty() };
     let rest = parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1));
     rest.is_some_and(|rest| rest.ends_with(last))
+}
+
+pub(crate) fn is_any_like(patterns: &[String], name: &str) -> bool {
+    patterns.iter().any(|pattern| is_like(pattern, name))
 }
 
 /// Refuses a pattern of `exclude` that can match nothing, or that cancels an entry.
 fn check_exclude(tables: &TableConfigs, exclude: &[String]) -> Result<()> {
     for pattern in exclude {
         if !pattern.contains('.') {
-            return Err(Error::permanent(format!(
-                "exclude: {pattern:?} lacks the schema; write it as in \"public.orders\""
-            )));
+            return Err(Error::permanent(format!("exclude: {pattern:?} lacks the schema"))
+                .with_remedy("write it as in \"public.orders\"")
+                .with_key("exclude"));
         }
         if let Some(index) = tables.0.iter().position(|rule| is_like(pattern, &rule.name)) {
             return Err(Error::permanent(format!(
-                "table[{index}].name: {pattern:?} in `exclude` cancels this entry; remove one of \
-                 the two"
-            )));
+                "table[{index}].name: {pattern:?} in `exclude` cancels this entry"
+            ))
+            .with_remedy("remove one of the two")
+            .with_key("table"));
         }
     }
     Ok(())
@@ -190,12 +207,15 @@ impl TableConfigs {
             if let Some(excess) = first.find_overruled(later, columns, key) {
                 return Err(Error::permanent(format!(
                     "[[source.table]] {:?} can never apply to table {:?}: entry {:?} applies \
-                     instead, and would send {excess}; repeat the protection there, or send it \
-                     on purpose by giving that entry its own `columns` or `filter`",
+                     instead, and would send {excess}",
                     later.name,
                     names.first().unwrap_or(&""),
                     first.name
                 ))
+                .with_remedy(
+                    "repeat the protection there, or send it on purpose by giving that entry its \
+                     own `columns` or `filter`",
+                )
                 .with_code(codes::TABLES_PRIVACY));
             }
         }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::history::{self, TableHistory};
 use crate::config::{TableConfig, TableConfigs};
 use crate::rules::entry_checks::{TableColumns, list_tables};
-use crate::rules::is_like;
+use crate::rules::is_any_like;
 
 /// A column's number, which survives a rename but not a dump, and a name.
 pub(crate) type Column = (i16, String);
@@ -85,8 +85,7 @@ fn extend(
     let followed = history.past.names.iter().filter_map(|name| renames.get(name.as_str()));
     past.names.extend(followed.map(|name| (*name).to_owned()));
     let is_guarded = |name: &&String| {
-        exclude.iter().any(|pattern| is_like(pattern, name))
-            || rules.find(&[name]).is_some_and(TableConfig::is_protective)
+        is_any_like(exclude, name) || rules.find(&[name]).is_some_and(TableConfig::is_protective)
     };
     let present = [&table.name].into_iter().chain(&history.levels).chain(&history.parents);
     past.names.extend(present.filter(is_guarded).cloned());

@@ -81,8 +81,11 @@ impl TableConfig {
         if let Some(column) = columns.iter().find(is_exposed) {
             return Some(format!("column {column:?}"));
         }
+        if self.filter.is_some() {
+            return None;
+        }
         // A filter on columns that the table lacks was not meant for it.
-        let filter = fold(later.filter.as_ref().filter(|_| self.filter.is_none())?);
+        let filter = fold(later.filter.as_ref()?);
         let is_word = |c: char| c.is_alphanumeric() || c == '_';
         let is_used = |column: String| {
             filter.match_indices(&column).any(|(at, _)| {

@@ -36,7 +36,7 @@ impl SharedState {
     /// events that they don't allow. It usually costs one small query.
     pub(crate) async fn sync_rules(&self) -> Result<RuleView> {
         self.store_pending_rules().await?;
-        let known = lock(&self.book).view.as_ref().and_then(|view| view.stored.clone());
+        let known = self.stored_rules();
         let revision = known.as_ref().map_or("", |stored| &stored.revision);
         let loaded = stored_rules::load(self.store.connections(), self.store.names(), revision);
         let stored = match loaded.await? {
@@ -78,8 +78,12 @@ impl SharedState {
 
     /// Returns whether this file or the stored entries ask for strict mode.
     pub(crate) fn is_strict(&self) -> bool {
-        let stored = lock(&self.book).view.as_ref().and_then(|view| view.stored.clone());
-        self.config.strict || stored.is_some_and(|stored| stored.is_strict())
+        self.config.strict || self.stored_rules().is_some_and(|stored| stored.is_strict())
+    }
+
+    /// Returns the stored entries as they were last read.
+    pub(crate) fn stored_rules(&self) -> Option<Arc<StoredRules>> {
+        lock(&self.book).view.as_ref().and_then(|view| view.stored.clone())
     }
 
     fn list_readers(&self) -> Vec<Arc<Progress>> {

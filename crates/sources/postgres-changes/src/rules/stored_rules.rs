@@ -19,7 +19,7 @@ use crate::catalog::history;
 use crate::codes;
 use crate::config::{TableConfig, TableConfigs};
 use crate::rules::matching::{find_entry, find_former_exclusion, keep_protection};
-use crate::rules::{OPERATIONS, is_like};
+use crate::rules::{OPERATIONS, is_any_like, is_like};
 
 /// The row's version, and its text unless the version is `$1`. It locks no row.
 const LOAD: &str = "SELECT s.xmin::text, CASE WHEN s.xmin::text <> $1 THEN s.state::text END
@@ -99,7 +99,7 @@ impl TableNames {
     ) -> Option<Cow<'a, TableConfig>> {
         let own = self.own.each_ref().map(String::as_str);
         let mut all = self.own[..2].iter().chain(&self.parents).chain(&self.levels);
-        let is_excluded = all.any(|name| exclude.iter().any(|pattern| is_like(pattern, name)))
+        let is_excluded = all.any(|name| is_any_like(exclude, name))
             || find_former_exclusion((rules, exclude), &own, &self.former).is_some();
         if is_excluded { None } else { self.find(rules) }
     }
@@ -200,7 +200,8 @@ pub(crate) async fn load(connections: &Connections, names: &Names, known: &str) 
     };
     let Some(text) = row.cell::<Option<&str>>(1)? else { return Ok(Loaded::Unchanged) };
     let stored = StoredRules::parse(row.cell(0)?, text).map_err(|error| {
-        Error::permanent("the stored [[source.table]] entries can't be read; run postrider init")
+        Error::permanent("the stored [[source.table]] entries can't be read")
+            .with_remedy("run postrider init")
             .with_code(codes::TABLES_STORED)
             .with_source(error)
     })?;
@@ -266,13 +267,15 @@ impl StoredRules {
 
     /// Returns a table's name in [`ProtectedColumns::names`], or nothing.
     pub(crate) fn find_protected_name(&self, system: u64, id: u32) -> &str {
-        let found = self.protected.names.get(&id).filter(|_| self.protected.system == system);
+        let found =
+            if self.protected.system == system { self.protected.names.get(&id) } else { None };
         found.map_or("", String::as_str)
     }
 
     /// Returns the protected columns of a table, if the entries were stored in this cluster.
     pub(crate) fn list_protected(&self, system: u64, id: u32) -> BTreeSet<(i16, String)> {
-        let found = self.protected.tables.get(&id).filter(|_| self.protected.system == system);
+        let found =
+            if self.protected.system == system { self.protected.tables.get(&id) } else { None };
         found.cloned().unwrap_or_default()
     }
 }

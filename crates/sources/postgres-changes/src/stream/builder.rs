@@ -186,9 +186,8 @@ impl TableBuilder {
 
     /// Returns the name under which the last `init` or `reload` found the table protected.
     fn find_protected_name(&self, id: u32) -> String {
-        let book = lock(&self.shared.book);
-        let stored = book.view.as_ref().and_then(|view| view.stored.as_ref());
-        stored.map_or("", |stored| stored.find_protected_name(self.system, id)).to_owned()
+        let stored = self.shared.stored_rules();
+        stored.as_ref().map_or("", |stored| stored.find_protected_name(self.system, id)).to_owned()
     }
 
     /// `names` are those of the table and its root. The key is the one that was last sent.
@@ -228,7 +227,7 @@ impl TableBuilder {
         history: &TableHistory,
     ) -> TablePast {
         let mut schema = states.get(&id).and_then(|state| state.schema.clone());
-        let stored = lock(&self.shared.book).view.as_ref().and_then(|view| view.stored.clone());
+        let stored = self.shared.stored_rules();
         let mut protected = BTreeSet::new();
         if !history.past.protected.is_empty() {
             schema.get_or_insert_default().numbers.extend(history.past.protected.iter().cloned());

@@ -261,7 +261,9 @@ impl Stream<'_> {
             change = RowChange { key: new_key, before: None, other_key: old_key, ..change };
             (op, part) = (Op::Insert, ChangePart::Insert);
         }
-        if let Some(key) = encoded.reread.filter(|_| self.is_part_new(part)) {
+        if let Some(key) = encoded.reread
+            && self.is_part_new(part)
+        {
             self.reread(id, key);
         }
         self.send_row(&table, op, change, part)?;
@@ -302,7 +304,9 @@ impl Stream<'_> {
         if let Some(key) = arrived {
             open.record_inserted_key(table, key);
         }
-        if let Some((_, old)) = shared.filter(|_| self.is_part_new(ChangePart::Change)) {
+        if let Some((_, old)) = shared
+            && self.is_part_new(ChangePart::Change)
+        {
             let texts = table.list_key_texts(&Vec::from_iter(old.values.values()));
             self.reread(table.id, texts.into_iter().map(|(_, text)| text).collect());
         }
@@ -337,7 +341,9 @@ impl Stream<'_> {
         if !self.pages.is_new(stamp.place) {
             return Ok(());
         }
-        if let Some(key) = change.key.filter(|_| table.rule.find_deletes) {
+        if let Some(key) = change.key
+            && table.rule.find_deletes
+        {
             match op {
                 Op::Delete => self.pages.keys.remove(table.id, key, stamp.place),
                 // An update, too, can be the first that the consumer hears of a row.

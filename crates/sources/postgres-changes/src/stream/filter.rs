@@ -51,14 +51,15 @@ impl<'a> Rows<'a> {
     fn select(self, predicate: &Predicate, is_in_identity: bool) -> Sides<Option<Texts>> {
         let new = self.fill_new().map(|row| predicate.select(&row));
         let old = match self.old {
-            None if self.is_update => Some(new.clone().flatten().filter(|_| is_in_identity)),
+            None if self.is_update => {
+                Some(if is_in_identity { new.clone().flatten() } else { None })
+            }
             None => None,
             Some(old) => {
                 let values: Vec<_> = old.values.values().collect();
                 let mut needed = predicate.indexes.iter().filter_map(|index| values.get(*index));
-                Some(
-                    predicate.select(&values).filter(|_| needed.all(|value| is_known(old, *value))),
-                )
+                let is_complete = needed.all(|value| is_known(old, *value));
+                Some(if is_complete { predicate.select(&values) } else { None })
             }
         };
         [old, new]

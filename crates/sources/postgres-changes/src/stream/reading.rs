@@ -242,7 +242,8 @@ impl<'a> ChunkReader<'a> {
             table.ok_or_else(|| Error::transient("no [[source.table]] matches the table"))?;
         let state = self.states.get(&facts.id).cloned().unwrap_or_default();
         let pace = self.snapshots.schedule_mut(facts.id);
-        let job = state.jobs.first().filter(|_| state.reread.is_empty() || pace.is_jobs_turn);
+        let job =
+            if state.reread.is_empty() || pace.is_jobs_turn { state.jobs.first() } else { None };
         pace.is_jobs_turn = job.is_none();
         let limit = pace.chunk_rows.min(round.room);
         // The place of a scan is not stored, so it begins again.
@@ -422,8 +423,8 @@ impl<'a> ChunkReader<'a> {
         // One row's error fails the whole query, so the next attempt judges the rows one by one.
         let has_failed = self.snapshots.schedule_mut(table.id).has_failed();
         let portable = predicate.as_ref().and_then(|one| one.portable.as_deref());
-        let portable = portable.filter(|_| !has_failed);
-        let predicate = predicate.as_ref().filter(|_| portable.is_none());
+        let portable = if has_failed { None } else { portable };
+        let predicate = if portable.is_none() { predicate.as_ref() } else { None };
         let conditions = condition.into_iter().chain(portable).collect();
         let needed = predicate.map(|predicate| &predicate.indexes[..]);
         let query = RowQuery { facts, table, conditions, needed };

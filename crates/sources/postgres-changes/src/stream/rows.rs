@@ -103,7 +103,7 @@ pub(super) fn encode(
     }
     let is_trimmed =
         table.rule.changed_only && is_full && table.has_key() && !encoded.is_key_change;
-    let pair = old.as_ref().zip(new.as_ref()).filter(|_| is_trimmed);
+    let pair = if is_trimmed { old.as_ref().zip(new.as_ref()) } else { None };
     let is_changed = |index: usize| pair.is_none_or(|(old, new)| old[index] != new[index]);
     let mut write_row = |row: &Vec<Value<'_>>, logged: Option<&OldRow>| {
         let is_chosen = |index, column: &TableColumn| {
@@ -118,7 +118,7 @@ pub(super) fn encode(
     };
     // Debezium's schema of a row requires its key.
     let is_valid = !table.has_whole_rows || encoded.old_key.is_some() || encoded.new_key.is_none();
-    encoded.before = old.as_ref().filter(|_| is_valid).map(|row| write_row(row, logged));
+    encoded.before = if is_valid { old.as_ref().map(|row| write_row(row, logged)) } else { None };
     encoded.after = new.as_ref().map(|row| write_row(row, None));
     let mut sent = old.iter().chain(&new).flat_map(|row| table.list_sent(row));
     encoded.is_cut = sent.any(|(_, value)| matches!(value, Value::Oversize { .. }));

@@ -92,9 +92,9 @@ impl Stream<'_> {
             let table = self.builder.build_from_catalog(self.tables.states(), &facts).await?;
             let Some(state) = self.tables.get_mut(id) else { continue };
             let notice = state.notice.take();
-            let table = table.filter(|_| facts.publication.is_some());
-            let Some(table) = table.filter(|_| notice.is_some() && self.shared.config.table_events)
-            else {
+            let is_wanted =
+                facts.publication.is_some() && notice.is_some() && self.shared.config.table_events;
+            let Some(table) = (if is_wanted { table } else { None }) else {
                 self.save(id);
                 continue;
             };
@@ -118,7 +118,8 @@ impl Stream<'_> {
         op: Option<Op>,
         stamp: EventStamp<'_>,
     ) -> Result<()> {
-        let Some(op) = op.filter(|_| self.shared.config.table_events) else {
+        let op = if self.shared.config.table_events { op } else { None };
+        let Some(op) = op else {
             self.save(table.id);
             return Ok(());
         };

@@ -112,8 +112,10 @@ impl Stream<'_> {
         }
         let Some(key) = key else { return Ok(()) };
         let EventStamp { origin, place, .. } = open.stamp(ChangePart::Read);
-        let is_wanted = chunk.snapshot.is_some() && self.pages.is_new(place);
-        let Some(row) = chunk.rows.take(key).filter(|_| is_wanted) else { return Ok(()) };
+        let row = match chunk.rows.take(key) {
+            Some(row) if chunk.snapshot.is_some() && self.pages.is_new(place) => row,
+            _ => return Ok(()),
+        };
         let origin = EventOrigin::new(None, origin.at_us, open.commit());
         let change = RowChange { key: Some(key), after: Some(row), ..RowChange::default() };
         let stamp = EventStamp { origin: &origin, place, order: None };
@@ -222,10 +224,7 @@ impl Stream<'_> {
         self.send_schema(table, stamp(self.find_next_place())).await?;
         if self.needs_truncate(table) {
             self.pages.wait_for_table(&table.schema).await?;
-            let stamp = stamp(self.find_next_place());
-            let entry =
-                self.encoder.encode_row(table, Op::Truncate, RowChange::default(), stamp)?;
-            self.pages.push(entry, stamp.place);
+            self.push_truncate(table, stamp(self.find_next_place()))?;
             self.pages.wait_for_table(&table.schema).await?;
         }
         let place = self.find_next_place();
@@ -245,11 +244,14 @@ impl Stream<'_> {
         // Without a key, no row replaces the one that the consumer has. All of the table's events
         // share a key, so this one needs no barrier.
         if !table.has_key() && !is_unsent && table.rule.has_operation(Op::Truncate.as_str()) {
-            let stamp = stamp(self.find_next_place());
-            let entry =
-                self.encoder.encode_row(table, Op::Truncate, RowChange::default(), stamp)?;
-            self.pages.push(entry, stamp.place);
+            self.push_truncate(table, stamp(self.find_next_place()))?;
         }
+        Ok(())
+    }
+
+    fn push_truncate(&mut self, table: &Table, stamp: EventStamp<'_>) -> Result<()> {
+        let entry = self.encoder.encode_row(table, Op::Truncate, RowChange::default(), stamp)?;
+        self.pages.push(entry, stamp.place);
         Ok(())
     }
 

@@ -132,9 +132,9 @@ fn list_inherited(
     previous: Option<&TableSchema>,
 ) -> Vec<String> {
     let is_missing = |name: &String| !relation.columns.iter().any(|column| column.name == *name);
-    let Some(previous) = previous.filter(|_| rule.hide.iter().chain(&rule.hash).any(is_missing))
-    else {
-        return Vec::new();
+    let previous = match previous {
+        Some(previous) if rule.hide.iter().chain(&rule.hash).any(is_missing) => previous,
+        _ => return Vec::new(),
     };
     let has_lost_one = previous.protected.iter().any(is_missing);
     let is_new = |name: &String| {
@@ -173,10 +173,11 @@ impl Table {
         let envelope = shared.config.envelope;
         let hasher = shared.config.hash_secret.as_ref().and_then(|one| edition.create_hasher(one));
         let names = [&*relation.namespace, &*relation.name];
+        let used_hasher = if rule.hash.is_empty() { None } else { hasher.as_ref() };
         let mut schema = TableSchema {
             name: names.join("."),
             topic: fill_topic(&rule.topic, names, envelope, edition),
-            form: describe_form(&shared.config, hasher.as_ref().filter(|_| !rule.hash.is_empty())),
+            form: describe_form(&shared.config, used_hasher),
             inherited: list_inherited(relation, rule, previous),
             ..TableSchema::default()
         };
@@ -324,15 +325,18 @@ impl Table {
             let Some((column, value)) = self.columns.get(index).zip(values.get(index)) else {
                 continue;
             };
-            let is_sent = column.visibility != Visibility::Hidden;
-            let Some(value) = choose(index, column, *value).filter(|_| is_sent) else { continue };
+            let hasher = match column.visibility {
+                Visibility::Hidden => continue,
+                Visibility::Hashed => self.hasher.as_ref(),
+                Visibility::Shown => None,
+            };
+            let Some(value) = choose(index, column, *value) else { continue };
             if out.len() > start {
                 out.push(b',');
             }
             out.extend_from_slice(&column.label);
             out.push(b':');
-            match (value, self.hasher.as_ref().filter(|_| column.visibility == Visibility::Hashed))
-            {
+            match (value, hasher) {
                 (Value::Text(text), None) if self.is_debezium => {
                     column.kind.write_for_debezium(text, out)
                 }
@@ -403,7 +407,7 @@ impl TableSchema {
         rule: &TableConfig,
         previous: Option<&TableSchema>,
     ) {
-        let is_named = |name: &String| rule.hide.contains(name) || rule.hash.contains(name);
+        let is_named = |name: &String| rule.is_protected(name);
         let present = now.iter().flat_map(|facts| &facts.columns);
         let known = previous.iter().flat_map(|previous| previous.numbers.iter().cloned());
         self.numbers =
@@ -421,9 +425,9 @@ impl TableSchema {
         let renamed =
             present.filter(|one| self.numbers.iter().any(|(number, _)| *number == one.number));
         let mut renamed: Vec<_> = renamed.map(|one| &one.name).collect();
-        renamed.extend(
-            previous.filter(|_| now.is_none()).iter().flat_map(|previous| &previous.inherited),
-        );
+        if let (Some(previous), None) = (previous, now) {
+            renamed.extend(&previous.inherited);
+        }
         renamed.extend(former);
         renamed.retain(|name| !is_named(name) && !rule.columns.contains(name));
         let names = relation.columns.iter().map(|column| &column.name);

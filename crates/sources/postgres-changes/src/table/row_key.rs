@@ -48,7 +48,7 @@ impl KeyChoice<'_> {
             )));
         }
         // A change from before the named columns existed keeps the key that it had.
-        let previous = self.fit(self.previous).filter(|_| !named.is_empty());
+        let previous = if named.is_empty() { None } else { self.fit(self.previous) };
         Ok(previous.or_else(|| self.find_own()).unwrap_or_default())
     }
 
@@ -66,7 +66,8 @@ impl KeyChoice<'_> {
             // Debezium takes the primary key even if a delete lacks it.
             let primary =
                 primary.filter(|index| !has_old_rows(self.rule) || index.is_within(&identity));
-            let primary = primary.filter(|_| self.is_debezium && self.previous != identity);
+            let primary =
+                if self.is_debezium && self.previous != identity { primary } else { None };
             return primary.and_then(|index| self.fit_sent(index)).or(Some(identity));
         }
         let previous = self.fit(self.previous);

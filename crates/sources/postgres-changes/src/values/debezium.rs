@@ -166,7 +166,10 @@ impl ColumnType {
             }
             while items.skip(b"}") {}
             if !items.0.is_empty() {
-                items.take_one_of(&[delimiter]).filter(|_| !items.0.is_empty())?;
+                items.take_one_of(&[delimiter])?;
+                if items.0.is_empty() {
+                    return None;
+                }
                 out.push(b',');
             }
         }

@@ -44,7 +44,7 @@ pub(super) fn write_boolean(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
 /// Returns what follows one or more digits.
 fn skip_digits(text: &[u8]) -> Option<&[u8]> {
     let digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
-    text.get(digits..).filter(|_| digits > 0)
+    if digits > 0 { text.get(digits..) } else { None }
 }
 
 /// Appends the text if it is a JSON number.

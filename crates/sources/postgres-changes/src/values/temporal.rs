@@ -102,7 +102,8 @@ impl ColumnType {
 
     /// Appends as many decimals as the column declares.
     pub(super) fn write_zoned_timestamp(&self, text: &[u8], out: &mut Vec<u8>) -> Option<()> {
-        let declared = usize::try_from(self.modifier).ok().filter(|_| !self.has_stable_text);
+        let declared =
+            if self.has_stable_text { None } else { usize::try_from(self.modifier).ok() };
         write_iso(text, b"+00", declared.unwrap_or(MAX_DECIMALS), out)
     }
 
@@ -159,7 +160,7 @@ fn write_iso(text: &[u8], zone: &[u8], decimals: usize, out: &mut Vec<u8>) -> Op
         year => write!(out, "\"{year:+05}").ok()?,
     }
     let used = dated.time.len().saturating_sub("00:00:00".len());
-    let padding = b".000000".get(used..=decimals).filter(|_| decimals > 0);
+    let padding = if decimals > 0 { b".000000".get(used..=decimals) } else { None };
     dated.write_after_year(padding.unwrap_or_default(), out);
     out.extend_from_slice(b"Z\"");
     Some(())

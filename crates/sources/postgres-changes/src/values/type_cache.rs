@@ -5,7 +5,7 @@
 //! Invariant: only a type that no statement or setting can change is remembered.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use postrider_core::{Error, Result};
 use postrider_postgres_session::Connections;
@@ -13,6 +13,7 @@ use tokio_postgres::types::Type;
 
 use crate::catalog;
 use crate::config::ChangesConfig;
+use crate::shared::lock;
 use crate::values::{ColumnType, load_types};
 
 /// A type, and its name as SQL writes it.
@@ -35,8 +36,8 @@ impl TypeCache {
         types: &[(u32, i32)],
         config: &ChangesConfig,
     ) -> Result<Vec<NamedType>> {
-        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let known: Option<Vec<_>> = types.iter().map(|one| lock().get(one).cloned()).collect();
+        let known: Option<Vec<_>> =
+            types.iter().map(|one| lock(&self.0).get(one).cloned()).collect();
         if let Some(known) = known {
             return Ok(known);
         }
@@ -47,7 +48,7 @@ impl TypeCache {
         }
         let loaded: Vec<NamedType> = kinds.into_iter().zip(names).collect();
         let fixed = types.iter().zip(&loaded).filter(|((oid, _), _)| is_fixed(*oid));
-        lock().extend(fixed.map(|(one, named)| (*one, named.clone())));
+        lock(&self.0).extend(fixed.map(|(one, named)| (*one, named.clone())));
         Ok(loaded)
     }
 }

@@ -117,9 +117,11 @@ impl Application {
         let value = if rng.random_bool(0.8) { "DEFAULT" } else { "NULL" };
         // One row at a time, so that two writers can't deadlock.
         let row = format!("SELECT min(id) FROM items WHERE code % 5 = {}", rng.random_range(0..5));
-        match column.filter(|_| rng.random_bool(0.7)) {
-            Some(column) => format!("UPDATE items SET {column} = {value} WHERE id = ({row})"),
-            None => "INSERT INTO items DEFAULT VALUES".into(),
+        match column {
+            Some(column) if rng.random_bool(0.7) => {
+                format!("UPDATE items SET {column} = {value} WHERE id = ({row})")
+            }
+            _ => "INSERT INTO items DEFAULT VALUES".into(),
         }
     }
 
