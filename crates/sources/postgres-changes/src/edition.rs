@@ -19,7 +19,7 @@ use crate::config::ChangesConfig;
 
 const FIRST: u64 = 1;
 const LATEST: u64 = 2;
-const PLACE: &str = "read the source's edition";
+const ACTION: &str = "read the source's edition";
 
 const LOAD: &str = "SELECT s.state::text FROM {schema}.change_setup AS s
     WHERE s.outbox = {outbox_text} AND s.kind = 'edition' AND s.relation = 0";
@@ -71,7 +71,7 @@ impl Edition {
         config: &ChangesConfig,
     ) -> Result<Self> {
         if has_records(connections, names).await?
-            && let Some(row) = connections.query(PLACE, &names.fill(LOAD), &[]).await?.first()
+            && let Some(row) = connections.query(ACTION, &names.fill(LOAD), &[]).await?.first()
         {
             let Self { number, forms, .. } = parse_row(row)?;
             let stored = Some(number);
@@ -79,7 +79,7 @@ impl Edition {
         }
         let mut edition = Self { number: config.edition.unwrap_or(LATEST), ..Self::default() };
         if can_read(connections, names, "change_state").await? {
-            let rows = connections.query(PLACE, &names.fill(DETECT), &[]).await?;
+            let rows = connections.query(ACTION, &names.fill(DETECT), &[]).await?;
             let row = only_row(&rows)?;
             edition.forms = row.cell(2)?;
             if config.edition.is_none() && row.cell(0)? {

@@ -345,7 +345,7 @@ fn convert_sink(sink: SinkReport) -> LogConsumer {
     }
 }
 
-fn judge_tables(report: &ChangesReport) -> TableHealth {
+fn summarize_tables(report: &ChangesReport) -> TableHealth {
     let uncaptured = || report.uncaptured_tables.iter();
     let count = |kind| uncaptured().filter(|one| one.kind == kind).count();
     let required = uncaptured().filter(|one| one.is_required);
@@ -390,7 +390,7 @@ impl Log for ChangesMonitor {
             safe_bytes,
             lag_bytes: sinks().filter_map(|one| one.lag_bytes).max(),
             lost_in: self.estimate_write_time(&report.head, safe_bytes),
-            tables: Some(judge_tables(&report)),
+            tables: Some(summarize_tables(&report)),
             head: report.head,
             consumers: report.sinks.into_iter().map(convert_sink).collect(),
             catch_ups: None,

@@ -22,7 +22,7 @@ use crate::session::output::Page;
 use crate::shared::{Progress, SharedState};
 
 /// For so long, one look at the stored entries serves all parts of its page.
-const CHECK_LASTS: Duration = Duration::from_millis(10);
+const CHECK_VALID_FOR: Duration = Duration::from_millis(10);
 
 pub(crate) struct ChangesReader {
     shared: Arc<SharedState>,
@@ -76,7 +76,7 @@ impl ChangesReader {
                 page = self.pages.recv() => self.rest = Some(page.unwrap_or_else(ended)?),
             }
         }
-        let is_checked = self.checked_at.is_some_and(|at| at.elapsed() < CHECK_LASTS);
+        let is_checked = self.checked_at.is_some_and(|at| at.elapsed() < CHECK_VALID_FOR);
         if !is_checked && self.rest.as_ref().is_some_and(|page| !page.batch.entries.is_empty()) {
             let shared = Arc::clone(&self.shared);
             let check = async move { shared.sync_rules().await.map(drop) };

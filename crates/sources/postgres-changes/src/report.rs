@@ -185,12 +185,12 @@ async fn read_sink(
     let restart = row.cell::<Option<&str>>(2)?.map(Lsn::parse).transpose()?;
     let mut ids = requested.iter().map(|row| row.cell(0)).collect::<Result<Vec<u32>>>()?;
     ids.extend(stored.tables.iter().filter(|(_, state)| state.has_work()).map(|(id, _)| *id));
-    let snapshots = catalog::describe(connections, &ids, &[]).await?.into_iter().map(|facts| {
-        let state = stored.tables.get(&facts.id);
+    let snapshots = catalog::describe(connections, &ids, &[]).await?.into_iter().map(|info| {
+        let state = stored.tables.get(&info.id);
         SnapshotProgress {
-            table: facts.name(),
+            table: info.name(),
             rows: state.and_then(|state| state.jobs.first()).map_or(0, |job| job.rows),
-            estimated_rows: facts.rows,
+            estimated_rows: info.rows,
             error: state.and_then(|state| state.error.clone()),
         }
     });
@@ -198,16 +198,16 @@ async fn read_sink(
     let stale = stale.filter(|state| !state.stale.is_empty()).filter_map(|state| {
         Some(StaleTable { table: state.list_names().next()?.clone(), causes: state.stale.clone() })
     });
-    let missed_after = stored.place.filter(|place| !can_resume(&state, *place, system));
+    let missed_after = stored.position.filter(|position| !can_resume(&state, *position, system));
     let mode = shared.config.snapshot;
-    let own = stored.place.filter(|place| place.system == system);
+    let own = stored.position.filter(|position| position.system == system);
     Ok(SinkReport {
         gap: missed_after.map(|after| Gap::new((&slot, &state), after, system, mode)),
         can_take_snapshot: can_take_snapshot(mode, &stored),
         standing: SlotStatus::from(state),
         wal_status: row.cell(4)?,
-        place: stored.place.map_or(Lsn(0), |place| place.lsn).to_string(),
-        lag_bytes: own.map(|place| head.0.saturating_sub(place.lsn.0)),
+        place: stored.position.map_or(Lsn(0), |position| position.lsn).to_string(),
+        lag_bytes: own.map(|position| head.0.saturating_sub(position.lsn.0)),
         retained_bytes: restart.map(|restart| head.0.saturating_sub(restart.0)),
         safe_bytes: row.cell::<Option<i64>>(3)?.map(|bytes| u64::try_from(bytes).unwrap_or(0)),
         snapshots: snapshots.collect(),
@@ -305,14 +305,14 @@ async fn advise_on_tables(shared: &SharedState, advice: &mut Advice) -> Result<(
         if is_lasting { &mut advice.weaker } else { &mut advice.attention }.push(table.problem);
     }
     for matched in selection.matched {
-        let facts = &matched.facts;
-        let prefix = format!("table {:?}: ", facts.name());
-        if shared.is_strict() && facts.publication.is_some() {
+        let info = &matched.info;
+        let prefix = format!("table {:?}: ", info.name());
+        if shared.is_strict() && info.publication.is_some() {
             let new = Approval::new(&matched).list_new(&matched.chosen.history.approvals);
-            let refusal = (!new.is_empty()).then(|| approval::refuse(&facts.name(), &new));
+            let refusal = (!new.is_empty()).then(|| approval::refuse(&info.name(), &new));
             advice.attention.extend(refusal.map(|error| error.to_notice()));
         }
-        advice.weaker.extend(rights::advise(facts, &matched.chosen.rule, &matched.key));
+        advice.weaker.extend(rights::advise(info, &matched.chosen.rule, &matched.key));
         advice.weaker.extend(matched.notes.into_iter().map(|note| note.prefixed(&prefix)));
     }
     Ok(())

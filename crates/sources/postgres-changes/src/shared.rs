@@ -28,7 +28,7 @@ pub(crate) struct SharedState {
     pub(crate) rules: Mutex<Arc<TableConfigs>>,
     /// Likewise. When it changes, `rules` gets a new address right afterwards.
     pub(crate) exclude: Mutex<Arc<[String]>>,
-    pub(crate) book: Mutex<RuleBook>,
+    pub(crate) sync_state: Mutex<RuleSyncState>,
     pub(crate) progress: Mutex<HashMap<ConsumerName, Arc<Progress>>>,
     pub(crate) reconnects: AtomicU64,
     pub(crate) types: TypeCache,
@@ -54,7 +54,7 @@ impl SharedState {
 
 /// How the entries in force stand to the stored ones. Its lock is taken before that of `rules`.
 #[derive(Default)]
-pub(crate) struct RuleBook {
+pub(crate) struct RuleSyncState {
     /// The result of the last look, and when the database was read.
     pub(crate) view: Option<RuleView>,
     pub(crate) read_at: Option<Instant>,

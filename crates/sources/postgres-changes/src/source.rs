@@ -74,7 +74,7 @@ impl PostgresChanges {
             rules: Mutex::new(Arc::new(config.tables.clone())),
             exclude: Mutex::new(config.exclude.as_slice().into()),
             config,
-            book: Mutex::default(),
+            sync_state: Mutex::default(),
             progress: Mutex::default(),
             reconnects: AtomicU64::new(0),
             types: TypeCache::default(),
@@ -320,14 +320,14 @@ impl Source for PostgresChanges {
         from: StartFrom,
     ) -> Result<Box<dyn Reader>> {
         let stored = checkpoints::load(&self.shared.store, consumer).await?;
-        if partition.as_str() != PARTITION || stored.place.is_some() && stored.slot.is_none() {
+        if partition.as_str() != PARTITION || stored.position.is_some() && stored.slot.is_none() {
             return Err(Error::permanent(format!(
                 "the checkpoint of sink {consumer} was written by another kind of source"
             ))
             .with_remedy("set `outbox` to an unused name"));
         }
         let asked = match from {
-            StartFrom::After(position) if stored.place.is_some() => {
+            StartFrom::After(position) if stored.position.is_some() => {
                 Some(WalPosition::decode(&position)?)
             }
             StartFrom::Oldest | StartFrom::Now => None,
@@ -336,13 +336,13 @@ impl Source for PostgresChanges {
                     .with_remedy("remove the setting `from`"));
             }
         };
-        if asked != stored.place {
+        if asked != stored.position {
             return Err(Error::fenced(
                 "the checkpoint has changed; reading restarts at the checkpoint",
             ));
         }
         let updates = Mutex::default();
-        let durable = watch::Sender::new(stored.place);
+        let durable = watch::Sender::new(stored.position);
         let progress = Arc::new(Progress { updates, durable, guard: Guard::default() });
         lock(&self.shared.progress).insert(consumer.clone(), Arc::clone(&progress));
         let (sender, pages) = mpsc::channel(2);

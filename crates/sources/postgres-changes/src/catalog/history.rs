@@ -127,7 +127,7 @@ pub(crate) struct MemberRecord {
 
 /// The columns of a table at which a sink has waited for an approval.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Refused {
+pub(crate) struct RefusedColumns {
     pub(crate) columns: BTreeSet<Column>,
 }
 
@@ -228,7 +228,7 @@ pub(crate) async fn read(
                 ("past", Some(columns)) => history.past = parse_row::<Past>(&row)?.carry(&columns),
                 ("approved", None) => history.approvals.load(parse_row(&row)?),
                 ("refused", None) => {
-                    history.approvals.refused = parse_row::<Refused>(&row)?.columns
+                    history.approvals.refused = parse_row::<RefusedColumns>(&row)?.columns
                 }
                 // A restore may have changed anything, so a person has to look again.
                 ("approved" | "refused", Some(_)) => {}

@@ -4,8 +4,8 @@
 //! Invariant: no query here runs code of a table's owner or waits for a lock on a table, unless its
 //! comment says so. The answers describe the present, which may be later than the stream.
 
-pub(crate) mod footprint;
 pub(crate) mod history;
+pub(crate) mod metadata;
 pub(crate) mod sample;
 pub(crate) mod silent;
 

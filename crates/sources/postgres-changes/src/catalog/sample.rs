@@ -8,7 +8,7 @@ use postrider_core::{Error, Result};
 use postrider_postgres_session::{Connections, Param, ReadCell, query_rows};
 use tokio_postgres::types::Type;
 
-use crate::catalog::footprint::Content;
+use crate::catalog::metadata::Content;
 use crate::snapshot::{chunk, view};
 
 /// The pages at the start of a file in which an old row is looked for.
@@ -27,14 +27,14 @@ pub(crate) async fn sample_files(
     if !view::begin(connections, &connection, &[id], None).await? {
         return Err(changed());
     }
-    let facts = view::describe(&connection, &[id], &[]).await?.0.pop().ok_or_else(changed)?;
-    let only = if facts.is_partitioned { "" } else { "ONLY " };
+    let info = view::describe(&connection, &[id], &[]).await?.0.pop().ok_or_else(changed)?;
+    let only = if info.is_partitioned { "" } else { "ONLY " };
     let sql = format!(
         "SELECT f.oid, coalesce(pg_relation_size(f.oid) = 0, false), f.oid IN (
             SELECT DISTINCT t.tableoid FROM {only}{} AS t WHERE t.tableoid = ANY ($1)
                 AND t.ctid < '({SAMPLED_PAGES},0)' AND age(t.xmin) > age($2::text::xid8::xid))
         FROM unnest($1) AS f (oid)",
-        facts.quote_name()
+        info.quote_name()
     );
     let horizon = horizon.map(|horizon| horizon.to_string());
     let params: [Param<'_>; 2] = [(&files, Type::OID_ARRAY), (&horizon, Type::TEXT)];

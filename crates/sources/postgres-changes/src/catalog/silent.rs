@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use tokio_postgres::types::Type;
 
-use crate::catalog::footprint::{
-    ColumnFootprint, Content, FileFootprint, Footprint, TypeFootprint,
+use crate::catalog::metadata::{
+    ColumnMetadata, Content, FileMetadata, TableMetadata, TypeMetadata,
 };
 
 /// One silent change.
@@ -33,8 +33,8 @@ pub(crate) enum SilentKind {
 /// One table at two looks, and what else is known of it.
 pub(crate) struct Comparison<'a> {
     pub(crate) id: u32,
-    pub(crate) old: &'a Footprint,
-    pub(crate) new: &'a Footprint,
+    pub(crate) old: &'a TableMetadata,
+    pub(crate) new: &'a TableMetadata,
     /// The columns that the consumer's copy does not depend on.
     pub(crate) unsent: Vec<String>,
     /// The columns of the events' key.
@@ -48,7 +48,7 @@ pub(crate) struct Comparison<'a> {
 impl Comparison<'_> {
     /// Returns whether the table's name, key or columns differ.
     pub(crate) fn has_other_schema(&self) -> bool {
-        let list = |table: &Footprint| {
+        let list = |table: &TableMetadata| {
             let sent = table.columns.values().filter(|column| self.is_sent(column));
             sent.map(|one| (one.name.clone(), one.type_id, one.modifier)).collect::<Vec<_>>()
         };
@@ -82,7 +82,7 @@ impl Comparison<'_> {
         changes
     }
 
-    fn is_sent(&self, column: &ColumnFootprint) -> bool {
+    fn is_sent(&self, column: &ColumnMetadata) -> bool {
         !self.unsent.contains(&column.name)
     }
 
@@ -91,13 +91,13 @@ impl Comparison<'_> {
     }
 
     /// Returns the files that exist at both looks, as they were and as they are.
-    fn list_kept(&self) -> impl Iterator<Item = (u32, &FileFootprint, &FileFootprint)> {
+    fn list_kept(&self) -> impl Iterator<Item = (u32, &FileMetadata, &FileMetadata)> {
         let files = self.new.files.iter().filter(|(_, new)| new.node != 0);
         files.filter_map(|(id, new)| Some((*id, self.old.files.get(id)?, new)))
     }
 
     /// `VACUUM FULL` and `CLUSTER` make a new file too, but keep the rows as they are.
-    fn list_replaced(&self) -> impl Iterator<Item = (u32, &FileFootprint, &FileFootprint)> {
+    fn list_replaced(&self) -> impl Iterator<Item = (u32, &FileMetadata, &FileMetadata)> {
         self.list_kept()
             .filter(|(id, old, new)| old.node != new.node && !self.is(*id, Content::OldRow))
     }
@@ -129,8 +129,8 @@ impl Comparison<'_> {
 
     fn compare_column(
         &self,
-        old: Option<&ColumnFootprint>,
-        new: &ColumnFootprint,
+        old: Option<&ColumnMetadata>,
+        new: &ColumnMetadata,
     ) -> Option<SilentChange> {
         let name = &new.name;
         let alters_key = self.key.contains(name) || self.new.key.contains(name);
@@ -139,7 +139,7 @@ impl Comparison<'_> {
         if !alters_key && files.all(|(id, _)| self.is(*id, Content::Empty)) {
             return None;
         }
-        let is_same = |one: &ColumnFootprint| one.name == *name;
+        let is_same = |one: &ColumnMetadata| one.name == *name;
         if !old.is_some_and(is_same) && self.old.columns.values().any(is_same) {
             let cause = format!("column {name:?} was replaced by another of that name");
             return Some(SilentChange { cause, kind: SilentKind::Other, alters_key });
@@ -174,7 +174,7 @@ impl Comparison<'_> {
 }
 
 /// Names no label, because that may be a value of a hashed column.
-fn compare_type(old: &TypeFootprint, new: &TypeFootprint) -> Option<String> {
+fn compare_type(old: &TypeMetadata, new: &TypeMetadata) -> Option<String> {
     // A label's row is also written when a new label needs room in the order. If not for that, it
     // was renamed, even if it has its former text again.
     let is_renamed = old.labels.iter().any(|(id, old)| {

@@ -50,7 +50,7 @@ impl Encoder {
         };
         let names = (key, table.topic.clone(), table.event_type(op).clone());
         let headers = build_headers(op, change.other_key);
-        self.build_entry(names, headers, stamp, stamp.place.encode()?, change.is_cut)
+        self.build_entry(names, headers, stamp, stamp.position.encode()?, change.is_cut)
     }
 
     fn write_nested(
@@ -74,8 +74,8 @@ impl Encoder {
             out.extend_from_slice(part);
         }
         let origin = stamp.origin;
-        let lsn = stamp.place.lsn.0;
-        let ordinal = stamp.place.ordinal;
+        let lsn = stamp.position.lsn.0;
+        let ordinal = stamp.position.ordinal;
         let start = out.len();
         let ms = origin.at_us / 1_000;
         let us = origin.at_us;
@@ -121,8 +121,8 @@ impl Encoder {
             NewEvent::builder(key, table.topic.clone(), table.event_type(Op::Delete).clone());
         let event = event.headers(build_headers(Op::Delete, change.other_key));
         let event = event.payload(ContentType::new(TOMBSTONE)?, "").build()?;
-        let event = event.identified(|| derive_id(self.seed, appended_at, stamp.place));
-        Ok(Entry::Record(Record { position: stamp.place.encode()?, appended_at, event }))
+        let event = event.identified(|| derive_id(self.seed, appended_at, stamp.position));
+        Ok(Entry::Record(Record { position: stamp.position.encode()?, appended_at, event }))
     }
 
     pub(super) fn encode_debezium_transaction(
@@ -144,7 +144,7 @@ impl Encoder {
         let heads = &self.transaction_heads;
         let key = Key::new(self.wrap(&heads.key, &json!({"id": id}).to_string()))?;
         self.buffer = self.wrap(&heads.value, &value.to_string()).into_bytes();
-        let position = stamp.place.encode()?;
+        let position = stamp.position.encode()?;
         self.build_entry((key, topic, event_type), Headers::new(), stamp, position, false)
     }
 

@@ -27,7 +27,7 @@ pub(super) fn write_flat(
         matches!(op, Op::Delete | Op::Truncate),
         op.to_letter(),
         table.layout.table,
-        stamp.place.lsn.0,
+        stamp.position.lsn.0,
         stamp.origin.at_us / 1_000
     )?;
     if !change.unchanged.is_empty() {

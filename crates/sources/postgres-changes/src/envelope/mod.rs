@@ -61,7 +61,7 @@ impl EventOrigin {
 #[derive(Clone, Copy)]
 pub(crate) struct EventStamp<'a> {
     pub(crate) origin: &'a EventOrigin,
-    pub(crate) place: WalPosition,
+    pub(crate) position: WalPosition,
     /// The change's number within its transaction, from 1.
     pub(crate) order: Option<u32>,
 }
@@ -234,7 +234,7 @@ impl Encoder {
         stamp: EventStamp<'_>,
         is_cut: bool,
     ) -> Result<Entry> {
-        let position = stamp.place.encode()?;
+        let position = stamp.position.encode()?;
         let out = &mut self.buffer;
         out.extend_from_slice(stamp.origin.members.as_bytes());
         out.extend_from_slice(b",\"position\":\"0x");
@@ -278,16 +278,16 @@ impl Encoder {
         }
         let event = NewEvent::builder(key, topic, event_type).headers(headers);
         let event = event.payload(self.content_type.clone(), payload).build()?;
-        let event = event.identified(|| derive_id(self.seed, appended_at, stamp.place));
+        let event = event.identified(|| derive_id(self.seed, appended_at, stamp.position));
         Ok(Entry::Record(Record { position, appended_at, event }))
     }
 }
 
 /// A UUID of version 7: the time, then the low 42 bits of the log's position and the ordinal. Two
 /// changes collide only if they commit in one millisecond and 4 TiB of log apart.
-fn derive_id(seed: u64, at: Timestamp, place: WalPosition) -> EventId {
-    let lsn = (place.lsn.0 ^ seed) & ((1 << 42) - 1);
+fn derive_id(seed: u64, at: Timestamp, position: WalPosition) -> EventId {
+    let lsn = (position.lsn.0 ^ seed) & ((1 << 42) - 1);
     let high = at.as_millis() << 16 | 0x7000 | lsn >> 30;
-    let low = 1 << 63 | (lsn & ((1 << 30) - 1)) << 32 | u64::from(place.ordinal);
+    let low = 1 << 63 | (lsn & ((1 << 30) - 1)) << 32 | u64::from(position.ordinal);
     EventId::from_uuid(Uuid::from_u64_pair(high, low))
 }

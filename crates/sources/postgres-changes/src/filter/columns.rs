@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn a_column_is_found_in_older_descriptions() {
-        for (first, now, logged, expected) in [
+        for (first, current, logged, expected) in [
             ("id a b", "id z b", "id z b", Some(1)),
             ("id a b", "id z b", "id a b", Some(1)),
             ("id a b", "id z b", "id y b", Some(1)),
@@ -166,7 +166,7 @@ mod tests {
         ] {
             let mut state = FilterState::default();
             state.bind(Some("a > 0"), &to_present(first));
-            state.bind(Some("a > 0"), &to_present(now));
+            state.bind(Some("a > 0"), &to_present(current));
             let column =
                 |name: &str| Column { name: name.into(), type_id: 23, modifier: -1, key: false };
             let relation = Relation {
@@ -176,8 +176,8 @@ mod tests {
                 replica_identity: b'f',
                 columns: logged.split(' ').map(column).collect(),
             };
-            let found = state.columns[0].locate(&relation, &to_present(now));
-            assert_eq!(found, expected, "{first} / {now} / {logged}");
+            let found = state.columns[0].locate(&relation, &to_present(current));
+            assert_eq!(found, expected, "{first} / {current} / {logged}");
         }
     }
 

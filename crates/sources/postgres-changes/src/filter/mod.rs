@@ -15,7 +15,7 @@ use tokio_postgres::types::Type;
 use crate::catalog::TableInfo;
 use crate::config::TableConfig;
 use crate::filter::columns::{BoundColumn, may_name};
-use crate::filter::predicate::{Input, Subject};
+use crate::filter::predicate::{Input, PredicateBuilder};
 use crate::publication::remedy::advise_full_identity;
 use crate::table::row_key::has_old_rows;
 
@@ -31,8 +31,8 @@ const HAS_ROW_FILTER: &str = "SELECT EXISTS (SELECT FROM pg_publication_rel AS r
     JOIN pg_publication AS p ON p.oid = r.prpubid AND p.pubname = $2
     WHERE r.prrelid = $1 AND to_jsonb(r) ->> 'prqual' IS NOT NULL)";
 
-pub(crate) async fn has_row_filter(connections: &Connections, facts: &TableInfo) -> Result<bool> {
-    let params: [Param<'_>; 2] = [(&facts.id, Type::OID), (&facts.publication, Type::TEXT)];
+pub(crate) async fn has_row_filter(connections: &Connections, info: &TableInfo) -> Result<bool> {
+    let params: [Param<'_>; 2] = [(&info.id, Type::OID), (&info.publication, Type::TEXT)];
     only_row(&connections.query("check the publications", HAS_ROW_FILTER, &params).await?)?.cell(0)
 }
 
@@ -42,58 +42,58 @@ pub(crate) async fn compile(
     connections: &Connections,
     (rule, state): (&TableConfig, &FilterState),
     relation: &Relation,
-    now: Option<&TableInfo>,
+    current: Option<&TableInfo>,
 ) -> Result<Result<Predicate, String>> {
     let condition = rule.filter.as_deref().unwrap_or("true");
-    let present = now.map_or(&[][..], |facts| &facts.columns);
-    let mut subject = Subject::new(condition, relation, find_alias(rule, relation));
+    let present = current.map_or(&[][..], |info| &info.columns);
+    let mut builder = PredicateBuilder::new(condition, relation, find_alias(rule, relation));
     for bound in &state.columns {
         let column = present.iter().find(|column| column.number == bound.number);
         if let Some(index) = bound.locate(relation, present) {
-            subject.inputs.push(Input::new(&bound.name, bound.number, relation, index));
+            builder.inputs.push(Input::new(&bound.name, bound.number, relation, index));
         } else if let Some(column) = column.filter(|column| !column.generated.is_empty()) {
             let params: [Param<'_>; 2] = [(&relation.id, Type::OID), (&column.number, Type::INT2)];
             for row in connections.query("read a generated column", EXPRESSION, &params).await? {
-                subject.add_generated(&bound.name, column, row.cell(0)?);
+                builder.add_generated(&bound.name, column, row.cell(0)?);
             }
         }
     }
     // These were dropped before the relay could learn their numbers.
     for (index, Column { name, .. }) in relation.columns.iter().enumerate() {
         if may_name(condition, name) && !state.columns.iter().any(|bound| bound.name == *name) {
-            subject.inputs.push(Input::new(name, 0, relation, index));
+            builder.inputs.push(Input::new(name, 0, relation, index));
         }
     }
     for column in present {
-        if subject.list_expressions().any(|sql| may_name(sql, &column.name))
+        if builder.list_expressions().any(|sql| may_name(sql, &column.name))
             && let Some(index) = BoundColumn::new(column).locate(relation, present)
         {
-            subject.bases.push(Input::new(&column.name, column.number, relation, index));
+            builder.generated_inputs.push(Input::new(&column.name, column.number, relation, index));
         }
     }
-    subject.compile(connections).await
+    builder.compile(connections).await
 }
 
 /// Compiles the filter for the table as it is now. The rows' values are all its columns.
 pub(crate) async fn compile_present(
     connections: &Connections,
     entry: (&TableConfig, &FilterState),
-    facts: &TableInfo,
+    info: &TableInfo,
 ) -> Result<Result<Predicate, String>> {
-    let columns = facts.columns.iter().map(|column| Column {
+    let columns = info.columns.iter().map(|column| Column {
         name: column.name.clone(),
         type_id: column.type_id,
         modifier: column.modifier,
         key: false,
     });
     let relation = Relation {
-        id: facts.id,
-        namespace: facts.schema.clone(),
-        name: facts.table.clone(),
+        id: info.id,
+        namespace: info.schema.clone(),
+        name: info.table.clone(),
         replica_identity: b'd',
         columns: columns.collect(),
     };
-    compile(connections, entry, &relation, Some(facts)).await
+    compile(connections, entry, &relation, Some(info)).await
 }
 
 /// Returns the schema and table by which the condition may qualify a column. The entry's name also
@@ -108,13 +108,13 @@ fn find_alias<'a>(rule: &'a TableConfig, relation: &'a Relation) -> (&'a str, &'
 /// Returns why the entry's filter can't be applied to a table, with the remedy.
 pub(crate) async fn find_problem(
     connections: &Connections,
-    facts: &TableInfo,
+    info: &TableInfo,
     rule: &TableConfig,
 ) -> Result<Option<String>> {
     let Some(condition) = &rule.filter else { return Ok(None) };
     let mut state = FilterState::default();
-    state.bind(Some(condition), &facts.columns);
-    let predicate = match compile_present(connections, (rule, &state), facts).await? {
+    state.bind(Some(condition), &info.columns);
+    let predicate = match compile_present(connections, (rule, &state), info).await? {
         Ok(predicate) => predicate,
         Err(reason) => {
             return Ok(Some(format!(
@@ -124,14 +124,14 @@ pub(crate) async fn find_problem(
             )));
         }
     };
-    let needs_old_row = facts.has_identity && !facts.is_full && has_old_rows(rule);
-    let mut used = predicate.indexes.iter().filter_map(|index| facts.columns.get(*index));
-    let outside = used.find(|column| needs_old_row && !facts.is_key(&column.name));
+    let needs_old_row = info.has_identity && !info.is_full && has_old_rows(rule);
+    let mut used = predicate.indexes.iter().filter_map(|index| info.columns.get(*index));
+    let outside = used.find(|column| needs_old_row && !info.is_key(&column.name));
     let Some(column) = outside else { return Ok(None) };
     Ok(Some(format!(
         "its filter uses column {:?}, which is not in its replica identity, so the log does not \
          show whether an updated or deleted row met the filter; {}",
         column.name,
-        advise_full_identity(facts)
+        advise_full_identity(info)
     )))
 }

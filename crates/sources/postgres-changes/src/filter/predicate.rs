@@ -19,7 +19,7 @@ use tokio_postgres::types::Type;
 use super::columns::may_name;
 use crate::catalog::ColumnInfo;
 
-const PLACE: &str = "evaluate a filter";
+const ACTION: &str = "evaluate a filter";
 /// The time zone and the order of dates stay the session's, as for a publication's row filter. The
 /// log's texts mean the same under any.
 const SETTINGS: &str = "SET TRANSACTION READ ONLY; SET LOCAL constraint_exclusion = on;
@@ -105,7 +105,7 @@ struct TypeSql {
 }
 
 /// A condition, and the columns that it may name.
-pub(super) struct Subject<'a> {
+pub(super) struct PredicateBuilder<'a> {
     condition: String,
     relation: &'a Relation,
     alias: (&'a str, &'a str),
@@ -113,14 +113,14 @@ pub(super) struct Subject<'a> {
     /// Generated columns that a row lacks, with their expressions.
     generated: Vec<(Input, String)>,
     /// The columns of those expressions.
-    pub(super) bases: Vec<Input>,
+    pub(super) generated_inputs: Vec<Input>,
     /// Of the inputs, the bases and the generated columns, in this order.
     types: Vec<TypeSql>,
     is_utc: bool,
     has_usual_intervals: bool,
 }
 
-impl<'a> Subject<'a> {
+impl<'a> PredicateBuilder<'a> {
     pub(super) fn new(condition: &str, relation: &'a Relation, alias: (&'a str, &'a str)) -> Self {
         Self {
             condition: condition.to_owned(),
@@ -128,7 +128,7 @@ impl<'a> Subject<'a> {
             alias,
             inputs: Vec::new(),
             generated: Vec::new(),
-            bases: Vec::new(),
+            generated_inputs: Vec::new(),
             types: Vec::new(),
             is_utc: true,
             has_usual_intervals: true,
@@ -146,11 +146,15 @@ impl<'a> Subject<'a> {
     }
 
     fn list_values(&self) -> impl Iterator<Item = (usize, (&Input, &TypeSql))> {
-        self.inputs.iter().chain(&self.bases).zip(&self.types).enumerate()
+        self.inputs.iter().chain(&self.generated_inputs).zip(&self.types).enumerate()
     }
 
     async fn load_types(&mut self, connections: &Connections) -> Result<()> {
-        let all = self.inputs.iter().chain(&self.bases).chain(self.generated.iter().map(|g| &g.0));
+        let all = self
+            .inputs
+            .iter()
+            .chain(&self.generated_inputs)
+            .chain(self.generated.iter().map(|g| &g.0));
         let (ids, (modifiers, numbers)): (Vec<u32>, (Vec<i32>, Vec<i16>)) =
             all.map(|input| (input.type_id, (input.modifier, input.number))).unzip();
         let params: [Param<'_>; 4] = [
@@ -184,7 +188,7 @@ impl<'a> Subject<'a> {
                 inner.push(format!("{} AS {name}", value(at, kind)));
             }
         }
-        let types = self.types.iter().skip(self.inputs.len() + self.bases.len());
+        let types = self.types.iter().skip(self.inputs.len() + self.generated_inputs.len());
         for ((input, sql), TypeSql { name, collation, .. }) in self.generated.iter().zip(types) {
             outer.push(format!("({sql})::{name}{collation} AS {}", quote_identifier(&input.name)));
         }
@@ -393,7 +397,7 @@ fn to_text(value: Value<'_>) -> Result<Option<String>, ()> {
 fn describe_refusal(error: &DbError) -> Result<String> {
     if *error.code() == SqlState::QUERY_CANCELED {
         return Err(Error::transient(format!(
-            "{PLACE}: the statement timed out; simplify `filter`, or raise statement_timeout"
+            "{ACTION}: the statement timed out; simplify `filter`, or raise statement_timeout"
         )));
     }
     Ok(if *error.code() == SqlState::SYNTAX_ERROR {
@@ -409,7 +413,7 @@ async fn run(
     sql: String,
     arrays: Vec<Texts>,
 ) -> Result<Result<Vec<Row>, DbError>> {
-    let answer = connections.transaction(PLACE, move |tx| {
+    let answer = connections.transaction(ACTION, move |tx| {
         Box::pin(async move {
             let params: Vec<Param<'_>> =
                 arrays.iter().map(|array| (array as _, Type::TEXT_ARRAY)).collect();
@@ -419,10 +423,12 @@ async fn run(
                 query_rows(client, &sql, &params),
             );
             let (set, rows) = both.await;
-            set.map_err(failed(PLACE))?;
+            set.map_err(failed(ACTION))?;
             rows.map_err(|error| match error.as_db_error() {
-                Some(cause) if is_own_fault(cause) => Error::permanent(PLACE).with_source(error),
-                _ => failed(PLACE)(error),
+                Some(cause) if is_condition_error(cause) => {
+                    Error::permanent(ACTION).with_source(error)
+                }
+                _ => failed(ACTION)(error),
             })
         })
     });
@@ -430,12 +436,12 @@ async fn run(
         Ok(rows) => Ok(Ok(rows)),
         Err(error) => {
             let cause = driver_error(&error).and_then(tokio_postgres::Error::as_db_error);
-            cause.filter(|cause| is_own_fault(cause)).cloned().map(Err).ok_or(error)
+            cause.filter(|cause| is_condition_error(cause)).cloned().map(Err).ok_or(error)
         }
     }
 }
 
-fn is_own_fault(error: &DbError) -> bool {
+fn is_condition_error(error: &DbError) -> bool {
     let code = error.code();
     *code == SqlState::QUERY_CANCELED
         || !SERVER_TROUBLE.iter().any(|class| code.code().starts_with(class))

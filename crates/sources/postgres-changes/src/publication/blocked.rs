@@ -152,7 +152,7 @@ impl Suspect {
         })
     }
 
-    fn judge(&self) -> Option<BlockedTable> {
+    fn to_blocked_table(&self) -> Option<BlockedTable> {
         let primary = self.find_index(|index| index.is_primary);
         let present = match self.identity {
             'f' => Ok(Identity::Full),
@@ -199,5 +199,5 @@ pub(crate) async fn list_blocked(shared: &SharedState) -> Result<Vec<BlockedTabl
     let connections = shared.store.connections();
     let rows = connections.query("check the replica identities", SUSPECTS, &params).await?;
     let suspects = rows.iter().map(parse_row).collect::<Result<Vec<Suspect>>>()?;
-    Ok(suspects.iter().filter_map(Suspect::judge).collect())
+    Ok(suspects.iter().filter_map(Suspect::to_blocked_table).collect())
 }

@@ -21,11 +21,11 @@ use crate::shared::SharedState;
 
 /// A migration can finish in this time, and an operator's `init` with stricter rules come first.
 const MIN_TABLE_AGE: Duration = Duration::from_secs(5);
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// With many tables the look takes at most one part in so many of the time,
-const LOOK_TIME_SHARE: u32 = 20;
+const POLL_TIME_SHARE: u32 = 20;
 /// but comes at least this often.
-const MAX_LOOK_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// For what [`DIGEST`] does not show, such as a new right of the role.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
@@ -46,54 +46,54 @@ const DIGEST: &str = "SELECT concat_ws(' ',
 struct TableWatch<'a> {
     shared: &'a SharedState,
     /// What the log has said already.
-    reported: &'a mut HashSet<String>,
+    reported_tables: &'a mut HashSet<String>,
     /// The catalog and the entries at the last look.
-    known: Option<(String, Arc<TableConfigs>)>,
+    last_inputs: Option<(String, Arc<TableConfigs>)>,
     /// When to look even if those are the same.
     due_at: Instant,
     /// Since when each waiting table has had its name.
-    seen: HashMap<(u32, String), Instant>,
+    first_seen_at: HashMap<(u32, String), Instant>,
 }
 
 /// Runs until it is dropped. Of the readers of one source, one watches and the others stand by.
 pub(crate) async fn run(shared: Arc<SharedState>) {
-    let mut reported = shared.capture.lock().await;
+    let mut reported_tables = shared.capture.lock().await;
     let mut watch = TableWatch {
         shared: &shared,
-        reported: &mut reported,
-        known: None,
+        reported_tables: &mut reported_tables,
+        last_inputs: None,
         due_at: Instant::now(),
-        seen: HashMap::new(),
+        first_seen_at: HashMap::new(),
     };
-    let mut pause = LOOK_EVERY;
+    let mut pause = POLL_INTERVAL;
     loop {
         sleep(pause).await;
         let began = Instant::now();
         // The readers meet the same failures of the database, and report them.
-        if watch.look().await.is_err() {
-            watch.known = None;
+        if watch.poll().await.is_err() {
+            watch.last_inputs = None;
         }
-        pause = (began.elapsed() * LOOK_TIME_SHARE).clamp(LOOK_EVERY, MAX_LOOK_INTERVAL);
+        pause = (began.elapsed() * POLL_TIME_SHARE).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL);
     }
 }
 
 impl TableWatch<'_> {
-    async fn look(&mut self) -> Result<()> {
+    async fn poll(&mut self) -> Result<()> {
         let shared = self.shared;
         let connections = shared.store.connections();
         let rows = connections
             .query("look for new tables", &shared.store.names().fill(DIGEST), &[])
             .await?;
         let rules = shared.rules();
-        let now = Some((only_row(&rows)?.cell(0)?, Arc::clone(&rules)));
-        if self.known == now && Instant::now() < self.due_at {
+        let inputs = Some((only_row(&rows)?.cell(0)?, Arc::clone(&rules)));
+        if self.last_inputs == inputs && Instant::now() < self.due_at {
             return Ok(());
         }
         if !shared.has_current_rules().await? {
             return Ok(());
         }
         publication::check(shared).await?;
-        self.known = now;
+        self.last_inputs = inputs;
         self.due_at = Instant::now() + RETRY_AFTER;
         past::record(connections, shared.store.names(), &rules, &shared.exclude()).await?;
         if !shared.config.capture_new_tables {
@@ -101,27 +101,27 @@ impl TableWatch<'_> {
         }
         let setup = PublicationSetup::new(shared);
         let mut selection = setup.select(&rules, Scope::Incomplete).await?;
-        let seen = std::mem::take(&mut self.seen);
+        let first_seen_at = std::mem::take(&mut self.first_seen_at);
         for table in std::mem::take(&mut selection.matched) {
             // Until a table that has got a key is published anew, the log lacks its deletes.
-            let is_new = table.facts.publication.is_none();
-            if !table.needs_publishing() || is_new && !self.is_old_enough(&table, &seen) {
+            let is_new = table.info.publication.is_none();
+            if !table.needs_publishing() || is_new && !self.is_old_enough(&table, &first_seen_at) {
                 continue;
             }
-            let obstacle = if table.chosen.can_publish {
+            let reason = if table.chosen.can_publish {
                 held_back::find_reason(shared, &table, &rules).await?
             } else {
                 Some("the relay's role does not own the table and the publications".to_owned())
             };
-            match obstacle {
-                Some(reason) => self.log_refused(&table.facts.name(), &reason),
+            match reason {
+                Some(reason) => self.log_refused(&table.info.name(), &reason),
                 None => selection.matched.push(table),
             }
         }
         let script = setup.build_script(&selection).await?;
         for change in &script.changes {
-            let table = selection.matched.iter().find(|table| table.facts.id == change.id);
-            let Some(table) = table.map(|table| table.facts.name()) else { continue };
+            let table = selection.matched.iter().find(|table| table.info.id == change.id);
+            let Some(table) = table.map(|table| table.info.name()) else { continue };
             match script.try_change(connections, change).await {
                 Ok(true) => self.log_published(&table),
                 Ok(false) => self.due_at = Instant::now(),
@@ -135,11 +135,11 @@ impl TableWatch<'_> {
     fn is_old_enough(
         &mut self,
         table: &MatchedTable,
-        seen: &HashMap<(u32, String), Instant>,
+        first_seen_at: &HashMap<(u32, String), Instant>,
     ) -> bool {
-        let key = (table.facts.id, table.facts.name());
-        let since = seen.get(&key).copied().unwrap_or_else(Instant::now);
-        self.seen.insert(key, since);
+        let key = (table.info.id, table.info.name());
+        let since = first_seen_at.get(&key).copied().unwrap_or_else(Instant::now);
+        self.first_seen_at.insert(key, since);
         if since.elapsed() < MIN_TABLE_AGE {
             self.due_at = self.due_at.min(since + MIN_TABLE_AGE);
             return false;
@@ -148,7 +148,7 @@ impl TableWatch<'_> {
     }
 
     fn log_published(&mut self, table: &str) {
-        self.reported.remove(table);
+        self.reported_tables.remove(table);
         if self.shared.config.snapshot == SnapshotMode::Never {
             tracing::warn!(
                 event = "changes_table_published_late",
@@ -162,7 +162,7 @@ impl TableWatch<'_> {
     }
 
     fn log_refused(&mut self, table: &str, detail: &str) {
-        if self.reported.insert(table.to_owned()) {
+        if self.reported_tables.insert(table.to_owned()) {
             tracing::warn!(
                 event = "changes_table_not_published",
                 code = codes::TABLES_UNPUBLISHED.id,

@@ -18,8 +18,8 @@ use tokio_postgres::types::Type;
 pub(crate) const COMMENT_SUFFIX: &str = "; the relay applies filters";
 
 /// The server's process can hold a slot for a moment after a present relay has left it.
-const LOOKS: u32 = 5;
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_ATTEMPTS: u32 = 5;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Held while a session reads slot `$1`. It is shared and never awaited. The number is "post".
 const ANNOUNCE: &str = "SELECT pg_try_advisory_lock_shared(1886352244, hashtext($1))";
@@ -59,12 +59,12 @@ pub(crate) async fn announce(control: &Connection, slot: &str) -> Result<()> {
 
 pub(crate) async fn is_connected(connections: &Connections, names: &Names) -> Result<bool> {
     let sql = names.fill(concat!("SELECT ", is_connected!()));
-    for _ in 0..LOOKS {
+    for _ in 0..POLL_ATTEMPTS {
         let rows = connections.query("look for relays of earlier releases", &sql, &[]).await?;
         if !only_row(&rows)?.cell::<bool>(0)? {
             return Ok(false);
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(true)
 }

@@ -28,11 +28,11 @@ pub(crate) async fn find_reason(
     table: &MatchedTable,
     rules: &TableConfigs,
 ) -> Result<Option<String>> {
-    let MatchedTable { facts, chosen, .. } = table;
+    let MatchedTable { info, chosen, .. } = table;
     if shared.is_strict() && chosen.history.approvals.is_empty() {
         return Ok(Some("strict mode has no approval for it".to_owned()));
     }
-    if chosen.is_exact || !chosen.rule.is_pattern() || facts.publication.is_some() {
+    if chosen.is_exact || !chosen.rule.is_pattern() || info.publication.is_some() {
         return Ok(None);
     }
     if let Some(name) = find_unprotected(table, rules) {
@@ -42,7 +42,7 @@ pub(crate) async fn find_reason(
         return Ok(None);
     }
     let publications = shared.config.list_publications();
-    let params: [Param<'_>; 2] = [(&facts.id, Type::OID), (&&publications[..], Type::TEXT_ARRAY)];
+    let params: [Param<'_>; 2] = [(&info.id, Type::OID), (&&publications[..], Type::TEXT_ARRAY)];
     for row in shared.store.connections().query("compare tables", LOOKALIKES, &params).await? {
         let name: &str = row.cell(0)?;
         if rules.find(&[name]).is_some_and(|other| is_stricter(other, table)) {
@@ -54,21 +54,21 @@ pub(crate) async fn find_reason(
 
 /// Returns a column that is sent as it is, although an entry hides or hashes its name.
 fn find_unprotected<'a>(table: &MatchedTable, rules: &'a TableConfigs) -> Option<&'a String> {
-    let MatchedTable { facts, chosen, .. } = table;
+    let MatchedTable { info, chosen, .. } = table;
     let mut protected = rules.0.iter().flat_map(|rule| rule.hide.iter().chain(&rule.hash));
     protected.find(|name| {
-        facts.columns.iter().any(|column| column.name == **name)
-            && is_sent(facts, &chosen.rule, name)
+        info.columns.iter().any(|column| column.name == **name)
+            && is_sent(info, &chosen.rule, name)
             && !chosen.rule.hash.contains(name)
     })
 }
 
 /// Returns whether `other` would send less of the table than its own entry does.
 fn is_stricter(other: &TableConfig, table: &MatchedTable) -> bool {
-    let MatchedTable { facts, chosen, .. } = table;
+    let MatchedTable { info, chosen, .. } = table;
     let own = &chosen.rule;
-    let mut names = facts.columns.iter().map(|column| &column.name);
+    let mut names = info.columns.iter().map(|column| &column.name);
     // A child has the filters of its parents already.
     other.filter.is_some() && other.filter != own.filter && chosen.history.parents.is_empty()
-        || names.any(|name| is_sent(facts, own, name) && !is_sent(facts, other, name))
+        || names.any(|name| is_sent(info, own, name) && !is_sent(info, other, name))
 }

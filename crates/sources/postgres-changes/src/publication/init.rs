@@ -66,7 +66,7 @@ async fn try_once(shared: &SharedState, rules: &Arc<TableConfigs>, actor: Actor<
                     (Some(_), Actor::Relay) => continue,
                     (Some(reason), Actor::Person(name)) => {
                         let columns = Approval::new(&table).list_new(&Approvals::default());
-                        let subject = approval::describe(&table.facts.name(), &columns);
+                        let subject = approval::describe(&table.info.name(), &columns);
                         name(format!("approving {subject}, although {reason}"));
                     }
                     (None, _) => {}
@@ -94,7 +94,7 @@ fn approve(table: &MatchedTable, at: u64, name: &dyn Fn(String)) -> Option<(u32,
     let new = Approval::new(table);
     let columns = new.list_new(old);
     if !columns.is_empty() {
-        name(format!("approving {}", approval::describe(&table.facts.name(), &columns)));
+        name(format!("approving {}", approval::describe(&table.info.name(), &columns)));
     }
-    Some((table.facts.id, old.add(at, new)?))
+    Some((table.info.id, old.add(at, new)?))
 }

@@ -15,7 +15,7 @@ use crate::codes;
 use crate::config::{ChangesConfig, Envelope, TableConfig};
 use crate::edition::Edition;
 use crate::publication::member::can_publish;
-use crate::publication::remedy::find_full_obstacle;
+use crate::publication::remedy::find_full_prerequisite;
 use crate::table::row_key::{KeyChoice, has_old_rows, is_deferrable, is_sent, list_declared};
 use crate::table::to_relation;
 
@@ -68,7 +68,7 @@ enum Identity<'a> {
 
 /// One table under its entry.
 pub(crate) struct KeyAdvice<'a> {
-    facts: &'a TableInfo,
+    info: &'a TableInfo,
     rule: &'a TableConfig,
     partitions: &'a [Partition],
     version: i32,
@@ -78,36 +78,36 @@ pub(crate) struct KeyAdvice<'a> {
 
 impl<'a> KeyAdvice<'a> {
     pub(crate) fn new(
-        facts: &'a TableInfo,
+        info: &'a TableInfo,
         rule: &'a TableConfig,
         (config, edition, version): (&ChangesConfig, &Edition, i32),
         partitions: &'a Partitions,
     ) -> Self {
         // The table as it is once `init` has published it.
-        let mut published = facts.clone();
+        let mut published = info.clone();
         for column in &mut published.columns {
             column.is_published |= can_publish(&column.generated, version);
         }
         let choice = KeyChoice {
             relation: &to_relation(&published),
-            now: Some(&published),
+            current: Some(&published),
             rule,
             previous: &[],
-            inherited: &[],
+            maybe_renamed: &[],
             is_debezium: config.envelope != Envelope::Native,
             is_first_edition: edition.is_first(),
         };
-        let key = list_declared(Some(facts), rule, &choice.choose().unwrap_or_default());
-        let partitions = partitions.0.get(&facts.id).map_or(&[][..], Vec::as_slice);
-        Self { facts, rule, partitions, version, key }
+        let key = list_declared(Some(info), rule, &choice.choose().unwrap_or_default());
+        let partitions = partitions.0.get(&info.id).map_or(&[][..], Vec::as_slice);
+        Self { info, rule, partitions, version, key }
     }
 
     /// Returns why the entry's `key` does not fit the table.
     pub(crate) fn find_problem(&self) -> Option<String> {
-        let Self { facts, rule, .. } = self;
+        let Self { info, rule, .. } = self;
         rule.key.iter().find_map(|name| {
-            let column = facts.columns.iter().find(|column| column.name == *name);
-            let is_logged = facts.is_full || !facts.has_identity || facts.is_key(name);
+            let column = info.columns.iter().find(|column| column.name == *name);
+            let is_logged = info.is_full || !info.has_identity || info.is_key(name);
             match column {
                 None => Some(format!(
                     "`key` names column {name:?}, which the table lacks; correct its \
@@ -129,29 +129,29 @@ impl<'a> KeyAdvice<'a> {
 
     /// Returns how to give the table a replica identity that has its key, as an imperative.
     pub(crate) fn format_remedy(&self) -> String {
-        let facts = self.facts;
+        let info = self.info;
         let can_identify = |index: &&UniqueIndex| {
             let names = index.list_names();
             let is_published = |name: &String| {
-                facts.columns.iter().any(|column| {
+                info.columns.iter().any(|column| {
                     column.name == *name && can_publish(&column.generated, self.version)
                 })
             };
             // In place of an identity, an index could lack the columns of a row filter.
-            !facts.has_identity
+            !info.has_identity
                 && index.is_not_null
                 && !index.is_deferrable
                 && self.rule.key.iter().all(|name| names.contains(name))
                 && names.iter().all(|name| is_sent(self.rule, name) && is_published(name))
         };
-        let fitting = facts.indexes.iter().filter(can_identify);
+        let fitting = info.indexes.iter().filter(can_identify);
         let index = fitting.min_by_key(|index| (!index.is_within(&self.key), !index.is_primary));
         let identity = match index {
             Some(index) if index.is_primary => Identity::Default,
             Some(index) => Identity::Index(index),
             None => Identity::Full,
         };
-        let has_primary = facts.indexes.iter().any(|index| index.is_primary);
+        let has_primary = info.indexes.iter().any(|index| index.is_primary);
         let other = match identity {
             Identity::Full if !has_primary && self.rule.key.is_empty() => "add a primary key, or ",
             _ => "",
@@ -161,20 +161,20 @@ impl<'a> KeyAdvice<'a> {
 
     /// Returns how to give each partition the table's replica identity, as an imperative.
     pub(crate) fn format_partition_remedy(&self) -> String {
-        let index = self.facts.indexes.iter().find(|index| index.is_identity);
+        let index = self.info.indexes.iter().find(|index| index.is_identity);
         self.format_statements(match index {
-            _ if self.facts.is_full => Identity::Full,
-            Some(index) if self.facts.identity == "i" => Identity::Index(index),
+            _ if self.info.is_full => Identity::Full,
+            Some(index) if self.info.identity == "i" => Identity::Index(index),
             _ => Identity::Default,
         })
     }
 
     /// The partitions come first: the table's own identity decides whether updates are published.
     fn format_statements(&self, identity: Identity<'_>) -> String {
-        let facts = self.facts;
+        let info = self.info;
         let letter = match identity {
             Identity::Default => "d",
-            Identity::Full => match find_full_obstacle(facts) {
+            Identity::Full => match find_full_prerequisite(info) {
                 Some(first) => return first,
                 None => "f",
             },
@@ -199,15 +199,15 @@ impl<'a> KeyAdvice<'a> {
             format([&one.schema, &one.table, &one.identity], own.map(|(name, is)| (name, *is)))
         });
         let own = index.map(|index| (&index.name, index.is_identity));
-        let all = partitions.chain(format([&facts.schema, &facts.table, &facts.identity], own));
+        let all = partitions.chain(format([&info.schema, &info.table, &info.identity], own));
         format!("run {}", Vec::from_iter(all).join("; "))
     }
 
     /// Returns what the table can't do for want of a better key, a sentence each.
     pub(crate) fn list_notes(&self) -> Vec<Notice> {
-        let Self { facts, rule, key, .. } = self;
+        let Self { info, rule, key, .. } = self;
         let mut notes = Vec::new();
-        if has_old_rows(rule) && !facts.has_identity {
+        if has_old_rows(rule) && !info.has_identity {
             notes.push(codes::TABLES_IDENTITY.notice(format!(
                 "the table has no replica identity, so its updates and deletes are not sent; {}; \
                  then run postrider init",
@@ -220,12 +220,12 @@ impl<'a> KeyAdvice<'a> {
                 "the table has no key, so its events are delivered one after another; add a \
                  primary key, or set `key` in its [[source.table]]",
             ));
-        } else if !facts.indexes.iter().any(|index| index.is_strict() && index.is_within(key)) {
+        } else if !info.indexes.iter().any(|index| index.is_strict() && index.is_within(key)) {
             notes.push(codes::TABLES_LIMITS.notice(format!(
                 "rows can share the key ({columns}), and a copy by key then loses some; add a \
                  unique index and NOT NULL to these columns, or set `key` to others"
             )));
-        } else if is_deferrable(facts, key) && facts.has_identity && has_old_rows(rule) {
+        } else if is_deferrable(info, key) && info.has_identity && has_old_rows(rule) {
             notes.push(codes::TABLES_LIMITS.notice(format!(
                 "the key ({columns}) is deferrable, so after a transaction that reuses a key, a \
                  copy can lack rows until the relay has read them again"

@@ -94,7 +94,7 @@ impl WantedMember {
 /// What is known of a table that is to be published.
 #[derive(Clone, Copy)]
 pub(crate) struct Transition<'a> {
-    pub(crate) facts: &'a TableInfo,
+    pub(crate) info: &'a TableInfo,
     pub(crate) rule: &'a TableConfig,
     pub(crate) history: &'a TableHistory,
     pub(crate) present: &'a [PresentMember],
@@ -121,14 +121,14 @@ pub(crate) fn can_publish(generated: &str, version: i32) -> bool {
 }
 
 /// Returns whether the entry lets a column's value, or its hash, reach the consumer.
-pub(crate) fn is_sent(facts: &TableInfo, rule: &TableConfig, name: &String) -> bool {
-    facts.is_key(name) || rule.key.contains(name) || rule.has_column(name)
+pub(crate) fn is_sent(info: &TableInfo, rule: &TableConfig, name: &String) -> bool {
+    info.is_key(name) || rule.key.contains(name) || rule.has_column(name)
 }
 
 /// Returns the columns that the present list keeps back, and that may be a hidden one under a new
 /// name. The hidden name is then gone, or belongs to a later column or to one that was published.
-pub(crate) fn list_held<'a>(
-    facts: &'a TableInfo,
+pub(crate) fn list_withheld<'a>(
+    info: &'a TableInfo,
     rule: &TableConfig,
     present: &[PresentMember],
     version: i32,
@@ -137,25 +137,24 @@ pub(crate) fn list_held<'a>(
         return Vec::new();
     };
     let could_have_been = |column: &ColumnInfo, name: &String| {
-        let holder = facts.columns.iter().find(|one| one.name == *name);
+        let holder = info.columns.iter().find(|one| one.name == *name);
         holder.is_none_or(|one| one.number > column.number || listed.contains(&one.number))
     };
-    let is_held = |column: &&ColumnInfo| {
+    let is_withheld = |column: &&ColumnInfo| {
         let name = &column.name;
-        let is_named =
-            facts.is_key(name) || rule.columns.contains(name) || rule.hash.contains(name);
+        let is_named = info.is_key(name) || rule.columns.contains(name) || rule.hash.contains(name);
         !listed.contains(&column.number)
             && !is_named
             && can_publish(&column.generated, version)
-            && is_sent(facts, rule, name)
+            && is_sent(info, rule, name)
             && rule.hide.iter().any(|hidden| could_have_been(column, hidden))
     };
-    facts.columns.iter().filter(is_held).collect()
+    info.columns.iter().filter(is_withheld).collect()
 }
 
 /// Returns, for each child that is not published yet, a column that a parent's list holds back. The
 /// child has that column too.
-pub(crate) async fn list_held_by_parents(
+pub(crate) async fn list_withheld_by_parents(
     connections: &Connections,
     chosen: &HashMap<u32, ChosenTable>,
     present: &HashMap<u32, Vec<PresentMember>>,
@@ -175,12 +174,12 @@ pub(crate) async fn list_held_by_parents(
         return Ok(all);
     }
     let ids: Vec<u32> = children.keys().copied().collect();
-    for facts in catalog::describe(connections, &ids, &[]).await? {
-        let Some((parent, present)) = chosen.get(&facts.id).zip(present.get(&facts.id)) else {
+    for info in catalog::describe(connections, &ids, &[]).await? {
+        let Some((parent, present)) = chosen.get(&info.id).zip(present.get(&info.id)) else {
             continue;
         };
-        if let Some(column) = list_held(&facts, &parent.rule, present, version).first() {
-            let own = children.remove(&facts.id).unwrap_or_default();
+        if let Some(column) = list_withheld(&info, &parent.rule, present, version).first() {
+            let own = children.remove(&info.id).unwrap_or_default();
             all.extend(own.into_iter().map(|id| (id, column.name.clone())));
         }
     }
@@ -206,11 +205,11 @@ impl Transition<'_> {
         names: &Names,
         publications: &[String],
     ) -> Result<TableChange> {
-        let Self { facts, history, present, wanted, .. } = self;
-        let table = facts.quote_name();
+        let Self { info, history, present, wanted, .. } = self;
+        let table = info.quote_name();
         let id = format!("{}::regclass", quote_literal(&table));
         let publication = &publications[wanted.publication];
-        let mut change = remove(facts.id, present, publications);
+        let mut change = remove(info.id, present, publications);
         let same = match present {
             [one] if one.publication == wanted.publication => {
                 self.has_same_rows(connections, one).await?.then_some(one)
@@ -243,7 +242,7 @@ impl Transition<'_> {
 
     fn format_member(self, table: &str) -> String {
         let list = self.wanted.columns.as_ref().map(|numbers| {
-            let columns = self.facts.columns.iter().filter(|one| numbers.contains(&one.number));
+            let columns = self.info.columns.iter().filter(|one| numbers.contains(&one.number));
             let names: Vec<_> = columns.map(|one| quote_identifier(&one.name)).collect();
             format!(" ({})", names.join(", "))
         });
@@ -257,10 +256,10 @@ impl Transition<'_> {
             Some(numbers) => numbers.contains(&column.number),
             None => {
                 can_publish(&column.generated, self.version)
-                    && is_sent(self.facts, self.rule, &column.name)
+                    && is_sent(self.info, self.rule, &column.name)
             }
         };
-        let mut wanted = self.facts.columns.iter().filter(is_wanted);
+        let mut wanted = self.info.columns.iter().filter(is_wanted);
         member.columns.as_ref().is_none_or(|had| wanted.all(|one| had.contains(&one.number)))
     }
 
@@ -280,7 +279,7 @@ impl Transition<'_> {
     ) -> Result<bool> {
         match &self.rule.filter {
             _ if !member.has_filter || self.is_filter_recorded(member) => Ok(true),
-            Some(filter) => is_same_filter(connections, self.facts.id, member, filter).await,
+            Some(filter) => is_same_filter(connections, self.info.id, member, filter).await,
             None => Ok(false),
         }
     }
@@ -294,16 +293,16 @@ async fn is_same_filter(
     member: &PresentMember,
     filter: &str,
 ) -> Result<bool> {
-    const PLACE: &str = "compare a row filter";
+    const ACTION: &str = "compare a row filter";
     let select = format!("SELECT DISTINCT ({filter}\n) IS TRUE FROM ONLY {}", member.table);
     let row = member.row.clone();
-    let compared = connections.transaction(PLACE, move |tx| {
+    let compared = connections.transaction(ACTION, move |tx| {
         Box::pin(async move {
-            tx.batch_execute(script::LONG_WAIT).await.map_err(failed(PLACE))?;
+            tx.batch_execute(script::LONG_WAIT).await.map_err(failed(ACTION))?;
             let rows = query_rows(tx.client(), ROW_FILTER, &[(&row, Type::TEXT)]).await;
-            let present: String = only_row(&rows.map_err(failed(PLACE))?)?.cell(0)?;
+            let present: String = only_row(&rows.map_err(failed(ACTION))?)?.cell(0)?;
             let sql = format!("{select} ORDER BY ({present}) IS TRUE");
-            tx.prepare(&sql).await.map(drop).map_err(failed(PLACE))
+            tx.prepare(&sql).await.map(drop).map_err(failed(ACTION))
         })
     });
     let is_refusal = |error: &Error| code_of(error).is_some_and(script::is_refusal);

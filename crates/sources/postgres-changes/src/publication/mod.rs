@@ -44,7 +44,7 @@ use crate::{codes, filter};
 
 /// For each of the publications `$1`: whether it exists, its comment, and whether it has our
 /// options. The first one has updates and deletes. `$2` is `publish_via_partition_root`.
-const LOOK: &str = "SELECT p.oid IS NOT NULL, obj_description(p.oid, 'pg_publication'),
+const PUBLICATIONS: &str = "SELECT p.oid IS NOT NULL, obj_description(p.oid, 'pg_publication'),
         coalesce(p.pubinsert AND p.pubtruncate AND p.pubupdate = (g.n = 1)
             AND p.pubdelete = (g.n = 1) AND p.pubviaroot = $2
             AND coalesce(to_jsonb(p) ->> 'pubgencols', 's') = 's', false),
@@ -123,7 +123,7 @@ pub struct PlannedTable {
 
 /// One table that the settings match, and how it is published.
 pub(crate) struct MatchedTable {
-    pub(crate) facts: TableInfo,
+    pub(crate) info: TableInfo,
     pub(crate) chosen: ChosenTable,
     wanted: WantedMember,
     pub(crate) notes: Vec<Notice>,
@@ -135,7 +135,7 @@ pub(crate) struct MatchedTable {
 impl MatchedTable {
     /// Returns whether the publications lack the table, or its updates and deletes.
     pub(crate) fn needs_publishing(&self) -> bool {
-        self.facts.publication.is_none() || self.present > Some(self.wanted.publication)
+        self.info.publication.is_none() || self.present > Some(self.wanted.publication)
     }
 }
 
@@ -165,10 +165,10 @@ pub(crate) struct Selection {
 impl Selection {
     /// Returns every table that an entry asks for and that is not captured as configured.
     pub(crate) fn list_uncaptured(&self) -> Vec<UncapturedTable> {
-        let misplaced =
+        let unpublished_tables =
             self.matched.iter().filter(|one| one.present != Some(one.wanted.publication));
-        let unpublished =
-            misplaced.map(|one| UncapturedTable::unpublished(&one.facts, one.chosen.is_exact));
+        let unpublished = unpublished_tables
+            .map(|one| UncapturedTable::unpublished(&one.info, one.chosen.is_exact));
         self.refused.iter().cloned().chain(unpublished).collect()
     }
 
@@ -273,10 +273,10 @@ pub(crate) async fn check_new_filters(
         selection::choose(connections, (names, Some(names)), settings, (rules, exclude)).await?;
     chosen.retain(|_, table| is_new(&table.rule));
     let ids: Vec<u32> = chosen.keys().copied().collect();
-    for facts in shared.describe(&ids).await? {
-        let Some(table) = chosen.get(&facts.id) else { continue };
-        if let Some(problem) = filter::find_problem(connections, &facts, &table.rule).await? {
-            let name = facts.name();
+    for info in shared.describe(&ids).await? {
+        let Some(table) = chosen.get(&info.id) else { continue };
+        if let Some(problem) = filter::find_problem(connections, &info, &table.rule).await? {
+            let name = info.name();
             return Err(Error::permanent(format!("table {name:?} can't be published: {problem}"))
                 .with_code(codes::TABLES_ENTRY));
         }
@@ -323,7 +323,7 @@ impl<'a> PublicationSetup<'a> {
             (&&names[..], Type::TEXT_ARRAY),
             (&(self.config.partition_name == PartitionName::Root), Type::BOOL),
         ];
-        let rows = self.connections.query("check the publications", LOOK, &params).await?;
+        let rows = self.connections.query("check the publications", PUBLICATIONS, &params).await?;
         only_row(&rows)?;
         let mut all = Vec::new();
         for (row, name) in rows.iter().zip(&names) {
@@ -378,26 +378,26 @@ impl<'a> PublicationSetup<'a> {
         let ids: Vec<u32> = chosen.keys().copied().filter(is_in_scope).collect();
         let tables = catalog::describe(connections, &ids, &config.list_publications()).await?;
         let partitions = Partitions::read(connections, &tables).await?;
-        let held = member::list_held_by_parents(
+        let withheld = member::list_withheld_by_parents(
             connections,
             &chosen,
             &selection.present,
             selection.version,
         )
         .await?;
-        for facts in tables {
-            let Some(chosen) = chosen.remove(&facts.id) else { continue };
-            let name = facts.name();
+        for info in tables {
+            let Some(chosen) = chosen.remove(&info.id) else { continue };
+            let name = info.name();
             let is_exact = chosen.is_exact;
-            let kind = UncapturedKind::of(&facts);
-            let mut member = match held.get(&facts.id) {
-                Some(column) => Err(describe_held(column)),
-                None => self.choose_member(facts, chosen, &selection, &partitions),
+            let kind = UncapturedKind::of(&info);
+            let mut member = match withheld.get(&info.id) {
+                Some(column) => Err(describe_withheld(column)),
+                None => self.choose_member(info, chosen, &selection, &partitions),
             };
             if let Ok(one) = &member
                 && (scope == Scope::All || one.present != Some(one.wanted.publication))
                 && let Some(text) =
-                    filter::find_problem(connections, &one.facts, &one.chosen.rule).await?
+                    filter::find_problem(connections, &one.info, &one.chosen.rule).await?
             {
                 member = Err(text);
             }
@@ -414,14 +414,14 @@ impl<'a> PublicationSetup<'a> {
     /// Returns how a table is to be published, or why it can't be.
     fn choose_member(
         &self,
-        mut facts: TableInfo,
+        mut info: TableInfo,
         chosen: ChosenTable,
         selection: &Selection,
         partitions: &Partitions,
     ) -> Result<MatchedTable, String> {
         let rule = &chosen.rule;
         let version = selection.version;
-        let present = selection.list_present(facts.id);
+        let present = selection.list_present(info.id);
         let has_list = present.iter().any(|one| one.columns.is_some());
         let has_filter = present.iter().any(|one| one.has_filter);
         let is_on_server = rule.apply_on == ApplyOn::Server;
@@ -431,19 +431,19 @@ impl<'a> PublicationSetup<'a> {
         let keeps_filter = (waits || selection.edition.is_first() && version >= 150_000)
             && (has_filter || !selection.is_closed_to_former_relays());
         let filter = if is_on_server || keeps_filter { rule.filter.clone() } else { None };
-        let held = member::list_held(&facts, rule, present, version);
-        let held_note = held.first().map(|column| describe_held(&column.name));
+        let withheld = member::list_withheld(&info, rule, present, version);
+        let withheld_note = withheld.first().map(|column| describe_withheld(&column.name));
         // The server refuses updates of a table with a column list and a full identity.
         let can_list = version >= 150_000
-            && !facts.is_full
-            && !(facts.is_partitioned && self.config.partition_name == PartitionName::Leaf);
-        let sent = facts.columns.iter().filter(|column| {
-            member::is_sent(&facts, rule, &column.name)
-                && !held.iter().any(|held| held.number == column.number)
+            && !info.is_full
+            && !(info.is_partitioned && self.config.partition_name == PartitionName::Leaf);
+        let sent = info.columns.iter().filter(|column| {
+            member::is_sent(&info, rule, &column.name)
+                && !withheld.iter().any(|withheld| withheld.number == column.number)
         });
         let is_listed = can_list
-            && (is_on_server || waits && has_list || !held.is_empty())
-            && sent.clone().count() < facts.columns.len();
+            && (is_on_server || waits && has_list || !withheld.is_empty())
+            && sent.clone().count() < info.columns.len();
         let sent = sent.filter(|column| can_publish(&column.generated, version));
         let sent: BTreeSet<i16> = sent.map(|column| column.number).collect();
         let can_have_filter = filter.is_some() || !selection.is_closed_to_former_relays();
@@ -451,24 +451,24 @@ impl<'a> PublicationSetup<'a> {
         let is_narrowed =
             present.iter().any(|one| one.is_narrower(&sent, allowed, &chosen.history));
         let columns = is_listed.then_some(sent);
-        let publication = usize::from(!(facts.has_identity && has_old_rows(rule)));
+        let publication = usize::from(!(info.has_identity && has_old_rows(rule)));
         let wanted = WantedMember { publication, columns, filter };
         if is_listed && publication == 0 {
-            facts.partial_publication.get_or_insert_with(|| self.config.publication.clone());
+            info.partial_publication.get_or_insert_with(|| self.config.publication.clone());
         }
-        let is_placed = matches!(present, [one] if one.publication == publication);
+        let is_in_wanted = matches!(present, [one] if one.publication == publication);
         let is_changed =
-            !is_placed || has_list != is_listed || has_filter != wanted.filter.is_some();
+            !is_in_wanted || has_list != is_listed || has_filter != wanted.filter.is_some();
         let keys =
-            KeyAdvice::new(&facts, rule, (self.config, &selection.edition, version), partitions);
-        let problem = find_problem(&facts, rule, version, &keys)
-            .or_else(|| if can_list { None } else { held_note.clone() })
-            .or_else(|| (is_changed && !chosen.is_owned).then(|| describe_owner(&facts)));
+            KeyAdvice::new(&info, rule, (self.config, &selection.edition, version), partitions);
+        let problem = find_problem(&info, rule, version, &keys)
+            .or_else(|| if can_list { None } else { withheld_note.clone() })
+            .or_else(|| (is_changed && !chosen.is_owned).then(|| describe_owner(&info)));
         if let Some(problem) = problem {
             return Err(problem);
         }
-        let mut notes = [keys.list_notes(), list_notes(&facts, rule, version)].concat();
-        notes.extend(held_note.map(|text| codes::TABLES_SKIPPED.notice(text)));
+        let mut notes = [keys.list_notes(), list_notes(&info, rule, version)].concat();
+        notes.extend(withheld_note.map(|text| codes::TABLES_SKIPPED.notice(text)));
         if is_on_server {
             notes.extend(wanted.describe_widened(present).map(Notice::from));
         }
@@ -477,7 +477,7 @@ impl<'a> PublicationSetup<'a> {
             [one] if !is_narrowed => Some(one.publication),
             _ => None,
         };
-        Ok(MatchedTable { key: keys.key, facts, chosen, wanted, notes, present })
+        Ok(MatchedTable { key: keys.key, info, chosen, wanted, notes, present })
     }
 
     /// Returns what makes the publications hold the selection.
@@ -488,11 +488,11 @@ impl<'a> PublicationSetup<'a> {
         let was_closed = selection.is_closed_to_former_relays();
         let can_have_readers = selection.publications.iter().any(|found| found.exists);
         let mut is_closed = was_closed;
-        for MatchedTable { facts, chosen, wanted, .. } in &selection.matched {
+        for MatchedTable { info, chosen, wanted, .. } in &selection.matched {
             let ChosenTable { rule, history, .. } = chosen;
-            let present = selection.list_present(facts.id);
+            let present = selection.list_present(info.id);
             let version = selection.version;
-            let transition = Transition { facts, rule, history, present, wanted, version };
+            let transition = Transition { info, rule, history, present, wanted, version };
             let mut change = transition.plan(self.connections, self.names, &publications).await?;
             if rule.filter.is_some() && wanted.filter.is_none() {
                 is_closed = true;
@@ -561,13 +561,13 @@ impl<'a> PublicationSetup<'a> {
         let script = self.build_init(store, &selection).await?;
         let statements = script.list_statements();
         let Selection { matched, refused, .. } = selection;
-        let ids: Vec<u32> = matched.iter().map(|one| one.facts.id).collect();
+        let ids: Vec<u32> = matched.iter().map(|one| one.info.id).collect();
         let sizes = catalog::measure(self.connections, &ids).await?;
         let tables =
-            matched.into_iter().map(|MatchedTable { facts, notes, key, .. }| PlannedTable {
-                name: facts.name(),
-                bytes: sizes.iter().find(|(id, _)| *id == facts.id).map_or(0, |(_, bytes)| *bytes),
-                rows: facts.rows,
+            matched.into_iter().map(|MatchedTable { info, notes, key, .. }| PlannedTable {
+                name: info.name(),
+                bytes: sizes.iter().find(|(id, _)| *id == info.id).map_or(0, |(_, bytes)| *bytes),
+                rows: info.rows,
                 key,
                 notes: Notice::into_texts(notes.clone()),
                 notices: notes,
@@ -577,18 +577,18 @@ impl<'a> PublicationSetup<'a> {
     }
 }
 
-fn describe_held(column: &str) -> String {
+fn describe_withheld(column: &str) -> String {
     format!(
         "the publication keeps column {column:?} back, because it may be a hidden column under a \
          new name; add it to `hide`, or name it in `columns` to send it; then run postrider init"
     )
 }
 
-fn describe_owner(facts: &TableInfo) -> String {
+fn describe_owner(info: &TableInfo) -> String {
     format!(
         "another role owns it; run postrider init as a superuser, or as a member of the role that \
          owns {}",
-        facts.quote_name()
+        info.quote_name()
     )
 }
 
@@ -621,25 +621,25 @@ fn describe_server_form(
 }
 
 fn find_problem(
-    facts: &TableInfo,
+    info: &TableInfo,
     rule: &TableConfig,
     version: i32,
     keys: &KeyAdvice<'_>,
 ) -> Option<String> {
-    let table = facts.quote_name();
+    let table = info.quote_name();
     let mut named = rule.columns.iter().chain(&rule.hide).chain(&rule.hash);
-    let unknown = named.find(|name| !facts.columns.iter().any(|column| column.name == **name));
-    let unpublished = facts.columns.iter().find(|column| {
-        let is_identity = facts.is_key(&column.name) || facts.is_full && version >= 180_000;
+    let unknown = named.find(|name| !info.columns.iter().any(|column| column.name == **name));
+    let unpublished = info.columns.iter().find(|column| {
+        let is_identity = info.is_key(&column.name) || info.is_full && version >= 180_000;
         is_identity && !can_publish(&column.generated, version)
     });
-    Some(if !facts.is_logged {
+    Some(if !info.is_logged {
         format!(
             "it is UNLOGGED, or a partition is; run ALTER TABLE {table} SET LOGGED, or the same \
              for the partition; that rewrites it, and blocks its use meanwhile"
         )
     } else if let Some(name) = unknown
-        && rule.name == facts.name()
+        && rule.name == info.name()
     {
         format!("the table has no column {name:?}; correct its [[source.table]]")
     } else if let Some(name) = rule.hide.iter().find(|name| keys.key.contains(name)) {
@@ -655,30 +655,30 @@ fn find_problem(
         )
     } else if rule.filter.is_some() && rule.apply_on == ApplyOn::Server && version < 150_000 {
         "a filter on the server needs PostgreSQL 15".to_owned()
-    } else if !rule.operations.is_empty() && has_old_rows(rule) && !facts.has_identity {
+    } else if !rule.operations.is_empty() && has_old_rows(rule) && !info.has_identity {
         format!("updates and deletes need a replica identity; {}", keys.format_remedy())
-    } else if facts.other_identity.is_some() && has_old_rows(rule) {
+    } else if info.other_identity.is_some() && has_old_rows(rule) {
         format!("a partition has another replica identity; {}", keys.format_partition_remedy())
     } else {
         return keys.find_problem();
     })
 }
 
-fn list_notes(facts: &TableInfo, rule: &TableConfig, version: i32) -> Vec<Notice> {
+fn list_notes(info: &TableInfo, rule: &TableConfig, version: i32) -> Vec<Notice> {
     let mut notes = Vec::new();
-    if facts.is_partitioned && facts.has_identity && facts.identity != "d" {
+    if info.is_partitioned && info.has_identity && info.identity != "d" {
         notes.push(codes::TABLES_LIMITS.notice(
             "a new partition does not inherit the table's replica identity; set it before you \
              insert the first row, or updates of the partition can fail",
         ));
     }
-    if rule.changed_only && !facts.is_full {
+    if rule.changed_only && !info.is_full {
         notes.push(codes::TABLES_IDENTITY.notice(format!(
             "changed_only has no effect without the old row; {}",
-            advise_full_identity(facts)
+            advise_full_identity(info)
         )));
     }
-    if let Some(column) = facts.columns.iter().find(|one| !can_publish(&one.generated, version)) {
+    if let Some(column) = info.columns.iter().find(|one| !can_publish(&one.generated, version)) {
         notes.push(codes::TABLES_LIMITS.notice(format!(
             "this server does not publish the generated column {:?}",
             column.name

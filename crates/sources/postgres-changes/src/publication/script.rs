@@ -10,7 +10,7 @@ use postrider_postgres_connect::error::{code_of, driver_error, failed};
 use postrider_postgres_session::{Connections, ReadCell, quote_literal};
 use tokio_postgres::types::Type;
 
-const PLACE: &str = "change the publications";
+const ACTION: &str = "change the publications";
 /// The server's lock table has room for 64 locks of each connection by default.
 const TABLES_PER_TRANSACTION: usize = 50;
 const NO_WAIT: &str = "SET LOCAL lock_timeout = '1ms'";
@@ -139,10 +139,10 @@ impl Script {
         let tables = format!("SET LOCAL postrider.tables = '{{{}}}'", ids.join(","));
         let first = vec![wait.to_owned(), self.format_name(), tables];
         let statements = [first, batch, vec![CHECK_TABLES.to_owned()]].concat();
-        let applied = connections.transaction(PLACE, move |tx| {
+        let applied = connections.transaction(ACTION, move |tx| {
             Box::pin(async move {
                 for sql in &statements {
-                    tx.query_typed(sql, &[]).await.map_err(failed(PLACE))?;
+                    tx.query_typed(sql, &[]).await.map_err(failed(ACTION))?;
                 }
                 Ok(())
             })
@@ -219,12 +219,12 @@ pub(crate) fn is_outdated(error: &Error) -> bool {
 pub(crate) fn explain(error: Error) -> Error {
     match driver_error(&error).and_then(tokio_postgres::Error::as_db_error) {
         Some(cause) if is_refusal(cause.code().code()) => Error::permanent(format!(
-            "{PLACE}: {}; check each filter, and run postrider init as the tables' owner, with \
+            "{ACTION}: {}; check each filter, and run postrider init as the tables' owner, with \
              CREATE on the database",
             cause.message()
         )),
         Some(cause) if cause.code().code() == "55006" => {
-            Error::transient(format!("{PLACE}: {}", cause.message()))
+            Error::transient(format!("{ACTION}: {}", cause.message()))
         }
         _ => error,
     }
@@ -235,7 +235,7 @@ pub(crate) async fn name_blocker(connections: &Connections, id: u32, table: &str
     let rows = connections.query("find who locks a table", BLOCKER, &[(&id, Type::OID)]).await?;
     let holder = rows.first().map(|row| row.cell::<&str>(0)).transpose()?;
     Ok(Error::transient(format!(
-        "{PLACE}: table {table} is locked: {}; run postrider init again when that has ended",
+        "{ACTION}: table {table} is locked: {}; run postrider init again when that has ended",
         holder.unwrap_or("another session held it")
     )))
 }

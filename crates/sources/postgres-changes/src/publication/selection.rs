@@ -57,9 +57,9 @@ pub enum UncapturedKind {
 
 impl UncapturedKind {
     /// Returns the kind of a table that is not published as configured.
-    pub(crate) fn of(facts: &TableInfo) -> Self {
-        match facts.publication {
-            _ if !facts.is_logged => Self::Unsupported,
+    pub(crate) fn of(info: &TableInfo) -> Self {
+        match info.publication {
+            _ if !info.is_logged => Self::Unsupported,
             None => Self::Unpublished,
             Some(_) => Self::Partial,
         }
@@ -96,13 +96,13 @@ impl UncapturedTable {
         Self::new(name, kind, is_exact, code.notice(problem))
     }
 
-    pub(crate) fn unpublished(facts: &TableInfo, is_exact: bool) -> Self {
-        let name = facts.name();
+    pub(crate) fn unpublished(info: &TableInfo, is_exact: bool) -> Self {
+        let name = info.name();
         let problem = codes::TABLES_UNPUBLISHED.notice(format!(
             "table {name:?} is not published as configured, so changes are missed; run postrider \
              init as the table's owner"
         ));
-        Self::new(&name, UncapturedKind::of(facts), is_exact, problem)
+        Self::new(&name, UncapturedKind::of(info), is_exact, problem)
     }
 
     fn unsupported(name: &str, is_exact: bool, problem: &str) -> Self {
@@ -207,7 +207,7 @@ pub(crate) async fn choose(
             let problem = describe_excluded_partition(&partition.name);
             uncaptured.push(UncapturedTable::unsupported(&root.name, withdrawn.is_exact, &problem));
         } else if !is_excluded {
-            uncaptured.extend(judge_partition(partition, root, rules));
+            uncaptured.extend(check_partition(partition, root, rules));
         }
     }
     uncaptured.extend(remove_collisions(&mut chosen, tables, config, edition));
@@ -244,7 +244,7 @@ fn remove_collisions(
 }
 
 /// A partition is published with its root, or not at all.
-fn judge_partition(
+fn check_partition(
     partition: &Candidate,
     root: &Candidate,
     rules: &TableConfigs,

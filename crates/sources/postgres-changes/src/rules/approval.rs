@@ -43,23 +43,22 @@ pub(crate) struct PresentTable {
 }
 
 impl From<&TableInfo> for PresentTable {
-    fn from(facts: &TableInfo) -> Self {
+    fn from(info: &TableInfo) -> Self {
         let describe = |one: &ColumnInfo| (one.number, (one.is_published, one.name.clone()));
-        Self { name: facts.name(), columns: facts.columns.iter().map(describe).collect() }
+        Self { name: info.name(), columns: info.columns.iter().map(describe).collect() }
     }
 }
 
 impl Approval {
     /// Approves what the table's entry sends of it now.
-    pub(crate) fn new(MatchedTable { facts, chosen, key, .. }: &MatchedTable) -> Self {
+    pub(crate) fn new(MatchedTable { info, chosen, key, .. }: &MatchedTable) -> Self {
         let rule = &chosen.rule;
-        let sent = facts.columns.iter().filter(|ColumnInfo { name, number, .. }| {
+        let sent = info.columns.iter().filter(|ColumnInfo { name, number, .. }| {
             key.contains(name)
-                || is_sent(facts, rule, name)
+                || is_sent(info, rule, name)
                     && !chosen.history.past.is_renamed((*number, name), rule)
         });
-        let logged =
-            facts.columns.iter().filter(|one| one.is_published || one.generated.is_empty());
+        let logged = info.columns.iter().filter(|one| one.is_published || one.generated.is_empty());
         let describe = |column: &ColumnInfo| (column.number, column.name.clone());
         Self { columns: sent.map(describe).collect(), shape: logged.map(describe).collect() }
     }
@@ -116,37 +115,37 @@ impl Approvals {
         &self,
         wanted: &[&str],
         (logged, at): (&[&str], u64),
-        now: Option<&PresentTable>,
+        current: Option<&PresentTable>,
     ) -> Result<Vec<String>> {
         let none = Approval::default();
         let latest = self.latest().unwrap_or(&none);
         let earlier = self.all.iter().rposition(|(end, _)| *end <= at);
         let before = earlier.map_or(&none, |index| &self.all[index].1);
         let since = Vec::from_iter(self.all[earlier.unwrap_or(0)..].iter().map(|(_, one)| one));
-        let Some(now) = now else {
+        let Some(current) = current else {
             return Ok(self.select_of_dropped_table(wanted, logged, &since));
         };
-        let present = now.columns.iter().filter(|(_, (is_logged, _))| *is_logged);
+        let present = current.columns.iter().filter(|(_, (is_logged, _))| *is_logged);
         let present = Vec::from_iter(present.map(|(number, (_, name))| (*number, name.as_str())));
-        let unapproved = self.list_unapproved(wanted, now);
+        let unapproved = self.list_unapproved(wanted, current);
         if !unapproved.is_empty() {
             let names = Vec::from_iter(unapproved.into_iter().map(|(_, name)| name));
-            return Err(refuse(&now.name, &names));
+            return Err(refuse(&current.name, &names));
         }
         let approved = since.iter().flat_map(|approval| &approval.shape);
         let known = approved.map(|(number, name)| (*number, name.as_str()));
         let is_explained = is_in_order(logged, known.chain(present.iter().copied()).collect());
         let mut selected = Vec::new();
-        for (place, (number, name)) in present.into_iter().enumerate() {
+        for (index, (number, name)) in present.into_iter().enumerate() {
             let is_dropped_since =
-                |other: &i16| !now.columns.contains_key(other) && before.may_have_had(*other);
+                |other: &i16| !current.columns.contains_key(other) && before.may_have_had(*other);
             let dropped = (1..number).filter(is_dropped_since).count();
             let found = if dropped == 0 {
                 // Its place identifies it, whatever it was called.
-                logged.get(place).filter(|own| latest.has(number, own) || before.has(number, own))
+                logged.get(index).filter(|own| latest.has(number, own) || before.has(number, own))
             } else if is_explained && before.shape.contains(&(number, name.to_owned())) {
                 // Its place is uncertain. Its name counts only if no other name is out of place.
-                logged.iter().skip(place).take(dropped + 1).find(|own| **own == name)
+                logged.iter().skip(index).take(dropped + 1).find(|own| **own == name)
             } else {
                 None
             };
@@ -157,13 +156,17 @@ impl Approvals {
     }
 
     /// Returns the `wanted` columns that the table has now, and that are not approved.
-    pub(crate) fn list_unapproved(&self, wanted: &[&str], now: &PresentTable) -> BTreeSet<Column> {
+    pub(crate) fn list_unapproved(
+        &self,
+        wanted: &[&str],
+        current: &PresentTable,
+    ) -> BTreeSet<Column> {
         let is_unapproved = |(number, (is_logged, name)): &(&i16, &(bool, String))| {
             *is_logged
                 && wanted.contains(&name.as_str())
                 && self.latest().is_none_or(|latest| !latest.has(**number, name))
         };
-        let unapproved = now.columns.iter().filter(is_unapproved);
+        let unapproved = current.columns.iter().filter(is_unapproved);
         unapproved.map(|(number, (_, name))| (*number, name.clone())).collect()
     }
 
@@ -229,9 +232,9 @@ mod tests {
         let all = vec![(10, approve(before)), (30, approve(after))];
         let approvals = Approvals { all, ..Approvals::default() };
         let columns = number(after).into_iter().map(|(number, name)| (number, (true, name)));
-        let now = PresentTable { name: "t".to_owned(), columns: columns.collect() };
+        let current = PresentTable { name: "t".to_owned(), columns: columns.collect() };
         let logged = Vec::from_iter(logged.split(' '));
-        approvals.select(&logged, (&logged, 20), exists.then_some(&now)).unwrap().join(" ")
+        approvals.select(&logged, (&logged, 20), exists.then_some(&current)).unwrap().join(" ")
     }
 
     #[test]

@@ -72,7 +72,7 @@ impl Guard {
     }
 
     /// Recalls the reader's events if any entry in use was replaced, or is no longer allowed.
-    pub(crate) fn judge(&self, view: &RuleView) {
+    pub(crate) fn recall_if_outdated(&self, view: &RuleView) {
         let used = lock(&self.used);
         let is_outdated = |one: &EntryUse| !one.has_entry_of(&view.own) || view.check(one).is_err();
         if !self.is_recalled() && used.values().any(is_outdated) {

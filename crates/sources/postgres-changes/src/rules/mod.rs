@@ -299,8 +299,8 @@ mod tests {
             let tables = TableConfigs(vec![first, later]);
             assert_eq!(tables.list_unreachable().len(), usize::from(is_idle), "{tables:?}");
             let error = ChangesConfig::new(tables.clone()).check("x").err();
-            let has_place = error.map(|error| error.chain().starts_with("table[1].name: this"));
-            assert_eq!(has_place, is_refused.then_some(true), "{tables:?}");
+            let has_prefix = error.map(|error| error.chain().starts_with("table[1].name: this"));
+            assert_eq!(has_prefix, is_refused.then_some(true), "{tables:?}");
         }
     }
 

@@ -20,7 +20,7 @@ use crate::rules::entry_checks::EntryCheck;
 use crate::rules::guard::RuleView;
 use crate::rules::matching::check_partitions;
 use crate::rules::past;
-use crate::rules::stored_rules::{self, Loaded, StoredRules, describe_rules};
+use crate::rules::stored_rules::{self, LoadResult, StoredRules, describe_rules};
 use crate::shared::{Progress, SharedState, lock};
 
 /// How soon a relay whose sink takes nothing learns of stricter entries.
@@ -40,19 +40,19 @@ impl SharedState {
         let revision = known.as_ref().map_or("", |stored| &stored.revision);
         let loaded = stored_rules::load(self.store.connections(), self.store.names(), revision);
         let stored = match loaded.await? {
-            Loaded::Unchanged => known,
-            Loaded::Changed(stored) => stored.map(Arc::new),
+            LoadResult::Unchanged => known,
+            LoadResult::Changed(stored) => stored.map(Arc::new),
         };
-        lock(&self.book).read_at = Some(Instant::now());
-        Ok(self.judge_readers(stored))
+        lock(&self.sync_state).read_at = Some(Instant::now());
+        Ok(self.check_readers(stored))
     }
 
-    fn judge_readers(&self, stored: Option<Arc<StoredRules>>) -> RuleView {
+    fn check_readers(&self, stored: Option<Arc<StoredRules>>) -> RuleView {
         let own = self.rules();
         let readers = self.list_readers();
-        let mut book = lock(&self.book);
+        let mut sync_state = lock(&self.sync_state);
         let address = |stored: &Option<Arc<StoredRules>>| stored.as_ref().map(Arc::as_ptr);
-        let same = book.view.take().filter(|view| {
+        let same = sync_state.view.take().filter(|view| {
             Arc::ptr_eq(&view.own, &own) && address(&view.stored) == address(&stored)
         });
         let view = same.unwrap_or_else(|| {
@@ -60,8 +60,8 @@ impl SharedState {
             let is_current = stored.as_ref().is_none_or(|stored| stored.rules == rules);
             RuleView { own, stored, is_current }
         });
-        let is_different = !view.is_current && !book.is_pending && !readers.is_empty();
-        if is_different && !book.is_difference_logged {
+        let is_different = !view.is_current && !sync_state.is_pending && !readers.is_empty();
+        if is_different && !sync_state.is_difference_logged {
             tracing::warn!(
                 event = "changes_entries_differ",
                 code = codes::TABLES_STORED.id,
@@ -69,10 +69,10 @@ impl SharedState {
                  give it the right file, and run postrider reload"
             );
         }
-        book.is_difference_logged = is_different;
-        book.view = Some(view.clone());
-        drop(book);
-        readers.iter().for_each(|reader| reader.guard.judge(&view));
+        sync_state.is_difference_logged = is_different;
+        sync_state.view = Some(view.clone());
+        drop(sync_state);
+        readers.iter().for_each(|reader| reader.guard.recall_if_outdated(&view));
         view
     }
 
@@ -83,7 +83,7 @@ impl SharedState {
 
     /// Returns the stored entries as they were last read.
     pub(crate) fn stored_rules(&self) -> Option<Arc<StoredRules>> {
-        lock(&self.book).view.as_ref().and_then(|view| view.stored.clone())
+        lock(&self.sync_state).view.as_ref().and_then(|view| view.stored.clone())
     }
 
     fn list_readers(&self) -> Vec<Arc<Progress>> {
@@ -108,20 +108,20 @@ impl SharedState {
         exclude: Arc<[String]>,
         is_pending: bool,
     ) {
-        let mut book = lock(&self.book);
+        let mut sync_state = lock(&self.sync_state);
         let mut own = lock(&self.rules);
         let former = std::mem::replace(&mut *lock(&self.exclude), exclude);
         if *own != tables || former != self.exclude() {
             *own = tables;
         }
-        book.is_pending = is_pending;
-        let stored = book.view.as_ref().and_then(|view| view.stored.clone());
-        drop((own, book));
-        self.judge_readers(stored);
+        sync_state.is_pending = is_pending;
+        let stored = sync_state.view.as_ref().and_then(|view| view.stored.clone());
+        drop((own, sync_state));
+        self.check_readers(stored);
     }
 
     async fn store_pending_rules(&self) -> Result<()> {
-        while lock(&self.book).is_pending {
+        while lock(&self.sync_state).is_pending {
             let rules = self.rules();
             let statements = self.check_entries(&rules).plan_store().await?.join(";\n");
             past::record(self.store.connections(), self.store.names(), &rules, &self.exclude())
@@ -139,9 +139,9 @@ impl SharedState {
 
     /// Notes that `rules` were checked and stored. Newer ones may have been set meanwhile.
     pub(crate) fn record_stored(&self, rules: &Arc<TableConfigs>) {
-        let mut book = lock(&self.book);
-        book.is_pending = !Arc::ptr_eq(rules, &self.rules());
-        book.checked = Some(Arc::clone(rules));
+        let mut sync_state = lock(&self.sync_state);
+        sync_state.is_pending = !Arc::ptr_eq(rules, &self.rules());
+        sync_state.checked = Some(Arc::clone(rules));
     }
 
     /// Checks, stores and applies new entries. After an error the former ones stay in force.
@@ -181,7 +181,7 @@ impl SharedState {
     pub(crate) async fn watch_rules(self: Arc<Self>) {
         loop {
             sleep(WATCH_EVERY).await;
-            if lock(&self.book).read_at.is_none_or(|at| at.elapsed() >= WATCH_EVERY) {
+            if lock(&self.sync_state).read_at.is_none_or(|at| at.elapsed() >= WATCH_EVERY) {
                 // The stream meets the same error, and reports it.
                 let _ = self.sync_rules().await;
             }

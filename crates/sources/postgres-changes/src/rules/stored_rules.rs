@@ -112,7 +112,7 @@ struct StoredForm {
 }
 
 /// What reading the stored entries gave.
-pub(crate) enum Loaded {
+pub(crate) enum LoadResult {
     Unchanged,
     /// `None` if nothing was stored yet.
     Changed(Option<StoredRules>),
@@ -184,7 +184,11 @@ pub(crate) fn format_store(
 }
 
 /// Reads the entries, unless they still have the revision `known`.
-pub(crate) async fn load(connections: &Connections, names: &Names, known: &str) -> Result<Loaded> {
+pub(crate) async fn load(
+    connections: &Connections,
+    names: &Names,
+    known: &str,
+) -> Result<LoadResult> {
     let sql = names.fill(LOAD);
     let rows = connections
         .query_with(
@@ -196,16 +200,20 @@ pub(crate) async fn load(connections: &Connections, names: &Names, known: &str) 
         )
         .await?;
     let Some(row) = rows.first() else {
-        return Ok(if known.is_empty() { Loaded::Unchanged } else { Loaded::Changed(None) });
+        return Ok(if known.is_empty() {
+            LoadResult::Unchanged
+        } else {
+            LoadResult::Changed(None)
+        });
     };
-    let Some(text) = row.cell::<Option<&str>>(1)? else { return Ok(Loaded::Unchanged) };
+    let Some(text) = row.cell::<Option<&str>>(1)? else { return Ok(LoadResult::Unchanged) };
     let stored = StoredRules::parse(row.cell(0)?, text).map_err(|error| {
         Error::permanent("the stored [[source.table]] entries can't be read")
             .with_remedy("run postrider init")
             .with_code(codes::TABLES_STORED)
             .with_source(error)
     })?;
-    Ok(Loaded::Changed(Some(stored)))
+    Ok(LoadResult::Changed(Some(stored)))
 }
 
 /// Returns the stored entries, if there are any that can be read.
@@ -214,10 +222,10 @@ pub(crate) async fn find(connections: &Connections, names: &Names) -> Result<Opt
         return Ok(None);
     }
     match load(connections, names, "").await {
-        Ok(Loaded::Changed(found)) => Ok(found),
+        Ok(LoadResult::Changed(found)) => Ok(found),
         Err(error) if error.is_retryable() => Err(error),
         // An unreadable row is replaced.
-        Ok(Loaded::Unchanged) | Err(_) => Ok(None),
+        Ok(LoadResult::Unchanged) | Err(_) => Ok(None),
     }
 }
 

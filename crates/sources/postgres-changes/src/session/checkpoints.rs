@@ -106,7 +106,7 @@ const PROGRESS: &str = concat!(
 
 /// All that is durable of a consumer.
 pub(crate) struct StoredState {
-    pub(crate) place: Option<WalPosition>,
+    pub(crate) position: Option<WalPosition>,
     /// The name of its replication slot.
     pub(crate) slot: Option<String>,
     /// Whether `init` has allowed a snapshot in place of the changes after the checkpoint.
@@ -121,7 +121,7 @@ pub(crate) async fn load(store: &Database, consumer: &ConsumerName) -> Result<St
     let position = first.cell::<Option<&[u8]>>(2)?.map(Position::from_bytes).transpose()?;
     let tables = rows.iter().skip(1).map(|row| Ok((row.cell(1)?, parse_row(row)?)));
     Ok(StoredState {
-        place: position.as_ref().map(WalPosition::decode).transpose()?,
+        position: position.as_ref().map(WalPosition::decode).transpose()?,
         slot: first.cell(0)?,
         is_snapshot_allowed: first.cell(3)?,
         tables: tables.collect::<Result<_>>()?,
@@ -132,9 +132,9 @@ pub(crate) async fn load(store: &Database, consumer: &ConsumerName) -> Result<St
 pub(crate) async fn allow_snapshot(
     store: &Database,
     consumer: &ConsumerName,
-    place: WalPosition,
+    position: WalPosition,
 ) -> Result<()> {
-    let position = place.encode()?;
+    let position = position.encode()?;
     let params: [Param<'_>; 2] =
         [(&consumer.as_str(), Type::TEXT), (&position.as_bytes(), Type::BYTEA)];
     store.query("allow a snapshot", ALLOW_SNAPSHOT, &params).await.map(drop)

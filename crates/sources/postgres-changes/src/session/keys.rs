@@ -97,12 +97,12 @@ pub(crate) struct KeyList {
 }
 
 impl KeyList {
-    pub(crate) fn add(&mut self, table: u32, key: &[u8], place: WalPosition) {
-        self.added.insert((table, String::from_utf8_lossy(key).into_owned()), place);
+    pub(crate) fn add(&mut self, table: u32, key: &[u8], position: WalPosition) {
+        self.added.insert((table, String::from_utf8_lossy(key).into_owned()), position);
     }
 
-    pub(crate) fn remove(&mut self, table: u32, key: &[u8], place: WalPosition) {
-        self.removed.push_back((table, String::from_utf8_lossy(key).into_owned(), place));
+    pub(crate) fn remove(&mut self, table: u32, key: &[u8], position: WalPosition) {
+        self.removed.push_back((table, String::from_utf8_lossy(key).into_owned(), position));
     }
 
     /// Writes the added keys, and the removals up to the checkpoint `durable`.
@@ -112,7 +112,8 @@ impl KeyList {
         consumer: &ConsumerName,
         durable: Option<WalPosition>,
     ) -> Result<()> {
-        let added = self.added.drain().map(|((table, key), place)| (table, key, place)).collect();
+        let added =
+            self.added.drain().map(|((table, key), position)| (table, key, position)).collect();
         write_keys(store, consumer, ADD, added).await?;
         let is_due = |at: &WalPosition| {
             durable.is_some_and(|durable| durable.system == at.system && at.key() <= durable.key())

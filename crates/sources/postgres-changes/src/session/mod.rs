@@ -36,12 +36,12 @@ use crate::stream::Stream;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 /// After a session of this length, the next failure counts as a first one.
-const LASTED: Duration = Duration::from_secs(10);
+const STABLE_SESSION: Duration = Duration::from_secs(10);
 /// Longest wait for an answer that the server has at hand.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// After a read of this size more is probably waiting, so the next one comes at once.
 const FULL_READ_BYTES: u64 = 64 << 10;
-const LAST_WORD_WITHIN: Duration = Duration::from_millis(100);
+const LATE_FRAME_TIMEOUT: Duration = Duration::from_millis(100);
 /// The time between two reports in milliseconds: a third of the server's time-out, at most 1 s.
 const STATUS_EVERY: &str = "SELECT least(nullif(setting::bigint / 3, 0), 1000) FROM pg_settings
     WHERE name = 'wal_sender_timeout'";
@@ -56,7 +56,7 @@ pub(crate) async fn run(mut output: Output) {
         let Err(error) = read_session(&mut output).await;
         let error = output.join_task().await.err().unwrap_or(error);
         output.shared.reconnects.fetch_add(1, Ordering::Relaxed);
-        if began.elapsed() > LASTED {
+        if began.elapsed() > STABLE_SESSION {
             backoff.reset();
         }
         if output.shared.config.snapshot == SnapshotMode::WhenNeeded {
@@ -77,9 +77,9 @@ pub(crate) async fn run(mut output: Output) {
     }
 }
 
-async fn answer_soon<T>(answer: impl Future<Output = Result<T>>) -> Result<T> {
+async fn await_answer<T>(answer: impl Future<Output = Result<T>>) -> Result<T> {
     let late = |_| Err(Error::transient("no answer from the server in time; reconnecting"));
-    timeout(ANSWER_WITHIN, answer).await.unwrap_or_else(late)
+    timeout(ANSWER_TIMEOUT, answer).await.unwrap_or_else(late)
 }
 
 async fn read_session(output: &mut Output) -> Result<std::convert::Infallible> {
@@ -87,7 +87,7 @@ async fn read_session(output: &mut Output) -> Result<std::convert::Infallible> {
     let connections = shared.store.connections();
     mark_copied_checkpoints(&shared.store).await?;
     let stored = checkpoints::load(&shared.store, &output.consumer).await?;
-    if stored.place != output.sent {
+    if stored.position != output.sent_position {
         return Err(Error::fenced(
             "the checkpoint has changed; reading restarts at the checkpoint",
         ));
@@ -95,39 +95,41 @@ async fn read_session(output: &mut Output) -> Result<std::convert::Infallible> {
     // A slot that is older than its publication can't be read.
     publication::check(&shared).await?;
     let mut walsender = Walsender::connect(connections.hosts()).await?;
-    let system = answer_soon(walsender.identify()).await?;
+    let system = await_answer(walsender.identify()).await?;
     let start = slot::prepare(output, &mut walsender, system, &stored).await?;
     output.is_slot_unreadable = false;
-    let mut link = answer_soon(ReplicationLink::start(output, walsender, &start)).await?;
-    let mut stream = Stream::new(output, system, &start, stored, Arc::clone(&link.limit))?;
-    link.keep_alive(stream.begin(&start)).await?;
+    let mut connection =
+        await_answer(ReplicationConnection::start(output, walsender, &start)).await?;
+    let mut stream =
+        Stream::new(output, system, &start, stored, Arc::clone(&connection.ack_limit))?;
+    connection.keep_alive(stream.begin(&start)).await?;
     let mut pacer = ReadPacer::new(Instant::now());
     loop {
-        let received = link.walsender.received_bytes();
-        let frame = link.receive(stream.next_deadline(), &mut pacer).await;
+        let received = connection.walsender.received_bytes();
+        let frame = connection.receive(stream.next_deadline(), &mut pacer).await;
         let mut frame = frame.map_err(|error| explain(&start.slot, error))?;
         let mut count = 0;
         while let Some(next) = frame {
             count += 1;
             while stream.filters.has_room()
-                && let Some(later) = link.take_buffered(&start)?
+                && let Some(later) = connection.take_buffered(&start)?
             {
                 stream.filters.push_ahead(later);
             }
-            link.keep_alive(stream.apply(next)).await?;
+            connection.keep_alive(stream.apply(next)).await?;
             frame = match stream.filters.pop_ahead() {
-                None => link.take_buffered(&start)?,
+                None => connection.take_buffered(&start)?,
                 later => later,
             };
         }
-        link.keep_alive(stream.catch_up()).await?;
+        connection.keep_alive(stream.catch_up()).await?;
         while stream.is_waiting_for_scan() {
-            link.keep_alive(sleep_until(stream.next_deadline()).map(Ok)).await?;
-            link.keep_alive(stream.catch_up()).await?;
+            connection.keep_alive(sleep_until(stream.next_deadline()).map(Ok)).await?;
+            connection.keep_alive(stream.catch_up()).await?;
         }
-        let is_behind = link.walsender.received_bytes() - received >= FULL_READ_BYTES;
+        let is_behind = connection.walsender.received_bytes() - received >= FULL_READ_BYTES;
         let has_more = is_behind || stream.has_snapshot_work();
-        pacer.read(count, has_more, link.walsender.flow(), Instant::now());
+        pacer.read(count, has_more, connection.walsender.flow(), Instant::now());
     }
 }
 
@@ -155,7 +157,7 @@ fn explain(slot: &str, error: Error) -> Error {
 }
 
 /// The replication connection, and what keeps it alive.
-struct ReplicationLink {
+struct ReplicationConnection {
     shared: Arc<SharedState>,
     walsender: SlotStream,
     /// Closes when the server shuts down, which then waits for this session to leave.
@@ -163,14 +165,14 @@ struct ReplicationLink {
     progress: Arc<Progress>,
     status: Interval,
     /// The highest LSN that may be acknowledged to the slot; see [`Stream`].
-    limit: Arc<AtomicU64>,
+    ack_limit: Arc<AtomicU64>,
     confirmed: Lsn,
     system: u64,
     /// Since when this session has listened and received nothing.
     silent_since: Option<(Instant, u64)>,
 }
 
-impl ReplicationLink {
+impl ReplicationConnection {
     async fn start(
         output: &Output,
         mut walsender: Walsender,
@@ -206,7 +208,7 @@ impl ReplicationLink {
             control,
             progress: Arc::clone(&output.progress),
             status,
-            limit: Arc::new(AtomicU64::new(start.lsn.0)),
+            ack_limit: Arc::new(AtomicU64::new(start.lsn.0)),
             confirmed: start.lsn,
             system,
             silent_since: None,
@@ -229,10 +231,11 @@ impl ReplicationLink {
         if self.control.client.is_closed() {
             return Err(Error::transient("the server ended the connection"));
         }
-        let durable = self.progress.durable.borrow().filter(|place| place.system == self.system);
+        let durable =
+            self.progress.durable.borrow().filter(|position| position.system == self.system);
         if let Some(durable) = durable {
-            let limit = Lsn(self.limit.load(Ordering::Relaxed));
-            self.confirmed = self.confirmed.max(to_confirmed(durable).min(limit));
+            let ack_limit = Lsn(self.ack_limit.load(Ordering::Relaxed));
+            self.confirmed = self.confirmed.max(to_confirmed(durable).min(ack_limit));
         }
         self.walsender.ping(true).await?;
         Box::pin(self.walsender.acknowledge(&self.control, self.confirmed)).await
@@ -273,14 +276,14 @@ impl ReplicationLink {
                 let shared = Arc::clone(&self.shared);
                 let pid = self.walsender.pid();
                 let connections = shared.store.connections();
-                let looked = self.keep_alive(check_backend(connections, pid)).await;
+                let backend_check = self.keep_alive(check_backend(connections, pid)).await;
                 // The process may have spoken while it was looked at.
-                if let Ok(frame) = timeout(LAST_WORD_WITHIN, self.walsender.next()).await {
+                if let Ok(frame) = timeout(LATE_FRAME_TIMEOUT, self.walsender.next()).await {
                     self.silent_since = None;
                     return frame.map(Some);
                 }
                 if self.walsender.received_bytes() == received {
-                    looked.inspect_err(|_| connections.invalidate_all(&self.control))?;
+                    backend_check.inspect_err(|_| connections.invalidate_all(&self.control))?;
                 }
             }
             None => {}

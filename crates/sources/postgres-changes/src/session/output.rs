@@ -37,7 +37,7 @@ pub(crate) struct Page {
 /// The way to the relay, and how far it has been used.
 pub(crate) struct PageSender {
     sender: mpsc::Sender<Result<Page>>,
-    sent: Option<WalPosition>,
+    sent_position: Option<WalPosition>,
 }
 
 impl PageSender {
@@ -45,14 +45,14 @@ impl PageSender {
     pub(crate) async fn send(
         &mut self,
         entries: &mut Vec<Entry>,
-        place: WalPosition,
+        position: WalPosition,
         is_barrier: bool,
     ) -> Result<()> {
         let entries = std::mem::replace(entries, Vec::with_capacity(entries.len()));
-        let page = Page { batch: Batch { entries, position: place.encode()? }, is_barrier };
-        let sent = self.sender.send(Ok(page)).await;
-        sent.map_err(|_| Error::transient("the reader was closed"))?;
-        self.sent = Some(place);
+        let page = Page { batch: Batch { entries, position: position.encode()? }, is_barrier };
+        let sent_position = self.sender.send(Ok(page)).await;
+        sent_position.map_err(|_| Error::transient("the reader was closed"))?;
+        self.sent_position = Some(position);
         Ok(())
     }
 }
@@ -63,7 +63,7 @@ pub(crate) struct Output {
     pub(crate) progress: Arc<Progress>,
     sender: mpsc::Sender<Result<Page>>,
     /// The position after the last page that was sent, or the checkpoint.
-    pub(crate) sent: Option<WalPosition>,
+    pub(crate) sent_position: Option<WalPosition>,
     /// Sends the rows of a chunk. No other page is sent, and `sent` is old, until it is joined.
     task: JoinSet<(PageSender, Result<()>)>,
     /// The next session replaces the slot.
@@ -77,13 +77,13 @@ impl Output {
         progress: Arc<Progress>,
         sender: mpsc::Sender<Result<Page>>,
     ) -> Self {
-        let sent = *progress.durable.borrow();
+        let sent_position = *progress.durable.borrow();
         let task = JoinSet::new();
-        Self { shared, consumer, progress, sender, sent, task, is_slot_unreadable: false }
+        Self { shared, consumer, progress, sender, sent_position, task, is_slot_unreadable: false }
     }
 
     fn to_sender(&self) -> PageSender {
-        PageSender { sender: self.sender.clone(), sent: self.sent }
+        PageSender { sender: self.sender.clone(), sent_position: self.sent_position }
     }
 
     /// Waits until the task has sent its pages. An error must end the session. Cancel-safe.
@@ -91,7 +91,7 @@ impl Output {
         let Some(ended) = self.task.join_next().await else { return Ok(()) };
         let (pages, result) =
             ended.map_err(|error| Error::corrupt("send a snapshot's rows").with_source(error))?;
-        self.sent = pages.sent;
+        self.sent_position = pages.sent_position;
         result
     }
 
@@ -107,7 +107,12 @@ impl Output {
 
     /// Waits until everything that was sent is checkpointed. Cancel-safe.
     pub(crate) async fn wait_for_checkpoint(&self) {
-        let _ = self.progress.durable.subscribe().wait_for(|durable| *durable == self.sent).await;
+        let _ = self
+            .progress
+            .durable
+            .subscribe()
+            .wait_for(|durable| *durable == self.sent_position)
+            .await;
     }
 }
 
@@ -115,7 +120,7 @@ impl Output {
 pub(crate) struct PageBuilder<'a> {
     pub(crate) output: &'a mut Output,
     /// The position after the last entry or skipped stretch of the log.
-    pub(crate) place: WalPosition,
+    pub(crate) position: WalPosition,
     pub(crate) keys: KeyList,
     /// Whether an update waits for a later position.
     pub(crate) has_update: bool,
@@ -126,11 +131,11 @@ pub(crate) struct PageBuilder<'a> {
 
 impl<'a> PageBuilder<'a> {
     /// Starts after `place`, and drops the updates of a former session.
-    pub(crate) fn new(output: &'a mut Output, place: WalPosition) -> Self {
+    pub(crate) fn new(output: &'a mut Output, position: WalPosition) -> Self {
         lock(&output.progress.updates).clear();
         let keys = KeyList::default();
         let entries = Vec::new();
-        Self { output, place, keys, has_update: false, entries, bytes: 0, has_moved: false }
+        Self { output, position, keys, has_update: false, entries, bytes: 0, has_moved: false }
     }
 
     pub(crate) fn consumer(&self) -> &ConsumerName {
@@ -138,13 +143,13 @@ impl<'a> PageBuilder<'a> {
     }
 
     /// Returns whether `place` lies beyond what the consumer has.
-    pub(crate) fn is_new(&self, place: WalPosition) -> bool {
-        place.key() > self.place.key()
+    pub(crate) fn is_new(&self, position: WalPosition) -> bool {
+        position.key() > self.position.key()
     }
 
     /// Makes an update durable together with the next position.
     pub(crate) fn save(&mut self, update: StateUpdate) {
-        lock(&self.output.progress.updates).push_back((self.place, update));
+        lock(&self.output.progress.updates).push_back((self.position, update));
         self.has_update = true;
     }
 
@@ -154,16 +159,16 @@ impl<'a> PageBuilder<'a> {
     }
 
     /// Moves on without an event.
-    pub(crate) fn advance_to(&mut self, place: WalPosition) {
-        if self.is_new(place) {
-            (self.place, self.has_moved, self.has_update) = (place, true, false);
+    pub(crate) fn advance_to(&mut self, position: WalPosition) {
+        if self.is_new(position) {
+            (self.position, self.has_moved, self.has_update) = (position, true, false);
         }
     }
 
-    pub(crate) fn push(&mut self, entry: Entry, place: WalPosition) {
+    pub(crate) fn push(&mut self, entry: Entry, position: WalPosition) {
         self.bytes += entry.cost_bytes();
         self.entries.push(entry);
-        self.advance_to(place);
+        self.advance_to(position);
     }
 
     /// Lets a task send all up to `end`. The page must be empty, and the last task joined.
@@ -194,7 +199,7 @@ impl<'a> PageBuilder<'a> {
     pub(crate) async fn wait_at_barrier(&mut self) -> Result<()> {
         self.output.join_task().await?;
         let durable = *self.output.progress.durable.borrow();
-        if self.has_moved || durable != self.output.sent {
+        if self.has_moved || durable != self.output.sent_position {
             self.keys.write(&self.output.shared.store, &self.output.consumer, None).await?;
             self.send(true).await?;
             self.output.wait_for_checkpoint().await;
@@ -230,8 +235,8 @@ impl<'a> PageBuilder<'a> {
 
     async fn send(&mut self, is_barrier: bool) -> Result<()> {
         self.output.join_task().await?;
-        self.output.to_sender().send(&mut self.entries, self.place, is_barrier).await?;
-        (self.output.sent, self.bytes, self.has_moved) = (Some(self.place), 0, false);
+        self.output.to_sender().send(&mut self.entries, self.position, is_barrier).await?;
+        (self.output.sent_position, self.bytes, self.has_moved) = (Some(self.position), 0, false);
         Ok(())
     }
 }

@@ -28,8 +28,8 @@ use crate::table::write_hex;
 
 /// How long the slot's former reader may stay before its connection is ended. This relay holds the
 /// lease, so that reader is dead or frozen.
-const BUSY_FOR: Duration = Duration::from_secs(3);
-const LOOK_EVERY: Duration = Duration::from_millis(25);
+const SLOT_BUSY_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Written before the slot is made, so that no slot is ever unknown.
 const RECORD: &str = concat!(
@@ -47,18 +47,18 @@ pub(crate) struct SessionStart {
     /// The slot sends every transaction whose commit record begins here or later.
     pub(crate) lsn: Lsn,
     /// The checkpoint, if the slot has everything after it.
-    pub(crate) resumed: Option<WalPosition>,
+    pub(crate) resume_position: Option<WalPosition>,
 }
 
 /// Returns the LSN to acknowledge at a checkpoint. Log records begin at multiples of eight.
-pub(crate) fn to_confirmed(place: WalPosition) -> Lsn {
-    Lsn(place.lsn.0.next_multiple_of(8))
+pub(crate) fn to_confirmed(position: WalPosition) -> Lsn {
+    Lsn(position.lsn.0.next_multiple_of(8))
 }
 
 /// Returns whether the slot still has every change after `place`.
-pub(crate) fn can_resume(state: &SlotState, place: WalPosition, system: u64) -> bool {
+pub(crate) fn can_resume(state: &SlotState, position: WalPosition, system: u64) -> bool {
     matches!(state, SlotState::Ready { confirmed, .. }
-        if place.system == system && *confirmed <= to_confirmed(place))
+        if position.system == system && *confirmed <= to_confirmed(position))
 }
 
 /// Returns whether a snapshot may replace the changes that a consumer has missed.
@@ -129,7 +129,7 @@ fn build_slot_name(output: &Output, database: &str) -> String {
 /// or is gone and would get another name now.
 async fn choose_slot(output: &Output, stored: &StoredState) -> Result<(String, SlotState)> {
     if let Some(slot) = &stored.slot {
-        let is_original = stored.place != Some(COPIED);
+        let is_original = stored.position != Some(COPIED);
         match wait_until_free(output, slot).await? {
             SlotState::Foreign(_) => {}
             SlotState::Missing if !(is_original && *slot == build_slot_name(output, "")) => {}
@@ -157,19 +157,20 @@ pub(crate) async fn prepare(
     let consumer = output.consumer.as_str();
     let (slot, mut state) = choose_slot(output, stored).await?;
     // A restore in place leaves the slot, with changes that it has undone.
-    let is_stale = output.is_slot_unreadable || stored.place == Some(COPIED);
+    let is_stale = output.is_slot_unreadable || stored.position == Some(COPIED);
     if is_stale && matches!(state, SlotState::Ready { .. }) {
         state = SlotState::Lost("the slot is older than its publication".to_owned());
     }
-    let resumed = stored.place.filter(|place| can_resume(&state, *place, system.system));
+    let resume_position =
+        stored.position.filter(|position| can_resume(&state, *position, system.system));
     if let SlotState::Foreign(text) = state {
         return Err(Error::permanent(text).with_code(codes::TABLES_SLOT));
     }
-    if let (Some(place), None) = (stored.place, resumed) {
+    if let (Some(position), None) = (stored.position, resume_position) {
         let mode = output.shared.config.snapshot;
         if !can_take_snapshot(mode, stored) {
             let slot = stored.slot.as_ref().unwrap_or(&slot);
-            let gap = Gap::new((slot, &state), place, system.system, mode);
+            let gap = Gap::new((slot, &state), position, system.system, mode);
             return Err(Error::permanent(gap.describe(consumer)).with_code(codes::TABLES_SLOT));
         }
         tracing::warn!(
@@ -192,14 +193,14 @@ pub(crate) async fn prepare(
         }
         _ => create(output, walsender, &slot).await?,
     };
-    Ok(SessionStart { slot, lsn, resumed })
+    Ok(SessionStart { slot, lsn, resume_position })
 }
 
 async fn wait_until_free(output: &Output, slot: &str) -> Result<SlotState> {
     let connections = output.shared.store.connections();
     let since = Instant::now();
     loop {
-        let is_late = since.elapsed() >= BUSY_FOR;
+        let is_late = since.elapsed() >= SLOT_BUSY_TIMEOUT;
         match read_slot_state(connections, slot).await? {
             SlotState::Ready { reader: Some(pid), .. } if is_late => {
                 end_reader(connections, slot, pid).await?;
@@ -210,7 +211,7 @@ async fn wait_until_free(output: &Output, slot: &str) -> Result<SlotState> {
             }
             SlotState::Forming if is_late => return Err(describe_wait(output, slot).await),
             SlotState::Ready { reader: Some(_), .. } | SlotState::Forming => {
-                sleep(LOOK_EVERY).await
+                sleep(POLL_INTERVAL).await
             }
             state => return Ok(state),
         }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use postrider_core::Position;
 use serde::{Deserialize, Serialize};
 
-use crate::catalog::footprint::{Footprint, Ownership};
+use crate::catalog::metadata::{Ownership, TableMetadata};
 use crate::filter::FilterState;
 
 /// Most causes that are kept of a stale table.
@@ -48,7 +48,8 @@ pub(crate) struct TableState {
     /// Why the snapshot does not move.
     pub(crate) error: Option<String>,
     /// The table at the last look. Earlier releases stored none.
-    pub(crate) footprint: Option<Footprint>,
+    #[serde(rename = "footprint")]
+    pub(crate) metadata: Option<TableMetadata>,
     /// Its publication at that look.
     pub(crate) ownership: Option<Ownership>,
     /// The footprints of all tables show what transactions below this id have done.
@@ -60,7 +61,8 @@ pub(crate) struct TableState {
     /// What has changed its rows without an event, since its last whole snapshot.
     pub(crate) stale: Vec<String>,
     /// The schema event that is due for that.
-    pub(crate) notice: Option<Notice>,
+    #[serde(rename = "notice")]
+    pub(crate) schema_event: Option<SchemaEvent>,
     /// All that is kept of a table that has left: its names, which a new table may take.
     pub(crate) former_names: Vec<String>,
 }
@@ -68,7 +70,7 @@ pub(crate) struct TableState {
 /// When a schema event tells of a change that wrote no row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Notice {
+pub(crate) enum SchemaEvent {
     /// The columns differ, so a row may have brought the event already.
     UnlessSent,
     Always,
@@ -90,7 +92,8 @@ pub(crate) struct TableSchema {
     /// The columns that are hidden or hashed.
     pub(crate) protected: Vec<String>,
     /// Those that are hidden because they may be a protected column under a new name.
-    pub(crate) inherited: Vec<String>,
+    #[serde(rename = "inherited")]
+    pub(crate) maybe_renamed: Vec<String>,
     /// The number of each column that has had a protected name, with that name.
     pub(crate) numbers: BTreeSet<(i16, String)>,
 }
@@ -190,7 +193,7 @@ impl TableState {
 
     /// Returns the names under which the table is or was captured.
     pub(crate) fn list_names(&self) -> impl Iterator<Item = &String> {
-        let present = self.footprint.iter().map(|footprint| &footprint.name);
+        let present = self.metadata.iter().map(|metadata| &metadata.name);
         let names = present.chain([&self.first_name]).chain(&self.former_names);
         names.filter(|name| !name.is_empty())
     }

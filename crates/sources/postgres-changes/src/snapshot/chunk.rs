@@ -27,7 +27,7 @@ pub(crate) const CHUNK_BYTES: usize = 4 << 20;
 pub(crate) const CHUNK_ROWS: usize = 16_384;
 /// The rows from which the size of their chunk is estimated.
 const SAMPLE_ROWS: usize = 64;
-pub(crate) const PLACE: &str = "read a snapshot";
+pub(crate) const ACTION: &str = "read a snapshot";
 /// Types with a lower `oid` are PostgreSQL's own.
 const FIRST_USER_OID: u32 = 16_384;
 
@@ -90,7 +90,7 @@ impl ChunkRows {
 
 /// The usual remedies are about Postrider's own tables.
 pub(crate) fn explain(error: tokio_postgres::Error) -> Error {
-    let Some(cause) = error.as_db_error() else { return failed(PLACE)(error) };
+    let Some(cause) = error.as_db_error() else { return failed(ACTION)(error) };
     match cause.code().code() {
         "42501" => Error::permanent(format!(
             "{}; the relay's role needs USAGE on the schema, SELECT on the columns that are sent \
@@ -103,7 +103,7 @@ pub(crate) fn explain(error: tokio_postgres::Error) -> Error {
         code if code.starts_with("22") => {
             Error::permanent(format!("the server refused a value (SQLSTATE {code})"))
         }
-        _ => failed(PLACE)(error),
+        _ => failed(ACTION)(error),
     }
 }
 
@@ -112,9 +112,9 @@ pub(crate) fn explain(error: tokio_postgres::Error) -> Error {
 fn compare(key: &KeyInfo, operator: &str, text: &str) -> String {
     let column = quote_identifier(&key.name);
     let value = quote_literal(text);
-    let Some(base) = &key.cast else { return format!("{column} {operator} {value}") };
+    let Some(cast) = &key.cast else { return format!("{column} {operator} {value}") };
     let schema = quote_identifier(&key.operators);
-    format!("{column}::{base} OPERATOR({schema}.{operator}) {value}::{base}")
+    format!("{column}::{cast} OPERATOR({schema}.{operator}) {value}::{cast}")
 }
 
 /// Returns the conditions whose rows, one condition after another, are those after a key. It is
@@ -142,13 +142,13 @@ pub(crate) fn select_after(table: &Table, after: &[(String, String)]) -> Vec<Str
 }
 
 /// Returns the condition for single rows. Each key has its texts in the order of `table`'s key.
-pub(crate) fn select_keys(facts: &TableInfo, table: &Table, keys: &[Vec<String>]) -> String {
+pub(crate) fn select_keys(info: &TableInfo, table: &Table, keys: &[Vec<String>]) -> String {
     let select_part = |(name, text): (&String, &String)| {
         if let Some(key) = table.order.iter().find(|key| key.name == *name) {
             return compare(key, "=", text);
         }
         let is_built_in =
-            facts.columns.iter().any(|one| one.name == *name && one.type_id < FIRST_USER_OID);
+            info.columns.iter().any(|one| one.name == *name && one.type_id < FIRST_USER_OID);
         // No index tells where another type's `=` is, so its text is compared.
         let column = quote_identifier(name);
         let column = if is_built_in { column } else { format!("concat({column})") };
@@ -161,16 +161,16 @@ pub(crate) fn select_keys(facts: &TableInfo, table: &Table, keys: &[Vec<String>]
 }
 
 /// Returns `FROM` and `WHERE` for the published rows that meet all conditions.
-pub(crate) fn format_source(facts: &TableInfo, conditions: &[&str]) -> String {
-    let only = if facts.is_partitioned { "" } else { "ONLY " };
-    let conditions = facts.filter.as_deref().into_iter().chain(conditions.iter().copied());
+pub(crate) fn format_source(info: &TableInfo, conditions: &[&str]) -> String {
+    let only = if info.is_partitioned { "" } else { "ONLY " };
+    let conditions = info.filter.as_deref().into_iter().chain(conditions.iter().copied());
     let conditions: String = conditions.map(|sql| format!(" AND ({sql}\n)")).collect();
-    format!("FROM {only}{} WHERE true{conditions}", facts.quote_name())
+    format!("FROM {only}{} WHERE true{conditions}", info.quote_name())
 }
 
 /// What a chunk reads of a table.
 pub(crate) struct RowQuery<'a> {
-    pub(crate) facts: &'a TableInfo,
+    pub(crate) info: &'a TableInfo,
     pub(crate) table: &'a Table,
     /// An operator's, and the entry's filter.
     pub(crate) conditions: Vec<&'a str>,
@@ -186,7 +186,7 @@ impl RowQuery<'_> {
             Visibility::Shown | Visibility::Hashed => quote_identifier(&column.name),
         });
         let needed = self.needed.unwrap_or_default().iter();
-        let needed = needed.filter_map(|index| self.facts.columns.get(*index));
+        let needed = needed.filter_map(|index| self.info.columns.get(*index));
         columns.chain(needed.map(|column| quote_identifier(&column.name))).collect()
     }
 }
@@ -284,7 +284,7 @@ pub(crate) async fn copy(
     let mut copied = CopyResult::default();
     for part in parts {
         let conditions = Vec::from_iter(query.conditions.iter().copied().chain([part.as_str()]));
-        let source = format_source(query.facts, &conditions);
+        let source = format_source(query.info, &conditions);
         let select = format!("SELECT {columns} {source} {order} LIMIT {}", limit - copied.lines);
         copied.add(connection, query, &select, limit, LastColumn::OfTable).await?;
         if copied.is_cut || copied.lines == limit {

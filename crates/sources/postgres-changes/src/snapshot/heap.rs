@@ -11,7 +11,7 @@ use postrider_postgres_session::{Connection, ReadCell, only_row, query_rows};
 use tokio_postgres::types::Type;
 
 use crate::catalog::{TableInfo, tree};
-use crate::snapshot::chunk::{self, CopyResult, PLACE, RowQuery, explain};
+use crate::snapshot::chunk::{self, ACTION, CopyResult, RowQuery, explain};
 
 /// Most pages that one chunk reads, of all partitions together: 8 MiB, so its lock is short.
 const CHUNK_PAGES: u64 = 1_024;
@@ -47,7 +47,7 @@ pub(crate) struct HeapCursor {
     page: u64,
     width: u64,
     /// The rows of that range that were read.
-    passed: usize,
+    offset: usize,
     /// No row of the snapshot lies on this page or beyond.
     end: u64,
     all_pages: u64,
@@ -58,9 +58,9 @@ pub(crate) struct HeapCursor {
 
 impl HeapCursor {
     /// Measures a table that the transaction has locked.
-    pub(crate) async fn open(connection: &Connection, facts: &TableInfo) -> Result<Self> {
-        let params = [(&facts.id as _, Type::OID)];
-        let rows = query_rows(&connection.client, EXTENT, &params).await.map_err(failed(PLACE))?;
+    pub(crate) async fn open(connection: &Connection, info: &TableInfo) -> Result<Self> {
+        let params = [(&info.id as _, Type::OID)];
+        let rows = query_rows(&connection.client, EXTENT, &params).await.map_err(failed(ACTION))?;
         let row = only_row(&rows)?;
         let count = |at| row.cell::<i64>(at).map(i64::unsigned_abs);
         let end = count(0)?;
@@ -70,12 +70,12 @@ impl HeapCursor {
             return Err(Error::permanent(format!(
                 "the table is large and has no index to page by, so the relay must read it by \
                  ctid; grant the relay's role SELECT (ctid) ON {}",
-                facts.quote_name()
+                info.quote_name()
             )));
         }
         let width = if can_read_ctid && all_pages > SMALL_PAGES { 1 } else { end };
         let max_width = (CHUNK_PAGES / count(2)?.max(1)).max(1);
-        Ok(Self { page: 0, width, passed: 0, end, all_pages, max_width, can_read_ctid })
+        Ok(Self { page: 0, width, offset: 0, end, all_pages, max_width, can_read_ctid })
     }
 
     pub(crate) fn is_small(&self) -> bool {
@@ -118,8 +118,8 @@ impl HeapCursor {
         let rows = format!(
             "SELECT {} {} OFFSET {} LIMIT {limit}",
             columns.join(", "),
-            chunk::format_source(query.facts, &range),
-            self.passed
+            chunk::format_source(query.info, &range),
+            self.offset
         );
         if query.conditions.is_empty() {
             return rows;
@@ -131,13 +131,13 @@ impl HeapCursor {
 
     /// Aims at a range that one chunk can hold, because the rest of a range is read by skipping.
     fn advance(&mut self, lines: usize, has_more: bool, limit: usize) {
-        self.passed += lines;
+        self.offset += lines;
         if has_more {
             return;
         }
-        let fitting = self.width * limit as u64 * 3 / 4 / (self.passed as u64).max(1);
+        let fitting = self.width * limit as u64 * 3 / 4 / (self.offset as u64).max(1);
         self.page += self.width;
         self.width = fitting.min(self.width * 16).clamp(1, self.max_width);
-        self.passed = 0;
+        self.offset = 0;
     }
 }

@@ -66,7 +66,7 @@ pub(crate) async fn check(
              snapshot without a condition"
         )));
     }
-    let rows = tables.iter().fold(0u64, |sum, facts| sum.saturating_add(facts.rows));
+    let rows = tables.iter().fold(0u64, |sum, info| sum.saturating_add(info.rows));
     let sizes = catalog::measure(connections, &ids).await?;
     let bytes = sizes.iter().fold(0u64, |sum, (_, bytes)| sum.saturating_add(*bytes));
     Ok((SnapshotRequest { sinks, rows, bytes }, ids))
@@ -75,13 +75,13 @@ pub(crate) async fn check(
 async fn is_sent_without_key(
     shared: &SharedState,
     sinks: &[ConsumerName],
-    facts: &TableInfo,
+    info: &TableInfo,
 ) -> Result<bool> {
     let may_have_key =
-        !facts.indexes.is_empty() || shared.rules().0.iter().any(|rule| !rule.key.is_empty());
+        !info.indexes.is_empty() || shared.rules().0.iter().any(|rule| !rule.key.is_empty());
     for sink in sinks {
         let stored = checkpoints::load(&shared.store, sink).await?;
-        let schema = stored.tables.get(&facts.id).and_then(|state| state.schema.as_ref());
+        let schema = stored.tables.get(&info.id).and_then(|state| state.schema.as_ref());
         if schema.map_or(!may_have_key, |schema| schema.key.is_empty()) {
             return Ok(true);
         }
@@ -90,7 +90,7 @@ async fn is_sent_without_key(
 }
 
 /// Has the server check the condition, and the rights to its columns, as a snapshot will use it.
-async fn check_filter(shared: &SharedState, facts: &TableInfo, filter: &str) -> Result<()> {
+async fn check_filter(shared: &SharedState, info: &TableInfo, filter: &str) -> Result<()> {
     if filter.len() > MAX_FILTER_BYTES {
         return Err(Error::permanent(format!(
             "the condition has more than {MAX_FILTER_BYTES} bytes"
@@ -99,7 +99,7 @@ async fn check_filter(shared: &SharedState, facts: &TableInfo, filter: &str) -> 
     let connection = shared.store.connections().connect_dedicated().await?;
     let begin = format!("BEGIN READ ONLY; {PIN_LOCALLY}");
     connection.client.batch_execute(&begin).await.map_err(chunk::explain)?;
-    let source = chunk::format_source(facts, &[filter]);
+    let source = chunk::format_source(info, &[filter]);
     let sql = format!("EXPLAIN SELECT {source} ORDER BY 1 + 0 LIMIT 0");
     let parsed = query_rows(&connection.client, &sql, &[]).await.map(drop);
     parsed.map_err(|error| match error.as_db_error() {

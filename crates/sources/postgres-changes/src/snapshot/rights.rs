@@ -19,18 +19,18 @@ fn is_named_in(condition: &str, column: &str) -> bool {
 }
 
 /// Says what this role lacks for a snapshot of a table whose events have `key`, if anything.
-pub(crate) fn advise(facts: &TableInfo, rule: &TableConfig, key: &[String]) -> Option<Notice> {
+pub(crate) fn advise(info: &TableInfo, rule: &TableConfig, key: &[String]) -> Option<Notice> {
     let is_needed = |column: &&ColumnInfo| {
         let name = &column.name;
         let is_sent = key.contains(name) || rule.has_column(name);
         let is_sent = is_sent && (column.is_published || column.generated.is_empty());
         is_sent || rule.filter.as_ref().is_some_and(|filter| is_named_in(filter, name))
     };
-    let needed = Vec::from_iter(facts.columns.iter().filter(is_needed));
-    if facts.can_read && needed.iter().all(|column| column.can_read) {
+    let needed = Vec::from_iter(info.columns.iter().filter(is_needed));
+    if info.can_read && needed.iter().all(|column| column.can_read) {
         return None;
     }
-    let grant = if needed.len() == facts.columns.len() {
+    let grant = if needed.len() == info.columns.len() {
         "the table".to_owned()
     } else {
         let names = needed.iter().map(|column| quote_identifier(&column.name));
@@ -39,7 +39,7 @@ pub(crate) fn advise(facts: &TableInfo, rule: &TableConfig, key: &[String]) -> O
     Some(codes::SNAPSHOT_RIGHTS.notice(format!(
         "this role can't read all rows of table {:?}, so a snapshot would fail; grant it USAGE on \
          the schema and SELECT on {grant}, and BYPASSRLS if the table has row security",
-        facts.name()
+        info.name()
     )))
 }
 

@@ -16,7 +16,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::catalog::{DESCRIBE, TableInfo, parse_row, tree};
-use crate::snapshot::chunk::{PLACE, explain};
+use crate::snapshot::chunk::{ACTION, explain};
 
 const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;";
 
@@ -55,9 +55,9 @@ impl ExportedSnapshot {
     pub(crate) async fn take(connections: &Connections) -> Result<Self> {
         let holder = connections.connect_dedicated().await?;
         let begin = format!("{BEGIN} {PIN_LOCALLY} {HOLD}");
-        holder.client.batch_execute(&begin).await.map_err(failed(PLACE))?;
+        holder.client.batch_execute(&begin).await.map_err(failed(ACTION))?;
         let rows = query_rows(&holder.client, "SELECT pg_export_snapshot()", &[]).await;
-        let name = only_row(&rows.map_err(failed(PLACE))?)?.cell(0)?;
+        let name = only_row(&rows.map_err(failed(ACTION))?)?.cell(0)?;
         Ok(Self { holder, name })
     }
 
@@ -85,27 +85,27 @@ pub(crate) async fn begin(
     exported: Option<&ExportedSnapshot>,
 ) -> Result<bool> {
     let params: [Param<'_>; 1] = [(&ids, Type::OID_ARRAY)];
-    let before = connections.query(PLACE, SHAPES, &params).await?;
+    let before = connections.query(ACTION, SHAPES, &params).await?;
     let before = read_shapes(&before)?;
     let import =
         exported.map(|one| format!("SET TRANSACTION SNAPSHOT {};", quote_literal(&one.name)));
     // We do not wait for one table while we hold others.
-    let patience_ms = if ids.len() > 1 { 1 } else { 250 };
+    let lock_timeout_ms = if ids.len() > 1 { 1 } else { 250 };
     let locks = before.iter().map(|(name, _)| format!("SELECT FROM {name} LIMIT 0;"));
     // With row_security off, a policy causes an error instead of hiding rows or running its code.
     let begin = format!(
         "{BEGIN} {} {PIN_LOCALLY} {} SET LOCAL quote_all_identifiers = off; SET LOCAL jit = off;
-        SET LOCAL lock_timeout = {patience_ms}; {REFUSE_VIEWS} {}",
+        SET LOCAL lock_timeout = {lock_timeout_ms}; {REFUSE_VIEWS} {}",
         import.unwrap_or_default(),
         format_text_settings("SET LOCAL ", ";"),
         locks.collect::<Vec<_>>().concat()
     );
     connection.client.batch_execute(&begin).await.map_err(explain)?;
-    let (seen, now) = tokio::try_join!(
-        async { query_rows(&connection.client, SHAPES, &params).await.map_err(failed(PLACE)) },
-        connections.query(PLACE, SHAPES, &params),
+    let (seen, after) = tokio::try_join!(
+        async { query_rows(&connection.client, SHAPES, &params).await.map_err(failed(ACTION)) },
+        connections.query(ACTION, SHAPES, &params),
     )?;
-    Ok(before.len() == ids.len() && before == read_shapes(&seen)? && before == read_shapes(&now)?)
+    Ok(before.len() == ids.len() && before == read_shapes(&seen)? && before == read_shapes(&after)?)
 }
 
 /// Returns the tables as the transaction of [`begin`] sees them, and its snapshot.
@@ -120,12 +120,12 @@ pub(crate) async fn describe(
         query_rows(&connection.client, DESCRIBE, &params),
         query_rows(&connection.client, "SELECT pg_current_snapshot()::text", &[]),
     )
-    .map_err(failed(PLACE))?;
+    .map_err(failed(ACTION))?;
     let tables = tables.iter().map(parse_row).collect::<Result<_>>()?;
     Ok((tables, Snapshot::parse(only_row(&snapshot)?.cell(0)?)?))
 }
 
 /// Ends the transaction of [`begin`], and so its locks.
 pub(crate) async fn end(connection: &Connection) -> Result<()> {
-    connection.client.batch_execute("COMMIT").await.map_err(failed(PLACE))
+    connection.client.batch_execute("COMMIT").await.map_err(failed(ACTION))
 }

@@ -12,7 +12,7 @@ use postrider_core::{ConsumerName, Error, Result};
 use postrider_postgres_replication::pgoutput::Relation;
 
 use super::tracker::TableStates;
-use crate::catalog::history::{self, Refused, TableHistory};
+use crate::catalog::history::{self, RefusedColumns, TableHistory};
 use crate::catalog::{PublishedTable, TableInfo};
 use crate::codes;
 use crate::config::{TableConfig, TableConfigs};
@@ -85,7 +85,7 @@ impl TableBuilder {
     pub(super) async fn update_rules(&mut self, states: &TableStates) -> Result<(RuleView, bool)> {
         let rules = self.shared.rules();
         let view = self.shared.sync_rules().await?;
-        let checked = lock(&self.shared.book).checked.clone();
+        let checked = lock(&self.shared.sync_state).checked.clone();
         let is_checked = checked.is_some_and(|checked| Arc::ptr_eq(&checked, &view.own));
         if !is_checked && (view.stored.is_none() || !view.is_current) {
             let schemas = states.values().filter_map(|state| state.schema.as_ref());
@@ -93,7 +93,7 @@ impl TableBuilder {
             let followed: BTreeSet<String> = followed.collect();
             self.shared.check_entries(&view.own).run(view.stored.as_deref(), &followed).await?;
         }
-        lock(&self.shared.book).checked = Some(Arc::clone(&view.own));
+        lock(&self.shared.sync_state).checked = Some(Arc::clone(&view.own));
         let is_new = !Arc::ptr_eq(&rules, &self.rules);
         self.rules = rules;
         Ok((view, is_new))
@@ -240,8 +240,8 @@ impl TableBuilder {
             protected =
                 stored.list_ever_protected(&self.describe_use(states, id, names, history).names);
         }
-        let own = states.get(&id).and_then(|state| state.footprint.as_ref());
-        let mut all = states.values().filter_map(|state| state.footprint.as_ref());
+        let own = states.get(&id).and_then(|state| state.metadata.as_ref());
+        let mut all = states.values().filter_map(|state| state.metadata.as_ref());
         let seen = own.or_else(|| all.find(|other| other.name == names[0]));
         TablePast { schema, protected, key: seen.map(|seen| seen.key.clone()).unwrap_or_default() }
     }
@@ -250,13 +250,13 @@ impl TableBuilder {
     pub(super) async fn build_from_catalog(
         &mut self,
         states: &TableStates,
-        facts: &TableInfo,
+        info: &TableInfo,
     ) -> Result<Option<Arc<Table>>> {
-        let history = match self.histories.get(&facts.id) {
+        let history = match self.histories.get(&info.id) {
             Some(history) => history.clone(),
-            None => self.load_history(facts.id).await?,
+            None => self.load_history(info.id).await?,
         };
-        self.build(states, (&to_relation(facts), u64::MAX), Some(facts), &history).await
+        self.build(states, (&to_relation(info), u64::MAX), Some(info), &history).await
     }
 
     /// Builds a table as the log describes it at the LSN `at`. Returns `None` if no entry matches.
@@ -264,11 +264,11 @@ impl TableBuilder {
         &mut self,
         states: &TableStates,
         (relation, at): (&Relation, u64),
-        now: Option<&TableInfo>,
+        current: Option<&TableInfo>,
     ) -> Result<Option<Arc<Table>>> {
         // The description may follow a rename that the last poll's history does not show yet.
         let history = self.load_history(relation.id).await?;
-        self.build(states, (relation, at), now, &history).await
+        self.build(states, (relation, at), current, &history).await
     }
 
     /// Returns and clears the tables whose changes have lost values to strict mode. The value is
@@ -281,23 +281,24 @@ impl TableBuilder {
         &mut self,
         states: &TableStates,
         (relation, at): (&Relation, u64),
-        now: Option<&TableInfo>,
+        current: Option<&TableInfo>,
         history: &TableHistory,
     ) -> Result<Option<Arc<Table>>> {
         let name = format!("{}.{}", relation.namespace, relation.name);
-        let names = [&*name, now.map_or("", |facts| &facts.root)];
+        let names = [&*name, current.map_or("", |info| &info.root)];
         let Some(rule) = self.find_rule(states, relation.id, names, history) else {
             return Ok(None);
         };
         let past = self.find_past(states, relation.id, names, history);
         let mut table =
-            Table::build((&self.shared, &self.edition), relation, now, &rule, &past).await?;
+            Table::build((&self.shared, &self.edition), relation, current, &rule, &past).await?;
         if self.shared.is_strict() {
-            let approved = Box::pin(self.keep_approved(table, (relation, at), now, &past)).await?;
+            let approved =
+                Box::pin(self.keep_approved(table, (relation, at), current, &past)).await?;
             let Some(approved) = approved else { return Ok(None) };
             table = approved;
         }
-        self.admit(states, &table, relation, now, history).await?;
+        self.admit(states, &table, relation, current, history).await?;
         Ok(Some(Arc::new(table)))
     }
 
@@ -324,7 +325,7 @@ impl TableBuilder {
         &mut self,
         table: Table,
         (relation, at): (&Relation, u64),
-        now: Option<&TableInfo>,
+        current: Option<&TableInfo>,
         past: &TablePast,
     ) -> Result<Option<Table>> {
         // An approval that is seconds old must count, so it is not taken from the last look.
@@ -332,11 +333,12 @@ impl TableBuilder {
         let sent = table.columns.iter().filter(|one| one.visibility != Visibility::Hidden);
         let wanted = Vec::from_iter(sent.map(|column| column.name.as_str()));
         let logged = Vec::from_iter(relation.columns.iter().map(|column| column.name.as_str()));
-        let present = now.map(Into::into);
-        let unapproved = present.as_ref().map(|now| approvals.list_unapproved(&wanted, now));
+        let present = current.map(Into::into);
+        let unapproved =
+            present.as_ref().map(|current| approvals.list_unapproved(&wanted, current));
         if let Some(new) = unapproved.filter(|new| !new.is_subset(&approvals.refused)) {
             // If the table is dropped, nothing else will tell these from approved namesakes.
-            let record = (table.id, Refused { columns: &new | &approvals.refused });
+            let record = (table.id, RefusedColumns { columns: &new | &approvals.refused });
             let store = &self.shared.store;
             history::store(store.connections(), store.names(), "refused", &[record]).await?;
         }
@@ -350,17 +352,17 @@ impl TableBuilder {
             "earlier changes have columns that were dropped or renamed; strict mode leaves them out"
         );
         let has_key = table.schema.key.iter().all(|name| columns.contains(name));
-        if now.is_some() && (!has_key || columns.len() < approvals.count_columns()) {
+        if current.is_some() && (!has_key || columns.len() < approvals.count_columns()) {
             *self.incomplete.entry(table.id).or_default() |= !has_key;
         }
         if !has_key || columns.is_empty() {
             return Ok(None);
         }
         // A protected key must not become a listed column, which could no longer be hidden.
-        columns.retain(|name| !table.schema.inherited.contains(name));
+        columns.retain(|name| !table.schema.maybe_renamed.contains(name));
         columns.push(String::new());
         let rule = table.rule.columns(columns);
-        Table::build((&self.shared, &self.edition), relation, now, &rule, past).await.map(Some)
+        Table::build((&self.shared, &self.edition), relation, current, &rule, past).await.map(Some)
     }
 
     /// Allows rows to be encoded by `table`, and records that they are.
@@ -372,15 +374,15 @@ impl TableBuilder {
         states: &TableStates,
         table: &Table,
         relation: &Relation,
-        now: Option<&TableInfo>,
+        current: Option<&TableInfo>,
         history: &TableHistory,
     ) -> Result<()> {
-        let root = now.map_or("", |facts| &facts.root);
+        let root = current.map_or("", |info| &info.root);
         let mut used = self.describe_use(states, table.id, [&table.schema.name, root], history);
         used.key.clone_from(&table.schema.key);
         // A key from a unique index or an entry is not sent under every entry.
-        used.key.retain(|name| now.is_none_or(|facts| facts.is_key(name)));
-        let last = lock(&self.shared.book).view.clone();
+        used.key.retain(|name| current.is_none_or(|info| info.is_key(name)));
+        let last = lock(&self.shared.sync_state).view.clone();
         if last.is_none_or(|view| view.check(&used).is_err()) {
             self.shared.sync_rules().await?.check(&used)?;
         }
@@ -389,7 +391,7 @@ impl TableBuilder {
         let names = used.names.own.iter().chain(&used.names.levels);
         let names: Vec<&str> = names.map(String::as_str).collect();
         self.rules.check_overruled(&table.rule, &names, &shown, &used.key)?;
-        check_protected(table, relation, now, &shown)?;
+        check_protected(table, relation, current, &shown)?;
         self.check_topic(table, relation)?;
         self.progress.guard.record(used);
         Ok(())
@@ -401,12 +403,12 @@ impl TableBuilder {
 fn check_protected(
     table: &Table,
     relation: &Relation,
-    now: Option<&TableInfo>,
+    current: Option<&TableInfo>,
     shown: &[String],
 ) -> Result<()> {
     let rule = &table.rule;
     // A table that was renamed keeps its entry, which may since be meant for its successor.
-    let is_named = now.is_some_and(|facts| facts.name() == rule.name || facts.root == rule.name);
+    let is_named = current.is_some_and(|info| info.name() == rule.name || info.root == rule.name);
     for name in rule.hide.iter().chain(&rule.hash) {
         let is_known = relation.columns.iter().any(|column| column.name == *name)
             || table.schema.numbers.iter().any(|(_, known)| known == name);

@@ -106,13 +106,13 @@ impl Stream<'_> {
         id: u32,
         rows: Rows<'_>,
     ) -> Result<Option<(Arc<Table>, Sides<Verdict>)>> {
-        if self.log.transaction()?.commit() < self.pages.place.lsn {
+        if self.log.transaction()?.commit() < self.pages.position.lsn {
             return Ok(None);
         }
         loop {
-            let table = match self.relations.find_table(id, self.log.reached())? {
+            let table = match self.relations.find_table(id, self.log.received_lsn())? {
                 Some(table) => table,
-                None => Box::pin(self.build_described(id)).await?,
+                None => Box::pin(self.build_from_relation(id)).await?,
             };
             let Some(table) = table.filter(|table| table.rule.filter.is_some()) else {
                 return Ok(None);
@@ -152,22 +152,22 @@ impl Stream<'_> {
 
     /// Compiles the table's filter. The inner error says why the filter does not fit the table.
     async fn compile_filter(&mut self, table: &Table) -> Result<Result<Box<RowFilter>, String>> {
-        let now = self.shared.describe(&[table.id]).await?.pop();
-        let state = self.bind_filter(table.id, &table.rule, now.as_ref()).await?;
+        let current = self.shared.describe(&[table.id]).await?.pop();
+        let state = self.bind_filter(table.id, &table.rule, current.as_ref()).await?;
         let connections = self.shared.store.connections();
         let relation = self.relations.get(table.id)?;
-        self.filters.compile(connections, (&table.rule, &state), relation, now.as_ref()).await
+        self.filters.compile(connections, (&table.rule, &state), relation, current.as_ref()).await
     }
 
     /// Builds a table from the log's description, and keeps it for the table's next changes.
-    async fn build_described(&mut self, id: u32) -> Result<Option<Arc<Table>>> {
+    async fn build_from_relation(&mut self, id: u32) -> Result<Option<Arc<Table>>> {
         let end = self.log.check_visibility(self.shared.store.connections()).await?;
-        let now = self.shared.describe(&[id]).await?;
+        let current = self.shared.describe(&[id]).await?;
         let relation = self.relations.get(id)?;
         let at = self.log.transaction()?.commit();
         let states = self.tables.states();
-        let table = self.builder.build_from_log(states, (relation, at.0), now.first()).await?;
-        if table.is_none() && now.first().is_none_or(|facts| facts.publication.is_none()) {
+        let table = self.builder.build_from_log(states, (relation, at.0), current.first()).await?;
+        if table.is_none() && current.first().is_none_or(|info| info.publication.is_none()) {
             tracing::warn!(
                 event = "changes_table_skipped",
                 sink = %self.pages.consumer(), table = relation.name,
@@ -187,15 +187,15 @@ impl Stream<'_> {
 
     /// Counts a change, and returns its table unless it has no event or the consumer has its whole
     /// transaction already.
-    async fn enter(&mut self, id: u32, op: Op) -> Result<Option<Arc<Table>>> {
+    async fn begin_change(&mut self, id: u32, op: Op) -> Result<Option<Arc<Table>>> {
         let open = self.log.transaction_mut()?;
         open.count_change()?;
-        if open.commit() < self.pages.place.lsn {
+        if open.commit() < self.pages.position.lsn {
             return Ok(None);
         }
-        let table = match self.relations.find_table(id, self.log.reached())? {
+        let table = match self.relations.find_table(id, self.log.received_lsn())? {
             Some(table) => table,
-            None => Box::pin(self.build_described(id)).await?,
+            None => Box::pin(self.build_from_relation(id)).await?,
         };
         let Some(table) = table.filter(|table| table.rule.has_operation(op.as_str())) else {
             return Ok(None);
@@ -205,12 +205,12 @@ impl Stream<'_> {
         self.encoder.count_event(&table, events);
         let begin = open.stamp(ChangePart::Begin);
         if events == 1
-            && self.pages.is_new(begin.place)
+            && self.pages.is_new(begin.position)
             && let Some(entry) = self.encoder.encode_transaction(None, begin)?
         {
-            self.pages.push(entry, begin.place);
+            self.pages.push(entry, begin.position);
         }
-        if self.pages.is_new(open.stamp(ChangePart::Schema).place)
+        if self.pages.is_new(open.stamp(ChangePart::Schema).position)
             && !self.relations.is_schema_sent(id)
         {
             Box::pin(self.send_schema_in_transaction(&table)).await?;
@@ -231,7 +231,7 @@ impl Stream<'_> {
             Some(_) => Op::Insert,
             None => Op::Delete,
         };
-        let Some(table) = self.enter(id, op).await? else { return Ok(()) };
+        let Some(table) = self.begin_change(id, op).await? else { return Ok(()) };
         let mut buffer = std::mem::take(&mut self.buffer);
         let encoded = encode(&table, (old, new), (is_update, crossing), &mut buffer)?;
         let cut = |span: &Option<Range<usize>>| span.clone().map(|span| &buffer[span]);
@@ -326,7 +326,7 @@ impl Stream<'_> {
 
     /// Returns whether the consumer still lacks this event of the current change.
     fn is_part_new(&self, part: ChangePart) -> bool {
-        self.log.transaction().is_ok_and(|open| self.pages.is_new(open.stamp(part).place))
+        self.log.transaction().is_ok_and(|open| self.pages.is_new(open.stamp(part).position))
     }
 
     /// Adds the event of a part of the present change, unless the consumer has it.
@@ -338,36 +338,39 @@ impl Stream<'_> {
         part: ChangePart,
     ) -> Result<()> {
         let stamp = self.log.transaction()?.stamp(part);
-        if !self.pages.is_new(stamp.place) {
+        if !self.pages.is_new(stamp.position) {
             return Ok(());
         }
         if let Some(key) = change.key
             && table.rule.find_deletes
         {
             match op {
-                Op::Delete => self.pages.keys.remove(table.id, key, stamp.place),
+                Op::Delete => self.pages.keys.remove(table.id, key, stamp.position),
                 // An update, too, can be the first that the consumer hears of a row.
-                _ => self.pages.keys.add(table.id, key, stamp.place),
+                _ => self.pages.keys.add(table.id, key, stamp.position),
             }
         }
         let mut entry = self.encoder.encode_row(table, op, change, stamp)?;
         if change.key.is_none() && table.has_key() && op != Op::Truncate {
             entry = refuse_without_key(entry);
         }
-        self.pages.push(entry, stamp.place);
+        self.pages.push(entry, stamp.position);
         Ok(())
     }
 
     fn send_tombstone(&mut self, table: &Table, delete: RowChange<'_>) -> Result<()> {
         let stamp = self.log.transaction()?.stamp(ChangePart::Tombstone);
-        if self.encoder.has_tombstones() && delete.key.is_some() && self.pages.is_new(stamp.place) {
-            self.pages.push(self.encoder.encode_tombstone(table, delete, stamp)?, stamp.place);
+        if self.encoder.has_tombstones()
+            && delete.key.is_some()
+            && self.pages.is_new(stamp.position)
+        {
+            self.pages.push(self.encoder.encode_tombstone(table, delete, stamp)?, stamp.position);
         }
         Ok(())
     }
 
     pub(super) async fn truncate(&mut self, id: u32) -> Result<()> {
-        let Some(table) = self.enter(id, Op::Truncate).await? else { return Ok(()) };
+        let Some(table) = self.begin_change(id, Op::Truncate).await? else { return Ok(()) };
         self.snapshots.discard_chunk(id);
         if self.is_part_new(ChangePart::Change) {
             self.pages.wait_for_table(&table.schema).await?;
@@ -378,7 +381,7 @@ impl Stream<'_> {
             self.pages.wait_for_table(&table.schema).await?;
             if table.rule.find_deletes {
                 let consumer = self.pages.consumer();
-                let before = self.pages.place.encode()?;
+                let before = self.pages.position.encode()?;
                 keys::clear(&self.shared.store, consumer, Some(id), Some(&before)).await?;
             }
         }

@@ -105,18 +105,18 @@ pub(super) fn describe_undecided(table: &Table, reason: &str) -> Error {
 }
 
 /// Who decides about the rows of one description of a table.
-enum Judge {
+enum Evaluator {
     Relay(Predicate),
     /// The publication has filtered them, by a column that the relay can't find.
     Server,
     /// They are older than a column of the condition.
-    Nobody,
+    Undecidable,
 }
 
 /// A filter, compiled for the log's description of a table.
 pub(super) struct RowFilter {
     condition: Option<String>,
-    judge: Judge,
+    evaluator: Evaluator,
     /// The condition is immutable, so equal values have the same verdict.
     verdicts: HashMap<Texts, Verdict>,
     bytes: usize,
@@ -198,10 +198,10 @@ impl RowFilters {
         relations: &Relations,
         connections: &Connections,
     ) -> Result<Result<Option<Sides<Verdict>>, String>> {
-        let predicate = match &filter.judge {
-            Judge::Relay(predicate) => predicate,
-            Judge::Server => return Ok(Ok(None)),
-            Judge::Nobody => {
+        let predicate = match &filter.evaluator {
+            Evaluator::Relay(predicate) => predicate,
+            Evaluator::Server => return Ok(Ok(None)),
+            Evaluator::Undecidable => {
                 let sides = [rows.old.is_some() || rows.is_update, rows.new.is_some()];
                 return Ok(Ok(Some(sides.map(|exists| exists.then_some(Verdict::Unknown)))));
             }
@@ -248,43 +248,44 @@ impl RowFilters {
         connections: &Connections,
         entry: (&TableConfig, &FilterState),
         relation: &Relation,
-        now: Option<&TableInfo>,
+        current: Option<&TableInfo>,
     ) -> Result<Result<Box<RowFilter>, String>> {
-        let judge = match (filter::compile(connections, entry, relation, now).await?, now) {
-            (Ok(predicate), _) => Ok(Judge::Relay(predicate)),
-            // No correction could fit a table that is gone.
-            (Err(_), None) => Ok(Judge::Nobody),
-            (Err(reason), Some(facts)) => {
-                find_other_judge(connections, entry, relation, facts, reason).await?
-            }
-        };
+        let evaluator =
+            match (filter::compile(connections, entry, relation, current).await?, current) {
+                (Ok(predicate), _) => Ok(Evaluator::Relay(predicate)),
+                // No correction could fit a table that is gone.
+                (Err(_), None) => Ok(Evaluator::Undecidable),
+                (Err(reason), Some(info)) => {
+                    find_other_evaluator(connections, entry, relation, info, reason).await?
+                }
+            };
         self.is_in_use = true;
         let condition = entry.0.filter.clone();
-        Ok(judge.map(|judge| {
-            Box::new(RowFilter { condition, judge, verdicts: HashMap::new(), bytes: 0 })
+        Ok(evaluator.map(|evaluator| {
+            Box::new(RowFilter { condition, evaluator, verdicts: HashMap::new(), bytes: 0 })
         }))
     }
 }
 
 /// Finds out why the condition does not fit a description. The inner error is a reason to wait.
-async fn find_other_judge(
+async fn find_other_evaluator(
     connections: &Connections,
     (rule, state): (&TableConfig, &FilterState),
     relation: &Relation,
-    facts: &TableInfo,
+    info: &TableInfo,
     reason: String,
-) -> Result<Result<Judge, String>> {
-    let predicate = match filter::compile_present(connections, (rule, state), facts).await? {
+) -> Result<Result<Evaluator, String>> {
+    let predicate = match filter::compile_present(connections, (rule, state), info).await? {
         Ok(predicate) => predicate,
-        Err(_) if state.is_adopted && filter::has_row_filter(connections, facts).await? => {
-            return Ok(Ok(Judge::Server));
+        Err(_) if state.is_adopted && filter::has_row_filter(connections, info).await? => {
+            return Ok(Ok(Evaluator::Server));
         }
         Err(reason) => return Ok(Err(reason)),
     };
     let is_logged = |column: &ColumnInfo| {
         relation.columns.iter().any(|one| one.name == column.name && one.type_id == column.type_id)
     };
-    let used = predicate.indexes.iter().filter_map(|index| facts.columns.get(*index));
+    let used = predicate.indexes.iter().filter_map(|index| info.columns.get(*index));
     let missing: Vec<_> = used.filter(|column| !is_logged(column)).collect();
     let is_unlisted = |column: &&ColumnInfo| {
         !relation.columns.iter().any(|one| one.name == column.name)
@@ -292,9 +293,9 @@ async fn find_other_judge(
     };
     Ok(match missing.iter().find(|one| !one.is_published && one.generated.is_empty()) {
         _ if missing.is_empty() => Err(reason),
-        None if state.was_on_server && missing.iter().all(is_unlisted) => Ok(Judge::Server),
-        None => Ok(Judge::Nobody),
-        Some(_) if filter::has_row_filter(connections, facts).await? => Ok(Judge::Server),
+        None if state.was_on_server && missing.iter().all(is_unlisted) => Ok(Evaluator::Server),
+        None => Ok(Evaluator::Undecidable),
+        Some(_) if filter::has_row_filter(connections, info).await? => Ok(Evaluator::Server),
         Some(column) => Err(format!("the publication does not send column {:?}", column.name)),
     })
 }

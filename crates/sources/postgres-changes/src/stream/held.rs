@@ -39,10 +39,10 @@ struct HeldTransaction {
 impl Scan {
     /// Returns whether the table can have a change that must wait for the rows.
     fn can_block(&self) -> bool {
-        self.table.has_key() || self.facts.has_identity && has_old_rows(&self.table.rule)
+        self.table.has_key() || self.info.has_identity && has_old_rows(&self.table.rule)
     }
 
-    fn judge(&self, message: &Message) -> ScanImpact {
+    fn find_impact(&self, message: &Message) -> ScanImpact {
         let id = self.table.id;
         match message {
             Message::Insert { relation, .. } if *relation == id && !self.table.has_key() => {
@@ -78,7 +78,7 @@ pub(super) struct HeldLog {
     transactions: VecDeque<HeldTransaction>,
     bytes: usize,
     /// Every transaction whose commit record begins below this is here, or was passed on.
-    reached: u64,
+    received_lsn: u64,
 }
 
 impl HeldLog {
@@ -96,13 +96,13 @@ impl HeldLog {
     }
 
     /// Returns how far the log has been received, including the held transactions.
-    pub(super) fn reached(&self) -> Lsn {
-        Lsn(self.reached)
+    pub(super) fn received_lsn(&self) -> Lsn {
+        Lsn(self.received_lsn)
     }
 
     /// Returns the LSN below which every received transaction has been released.
     pub(super) fn released_lsn(&self) -> Lsn {
-        self.transactions.front().map_or(self.reached(), |first| first.commit)
+        self.transactions.front().map_or(self.received_lsn(), |first| first.commit)
     }
 
     /// Returns whether the scan sees a held change of its table, which belongs before the scan.
@@ -120,14 +120,14 @@ impl HeldLog {
         let payload = match frame {
             Frame::Data { payload, .. } => payload,
             Frame::Keepalive { end, .. } => {
-                self.reached = self.reached.max(if is_between { end.0 } else { 0 });
+                self.received_lsn = self.received_lsn.max(if is_between { end.0 } else { 0 });
                 return Ok(None);
             }
             Frame::End => return Err(Error::transient("the server ended the stream")),
         };
         let message = decode(payload.clone(), false)?;
         if let Message::Begin { commit, xid, .. } = message {
-            self.reached = self.reached.max(commit.0);
+            self.received_lsn = self.received_lsn.max(commit.0);
             self.transactions.push_back(HeldTransaction {
                 xid,
                 commit,
@@ -140,11 +140,11 @@ impl HeldLog {
             return Ok(Some(payload));
         };
         if let Message::Commit { end, .. } = message {
-            self.reached = self.reached.max(end.0);
+            self.received_lsn = self.received_lsn.max(end.0);
             last.is_complete = true;
         }
         if let Some(scan) = scan {
-            last.impact = last.impact.max(scan.judge(&message));
+            last.impact = last.impact.max(scan.find_impact(&message));
         }
         self.bytes += payload.len() + size_of::<Bytes>();
         // The frame itself would keep all that was read with it.

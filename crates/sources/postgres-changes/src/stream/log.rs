@@ -26,8 +26,8 @@ const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// From 1970 to 2000, where the server's times begin, in microseconds.
 const SERVER_EPOCH_US: i64 = 946_684_800_000_000;
 /// How long, and in which steps, the stream pauses until what it has received is visible.
-const VISIBLE_WITHIN: Duration = Duration::from_millis(500);
-const VISIBLE_EVERY: Duration = Duration::from_millis(2);
+const VISIBILITY_TIMEOUT: Duration = Duration::from_millis(500);
+const VISIBILITY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Most keys that are remembered for one transaction, which take about 1 MiB.
 const MAX_INSERTED_KEYS: usize = 1 << 16;
 /// The ordinals of one change. Those that no [`ChangePart`] uses are kept for later versions.
@@ -74,9 +74,9 @@ impl Transaction {
     /// Returns the origin and position of one event of the current change.
     pub(super) fn stamp(&self, part: ChangePart) -> EventStamp<'_> {
         let ordinal = self.changes * ORDINALS_PER_CHANGE + part as u32;
-        let place = to_position(self.system, self.commit, ordinal);
+        let position = to_position(self.system, self.commit, ordinal);
         let order = matches!(part, ChangePart::Change | ChangePart::Insert).then_some(self.changes);
-        EventStamp { origin: &self.origin, place, order }
+        EventStamp { origin: &self.origin, position, order }
     }
 
     /// Makes the next change the current one. Each published change must be counted once.
@@ -115,7 +115,7 @@ pub(super) struct LogState {
     system: System,
     /// Every transaction whose commit record begins below this LSN has been received. It only
     /// grows.
-    reached: Lsn,
+    received_lsn: Lsn,
     transaction: Option<Transaction>,
     /// The id and commit LSN of each received transaction that a database snapshot may not see yet.
     /// A commit is in the log before it is visible, much earlier if it waits for a standby.
@@ -131,7 +131,7 @@ impl LogState {
     pub(super) fn new(system: System, start: Lsn, ack_limit: Arc<AtomicU64>) -> Self {
         Self {
             system,
-            reached: start,
+            received_lsn: start,
             transaction: None,
             invisible: Vec::new(),
             ack_limit,
@@ -143,12 +143,12 @@ impl LogState {
         self.system.system
     }
 
-    pub(super) fn reached(&self) -> Lsn {
-        self.reached
+    pub(super) fn received_lsn(&self) -> Lsn {
+        self.received_lsn
     }
 
     pub(super) fn advance_to(&mut self, lsn: Lsn) {
-        self.reached = self.reached.max(lsn);
+        self.received_lsn = self.received_lsn.max(lsn);
     }
 
     pub(super) fn to_position(&self, lsn: u64, ordinal: u32) -> WalPosition {
@@ -159,7 +159,7 @@ impl LogState {
     /// position is one byte below the received LSN. The watermark of each later chunk lies beyond
     /// it, so no position is used twice, not even after a restart.
     pub(super) fn find_snapshot_position(&self, last: WalPosition) -> WalPosition {
-        let lsn = self.reached.0.saturating_sub(1);
+        let lsn = self.received_lsn.0.saturating_sub(1);
         self.to_position(lsn, if last.lsn.0 == lsn { last.ordinal.saturating_add(1) } else { 1 })
     }
 
@@ -201,12 +201,12 @@ impl LogState {
         if done.changes > 0 {
             self.invisible.push((done.xid, done.commit));
         }
-        let place = self.to_position(done.commit.0.saturating_add(1), 0);
-        if done.events > 0 && pages.is_new(place) {
-            let stamp = EventStamp { origin: &done.origin, place, order: None };
+        let position = self.to_position(done.commit.0.saturating_add(1), 0);
+        if done.events > 0 && pages.is_new(position) {
+            let stamp = EventStamp { origin: &done.origin, position, order: None };
             match encoder.encode_transaction(Some(done.events), stamp)? {
-                Some(entry) => pages.push(entry, place),
-                None => pages.advance_to(place),
+                Some(entry) => pages.push(entry, position),
+                None => pages.advance_to(position),
             }
         }
         Ok(())
@@ -216,19 +216,19 @@ impl LogState {
     /// only between transactions.
     pub(super) fn advance_idle_position(&mut self, pages: &mut PageBuilder<'_>) {
         // The position one byte below the received LSN is reserved for snapshots.
-        let place = self.to_position(self.reached.0.saturating_sub(2), 0);
-        let quiet_bytes = place.lsn.0.saturating_sub(pages.place.lsn.0);
+        let position = self.to_position(self.received_lsn.0.saturating_sub(2), 0);
+        let quiet_bytes = position.lsn.0.saturating_sub(pages.position.lsn.0);
         let is_due = quiet_bytes >= IDLE_BYTES
             || self.idle_position_at.elapsed() >= IDLE_AFTER
-            || pages.output.shared.mark.is_between(pages.place.lsn, place.lsn);
+            || pages.output.shared.mark.is_between(pages.position.lsn, position.lsn);
         if is_due || pages.has_update {
-            pages.advance_to(place);
+            pages.advance_to(position);
             self.idle_position_at = Instant::now();
         }
     }
 
     pub(super) fn update_ack_limit(&self) {
-        let limit = self.invisible.first().map_or(self.reached, |(_, commit)| *commit);
+        let limit = self.invisible.first().map_or(self.received_lsn, |(_, commit)| *commit);
         self.ack_limit.store(limit.0, Ordering::Relaxed);
     }
 
@@ -243,7 +243,7 @@ impl LogState {
 
     /// A chunk must see every transaction that the consumer has had, or its rows would be older.
     pub(super) async fn wait_until_visible(&mut self, connections: &Connections) -> Result<()> {
-        let deadline = Instant::now() + VISIBLE_WITHIN;
+        let deadline = Instant::now() + VISIBILITY_TIMEOUT;
         while !self.invisible.is_empty() {
             self.check_visibility(connections).await?;
             if self.invisible.is_empty() {
@@ -254,7 +254,7 @@ impl LogState {
                      synchronous standby",
                 ));
             }
-            sleep(VISIBLE_EVERY).await;
+            sleep(VISIBILITY_POLL_INTERVAL).await;
         }
         Ok(())
     }

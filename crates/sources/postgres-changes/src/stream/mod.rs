@@ -79,7 +79,7 @@ impl<'a> Stream<'a> {
         let log = LogState::new(system, start.lsn, ack_limit);
         Ok(Self {
             builder: TableBuilder::new(output, system.system),
-            pages: PageBuilder::new(output, start.resumed.unwrap_or(log.to_position(0, 0))),
+            pages: PageBuilder::new(output, start.resume_position.unwrap_or(log.to_position(0, 0))),
             encoder: Encoder::new(&shared.config, &Feed::identity(&shared.store.0))?,
             buffer: Vec::new(),
             log,
@@ -99,15 +99,20 @@ impl<'a> Stream<'a> {
     /// snapshot of each table.
     pub(crate) async fn begin(&mut self, start: &SessionStart) -> Result<()> {
         self.builder.load_edition().await?;
-        if self.pages.output.sent.is_some_and(|place| place.system != self.log.system_id()) {
+        if self
+            .pages
+            .output
+            .sent_position
+            .is_some_and(|position| position.system != self.log.system_id())
+        {
             self.tables.forget_other_cluster(self.pages.consumer()).await?;
         }
-        self.poll_catalog(start.resumed.is_none()).await?;
+        self.poll_catalog(start.resume_position.is_none()).await?;
         self.read_newly_keyed().await?;
-        if self.pages.output.sent.is_none() {
+        if self.pages.output.sent_position.is_none() {
             self.snapshots.set_unsent(self.tables.states().keys().copied().collect());
         }
-        if start.resumed.is_none() {
+        if start.resume_position.is_none() {
             self.pages.advance_to(self.log.to_position(start.lsn.0, 0));
         }
         self.pages.flush().await
@@ -137,7 +142,7 @@ impl<'a> Stream<'a> {
     async fn apply_message(&mut self, payload: Bytes) -> Result<()> {
         let mut message = decode(payload, false)?;
         if let Some((id, partition)) = self.relations.follow_partitions(&mut message)
-            && !self.log.transaction().is_ok_and(|open| open.commit() < self.pages.place.lsn)
+            && !self.log.transaction().is_ok_and(|open| open.commit() < self.pages.position.lsn)
         {
             self.tables.note_partition(id, &partition, &mut self.pages);
         }
@@ -148,17 +153,17 @@ impl<'a> Stream<'a> {
                 if self.builder.has_new_rules() {
                     Box::pin(self.poll_catalog(false)).await?;
                 }
-                if self.schema_events.is_due(self.log.reached()) {
+                if self.schema_events.is_due(self.log.received_lsn()) {
                     Box::pin(self.send_schema_events()).await?;
                 }
-                if self.snapshots.is_chunk_due(self.log.reached()) {
+                if self.snapshots.is_chunk_due(self.log.received_lsn()) {
                     Box::pin(self.send_chunks()).await?;
                 }
                 self.log.begin(xid, at, commit);
             }
             Message::Commit { end, .. } => {
                 self.log.commit(end, &mut self.pages, &mut self.encoder)?;
-                if self.schema_events.is_due(self.log.reached()) {
+                if self.schema_events.is_due(self.log.received_lsn()) {
                     Box::pin(self.send_schema_events()).await?;
                 }
                 if self.has_snapshot_work() {
@@ -194,7 +199,7 @@ impl<'a> Stream<'a> {
             self.poll_catalog(false).await?;
         }
         if !self.log.is_in_transaction() {
-            if self.schema_events.is_due(self.log.reached()) {
+            if self.schema_events.is_due(self.log.received_lsn()) {
                 Box::pin(self.send_schema_events()).await?;
             }
             self.advance_snapshots().await?;

@@ -46,7 +46,7 @@ impl Identity {
 #[derive(Default)]
 pub(super) struct PartitionIdentities {
     /// The descriptions since the last change.
-    described: Vec<Relation>,
+    descriptions: Vec<Relation>,
     /// For each partitioned table, the partitions that have each identity.
     roots: HashMap<u32, HashMap<Identity, HashSet<u32>>>,
 }
@@ -68,11 +68,11 @@ impl PartitionIdentities {
     pub(super) fn follow(&mut self, message: &mut Message) -> Option<(u32, Relation)> {
         let (id, old) = match message {
             Message::Relation { relation, .. } => {
-                self.described.push(relation.clone());
+                self.descriptions.push(relation.clone());
                 return None;
             }
             Message::Truncate { .. } => {
-                self.described.clear();
+                self.descriptions.clear();
                 return None;
             }
             Message::Insert { relation, .. } => (*relation, None),
@@ -81,7 +81,7 @@ impl PartitionIdentities {
             _ => return None,
         };
         let mut written = None;
-        if let [.., root, partition] = &self.described[..]
+        if let [.., root, partition] = &self.descriptions[..]
             && root.id == id
             && partition.id != id
         {
@@ -90,7 +90,7 @@ impl PartitionIdentities {
             identities.entry(Identity::new(root, partition)).or_default().insert(partition.id);
             written = Some((id, partition.clone()));
         }
-        self.described.clear();
+        self.descriptions.clear();
         if let Some(old) = old
             && let Some(identities) = self.roots.get(&id)
         {

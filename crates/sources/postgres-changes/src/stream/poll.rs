@@ -13,7 +13,7 @@ use postrider_postgres_replication::Lsn;
 use tokio::time::Instant;
 
 use super::Stream;
-use crate::catalog::footprint::{self, Footprint, Overview};
+use crate::catalog::metadata::{self, Overview, TableMetadata};
 use crate::catalog::silent::{Comparison, SilentChange, SilentKind};
 use crate::catalog::{self, PublishedTable, TableInfo};
 use crate::config::{SnapshotMode, TableConfig};
@@ -21,14 +21,14 @@ use crate::filter::{self, FilterState};
 use crate::publication;
 use crate::session::state::TableState;
 
-const POLL_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// With many tables the look at the catalog takes at most one part in so many of the time,
 const POLL_TIME_SHARE: u32 = 20;
 /// but comes at least this often.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One look at the catalog.
-struct Look {
+struct CatalogPoll {
     /// From before the look.
     horizon: u64,
     overview: Overview,
@@ -45,9 +45,9 @@ impl Stream<'_> {
         publication::check(&shared).await?;
         let publications = shared.config.list_publications();
         let connections = shared.store.connections();
-        let horizon = footprint::read_horizon(connections).await?;
+        let horizon = metadata::read_horizon(connections).await?;
         let members = catalog::list_members(connections, &publications).await?;
-        let overview = footprint::read_overview(connections, &publications).await?;
+        let overview = metadata::read_overview(connections, &publications).await?;
         for id in self.builder.update_histories(&members).await? {
             self.snapshots.discard_chunk(id);
             self.relations.invalidate_table(id);
@@ -60,7 +60,7 @@ impl Stream<'_> {
             self.relations.invalidate_all();
         }
         if has_gap {
-            self.tables.forget_footprints();
+            self.tables.forget_metadata();
         }
         let mut followed = HashSet::new();
         let mut captured = Vec::new();
@@ -81,7 +81,7 @@ impl Stream<'_> {
             }
         }
         self.builder.update_topics(self.tables.states(), &captured);
-        Box::pin(self.compare_footprints(&captured, &Look { horizon, overview, end })).await?;
+        Box::pin(self.compare_metadata(&captured, &CatalogPoll { horizon, overview, end })).await?;
         let Self { builder, tables, relations, log, snapshots, pages, .. } = self;
         for member in &captured {
             if let Some(rule) = builder.find_member_rule(tables.states(), member) {
@@ -98,7 +98,7 @@ impl Stream<'_> {
         }
         self.tables.forget_former_tables(self.builder.rules(), &mut self.pages);
         self.tables.take_requests(&mut self.snapshots, &mut self.pages).await?;
-        let interval = (began.elapsed() * POLL_TIME_SHARE).clamp(POLL_EVERY, MAX_POLL_INTERVAL);
+        let interval = (began.elapsed() * POLL_TIME_SHARE).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL);
         self.poll_at = Instant::now() + interval;
         Ok(())
     }
@@ -115,15 +115,15 @@ impl Stream<'_> {
             return Ok(());
         }
         let has_named = self.builder.rules().0.iter().any(|rule| !rule.key.is_empty());
-        for facts in self.shared.describe(&ids).await? {
-            if facts.indexes.is_empty() && !has_named {
+        for info in self.shared.describe(&ids).await? {
+            if info.indexes.is_empty() && !has_named {
                 continue;
             }
             // An entry that does not fit its table is reported at the table's next change.
-            let table = self.builder.build_from_catalog(self.tables.states(), &facts).await;
+            let table = self.builder.build_from_catalog(self.tables.states(), &info).await;
             if table.ok().flatten().is_some_and(|table| table.has_key()) {
-                self.snapshots.restart(facts.id, self.tables.state_mut(facts.id), false);
-                self.save(facts.id);
+                self.snapshots.restart(info.id, self.tables.state_mut(info.id), false);
+                self.save(info.id);
             }
         }
         Ok(())
@@ -143,11 +143,11 @@ impl Stream<'_> {
             return Ok(());
         }
         let rule = rule.into_owned();
-        let mut now = None;
+        let mut current = None;
         if rule.filter.is_some() {
-            now = self.shared.describe(&[id]).await?.pop();
+            current = self.shared.describe(&[id]).await?.pop();
         }
-        self.bind_filter(id, &rule, now.as_ref()).await.map(drop)
+        self.bind_filter(id, &rule, current.as_ref()).await.map(drop)
     }
 
     /// Stores which columns the filter names, and starts a snapshot if other rows may meet it now.
@@ -155,14 +155,14 @@ impl Stream<'_> {
         &mut self,
         id: u32,
         rule: &TableConfig,
-        now: Option<&TableInfo>,
+        current: Option<&TableInfo>,
     ) -> Result<FilterState> {
         let connections = self.shared.store.connections();
-        let is_on_server = match now {
-            Some(facts) => filter::has_row_filter(connections, facts).await?,
+        let is_on_server = match current {
+            Some(info) => filter::has_row_filter(connections, info).await?,
             None => false,
         };
-        let present = now.map_or(&[][..], |facts| &facts.columns);
+        let present = current.map_or(&[][..], |info| &info.columns);
         let state = self.tables.state_mut(id);
         let is_followed = state.membership.is_some();
         let mut filter = state.filter.clone().unwrap_or_default();
@@ -203,13 +203,17 @@ impl Stream<'_> {
     }
 
     /// Compares the tables whose hashes have changed.
-    async fn compare_footprints(&mut self, members: &[PublishedTable], look: &Look) -> Result<()> {
+    async fn compare_metadata(
+        &mut self,
+        members: &[PublishedTable],
+        poll: &CatalogPoll,
+    ) -> Result<()> {
         let mut changed = Vec::new();
         for member in members {
             let hash = [&*member.definition, &member.partitions, &member.storage].join(" ");
             let state = self.tables.state_mut(member.id);
-            let is_same = state.footprint.as_ref().is_some_and(|old| {
-                old.hash == hash && (old.types.is_empty() || old.types_hash == look.overview.types)
+            let is_same = state.metadata.as_ref().is_some_and(|old| {
+                old.hash == hash && (old.types.is_empty() || old.types_hash == poll.overview.types)
             });
             if !is_same || !state.new_partitions.is_empty() {
                 changed.push((member, hash));
@@ -219,28 +223,28 @@ impl Stream<'_> {
         }
         let ids: Vec<u32> = changed.iter().map(|(member, _)| member.id).collect();
         self.watch.begin_poll(&ids, self.tables.states());
-        let mut found = footprint::read_footprints(self.shared.store.connections(), &ids).await?;
+        let mut found = metadata::read_metadata(self.shared.store.connections(), &ids).await?;
         for (member, hash) in changed {
             let Some(new) = found.remove(&member.id) else { continue };
-            let new = Footprint { hash, types_hash: look.overview.types.clone(), ..new };
-            self.compare_footprint(member, new, look.end).await;
+            let new = TableMetadata { hash, types_hash: poll.overview.types.clone(), ..new };
+            self.compare_table(member, new, poll.end).await;
         }
         // States are stored in order, so one table's can hold it for all.
-        if self.watch.advance_horizon(look.horizon, !ids.is_empty())
+        if self.watch.advance_horizon(poll.horizon, !ids.is_empty())
             && let Some(member) = members.first()
         {
-            self.tables.state_mut(member.id).horizon = Some(look.horizon);
+            self.tables.state_mut(member.id).horizon = Some(poll.horizon);
             self.watch.record_horizon_stored();
             self.save(member.id);
         }
         self.queue_schema_events().await
     }
 
-    async fn compare_footprint(&mut self, member: &PublishedTable, new: Footprint, end: Lsn) {
+    async fn compare_table(&mut self, member: &PublishedTable, new: TableMetadata, end: Lsn) {
         let id = member.id;
         let state = self.tables.states().get(&id).cloned().unwrap_or_default();
         let rule = self.builder.find_member_rule(self.tables.states(), member).map(Cow::into_owned);
-        if let (Some(old), Some(rule)) = (&state.footprint, rule) {
+        if let (Some(old), Some(rule)) = (&state.metadata, rule) {
             let key = state.schema.as_ref().map(|schema| schema.key.clone()).unwrap_or_default();
             let mut comparison = Comparison {
                 id,
@@ -253,7 +257,7 @@ impl Stream<'_> {
             };
             let connections = self.shared.store.connections();
             let found =
-                self.watch.find_changes(&mut comparison, end, self.log.reached(), connections);
+                self.watch.find_changes(&mut comparison, end, self.log.received_lsn(), connections);
             let Some(mut changes) = found.await else { return };
             let gone = state.new_partitions.iter().filter(|(id, _)| !new.files.contains_key(id));
             changes.extend(gone.map(|(_, name)| SilentChange {
@@ -281,7 +285,7 @@ impl Stream<'_> {
         }
         self.watch.finish_table(id);
         let state = self.tables.state_mut(id);
-        (state.footprint, state.was_truncated) = (Some(new), false);
+        (state.metadata, state.was_truncated) = (Some(new), false);
         state.new_partitions.clear();
         self.save(id);
     }
@@ -292,14 +296,14 @@ impl Stream<'_> {
             let connections = self.shared.store.connections();
             let tables = self.shared.describe(&ids).await?;
             let end = self.log.check_visibility(connections).await?;
-            self.schema_events.add(tables, end, footprint::read_time(connections).await?);
+            self.schema_events.add(tables, end, metadata::read_time(connections).await?);
         }
         Ok(())
     }
 }
 
 /// Returns the columns that are not sent. A filter may depend on any column.
-fn list_unsent(rule: &TableConfig, tables: [&Footprint; 2], key: &[String]) -> Vec<String> {
+fn list_unsent(rule: &TableConfig, tables: [&TableMetadata; 2], key: &[String]) -> Vec<String> {
     let is_sent = |name: &String| {
         let is_key = key.contains(name) || tables.iter().any(|table| table.key.contains(name));
         rule.filter.is_some() || is_key || rule.has_column(name)

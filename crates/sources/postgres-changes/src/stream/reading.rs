@@ -18,7 +18,7 @@ use super::Stream;
 use super::builder::TableBuilder;
 use super::filter::{RowFilters, describe_undecided};
 use super::log::LogState;
-use super::schedule::{Chunk, ChunkEffect, Mark, Scan, SnapshotScheduler};
+use super::schedule::{Chunk, ChunkEffect, Scan, SnapshotScheduler, Watermark};
 use super::tracker::TableStates;
 use crate::catalog::{self, TableInfo};
 use crate::filter::{self, Predicate, Verdict};
@@ -34,11 +34,11 @@ use crate::table::Table;
 /// The server's own time-out is shorter; this one is for a silent network.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 /// After this time a group of tables gives up its locks, and leaves the rest for later.
-const GROUP_WITHIN: Duration = Duration::from_millis(250);
+const GROUP_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Writes a record to the log and flushes it. Every transaction that the chunk saw has its commit
 /// record below the returned position, and the stream is sure to pass it.
-const MARK: &str = concat!(
+const WRITE_WATERMARK: &str = concat!(
     "UPDATE {schema}.change_state SET state = state
     WHERE outbox = {outbox_text} AND consumer = $1 AND relation = 0
     RETURNING pg_current_wal_insert_lsn()::text,
@@ -54,7 +54,7 @@ enum RowSource<'a> {
 }
 
 /// One transaction that reads tables, and what it has found.
-struct Round {
+struct ReadTransaction {
     connection: Connection,
     snapshot: Arc<Snapshot>,
     /// Set if the table is to be scanned.
@@ -62,7 +62,7 @@ struct Round {
     chunks: Vec<Chunk>,
     scan: Option<Box<Scan>>,
     /// The rows that may still be read.
-    room: usize,
+    rows_left: usize,
     is_cut: bool,
 }
 
@@ -101,8 +101,8 @@ impl<'a> ChunkReader<'a> {
     /// Reads a chunk of each table as far as one transaction has room, or prepares a scan.
     pub(super) async fn read_chunks(mut self, ids: &[u32]) -> Result<()> {
         let read = async {
-            if !self.read_round(ids).await? {
-                self.read_round(&ids[..1]).await?;
+            if !self.read_in_transaction(ids).await? {
+                self.read_in_transaction(&ids[..1]).await?;
             }
             Ok(())
         };
@@ -114,11 +114,12 @@ impl<'a> ChunkReader<'a> {
         timeout(CHUNK_TIMEOUT, self.read_scan_chunk(scan)).await.map_err(|_| describe_timeout())?
     }
 
-    pub(super) async fn write_mark(&self) -> Result<Mark> {
+    pub(super) async fn write_watermark(&self) -> Result<Watermark> {
         let params = [(&self.consumer.as_str() as _, Type::TEXT)];
-        let rows = self.shared.store.query("mark a chunk in the log", MARK, &params).await?;
+        let rows =
+            self.shared.store.query("mark a chunk in the log", WRITE_WATERMARK, &params).await?;
         let row = only_row(&rows)?;
-        Ok(Mark { lsn: Lsn::parse(row.cell(0)?)?, at_us: row.cell(1)? })
+        Ok(Watermark { lsn: Lsn::parse(row.cell(0)?)?, at_us: row.cell(1)? })
     }
 
     /// The publication lacks what a transaction wrote before the table was added to it.
@@ -135,11 +136,11 @@ impl<'a> ChunkReader<'a> {
         let open = catalog::list_writers(self.shared.store.connections(), &waiting).await?;
         let mut count = 0;
         for id in waiting {
-            let now = open.iter().filter(|(table, _)| *table == id).map(|(_, one)| one.clone());
-            let now = Vec::from_iter(now);
+            let current = open.iter().filter(|(table, _)| *table == id).map(|(_, one)| one.clone());
+            let current = Vec::from_iter(current);
             let writers = &mut self.snapshots.schedule_mut(id).writers;
-            let writers = writers.get_or_insert_with(|| now.clone());
-            writers.retain(|one| now.contains(one));
+            let writers = writers.get_or_insert_with(|| current.clone());
+            writers.retain(|one| current.contains(one));
             count += writers.len();
         }
         match count {
@@ -165,24 +166,24 @@ impl<'a> ChunkReader<'a> {
     }
 
     /// Returns the most rows that are read at once.
-    fn count_room(&self) -> usize {
+    fn max_chunk_rows(&self) -> usize {
         let rate = self.shared.config.snapshot_rate;
         rate.map_or(CHUNK_ROWS, |rate| CHUNK_ROWS.min(rate.div_ceil(4) as usize))
     }
 
     /// Sizes the table's next chunk by this one, and rests for `snapshot_rate`.
-    fn pace_after(&mut self, id: u32, copied: &CopyResult, limit: usize) {
+    fn record_read(&mut self, id: u32, copied: &CopyResult, limit: usize) {
         let read = copied.lines;
         let fitting = CHUNK_BYTES * read.max(1) / copied.rows.size_bytes().max(1);
-        let pace = self.snapshots.schedule_mut(id);
-        pace.chunk_rows = fitting.clamp(1, CHUNK_ROWS.min(limit * 16));
+        let schedule = self.snapshots.schedule_mut(id);
+        schedule.chunk_rows = fitting.clamp(1, CHUNK_ROWS.min(limit * 16));
         if let Some(rate) = self.shared.config.snapshot_rate {
             self.snapshots.throttle(Duration::from_secs_f64(read as f64 / rate as f64));
         }
     }
 
     /// Returns `false` if it has only found that its tables need scans.
-    async fn read_round(&mut self, ids: &[u32]) -> Result<bool> {
+    async fn read_in_transaction(&mut self, ids: &[u32]) -> Result<bool> {
         let shared = self.shared;
         let connections = shared.store.connections();
         self.check_writers(ids).await?;
@@ -199,53 +200,63 @@ impl<'a> ChunkReader<'a> {
         }
         let (tables, snapshot) =
             view::describe(&connection, ids, &shared.config.list_publications()).await?;
-        let deadline = Instant::now() + GROUP_WITHIN;
-        let mut round = Round {
+        let deadline = Instant::now() + GROUP_TIMEOUT;
+        let mut transaction = ReadTransaction {
             connection,
             snapshot: Arc::new(snapshot),
             exported,
             chunks: Vec::new(),
             scan: None,
-            room: self.count_room(),
+            rows_left: self.max_chunk_rows(),
             is_cut: false,
         };
-        for facts in tables {
-            self.read_table(&mut round, facts).await?;
-            let bytes: usize = round.chunks.iter().map(|chunk| chunk.rows.size_bytes()).sum();
-            if round.is_cut || round.room == 0 || bytes >= CHUNK_BYTES || Instant::now() > deadline
+        for info in tables {
+            self.read_table(&mut transaction, info).await?;
+            let bytes: usize = transaction.chunks.iter().map(|chunk| chunk.rows.size_bytes()).sum();
+            if transaction.is_cut
+                || transaction.rows_left == 0
+                || bytes >= CHUNK_BYTES
+                || Instant::now() > deadline
             {
                 break;
             }
         }
-        if round.is_cut {
-            drop(round.connection);
+        if transaction.is_cut {
+            drop(transaction.connection);
         } else {
-            self.keep_connection(round.connection).await?;
+            self.keep_connection(transaction.connection).await?;
         }
-        if round.chunks.is_empty() && round.scan.is_none() {
+        if transaction.chunks.is_empty() && transaction.scan.is_none() {
             return Ok(false);
         }
-        let mark = self.write_mark().await?;
-        self.snapshots.enqueue(round.chunks, round.scan, mark);
+        let watermark = self.write_watermark().await?;
+        self.snapshots.enqueue(transaction.chunks, transaction.scan, watermark);
         Ok(true)
     }
 
     /// Does the reading of the table's next step.
-    async fn read_table(&mut self, round: &mut Round, facts: TableInfo) -> Result<()> {
-        if facts.publication.is_none() {
+    async fn read_table(
+        &mut self,
+        transaction: &mut ReadTransaction,
+        info: TableInfo,
+    ) -> Result<()> {
+        if info.publication.is_none() {
             return Err(Error::transient(
                 "the table is not in the publication; run postrider init",
             ));
         }
-        let table = self.builder.build_from_catalog(self.states, &facts).await?;
+        let table = self.builder.build_from_catalog(self.states, &info).await?;
         let table =
             table.ok_or_else(|| Error::transient("no [[source.table]] matches the table"))?;
-        let state = self.states.get(&facts.id).cloned().unwrap_or_default();
-        let pace = self.snapshots.schedule_mut(facts.id);
-        let job =
-            if state.reread.is_empty() || pace.is_jobs_turn { state.jobs.first() } else { None };
-        pace.is_jobs_turn = job.is_none();
-        let limit = pace.chunk_rows.min(round.room);
+        let state = self.states.get(&info.id).cloned().unwrap_or_default();
+        let schedule = self.snapshots.schedule_mut(info.id);
+        let job = if state.reread.is_empty() || schedule.is_jobs_turn {
+            state.jobs.first()
+        } else {
+            None
+        };
+        schedule.is_jobs_turn = job.is_none();
+        let limit = schedule.chunk_rows.min(transaction.rows_left);
         // The place of a scan is not stored, so it begins again.
         let is_first = job.is_some_and(|job| match job.step {
             SnapshotStep::Begin => true,
@@ -254,7 +265,7 @@ impl<'a> ChunkReader<'a> {
         });
         let mut chunk = Chunk {
             table,
-            snapshot: Some(Arc::clone(&round.snapshot)),
+            snapshot: Some(Arc::clone(&transaction.snapshot)),
             rows: ChunkRows::default(),
             is_first,
             effect: ChunkEffect::Job(SnapshotStep::End),
@@ -267,19 +278,19 @@ impl<'a> ChunkReader<'a> {
                 self.find_deletes(&state, job, after, &mut chunk).await?;
             }
             Some((job, _)) if chunk.table.order.is_empty() => {
-                return self.read_heap(round, facts, (job, limit), chunk).await;
+                return self.read_heap(transaction, info, (job, limit), chunk).await;
             }
-            _ => self.read_by_key(round, &facts, (&state, job, limit), &mut chunk).await?,
+            _ => self.read_by_key(transaction, &info, (&state, job, limit), &mut chunk).await?,
         }
-        round.chunks.push(chunk);
+        transaction.chunks.push(chunk);
         Ok(())
     }
 
     /// Reads the job's next rows, or else the single rows that wait.
     async fn read_by_key(
         &mut self,
-        round: &mut Round,
-        facts: &TableInfo,
+        transaction: &mut ReadTransaction,
+        info: &TableInfo,
         (state, job, limit): (&TableState, Option<&SnapshotJob>, usize),
         chunk: &mut Chunk,
     ) -> Result<()> {
@@ -287,15 +298,16 @@ impl<'a> ChunkReader<'a> {
         let condition = job.and_then(|job| job.filter.as_deref());
         let count = state.reread.len().min(limit);
         let parts = match job.map(|job| &job.step) {
-            None => vec![chunk::select_keys(facts, table, &state.reread[..count])],
+            None => vec![chunk::select_keys(info, table, &state.reread[..count])],
             Some(SnapshotStep::Rows(after)) => chunk::select_after(table, after),
             Some(_) => chunk::select_after(table, &[]),
         };
         let source = (RowSource::Index(&parts), condition);
-        let copied = self.copy_filtered(&round.connection, (facts, table), source, limit).await?;
-        self.pace_after(facts.id, &copied, limit);
-        round.room = round.room.saturating_sub(copied.lines);
-        round.is_cut = copied.is_cut;
+        let copied =
+            self.copy_filtered(&transaction.connection, (info, table), source, limit).await?;
+        self.record_read(info.id, &copied, limit);
+        transaction.rows_left = transaction.rows_left.saturating_sub(copied.lines);
+        transaction.is_cut = copied.is_cut;
         chunk.effect = match job {
             // It is unknown which keys are done. Fewer are read next.
             None if copied.is_cut && count > 1 => ChunkEffect::Reread(0),
@@ -312,8 +324,8 @@ impl<'a> ChunkReader<'a> {
     /// A small table without an index to page by is one chunk. Any other needs a scan.
     async fn read_heap(
         &mut self,
-        round: &mut Round,
-        facts: TableInfo,
+        transaction: &mut ReadTransaction,
+        info: TableInfo,
         (job, limit): (&SnapshotJob, usize),
         mut chunk: Chunk,
     ) -> Result<()> {
@@ -321,17 +333,17 @@ impl<'a> ChunkReader<'a> {
         if condition.is_some() && !chunk.table.has_key() {
             return Err(Error::permanent("the table has no key, so it can only be read whole"));
         }
-        let connection = &round.connection;
-        let mut cursor = HeapCursor::open(connection, &facts).await?;
-        if let Some(exported) = round.exported.take() {
+        let connection = &transaction.connection;
+        let mut cursor = HeapCursor::open(connection, &info).await?;
+        if let Some(exported) = transaction.exported.take() {
             // A missing right must show before the consumer empties its copy.
             let source = (RowSource::Heap(&mut cursor), condition);
-            self.copy_filtered(connection, (&facts, &chunk.table), source, 0).await?;
-            round.scan = Some(Box::new(Scan {
+            self.copy_filtered(connection, (&info, &chunk.table), source, 0).await?;
+            transaction.scan = Some(Box::new(Scan {
                 table: chunk.table,
-                facts,
+                info,
                 exported,
-                snapshot: Arc::clone(&round.snapshot),
+                snapshot: Arc::clone(&transaction.snapshot),
                 cursor,
                 condition: job.filter.clone(),
                 is_begun: false,
@@ -342,17 +354,17 @@ impl<'a> ChunkReader<'a> {
         if cursor.is_small() {
             let source = (RowSource::Heap(&mut cursor), condition);
             let copied =
-                self.copy_filtered(connection, (&facts, &chunk.table), source, limit).await?;
-            self.pace_after(facts.id, &copied, limit);
-            round.room = round.room.saturating_sub(copied.lines);
-            round.is_cut = copied.is_cut;
+                self.copy_filtered(connection, (&info, &chunk.table), source, limit).await?;
+            self.record_read(info.id, &copied, limit);
+            transaction.rows_left = transaction.rows_left.saturating_sub(copied.lines);
+            transaction.is_cut = copied.is_cut;
             chunk.rows = copied.rows;
         }
         if cursor.is_done() {
             chunk.effect = ChunkEffect::Job(find_step_after_rows(&chunk.table, condition));
-            round.chunks.push(chunk);
+            transaction.chunks.push(chunk);
         } else {
-            self.snapshots.schedule_mut(facts.id).needs_scan = true;
+            self.snapshots.schedule_mut(info.id).needs_scan = true;
         }
         Ok(())
     }
@@ -365,18 +377,18 @@ impl<'a> ChunkReader<'a> {
         if !view::begin(connections, &connection, &[id], Some(&scan.exported)).await? {
             return Ok(None);
         }
-        let limit = self.count_room().min(self.snapshots.schedule_mut(id).chunk_rows);
+        let limit = self.max_chunk_rows().min(self.snapshots.schedule_mut(id).chunk_rows);
         let condition = scan.condition.as_deref();
         let mut cursor = scan.cursor;
         let source = (RowSource::Heap(&mut cursor), condition);
         let copied =
-            self.copy_filtered(&connection, (&scan.facts, &scan.table), source, limit).await?;
+            self.copy_filtered(&connection, (&scan.info, &scan.table), source, limit).await?;
         if !copied.is_cut {
             self.keep_connection(connection).await?;
         }
         // Only now, because a chunk that fails is read again.
         scan.cursor = cursor;
-        self.pace_after(id, &copied, limit);
+        self.record_read(id, &copied, limit);
         let next = if cursor.is_done() {
             find_step_after_rows(&scan.table, condition)
         } else {
@@ -415,11 +427,11 @@ impl<'a> ChunkReader<'a> {
     async fn copy_filtered(
         &mut self,
         connection: &Connection,
-        (facts, table): (&TableInfo, &Table),
+        (info, table): (&TableInfo, &Table),
         (source, condition): (RowSource<'_>, Option<&str>),
         limit: usize,
     ) -> Result<CopyResult> {
-        let predicate = self.compile_for_chunk(table, facts).await?;
+        let predicate = self.compile_for_chunk(table, info).await?;
         // One row's error fails the whole query, so the next attempt judges the rows one by one.
         let has_failed = self.snapshots.schedule_mut(table.id).has_failed();
         let portable = predicate.as_ref().and_then(|one| one.portable.as_deref());
@@ -427,7 +439,7 @@ impl<'a> ChunkReader<'a> {
         let predicate = if portable.is_none() { predicate.as_ref() } else { None };
         let conditions = condition.into_iter().chain(portable).collect();
         let needed = predicate.map(|predicate| &predicate.indexes[..]);
-        let query = RowQuery { facts, table, conditions, needed };
+        let query = RowQuery { info, table, conditions, needed };
         let mut copied = match source {
             RowSource::Index(parts) => chunk::copy(connection, &query, parts, limit).await?,
             RowSource::Heap(cursor) => cursor.copy(connection, &query, limit).await?,
@@ -449,16 +461,16 @@ impl<'a> ChunkReader<'a> {
     async fn compile_for_chunk(
         &self,
         table: &Table,
-        facts: &TableInfo,
+        info: &TableInfo,
     ) -> Result<Option<Predicate>> {
         let Some(condition) = &table.rule.filter else { return Ok(None) };
         let stored = self.states.get(&table.id).and_then(|state| state.filter.clone());
         let mut state = stored.unwrap_or_default();
-        state.bind(Some(condition), &facts.columns);
+        state.bind(Some(condition), &info.columns);
         let connections = self.shared.store.connections();
-        let compiled = filter::compile_present(connections, (&table.rule, &state), facts).await?;
+        let compiled = filter::compile_present(connections, (&table.rule, &state), info).await?;
         match compiled {
-            Err(_) if state.is_adopted && facts.filter.is_some() => Ok(None),
+            Err(_) if state.is_adopted && info.filter.is_some() => Ok(None),
             other => other.map(Some).map_err(|reason| describe_undecided(table, &reason)),
         }
     }

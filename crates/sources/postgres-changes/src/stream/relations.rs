@@ -60,9 +60,13 @@ impl Relations {
     }
 
     /// Returns `None` if the table must be built first, and `Some(None)` if no entry matches it.
-    pub(super) fn find_table(&self, id: u32, reached: Lsn) -> Result<Option<Option<Arc<Table>>>> {
+    pub(super) fn find_table(
+        &self,
+        id: u32,
+        received_lsn: Lsn,
+    ) -> Result<Option<Option<Arc<Table>>>> {
         let state = self.by_id.get(&id).ok_or_else(describe_stray_message)?;
-        let is_current = state.valid_until.is_none_or(|until| reached < until);
+        let is_current = state.valid_until.is_none_or(|until| received_lsn < until);
         Ok(if is_current { state.table.clone() } else { None })
     }
 

@@ -49,14 +49,14 @@ impl Stream<'_> {
     /// Begins the scan before the held transactions, or gives it up if one of them belongs before
     /// it. Returns whether either has happened.
     async fn try_begin_scan(&mut self) -> Result<bool> {
-        let mark = self.snapshots.mark();
-        let is_known = self.log.reached().max(self.held.reached()) >= mark.lsn;
+        let watermark = self.snapshots.watermark();
+        let is_known = self.log.received_lsn().max(self.held.received_lsn()) >= watermark.lsn;
         let is_new = self.snapshots.scan().is_some_and(|scan| !scan.is_begun);
         if !(is_new && (is_known || self.held.is_full())) {
             return Ok(false);
         }
         let Some(mut scan) = self.snapshots.take_scan() else { return Ok(false) };
-        let has_room = self.log.reached() > self.pages.place.lsn;
+        let has_room = self.log.received_lsn() > self.pages.position.lsn;
         if !is_known || !has_room || self.held.has_change_seen_by(&scan) {
             let error = Error::transient(
                 "the table's commits overlapped the start of its snapshot; the relay tries again",
@@ -64,7 +64,7 @@ impl Stream<'_> {
             self.postpone(scan.table.id, &error);
             return Ok(true);
         }
-        self.begin_job(&scan.table, mark.at_us).await?;
+        self.begin_job(&scan.table, watermark.at_us).await?;
         scan.is_begun = true;
         self.snapshots.continue_scan(scan);
         Ok(true)
@@ -92,8 +92,8 @@ impl Stream<'_> {
                     self.snapshots.continue_scan(scan);
                     // The stream catches up between two chunks, as far as it can.
                     if !is_waiting {
-                        let mark = ChunkReader::new(self).write_mark().await?;
-                        self.snapshots.set_mark(mark);
+                        let watermark = ChunkReader::new(self).write_watermark().await?;
+                        self.snapshots.set_watermark(watermark);
                     }
                 }
             }

@@ -27,9 +27,9 @@ const FIRST_CHUNK_ROWS: usize = 256;
 /// Most tables whose first chunks share a transaction, a look at the catalog and a mark.
 const GROUP_TABLES: usize = 32;
 /// A snapshot that has failed so often in a row is reported.
-const QUIET_FAILURES: u32 = 6;
+const FAILURES_BEFORE_REPORT: u32 = 6;
 /// A scan that has failed for good sends all its rows again, so it waits this long.
-const REST_AFTER_FAILURE: Duration = Duration::from_secs(30);
+const SCAN_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// What a chunk does once the stream has passed its mark.
 pub(super) enum ChunkEffect {
@@ -53,7 +53,7 @@ pub(super) struct Chunk {
 
 /// A record in the log that the stream is sure to pass.
 #[derive(Clone, Copy)]
-pub(super) struct Mark {
+pub(super) struct Watermark {
     pub(super) lsn: Lsn,
     /// When it was written, in microseconds since 1970.
     pub(super) at_us: i64,
@@ -62,7 +62,7 @@ pub(super) struct Mark {
 /// The snapshot of a table without an index to page by. All its chunks share one database snapshot.
 pub(super) struct Scan {
     pub(super) table: Arc<Table>,
-    pub(super) facts: TableInfo,
+    pub(super) info: TableInfo,
     pub(super) exported: ExportedSnapshot,
     pub(super) snapshot: Arc<Snapshot>,
     pub(super) cursor: HeapCursor,
@@ -105,12 +105,12 @@ impl TableSchedule {
         self.not_before = Instant::now() + self.backoff.next_wait(error);
         self.failures += 1;
         self.chunk_rows = self.chunk_rows.div_ceil(2);
-        self.failures >= QUIET_FAILURES
+        self.failures >= FAILURES_BEFORE_REPORT
     }
 
     /// Delays the next attempt after a scan was given up.
     pub(super) fn record_lost_scan(&mut self) {
-        self.not_before = Instant::now() + REST_AFTER_FAILURE;
+        self.not_before = Instant::now() + SCAN_RETRY_DELAY;
     }
 }
 
@@ -121,16 +121,16 @@ pub(super) struct SnapshotScheduler {
     /// The scan in progress. No other table is read meanwhile.
     scan: Option<Box<Scan>>,
     /// The watermark that was written after `chunks`, or the scan's latest chunk, had been read.
-    mark: Mark,
+    watermark: Watermark,
     /// The tables that a new consumer started with, until their snapshots begin.
     unsent: HashSet<u32>,
     /// The connection that reads chunks, while it is idle. It is closed when no work is left.
     connection: Option<Connection>,
-    paces: HashMap<u32, TableSchedule>,
+    schedules: HashMap<u32, TableSchedule>,
     /// When the next read is due; `None` if no table has work.
     due_at: Option<Instant>,
     /// `snapshot_rate` allows no read before this time.
-    rested_at: Instant,
+    throttled_until: Instant,
     /// The table that was read last. Tables take turns in the order of their `oid`s.
     last: u32,
 }
@@ -141,19 +141,19 @@ impl SnapshotScheduler {
         Self {
             chunks: VecDeque::new(),
             scan: None,
-            mark: Mark { lsn: Lsn(0), at_us: 0 },
+            watermark: Watermark { lsn: Lsn(0), at_us: 0 },
             unsent: HashSet::new(),
             connection: None,
-            paces: HashMap::new(),
+            schedules: HashMap::new(),
             due_at: Some(now),
-            rested_at: now,
+            throttled_until: now,
             last: 0,
         }
     }
 
     /// Schedules a check for work, as soon as `snapshot_rate` allows.
     pub(super) fn wake(&mut self) {
-        self.due_at = Some(self.rested_at);
+        self.due_at = Some(self.throttled_until);
     }
 
     pub(super) fn has_work(&self) -> bool {
@@ -170,13 +170,13 @@ impl SnapshotScheduler {
 
     /// Delays the next read by the time that `snapshot_rate` allots to the last one.
     pub(super) fn throttle(&mut self, pause: Duration) {
-        self.rested_at = self.rested_at.max(Instant::now()) + pause;
+        self.throttled_until = self.throttled_until.max(Instant::now()) + pause;
         self.wake();
     }
 
     pub(super) fn schedule_mut(&mut self, id: u32) -> &mut TableSchedule {
-        self.paces.entry(id).or_insert_with(|| TableSchedule {
-            not_before: self.rested_at,
+        self.schedules.entry(id).or_insert_with(|| TableSchedule {
+            not_before: self.throttled_until,
             backoff: BACKOFF,
             failures: 0,
             chunk_rows: FIRST_CHUNK_ROWS,
@@ -188,13 +188,15 @@ impl SnapshotScheduler {
     }
 
     pub(super) fn reset_schedule(&mut self, id: u32) {
-        self.paces.remove(&id);
+        self.schedules.remove(&id);
     }
 
     /// Returns when the next read is due, or `None` while the last read waits for the stream.
-    pub(super) fn find_deadline(&self, reached: Lsn, held: &HeldLog) -> Option<Instant> {
+    pub(super) fn find_deadline(&self, received_lsn: Lsn, held: &HeldLog) -> Option<Instant> {
         let is_free = match &self.scan {
-            Some(scan) => scan.is_begun && (reached >= self.mark.lsn || held.is_blocked()),
+            Some(scan) => {
+                scan.is_begun && (received_lsn >= self.watermark.lsn || held.is_blocked())
+            }
             None => self.chunks.is_empty() && held.is_empty(),
         };
         if is_free { self.due_at } else { None }
@@ -206,14 +208,14 @@ impl SnapshotScheduler {
         let in_turn = states.range(self.last.saturating_add(1)..).chain(states);
         self.due_at = None;
         for (id, _) in in_turn.filter(|(_, state)| state.has_work()) {
-            let at = self.paces.get(id).map_or(now, |pace| pace.not_before.max(now));
+            let at = self.schedules.get(id).map_or(now, |schedule| schedule.not_before.max(now));
             self.due_at = Some(self.due_at.map_or(at, |first| first.min(at)));
             if at == now {
                 return Some(*id);
             }
         }
         if self.due_at.is_none() {
-            (self.connection, self.paces) = (None, HashMap::new());
+            (self.connection, self.schedules) = (None, HashMap::new());
         }
         None
     }
@@ -224,8 +226,9 @@ impl SnapshotScheduler {
         let most = self.schedule_mut(first).group_tables;
         let busy = states.range(first..).filter(|(_, state)| state.has_work());
         let fitting = busy.take(most).take_while(|(id, state)| {
-            let pace = self.schedule_mut(**id);
-            let is_plain = pace.failures == 0 && !pace.needs_scan && pace.group_tables >= most;
+            let schedule = self.schedule_mut(**id);
+            let is_plain =
+                schedule.failures == 0 && !schedule.needs_scan && schedule.group_tables >= most;
             is_plain && can_join_group(state)
         });
         let mut ids = Vec::from_iter(fitting.map(|(id, _)| *id));
@@ -258,23 +261,28 @@ impl SnapshotScheduler {
         self.unsent.remove(&id)
     }
 
-    pub(super) fn mark(&self) -> Mark {
-        self.mark
+    pub(super) fn watermark(&self) -> Watermark {
+        self.watermark
     }
 
-    pub(super) fn set_mark(&mut self, mark: Mark) {
-        self.mark = mark;
+    pub(super) fn set_watermark(&mut self, watermark: Watermark) {
+        self.watermark = watermark;
     }
 
     /// Queues what one transaction has read, with the watermark that was written afterwards.
-    pub(super) fn enqueue(&mut self, chunks: Vec<Chunk>, scan: Option<Box<Scan>>, mark: Mark) {
+    pub(super) fn enqueue(
+        &mut self,
+        chunks: Vec<Chunk>,
+        scan: Option<Box<Scan>>,
+        watermark: Watermark,
+    ) {
         self.chunks = chunks.into();
         self.scan = scan;
-        self.mark = mark;
+        self.watermark = watermark;
     }
 
-    pub(super) fn is_chunk_due(&self, reached: Lsn) -> bool {
-        !self.chunks.is_empty() && reached >= self.mark.lsn
+    pub(super) fn is_chunk_due(&self, received_lsn: Lsn) -> bool {
+        !self.chunks.is_empty() && received_lsn >= self.watermark.lsn
     }
 
     pub(super) fn pop_chunk(&mut self) -> Option<Chunk> {

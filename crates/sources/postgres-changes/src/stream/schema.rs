@@ -11,15 +11,15 @@ use super::log::ChangePart;
 use crate::codes;
 use crate::config::SnapshotMode;
 use crate::envelope::{EventOrigin, EventStamp};
-use crate::session::state::{Notice, TableSchema};
+use crate::session::state::{SchemaEvent, TableSchema};
 use crate::table::{Op, Table};
 
 impl Stream<'_> {
     pub(super) async fn send_schema_in_transaction(&mut self, table: &Table) -> Result<()> {
         let open = self.log.transaction()?;
-        let EventStamp { origin, place, .. } = open.stamp(ChangePart::Schema);
+        let EventStamp { origin, position, .. } = open.stamp(ChangePart::Schema);
         let origin = EventOrigin::new(origin.xid, origin.at_us, open.commit());
-        self.send_schema(table, EventStamp { origin: &origin, place, order: None }).await?;
+        self.send_schema(table, EventStamp { origin: &origin, position, order: None }).await?;
         self.relations.set_schema_sent(table.id, true);
         Ok(())
     }
@@ -53,7 +53,7 @@ impl Stream<'_> {
             let config = &self.shared.config;
             let mut is_stale = config.snapshot_on_schema_change;
             if !old.has_same_key(new) {
-                state.key_since = Some(stamp.place.encode()?);
+                state.key_since = Some(stamp.position.encode()?);
                 is_stale |= state.forget_keys();
                 let needs_rows = table.rule.find_deletes || old.key.is_empty();
                 is_stale |= needs_rows && config.snapshot != SnapshotMode::Never;
@@ -67,8 +67,10 @@ impl Stream<'_> {
         self.save(id);
         if has_event {
             let old_name = changed.map(|old| &*old.name).filter(|name| *name != new.name);
-            self.pages
-                .push(self.encoder.encode_table(table, Op::Schema, old_name, stamp)?, stamp.place);
+            self.pages.push(
+                self.encoder.encode_table(table, Op::Schema, old_name, stamp)?,
+                stamp.position,
+            );
             match rekeyed {
                 Some(_) => self.pages.wait_for_table(new).await?,
                 None => self.pages.wait_at_barrier().await?,
@@ -80,33 +82,34 @@ impl Stream<'_> {
     /// Sends the schema events that are due, between two transactions. Their positions follow that
     /// of a quiet stream, and precede those of a chunk.
     pub(super) async fn send_schema_events(&mut self) -> Result<()> {
-        let reached = self.log.reached();
-        let mut place = self.log.to_position(reached.0.saturating_sub(2), 1);
-        if !self.pages.is_new(place) {
+        let received_lsn = self.log.received_lsn();
+        let mut position = self.log.to_position(received_lsn.0.saturating_sub(2), 1);
+        if !self.pages.is_new(position) {
             return Ok(());
         }
-        let (due, at_us) = self.schema_events.take_due(reached);
-        let origin = EventOrigin::new(None, at_us, reached);
-        for facts in due {
-            let id = facts.id;
-            let table = self.builder.build_from_catalog(self.tables.states(), &facts).await?;
+        let (due, at_us) = self.schema_events.take_due(received_lsn);
+        let origin = EventOrigin::new(None, at_us, received_lsn);
+        for info in due {
+            let id = info.id;
+            let table = self.builder.build_from_catalog(self.tables.states(), &info).await?;
             let Some(state) = self.tables.get_mut(id) else { continue };
-            let notice = state.notice.take();
-            let is_wanted =
-                facts.publication.is_some() && notice.is_some() && self.shared.config.table_events;
+            let schema_event = state.schema_event.take();
+            let is_wanted = info.publication.is_some()
+                && schema_event.is_some()
+                && self.shared.config.table_events;
             let Some(table) = (if is_wanted { table } else { None }) else {
                 self.save(id);
                 continue;
             };
             let is_known = state.schema.as_ref().is_some_and(|old| old.is_like(&table.schema));
-            let stamp = EventStamp { origin: &origin, place, order: None };
-            if is_known && notice == Some(Notice::Always) {
+            let stamp = EventStamp { origin: &origin, position, order: None };
+            if is_known && schema_event == Some(SchemaEvent::Always) {
                 self.save_with_event(&table, Some(Op::Schema), stamp).await?;
             } else {
                 self.send_schema(&table, stamp).await?;
                 self.save(id);
             }
-            place.ordinal += 1;
+            position.ordinal += 1;
         }
         Ok(())
     }
@@ -125,7 +128,7 @@ impl Stream<'_> {
         };
         self.pages.wait_at_barrier().await?;
         self.save(table.id);
-        self.pages.push(self.encoder.encode_table(table, op, None, stamp)?, stamp.place);
+        self.pages.push(self.encoder.encode_table(table, op, None, stamp)?, stamp.position);
         self.pages.wait_at_barrier().await
     }
 }
@@ -153,12 +156,13 @@ fn log_schema(sink: &str, old: Option<&TableSchema>, new: &TableSchema) {
             "the table's schema has changed"
         );
     }
-    if !new.inherited.is_empty() && old.is_none_or(|old| old.inherited != new.inherited) {
+    if !new.maybe_renamed.is_empty() && old.is_none_or(|old| old.maybe_renamed != new.maybe_renamed)
+    {
         tracing::warn!(
             event = "changes_columns_hidden",
             sink,
             table,
-            detail = new.inherited.join(", "),
+            detail = new.maybe_renamed.join(", "),
             "a column in `hide` or `hash` no longer exists. It may have been renamed, so all new \
              columns are hidden too; update the `hide` and `hash` lists"
         );

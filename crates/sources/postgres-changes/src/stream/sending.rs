@@ -17,7 +17,7 @@ const LARGE_PAGE_BYTES: usize = 4 * PAGE_BYTES - PAGE_BYTES / 32;
 
 impl Chunk {
     /// Whether more rows follow, and these need nothing from the stream.
-    pub(super) fn can_leave_alone(&self) -> bool {
+    pub(super) fn can_send_from_task(&self) -> bool {
         matches!(self.effect, ChunkEffect::Job(SnapshotStep::Rows(_)))
             && !self.table.rule.find_deletes
     }
@@ -26,7 +26,7 @@ impl Chunk {
 pub(super) async fn send_rows(
     chunk: &Chunk,
     origin: &EventOrigin,
-    (mut place, end): (WalPosition, WalPosition),
+    (mut position, end): (WalPosition, WalPosition),
     mut encoder: Encoder,
     pages: &mut PageSender,
 ) -> Result<()> {
@@ -35,17 +35,17 @@ pub(super) async fn send_rows(
     for (key, row) in chunk.rows.iter() {
         let key = chunk.table.has_key().then_some(key);
         let change = RowChange { key, after: Some(row), ..RowChange::default() };
-        let stamp = EventStamp { origin, place, order: None };
+        let stamp = EventStamp { origin, position, order: None };
         let entry = encoder.encode_row(&chunk.table, Op::Read, change, stamp)?;
         bytes += entry.cost_bytes();
         entries.push(entry);
         if bytes >= LARGE_PAGE_BYTES {
-            pages.send(&mut entries, place, false).await?;
+            pages.send(&mut entries, position, false).await?;
             bytes = 0;
             // The next chunk's reader may be waiting on this thread.
             tokio::task::yield_now().await;
         }
-        place.ordinal = place.ordinal.saturating_add(1);
+        position.ordinal = position.ordinal.saturating_add(1);
     }
     pages.send(&mut entries, end, false).await
 }

@@ -25,14 +25,15 @@ impl Stream<'_> {
     /// Returns when the next chunk may be read. Chunks are read only between transactions, and only
     /// after the stream has passed the consumer's position.
     pub(super) fn find_snapshot_deadline(&self) -> Option<Instant> {
-        let reached = self.log.reached();
-        let is_free = !self.log.is_in_transaction() && (reached, 0) >= self.pages.place.key();
-        if is_free { self.snapshots.find_deadline(reached, &self.held) } else { None }
+        let received_lsn = self.log.received_lsn();
+        let is_free =
+            !self.log.is_in_transaction() && (received_lsn, 0) >= self.pages.position.key();
+        if is_free { self.snapshots.find_deadline(received_lsn, &self.held) } else { None }
     }
 
     /// Sends the waiting chunks and reads the next ones, as far as they are due.
     pub(super) async fn advance_snapshots(&mut self) -> Result<()> {
-        if self.snapshots.is_chunk_due(self.log.reached()) {
+        if self.snapshots.is_chunk_due(self.log.received_lsn()) {
             self.send_chunks().await?;
         }
         if self.find_snapshot_deadline().is_none_or(|at| at > Instant::now()) {
@@ -111,29 +112,29 @@ impl Stream<'_> {
             chunk.effect = ChunkEffect::Job(SnapshotStep::Rows(Vec::new()));
         }
         let Some(key) = key else { return Ok(()) };
-        let EventStamp { origin, place, .. } = open.stamp(ChangePart::Read);
+        let EventStamp { origin, position, .. } = open.stamp(ChangePart::Read);
         let row = match chunk.rows.take(key) {
-            Some(row) if chunk.snapshot.is_some() && self.pages.is_new(place) => row,
+            Some(row) if chunk.snapshot.is_some() && self.pages.is_new(position) => row,
             _ => return Ok(()),
         };
         let origin = EventOrigin::new(None, origin.at_us, open.commit());
         let change = RowChange { key: Some(key), after: Some(row), ..RowChange::default() };
-        let stamp = EventStamp { origin: &origin, place, order: None };
+        let stamp = EventStamp { origin: &origin, position, order: None };
         if table.rule.find_deletes {
-            self.pages.keys.add(table.id, key, place);
+            self.pages.keys.add(table.id, key, position);
         }
-        self.pages.push(self.encoder.encode_row(table, Op::Read, change, stamp)?, place);
+        self.pages.push(self.encoder.encode_row(table, Op::Read, change, stamp)?, position);
         Ok(())
     }
 
-    fn find_next_place(&self) -> WalPosition {
-        self.log.find_snapshot_position(self.pages.place)
+    fn find_next_position(&self) -> WalPosition {
+        self.log.find_snapshot_position(self.pages.position)
     }
 
     /// Sends the chunks whose mark the stream has passed.
     pub(super) async fn send_chunks(&mut self) -> Result<()> {
         while let Some(chunk) = self.snapshots.pop_chunk() {
-            self.send_chunk(chunk, self.snapshots.mark().at_us).await?;
+            self.send_chunk(chunk, self.snapshots.watermark().at_us).await?;
         }
         Ok(())
     }
@@ -144,42 +145,42 @@ impl Stream<'_> {
         if chunk.is_first {
             self.begin_job(table, at_us).await?;
         }
-        let origin = EventOrigin::new(None, at_us, self.log.reached());
+        let origin = EventOrigin::new(None, at_us, self.log.received_lsn());
         self.snapshots.schedule_mut(table.id).record_success();
         let has_job =
             self.tables.states().get(&table.id).is_some_and(|state| !state.jobs.is_empty());
-        if has_job && chunk.can_leave_alone() {
+        if has_job && chunk.can_send_from_task() {
             return self.start_sending(chunk, origin).await;
         }
         for (key, row) in chunk.rows.iter() {
-            let mut place = self.find_next_place();
+            let mut position = self.find_next_position();
             let mut change =
                 RowChange { key: table.has_key().then_some(key), ..RowChange::default() };
             let op = if chunk.snapshot.is_some() {
                 change.after = Some(row);
                 if table.rule.find_deletes && table.has_key() {
-                    self.pages.keys.add(table.id, key, place);
+                    self.pages.keys.add(table.id, key, position);
                 }
                 Op::Read
             } else {
                 change.before = Some(key);
-                self.pages.keys.remove(table.id, key, place);
+                self.pages.keys.remove(table.id, key, position);
                 Op::Delete
             };
-            let stamp = EventStamp { origin: &origin, place, order: None };
-            self.pages.push(self.encoder.encode_row(table, op, change, stamp)?, place);
+            let stamp = EventStamp { origin: &origin, position, order: None };
+            self.pages.push(self.encoder.encode_row(table, op, change, stamp)?, position);
             if op == Op::Delete && self.encoder.has_tombstones() {
-                place.ordinal += 1;
-                let stamp = EventStamp { place, ..stamp };
-                self.pages.push(self.encoder.encode_tombstone(table, change, stamp)?, place);
+                position.ordinal += 1;
+                let stamp = EventStamp { position, ..stamp };
+                self.pages.push(self.encoder.encode_tombstone(table, change, stamp)?, position);
             }
             if self.pages.is_full() {
                 self.pages.flush().await?;
             }
         }
-        let place = self.find_next_place();
-        self.finish_chunk(&chunk, EventStamp { origin: &origin, place, order: None }).await?;
-        self.pages.advance_to(place);
+        let position = self.find_next_position();
+        self.finish_chunk(&chunk, EventStamp { origin: &origin, position, order: None }).await?;
+        self.pages.advance_to(position);
         Ok(())
     }
 
@@ -188,12 +189,13 @@ impl Stream<'_> {
         let encoder = Encoder::new(&self.shared.config, &Feed::identity(&self.shared.store.0))?;
         self.pages.flush().await?;
         self.pages.output.join_task().await?;
-        let first = self.find_next_place();
+        let first = self.find_next_position();
         for _ in chunk.rows.iter() {
-            self.pages.advance_to(self.find_next_place());
+            self.pages.advance_to(self.find_next_position());
         }
-        let end = self.find_next_place();
-        self.finish_chunk(&chunk, EventStamp { origin: &origin, place: end, order: None }).await?;
+        let end = self.find_next_position();
+        self.finish_chunk(&chunk, EventStamp { origin: &origin, position: end, order: None })
+            .await?;
         self.pages.hand_to_task(end, |mut pages| async move {
             let result = send_rows(&chunk, &origin, (first, end), encoder, &mut pages).await;
             (pages, result)
@@ -212,8 +214,8 @@ impl Stream<'_> {
 
     /// Sends what comes before the rows of the table's first job.
     pub(super) async fn begin_job(&mut self, table: &Table, at_us: i64) -> Result<()> {
-        let origin = EventOrigin::new(None, at_us, self.log.reached());
-        let stamp = |place| EventStamp { origin: &origin, place, order: None };
+        let origin = EventOrigin::new(None, at_us, self.log.received_lsn());
+        let stamp = |position| EventStamp { origin: &origin, position, order: None };
         let has_events =
             self.tables.states().get(&table.id).is_some_and(|state| state.schema.is_some());
         let is_unsent = self.snapshots.take_unsent(table.id) && !has_events;
@@ -221,13 +223,13 @@ impl Stream<'_> {
         if is_unsent && !table.has_key() && self.pages.output.progress.durable.borrow().is_none() {
             self.pages.wait_at_barrier().await?;
         }
-        self.send_schema(table, stamp(self.find_next_place())).await?;
+        self.send_schema(table, stamp(self.find_next_position())).await?;
         if self.needs_truncate(table) {
             self.pages.wait_for_table(&table.schema).await?;
-            self.push_truncate(table, stamp(self.find_next_place()))?;
+            self.push_truncate(table, stamp(self.find_next_position()))?;
             self.pages.wait_for_table(&table.schema).await?;
         }
-        let place = self.find_next_place();
+        let position = self.find_next_position();
         let job = self.tables.get_mut(table.id).and_then(|state| state.jobs.first_mut());
         let Some(job) = job else { return Ok(()) };
         tracing::info!(
@@ -236,22 +238,22 @@ impl Stream<'_> {
             table = table.schema.name.as_str(),
             "starting a snapshot"
         );
-        (job.since, job.awaits_writers) = (Some(place.encode()?), false);
+        (job.since, job.awaits_writers) = (Some(position.encode()?), false);
         (job.step, job.rows, job.is_outdated) = (SnapshotStep::Rows(Vec::new()), 0, false);
         let op = job.filter.is_none().then_some(Op::SnapshotBegin);
-        self.save_with_event(table, op, stamp(place)).await?;
-        self.pages.advance_to(place);
+        self.save_with_event(table, op, stamp(position)).await?;
+        self.pages.advance_to(position);
         // Without a key, no row replaces the one that the consumer has. All of the table's events
         // share a key, so this one needs no barrier.
         if !table.has_key() && !is_unsent && table.rule.has_operation(Op::Truncate.as_str()) {
-            self.push_truncate(table, stamp(self.find_next_place()))?;
+            self.push_truncate(table, stamp(self.find_next_position()))?;
         }
         Ok(())
     }
 
     fn push_truncate(&mut self, table: &Table, stamp: EventStamp<'_>) -> Result<()> {
         let entry = self.encoder.encode_row(table, Op::Truncate, RowChange::default(), stamp)?;
-        self.pages.push(entry, stamp.place);
+        self.pages.push(entry, stamp.position);
         Ok(())
     }
 

@@ -14,14 +14,14 @@ use uuid::Uuid;
 
 use super::log::LogState;
 use super::schedule::SnapshotScheduler;
-use crate::catalog::footprint::Overview;
 use crate::catalog::history::TableHistory;
+use crate::catalog::metadata::Overview;
 use crate::catalog::silent::{SilentChange, SilentKind};
 use crate::catalog::{self, PublishedTable, TableInfo};
 use crate::config::{SnapshotMode, TableConfig, TableConfigs};
 use crate::session::keys;
 use crate::session::output::PageBuilder;
-use crate::session::state::{Notice, TableState};
+use crate::session::state::{SchemaEvent, TableState};
 use crate::shared::{SharedState, StateUpdate};
 use crate::table::row_key::is_sent;
 
@@ -74,7 +74,7 @@ impl TableTracker {
         successors.retain(|member| !ids.contains(&member.id));
         for (id, state) in &mut self.states {
             state.filter.iter_mut().for_each(|filter| filter.columns.clear());
-            let name = present.iter().find(|facts| facts.id == *id).map(TableInfo::name);
+            let name = present.iter().find(|info| info.id == *id).map(TableInfo::name);
             match state.schema.as_mut().filter(|schema| Some(&schema.name) == name.as_ref()) {
                 Some(schema) => schema.numbers.clear(),
                 None => {
@@ -95,8 +95,8 @@ impl TableTracker {
     }
 
     /// After a gap, the footprints may be of another cluster.
-    pub(super) fn forget_footprints(&mut self) {
-        self.states.values_mut().for_each(|state| (state.footprint, state.horizon) = (None, None));
+    pub(super) fn forget_metadata(&mut self) {
+        self.states.values_mut().for_each(|state| (state.metadata, state.horizon) = (None, None));
     }
 
     /// Starts capturing a published table, or records that its publication or definition changed.
@@ -131,9 +131,9 @@ impl TableTracker {
             config.snapshot != SnapshotMode::Never
         } else {
             // With a footprint, its comparison decides.
-            config.snapshot_on_schema_change && state.footprint.is_none()
+            config.snapshot_on_schema_change && state.metadata.is_none()
         };
-        let may_be_stale = is_new || has_other_partitions && state.footprint.is_none();
+        let may_be_stale = is_new || has_other_partitions && state.metadata.is_none();
         if !needs_snapshot && state.membership.is_some() && may_be_stale {
             state.mark_stale("its publication or partitions have changed");
             tracing::warn!(
@@ -217,8 +217,9 @@ impl TableTracker {
         }
         let mut has_other_columns = false;
         let mut has_other_hashes = false;
-        if let (Some(_), Some(sent), Some(now)) = (&state.lists, &state.schema, &state.footprint) {
-            for name in now.columns.values().map(|column| &column.name) {
+        if let (Some(_), Some(sent), Some(current)) = (&state.lists, &state.schema, &state.metadata)
+        {
+            for name in current.columns.values().map(|column| &column.name) {
                 let was_sent = sent.columns.iter().any(|(old, ..)| old == name);
                 let is_sent = sent.key.contains(name) || is_sent(rule, name);
                 has_other_columns |= was_sent != is_sent;
@@ -291,8 +292,9 @@ impl TableTracker {
             snapshots.discard_first_chunk(member.id);
             if config.table_events {
                 let is_shown = *kind == SilentKind::Column;
-                let notice = if is_shown { Notice::UnlessSent } else { Notice::Always };
-                state.notice = state.notice.max(Some(notice));
+                let schema_event =
+                    if is_shown { SchemaEvent::UnlessSent } else { SchemaEvent::Always };
+                state.schema_event = state.schema_event.max(Some(schema_event));
             }
         }
         if needs_snapshot {
@@ -309,7 +311,7 @@ impl TableTracker {
         pages: &mut PageBuilder<'_>,
     ) {
         let is_unknown = |state: &&mut TableState| {
-            state.footprint.as_ref().is_some_and(|old| !old.files.contains_key(&partition.id))
+            state.metadata.as_ref().is_some_and(|old| !old.files.contains_key(&partition.id))
         };
         if let Some(state) = self.states.get_mut(&id).filter(is_unknown) {
             state.new_partitions.insert(partition.id, partition.name.clone());
@@ -356,7 +358,8 @@ impl TableTracker {
             snapshots.discard_chunk(id);
             pages.save_table(id, Some(state));
         }
-        if log.reached() < *self.removed_at.entry(id).or_insert(end) || log.is_in_transaction() {
+        if log.received_lsn() < *self.removed_at.entry(id).or_insert(end) || log.is_in_transaction()
+        {
             return Ok(false);
         }
         self.removed_at.remove(&id);

@@ -17,7 +17,7 @@ use crate::catalog::silent::{Comparison, SilentChange, SilentKind};
 /// How old the stored horizon may get. An older one makes `VACUUM FULL` harder to recognise.
 const STORE_HORIZON_EVERY: Duration = Duration::from_secs(60);
 /// A table that stays locked for so many looks is judged without a sample of its rows.
-const MAX_POSTPONED_LOOKS: u32 = 10;
+const MAX_POSTPONED_POLLS: u32 = 10;
 
 /// Decides when a difference in a table's metadata counts as a silent change.
 #[derive(Default)]
@@ -44,7 +44,7 @@ impl SilentChangeWatch {
         &mut self,
         comparison: &mut Comparison<'_>,
         end: Lsn,
-        reached: Lsn,
+        received_lsn: Lsn,
         connections: &Connections,
     ) -> Option<Vec<SilentChange>> {
         if comparison.list_changes().is_empty() {
@@ -56,7 +56,7 @@ impl SilentChangeWatch {
         let (first_end, failures) = self.postponed.entry(id).or_insert((end, 0));
         match sampled {
             Ok(contents) => comparison.contents = contents,
-            Err(error) if error.is_retryable() && *failures < MAX_POSTPONED_LOOKS => {
+            Err(error) if error.is_retryable() && *failures < MAX_POSTPONED_POLLS => {
                 *failures += 1;
                 return None;
             }
@@ -65,7 +65,7 @@ impl SilentChangeWatch {
         }
         let changes = comparison.list_changes();
         let may_be_truncate = changes.iter().any(|change| change.kind == SilentKind::AllFiles);
-        (!may_be_truncate || reached >= *first_end).then_some(changes)
+        (!may_be_truncate || received_lsn >= *first_end).then_some(changes)
     }
 
     pub(super) fn finish_table(&mut self, id: u32) {
@@ -100,13 +100,13 @@ pub(super) struct SchemaEventQueue {
 impl SchemaEventQueue {
     /// Returns the tables whose state asks for a schema event that is not queued yet.
     pub(super) fn list_missing(&self, states: &TableStates) -> Vec<u32> {
-        let asking = states.iter().filter(|(_, state)| state.notice.is_some());
+        let asking = states.iter().filter(|(_, state)| state.schema_event.is_some());
         asking.map(|(id, _)| *id).filter(|id| !self.events.contains_key(id)).collect()
     }
 
     pub(super) fn add(&mut self, tables: Vec<TableInfo>, due: Lsn, at_us: i64) {
         self.queued_at_us = at_us;
-        self.events.extend(tables.into_iter().map(|facts| (facts.id, (due, facts))));
+        self.events.extend(tables.into_iter().map(|info| (info.id, (due, info))));
         self.first_due.get_or_insert(due);
     }
 
@@ -114,16 +114,17 @@ impl SchemaEventQueue {
         self.events.remove(&id);
     }
 
-    pub(super) fn is_due(&self, reached: Lsn) -> bool {
-        self.first_due.is_some_and(|due| reached >= due)
+    pub(super) fn is_due(&self, received_lsn: Lsn) -> bool {
+        self.first_due.is_some_and(|due| received_lsn >= due)
     }
 
     /// Removes the events that are due. Returns their tables, and the time for the events.
-    pub(super) fn take_due(&mut self, reached: Lsn) -> (Vec<TableInfo>, i64) {
-        let (due, waiting): (BTreeMap<_, _>, _) =
-            std::mem::take(&mut self.events).into_iter().partition(|(_, (due, _))| reached >= *due);
+    pub(super) fn take_due(&mut self, received_lsn: Lsn) -> (Vec<TableInfo>, i64) {
+        let (due, waiting): (BTreeMap<_, _>, _) = std::mem::take(&mut self.events)
+            .into_iter()
+            .partition(|(_, (due, _))| received_lsn >= *due);
         self.events = waiting;
         self.first_due = self.events.values().map(|(due, _)| *due).min();
-        (due.into_values().map(|(_, facts)| facts).collect(), self.queued_at_us)
+        (due.into_values().map(|(_, info)| info).collect(), self.queued_at_us)
     }
 }

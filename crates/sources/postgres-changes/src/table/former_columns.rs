@@ -33,7 +33,7 @@ impl TablePast {
         &self,
         new: &mut TableSchema,
         relation: &Relation,
-        now: Option<&TableInfo>,
+        current: Option<&TableInfo>,
         rule: &TableConfig,
     ) {
         let is_missing = |name: &String| !relation.columns.iter().any(|one| one.name == *name);
@@ -45,16 +45,17 @@ impl TablePast {
             None => self.protected.iter().chain(&rule.hide).chain(&rule.hash).any(is_missing),
         };
         for name in relation.columns.iter().map(|column| &column.name) {
-            let is_gone = now.is_none_or(|now| now.columns.iter().all(|one| one.name != *name));
+            let is_gone =
+                current.is_none_or(|current| current.columns.iter().all(|one| one.name != *name));
             let was_protected = self.protected.contains(name)
                 || sent.is_some_and(|sent| sent.protected.contains(name));
             let is_new = sent.is_none_or(|sent| sent.columns.iter().all(|(old, ..)| old != name));
             let may_be_renamed = has_lost_one && is_new && !new.key.contains(name);
             let is_decided = rule.is_protected(name)
                 || rule.columns.contains(name)
-                || new.inherited.contains(name);
+                || new.maybe_renamed.contains(name);
             if is_gone && !is_decided && (was_protected || may_be_renamed) {
-                new.inherited.push(name.clone());
+                new.maybe_renamed.push(name.clone());
             }
         }
     }

@@ -108,25 +108,25 @@ pub(crate) struct Table {
 }
 
 /// Returns the description that the log would have of a table now.
-pub(crate) fn to_relation(facts: &TableInfo) -> Relation {
-    let columns = facts.columns.iter().filter(|column| column.is_published).map(|column| Column {
+pub(crate) fn to_relation(info: &TableInfo) -> Relation {
+    let columns = info.columns.iter().filter(|column| column.is_published).map(|column| Column {
         name: column.name.clone(),
         type_id: column.type_id,
         modifier: column.modifier,
-        key: facts.is_full || facts.has_identity && facts.is_key(&column.name),
+        key: info.is_full || info.has_identity && info.is_key(&column.name),
     });
     Relation {
-        id: facts.id,
-        namespace: facts.schema.clone(),
-        name: facts.table.clone(),
-        replica_identity: if facts.is_full { b'f' } else { b'd' },
+        id: info.id,
+        namespace: info.schema.clone(),
+        name: info.table.clone(),
+        replica_identity: if info.is_full { b'f' } else { b'd' },
         columns: columns.collect(),
     }
 }
 
 /// Returns the columns that may be a protected one under a new name. The log does not tell a rename
 /// from a dropped and an added column. They stay hidden while the entry names a missing column.
-fn list_inherited(
+fn list_maybe_renamed(
     relation: &Relation,
     rule: &TableConfig,
     previous: Option<&TableSchema>,
@@ -142,7 +142,7 @@ fn list_inherited(
     };
     let names = relation.columns.iter().map(|column| &column.name);
     let names =
-        names.filter(|name| previous.inherited.contains(name) || has_lost_one && is_new(name));
+        names.filter(|name| previous.maybe_renamed.contains(name) || has_lost_one && is_new(name));
     names.filter(|name| !rule.columns.contains(name)).cloned().collect()
 }
 
@@ -165,7 +165,7 @@ impl Table {
     pub(crate) async fn build(
         (shared, edition): (&SharedState, &Edition),
         relation: &Relation,
-        now: Option<&TableInfo>,
+        current: Option<&TableInfo>,
         rule: &TableConfig,
         past: &TablePast,
     ) -> Result<Self> {
@@ -178,12 +178,12 @@ impl Table {
             name: names.join("."),
             topic: fill_topic(&rule.topic, names, envelope, edition),
             form: describe_form(&shared.config, used_hasher),
-            inherited: list_inherited(relation, rule, previous),
+            maybe_renamed: list_maybe_renamed(relation, rule, previous),
             ..TableSchema::default()
         };
-        schema.follow_renames(relation, now, rule, previous);
-        schema.choose_key((&shared.config, edition), relation, now, rule, past)?;
-        past.hide_gone_columns(&mut schema, relation, now, rule);
+        schema.follow_renames(relation, current, rule, previous);
+        schema.choose_key((&shared.config, edition), relation, current, rule, past)?;
+        past.hide_gone_columns(&mut schema, relation, current, rule);
         let mut visibilities = Vec::new();
         let mut types = Vec::new();
         for column in &relation.columns {
@@ -222,25 +222,25 @@ impl Table {
             rule: rule.clone(),
             label: to_label(&schema.name),
             columns: columns.collect(),
-            order: now.map(|facts| facts.find_order(&schema.key)).unwrap_or_default(),
-            key_traits: KeyTraits::new(relation, now, rule, &schema.key),
+            order: current.map(|info| info.find_order(&schema.key)).unwrap_or_default(),
+            key_traits: KeyTraits::new(relation, current, rule, &schema.key),
             topic: Topic::new(&*schema.topic)?,
             types: types.collect::<Result<_>>()?,
             hasher,
             schema,
         };
-        table.arrange_key(now, previous, edition);
+        table.arrange_key(current, previous, edition);
         if table.is_debezium { table.add_layout(shared, relation).await } else { Ok(table) }
     }
 
     fn arrange_key(
         &mut self,
-        now: Option<&TableInfo>,
+        current: Option<&TableInfo>,
         previous: Option<&TableSchema>,
         edition: &Edition,
     ) {
         if self.is_debezium && (!edition.is_first() || !self.rule.key.is_empty()) {
-            let declared = list_declared(now, &self.rule, &self.schema.key);
+            let declared = list_declared(current, &self.rule, &self.schema.key);
             let has_two = self.columns.iter().any(|one| one.is_key && one.kind.has_two_texts());
             self.schema.key_order =
                 choose_key_order((&self.schema, previous), &self.rule, declared, has_two);
@@ -383,19 +383,26 @@ impl TableSchema {
         &mut self,
         (config, edition): (&ChangesConfig, &Edition),
         relation: &Relation,
-        now: Option<&TableInfo>,
+        current: Option<&TableInfo>,
         rule: &TableConfig,
         past: &TablePast,
     ) -> Result<()> {
         let sent = past.find_sent().map(|schema| &schema.key[..]);
         // With a full identity the log names no key, and the catalog has none of a dropped table.
-        let previous = sent.or(now.is_none().then_some(&past.key)).unwrap_or_default();
+        let previous = sent.or(current.is_none().then_some(&past.key)).unwrap_or_default();
         let is_debezium = config.envelope != Envelope::Native;
-        let inherited = &self.inherited;
+        let maybe_renamed = &self.maybe_renamed;
         let is_first_edition = edition.is_first();
-        self.key =
-            KeyChoice { relation, now, rule, previous, inherited, is_debezium, is_first_edition }
-                .choose()?;
+        self.key = KeyChoice {
+            relation,
+            current,
+            rule,
+            previous,
+            maybe_renamed,
+            is_debezium,
+            is_first_edition,
+        }
+        .choose()?;
         Ok(())
     }
 
@@ -403,12 +410,12 @@ impl TableSchema {
     fn follow_renames(
         &mut self,
         relation: &Relation,
-        now: Option<&TableInfo>,
+        current: Option<&TableInfo>,
         rule: &TableConfig,
         previous: Option<&TableSchema>,
     ) {
         let is_named = |name: &String| rule.is_protected(name);
-        let present = now.iter().flat_map(|facts| &facts.columns);
+        let present = current.iter().flat_map(|info| &info.columns);
         let known = previous.iter().flat_map(|previous| previous.numbers.iter().cloned());
         self.numbers =
             known.chain(present.clone().map(|one| (one.number, one.name.clone()))).collect();
@@ -425,14 +432,15 @@ impl TableSchema {
         let renamed =
             present.filter(|one| self.numbers.iter().any(|(number, _)| *number == one.number));
         let mut renamed: Vec<_> = renamed.map(|one| &one.name).collect();
-        if let (Some(previous), None) = (previous, now) {
-            renamed.extend(&previous.inherited);
+        if let (Some(previous), None) = (previous, current) {
+            renamed.extend(&previous.maybe_renamed);
         }
         renamed.extend(former);
         renamed.retain(|name| !is_named(name) && !rule.columns.contains(name));
         let names = relation.columns.iter().map(|column| &column.name);
-        let names = names.filter(|name| renamed.contains(name) || self.inherited.contains(name));
-        self.inherited = names.cloned().collect();
+        let names =
+            names.filter(|name| renamed.contains(name) || self.maybe_renamed.contains(name));
+        self.maybe_renamed = names.cloned().collect();
     }
 
     /// Records a column, and returns how it is sent. The key is always sent.
@@ -441,7 +449,7 @@ impl TableSchema {
         let is_key = self.key.contains(name);
         let is_listed = is_key || rule.columns.is_empty() || rule.columns.contains(name);
         let is_hashed = rule.hash.contains(name);
-        let is_hidden = rule.hide.contains(name) || self.inherited.contains(name) && !is_hashed;
+        let is_hidden = rule.hide.contains(name) || self.maybe_renamed.contains(name) && !is_hashed;
         if is_hidden || is_hashed {
             self.protected.push(name.clone());
         }

@@ -16,12 +16,12 @@ use crate::config::TableConfig;
 pub(crate) struct KeyChoice<'a> {
     pub(crate) relation: &'a Relation,
     /// `None` if the table is gone.
-    pub(crate) now: Option<&'a TableInfo>,
+    pub(crate) current: Option<&'a TableInfo>,
     pub(crate) rule: &'a TableConfig,
     /// The key of the consumer's last event.
     pub(crate) previous: &'a [String],
     /// The columns that are hidden although the entry does not name them.
-    pub(crate) inherited: &'a [String],
+    pub(crate) maybe_renamed: &'a [String],
     pub(crate) is_debezium: bool,
     pub(crate) is_first_edition: bool,
 }
@@ -36,15 +36,15 @@ impl KeyChoice<'_> {
         if let Some(key) = self.fit(named) {
             return Ok(key);
         }
-        if let Some(facts) = self.now
+        if let Some(info) = self.current
             && let Some(name) = named.iter().find(|name| {
-                !facts.columns.iter().any(|column| column.name == **name && column.is_published)
+                !info.columns.iter().any(|column| column.name == **name && column.is_published)
             })
         {
             return Err(Error::permanent(format!(
                 "`key` names column {name:?}, which the changes of table {:?} lack; correct its \
                  [[source.table]], then run postrider init and postrider reload",
-                facts.name()
+                info.name()
             )));
         }
         // A change from before the named columns existed keeps the key that it had.
@@ -55,10 +55,10 @@ impl KeyChoice<'_> {
     fn find_own(&self) -> Option<Vec<String>> {
         let identity = self.select(|column| column.key && self.relation.replica_identity != b'f');
         if self.is_first_edition {
-            return match self.now {
+            return match self.current {
                 _ if !identity.is_empty() => Some(identity),
-                Some(facts) if facts.key.is_empty() => None,
-                now => now.and_then(|facts| self.fit(&facts.key)).or(self.fit(self.previous)),
+                Some(info) if info.key.is_empty() => None,
+                current => current.and_then(|info| self.fit(&info.key)).or(self.fit(self.previous)),
             };
         }
         let primary = self.list_indexes().find(|index| index.is_primary);
@@ -90,7 +90,7 @@ impl KeyChoice<'_> {
         let keys: Vec<_> = indexes.into_iter().filter_map(|index| self.fit_sent(index)).collect();
         // The catalog can't speak for a column that was dropped or renamed after this change.
         let is_gone = |name: &String| {
-            self.now.is_none_or(|facts| facts.columns.iter().all(|column| column.name != *name))
+            self.current.is_none_or(|info| info.columns.iter().all(|column| column.name != *name))
         };
         let previous = self.fit(self.previous);
         let kept = previous.filter(|key| keys.contains(key) || key.iter().any(is_gone));
@@ -98,7 +98,7 @@ impl KeyChoice<'_> {
     }
 
     fn list_indexes(&self) -> impl Iterator<Item = &UniqueIndex> {
-        self.now.into_iter().flat_map(|facts| &facts.indexes)
+        self.current.into_iter().flat_map(|info| &info.indexes)
     }
 
     fn select(&self, is_chosen: impl Fn(&Column) -> bool) -> Vec<String> {
@@ -113,7 +113,8 @@ impl KeyChoice<'_> {
     }
 
     fn fit_sent(&self, index: &UniqueIndex) -> Option<Vec<String>> {
-        let is_sent = |name: &String| is_sent(self.rule, name) && !self.inherited.contains(name);
+        let is_sent =
+            |name: &String| is_sent(self.rule, name) && !self.maybe_renamed.contains(name);
         self.fit(&index.list_names()).filter(|names| names.iter().all(is_sent))
     }
 }
@@ -130,17 +131,18 @@ pub(crate) struct KeyTraits {
 impl KeyTraits {
     pub(crate) fn new(
         relation: &Relation,
-        now: Option<&TableInfo>,
+        current: Option<&TableInfo>,
         rule: &TableConfig,
         key: &[String],
     ) -> Self {
         let is_nullable = |name: &&String| {
-            let column = now.and_then(|facts| facts.columns.iter().find(|one| one.name == **name));
+            let column =
+                current.and_then(|info| info.columns.iter().find(|one| one.name == **name));
             column.map_or(!rule.key.is_empty(), |column| !column.is_not_null)
         };
         Self {
             is_full: relation.replica_identity == b'f',
-            is_deferrable: now.is_some_and(|facts| is_deferrable(facts, key)),
+            is_deferrable: current.is_some_and(|info| is_deferrable(info, key)),
             nullable: key.iter().filter(is_nullable).cloned().collect(),
         }
     }
@@ -172,18 +174,18 @@ pub(crate) fn is_sent(rule: &TableConfig, name: &String) -> bool {
 }
 
 /// Returns whether two rows can have this key within a transaction, but not after it.
-pub(crate) fn is_deferrable(facts: &TableInfo, key: &[String]) -> bool {
-    let within = facts.indexes.iter().filter(|index| index.is_within(key));
+pub(crate) fn is_deferrable(info: &TableInfo, key: &[String]) -> bool {
+    let within = info.indexes.iter().filter(|index| index.is_within(key));
     within.map(|index| index.is_deferrable).min() == Some(true)
 }
 
 /// Returns the key's columns in the order in which the entry or an index names them.
 pub(crate) fn list_declared(
-    now: Option<&TableInfo>,
+    current: Option<&TableInfo>,
     rule: &TableConfig,
     key: &[String],
 ) -> Vec<String> {
-    let mut indexes: Vec<_> = now.iter().flat_map(|facts| &facts.indexes).collect();
+    let mut indexes: Vec<_> = current.iter().flat_map(|info| &info.indexes).collect();
     indexes.sort_by(|a, b| (!a.is_primary, &a.name).cmp(&(!b.is_primary, &b.name)));
     let mut orders =
         std::iter::once(rule.key.clone()).chain(indexes.into_iter().map(UniqueIndex::list_names));

@@ -18,7 +18,7 @@ use crate::catalog::{parse_row, tree};
 /// Attaching a table rewrites the rows of its columns, but not those of its system columns. So a
 /// partition was created as one if a single command wrote both. The statistics count no truncated
 /// row as deleted, and a truncate makes `reltuples` negative until the next analysis.
-const FOOTPRINTS: &str = concat!(
+const METADATA: &str = concat!(
     "SELECT json_build_object('name', n.nspname || '.' || c.relname,
         'key', ARRAY(SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = c.oid
             AND a.attnum = ANY ((SELECT (i.indkey::smallint[])[:i.indnkeyatts - 1]
@@ -102,22 +102,22 @@ const TABLES_AT_ONCE: usize = 200;
 /// One table at one look. A `version` is the transaction that last wrote the catalog's row.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Footprint {
+pub(crate) struct TableMetadata {
     /// While the look's hashes equal these two, nothing else here has changed.
     pub(crate) hash: String,
     pub(crate) types_hash: String,
     pub(crate) name: String,
     pub(crate) key: Vec<String>,
     /// Those that the server can publish, by number.
-    pub(crate) columns: BTreeMap<i16, ColumnFootprint>,
+    pub(crate) columns: BTreeMap<i16, ColumnMetadata>,
     /// The table itself and its partitions, by `oid`.
-    pub(crate) files: BTreeMap<u32, FileFootprint>,
-    pub(crate) types: BTreeMap<u32, TypeFootprint>,
+    pub(crate) files: BTreeMap<u32, FileMetadata>,
+    pub(crate) types: BTreeMap<u32, TypeMetadata>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct ColumnFootprint {
+pub(crate) struct ColumnMetadata {
     pub(crate) name: String,
     pub(crate) type_id: u32,
     pub(crate) modifier: i32,
@@ -132,7 +132,7 @@ pub(crate) struct ColumnFootprint {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct FileFootprint {
+pub(crate) struct FileMetadata {
     pub(crate) name: String,
     /// `pg_class.relfilenode`; 0 for a partitioned or foreign table.
     pub(crate) node: u32,
@@ -151,7 +151,7 @@ pub(crate) struct FileFootprint {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct TypeFootprint {
+pub(crate) struct TypeMetadata {
     pub(crate) name: String,
     /// By `oid`, which is what rows store.
     pub(crate) labels: BTreeMap<u32, Label>,
@@ -232,14 +232,14 @@ pub(crate) async fn read_overview(
 }
 
 /// Returns the footprints of the tables that still exist, without their hashes.
-pub(crate) async fn read_footprints(
+pub(crate) async fn read_metadata(
     connections: &Connections,
     ids: &[u32],
-) -> Result<BTreeMap<u32, Footprint>> {
-    let mut all = BTreeMap::<u32, Footprint>::new();
+) -> Result<BTreeMap<u32, TableMetadata>> {
+    let mut all = BTreeMap::<u32, TableMetadata>::new();
     for ids in ids.chunks(TABLES_AT_ONCE) {
         let params: [Param<'_>; 1] = [(&ids, Type::OID_ARRAY)];
-        for row in connections.query("describe tables", FOOTPRINTS, &params).await? {
+        for row in connections.query("describe tables", METADATA, &params).await? {
             all.insert(row.cell(1)?, parse_row(&row)?);
         }
     }
@@ -248,7 +248,7 @@ pub(crate) async fn read_footprints(
     if used.is_empty() {
         return Ok(all);
     }
-    let mut types = BTreeMap::<u32, TypeFootprint>::new();
+    let mut types = BTreeMap::<u32, TypeMetadata>::new();
     for row in connections.query("look up types", TYPES, &[(&used, Type::OID_ARRAY)]).await? {
         types.insert(row.cell(1)?, parse_row(&row)?);
     }
