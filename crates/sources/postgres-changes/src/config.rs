@@ -1,7 +1,5 @@
-//! Which tables are read, and what their events look like.
+//! The settings that choose which tables are read, and what their events look like.
 //!
-//! What lives here: the settings and their checks. What does not: matching them against the
-//! database's tables (`rules.rs`).
 //! Invariant: impossible settings are refused before any connection.
 
 use postrider_core::{Error, Secret};
@@ -11,7 +9,7 @@ use crate::values::modes::{
     BinaryHandling, DecimalHandling, HstoreHandling, IntervalHandling, Modes, TimePrecision,
 };
 
-/// When the rows that exist are read.
+/// When a snapshot reads the rows that a table already has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum SnapshotMode {
@@ -30,14 +28,14 @@ choices!(SnapshotMode { Initial = "initial", Never = "never", WhenNeeded = "when
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Envelope {
-    /// Postrider's own.
+    /// Postrider's own layout.
     #[default]
     Native,
-    /// Debezium's, as its JSON converter writes it without schemas.
+    /// Debezium's layout, as its JSON converter writes it without schemas.
     Debezium,
-    /// Debezium's, with a schema in each event.
+    /// Debezium's layout, with a schema in each event.
     DebeziumSchemas,
-    /// The row with the operation as further members, and with Debezium's values and keys.
+    /// The row itself, with added members for the operation. Values and keys have Debezium's forms.
     Flat,
 }
 
@@ -52,7 +50,7 @@ choices!(Envelope {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum BigintForm {
-    /// As a JSON number. JavaScript rounds those beyond 2^53.
+    /// As a JSON number. JavaScript rounds numbers beyond 2^53.
     #[default]
     Number,
     /// As a JSON string.
@@ -65,10 +63,10 @@ choices!(BigintForm { Number = "number", Text = "text" });
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum PartitionName {
-    /// That of the partitioned table.
+    /// The name of the partitioned table.
     #[default]
     Root,
-    /// That of the partition that holds the row.
+    /// The name of the partition that holds the row.
     Leaf,
 }
 
@@ -175,7 +173,7 @@ impl ChangesConfig {
         }
     }
 
-    /// Returns why a setting for the form of values does not fit the envelope.
+    /// Returns an error if a setting for the form of values has no effect with the envelope.
     pub(crate) fn find_ignored_mode(&self) -> Option<Error> {
         if self.envelope == Envelope::Flat && self.bigint != BigintForm::Number {
             let error = Error::permanent("bigint: the flat envelope has only numbers");

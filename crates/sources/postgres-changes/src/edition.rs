@@ -1,7 +1,9 @@
-//! Which release's rules decide a source's tables, topics, keys and hashes.
+//! Finds the edition, which says which release's rules decide a source's tables, topics, keys and
+//! hashes.
 //!
 //! Consumers depend on all four, so a source keeps the rules that it started with until its owner
 //! sets `edition`. The first edition is that of release 1516d68.
+//!
 //! Invariant: the edition is stored before this program rewrites any table's state, because only
 //! that state tells which release started the source.
 
@@ -24,8 +26,9 @@ const ACTION: &str = "read the source's edition";
 const LOAD: &str = "SELECT s.state::text FROM {schema}.change_setup AS s
     WHERE s.outbox = {outbox_text} AND s.kind = 'edition' AND s.relation = 0";
 
-/// Whether the first release, and whether a later one, has written the state of a captured table;
-/// then the first one's forms. Only later releases write `lists`. It locks no row.
+/// Returns whether the first release has written a captured table's state, whether a later release
+/// has, and the `form`s that the first release wrote. Only later releases write `lists`. It locks
+/// no row.
 const DETECT: &str = "SELECT coalesce(bool_or(t.is_first), false),
         coalesce(bool_or(NOT t.is_first), false),
         coalesce(array_agg(DISTINCT t.form) FILTER (WHERE t.is_first AND t.form <> ''), '{}')
@@ -33,7 +36,8 @@ const DETECT: &str = "SELECT coalesce(bool_or(t.is_first), false),
         FROM {schema}.change_state AS s
         WHERE s.outbox = {outbox_text} AND s.state ->> 'membership' IS NOT NULL) AS t";
 
-/// Locks only that row. A script may run before Postrider's tables exist.
+/// Stores the edition, and locks only its row. It does nothing if Postrider's tables don't exist
+/// yet, because a script may run before they are created.
 const STORE: &str = "DO $do$
 BEGIN
     IF EXISTS (SELECT FROM pg_class
@@ -46,25 +50,27 @@ BEGIN
 END
 $do$";
 
-/// Locks only that row.
+/// Stores the edition unless one is stored, and locks only its row.
 const STORE_IF_MISSING: &str = "INSERT INTO {schema}.change_setup (outbox, kind, relation, state)
     VALUES ({outbox_text}, 'edition', 0, $1::json) ON CONFLICT DO NOTHING";
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Edition {
     number: u64,
-    /// Each `TableSchema::form` that the first release has left. They show its key for hashing.
+    /// Each `TableSchema::form` that the first release stored. A form shows which hash key was
+    /// used.
     forms: Vec<String>,
-    /// The number in the database, which the settings may overrule.
+    /// The edition that is stored in the database. The settings may overrule it.
     #[serde(skip)]
     stored: Option<u64>,
 }
 
 impl Edition {
-    /// Returns the edition of the settings, or else the stored one, or else the sinks' own.
+    /// Returns the edition of the settings, or else the stored edition, or else the edition of the
+    /// release that last ran the sinks.
     ///
     /// # Errors
-    /// `Permanent` if the sinks differ and the settings do not decide.
+    /// `Permanent` if different releases ran the sinks and the settings name no edition.
     pub(crate) async fn read(
         connections: &Connections,
         names: &Names,
@@ -92,8 +98,8 @@ impl Edition {
         Ok(edition)
     }
 
-    /// Returns whether children need their own entry, topics have the names as they are, and only
-    /// the replica identity or the primary key gives a key.
+    /// Returns whether this is the first edition. In it, a child table needs its own entry, topics
+    /// contain names unchanged, and only the replica identity or the primary key gives a key.
     pub(crate) fn is_first(&self) -> bool {
         self.number == FIRST
     }
@@ -102,7 +108,8 @@ impl Edition {
         serde_json::to_string(self).expect("a number and texts")
     }
 
-    /// Returns what `init` runs to store it, unless it is stored. They need one transaction.
+    /// Returns the statements by which `init` stores the edition; none if it is stored already.
+    /// They must run in one transaction.
     pub(crate) fn format_store(&self, names: &Names) -> Vec<String> {
         if self.stored == Some(self.number) {
             return Vec::new();
@@ -111,7 +118,7 @@ impl Edition {
         vec![format!("SET LOCAL postrider.edition = {text}"), names.fill(STORE)]
     }
 
-    /// Stores it, if no `init` has. That is so after a migration tool's upgrade.
+    /// Stores the edition if `init` has not, as after an upgrade by a migration tool.
     pub(crate) async fn store_if_missing(
         &self,
         connections: &Connections,
@@ -124,8 +131,9 @@ impl Edition {
         Ok(())
     }
 
-    /// Returns the hasher for a secret. The first release read some secrets differently; if the
-    /// stored forms show that reading of this very secret, it stays.
+    /// Returns the hasher for a secret. The first release read some secrets differently. If the
+    /// stored forms show that it read this secret that way, its reading is kept, so hashes stay the
+    /// same.
     pub(crate) fn create_hasher(&self, secret: &Secret) -> Option<Hmac<Sha256>> {
         let create = |key: &str| Hmac::<Sha256>::new_from_slice(key.as_bytes()).ok();
         let was_used = |hasher: &Hmac<Sha256>| {
@@ -136,7 +144,7 @@ impl Edition {
     }
 }
 
-/// Returns the part of a stored form that changes with the key for hashing.
+/// Returns the part of a stored `form` that changes with the hash key.
 pub(crate) fn format_fingerprint(hasher: Option<&Hmac<Sha256>>) -> String {
     let hash = hasher.map(|hasher| hasher.clone().finalize().into_bytes()[..4].to_vec());
     format!("{:02x?}", hash.unwrap_or_default())

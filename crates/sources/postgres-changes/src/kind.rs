@@ -1,6 +1,6 @@
-//! `kind = "postgres-changes"`.
+//! Makes this source available as `kind = "postgres-changes"`.
 //!
-//! Invariant: of all sinks' slots, the figures for the whole log are those of the worst one.
+//! Invariant: where one figure stands for all sinks' slots, it is the figure of the worst slot.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -31,18 +31,20 @@ use crate::{
     UncapturedKind, codes, plan_tables, prepare_removal,
 };
 
-/// The shortest time over which the growth of the log gives a rate.
+/// The shortest time over which the log's growth rate is measured.
 const MIN_RATE_SPAN: Duration = Duration::from_secs(1);
 
-/// Flushes the log, because a slot shows no asynchronous commit before that. Only a transaction
-/// that writes is flushed, so it rewrites one row of sink `$1`. No relay competes for that row.
+/// Flushes the log, because a slot shows an asynchronous commit only after a flush. Only a
+/// transaction that writes is flushed, so this rewrites one row of sink `$1`. No relay competes for
+/// that row.
 const FLUSH: &str = "UPDATE {schema}.change_state SET state = state
     WHERE outbox = {outbox_text} AND consumer = $1 AND relation = 0
     RETURNING set_config('synchronous_commit', 'local', true)";
 
-/// Whether slot `$1` holds a change of a row that commits at `$3` or later. A Begin message has the
-/// place of its commit. It consumes nothing, takes the slot while it runs, and stops at the first
-/// commit after 10,000 messages. A full page counts as unread, because more may follow.
+/// Returns whether slot `$1` holds a row change that commits at LSN `$3` or later. A Begin message
+/// has the LSN of its commit. The query consumes nothing, occupies the slot while it runs, and
+/// stops at the first commit after 10,000 messages. Reaching that limit counts as unread, because
+/// more may follow.
 const HAS_UNREAD: &str = "WITH message AS MATERIALIZED (
         SELECT xid::text, chr(get_byte(data, 0)) AS tag,
             ('x' || encode(substr(data, 2, 8), 'hex'))::bit(64)::bigint AS place
@@ -70,7 +72,8 @@ pub struct ChangesSource {
 impl Settings for ChangesSource {
     const DOC: &str = ChangesConfig::DOC;
 
-    /// The log is one partition, and nothing is appended.
+    /// Leaves out the store's keys for partitions and appending: the log is one partition, and
+    /// nothing is appended.
     fn keys() -> Vec<&'static Key> {
         let mut keys = PostgresConfig::keys();
         keys.retain(|key| {
@@ -175,7 +178,7 @@ impl SourceAdapter for ChangesKind {
     }
 
     fn count_connections(&self, section: &Section, sinks: usize) -> usize {
-        // Each sink has a stream, its control connection, and two for a snapshot.
+        // Each sink has a replication connection, a control connection, and two for a snapshot.
         ChangesSource::read(section).database.connections + 4 * sinks
     }
 
@@ -233,7 +236,7 @@ impl SourceAdapter for ChangesKind {
     }
 }
 
-/// Refuses a list that reads as "nothing" and would mean "all".
+/// Refuses an empty `operations` or `columns`, which reads as "nothing" but would mean "all".
 fn check_empty_lists(section: &Section) -> Result<()> {
     let tables = section.list_values().filter(|(key, _)| key.name == TABLE_KEY);
     for (index, entry) in tables.flat_map(|(_, value)| Section::list_nested(value)).enumerate() {
@@ -299,12 +302,12 @@ fn list_costs(config: &ChangesConfig, rows: u64) -> Vec<String> {
     always.map(str::to_owned).into_iter().chain(time).collect()
 }
 
-/// The source, and how fast its log grows.
+/// Reports on the source's log and tables, and measures how fast the log grows.
 struct ChangesMonitor {
     source: PostgresChanges,
-    /// As it was at the start.
+    /// The settings as they were when the source was opened.
     config: ChangesConfig,
-    /// When the end of the log was last seen, and where.
+    /// The time of the last measurement, and the LSN at which the log then ended.
     head: Mutex<Option<(Instant, u64)>>,
 }
 

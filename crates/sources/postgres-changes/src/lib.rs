@@ -1,8 +1,7 @@
-//! Every change of PostgreSQL tables as an event, read from the write-ahead log.
+//! Reads every change of PostgreSQL tables from the write-ahead log, and turns it into an event.
 //!
-//! What lives here: the source, its snapshots and its events. What does not: leases and dead
-//! letters, which are the store's.
-//! Invariant: whoever applies the events of each key in their order ends with the table's rows.
+//! Invariant: a consumer that applies the events of each key in their order ends with the table's
+//! rows.
 
 mod catalog;
 pub mod codes;

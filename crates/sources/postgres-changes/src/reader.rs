@@ -1,7 +1,5 @@
-//! The relay's end of one consumer's stream.
+//! Hands one consumer's pages to the relay, cut to the relay's limit.
 //!
-//! What lives here: cutting pages to the relay's limit, and the last check before rows leave. What
-//! does not: reading (`session.rs`).
 //! Invariant: the stream's task ends with the reader. No row is handed out unless a query that
 //! began after it was encoded has found its entry allowed.
 
@@ -21,20 +19,21 @@ use tokio::time::Instant;
 use crate::session::output::Page;
 use crate::shared::{Progress, SharedState};
 
-/// For so long, one look at the stored entries serves all parts of its page.
+/// How long one check of the stored entries stays valid for the remaining parts of its page.
 const CHECK_VALID_FOR: Duration = Duration::from_millis(10);
 
 pub(crate) struct ChangesReader {
     shared: Arc<SharedState>,
     progress: Arc<Progress>,
     pages: mpsc::Receiver<Result<Page>>,
-    /// What is left of a page that was over the limit, or that waits for `check`.
+    /// The remainder of a page that was over the limit, or a page that waits for `check`.
     rest: Option<Page>,
-    /// Outlives a cancelled call, because a relay cancels one at each checkpoint.
+    /// The running check of the stored entries. It outlives a cancelled call of `next`, because a
+    /// relay cancels that call at each checkpoint.
     check: Option<BoxFuture<'static, Result<()>>>,
-    /// When `rest` was last found allowed.
+    /// When the stored entries were last found to allow `rest`.
     checked_at: Option<Instant>,
-    /// Whoever changes the entries waits until this is dropped.
+    /// Held until the relay drops this reader. A call that changes the entries waits for that.
     recall: Option<watch::Receiver<bool>>,
     is_at_barrier: bool,
     _task: JoinSet<()>,
@@ -60,7 +59,8 @@ impl ChangesReader {
         }
     }
 
-    /// Returns the next page, or what is left of the last one. Cancel-safe.
+    /// Returns the next page, or the remainder of the last page, once its entries are found
+    /// allowed. Cancel-safe.
     async fn take_allowed(&mut self) -> Result<Page> {
         let ended = || {
             Err(Error::corrupt(
@@ -114,7 +114,7 @@ impl Reader for ChangesReader {
         Ok(ReadOutcome::Batch(Batch { entries, position }))
     }
 
-    /// The task hears of each checkpoint when it is written.
+    /// Does nothing, because the stream's task learns of each checkpoint when it is written.
     fn confirmed(&mut self, _position: &Position) {}
 
     fn is_at_barrier(&self) -> bool {

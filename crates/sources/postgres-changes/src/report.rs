@@ -1,7 +1,6 @@
-//! How far each sink has come, and what a person should look at.
+//! Reports how far each sink has come, and which problems need a person's attention.
 //!
-//! What lives here: the report and the advice. What does not: how they are shown.
-//! Invariant: it only reads, and needs no right beyond a relay's.
+//! Invariant: a report only reads, and needs no right beyond a relay's.
 
 use std::collections::BTreeSet;
 
@@ -41,17 +40,17 @@ const SETTINGS: &str = "SELECT current_setting('max_slot_wal_keep_size') = '-1',
         (SELECT count(*) FROM pg_replication_slots)
             >= current_setting('max_replication_slots')::integer";
 
-/// How the log and the sinks stand.
+/// The state of the log, the sinks and the tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ChangesReport {
-    /// The end of the log, as the server writes it.
+    /// The LSN at which the log ends, in the server's notation.
     pub head: String,
-    /// By name.
+    /// The sinks, sorted by name.
     pub sinks: Vec<SinkReport>,
-    /// The tables whose updates and deletes fail because they are published, by name.
+    /// The tables whose updates and deletes fail because they are published, sorted by name.
     pub blocked_tables: Vec<BlockedTable>,
-    /// The tables that the entries ask for and that are not captured, by name.
+    /// The tables that the entries ask for and that are not captured, sorted by name.
     pub uncaptured_tables: Vec<UncapturedTable>,
 }
 
@@ -59,31 +58,31 @@ pub struct ChangesReport {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SinkReport {
-    /// The sink.
+    /// The sink's name.
     pub consumer: ConsumerName,
-    /// The name of its replication slot.
+    /// The name of the sink's replication slot.
     pub slot: String,
-    /// What that slot is.
+    /// The state of the replication slot.
     pub standing: SlotStatus,
-    /// The server's word for the slot's log: `reserved`, `extended`, `unreserved` or `lost`.
+    /// The slot's `wal_status` on the server: `reserved`, `extended`, `unreserved` or `lost`.
     pub wal_status: Option<String>,
-    /// Where its checkpoint stands in the log; `0/0` without one.
+    /// The LSN of the sink's checkpoint; `0/0` if it has no checkpoint.
     pub place: String,
-    /// The log beyond its checkpoint, of all databases of the server, in bytes.
+    /// The bytes of log beyond the sink's checkpoint, counting all databases of the server.
     pub lag_bytes: Option<u64>,
     /// The log that the server keeps for the slot, in bytes.
     pub retained_bytes: Option<u64>,
-    /// The log that may still be written before the slot is lost, in bytes; none without a bound.
+    /// The bytes of log that may still be written before the slot is lost; `None` without a limit.
     pub safe_bytes: Option<u64>,
-    /// The tables whose snapshots are requested or not yet delivered in full, by name.
+    /// The tables whose snapshots are requested or not yet delivered in full, sorted by name.
     pub snapshots: Vec<SnapshotProgress>,
     /// The tables whose rows have changed without an event since their last whole snapshot.
     pub stale_tables: Vec<StaleTable>,
-    /// The names of the tables that it captures, or has captured.
+    /// The names of the tables that the sink captures, or has captured.
     captured: BTreeSet<String>,
-    /// What is wrong, if the slot can't give the sink its next changes.
+    /// The changes that the sink has missed, if its slot can't resume at the checkpoint.
     gap: Option<Gap>,
-    /// Whether the relay closes a gap by itself.
+    /// Whether the relay closes a gap by itself, with a snapshot.
     can_take_snapshot: bool,
 }
 
@@ -94,17 +93,17 @@ impl SinkReport {
     }
 }
 
-/// The snapshot of one table.
+/// The progress of one table's snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SnapshotProgress {
     /// The schema and the table.
     pub table: String,
-    /// The rows up to the checkpoint.
+    /// The number of rows that were delivered up to the checkpoint.
     pub rows: u64,
     /// The server's estimate of all rows, without regard to filters.
     pub estimated_rows: u64,
-    /// Why it does not move, if it has failed several times.
+    /// The error that keeps the snapshot from progressing, once it has failed several times.
     pub error: Option<String>,
 }
 
@@ -114,7 +113,7 @@ pub struct SnapshotProgress {
 pub struct StaleTable {
     /// The schema and the table.
     pub table: String,
-    /// What has changed its rows; at most the first five.
+    /// What has changed the table's rows without an event; at most the first five causes.
     pub causes: Vec<String>,
 }
 
@@ -133,9 +132,9 @@ pub(crate) async fn read(shared: &SharedState) -> Result<ChangesReport> {
 /// Returns whether a snapshot for the sink is requested, or not yet delivered in full.
 ///
 /// # Errors
-/// `Transient` with the cause, if one of them keeps failing.
+/// `Transient` with the cause, if a snapshot keeps failing.
 pub(crate) async fn has_snapshot_work(shared: &SharedState, sink: &ConsumerName) -> Result<bool> {
-    // In this order, because a request becomes a job.
+    // Requests are read before jobs, so that a request that becomes a job meanwhile is not missed.
     let params = [(&sink.as_str() as _, Type::TEXT)];
     let requested = shared.store.query("read the snapshot requests", REQUESTED, &params).await?;
     let stored = checkpoints::load(&shared.store, sink).await?;
@@ -146,7 +145,8 @@ pub(crate) async fn has_snapshot_work(shared: &SharedState, sink: &ConsumerName)
     }
 }
 
-/// Describes only the tables that are not published in full, because a relay asks often.
+/// Lists the tables that are not captured. It examines only tables that are not published in full,
+/// because a relay calls it often.
 async fn list_uncaptured(
     shared: &SharedState,
     sinks: &[SinkReport],
@@ -154,7 +154,8 @@ async fn list_uncaptured(
     let mut all =
         match PublicationSetup::new(shared).select(&shared.rules(), Scope::Incomplete).await {
             Ok(selection) => selection.list_uncaptured(),
-            // The advice tells of a publication that is somebody else's. The slots still matter.
+            // For example, a publication belongs to somebody else. The advice reports that, and the
+            // report on the slots is still needed.
             Err(error) if error.kind() == ErrorKind::Permanent => Vec::new(),
             Err(error) => return Err(error),
         };
@@ -173,7 +174,8 @@ async fn read_sink(
 ) -> Result<SinkReport> {
     let store = &shared.store;
     let connections = shared.store.connections();
-    // In this order, because the slot follows the checkpoint, and a request becomes a job.
+    // The order matters: the slot is read before the checkpoint that it follows, and requests are
+    // read before the jobs that they become.
     let state = read_slot_state(connections, &slot).await?;
     let params = [(&consumer.as_str() as _, Type::TEXT)];
     let requested = store.query("read the snapshot requests", REQUESTED, &params).await?;

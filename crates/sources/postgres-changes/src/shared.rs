@@ -1,7 +1,5 @@
 //! The state that readers, checkpoints and reports share.
 //!
-//! What lives here: the store, the settings, and what waits for each consumer's checkpoint. What
-//! does not: the tasks that use them.
 //! Invariant: a consumer has one `Progress` here, that of its newest reader.
 
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -24,16 +22,18 @@ use crate::values::type_cache::TypeCache;
 pub(crate) struct SharedState {
     pub(crate) store: Database,
     pub(crate) config: ChangesConfig,
-    /// The entries in force; they replace those in `config`.
+    /// The entries in force. They replace the entries in `config`.
     pub(crate) rules: Mutex<Arc<TableConfigs>>,
-    /// Likewise. When it changes, `rules` gets a new address right afterwards.
+    /// The `exclude` patterns in force. Right after they change, `rules` gets a new `Arc`, by which
+    /// readers notice the change.
     pub(crate) exclude: Mutex<Arc<[String]>>,
     pub(crate) sync_state: Mutex<RuleSyncState>,
     pub(crate) progress: Mutex<HashMap<ConsumerName, Arc<Progress>>>,
     pub(crate) reconnects: AtomicU64,
     pub(crate) types: TypeCache,
     pub(crate) mark: LogMark,
-    /// Held by the task that publishes new tables. It has the tables that the log has warned of.
+    /// The lock of the task that publishes new tables. It holds the names of the tables for which
+    /// that task has logged a warning.
     pub(crate) capture: tokio::sync::Mutex<HashSet<String>>,
 }
 
@@ -52,10 +52,11 @@ impl SharedState {
     }
 }
 
-/// How the entries in force stand to the stored ones. Its lock is taken before that of `rules`.
+/// How the entries in force compare with the stored entries. Its lock is taken before that of
+/// `rules`.
 #[derive(Default)]
 pub(crate) struct RuleSyncState {
-    /// The result of the last look, and when the database was read.
+    /// The result of the last comparison. `read_at` is when the stored entries were last read.
     pub(crate) view: Option<RuleView>,
     pub(crate) read_at: Option<Instant>,
     /// Whether the entries in force have yet to be stored.
@@ -65,24 +66,25 @@ pub(crate) struct RuleSyncState {
     pub(crate) is_difference_logged: bool,
 }
 
-/// What a reader and the checkpoints of its consumer tell each other.
+/// The state that a reader shares with the code that writes its consumer's checkpoints.
 pub(crate) struct Progress {
-    /// Each is written with the first checkpoint beyond its place.
+    /// The queued state updates. Each is written with the first checkpoint beyond its position.
     pub(crate) updates: Mutex<VecDeque<(WalPosition, StateUpdate)>>,
-    /// Where the checkpoint stands.
+    /// The position of the stored checkpoint.
     pub(crate) durable: watch::Sender<Option<WalPosition>>,
     pub(crate) guard: Guard,
 }
 
 /// A change of the stored state.
 pub(crate) enum StateUpdate {
-    /// `None` forgets the table.
+    /// Stores a table's state, or deletes it if the value is `None`.
     Table(u32, Option<Box<TableState>>),
-    /// An operator's request has become a job.
+    /// Deletes an operator's snapshot request, which has become a job.
     RequestTaken(Uuid),
 }
 
-/// Locks a value that no panic can leave half changed.
+/// Locks a mutex and ignores poisoning. Use it only for values that no panic can leave half
+/// changed.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

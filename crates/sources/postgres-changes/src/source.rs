@@ -1,7 +1,5 @@
-//! The source, and all that a relay keeps for it.
+//! [`PostgresChanges`], the source, with its checkpoints.
 //!
-//! What lives here: `PostgresChanges` and its trait implementations. What does not: reading
-//! (`session.rs`).
 //! Invariant: a reader starts only at its consumer's checkpoint.
 
 use std::collections::BTreeMap;
@@ -60,8 +58,8 @@ pub struct PostgresChanges {
 }
 
 impl PostgresChanges {
-    /// Keeps its leases, checkpoints and dead letters under the outbox of `store`, which no other
-    /// source may use. It connects when the first reader is opened.
+    /// Creates the source. It keeps its leases, checkpoints and dead letters under the outbox of
+    /// `store`, which no other source may use. It connects when the first reader is opened.
     ///
     /// # Errors
     /// `Permanent` for impossible settings, or if the server withholds its WAL functions.
@@ -94,7 +92,8 @@ impl PostgresChanges {
         &self.shared.config.publication
     }
 
-    /// Returns what a relay keeps: this source's checkpoints, with the store's leases and letters.
+    /// Returns a relay's storage: this source's checkpoints, with the store's leases and dead
+    /// letters.
     pub fn relay_store(&self) -> RelayStore {
         let mut parts = RelayStore::from(Arc::new(self.store().clone()));
         parts.checkpoints = Arc::new(self.clone());
@@ -133,10 +132,11 @@ impl PostgresChanges {
         Box::pin(self.shared.replace_rules(tables, self.shared.exclude()))
     }
 
-    /// Does what [`replace_tables`](Self::replace_tables) does, and replaces `exclude` with them.
+    /// Does what [`replace_tables`](Self::replace_tables) does, and replaces `exclude` at the same
+    /// time.
     ///
     /// # Errors
-    /// The same.
+    /// As for [`replace_tables`](Self::replace_tables).
     pub fn replace_tables_and_exclude(
         &self,
         tables: TableConfigs,
@@ -145,8 +145,9 @@ impl PostgresChanges {
         Box::pin(self.shared.replace_rules(tables, exclude.into()))
     }
 
-    /// Returns whether this source's entries are the stored ones. If those are stricter, its relay
-    /// has dropped the events that they forbid when this returns.
+    /// Returns whether this source's entries equal the stored entries. If the stored entries are
+    /// stricter, this source's relay has dropped the events that they forbid by the time this
+    /// returns.
     ///
     /// # Errors
     /// `Transient` when the database can't be reached.
@@ -180,7 +181,7 @@ impl PostgresChanges {
     /// Does what [`prepare`](Self::prepare) does, but approves nothing. Call it at each start.
     ///
     /// # Errors
-    /// The same.
+    /// As for [`prepare`](Self::prepare).
     pub fn prepare_unattended(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(init::run(&self.shared, Actor::Relay))
     }
@@ -229,7 +230,7 @@ impl PostgresChanges {
     /// Returns what [`request_snapshot`](Self::request_snapshot) would, and changes nothing.
     ///
     /// # Errors
-    /// The same.
+    /// As for [`request_snapshot`](Self::request_snapshot).
     pub fn estimate_snapshot<'a>(
         &'a self,
         table: &'a str,
@@ -239,9 +240,9 @@ impl PostgresChanges {
         Box::pin(async move { Ok(request::check(&self.shared, table, filter, sink).await?.0) })
     }
 
-    /// Has the rows of `schema.table` that meet an SQL condition sent again, to one sink or to all.
-    /// The request is stored, so no relay has to be running. The condition runs with the relay's
-    /// rights.
+    /// Requests that the rows of `schema.table` that meet an SQL condition are sent again, to one
+    /// sink or to all. The request is stored, so no relay has to be running. The condition runs
+    /// with the relay's rights.
     ///
     /// # Errors
     /// `Permanent` for a table that is not published, a refused condition, a condition for a table
@@ -259,7 +260,7 @@ impl PostgresChanges {
         })
     }
 
-    /// Returns how each sink stands, also while another process reads.
+    /// Returns the state of each sink and its slot, also while another process reads.
     ///
     /// # Errors
     /// `Transient` when the database can't be reached.
@@ -267,7 +268,7 @@ impl PostgresChanges {
         Box::pin(report::read(&self.shared))
     }
 
-    /// Returns what a person should look at, a sentence each, with the remedy.
+    /// Returns the problems that need a person's attention, each as a sentence with its remedy.
     ///
     /// # Errors
     /// `Transient` when the database can't be reached.
@@ -406,12 +407,14 @@ impl Checkpoints for PostgresChanges {
         checkpoints::list_progress(&self.shared.store).await
     }
 
-    /// Also drops the consumer's slot. The row that names it goes last, so a call can be repeated.
+    /// Also drops the consumer's slot. The row that names the slot is deleted last, so a call can
+    /// be repeated.
     async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
         let store = &self.shared.store;
         let slot = checkpoints::load(store, consumer).await?.slot;
-        // This sink's state may be all that shows the edition. Where the sinks differ, removing one
-        // is a remedy, so that error must not stop it.
+        // Store the edition first, because this sink's state may be all that shows it. If sinks
+        // differ in their edition, removing one is a remedy, so that error must not stop the
+        // removal.
         match Edition::read(store.connections(), store.names(), &self.shared.config).await {
             Ok(edition) => edition.store_if_missing(store.connections(), store.names()).await?,
             Err(error) if error.is_retryable() => return Err(error),

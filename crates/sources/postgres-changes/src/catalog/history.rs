@@ -1,9 +1,8 @@
-//! What is known of a published table beyond its name: its parents, its former membership, its
-//! past, and what was approved of it.
+//! Reads and stores what is known of a published table beyond its name: its parents, its former
+//! membership, its former names, and its approvals.
 //!
-//! What lives here: reading and storing that. What does not: choosing an entry (`matching.rs`).
-//! Invariant: a parent is stored no later than its child is published, and is kept while a slot
-//! can hold a change of that child. The records are rows of `change_setup`.
+//! Invariant: a parent is stored no later than its child is published, and is kept while a slot can
+//! hold a change of that child. The records are rows of `change_setup`.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -18,7 +17,7 @@ use crate::catalog::parse_row;
 use crate::rules::approval::Approvals;
 use crate::rules::past::{Column, Past};
 
-/// Names the database in which an `oid` has its meaning.
+/// SQL that identifies this cluster and database. An `oid` is valid only within one database.
 macro_rules! here {
     () => {
         "(SELECT concat(system_identifier, ':', d.oid)
@@ -31,7 +30,7 @@ const CAN_READ: &str = "SELECT EXISTS (SELECT FROM pg_class AS c
     WHERE n.nspname = {schema_text} AND c.relname = '{table}'
         AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT'))";
 
-/// All that the tables `$1` inherit from, or are partitions of. It takes no lock.
+/// Lists every table that the tables `$1` inherit from or are partitions of. It takes no lock.
 const ANCESTORS: &str = "WITH RECURSIVE up (id, parent) AS (
         SELECT inhrelid, inhparent FROM pg_inherits WHERE inhrelid IN (SELECT unnest($1::oid[]))
         UNION SELECT up.id, h.inhparent FROM up JOIN pg_inherits AS h ON h.inhrelid = up.parent)
@@ -39,8 +38,8 @@ const ANCESTORS: &str = "WITH RECURSIVE up (id, parent) AS (
     FROM up JOIN pg_class AS k ON k.oid = up.parent
     JOIN pg_namespace AS n ON n.oid = k.relnamespace";
 
-/// The records of the tables `$1`. After a dump, a record belongs to the table of its name, and
-/// comes with that table's columns, whose numbers may be others.
+/// Reads the records of the tables `$1`. After a dump and restore, a record is matched to its table
+/// by name. The result then includes that table's columns, whose numbers may have changed.
 const RECORDS: &str = concat!(
     "SELECT r.state, r.id, r.kind, CASE WHEN NOT r.is_here THEN (SELECT coalesce(json_agg(
             json_build_array(attnum, attname) ORDER BY attnum), '[]')::text
@@ -76,8 +75,8 @@ const STORE: [&str; 2] = [
     ON CONFLICT (outbox, kind, relation) DO UPDATE SET state = excluded.state",
 ];
 
-/// Notes where the log ends in the record of each dropped table. A later call deletes the record
-/// once every slot has passed that place. It locks only those rows.
+/// Writes the current LSN into the record of each dropped table. A later call deletes the record
+/// once every slot has passed that LSN. It locks only those records.
 const PRUNE: &str = concat!(
     "WITH gone AS (SELECT s.kind, s.relation, (s.state ->> 'gone_at')::pg_lsn AS at
         FROM {schema}.change_setup AS s
@@ -99,17 +98,17 @@ const PRUNE: &str = concat!(
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct TableHistory {
-    /// The tables that it inherits from, or once did, at any depth.
+    /// The names of the tables that this table inherits from, or once did, at any depth.
     pub(crate) parents: BTreeSet<String>,
-    /// Those that it inherits from now.
+    /// The `oid`s of the tables that this table inherits from now.
     pub(crate) parent_ids: BTreeSet<u32>,
-    /// The partitioned tables above it.
+    /// The names of the partitioned tables above this partition.
     pub(crate) levels: BTreeSet<String>,
     /// Whether `parents` has a name that is not stored yet.
     pub(crate) has_new_parent: bool,
     pub(crate) member: Option<MemberRecord>,
     pub(crate) past: Past,
-    /// What a person has approved of it in this database.
+    /// The columns that a person has approved for strict mode in this database.
     pub(crate) approvals: Approvals,
 }
 
@@ -117,9 +116,9 @@ pub(crate) struct TableHistory {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub(crate) struct MemberRecord {
-    /// The `oid` and `xmin` of its row in `pg_publication_rel`.
+    /// The `oid` and `xmin` of the table's row in `pg_publication_rel`.
     pub(crate) row: Option<String>,
-    /// The former such row, if a consumer gets the same rows and columns from both.
+    /// The previous value of `row`, if a consumer gets the same rows and columns under both.
     pub(crate) replaces: Option<String>,
     /// The row filter, as the settings spell it.
     pub(crate) filter: Option<String>,
@@ -139,7 +138,8 @@ struct Record {
 }
 
 impl TableHistory {
-    /// Returns the text of a membership as it was before `init` made an equal one.
+    /// Returns `membership` as it was before `init` replaced the table's row in
+    /// `pg_publication_rel` by an equivalent row.
     pub(crate) fn find_former_membership(&self, membership: &str) -> Option<String> {
         let member = self.member.as_ref()?;
         let new = format!(":{}", member.row.as_ref()?);
@@ -153,7 +153,7 @@ impl TableHistory {
 }
 
 impl MemberRecord {
-    /// Returns the statement that stores it for the table's present row in `publication`.
+    /// Returns the statement that stores this record for the table's current row in `publication`.
     pub(crate) fn format(&self, names: &Names, table: &str, publication: &str) -> String {
         let Self { replaces, filter, .. } = self;
         let state = json!({ "publication": publication, "replaces": replaces, "filter": filter });
@@ -207,8 +207,8 @@ pub(crate) async fn prune(connections: &Connections, names: &Names) -> Result<()
     connections.query("prune the tables' history", &names.fill(PRUNE), &[]).await.map(drop)
 }
 
-/// Returns a history for each of `ids`, also for a table that is gone. Without `names` it has only
-/// what the catalog says.
+/// Returns a history for each of `ids`, also for a table that is gone. Without `names`, the stored
+/// records are not read, so a history has only what the catalog says.
 pub(crate) async fn read(
     connections: &Connections,
     names: Option<&Names>,
@@ -230,7 +230,8 @@ pub(crate) async fn read(
                 ("refused", None) => {
                     history.approvals.refused = parse_row::<RefusedColumns>(&row)?.columns
                 }
-                // A restore may have changed anything, so a person has to look again.
+                // A restore may have changed any column, so a person has to approve the table
+                // again.
                 ("approved" | "refused", Some(_)) => {}
                 _ => match parse_row(&row)? {
                     Record { parents: Some(parents), .. } => history.parents.extend(parents),

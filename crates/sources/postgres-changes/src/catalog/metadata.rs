@@ -1,7 +1,5 @@
-//! What the catalog shows of a table's values: its columns, their types, and its files.
+//! Reads the metadata that decides a table's values: its columns, their types, and its files.
 //!
-//! What lives here: the stored form and the queries. What does not: comparing two footprints
-//! (`silent.rs`).
 //! Invariant: no query here locks a table.
 
 use std::collections::BTreeMap;
@@ -13,11 +11,12 @@ use tokio_postgres::types::Type;
 
 use crate::catalog::{parse_row, tree};
 
-/// Describes the tables `$1`. Locks nothing.
+/// Reads the metadata of the tables `$1`. Locks nothing.
 ///
-/// Attaching a table rewrites the rows of its columns, but not those of its system columns. So a
-/// partition was created as one if a single command wrote both. The statistics count no truncated
-/// row as deleted, and a truncate makes `reltuples` negative until the next analysis.
+/// Attaching a table rewrites the catalog rows of its columns, but not those of its system columns.
+/// So a table was created as a partition if a single command wrote both kinds of row. The
+/// statistics count no truncated row as deleted, and a truncate makes `reltuples` negative until
+/// the next `ANALYZE`.
 const METADATA: &str = concat!(
     "SELECT json_build_object('name', n.nspname || '.' || c.relname,
         'key', ARRAY(SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = c.oid
@@ -63,7 +62,7 @@ const METADATA: &str = concat!(
     " AS k) AS t WHERE c.oid = ANY ($1)"
 );
 
-/// The labels or attributes of the types `$1`. Locks nothing.
+/// Reads the enum labels or composite attributes of the types `$1`. Locks nothing.
 const TYPES: &str = "SELECT json_build_object('name', y.oid::regtype::text,
         'labels', (SELECT coalesce(json_object_agg(e.oid, json_build_object('text', e.enumlabel,
                 'order', e.enumsortorder::text, 'version', e.xmin::text::bigint)), '{}')
@@ -73,8 +72,9 @@ const TYPES: &str = "SELECT json_build_object('name', y.oid::regtype::text,
             ORDER BY a.attnum))::text, y.oid
     FROM pg_type AS y WHERE y.oid = ANY ($1)";
 
-/// A hash of all labels and of the attributes of all types in use, and the publications `$1`. Its
-/// cost does not grow with the tables. Before version 15, reading statistics waits for a process.
+/// Reads a hash of all enum labels and of the attributes of all types in use, and the versions of
+/// the publications `$1`. Its cost does not grow with the number of tables. Before version 15,
+/// reading statistics waits for the statistics collector, so they are not read there.
 const OVERVIEW: &str = "SELECT json_build_object(
     'types', left(encode(sha256(convert_to(
         ARRAY(SELECT e.xmin::text FROM pg_enum AS e ORDER BY e.oid)::text
@@ -96,19 +96,20 @@ const OVERVIEW: &str = "SELECT json_build_object(
                 WHERE o.pubowner = p.pubowner AND (o.pubname = ANY ($1) OR o.xmin = p.xmin)))
         FROM pg_publication AS p WHERE p.pubname = ANY ($1)))::text";
 
-/// Keeps each answer far below the limit of its size.
+/// The most tables that one query describes. It keeps each answer far below the size limit.
 const TABLES_AT_ONCE: usize = 200;
 
-/// One table at one look. A `version` is the transaction that last wrote the catalog's row.
+/// A table's columns, types and files at one catalog poll. Each `version` in it is the id of the
+/// transaction that last wrote the catalog row.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct TableMetadata {
-    /// While the look's hashes equal these two, nothing else here has changed.
+    /// While a poll finds the same `hash` and `types_hash`, the other fields have not changed.
     pub(crate) hash: String,
     pub(crate) types_hash: String,
     pub(crate) name: String,
     pub(crate) key: Vec<String>,
-    /// Those that the server can publish, by number.
+    /// The columns that the server can publish, by column number.
     pub(crate) columns: BTreeMap<i16, ColumnMetadata>,
     /// The table itself and its partitions, by `oid`.
     pub(crate) files: BTreeMap<u32, FileMetadata>,
@@ -122,7 +123,7 @@ pub(crate) struct ColumnMetadata {
     pub(crate) type_id: u32,
     pub(crate) modifier: i32,
     pub(crate) version: u32,
-    /// The enums and composite types that it is made of, at any depth.
+    /// The enums and composite types that the column's type is made of, at any depth.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) types: Vec<u32>,
     /// Whether rows that are older than the column show a default for it.
@@ -136,15 +137,15 @@ pub(crate) struct FileMetadata {
     pub(crate) name: String,
     /// `pg_class.relfilenode`; 0 for a partitioned or foreign table.
     pub(crate) node: u32,
-    /// The transaction that made it a partition.
+    /// The id of the transaction that made the table a partition.
     pub(crate) attached_by: Option<u32>,
-    /// As of its last analysis.
+    /// Whether the table had rows at its last `ANALYZE`.
     pub(crate) has_rows: bool,
     #[serde(skip_serializing)]
     pub(crate) version: u32,
     #[serde(skip_serializing)]
     pub(crate) began_as_partition: bool,
-    /// Whether it has as many rows as were inserted and not deleted.
+    /// Whether the partition's row count equals its inserted rows minus its deleted rows.
     #[serde(skip_serializing)]
     pub(crate) has_all_rows: bool,
 }
@@ -153,7 +154,7 @@ pub(crate) struct FileMetadata {
 #[serde(default)]
 pub(crate) struct TypeMetadata {
     pub(crate) name: String,
-    /// By `oid`, which is what rows store.
+    /// An enum's labels by `oid`. Rows store the `oid`, not the text.
     pub(crate) labels: BTreeMap<u32, Label>,
     pub(crate) attributes: Vec<String>,
 }
@@ -165,23 +166,24 @@ pub(crate) struct Label {
     pub(crate) version: u32,
 }
 
-/// What one look finds beside the tables.
+/// What a catalog poll finds about types and publications.
 #[derive(Deserialize)]
 pub(crate) struct Overview {
-    /// Changes with any label or attribute.
+    /// A hash that changes with any enum label or composite attribute.
     pub(crate) types: String,
     pub(crate) publications: Vec<PublicationVersion>,
 }
 
-/// The catalog's row of a publication.
+/// A publication's row in `pg_publication`.
 #[derive(Deserialize)]
 pub(crate) struct PublicationVersion {
-    /// How the `membership` of each of its tables begins.
+    /// The row's `oid` and `xmin`. The `membership` of each published table begins with this text.
     pub(crate) version: String,
     pub(crate) now: Ownership,
-    /// Whether the row was last written together with its owner; unknown for the first superuser.
+    /// Whether one transaction last wrote both the row and its owner's dependency. `None` if the
+    /// owner is the bootstrap superuser, who has no such dependency.
     is_by_new_owner: Option<bool>,
-    /// The publications that may have got this owner together with it, and itself.
+    /// The number of publications that may have got this owner at the same time, this one included.
     moved: i64,
 }
 
@@ -193,7 +195,7 @@ pub(crate) struct Ownership {
 }
 
 impl PublicationVersion {
-    /// Returns whether a new owner explains all that has happened to the row since `before`.
+    /// Returns whether a change of owner explains every update of the row since `before`.
     pub(crate) fn has_only_new_owner(&self, before: Option<Ownership>) -> bool {
         let has_other_owner = before.is_some_and(|before| before.owner != self.now.owner);
         self.is_by_new_owner.unwrap_or(has_other_owner)
@@ -201,11 +203,11 @@ impl PublicationVersion {
     }
 }
 
-/// What a file holds.
+/// What a sample of a table's file has found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Content {
     Empty,
-    /// A row that is older than the last look. A rewrite or a truncate would have left none.
+    /// The file has a row that is older than the last poll. A rewrite or a truncate leaves none.
     OldRow,
     Unknown,
 }
@@ -231,7 +233,7 @@ pub(crate) async fn read_overview(
     parse_row(only_row(&connections.query("look for changed types", OVERVIEW, &params).await?)?)
 }
 
-/// Returns the footprints of the tables that still exist, without their hashes.
+/// Returns the metadata of the tables that still exist. The caller fills in the hashes.
 pub(crate) async fn read_metadata(
     connections: &Connections,
     ids: &[u32],

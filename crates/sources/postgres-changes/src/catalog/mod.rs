@@ -1,8 +1,8 @@
-//! What the server's catalog says of tables and publications.
+//! Queries the server's catalog about tables and publications.
 //!
-//! What lives here: the queries and their results. What does not: judging them.
 //! Invariant: no query here runs code of a table's owner or waits for a lock on a table, unless its
-//! comment says so. The answers describe the present, which may be later than the stream.
+//! comment says so. The answers describe the present, which may be later than the stream's
+//! position.
 
 pub(crate) mod history;
 pub(crate) mod metadata;
@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-/// Table `c` and its partitions. `pg_partition_tree` would lock them.
+/// SQL for table `c` and all its partitions. `pg_partition_tree` would lock them.
 macro_rules! tree {
     () => {
         "(WITH RECURSIVE down (oid) AS (SELECT c.oid UNION ALL
@@ -27,7 +27,8 @@ macro_rules! tree {
 }
 pub(crate) use tree;
 
-/// The index that identifies a row of table `c`. A deferrable key allows duplicates for a while.
+/// SQL for the index that identifies a row of table `c`. A deferrable index does not count, because
+/// it allows duplicates within a transaction.
 macro_rules! key_index {
     () => {
         "(SELECT i.* FROM pg_index AS i WHERE i.indrelid = c.oid AND i.indisvalid AND i.indimmediate
@@ -36,8 +37,8 @@ macro_rules! key_index {
     };
 }
 
-/// The unique indexes over plain columns and all rows of table `c`, oldest first. `indoption` is 0
-/// for ASC and 3 for DESC, which a backward scan reads in the same order.
+/// SQL for the unique indexes of table `c` that have no expression and no predicate, oldest first.
+/// `indoption` is 0 for ASC, and 3 for DESC, which a backward scan reads in ascending order.
 macro_rules! unique_indexes {
     () => {
         "ARRAY(SELECT json_build_object('name', k.relname, 'is_primary', i.indisprimary,
@@ -72,9 +73,9 @@ macro_rules! unique_indexes {
     };
 }
 
-/// Describes the tables `$1` as the publications `$2` show them. With `$3` it reads their row
-/// filters, which locks them. `to_jsonb` reads columns that older servers lack. `OFFSET 0` keeps
-/// the server from passing all tables of a publication for each one.
+/// Describes the tables `$1` as the publications `$2` show them. If `$3` is true, it also reads
+/// their row filters, which locks the tables. `to_jsonb` reads catalog columns that older servers
+/// lack. `OFFSET 0` keeps the server from scanning all tables of a publication once for each table.
 pub(crate) const DESCRIBE: &str = concat!(
     "SELECT json_build_object('id', c.oid::bigint, 'schema', n.nspname, 'table', c.relname,
         'root', coalesce((SELECT s.nspname || '.' || k.relname FROM pg_class AS k
@@ -136,9 +137,9 @@ pub(crate) const DESCRIBE: &str = concat!(
     WHERE c.oid = ANY ($1) ORDER BY n.nspname, c.relname"
 );
 
-/// The tables under whose names the publications `$1` send changes. A catalog row's `xmin` changes
-/// with the row, so two equal answers mean that nothing happened between them. Released relays
-/// have stored `membership`, `definition` and `partitions`, so their form must stay.
+/// Lists the tables under whose names the publications `$1` send changes. A catalog row's `xmin`
+/// changes with the row, so two equal answers mean that nothing happened between them. Released
+/// relays have stored `membership`, `definition` and `partitions`, so their format must not change.
 const MEMBERS: &str = concat!(
     "SELECT json_build_object('id', m.oid::bigint, 'name', s.nspname || '.' || m.relname,
         'root', n.nspname || '.' || c.relname, 'names', ARRAY[s.nspname, m.relname],
@@ -168,8 +169,8 @@ const MEMBERS: &str = concat!(
     WHERE p.pubname = ANY ($1) ORDER BY p.pubname"
 );
 
-/// Takes a short lock on each table. For a table whose lock it would wait for, it takes the
-/// planner's estimate.
+/// Reads the size of each table of `$1`, under a short lock. If it would have to wait for that
+/// lock, it uses the planner's estimate instead.
 const SIZES: &str = concat!(
     "WITH locked AS MATERIALIZED (SELECT relation FROM pg_locks
         WHERE mode = 'AccessExclusiveLock' AND relation IS NOT NULL)
@@ -181,7 +182,7 @@ const SIZES: &str = concat!(
     " AS k) FROM pg_class AS c WHERE c.oid = ANY ($1)"
 );
 
-/// Each table of `$1` with each open transaction that has written to it.
+/// Lists each table of `$1` with each open transaction that has written to it.
 const WRITERS: &str = concat!(
     "SELECT DISTINCT c.oid, l.virtualtransaction FROM pg_class AS c, LATERAL ",
     tree!(),
@@ -195,14 +196,15 @@ pub(crate) struct TableInfo {
     pub(crate) id: u32,
     pub(crate) schema: String,
     pub(crate) table: String,
-    /// The partitioned table that it belongs to, or nothing.
+    /// The name of the partitioned table that this table belongs to; empty if it is no partition.
     pub(crate) root: String,
     pub(crate) is_partitioned: bool,
-    /// Whether its replica identity is FULL.
+    /// Whether the table's replica identity is FULL.
     pub(crate) is_full: bool,
-    /// As `pg_class.relreplident`.
+    /// The letter in `pg_class.relreplident`.
     pub(crate) identity: String,
-    /// Without one, publishing its updates or deletes makes them fail.
+    /// Whether the table has a usable replica identity. Without one, publishing its updates or
+    /// deletes makes them fail.
     pub(crate) has_identity: bool,
     /// The columns of the replica identity's index, or else of the primary key. The key that events
     /// show is `TableSchema::key`, and a snapshot pages by `Table::order`.
@@ -210,15 +212,15 @@ pub(crate) struct TableInfo {
     pub(crate) indexes: Vec<UniqueIndex>,
     pub(crate) columns: Vec<ColumnInfo>,
     pub(crate) publication: Option<String>,
-    /// Any publication of its updates that leaves columns out.
+    /// The name of any publication that sends the table's updates but leaves columns out.
     pub(crate) partial_publication: Option<String>,
     pub(crate) filter: Option<String>,
-    /// Whether this role can read some columns of all rows.
+    /// Whether this role may read at least one column of the table, in all rows.
     pub(crate) can_read: bool,
     pub(crate) is_logged: bool,
     /// A partition whose replica identity differs from the table's.
     pub(crate) other_identity: Option<String>,
-    /// An estimate.
+    /// The server's estimate of the number of rows.
     pub(crate) rows: u64,
 }
 
@@ -236,8 +238,8 @@ impl TableInfo {
         self.key.iter().any(|name| name == column)
     }
 
-    /// Returns the columns of an index that a snapshot can page by, or none. They are all in `key`,
-    /// so a row can't move between pages without an event for its new key.
+    /// Returns the columns of an index that a snapshot can page by; empty if there is none. They
+    /// are all in `key`, so a row can't move between chunks without an event for its new key.
     pub(crate) fn find_order(&self, key: &[String]) -> Vec<KeyInfo> {
         let can_page =
             |index: &&UniqueIndex| index.is_ordered && index.is_not_null && index.is_within(key);
@@ -251,16 +253,16 @@ impl TableInfo {
 pub(crate) struct UniqueIndex {
     pub(crate) name: String,
     pub(crate) is_primary: bool,
-    /// Whether it is the table's replica identity.
+    /// Whether this index is the table's replica identity.
     pub(crate) is_identity: bool,
     pub(crate) is_deferrable: bool,
     pub(crate) is_clustered: bool,
     pub(crate) is_not_null: bool,
-    /// As `NULLS NOT DISTINCT`.
+    /// Whether the index was created with `NULLS NOT DISTINCT`.
     has_equal_nulls: bool,
-    /// Whether it is a B-tree in the order that `ORDER BY` gives its columns.
+    /// Whether the index is a B-tree in the order that a plain `ORDER BY` gives its columns.
     is_ordered: bool,
-    /// In the index's order.
+    /// The key columns, in the index's order.
     pub(crate) columns: Vec<KeyInfo>,
 }
 
@@ -282,15 +284,15 @@ impl UniqueIndex {
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct KeyInfo {
     pub(crate) name: String,
-    /// The schema of the operators that order it.
+    /// The schema of the operators by which the index orders this column.
     pub(crate) operators: String,
-    /// The type that those take, quoted, if the server would not find them without it.
+    /// The quoted type to cast the column to, if the server can't find those operators otherwise.
     pub(crate) cast: Option<String>,
     collation: u32,
 }
 
 impl KeyInfo {
-    /// Names the column together with its order.
+    /// Returns the column's name and collation, which together identify its sort order.
     pub(crate) fn format_order(&self) -> String {
         format!("{} {}", self.name, self.collation)
     }
@@ -301,9 +303,9 @@ pub(crate) struct ColumnInfo {
     pub(crate) name: String,
     pub(crate) type_id: u32,
     pub(crate) modifier: i32,
-    /// It stays the same when the column is renamed.
+    /// `pg_attribute.attnum`, which stays the same when the column is renamed.
     pub(crate) number: i16,
-    /// As `pg_attribute.attgenerated`.
+    /// The letter in `pg_attribute.attgenerated`; empty for an ordinary column.
     pub(crate) generated: String,
     pub(crate) is_not_null: bool,
     pub(crate) is_published: bool,
@@ -316,13 +318,14 @@ pub(crate) struct PublishedTable {
     pub(crate) id: u32,
     pub(crate) name: String,
     pub(crate) root: String,
-    /// The schema and the table.
+    /// The names of the schema and of the table.
     pub(crate) names: [String; 2],
     pub(crate) has_deletes: bool,
     pub(crate) membership: String,
     pub(crate) definition: String,
     pub(crate) partitions: String,
-    /// Changes with its file, and when one of its partitions is first known to have rows.
+    /// A text that changes when the table gets a new file, and when one of its partitions is first
+    /// known to have rows.
     pub(crate) storage: String,
 }
 
@@ -332,7 +335,7 @@ pub(crate) fn parse_row<T: DeserializeOwned>(row: &Row) -> Result<T> {
         .map_err(|error| Error::corrupt("the server's answer can't be read").with_source(error))
 }
 
-/// Describes the tables that still exist, by name.
+/// Describes those of the tables that still exist, sorted by name.
 pub(crate) async fn describe(
     connections: &Connections,
     ids: &[u32],
@@ -367,7 +370,7 @@ pub(crate) async fn list_writers(
     rows.iter().map(|row| Ok((row.cell(0)?, row.cell(1)?))).collect()
 }
 
-/// Returns the types as SQL writes them.
+/// Returns the SQL name of each pair of type `oid` and modifier.
 pub(crate) async fn read_type_names(
     connections: &Connections,
     types: &[(u32, i32)],

@@ -1,6 +1,6 @@
-//! Tells from a table's first pages whether its rows have survived a change of its files.
+//! Samples a table's first pages, to tell whether its rows have survived a change of its files.
 //!
-//! Invariant: it gives up soon if the table is locked.
+//! Invariant: sampling gives up soon if the table is locked.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +11,12 @@ use tokio_postgres::types::Type;
 use crate::catalog::metadata::Content;
 use crate::snapshot::{chunk, view};
 
-/// The pages at the start of a file in which an old row is looked for.
+/// The number of pages at the start of a file that are searched for an old row.
 const SAMPLED_PAGES: u32 = 64;
 
-/// Looks at the first pages of table `id` and its partitions, for rows older than `horizon`. It
-/// takes the lock of a snapshot's chunk, and reads no value. It needs SELECT on the whole table.
+/// Searches the first pages of table `id` and its partitions for rows older than `horizon`. It
+/// takes the same lock as a snapshot's chunk, and reads no value. It needs SELECT on the whole
+/// table.
 pub(crate) async fn sample_files(
     connections: &Connections,
     id: u32,

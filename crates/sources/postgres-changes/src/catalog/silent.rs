@@ -1,8 +1,7 @@
-//! Silent changes: those that alter a table's values without writing a row to the log.
+//! Compares a table's metadata at two polls to find silent changes, which alter values without
+//! writing rows to the log.
 //!
-//! What lives here: telling them from harmless changes, by two footprints. What does not: reading
-//! those (`footprint.rs`), and what follows (`stream/footprints.rs`).
-//! Invariant: a change that may be a silent one counts as one.
+//! Invariant: a change that may be silent counts as silent.
 
 use std::collections::BTreeMap;
 
@@ -12,9 +11,9 @@ use crate::catalog::metadata::{
     ColumnMetadata, Content, FileMetadata, TableMetadata, TypeMetadata,
 };
 
-/// One silent change.
+/// A change that altered a table's values without writing rows to the log.
 pub(crate) struct SilentChange {
-    /// What happened, for people.
+    /// What happened, as a phrase for messages.
     pub(crate) cause: String,
     pub(crate) kind: SilentKind,
     /// Whether rows may have other keys now.
@@ -23,14 +22,14 @@ pub(crate) struct SilentChange {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SilentKind {
-    /// A column is new or has another type, so a row's schema shows it.
+    /// A column is new or has another type, so the log's description of the table shows the change.
     Column,
     /// All partitions have new files. The log may yet show that the whole table was truncated.
     AllFiles,
     Other,
 }
 
-/// One table at two looks, and what else is known of it.
+/// One table's metadata at two catalog polls, and what else is needed to compare them.
 pub(crate) struct Comparison<'a> {
     pub(crate) id: u32,
     pub(crate) old: &'a TableMetadata,
@@ -39,9 +38,9 @@ pub(crate) struct Comparison<'a> {
     pub(crate) unsent: Vec<String>,
     /// The columns of the events' key.
     pub(crate) key: Vec<String>,
-    /// Whether the log has shown a truncate of the whole table in between.
+    /// Whether the log has shown a truncate of the whole table between the two polls.
     pub(crate) was_truncated: bool,
-    /// What is known of the files, by `oid`.
+    /// What a sample has found in each file, by the `oid` of its table or partition.
     pub(crate) contents: BTreeMap<u32, Content>,
 }
 
@@ -90,12 +89,13 @@ impl Comparison<'_> {
         self.contents.get(&id) == Some(&content)
     }
 
-    /// Returns the files that exist at both looks, as they were and as they are.
+    /// Returns the old and new metadata of each table or partition that has a file at both polls.
     fn list_kept(&self) -> impl Iterator<Item = (u32, &FileMetadata, &FileMetadata)> {
         let files = self.new.files.iter().filter(|(_, new)| new.node != 0);
         files.filter_map(|(id, new)| Some((*id, self.old.files.get(id)?, new)))
     }
 
+    /// Returns the tables whose file was replaced, unless the new file has an old row.
     /// `VACUUM FULL` and `CLUSTER` make a new file too, but keep the rows as they are.
     fn list_replaced(&self) -> impl Iterator<Item = (u32, &FileMetadata, &FileMetadata)> {
         self.list_kept()
@@ -120,7 +120,8 @@ impl Comparison<'_> {
         attached.map(|(_, file)| &*file.name).collect()
     }
 
-    /// The log has the truncates of the table itself.
+    /// Returns the partitions that may have been truncated. The table itself is left out, because
+    /// the log has its truncates.
     fn list_emptied(&self) -> Vec<&str> {
         let partitions = self.list_replaced().filter(|(id, ..)| *id != self.id);
         let emptied = partitions.filter(|(_, old, new)| old.has_rows || !new.has_all_rows);
@@ -135,7 +136,8 @@ impl Comparison<'_> {
         let name = &new.name;
         let alters_key = self.key.contains(name) || self.new.key.contains(name);
         let mut files = self.new.files.iter().filter(|(_, file)| file.node != 0);
-        // Rows that were deleted under their new keys are still in the copy.
+        // An empty table has no value that could have changed. A changed key still counts, because
+        // rows that were deleted under their new keys remain in the consumer's copy.
         if !alters_key && files.all(|(id, _)| self.is(*id, Content::Empty)) {
             return None;
         }
@@ -145,7 +147,8 @@ impl Comparison<'_> {
             return Some(SilentChange { cause, kind: SilentKind::Other, alters_key });
         }
         let Some(old) = old else {
-            // `VACUUM FULL` writes a default into the rows, and then nothing tells of it.
+            // `VACUUM FULL` writes a default into the rows, and the catalog then no longer shows
+            // that the column was filled. So a new file counts too.
             let is_filled =
                 new.is_filled || self.list_kept().any(|(_, old, new)| old.node != new.node);
             let cause = format!("column {name:?} was added with values for the existing rows");
@@ -155,7 +158,7 @@ impl Comparison<'_> {
                 alters_key,
             });
         };
-        // The server changes between these two without a rewrite if its time zone is UTC.
+        // If its time zone is UTC, the server converts between these two types without a rewrite.
         let is_time = |id| id == Type::TIMESTAMP.oid() || id == Type::TIMESTAMPTZ.oid();
         let is_converted = old.type_id != new.type_id && is_time(old.type_id);
         let is_rewritten = old.version != new.version && self.are_all_replaced();
@@ -173,10 +176,11 @@ impl Comparison<'_> {
     }
 }
 
-/// Names no label, because that may be a value of a hashed column.
+/// Describes a change of a type that alters stored values. The text names no enum label, because a
+/// label may be a value of a hashed column.
 fn compare_type(old: &TypeMetadata, new: &TypeMetadata) -> Option<String> {
-    // A label's row is also written when a new label needs room in the order. If not for that, it
-    // was renamed, even if it has its former text again.
+    // The server also rewrites a label's row when a new label needs room in the order. If the order
+    // is the same, the label was renamed, even if it has its former text again.
     let is_renamed = old.labels.iter().any(|(id, old)| {
         new.labels.get(id).is_none_or(|new| {
             old.text != new.text || old.version != new.version && old.order == new.order

@@ -1,7 +1,5 @@
-//! Events in Debezium's envelope (docs/changes/debezium.md).
+//! Builds events in Debezium's envelope (docs/changes/debezium.md).
 //!
-//! What lives here: keys, payloads and headers of rows, tombstones and transactions. What does not:
-//! schemas (`layout.rs`) and values (`values/debezium.rs`).
 //! Invariant: Kafka Connect's JSON converter can read every key and every payload.
 
 use std::io::Write;
@@ -21,7 +19,8 @@ use crate::table::{Op, Table, write_hex};
 const TOMBSTONE: &str = "application/x-tombstone";
 
 impl Encoder {
-    /// Counts an event of the open transaction, sent now or earlier. `total` includes it.
+    /// Counts an event of the open transaction, also one that was sent before a restart. `total` is
+    /// the number of events so far, including this one.
     pub(crate) fn count_event(&mut self, table: &Table, total: u64) {
         if self.envelope == Envelope::Native || self.transaction_topic.is_none() {
             return;
@@ -155,8 +154,9 @@ impl Encoder {
         }
     }
 
-    /// Every event needs a key. Where Debezium's is null, it is the table's name as a JSON string.
-    /// A key that is too long is a string with its hash.
+    /// Builds the event's key. Where Debezium's key would be null, this key is the table's name as
+    /// a JSON string, because every event needs one. A key that is too long becomes a string with
+    /// its hash.
     fn build_debezium_key(&self, table: &Table, key: Option<&[u8]>) -> Result<Key> {
         let head = r#"{"schema":{"type":"string","optional":false},"payload":"#;
         let Some(key) = key else {
@@ -174,7 +174,7 @@ impl Encoder {
     }
 }
 
-/// JSON allows some control characters that keys and headers don't.
+/// Escapes the control characters that JSON allows but keys and headers don't.
 fn escape_controls(json: &[u8]) -> String {
     let mut escaped = String::with_capacity(json.len());
     for character in String::from_utf8_lossy(json).chars() {
@@ -187,7 +187,8 @@ fn escape_controls(json: &[u8]) -> String {
     escaped
 }
 
-/// Names the other half of a changed key, unless that is too long for a header.
+/// Returns a header with the old or new key of a changed key, unless that key is too long for a
+/// header.
 fn build_headers(op: Op, other_key: Option<&[u8]>) -> Headers {
     let mut headers = Headers::new();
     if let Some(key) = other_key {

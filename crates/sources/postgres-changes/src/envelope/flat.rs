@@ -1,7 +1,5 @@
-//! Events that are the row itself, as after Debezium's `ExtractNewRecordState`.
+//! Builds events that are the row itself, as after Debezium's `ExtractNewRecordState`.
 //!
-//! What lives here: the added members. What does not: keys, tombstones and transactions, which are
-//! Debezium's (`debezium.rs`).
 //! Invariant: a column whose value is not known is left out. No member occurs twice.
 
 use std::io::Write;
@@ -9,7 +7,7 @@ use std::io::Write;
 use super::{EventStamp, RowChange};
 use crate::table::{Op, Table};
 
-/// Appends the new row, or what is known of a deleted one, with the added members.
+/// Appends the new row, or the known columns of a deleted row, with the envelope's own members.
 pub(super) fn write_flat(
     table: &Table,
     op: Op,

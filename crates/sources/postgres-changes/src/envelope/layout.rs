@@ -1,24 +1,22 @@
-//! The parts of Debezium's envelope that all events of a table share.
+//! Builds the parts of Debezium's envelope that all events of a table share.
 //!
-//! What lives here: the schemas, and the fixed members of `source`. What does not: single events
-//! (`envelope/debezium.rs`), and the schema of a type (`values/debezium.rs`).
 //! Invariant: a schema's members have the order of Kafka Connect's converter. A key then has the
-//! same bytes as Debezium's, and goes to the same partition.
+//! same bytes as Debezium's key, and goes to the same partition.
 
 use serde_json::{Value, json};
 
 use crate::table::names::to_topic_part;
 use crate::values::{ColumnType, describe_enum, describe_field, describe_struct, set_schema_name};
 
-/// The members of a schema and of its parameters, in the converter's order.
+/// The members of a schema and of its parameters, in the order of Kafka Connect's JSON converter.
 const MEMBERS: &str = "type fields items keys values optional name version doc parameters default \
     field scale connect.decimal.precision allowed length";
 const SNAPSHOT_STATES: &str =
     "true,first,first_in_data_collection,last_in_data_collection,last,false,incremental";
-/// `source.name` if the topic has no prefix.
+/// The value of `source.name` if the topic has no prefix.
 const DEFAULT_NAME: &str = "postrider";
 
-/// What stands before the payload of a key and of a value, if they have schemas.
+/// The JSON that precedes the payload of a key and of a value, in the envelope with schemas.
 #[derive(Default)]
 pub(crate) struct SchemaPrefixes {
     pub(crate) key: String,
@@ -31,20 +29,20 @@ pub(crate) struct Layout {
     pub(crate) heads: SchemaPrefixes,
     /// The start of the `source` object, without its closing brace.
     pub(crate) source: String,
-    /// The name without the schema, as JSON.
+    /// The table's name without its schema, as a JSON string.
     pub(crate) table: String,
 }
 
 impl Layout {
-    /// `columns` has the name and type of each column that is sent, and whether it is never null.
-    /// `key` has the same of the key's columns.
+    /// Builds the layout. `columns` has the name and type of each column that is sent, and whether
+    /// it is never null. `key` has the same three facts for each column of the key.
     pub(crate) fn new(
         [database, schema, table]: [&str; 3],
         topic: &str,
         columns: &[(&str, &ColumnType, bool)],
         key: &[(&str, &ColumnType, bool)],
     ) -> Self {
-        // Debezium's topic is its name, the schema and the table.
+        // Debezium's topic is `<name>.<schema>.<table>`, so the prefix gives `source.name`.
         let suffix = format!(".{schema}.{table}");
         let name = topic.strip_suffix(&suffix).or(topic.strip_suffix(&to_topic_part(&suffix)));
         let name = name.unwrap_or(DEFAULT_NAME);
@@ -79,7 +77,7 @@ impl SchemaPrefixes {
         Self { key: format_head(key), value: format_head(value) }
     }
 
-    /// Returns those of the transactions' topic.
+    /// Returns the prefixes for events on the transactions' topic.
     pub(crate) fn for_transactions() -> Self {
         let count = describe_struct(&[("data_collection", "string"), ("event_count", "int64")]);
         let mut value = describe_struct(&[

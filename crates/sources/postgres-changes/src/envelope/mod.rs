@@ -1,7 +1,5 @@
-//! The event around a change: its id, its key and its payload.
+//! Builds the event for a change: its id, its key and its payload.
 //!
-//! What lives here: Postrider's own envelope, and what all envelopes share. What does not: rows as
-//! JSON (`table.rs`), and when an event is sent (`stream/`).
 //! Invariant: a change has the same id whenever it is read. An event that can't be sent whole
 //! becomes a dead letter under its key.
 
@@ -28,17 +26,17 @@ use crate::envelope::layout::SchemaPrefixes;
 use crate::table::{Op, Table, Visibility, write_hex};
 use crate::values::write_string;
 
-/// The buffer keeps at most this after a large event, in bytes.
+/// The capacity that the buffer keeps after a large event, in bytes.
 const KEPT_BUFFER_BYTES: usize = 1 << 20;
 
 /// The transaction, or the moment of a snapshot, that events belong to.
 pub(crate) struct EventOrigin {
-    /// `None` for a snapshot.
+    /// The transaction's id; `None` for a snapshot.
     pub(crate) xid: Option<u32>,
     /// The server's time, in microseconds since 1970.
     pub(crate) at_us: i64,
     lsn: Lsn,
-    /// The members that all of its events share, as JSON.
+    /// The JSON members that all events of this origin share.
     members: String,
 }
 
@@ -57,7 +55,7 @@ impl EventOrigin {
     }
 }
 
-/// Where an event stands.
+/// An event's origin and its position in the stream.
 #[derive(Clone, Copy)]
 pub(crate) struct EventStamp<'a> {
     pub(crate) origin: &'a EventOrigin,
@@ -66,7 +64,7 @@ pub(crate) struct EventStamp<'a> {
     pub(crate) order: Option<u32>,
 }
 
-/// What happened to one row, or to all by a truncate. The parts are JSON.
+/// What happened to one row, or to all rows by a truncate. The byte slices are JSON.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct RowChange<'a> {
     pub(crate) key: Option<&'a [u8]>,
@@ -74,22 +72,22 @@ pub(crate) struct RowChange<'a> {
     pub(crate) after: Option<&'a [u8]>,
     /// The names of the large values that the log does not repeat, separated by commas.
     pub(crate) unchanged: &'a [u8],
-    /// The other half of a changed key.
+    /// If an update changed the key: the new key in its delete, and the old key in its insert.
     pub(crate) other_key: Option<&'a [u8]>,
     /// Whether a value was too long to be read.
     pub(crate) is_cut: bool,
 }
 
-/// The events of the open transaction so far. The native envelope does not need them.
+/// The number of events in the open transaction so far. The native envelope does not need it.
 #[derive(Default)]
 struct TransactionCounts {
     total: u64,
     by_table: BTreeMap<String, u64>,
 }
 
-/// Builds events.
+/// Builds events in the configured envelope.
 pub(crate) struct Encoder {
-    /// Makes the ids of two sources differ.
+    /// A hash of the source's identity, which makes the event ids of two sources differ.
     seed: u64,
     content_type: ContentType,
     envelope: Envelope,
@@ -179,8 +177,8 @@ impl Encoder {
         self.finish((key, table.topic.clone(), table.event_type(op).clone()), stamp, false)
     }
 
-    /// Builds the begin of a transaction, or its commit with the number of its changes' events.
-    /// Returns `None` unless they are asked for.
+    /// Builds the event for a transaction's begin, or for its commit if `events` gives the number
+    /// of its events. Returns `None` unless `transaction_topic` is set.
     pub(crate) fn encode_transaction(
         &mut self,
         events: Option<u64>,
@@ -202,7 +200,8 @@ impl Encoder {
         self.finish(names, stamp, false).map(Some)
     }
 
-    /// A key that is too long, or has a control character, is replaced by its hash.
+    /// Builds the event's key. A key that is too long, or has a control character, is replaced by
+    /// its hash.
     fn build_key(&mut self, table: &Table, key: Option<&[u8]>) -> Result<Key> {
         let out = &mut self.buffer;
         out.clear();
@@ -245,7 +244,7 @@ impl Encoder {
         self.build_entry(names, Headers::new(), stamp, position, is_cut)
     }
 
-    /// Makes an entry of the payload in the buffer.
+    /// Turns the payload in the buffer into an entry. An oversize payload gives a dead letter.
     fn build_entry(
         &mut self,
         (key, topic, event_type): (Key, Topic, EventType),
@@ -283,8 +282,8 @@ impl Encoder {
     }
 }
 
-/// A UUID of version 7: the time, then the low 42 bits of the log's position and the ordinal. Two
-/// changes collide only if they commit in one millisecond and 4 TiB of log apart.
+/// Derives a UUID of version 7 from the time, the low 42 bits of the LSN, and the ordinal. Two
+/// changes get the same id only if they commit in one millisecond and 4 TiB of log apart.
 fn derive_id(seed: u64, at: Timestamp, position: WalPosition) -> EventId {
     let lsn = (position.lsn.0 ^ seed) & ((1 << 42) - 1);
     let high = at.as_millis() << 16 | 0x7000 | lsn >> 30;

@@ -1,7 +1,5 @@
-//! Which columns a filter's names stand for, across migrations.
+//! Tracks which columns a filter's names stand for, across migrations.
 //!
-//! What lives here: the stored numbers, and finding them in the log's descriptions, which have only
-//! names. What does not: SQL (`predicate.rs`).
 //! Invariant: a name keeps its column until that column is dropped or the condition changes.
 
 use std::collections::BTreeSet;
@@ -11,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalog::ColumnInfo;
 
-/// The server cuts a name to 63 bytes, at the start of a character.
+/// The server cuts a name to 63 bytes at a character boundary, which leaves at least this many.
 const SHORTEST_CUT_NAME_BYTES: usize = 60;
 
 /// The filter under which a consumer gets a table's rows.
@@ -19,18 +17,19 @@ const SHORTEST_CUT_NAME_BYTES: usize = 60;
 #[serde(default)]
 pub(crate) struct FilterState {
     pub(crate) condition: Option<String>,
-    /// Those that the condition may name.
+    /// The columns that the condition may name.
     pub(crate) columns: Vec<BoundColumn>,
     /// Whether the log may have changes to which the publication has applied this condition.
     pub(crate) was_on_server: bool,
-    /// Whether the publication had a filter before the relay first saw this one. That filter may
-    /// have followed a rename, so it counts for as long as this one does not compile.
+    /// Whether the publication had a row filter before the relay first saw this condition. The
+    /// server's filter may have followed a column's rename, so it counts while this condition does
+    /// not compile.
     pub(crate) is_adopted: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BoundColumn {
-    /// As the condition has it.
+    /// The column's name in the condition.
     pub(crate) name: String,
     pub(crate) number: i16,
     /// Each name under which the relay has seen the column.
@@ -38,7 +37,8 @@ pub(crate) struct BoundColumn {
 }
 
 impl FilterState {
-    /// Takes up a condition and the table's columns. Returns whether other rows may meet it now.
+    /// Binds the condition's names to the table's columns. Returns whether a different set of rows
+    /// may meet the filter now.
     pub(crate) fn bind(&mut self, condition: Option<&str>, present: &[ColumnInfo]) -> bool {
         let former = self.columns.clone();
         let mut is_changed = self.condition.as_deref() != condition;
@@ -83,8 +83,9 @@ impl BoundColumn {
         present.iter().find(|column| column.number == self.number)
     }
 
-    /// Returns the column's place in a description, which may be older than `present`. Both are in
-    /// the order of the columns' numbers. `None` if it is missing or the place is not certain.
+    /// Returns the column's index in `relation`, which may be older than `present`. Both are in the
+    /// order of the columns' numbers. Returns `None` if the column is missing or its index is
+    /// uncertain.
     pub(crate) fn locate(&self, relation: &Relation, present: &[ColumnInfo]) -> Option<usize> {
         let names: Vec<&String> = relation.columns.iter().map(|column| &column.name).collect();
         let published: Vec<_> = present.iter().filter(|column| column.is_published).collect();
@@ -97,14 +98,16 @@ impl BoundColumn {
         let mut known: Vec<_> =
             (0..names.len()).filter(|index| self.names.contains(names[*index])).collect();
         if known.len() > 1 {
-            // Columns have passed a name on. Only dropped ones can have moved this one.
+            // Several columns have had one of these names. Only dropped columns can have shifted
+            // this column's index, which limits the candidates.
             let number = usize::from(self.number.unsigned_abs());
             known.retain(|index| (below.len()..number).contains(index));
         }
         if let [index] = known[..] {
             return Some(index);
         }
-        // It had a name that the relay never saw, if it follows the column with the number before.
+        // The column may have had a name that the relay never saw. It is then recognised by
+        // directly following the column with the previous number.
         let index = below.len();
         let is_next = below.last().map_or(self.number == 1, |last| {
             last.number + 1 == self.number && names.get(index - 1) == Some(&&last.name)
@@ -116,7 +119,7 @@ impl BoundColumn {
     }
 }
 
-/// Returns whether SQL may name a column. It errs only towards yes; the server has the last word.
+/// Returns whether the SQL may name the column. It errs only towards yes.
 pub(crate) fn may_name(sql: &str, name: &str) -> bool {
     let sql = sql.to_lowercase();
     let word = name.to_lowercase().replace('"', "\"\"");

@@ -1,8 +1,6 @@
-//! An entry's `filter`: an SQL condition that the server evaluates for the relay.
+//! Compiles an entry's `filter`, an SQL condition that the server evaluates for the relay.
 //!
-//! What lives here: compiling a condition for one description of a table, and the check of `init`.
-//! What does not: what follows for a change (`stream/filter.rs`).
-//! Invariant: the stream, a snapshot and `init` compile a condition here alike.
+//! Invariant: the stream, a snapshot and `init` all compile a condition here, in the same way.
 
 mod columns;
 mod predicate;
@@ -22,7 +20,8 @@ use crate::table::row_key::has_old_rows;
 pub(crate) use columns::FilterState;
 pub(crate) use predicate::{NeededTexts, Predicate, Texts, Verdict};
 
-/// Waits for a lock on table `$1`, so it runs only for a generated column that the log lacks.
+/// Reads a generated column's expression. It waits for a lock on table `$1`, so it runs only for a
+/// generated column that the log lacks.
 const EXPRESSION: &str =
     "SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef WHERE adrelid = $1 AND adnum = $2";
 
@@ -36,8 +35,8 @@ pub(crate) async fn has_row_filter(connections: &Connections, info: &TableInfo) 
     only_row(&connections.query("check the publications", HAS_ROW_FILTER, &params).await?)?.cell(0)
 }
 
-/// Compiles the filter for rows that `relation` describes. `now` is `None` if the table is gone.
-/// The inner error says why the condition does not fit these rows.
+/// Compiles the filter for rows that `relation` describes. `current` is `None` if the table is
+/// gone. The inner error says why the condition does not fit these rows.
 pub(crate) async fn compile(
     connections: &Connections,
     (rule, state): (&TableConfig, &FilterState),
@@ -58,7 +57,7 @@ pub(crate) async fn compile(
             }
         }
     }
-    // These were dropped before the relay could learn their numbers.
+    // Add the named columns that were dropped before the relay could learn their numbers.
     for (index, Column { name, .. }) in relation.columns.iter().enumerate() {
         if may_name(condition, name) && !state.columns.iter().any(|bound| bound.name == *name) {
             builder.inputs.push(Input::new(name, 0, relation, index));
@@ -74,7 +73,7 @@ pub(crate) async fn compile(
     builder.compile(connections).await
 }
 
-/// Compiles the filter for the table as it is now. The rows' values are all its columns.
+/// Compiles the filter for the table as the catalog has it, for rows that have all its columns.
 pub(crate) async fn compile_present(
     connections: &Connections,
     entry: (&TableConfig, &FilterState),
@@ -96,8 +95,8 @@ pub(crate) async fn compile_present(
     compile(connections, entry, &relation, Some(info)).await
 }
 
-/// Returns the schema and table by which the condition may qualify a column. The entry's name also
-/// serves a renamed table and a partition.
+/// Returns the schema and table by which the condition may qualify a column. For a renamed table or
+/// a partition, these come from the entry's exact name.
 fn find_alias<'a>(rule: &'a TableConfig, relation: &'a Relation) -> (&'a str, &'a str) {
     let is_own =
         rule.is_pattern() || rule.name == format!("{}.{}", relation.namespace, relation.name);

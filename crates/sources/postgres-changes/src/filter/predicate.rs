@@ -1,7 +1,6 @@
-//! The statements by which the server checks a condition and evaluates it for given values.
+//! Builds and runs the statements by which the server checks a condition and evaluates it for given
+//! values.
 //!
-//! What lives here: that SQL, and telling a row's error from the batch's. What does not: which
-//! column a name stands for (`columns.rs`).
 //! Invariant: each statement is read-only, has the pool's search path and time limit, and does not
 //! name the table, so it takes no lock on it. No message repeats a value of a row.
 
@@ -20,20 +19,20 @@ use super::columns::may_name;
 use crate::catalog::ColumnInfo;
 
 const ACTION: &str = "evaluate a filter";
-/// The time zone and the order of dates stay the session's, as for a publication's row filter. The
-/// log's texts mean the same under any.
+/// The settings under which a condition runs. The time zone and date order stay the session's, as
+/// for a publication's row filter. The log's texts mean the same under any zone and order.
 const SETTINGS: &str = "SET TRANSACTION READ ONLY; SET LOCAL constraint_exclusion = on;
     SET LOCAL bytea_output = hex; SET LOCAL extra_float_digits = 1; SET LOCAL array_nulls = on";
-/// Classes of errors that say nothing about the condition or a row.
+/// SQLSTATE prefixes of errors that say nothing about the condition or a row.
 const SERVER_TROUBLE: [&str; 8] = ["080", "25", "40", "53", "55", "57", "58", "XX"];
 /// The server's functions that refuse a logged text after its type was altered.
 const INPUT_ROUTINES: [&str; 2] = ["enum_in", "record_in"];
-/// The server reads these as a time when it parses the condition.
+/// The server turns these literals into the current time when it parses the condition.
 const MOVING_TIMES: [&str; 4] = ["'now'", "'today'", "'tomorrow'", "'yesterday'"];
 
-/// For each type `$2` with modifier `$3` of column `$4` in table `$1`: its base type, its
-/// collation, and whether it can silently take a built-in type's operators. A dropped column keeps
-/// its collation.
+/// For each type `$2` with modifier `$3` of column `$4` in table `$1`, reads the base type, the
+/// collation, and whether an implicit cast can give it a built-in type's operators. A dropped
+/// column keeps its collation.
 const TYPES: &str = "SELECT format_type(b.id, b.modifier),
         coalesce((SELECT ' COLLATE ' || a.attcollation::regcollation::text FROM pg_attribute AS a
             JOIN pg_collation AS k ON k.oid = a.attcollation AND k.collname <> 'default'
@@ -53,7 +52,7 @@ const TYPES: &str = "SELECT format_type(b.id, b.modifier),
 /// The values of one row that a condition needs.
 pub(crate) type Texts = Vec<Option<String>>;
 
-/// Those values of the rows of a chunk.
+/// The values that a condition needs, for each row of a chunk.
 #[derive(Default)]
 pub(crate) struct NeededTexts {
     pub(crate) rows: Vec<Texts>,
@@ -68,11 +67,11 @@ impl NeededTexts {
     }
 }
 
-/// What a condition says of a row.
+/// The result of a condition for one row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Meets,
-    /// False or NULL.
+    /// The condition is false or NULL.
     Fails,
     /// The condition raised an error, so the row does not meet it.
     Raises,
@@ -80,11 +79,11 @@ pub(crate) enum Verdict {
     Unknown,
 }
 
-/// A column, under the name that SQL uses for it.
+/// A column that a condition may use, under the name that the SQL has for it.
 pub(super) struct Input {
     name: String,
     number: i16,
-    /// Its place in a row.
+    /// The column's index in a row.
     index: usize,
     type_id: u32,
     modifier: i32,
@@ -104,7 +103,7 @@ struct TypeSql {
     has_other_operators: bool,
 }
 
-/// A condition, and the columns that it may name.
+/// Compiles a condition, given the columns that it may name.
 pub(super) struct PredicateBuilder<'a> {
     condition: String,
     relation: &'a Relation,
@@ -112,9 +111,9 @@ pub(super) struct PredicateBuilder<'a> {
     pub(super) inputs: Vec<Input>,
     /// Generated columns that a row lacks, with their expressions.
     generated: Vec<(Input, String)>,
-    /// The columns of those expressions.
+    /// The columns that the expressions in `generated` use.
     pub(super) generated_inputs: Vec<Input>,
-    /// Of the inputs, the bases and the generated columns, in this order.
+    /// The types of `inputs`, `generated_inputs` and `generated`, in this order.
     types: Vec<TypeSql>,
     is_utc: bool,
     has_usual_intervals: bool,
@@ -175,7 +174,8 @@ impl<'a> PredicateBuilder<'a> {
         Ok(())
     }
 
-    /// Returns a stand-in for the table. `value` gives the SQL of each value that `from` yields.
+    /// Returns a subquery that stands in for the table. `value` gives the SQL of each value that
+    /// `from` yields.
     fn format_table(&self, from: &str, value: impl Fn(usize, &TypeSql) -> String) -> String {
         let mut inner = vec!["postrider_row.n AS postrider_n".to_owned()];
         let mut outer = vec!["postrider_n".to_owned()];
@@ -213,7 +213,8 @@ impl<'a> PredicateBuilder<'a> {
     }
 
     /// Removes the schema from the `schema.table.column` that an error points at, because the
-    /// stand-in has none. `skipped` characters of the statement come before the condition.
+    /// subquery that stands in for the table has no schema. `skipped` characters of the statement
+    /// precede the condition.
     fn remove_schema(&mut self, error: &DbError, skipped: usize) -> Option<()> {
         let ErrorPosition::Original(position) = error.position()? else { return None };
         let (at, _) =
@@ -227,14 +228,15 @@ impl<'a> PredicateBuilder<'a> {
             .then(|| self.condition.replace_range(at..=end, ""))
     }
 
-    /// The inner error says why the condition is refused.
+    /// Has the server check the condition. The inner error says why the condition is refused.
     pub(super) async fn compile(
         mut self,
         connections: &Connections,
     ) -> Result<Result<Predicate, String>> {
         self.load_types(connections).await?;
         let explain = self.format_explain();
-        // Only one whole expression fits both between these words and between parentheses.
+        // Only a single whole expression parses both between CASE WHEN and THEN, as here, and
+        // between parentheses, as below.
         let start = format!("{explain}CASE WHEN ");
         let plan = loop {
             let sql = format!("{start}{}\n THEN true ELSE false END", self.condition);
@@ -263,7 +265,8 @@ impl<'a> PredicateBuilder<'a> {
         Ok(self.finish(&shown))
     }
 
-    /// Builds the statement for the columns that the planner's form of the condition has.
+    /// Builds the predicate. It takes only the columns in `shown`, the planner's form of the
+    /// condition.
     fn finish(&self, shown: &str) -> Result<Predicate, String> {
         if shown.contains("postrider_row.n") {
             return Err("it uses the row as a whole, so name single columns instead".to_owned());
@@ -317,17 +320,17 @@ impl<'a> PredicateBuilder<'a> {
     }
 }
 
-/// A condition that is ready for the rows of one description of a table.
+/// A condition that is compiled for the rows of one description of a table.
 pub(crate) struct Predicate {
     sql: String,
-    /// The places in a row of the values that it needs.
+    /// The index in a row of each value that the condition needs.
     pub(crate) indexes: Vec<usize>,
     /// The condition, if it means the same in a snapshot's query of the table itself.
     pub(crate) portable: Option<String>,
 }
 
 impl Predicate {
-    /// Returns the values that it needs, or `None` if one is missing.
+    /// Returns the values that the condition needs, or `None` if one of them is missing.
     pub(crate) fn select(&self, values: &[Value<'_>]) -> Option<Texts> {
         self.indexes.iter().map(|index| to_text(*values.get(*index)?).ok()).collect()
     }
@@ -360,7 +363,8 @@ impl Predicate {
                 return describe_refusal(&error).map(Err);
             }
             if part.len() > 1 {
-                // Halving finds the rows that raise the error, and spares their neighbours.
+                // Halving the batch finds the rows that raise the error, so other rows get a
+                // verdict.
                 let (left, right) = part.split_at(part.len() / 2);
                 parts.extend([(start + left.len(), right), (start, left)]);
             } else if let Some(verdict) = verdicts.get_mut(start) {
@@ -384,7 +388,7 @@ impl Predicate {
     }
 }
 
-/// Fails for a value that the log has left out or cut.
+/// Returns a value's text, or `None` for NULL. Fails if the log has left the value out or cut it.
 fn to_text(value: Value<'_>) -> Result<Option<String>, ()> {
     match value {
         Value::Null => Ok(None),
@@ -393,7 +397,7 @@ fn to_text(value: Value<'_>) -> Result<Option<String>, ()> {
     }
 }
 
-/// Returns the server's reason, and fails if the statement merely ran out of time.
+/// Returns why the server refused the condition. Fails if the statement only timed out.
 fn describe_refusal(error: &DbError) -> Result<String> {
     if *error.code() == SqlState::QUERY_CANCELED {
         return Err(Error::transient(format!(
@@ -407,7 +411,8 @@ fn describe_refusal(error: &DbError) -> Result<String> {
     })
 }
 
-/// Runs a statement with arrays of texts. The inner error is about the condition or a value.
+/// Runs a statement whose parameters are arrays of texts. The inner error was caused by the
+/// condition or by a value.
 async fn run(
     connections: &Connections,
     sql: String,

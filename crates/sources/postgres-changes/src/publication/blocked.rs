@@ -1,8 +1,7 @@
-//! Tables whose updates and deletes PostgreSQL refuses because of our publications.
+//! Finds the tables whose updates and deletes PostgreSQL refuses because of our publications.
 //!
-//! What lives here: the server's rules for that, and the remedies. What does not: avoiding it
-//! (`publication.rs`).
-//! Invariant: it reads only the catalog and locks no table. After a remedy, the writes succeed.
+//! Invariant: the check reads only the catalog and locks no table. After a remedy, the writes
+//! succeed.
 
 use postrider_core::{Notice, Result};
 use postrider_postgres_session::Param;
@@ -13,9 +12,10 @@ use crate::catalog::{parse_row, tree};
 use crate::codes;
 use crate::shared::SharedState;
 
-/// The tables and partitions whose updates or deletes the publications `$1` send, without those
-/// that are plainly in order. The server checks each partition's own identity, against the column
-/// list and the filter of the published table. `to_jsonb` reads columns that older servers lack.
+/// Lists the tables and partitions whose updates or deletes the publications `$1` send, except
+/// those that obviously work. The server checks each partition's own replica identity against the
+/// column list and the filter of the published table. `to_jsonb` reads catalog columns that older
+/// servers lack.
 const SUSPECTS: &str = concat!(
     "SELECT json_build_object('name', n.nspname || '.' || k.relname,
         'quoted', format('%I.%I', n.nspname, k.relname), 'identity', k.relreplident::text,
@@ -61,11 +61,11 @@ const SUSPECTS: &str = concat!(
 pub struct BlockedTable {
     /// The schema and the table, without quotes.
     pub table: String,
-    /// Which of PostgreSQL's rules it breaks.
+    /// Which of PostgreSQL's rules the table breaks.
     pub cause: String,
     /// The SQL statement after which the writes succeed.
     pub statement: String,
-    /// Whether that statement takes the table out of the publication, for lack of another way.
+    /// Whether `statement` takes the table out of the publication, because nothing else helps.
     pub ends_capture: bool,
 }
 
@@ -89,19 +89,20 @@ impl BlockedTable {
 struct Suspect {
     name: String,
     quoted: String,
-    /// As `pg_class.relreplident`.
+    /// The letter in `pg_class.relreplident`.
     identity: char,
-    /// The table in the publication: itself, or the one of which it is a partition.
+    /// The table that the publication lists: this table, or the partitioned table above it.
     member: String,
     member_identity: char,
     publication: String,
-    /// Those that could be its identity.
+    /// The indexes that could be the table's replica identity.
     indexes: Vec<UniqueIndex>,
     /// The publication's column list.
     listed: Option<Vec<String>>,
     /// The columns in the publication's filter.
     filtered: Vec<String>,
-    /// Generated columns that are not published. Empty before version 18, which has no such rule.
+    /// The generated columns that are not published. Empty before version 18, where they do not
+    /// block writes.
     generated: Vec<String>,
 }
 
@@ -109,9 +110,10 @@ struct Suspect {
 struct UniqueIndex {
     name: String,
     is_primary: bool,
-    /// Whether `REPLICA IDENTITY USING INDEX` has named it.
+    /// Whether `REPLICA IDENTITY USING INDEX` has named this index.
     is_chosen: bool,
-    /// Whether it belongs to the index that identifies the partitioned table's rows.
+    /// Whether this index is a partition of the index that is the partitioned table's replica
+    /// identity.
     is_members: bool,
     columns: Vec<String>,
 }
@@ -166,7 +168,7 @@ impl Suspect {
             Ok(identity) => self.find_cause(identity)?,
             Err(cause) => cause.to_owned(),
         };
-        // A partition should have the identity of its table.
+        // A partition should have the same replica identity as its partitioned table.
         let inherited = match self.member_identity {
             'f' => Some(Identity::Full),
             _ => self.find_index(|index| index.is_members),

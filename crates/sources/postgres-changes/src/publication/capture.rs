@@ -1,9 +1,7 @@
-//! Records the tables' past, and publishes new tables, while the relay runs.
+//! Publishes new tables, and records the tables' protected names, while the relay runs.
 //!
-//! What lives here: noticing them, and when they are added. What does not: which tables the
-//! settings match, and their statements (`publication.rs`).
-//! Invariant: it never takes a table out of capture, never waits for a lock, and never publishes
-//! what is held back for a person.
+//! Invariant: this task never takes a table out of capture, never waits for a lock, and never
+//! publishes what is held back for a person.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -19,18 +17,21 @@ use crate::publication::{self, MatchedTable, PublicationSetup, Scope, held_back}
 use crate::rules::past;
 use crate::shared::SharedState;
 
-/// A migration can finish in this time, and an operator's `init` with stricter rules come first.
+/// How long a new table waits before it is published. In this time its migration can finish, and an
+/// operator can run `init` with stricter entries.
 const MIN_TABLE_AGE: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// With many tables the look takes at most one part in so many of the time,
+/// The pause is this many times as long as the last poll took, which matters with many tables.
 const POLL_TIME_SHARE: u32 = 20;
-/// but comes at least this often.
+/// The longest pause between two polls.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// For what [`DIGEST`] does not show, such as a new right of the role.
+/// How often tables are checked although [`DIGEST`] is unchanged. The digest does not show
+/// everything, for example a new right of the role.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
-/// Changes when a table appears, or gets another name, owner, parent, key or publication, and
-/// when a column of a protected table does. It reads each catalog once, and takes no lock.
+/// Reads a digest that changes when a table appears, or gets another name, owner, parent, key or
+/// publication, and when a protected table's columns change. It reads each catalog once, and takes
+/// no lock.
 const DIGEST: &str = "SELECT concat_ws(' ',
     (SELECT sum(hashtext(concat_ws(' ', c.oid, c.relname, c.relnamespace, c.relowner, c.relnatts,
             c.relreplident, c.relpersistence, i.indexrelid, i.indisvalid)))
@@ -45,17 +46,18 @@ const DIGEST: &str = "SELECT concat_ws(' ',
 
 struct TableWatch<'a> {
     shared: &'a SharedState,
-    /// What the log has said already.
+    /// The tables for which `changes_table_not_published` has been logged.
     reported_tables: &'a mut HashSet<String>,
-    /// The catalog and the entries at the last look.
+    /// The catalog's digest and the entries at the last check.
     last_inputs: Option<(String, Arc<TableConfigs>)>,
-    /// When to look even if those are the same.
+    /// When to check the tables even if `last_inputs` is unchanged.
     due_at: Instant,
-    /// Since when each waiting table has had its name.
+    /// For each table that waits to be published, when it was first seen under its current name.
     first_seen_at: HashMap<(u32, String), Instant>,
 }
 
-/// Runs until it is dropped. Of the readers of one source, one watches and the others stand by.
+/// Watches for new tables until the future is dropped. Of the readers of one source, one watches
+/// and the others stand by.
 pub(crate) async fn run(shared: Arc<SharedState>) {
     let mut reported_tables = shared.capture.lock().await;
     let mut watch = TableWatch {
@@ -69,7 +71,7 @@ pub(crate) async fn run(shared: Arc<SharedState>) {
     loop {
         sleep(pause).await;
         let began = Instant::now();
-        // The readers meet the same failures of the database, and report them.
+        // The error is not reported here, because the readers get the same errors and report them.
         if watch.poll().await.is_err() {
             watch.last_inputs = None;
         }
@@ -103,7 +105,8 @@ impl TableWatch<'_> {
         let mut selection = setup.select(&rules, Scope::Incomplete).await?;
         let first_seen_at = std::mem::take(&mut self.first_seen_at);
         for table in std::mem::take(&mut selection.matched) {
-            // Until a table that has got a key is published anew, the log lacks its deletes.
+            // A published table that has got a key does not wait like a new table, because the log
+            // lacks its deletes until it is published again.
             let is_new = table.info.publication.is_none();
             if !table.needs_publishing() || is_new && !self.is_old_enough(&table, &first_seen_at) {
                 continue;

@@ -1,10 +1,8 @@
-//! Relays of release 1516d68, which leave `filter` to the publication.
+//! Detects and locks out relays of release 1516d68, which leave `filter` to the publication.
 //!
-//! What lives here: telling them from later relays, and keeping them away. What does not: the
-//! publications themselves (`publication.rs`).
 //! Invariant: before a filter applies in the relay alone, the publications get a comment that such
-//! a relay refuses. It checks the comment after it has connected and before it reads, so only one
-//! that is connected already could still send a row.
+//! a relay refuses. That relay checks the comment after it has connected and before it reads, so it
+//! can still send a row only if it is connected already.
 
 use std::time::Duration;
 
@@ -14,17 +12,20 @@ use postrider_postgres_session::{Connection, Connections, ReadCell, only_row, qu
 use postrider_store_postgres::tables::Names;
 use tokio_postgres::types::Type;
 
-/// Ends the comment of publications that such a relay must not read.
+/// The suffix of a publication's comment that makes relays of release 1516d68 refuse it.
 pub(crate) const COMMENT_SUFFIX: &str = "; the relay applies filters";
 
-/// The server's process can hold a slot for a moment after a present relay has left it.
+/// How often the check for an old relay is repeated. The server's process can hold a slot for a
+/// moment after a current relay has left it.
 const POLL_ATTEMPTS: u32 = 5;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Held while a session reads slot `$1`. It is shared and never awaited. The number is "post".
+/// Takes the advisory lock that a session holds while it reads slot `$1`. The lock is shared and
+/// never awaited. The number is "post" in ASCII.
 const ANNOUNCE: &str = "SELECT pg_try_advisory_lock_shared(1886352244, hashtext($1))";
 
-/// Whether a slot of the outbox has a reader without that lock. One that is being created has none.
+/// SQL for whether a slot of the outbox has a reader that does not hold the lock of [`ANNOUNCE`]. A
+/// slot that is being created counts as having no reader.
 macro_rules! is_connected {
     () => {
         "EXISTS (SELECT FROM {schema}.change_state AS s
@@ -36,7 +37,7 @@ macro_rules! is_connected {
     };
 }
 
-/// Fails while such a relay is connected.
+/// Fails while a relay of release 1516d68 is connected.
 pub(crate) const REFUSE: &str = concat!(
     "DO $do$
 BEGIN

@@ -1,7 +1,7 @@
-//! The new tables that only a person may publish.
+//! Decides which new tables only a person may publish.
 //!
-//! Strict mode holds back all of them. Without it, a copy of protected data can only be guessed
-//! from the names of its columns.
+//! Strict mode holds back every new table. Otherwise a table is held back if the names of its
+//! columns suggest that it is a copy of protected data.
 
 use postrider_core::Result;
 use postrider_postgres_session::{Param, ReadCell};
@@ -12,7 +12,7 @@ use crate::publication::MatchedTable;
 use crate::publication::member::is_sent;
 use crate::shared::SharedState;
 
-/// The tables in the publications `$2` of whose columns table `$1` has every name.
+/// Lists the tables in the publications `$2` whose column names all occur in table `$1`.
 const LOOKALIKES: &str = "WITH own AS MATERIALIZED (SELECT ARRAY(SELECT attname FROM pg_attribute
         WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped ORDER BY 1) AS names)
     SELECT n.nspname || '.' || c.relname FROM own, pg_publication AS p
@@ -21,8 +21,8 @@ const LOOKALIKES: &str = "WITH own AS MATERIALIZED (SELECT ARRAY(SELECT attname 
     WHERE p.pubname = ANY ($2) AND own.names @> ARRAY(SELECT attname FROM pg_attribute
         WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped ORDER BY 1)";
 
-/// Returns why a table is left to a person's `init`. A backup or the next version of a protected
-/// table has its data, but may match only a pattern.
+/// Returns why only a person's `init` may publish a table. A backup or the next version of a
+/// protected table has the same data, but may match only a pattern that protects nothing.
 pub(crate) async fn find_reason(
     shared: &SharedState,
     table: &MatchedTable,

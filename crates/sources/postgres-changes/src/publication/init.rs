@@ -15,18 +15,18 @@ use crate::rules::approval::{self, Approval, Approvals};
 use crate::rules::{past, stored_rules};
 use crate::shared::SharedState;
 
-/// How often `init` makes its plan if tables change meanwhile.
+/// How often `init` tries, if tables change between planning and running.
 const ATTEMPTS: usize = 3;
 
 /// Who runs `init`.
 #[derive(Clone, Copy)]
 pub(crate) enum Actor<'a> {
-    /// Hears of each table before it is approved.
+    /// A person. The callback gets a sentence about each table before the table is approved.
     Person(&'a (dyn Fn(String) + Sync)),
     Relay,
 }
 
-/// Runs the plan. After a failure, what was committed stays, and another run does the rest.
+/// Plans and runs `init`. After a failure, what was committed stays, and another run does the rest.
 pub(crate) async fn run(shared: &SharedState, actor: Actor<'_>) -> Result<()> {
     let rules = shared.rules();
     let mut attempt = 1;
@@ -49,7 +49,8 @@ async fn try_once(shared: &SharedState, rules: &Arc<TableConfigs>, actor: Actor<
     let mut selection = setup.select_for_init(rules).await?;
     let mut approvals = Vec::new();
     match actor {
-        // Such a start must not loosen anything, whichever file it has.
+        // The stored entries are strict, and a relay's start must not loosen them, whatever its
+        // file says.
         Actor::Relay if was_strict => return Ok(()),
         Actor::Relay if config.strict => {
             selection.matched.clear();
@@ -88,7 +89,8 @@ async fn read_log_end(shared: &SharedState) -> Result<u64> {
     Ok(only_row(&rows)?.cell::<i64>(0)?.cast_unsigned())
 }
 
-/// Returns the table's approvals with a new one, unless the latest one says the same.
+/// Returns the table's approvals with a new one added, or `None` if the latest approval is the
+/// same.
 fn approve(table: &MatchedTable, at: u64, name: &dyn Fn(String)) -> Option<(u32, Approvals)> {
     let old = &table.chosen.history.approvals;
     let new = Approval::new(table);

@@ -1,4 +1,4 @@
-//! What `init`, `status` and `doctor` say about a table's key and replica identity.
+//! Writes what `init`, `status` and `doctor` say about a table's key and replica identity.
 //!
 //! Invariant: the statements of a remedy can be run as they are, in their order, and none makes the
 //! table's updates fail.
@@ -19,7 +19,7 @@ use crate::publication::remedy::find_full_prerequisite;
 use crate::table::row_key::{KeyChoice, has_old_rows, is_deferrable, is_sent, list_declared};
 use crate::table::to_relation;
 
-/// The partitions of the tables `$1`, on every level. It takes no lock.
+/// Lists the partitions of the tables `$1`, on every level. It takes no lock.
 const PARTITIONS: &str = "SELECT json_build_object('schema', n.nspname, 'table', c.relname,
         'identity', c.relreplident::text,
         'indexes', (SELECT coalesce(json_object_agg(r.relname,
@@ -36,13 +36,14 @@ const PARTITIONS: &str = "SELECT json_build_object('schema', n.nspname, 'table',
 struct Partition {
     schema: String,
     table: String,
-    /// As `pg_class.relreplident`.
+    /// The letter in `pg_class.relreplident`.
     identity: String,
-    /// For an index of the partitioned table: the partition's, and whether that is its identity.
+    /// Maps each index of the partitioned table to the partition's index, and to whether that index
+    /// is the partition's replica identity.
     indexes: HashMap<String, (String, bool)>,
 }
 
-/// The partitions of some tables.
+/// The partitions of several tables, by the `oid` of the partitioned table.
 pub(crate) struct Partitions(HashMap<u32, Vec<Partition>>);
 
 impl Partitions {
@@ -66,13 +67,13 @@ enum Identity<'a> {
     Index(&'a UniqueIndex),
 }
 
-/// One table under its entry.
+/// Advises on the key and replica identity of one table under its entry.
 pub(crate) struct KeyAdvice<'a> {
     info: &'a TableInfo,
     rule: &'a TableConfig,
     partitions: &'a [Partition],
     version: i32,
-    /// The key that a new sink gets.
+    /// The key columns that a new sink's events would have.
     pub(crate) key: Vec<String>,
 }
 
@@ -83,7 +84,7 @@ impl<'a> KeyAdvice<'a> {
         (config, edition, version): (&ChangesConfig, &Edition, i32),
         partitions: &'a Partitions,
     ) -> Self {
-        // The table as it is once `init` has published it.
+        // Choose the key for the table as it will be once `init` has published it.
         let mut published = info.clone();
         for column in &mut published.columns {
             column.is_published |= can_publish(&column.generated, version);
@@ -137,7 +138,8 @@ impl<'a> KeyAdvice<'a> {
                     column.name == *name && can_publish(&column.generated, self.version)
                 })
             };
-            // In place of an identity, an index could lack the columns of a row filter.
+            // An existing replica identity is not replaced by an index, which could lack the
+            // columns of a row filter.
             !info.has_identity
                 && index.is_not_null
                 && !index.is_deferrable
@@ -169,7 +171,8 @@ impl<'a> KeyAdvice<'a> {
         })
     }
 
-    /// The partitions come first: the table's own identity decides whether updates are published.
+    /// Returns the statements that set the replica identity. The partitions come first, because the
+    /// table's own identity decides whether updates are published.
     fn format_statements(&self, identity: Identity<'_>) -> String {
         let info = self.info;
         let letter = match identity {
@@ -203,7 +206,7 @@ impl<'a> KeyAdvice<'a> {
         format!("run {}", Vec::from_iter(all).join("; "))
     }
 
-    /// Returns what the table can't do for want of a better key, a sentence each.
+    /// Returns one notice for each limit that the table has because of its key.
     pub(crate) fn list_notes(&self) -> Vec<Notice> {
         let Self { info, rule, key, .. } = self;
         let mut notes = Vec::new();

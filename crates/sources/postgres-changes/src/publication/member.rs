@@ -1,8 +1,7 @@
-//! How one table stands in the publications, how it should, and the statements between the two.
+//! Plans the statements that change how one table is published.
 //!
-//! What lives here: column lists and row filters. What does not: running statements (`script.rs`).
 //! Invariant: a table leaves and enters the publications in one transaction, so no change is
-//! missed. A column that a list keeps back is not published while it may be a hidden one.
+//! missed. A column that a column list leaves out is not published while it may be a hidden column.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -21,7 +20,8 @@ use crate::config::TableConfig;
 use crate::publication::script::{self, TableChange};
 use crate::publication::selection::ChosenTable;
 
-/// The tables of the publications `$1`. It takes no lock. `to_jsonb` reads what older servers lack.
+/// Lists the tables of the publications `$1`. It takes no lock. `to_jsonb` reads catalog columns
+/// that older servers lack.
 const PRESENT: &str = "SELECT json_build_object('table', format('%I.%I', n.nspname, c.relname),
         'publication', array_position($1, p.pubname::text) - 1, 'row', concat(r.oid, ':', r.xmin),
         'columns', to_jsonb(r) -> 'prattrs',
@@ -30,25 +30,25 @@ const PRESENT: &str = "SELECT json_build_object('table', format('%I.%I', n.nspna
     JOIN pg_class AS c ON c.oid = r.prrelid JOIN pg_namespace AS n ON n.oid = c.relnamespace
     WHERE p.pubname = ANY ($1) ORDER BY p.pubname";
 
-/// Takes the lock of a `SELECT` on the table.
+/// Reads a table's row filter. It takes the same lock on the table as a `SELECT`.
 const ROW_FILTER: &str = "SELECT pg_get_expr(prqual, prrelid) FROM pg_publication_rel
     WHERE oid = split_part($1, ':', 1)::oid";
 
-/// A table's place in a publication.
+/// How a publication lists a table now.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct PresentMember {
-    /// Quoted.
+    /// The table's quoted name.
     table: String,
     pub(crate) publication: usize,
-    /// As in [`MemberRecord::row`].
+    /// The `oid` and `xmin` of the table's row in `pg_publication_rel`.
     row: String,
     pub(crate) columns: Option<BTreeSet<i16>>,
     pub(crate) has_filter: bool,
 }
 
-/// The place that a table should have.
+/// How a publication should list a table.
 pub(crate) struct WantedMember {
-    /// 0 for all operations, 1 for inserts and truncates.
+    /// The publication's index: 0 for all operations, 1 for inserts and truncates.
     pub(crate) publication: usize,
     pub(crate) columns: Option<BTreeSet<i16>>,
     pub(crate) filter: Option<String>,
@@ -59,8 +59,9 @@ impl PresentMember {
         self.publication > 0 || self.columns.is_some() || self.has_filter
     }
 
-    /// Returns whether it lacks one of the columns `sent`, or has a row filter other than `filter`.
-    /// Release 1516d68 kept no record of its filters, so those count as right.
+    /// Returns whether the publication lacks one of the columns `sent`, or has a row filter other
+    /// than `filter`. Release 1516d68 kept no record of its filters, so a filter without a record
+    /// counts as right.
     pub(crate) fn is_narrower(
         &self,
         sent: &BTreeSet<i16>,
@@ -76,7 +77,7 @@ impl PresentMember {
 }
 
 impl WantedMember {
-    /// Says so if the server sends more of a published table than it should.
+    /// Returns a warning if the server sends more of a published table than it should.
     pub(crate) fn describe_widened(&self, present: &[PresentMember]) -> Option<String> {
         let is_wider = |one: &PresentMember| {
             let has_more =
@@ -99,7 +100,7 @@ pub(crate) struct Transition<'a> {
     pub(crate) history: &'a TableHistory,
     pub(crate) present: &'a [PresentMember],
     pub(crate) wanted: &'a WantedMember,
-    /// The server's.
+    /// The server's `server_version_num`.
     pub(crate) version: i32,
 }
 
@@ -115,7 +116,8 @@ pub(crate) async fn list_present(
     Ok(all)
 }
 
-/// Stored generated columns are published from version 18 on, virtual ones never.
+/// Returns whether the server can publish a column with this `attgenerated`. Stored generated
+/// columns are published from version 18 on, virtual ones never.
 pub(crate) fn can_publish(generated: &str, version: i32) -> bool {
     generated.is_empty() || generated == "s" && version >= 180_000
 }
@@ -125,8 +127,9 @@ pub(crate) fn is_sent(info: &TableInfo, rule: &TableConfig, name: &String) -> bo
     info.is_key(name) || rule.key.contains(name) || rule.has_column(name)
 }
 
-/// Returns the columns that the present list keeps back, and that may be a hidden one under a new
-/// name. The hidden name is then gone, or belongs to a later column or to one that was published.
+/// Returns the columns that the publication's column list leaves out, and that may be a hidden
+/// column under a new name. That is possible if the hidden name is gone, or belongs to a later or a
+/// published column.
 pub(crate) fn list_withheld<'a>(
     info: &'a TableInfo,
     rule: &TableConfig,
@@ -152,8 +155,8 @@ pub(crate) fn list_withheld<'a>(
     info.columns.iter().filter(is_withheld).collect()
 }
 
-/// Returns, for each child that is not published yet, a column that a parent's list holds back. The
-/// child has that column too.
+/// For each child table that is not published yet, returns a column that a parent's column list
+/// withholds. The child inherits that column.
 pub(crate) async fn list_withheld_by_parents(
     connections: &Connections,
     chosen: &HashMap<u32, ChosenTable>,
@@ -198,7 +201,7 @@ pub(crate) fn remove(id: u32, present: &[PresentMember], publications: &[String]
 }
 
 impl Transition<'_> {
-    /// Returns what has to be done, which may be nothing.
+    /// Returns the statements that publish the table as wanted; there may be none.
     pub(crate) async fn plan(
         self,
         connections: &Connections,
@@ -285,8 +288,9 @@ impl Transition<'_> {
     }
 }
 
-/// The server accepts `SELECT DISTINCT a ORDER BY b` only if both are one expression. Parsing is
-/// enough for that, so nothing is planned or run.
+/// Returns whether the publication's row filter equals `filter`. The server accepts
+/// `SELECT DISTINCT a ORDER BY b` only if `a` and `b` are the same expression. Parsing is enough
+/// for that, so nothing is planned or run.
 async fn is_same_filter(
     connections: &Connections,
     id: u32,

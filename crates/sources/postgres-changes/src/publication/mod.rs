@@ -1,8 +1,6 @@
-//! The two publications: what they should hold, and making them so.
+//! Plans what the two publications should hold, and checks that they do.
 //!
-//! What lives here: the plan and its checks. What does not: one table's statements (`member.rs`),
-//! running them (`script.rs`), and slots (`slot.rs`).
-//! Invariant: no plan makes an update or a delete of the application fail, and none changes a
+//! Invariant: no plan makes an update or a delete of the application fail, and no plan changes a
 //! publication that Postrider has not made for this outbox.
 
 pub(crate) mod blocked;
@@ -42,8 +40,9 @@ use crate::shared::SharedState;
 use crate::table::row_key::has_old_rows;
 use crate::{codes, filter};
 
-/// For each of the publications `$1`: whether it exists, its comment, and whether it has our
-/// options. The first one has updates and deletes. `$2` is `publish_via_partition_root`.
+/// For each of the publications `$1`, reads whether it exists, its comment, and whether it has our
+/// options. Only the first publication has updates and deletes. `$2` is
+/// `publish_via_partition_root`.
 const PUBLICATIONS: &str = "SELECT p.oid IS NOT NULL, obj_description(p.oid, 'pg_publication'),
         coalesce(p.pubinsert AND p.pubtruncate AND p.pubupdate = (g.n = 1)
             AND p.pubdelete = (g.n = 1) AND p.pubviaroot = $2
@@ -52,7 +51,8 @@ const PUBLICATIONS: &str = "SELECT p.oid IS NOT NULL, obj_description(p.oid, 'pg
     FROM unnest($1::text[]) WITH ORDINALITY AS g (name, n)
     LEFT JOIN pg_publication AS p ON p.pubname = g.name ORDER BY g.n";
 
-/// Runs before the outbox is removed, while the names of its slots are still stored.
+/// Drops the outbox's publications, and notes the names of its slots for [`DROP_SLOTS`]. It runs
+/// before the outbox is removed, while those names are still stored.
 const DROP_PUBLICATIONS: &str = "DO $do$
 DECLARE
     found text;
@@ -73,8 +73,9 @@ END
 $do$;
 ";
 
-/// Comes last, because a rollback does not bring a slot back. The server's process can hold a slot
-/// for a moment after its relay has ended, so this waits up to ten seconds.
+/// Drops the outbox's slots. It runs last, because a rollback does not bring a slot back. The
+/// server's process can hold a slot for a moment after its relay has ended, so this waits up to ten
+/// seconds.
 const DROP_SLOTS: &str = "DO $do$
 DECLARE
     slots text[] := string_to_array(current_setting('postrider.slots', true), ' ');
@@ -97,9 +98,9 @@ pub struct Plan {
     /// The SQL that the publications need now, to be run in one transaction. Running it again
     /// loses no change. It fails if a filter would break the table's updates.
     pub statements: Vec<String>,
-    /// The tables that the settings match, by name.
+    /// The tables that the settings match, sorted by name.
     pub tables: Vec<PlannedTable>,
-    /// What a pattern matches and can't be captured, a sentence each, with the remedy.
+    /// One notice, with the remedy, for each table that matches a pattern but can't be captured.
     pub skipped: Vec<Notice>,
 }
 
@@ -109,15 +110,15 @@ pub struct Plan {
 pub struct PlannedTable {
     /// The schema and the table, without quotes.
     pub name: String,
-    /// The columns of its key; none if it has no key.
+    /// The columns of the table's key; empty if it has no key.
     pub key: Vec<String>,
-    /// The server's estimate of its rows.
+    /// The server's estimate of the number of rows.
     pub rows: u64,
-    /// Its size on disk without indexes, in bytes.
+    /// The table's size on disk without indexes, in bytes.
     pub bytes: u64,
-    /// What it can't do, a sentence each, with the statement that helps.
+    /// One sentence for each limit of this table, with the statement that removes the limit.
     pub notes: Vec<String>,
-    /// The same, with their codes.
+    /// The sentences of `notes`, with their codes.
     pub notices: Vec<Notice>,
 }
 
@@ -128,7 +129,8 @@ pub(crate) struct MatchedTable {
     wanted: WantedMember,
     pub(crate) notes: Vec<Notice>,
     pub(crate) key: Vec<String>,
-    /// The publication that it is in, if that is only one and has all that the entry sends.
+    /// The index of the table's publication, if the table is in exactly one and that publication
+    /// has everything that the entry sends.
     present: Option<usize>,
 }
 
@@ -139,19 +141,21 @@ impl MatchedTable {
     }
 }
 
-/// Which tables are looked at.
+/// Which tables a selection examines.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
     All,
-    /// Those that are not in the publication of all operations, or have a list or filter there.
+    /// The tables that are not in the publication of all operations, or have a column list or row
+    /// filter there.
     Incomplete,
 }
 
-/// The settings, compared with the database.
+/// The result of comparing the entries with the database's tables.
 pub(crate) struct Selection {
-    /// The tables that can be published, by name.
+    /// The tables that can be published, sorted by name.
     pub(crate) matched: Vec<MatchedTable>,
-    /// What is missing or unfit. A table that is published already stays so.
+    /// The tables that are missing or do not fit their entry. One that is published already stays
+    /// published.
     refused: Vec<UncapturedTable>,
     /// The published tables that the settings no longer ask for.
     pub(crate) unwanted: Vec<u32>,
@@ -172,7 +176,7 @@ impl Selection {
         self.refused.iter().cloned().chain(unpublished).collect()
     }
 
-    /// Refuses an entry whose exact name can't be captured.
+    /// Fails if a table that an entry names exactly can't be captured.
     fn check(self) -> Result<Self> {
         match self.refused.iter().find(|one| one.is_exact) {
             Some(refused) => {
@@ -199,7 +203,7 @@ struct PublicationInfo {
     wal_level: String,
 }
 
-/// The settings of one outbox, and a way to its database.
+/// Plans the publications of one outbox from its settings.
 pub(crate) struct PublicationSetup<'a> {
     pub(crate) connections: &'a Connections,
     pub(crate) names: &'a Names,
@@ -253,7 +257,7 @@ pub fn prepare_removal(database: &PostgresConfig, config: &ChangesConfig) -> Res
     Ok(Removal::new(database, &before, DROP_SLOTS))
 }
 
-/// Refuses a filter that the relay does not have yet, and that does not fit one of its tables.
+/// Refuses a new or changed filter that does not fit one of its tables.
 pub(crate) async fn check_new_filters(
     shared: &SharedState,
     rules: &TableConfigs,
@@ -348,7 +352,8 @@ impl<'a> PublicationSetup<'a> {
         Ok(all)
     }
 
-    /// Compares the entries with the database's tables. No table makes it fail.
+    /// Compares the entries with the database's tables. A table that does not fit is listed in the
+    /// result, and causes no error.
     pub(crate) async fn select(&self, rules: &TableConfigs, scope: Scope) -> Result<Selection> {
         let Self { connections, names, config, .. } = *self;
         let publications = self.read_publications().await?;
@@ -425,15 +430,18 @@ impl<'a> PublicationSetup<'a> {
         let has_list = present.iter().any(|one| one.columns.is_some());
         let has_filter = present.iter().any(|one| one.has_filter);
         let is_on_server = rule.apply_on == ApplyOn::Server;
-        // Such a relay would send what the filter excludes, or read the whole table again.
+        // While a relay of release 1516d68 is connected, lists and filters stay on the server.
+        // Otherwise it would send what the filter excludes, or read the whole table again.
         let waits = selection.has_former_relay;
-        // A filter in the relay shuts the first release out for good, so its owner must ask for it.
+        // Moving a filter to the relay locks release 1516d68 out for good. So in edition 1 the
+        // filter stays on the server until the owner changes the edition.
         let keeps_filter = (waits || selection.edition.is_first() && version >= 150_000)
             && (has_filter || !selection.is_closed_to_former_relays());
         let filter = if is_on_server || keeps_filter { rule.filter.clone() } else { None };
         let withheld = member::list_withheld(&info, rule, present, version);
         let withheld_note = withheld.first().map(|column| describe_withheld(&column.name));
-        // The server refuses updates of a table with a column list and a full identity.
+        // The server refuses updates of a table that has both a column list and a full replica
+        // identity.
         let can_list = version >= 150_000
             && !info.is_full
             && !(info.is_partitioned && self.config.partition_name == PartitionName::Leaf);
@@ -480,7 +488,7 @@ impl<'a> PublicationSetup<'a> {
         Ok(MatchedTable { key: keys.key, info, chosen, wanted, notes, present })
     }
 
-    /// Returns what makes the publications hold the selection.
+    /// Returns the script that makes the publications match the selection.
     pub(crate) async fn build_script(&self, selection: &Selection) -> Result<Script> {
         let publications = self.config.list_publications();
         let remove = |id: &u32| member::remove(*id, selection.list_present(*id), &publications);
@@ -592,7 +600,8 @@ fn describe_owner(info: &TableInfo) -> String {
     )
 }
 
-/// Says what a column list or a row filter costs. `had` is whether the table has them now.
+/// Returns a notice about the cost of a column list or row filter on the server. `had` says whether
+/// the table has a column list, and whether it has a row filter, before `init`.
 fn describe_server_form(
     wanted: &WantedMember,
     rule: &TableConfig,

@@ -1,6 +1,5 @@
-//! The advice to give a table a full replica identity.
+//! Words the advice to give a table a full replica identity.
 //!
-//! What lives here: that one sentence. What does not: when a table needs it.
 //! Invariant: the statement is printed only where the table's updates work after it has run.
 
 use crate::catalog::TableInfo;
@@ -11,7 +10,7 @@ pub(crate) fn advise_full_identity(info: &TableInfo) -> String {
         .unwrap_or_else(|| format!("run ALTER TABLE {} REPLICA IDENTITY FULL", info.quote_name()))
 }
 
-/// Returns what has to be done before a full replica identity, if anything.
+/// Returns what has to be done before the table can get a full replica identity, if anything.
 pub(crate) fn find_full_prerequisite(info: &TableInfo) -> Option<String> {
     Some(if let Some(column) = info.columns.iter().find(|column| column.generated == "v") {
         format!(

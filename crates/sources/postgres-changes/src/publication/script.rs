@@ -1,9 +1,7 @@
 //! Runs the statements that change the publications.
 //!
-//! What lives here: transactions, time-outs for locks, and the checks before a commit. What does
-//! not: deciding what changes (`publication.rs`, `member.rs`).
 //! Invariant: a transaction locks few tables, and waits long only while it holds no other table.
-//! Its lock conflicts with changes of the schema and with vacuum, not with reads or writes.
+//! Its locks conflict with schema changes and with vacuum, not with reads or writes.
 
 use postrider_core::{Error, Result};
 use postrider_postgres_connect::error::{code_of, driver_error, failed};
@@ -11,11 +9,13 @@ use postrider_postgres_session::{Connections, ReadCell, quote_literal};
 use tokio_postgres::types::Type;
 
 const ACTION: &str = "change the publications";
-/// The server's lock table has room for 64 locks of each connection by default.
+/// The most tables that one transaction changes. By default the server's lock table has room for 64
+/// locks per connection.
 const TABLES_PER_TRANSACTION: usize = 50;
 const NO_WAIT: &str = "SET LOCAL lock_timeout = '1ms'";
 const SHORT_WAIT: &str = "SET LOCAL lock_timeout = '20ms'";
-/// Autovacuum gives way after `deadlock_timeout`, which is one second by default.
+/// Waits long enough for autovacuum, which gives up its lock after `deadlock_timeout` (1 s by
+/// default).
 pub(crate) const LONG_WAIT: &str = "SET LOCAL lock_timeout = '2s'";
 
 /// Refuses a row filter on a column outside the replica identity. The server accepts such a filter,
@@ -42,8 +42,8 @@ BEGIN
 END
 $do$";
 
-/// Runs while the tables are locked. Since the plan was made, another table may have taken a name,
-/// or a key may have been dropped.
+/// Checks the published tables while they are locked. Since the plan was made, another table may
+/// have taken a name, or a key may have been dropped.
 const CHECK_TABLES: &str = "DO $do$
 BEGIN
     IF EXISTS (SELECT FROM unnest(current_setting('postrider.tables')::oid[]) AS t (id)
@@ -63,8 +63,8 @@ BEGIN
 END
 $do$";
 
-/// Who holds table `$1` against a change of the publications. A statement is cut before its first
-/// literal, which may be private.
+/// Describes the session whose lock on table `$1` blocks a change of the publications. Its
+/// statement is cut before the first literal, which may be private.
 const BLOCKER: &str = "SELECT format('%s holds it in %s', CASE WHEN l.pid IS NULL
             THEN 'a prepared transaction (see pg_prepared_xacts)'
             ELSE format('process %s (%s)', l.pid, concat_ws(', ', a.backend_type, a.usename,
@@ -76,34 +76,34 @@ const BLOCKER: &str = "SELECT format('%s holds it in %s', CASE WHEN l.pid IS NUL
     ORDER BY l.mode IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock'), a.xact_start
     LIMIT 1";
 
-/// What is done for one table, in one transaction.
+/// The statements for one table, which run in one transaction.
 #[derive(Debug, Default)]
 pub(crate) struct TableChange {
     pub(crate) id: u32,
-    /// Quoted.
+    /// The table's quoted name.
     pub(crate) table: String,
     pub(crate) statements: Vec<String>,
-    /// Whether the statements add it to a publication.
+    /// Whether the statements add the table to a publication.
     pub(crate) is_added: bool,
-    /// Whether it has a row filter afterwards.
+    /// Whether the table has a row filter after the statements.
     pub(crate) has_filter: bool,
-    /// Must succeed in the same transaction.
+    /// A check that must succeed in the same transaction as the statements.
     pub(crate) guard: Option<String>,
 }
 
-/// All that makes the publications match the settings.
+/// All statements that make the publications match the settings.
 pub(crate) struct Script {
     /// The name of the publication of all operations.
     pub(crate) publication: String,
-    /// Committed before anything else.
+    /// The statements that set the publications' comments. They are committed before anything else.
     pub(crate) comments: Vec<String>,
-    /// Creates the publications, or corrects their options.
+    /// The statements that create the publications, or correct their options.
     pub(crate) setup: Vec<String>,
     pub(crate) changes: Vec<TableChange>,
 }
 
 impl Script {
-    /// Returns the statements for one transaction.
+    /// Returns all statements, to be run in one transaction.
     pub(crate) fn list_statements(&self) -> Vec<String> {
         [self.comments.clone(), self.format_batch(&self.setup, &self.changes)].concat()
     }
@@ -150,7 +150,7 @@ impl Script {
         applied.await
     }
 
-    /// Runs everything. A locked table comes last, so that it holds up no other.
+    /// Runs the whole script. A locked table comes last, so that it delays no other table.
     pub(crate) async fn run(&self, connections: &Connections) -> Result<()> {
         self.commit(connections, LONG_WAIT, &self.comments, &[]).await?;
         let mut setup = &self.setup[..];
@@ -205,17 +205,19 @@ pub(crate) fn is_lock_timeout(error: &Error) -> bool {
     code_of(error) == Some("55P03")
 }
 
-/// Returns whether a code means that the server refuses the statement itself.
+/// Returns whether a SQLSTATE means that the server refuses the statement itself.
 pub(crate) fn is_refusal(code: &str) -> bool {
     ["42", "0A", "22"].iter().any(|class| code.starts_with(class))
 }
 
-/// Returns whether a migration, a relay or another `init` may have come between plan and run.
+/// Returns whether the error suggests that a migration, a relay or another `init` changed something
+/// after the plan was made.
 pub(crate) fn is_outdated(error: &Error) -> bool {
     matches!(code_of(error), Some("42710" | "42704" | "42P01" | "55006" | "40P01"))
 }
 
-/// The usual remedies are about Postrider's own tables.
+/// Gives an error a remedy that fits the application's tables. The default remedies assume
+/// Postrider's own tables.
 pub(crate) fn explain(error: Error) -> Error {
     match driver_error(&error).and_then(tokio_postgres::Error::as_db_error) {
         Some(cause) if is_refusal(cause.code().code()) => Error::permanent(format!(

@@ -1,9 +1,7 @@
-//! The tables that the entries match, and those among them that can't be captured.
+//! Finds the tables that the entries match, and those among them that can't be captured.
 //!
-//! What lives here: the list of the database's tables, and what follows from their names and kinds.
-//! What does not: whether an entry fits a table's columns (`publication.rs`).
-//! Invariant: whatever holds rows and matches an entry is chosen, excluded, or named with a remedy.
-//! No query here locks a table.
+//! Invariant: each table that holds rows and matches an entry is chosen, excluded, or reported with
+//! a remedy. No query here locks a table.
 
 use std::collections::HashMap;
 
@@ -23,9 +21,10 @@ use crate::rules::matching::{
 use crate::table::names::fill_topic;
 use crate::table::topics::{TableTopic, TopicOwners};
 
-/// What an entry can match: not the system's tables, Postrider's own (`$1`), or the work tables of
-/// pg_repack, which hold whole rows. The first two booleans say whether this role, and whether the
-/// owner of publication `$2`, may publish it. The third says whether it is published.
+/// Lists the tables that an entry can match. It leaves out the system's tables, Postrider's own (in
+/// schema `$1`), and the work tables of pg_repack, which hold whole rows. The three booleans say
+/// whether this role may publish the table, whether the owner of publication `$2` may, and whether
+/// it is published.
 const CANDIDATES: &str = "SELECT c.oid, n.nspname || '.' || c.relname, c.relkind::text,
         CASE WHEN c.relispartition THEN pg_partition_root(c.oid)::oid END,
         pg_has_role(c.relowner, 'USAGE') AND coalesce(pg_has_role(p.pubowner, 'USAGE'), true),
@@ -47,11 +46,11 @@ const CANDIDATES: &str = "SELECT c.oid, n.nspname || '.' || c.relname, c.relkind
 pub enum UncapturedKind {
     /// An entry has an exact name that no table has.
     Missing,
-    /// No publication can send its rows: it is unlogged or foreign, for example.
+    /// No publication can send the table's rows, for example because it is unlogged or foreign.
     Unsupported,
-    /// It is in no publication.
+    /// The table is in no publication.
     Unpublished,
-    /// It is published, but not as its entry asks: without updates and deletes, for example.
+    /// The table is published, but not as its entry asks: without updates and deletes, for example.
     Partial,
 }
 
@@ -72,14 +71,15 @@ impl UncapturedKind {
 pub struct UncapturedTable {
     /// The schema and the table, without quotes.
     pub table: String,
-    /// What keeps its changes from being sent.
+    /// Why the table's changes are not sent.
     pub kind: UncapturedKind,
     /// One sentence with the name, the reason and the remedy.
     pub problem: Notice,
     /// Whether a relay should count as not ready: the table is unpublished, and an entry has its
     /// exact name or a sink has captured a table of that name.
     pub is_required: bool,
-    /// Whether an entry has exactly this name. Unless it is only unpublished, `init` then fails.
+    /// Whether an entry has exactly this name. If so, `init` fails, unless the table only needs to
+    /// be published.
     pub(crate) is_exact: bool,
 }
 
@@ -121,31 +121,31 @@ impl UncapturedTable {
 struct Candidate {
     id: u32,
     name: String,
-    /// As `pg_class.relkind`.
+    /// The letter in `pg_class.relkind`.
     kind: String,
-    /// Set for a partition.
+    /// For a partition, the `oid` of the partitioned table at the top.
     root: Option<u32>,
     can_publish: bool,
     can_owner_publish: bool,
     is_published: bool,
-    /// The schema and the table.
+    /// The names of the schema and of the table.
     names: [String; 2],
 }
 
 /// A table that an entry matches.
 pub(crate) struct ChosenTable {
-    /// With the protection of its parents.
+    /// The table's entry, including what the entries of its parents hide, hash and filter.
     pub(crate) rule: TableConfig,
     pub(crate) is_exact: bool,
     pub(crate) history: TableHistory,
-    /// Whether this role may add it to the publications.
+    /// Whether this role may add the table to the publications.
     pub(crate) can_publish: bool,
-    /// Whether this role or the publications' owner may.
+    /// Whether this role or the publications' owner may add the table to the publications.
     pub(crate) is_owned: bool,
 }
 
-/// Returns the chosen tables by `oid`, and what can't be captured. `stored` is set if Postrider's
-/// tables can be read.
+/// Returns the chosen tables by `oid`, and the tables that can't be captured. `stored` is set if
+/// Postrider's own tables can be read.
 pub(crate) async fn choose(
     connections: &Connections,
     (names, stored): (&Names, Option<&Names>),
@@ -214,7 +214,8 @@ pub(crate) async fn choose(
     Ok((chosen, uncaptured))
 }
 
-/// Removes each table that would get another one's topic by accident. A published one comes first.
+/// Removes each table that would get another table's topic by accident. If one of the two is
+/// published, that table keeps the topic.
 fn remove_collisions(
     chosen: &mut HashMap<u32, ChosenTable>,
     mut tables: Vec<&Candidate>,
@@ -235,7 +236,8 @@ fn remove_collisions(
             continue;
         };
         chosen.remove(&table.id);
-        // Skipping it would end the capture of a published table, so `init` must fail.
+        // Skipping the table could end the capture of a published table, so `is_exact` is set,
+        // which makes `init` fail.
         let kind = UncapturedKind::Unpublished;
         let unfit = UncapturedTable::unfit(&table.name, kind, false, &problem);
         refused.push(UncapturedTable { is_exact: true, ..unfit });
@@ -243,7 +245,8 @@ fn remove_collisions(
     refused
 }
 
-/// A partition is published with its root, or not at all.
+/// Returns why a partition can't be captured, if so. A partition is published with its root, or not
+/// at all.
 fn check_partition(
     partition: &Candidate,
     root: &Candidate,

@@ -1,8 +1,8 @@
-//! Strict mode: which columns a person has approved, and whether a logged column is one of them.
+//! Decides, for strict mode, whether a column in the log is one that a person has approved.
 //!
-//! Invariant: a value is sent only if its column's number and name were approved together.
-//! The log has names but no numbers. So the number is derived from the table as it was at the last
-//! approval before the change, and as it is now. If that is ambiguous, the value is left out.
+//! Invariant: a value is sent only if its column's number and name were approved together. The log
+//! has names but no numbers. So the number is derived from the table as it was at the last approval
+//! before the change, and as it is now. If that is ambiguous, the value is left out.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,22 +15,22 @@ use crate::publication::MatchedTable;
 use crate::publication::member::is_sent;
 use crate::rules::past::Column;
 
-/// A sink that is behind by more approvals of one table may need a snapshot of it.
+/// The most approvals that are kept for a table. A sink that is further behind may need a snapshot.
 const KEPT_APPROVALS: usize = 16;
 
 /// What one `init` has approved of a table.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Approval {
     columns: BTreeSet<Column>,
-    /// All columns that the table had then, except generated ones that the log lacks.
+    /// All columns that the table had at the approval, except generated columns that the log lacks.
     shape: Vec<Column>,
 }
 
-/// The recent approvals of a table, oldest first, each with the log's end at that time.
+/// The recent approvals of a table, oldest first, each with the LSN at which the log then ended.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Approvals {
     all: Vec<(u64, Approval)>,
-    /// The columns at which a sink has waited. Relays store them in a record of their own.
+    /// The columns for whose approval a sink has waited. Relays store them in a separate record.
     #[serde(skip)]
     pub(crate) refused: BTreeSet<Column>,
 }
@@ -38,7 +38,7 @@ pub(crate) struct Approvals {
 /// A table as the catalog has it now.
 pub(crate) struct PresentTable {
     name: String,
-    /// Whether the log has it, and its name, for each column's number.
+    /// For each column number, whether the column is published, and its name.
     columns: BTreeMap<i16, (bool, String)>,
 }
 
@@ -50,7 +50,7 @@ impl From<&TableInfo> for PresentTable {
 }
 
 impl Approval {
-    /// Approves what the table's entry sends of it now.
+    /// Approves the columns that the table's entry sends now.
     pub(crate) fn new(MatchedTable { info, chosen, key, .. }: &MatchedTable) -> Self {
         let rule = &chosen.rule;
         let sent = info.columns.iter().filter(|ColumnInfo { name, number, .. }| {
@@ -63,7 +63,7 @@ impl Approval {
         Self { columns: sent.map(describe).collect(), shape: logged.map(describe).collect() }
     }
 
-    /// Returns the names of its columns that the latest of the `old` approvals lacks.
+    /// Returns the names of this approval's columns that the latest of the `old` approvals lacks.
     pub(crate) fn list_new(&self, old: &Approvals) -> Vec<String> {
         let is_new =
             |column: &&Column| old.latest().is_none_or(|old| !old.columns.contains(column));
@@ -86,7 +86,7 @@ impl Approvals {
         self.all.is_empty()
     }
 
-    /// Takes over the approvals of a stored record.
+    /// Copies the approvals of a stored record, and keeps `refused`.
     pub(crate) fn load(&mut self, stored: Self) {
         self.all = stored.all;
     }
@@ -99,18 +99,18 @@ impl Approvals {
         self.latest().map_or(0, |latest| latest.columns.len())
     }
 
-    /// Returns them with `new`, unless the latest one is the same.
+    /// Returns these approvals with `new` added, or `None` if the latest approval equals `new`.
     pub(crate) fn add(&self, at: u64, new: Approval) -> Option<Self> {
         let kept = &self.all[self.all.len().saturating_sub(KEPT_APPROVALS - 1)..];
         let is_new = self.latest() != Some(&new);
         is_new.then(|| Self { all: [kept, &[(at, new)]].concat(), ..Self::default() })
     }
 
-    /// Returns the `wanted` ones that are certainly approved, of the columns that the log has for
-    /// a change at position `at`.
+    /// Returns those of the `wanted` columns that are certainly approved. `logged` has the columns
+    /// that the log has for a change at the LSN `at`.
     ///
     /// # Errors
-    /// `Permanent` if the table has one of them now that is not approved.
+    /// `Permanent` if the table now has a wanted column that is not approved.
     pub(crate) fn select(
         &self,
         wanted: &[&str],
@@ -141,10 +141,11 @@ impl Approvals {
                 |other: &i16| !current.columns.contains_key(other) && before.may_have_had(*other);
             let dropped = (1..number).filter(is_dropped_since).count();
             let found = if dropped == 0 {
-                // Its place identifies it, whatever it was called.
+                // No earlier column was dropped, so the index identifies the column under any name.
                 logged.get(index).filter(|own| latest.has(number, own) || before.has(number, own))
             } else if is_explained && before.shape.contains(&(number, name.to_owned())) {
-                // Its place is uncertain. Its name counts only if no other name is out of place.
+                // The column's index is uncertain. Its name counts only if all logged names are in
+                // their known order.
                 logged.iter().skip(index).take(dropped + 1).find(|own| **own == name)
             } else {
                 None
@@ -170,7 +171,7 @@ impl Approvals {
         unapproved.map(|(number, (_, name))| (*number, name.clone())).collect()
     }
 
-    /// Only the names of its columns identify the changes of a table that no longer exists.
+    /// Selects the approved columns of a dropped table, where only their names identify them.
     fn select_of_dropped_table(
         &self,
         wanted: &[&str],
@@ -179,7 +180,7 @@ impl Approvals {
     ) -> Vec<String> {
         let fits = |approval: &&&Approval| {
             let names = approval.shape.iter().map(|(_, name)| name.as_str());
-            // If a column is missing, a private one may have moved into its place and name.
+            // If a column is missing, a private column may have taken its index and its name.
             names.eq(logged.iter().copied().take(approval.shape.len()))
                 || approval.shape.iter().all(|column| approval.columns.contains(column))
         };

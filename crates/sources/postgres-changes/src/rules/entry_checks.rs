@@ -1,9 +1,7 @@
-//! Whether the entries that protect data can apply to the database's tables.
+//! Checks whether the entries that protect data can apply to the database's tables.
 //!
-//! What lives here: the checks of `init`, `reload` and a starting relay. What does not: whether a
-//! table can be published (`publication.rs`), and checks without a database (`rules.rs`).
-//! Invariant: a name that the stored entries have was checked when they were stored, so a table or
-//! column that has gone since is no reason to refuse.
+//! Invariant: a name in the stored entries was checked when they were stored, so it is not refused
+//! if its table or column has gone since.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +22,7 @@ use crate::rules::privacy::fold;
 use crate::rules::stored_rules::{self, ProtectedColumns, StoredRules};
 use crate::rules::{is_any_like, is_like};
 
-/// All tables outside the system's schemas and Postrider's own (`$1`). It locks none.
+/// Lists all tables outside the system's schemas and Postrider's own (`$1`). It locks no table.
 const TABLES: &str = "SELECT json_build_object('id', c.oid::bigint,
         'name', n.nspname || '.' || c.relname,
         'root', (SELECT s.nspname || '.' || k.relname FROM pg_class AS k
@@ -44,7 +42,7 @@ const TABLES: &str = "SELECT json_build_object('id', c.oid::bigint,
         AND n.nspname NOT IN ('pg_catalog', 'information_schema', $1)
     ORDER BY n.nspname, c.relname";
 
-/// Any two shorter names are only a typo apart.
+/// The shortest name that is checked for typos. Any two shorter names are only a typo apart.
 const MIN_MISSPELT_BYTES: usize = 5;
 
 const SYSTEM: &str = "SELECT system_identifier FROM pg_control_system()";
@@ -53,11 +51,11 @@ const SYSTEM: &str = "SELECT system_identifier FROM pg_control_system()";
 pub(crate) struct TableColumns {
     pub(crate) id: u32,
     pub(crate) name: String,
-    /// Set for a partition.
+    /// For a partition, the name of the partitioned table at the top.
     root: Option<String>,
     pub(crate) columns: Vec<String>,
     pub(crate) numbers: Vec<i16>,
-    /// The columns that can be part of its key.
+    /// The columns that can be part of the table's key.
     key: Vec<String>,
 }
 
@@ -69,7 +67,7 @@ pub(crate) async fn list_tables(
     connections.query("list the columns", TABLES, &params).await?.iter().map(parse_row).collect()
 }
 
-/// What the checks have found, if they refuse nothing.
+/// The result of checks that have refused nothing.
 #[derive(Default)]
 pub(crate) struct CheckedEntries {
     /// A sentence for each entry or name that has no effect and exposes nothing.
@@ -77,7 +75,7 @@ pub(crate) struct CheckedEntries {
     pub(crate) protected: ProtectedColumns,
 }
 
-/// Entries, and what they are checked against.
+/// Checks entries against the database's tables.
 pub(crate) struct EntryCheck<'a> {
     pub(crate) connections: &'a Connections,
     pub(crate) names: &'a Names,
@@ -87,7 +85,8 @@ pub(crate) struct EntryCheck<'a> {
 }
 
 impl EntryCheck<'_> {
-    /// Checks the entries, and returns the statements that store them, unless they are stored.
+    /// Checks the entries, and returns the statements that store them; none if they are stored
+    /// already.
     pub(crate) async fn plan_store(&self) -> Result<Vec<String>> {
         let stored = stored_rules::find(self.connections, self.names).await?;
         let mut protected = self.run(stored.as_ref(), &BTreeSet::new()).await?.protected;
@@ -172,7 +171,8 @@ impl EntryCheck<'_> {
         Ok(checked)
     }
 
-    /// A renamed table keeps its former name here while an entry protects only that.
+    /// Returns the name under which an entry protects each table. A renamed table keeps its former
+    /// name here while an entry protects only that name.
     fn list_protected_names(
         &self,
         stored: Option<&StoredRules>,
@@ -220,7 +220,8 @@ impl EntryCheck<'_> {
         Ok(())
     }
 
-    /// Returns the name under which the table's rows are sent, and another that finds their entry.
+    /// Returns the name under which the table's rows are sent, and a second name that can match
+    /// their entry.
     fn list_names<'t>(&self, table: &'t TableColumns) -> [&'t str; 2] {
         let root = table.root.as_ref().unwrap_or(&table.name).as_str();
         match self.config.partition_name {
@@ -229,7 +230,7 @@ impl EntryCheck<'_> {
         }
     }
 
-    /// Refuses a name that misses the table for which it was probably written.
+    /// Refuses an entry's name that misses the table for which it was probably written.
     fn check_name(&self, index: usize, tables: &[TableColumns]) -> Result<()> {
         let entry = &self.rules.0[index];
         let name = &entry.name;
@@ -243,7 +244,8 @@ impl EntryCheck<'_> {
             Some(_) => return Ok(()),
             None => match near() {
                 Some(table) => format!("write it as in {:?}, without quotes", table.name),
-                // A misspelt table would fall to the pattern.
+                // If the name is misspelt, the pattern would send the table without this
+                // protection.
                 None if !entry.is_pattern() && self.rules.0.iter().any(TableConfig::is_pattern) => {
                     "for a table that will be created later, end the name with *".to_owned()
                 }
@@ -268,7 +270,7 @@ fn describe_idle(entry: &TableConfig, reason: &str) -> Notice {
     ))
 }
 
-/// Refuses lists that contradict each other.
+/// Refuses an entry whose `hash` contradicts its `hide` or `columns`.
 fn check_lists(entry: &TableConfig, tables: &[&TableColumns]) -> Result<()> {
     for name in &entry.hash {
         let is_listed = entry.columns.is_empty() || entry.columns.contains(name);
@@ -287,8 +289,9 @@ fn check_lists(entry: &TableConfig, tables: &[&TableColumns]) -> Result<()> {
     Ok(())
 }
 
-/// Refuses a column's name that is probably wrong. A pattern may also name columns that only later
-/// tables will have, so those get a warning, if the entry protects anything else.
+/// Refuses a column name that is probably wrong. An entry with a pattern may name columns that only
+/// future tables will have. Such a name gets only a warning, if the entry names any existing
+/// column.
 fn check_columns(
     entry: &TableConfig,
     tables: &[&TableColumns],
@@ -329,7 +332,8 @@ fn check_columns(
     Ok(warnings)
 }
 
-/// Compares schema and table each by itself, because a long schema would allow more typos.
+/// Returns whether two table names differ by a typo. Schema and table are compared separately,
+/// because a long schema name would allow more typos.
 fn is_misspelt(name: &str, other: &str) -> bool {
     let is_near = |one: &str, two: &str| {
         one == two || one.len() >= MIN_MISSPELT_BYTES && nearest(one, [two]).is_some()
@@ -338,7 +342,7 @@ fn is_misspelt(name: &str, other: &str) -> bool {
     parts.is_some_and(|(one, two)| is_near(one.0, two.0) && is_near(one.1, two.1))
 }
 
-/// Finds a column that differs from `name` by its case, by a typo, or by another word.
+/// Finds a column whose name differs from `name` by case, by a typo, or by an added word.
 fn find_near<'a>(name: &str, columns: impl Iterator<Item = &'a String>) -> Option<&'a String> {
     let name = fold(name);
     let columns: Vec<_> = columns.map(|column| (fold(column), column)).collect();

@@ -1,7 +1,6 @@
-//! Under which entries one reader has encoded rows, and whether those are still allowed.
+//! Records the entries under which one reader has encoded rows, and recalls its events when such an
+//! entry is no longer allowed.
 //!
-//! What lives here: that record, and the recall of the reader's events. What does not: reading and
-//! storing entries (`rule_sync.rs`).
 //! Invariant: an entry is recorded before a row is encoded under it, and a recall is final.
 
 use std::collections::HashMap;
@@ -15,12 +14,12 @@ use crate::config::TableConfigs;
 use crate::rules::stored_rules::{StoredRules, TableNames};
 use crate::shared::lock;
 
-/// A relay's entries and the stored ones, at one moment.
+/// A relay's own entries and the stored entries, at one moment.
 #[derive(Clone)]
 pub(crate) struct RuleView {
     pub(crate) own: Arc<TableConfigs>,
     pub(crate) stored: Option<Arc<StoredRules>>,
-    /// Whether the two are the same, or nothing is stored.
+    /// Whether `own` equals the stored entries, or nothing is stored.
     pub(crate) is_current: bool,
 }
 
@@ -38,7 +37,7 @@ impl EntryUse {
 }
 
 impl RuleView {
-    /// Refuses an entry that is laxer for its table than the stored ones.
+    /// Fails if the entry in use would send more of its table than the stored entries allow.
     pub(crate) fn check(&self, used: &EntryUse) -> Result<()> {
         let is_stored = self.is_current && Arc::ptr_eq(&used.rules, &self.own);
         let stored = if is_stored { None } else { self.stored.as_ref() };
@@ -57,8 +56,8 @@ impl RuleView {
 #[derive(Default)]
 pub(crate) struct Guard {
     used: Mutex<HashMap<TableNames, EntryUse>>,
-    /// True once the reader's events are recalled. A consumer that has promised to drop them holds
-    /// a receiver until it has.
+    /// Becomes true when the reader's events are recalled. A consumer that has promised to drop
+    /// recalled events holds a receiver until it has dropped them.
     pub(crate) recall: watch::Sender<bool>,
 }
 
@@ -84,7 +83,7 @@ impl Guard {
         *self.recall.borrow()
     }
 
-    /// Cancel-safe.
+    /// Waits until the reader's events are recalled. Cancel-safe.
     pub(crate) async fn wait_for_recall(&self) {
         let _ = self.recall.subscribe().wait_for(|is_recalled| *is_recalled).await;
     }

@@ -1,6 +1,5 @@
-//! Which entry applies to a table that has parents, and which tables are excluded.
+//! Decides which entry applies to a table that has parents, and which tables are excluded.
 //!
-//! What lives here: these two decisions. What does not: patterns (`rules.rs`).
 //! Invariant: a child is never sent with less protection than one of its parents, and `exclude`
 //! wins over every entry.
 
@@ -15,7 +14,8 @@ use crate::codes;
 use crate::config::{ApplyOn, TableConfig, TableConfigs};
 use crate::rules::is_any_like;
 
-/// The partitions whose rows the publications `$1` send under their root's name, with that name.
+/// Lists each partition whose rows the publications `$1` send under its root's name, with that
+/// name.
 const PARTITIONS: &str = "SELECT n.nspname || '.' || c.relname, s.nspname || '.' || k.relname
     FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
     JOIN pg_publication_rel AS r ON r.prrelid = pg_partition_root(c.oid)
@@ -59,9 +59,10 @@ pub(crate) fn is_excluded(exclude: &[String], names: &[&str], history: &TableHis
     all.any(|name| is_any_like(exclude, name))
 }
 
-/// Returns the entry for a table that is known under `names`: its own if that is exact, otherwise
-/// the first among its own and its parents'. The others add what they hide, hash and filter. In
-/// the first edition, only its own entry can apply.
+/// Returns the entry for a table that is known under `names`. The table's own entry applies if it
+/// has an exact name; otherwise the first among its own and its parents' entries applies. The
+/// remaining entries add what they hide, hash and filter. In the first edition, only the table's
+/// own entry can apply.
 pub(crate) fn find_entry<'a, 'p>(
     rules: &'a TableConfigs,
     names: &[&str],
@@ -88,7 +89,8 @@ fn has_exact_entry(rules: &TableConfigs, names: &[&str]) -> bool {
     rules.0.iter().any(|rule| names.contains(&rule.name.as_str()))
 }
 
-/// Returns a former name under which a table is excluded, unless an entry has one of its `names`.
+/// Returns a former name under which a table is excluded, unless an entry has exactly one of the
+/// table's `names`.
 pub(crate) fn find_former_exclusion<'f>(
     (rules, exclude): (&TableConfigs, &[String]),
     names: &[&str],
@@ -98,7 +100,8 @@ pub(crate) fn find_former_exclusion<'f>(
     if has_exact_entry(rules, names) { None } else { former.into_iter().find(is_excluded) }
 }
 
-/// Adds the protection of a table's former names, unless an entry has one of its present `names`.
+/// Adds to `entry` what the entries of the table's former names protect, unless an entry has
+/// exactly one of the table's current `names`.
 pub(crate) fn keep_protection<'a, 'f>(
     mut entry: Cow<'a, TableConfig>,
     rules: &TableConfigs,
@@ -117,7 +120,7 @@ pub(crate) fn keep_protection<'a, 'f>(
 }
 
 fn add_protection(entry: &mut TableConfig, other: &TableConfig) {
-    // As in a pattern, a column that it names need not exist.
+    // The merged entry becomes a pattern, so that the columns that it names need not exist.
     "*.*".clone_into(&mut entry.name);
     entry.hide.extend_from_slice(&other.hide);
     entry.hash.extend_from_slice(&other.hash);
@@ -125,7 +128,7 @@ fn add_protection(entry: &mut TableConfig, other: &TableConfig) {
         entry.columns.clone_from(&other.columns);
     } else if !other.columns.is_empty() {
         entry.columns.retain(|name| other.columns.contains(name));
-        // An empty list would mean all columns. No column has this name.
+        // An empty list would mean all columns, so add the empty name, which no column has.
         entry.columns.push(String::new());
     }
     entry.filter = match (entry.filter.take(), &other.filter) {

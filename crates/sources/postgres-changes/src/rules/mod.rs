@@ -1,7 +1,5 @@
-//! Which entry of the settings applies to a table, and the checks of the settings.
+//! Matches tables against the `[[source.table]]` entries, and checks the settings.
 //!
-//! What lives here: patterns, operations, and default names. What does not: the settings themselves
-//! (`config.rs`).
 //! Invariant: the first entry that matches any of a table's names applies.
 
 pub(crate) mod approval;
@@ -21,9 +19,9 @@ use crate::codes;
 use crate::config::{ChangesConfig, Envelope, PartitionName, TableConfig, TableConfigs};
 use crate::table::row_key;
 
-/// Ends the name of the publication for tables whose updates and deletes are not published.
+/// The suffix of the publication for tables whose updates and deletes are not published.
 pub(crate) const INSERTS_SUFFIX: &str = "_inserts";
-/// Leaves room in a slot's name for a part of the sink's name and a hash.
+/// The longest slot prefix. It leaves room in a slot's name for part of the sink's name and a hash.
 const MAX_SLOT_PREFIX_BYTES: usize = 40;
 pub(crate) const OPERATIONS: [&str; 4] = ["insert", "update", "delete", "truncate"];
 
@@ -31,7 +29,7 @@ impl ChangesConfig {
     /// Refuses impossible settings without connecting.
     ///
     /// # Errors
-    /// `Permanent`, starting with the key.
+    /// `Permanent`, with a message that starts with the setting's key.
     pub fn check(&self, outbox: &str) -> Result<()> {
         self.clone().complete(outbox).map(drop)
     }
@@ -106,7 +104,8 @@ impl ChangesConfig {
                 .with_remedy("move this entry before that one, or merge the two")
                 .with_code(codes::TABLES_PRIVACY));
             }
-            // A partition that was detached or dropped no longer names its root.
+            // A partition that was detached or dropped no longer names its root, so a later pattern
+            // could match it instead of this entry.
             let is_protected =
                 !(rule.hide.is_empty() && rule.hash.is_empty() && rule.columns.is_empty());
             let is_overlapped = tables.0[index + 1..].iter().any(TableConfig::is_pattern);
@@ -122,7 +121,8 @@ impl ChangesConfig {
         Ok(())
     }
 
-    /// Returns the publication of all operations, and that of inserts and truncates.
+    /// Returns the names of the publication of all operations, and of that of inserts and
+    /// truncates.
     pub(crate) fn list_publications(&self) -> [String; 2] {
         [self.publication.clone(), format!("{}{INSERTS_SUFFIX}", self.publication)]
     }
@@ -176,13 +176,14 @@ impl TableConfigs {
         self.0.iter().find(|rule| names.iter().any(|name| rule.is_match(name)))
     }
 
-    /// Returns the first earlier entry that matches every table that entry `index` can match. Only
-    /// a star matches the star in a later name.
+    /// Returns the first earlier entry that matches every table that entry `index` can match. A `*`
+    /// in the later name is matched only by a `*` in the earlier name.
     fn find_cover(&self, index: usize) -> Option<(usize, &TableConfig)> {
         self.0[..index].iter().enumerate().find(|(_, first)| first.is_match(&self.0[index].name))
     }
 
-    /// Describes each entry that stands behind one that matches all its tables.
+    /// Returns a notice for each entry that can never apply, because an earlier entry matches all
+    /// its tables.
     pub(crate) fn list_unreachable(&self) -> Vec<Notice> {
         let describe = |(index, entry): (usize, &TableConfig)| {
             Some(codes::TABLES_IDLE.notice(format!(
@@ -195,7 +196,7 @@ impl TableConfigs {
         self.0.iter().enumerate().filter_map(describe).collect()
     }
 
-    /// Refuses that `first` sends something of a table that another matching entry protects.
+    /// Fails if `first` sends something of a table that another matching entry protects.
     pub(crate) fn check_overruled(
         &self,
         first: &TableConfig,

@@ -1,7 +1,7 @@
 //! Records under which names a table and its columns were excluded or protected.
 //!
-//! Invariant: a record only grows while its table lives, and is written before any entries are
-//! stored. What an entry no longer names is no longer protected, whatever is recorded.
+//! Invariant: a record only grows while its table exists, and is written before any entries are
+//! stored. A name that no entry lists any more is not protected, whatever is recorded.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -15,24 +15,27 @@ use crate::config::{TableConfig, TableConfigs};
 use crate::rules::entry_checks::{TableColumns, list_tables};
 use crate::rules::is_any_like;
 
-/// A column's number, which survives a rename but not a dump, and a name.
+/// A column's number and name. The number survives a rename, but not a dump and restore.
 pub(crate) type Column = (i16, String);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Past {
-    /// The names under which it, or a table above it, was excluded or protected, and later ones.
+    /// The names under which the table, or a table above it, was excluded or protected, and the
+    /// names that those tables got later.
     pub(crate) names: BTreeSet<String>,
     /// Each column that has had a name in `hide` or `hash`, with that name.
     pub(crate) protected: BTreeSet<Column>,
-    /// Its name and its columns at the last look, by which a restored table is recognised.
+    /// The table's name at the last check, which reveals a rename. `columns` has its columns at
+    /// that check, to recognise them after a restore.
     seen_as: String,
     columns: Vec<Column>,
 }
 
 impl Past {
-    /// Applies it to a restored table with these columns. If a protected column is missing, each
-    /// unknown one may be that column under a name that nobody has seen.
+    /// Transfers this record to a restored table with these columns. If a protected column is
+    /// missing, each unknown column is protected, because it may be the missing column under a new
+    /// name.
     pub(crate) fn carry(self, restored: &[Column]) -> Self {
         let is_known = |name: &String| self.columns.iter().any(|(_, known)| known == name);
         let mut protected = BTreeSet::new();
@@ -45,7 +48,7 @@ impl Past {
                 restored.iter().filter(|(_, name)| name == last || is_missing && !is_known(name));
             protected.extend(successors.map(|(number, _)| (*number, listed.clone())));
         }
-        // The empty name makes the next look store it for this database.
+        // The empty `seen_as` makes the next check store the record for this database.
         Self { names: self.names, protected, seen_as: String::new(), columns: restored.to_vec() }
     }
 
@@ -73,7 +76,8 @@ fn list_column_renames<'a>(table: &'a TableColumns, past: &'a Past) -> Vec<Colum
     renames.collect()
 }
 
-/// Returns the table's record with what is true of it now.
+/// Returns the table's record, extended by the names under which it and its columns are protected
+/// now.
 fn extend(
     table: &TableColumns,
     history: &TableHistory,
@@ -81,7 +85,7 @@ fn extend(
     (rules, exclude): (&TableConfigs, &[String]),
 ) -> Past {
     let mut past = history.past.clone();
-    // A detached partition stays with the entry of its former table when that gets another name.
+    // A detached partition keeps the entry of its former table when that table is renamed.
     let followed = history.past.names.iter().filter_map(|name| renames.get(name.as_str()));
     past.names.extend(followed.map(|name| (*name).to_owned()));
     let is_guarded = |name: &&String| {
@@ -94,7 +98,8 @@ fn extend(
     }
     past.seen_as.clone_from(&table.name);
     past.columns = table.numbers.iter().copied().zip(table.columns.iter().cloned()).collect();
-    // It also stays protected when that entry is corrected after the rename of a column.
+    // A detached partition's column stays protected when that column is renamed in the former
+    // table, and the entry is corrected.
     for rename in column_renames.iter().filter(|rename| past.names.contains(rename.table)) {
         if past.columns.iter().all(|(_, name)| name != rename.to) {
             let own = history.past.protected.iter().filter(|(_, name)| name == rename.from);

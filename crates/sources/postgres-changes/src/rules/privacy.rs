@@ -1,8 +1,6 @@
-//! How much of a table an entry lets out, compared with another entry.
+//! Compares how much of a table two entries send.
 //!
-//! What lives here: the comparisons. What does not: which entries are compared (`rules.rs`,
-//! `entry_checks.rs`, `guard.rs`), and hiding a value (`table.rs`).
-//! Invariant: where two entries differ in their filters, each counts as the laxer one.
+//! Invariant: if two entries have different filters, each counts as sending more than the other.
 
 use crate::config::TableConfig;
 
@@ -15,7 +13,7 @@ enum Exposure {
 }
 
 impl TableConfig {
-    /// Whether `columns` and `hide` allow the column. A key column is sent regardless.
+    /// Returns whether `columns` and `hide` allow the column. A key column is sent regardless.
     pub(crate) fn has_column(&self, name: &String) -> bool {
         (self.columns.is_empty() || self.columns.contains(name)) && !self.hide.contains(name)
     }
@@ -25,7 +23,7 @@ impl TableConfig {
         self.filter.is_some() || self.list_named().next().is_some()
     }
 
-    /// Returns each column that the entry names, after the name of its list.
+    /// Returns each column in `hide`, `hash` and `columns`, paired with the name of its list.
     pub(crate) fn list_named(&self) -> impl Iterator<Item = (&'static str, &String)> {
         let lists = [("hide", &self.hide), ("hash", &self.hash), ("columns", &self.columns)];
         lists.into_iter().flat_map(|(list, names)| names.iter().map(move |name| (list, name)))
@@ -47,13 +45,15 @@ impl TableConfig {
         }
     }
 
-    /// Names something that this entry could send and `other` would not. `key` is the table's.
+    /// Describes something that this entry could send and `other` would not. `key` is the table's
+    /// key.
     pub(crate) fn find_excess(&self, other: &Self, key: &[String]) -> Option<String> {
         let mut named = other.list_named().chain(self.list_named()).map(|(_, name)| name);
         let is_laxer = |name: &String, key: &[String]| {
             self.find_exposure(name, key) > other.find_exposure(name, key)
         };
-        // A column that only this entry makes a key is none for the other.
+        // A column in this entry's `key` may not be a key column for `other`, so compare it without
+        // the table's key.
         let as_key = self.key.iter().find(|name| is_laxer(name, &[]));
         if let Some(column) = as_key.or_else(|| named.find(|name| is_laxer(name, key))) {
             Some(format!("column {column:?}"))
@@ -65,8 +65,9 @@ impl TableConfig {
         }
     }
 
-    /// Names what this entry sends of a table, though a `later` entry for that table would not. An
-    /// entry makes an exception on purpose by naming the column, or by a filter of its own.
+    /// Describes what this entry sends of a table, although a `later` entry for that table would
+    /// not. It does not count if this entry has its own `columns` or `filter`, which makes the
+    /// exception deliberate.
     pub(crate) fn find_overruled(
         &self,
         later: &Self,
@@ -84,7 +85,7 @@ impl TableConfig {
         if self.filter.is_some() {
             return None;
         }
-        // A filter on columns that the table lacks was not meant for it.
+        // A pattern's filter that names no column of this table was not meant for this table.
         let filter = fold(later.filter.as_ref()?);
         let is_word = |c: char| c.is_alphanumeric() || c == '_';
         let is_used = |column: String| {

@@ -1,9 +1,7 @@
-//! Keeps a relay's entries and the stored ones in step.
+//! Keeps a relay's entries and the stored entries in step.
 //!
-//! What lives here: storing new entries, reading the stored ones, and telling the readers. What
-//! does not: comparing them (`guard.rs`), and their form (`stored_rules.rs`).
-//! Invariant: only `init` and a reload store entries. A start never does, so an old file can't
-//! loosen them.
+//! Invariant: only `init` and a reload store entries. A start never does, so an old configuration
+//! file can't loosen them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +21,7 @@ use crate::rules::past;
 use crate::rules::stored_rules::{self, LoadResult, StoredRules, describe_rules};
 use crate::shared::{Progress, SharedState, lock};
 
-/// How soon a relay whose sink takes nothing learns of stricter entries.
+/// How often the stored entries are read while a stream is blocked by its sink.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
 
 impl SharedState {
@@ -32,8 +30,8 @@ impl SharedState {
         Ok(self.sync_rules().await?.is_current)
     }
 
-    /// Stores entries that were set since the last call, reads the stored ones, and recalls the
-    /// events that they don't allow. It usually costs one small query.
+    /// Stores entries that were set since the last call, reads the stored entries, and recalls the
+    /// events that those entries don't allow. It usually costs one small query.
     pub(crate) async fn sync_rules(&self) -> Result<RuleView> {
         self.store_pending_rules().await?;
         let known = self.stored_rules();
@@ -76,7 +74,7 @@ impl SharedState {
         view
     }
 
-    /// Returns whether this file or the stored entries ask for strict mode.
+    /// Returns whether the relay's settings or the stored entries ask for strict mode.
     pub(crate) fn is_strict(&self) -> bool {
         self.config.strict || self.stored_rules().is_some_and(|stored| stored.is_strict())
     }
@@ -101,7 +99,8 @@ impl SharedState {
         }
     }
 
-    /// Makes these the relay's entries. With `is_pending`, the next look stores them.
+    /// Makes `tables` and `exclude` the relay's entries. With `is_pending`, the next sync stores
+    /// them.
     pub(crate) fn set_rules(
         &self,
         tables: Arc<TableConfigs>,
@@ -137,14 +136,14 @@ impl SharedState {
         Ok(())
     }
 
-    /// Notes that `rules` were checked and stored. Newer ones may have been set meanwhile.
+    /// Records that `rules` were checked and stored. Newer entries may have been set meanwhile.
     pub(crate) fn record_stored(&self, rules: &Arc<TableConfigs>) {
         let mut sync_state = lock(&self.sync_state);
         sync_state.is_pending = !Arc::ptr_eq(rules, &self.rules());
         sync_state.checked = Some(Arc::clone(rules));
     }
 
-    /// Checks, stores and applies new entries. After an error the former ones stay in force.
+    /// Checks, stores and applies new entries. After an error the former entries stay in force.
     pub(crate) async fn replace_rules(
         &self,
         tables: TableConfigs,
@@ -177,18 +176,19 @@ impl SharedState {
         }
     }
 
-    /// Looks at the stored entries while the stream does not, because it waits for its sink.
+    /// Keeps reading the stored entries while the stream can't, because it waits for its sink.
     pub(crate) async fn watch_rules(self: Arc<Self>) {
         loop {
             sleep(WATCH_EVERY).await;
             if lock(&self.sync_state).read_at.is_none_or(|at| at.elapsed() >= WATCH_EVERY) {
-                // The stream meets the same error, and reports it.
+                // The error is ignored, because the stream gets the same error and reports it.
                 let _ = self.sync_rules().await;
             }
         }
     }
 
-    /// Adds the entries that have no effect, and a difference from the stored ones.
+    /// Adds advice about entries that have no effect, and about a difference from the stored
+    /// entries.
     pub(crate) async fn advise_on_rules(&self, advice: &mut Advice) -> Result<()> {
         let view = self.sync_rules().await?;
         if !view.is_current {

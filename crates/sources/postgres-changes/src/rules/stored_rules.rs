@@ -1,8 +1,7 @@
-//! The entries as the last `init` or `reload` stored them in the database.
+//! Reads and writes the entries that the last `init` or `reload` stored in the database.
 //!
-//! What lives here: the stored form and its SQL. What does not: what a relay does about a
-//! difference (`guard.rs`, `rule_sync.rs`).
-//! Invariant: stored text is compared, never run. It holds no secret, and only a filter's hash.
+//! Invariant: stored text is compared, never run. It holds no secret, and of a filter only the
+//! hash.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,12 +20,14 @@ use crate::config::{TableConfig, TableConfigs};
 use crate::rules::matching::{find_entry, find_former_exclusion, keep_protection};
 use crate::rules::{OPERATIONS, is_any_like, is_like};
 
-/// The row's version, and its text unless the version is `$1`. It locks no row.
+/// Reads the version of the stored entries, and their text unless the version is `$1`. It locks no
+/// row.
 const LOAD: &str = "SELECT s.xmin::text, CASE WHEN s.xmin::text <> $1 THEN s.state::text END
     FROM {schema}.change_setup AS s
     WHERE s.outbox = {outbox_text} AND s.kind = 'entries' AND s.relation = 0";
 
-/// Locks only that row. Without Postrider's tables no relay can run, so nothing needs to be stored.
+/// Stores the entries, and locks only their row. It does nothing without Postrider's tables,
+/// because no relay can run then.
 const STORE: &str = "DO $do$
 BEGIN
     IF EXISTS (SELECT FROM pg_class
@@ -44,28 +45,28 @@ END
 $do$";
 
 /// The number and name of each column that was in `hide` or `hash` when the entries were stored. A
-/// sink that first meets a table after a rename learns from them which column to hide.
+/// sink that first sees a table after a column's rename learns from this which column to hide.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProtectedColumns {
-    /// The cluster in which the tables' `oid`s hold.
+    /// The system identifier of the cluster in which the tables' `oid`s are valid.
     pub(crate) system: u64,
     pub(crate) tables: BTreeMap<u32, BTreeSet<(i16, String)>>,
-    /// The name under which each table had an entry that protects it. It serves after a rename, and
-    /// for a backlog from before one.
+    /// For each table, the name under which an entry protects it. That name still finds the entry
+    /// after the table is renamed, and for changes from before a rename.
     #[serde(default)]
     pub(crate) names: BTreeMap<u32, String>,
-    /// By the name of an entry, all that it has ever had in `hide` or `hash`.
+    /// For each entry's name, all columns that the entry has ever had in `hide` or `hash`.
     #[serde(default)]
     pub(crate) ever: BTreeMap<String, BTreeSet<String>>,
 }
 
 pub(crate) struct StoredRules {
-    /// Changes with each write.
+    /// The stored row's `xmin`, which changes with each write.
     pub(crate) revision: String,
     /// The result of [`describe_rules`].
     pub(crate) rules: Value,
     pub(crate) protected: ProtectedColumns,
-    /// Only the keys that decide what is sent.
+    /// The stored entries, with only those settings that decide what is sent.
     pub(crate) tables: TableConfigs,
     pub(crate) exclude: Vec<String>,
 }
@@ -73,13 +74,13 @@ pub(crate) struct StoredRules {
 /// All names by which a table gets its entry, or is excluded.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub(crate) struct TableNames {
-    /// Its present name, its root's, its first one, and its protected one. Only the first is never
-    /// empty.
+    /// The table's current name, its root's name, the name under which it was first captured, and
+    /// the name under which it is protected. All but the first may be empty.
     pub(crate) own: [String; 4],
     pub(crate) parents: Vec<String>,
-    /// The partitioned tables above it.
+    /// The names of the partitioned tables above the table.
     pub(crate) levels: Vec<String>,
-    /// Those under which it, or a table above it, was protected.
+    /// The names under which the table, or a table above it, was protected.
     pub(crate) former: Vec<String>,
     pub(crate) is_first_edition: bool,
 }
@@ -91,7 +92,7 @@ impl TableNames {
         Some(keep_protection(entry, rules, &own[..2], &self.former))
     }
 
-    /// Returns its entry, unless it is excluded under a present or a former name.
+    /// Returns the table's entry, unless the table is excluded under a current or a former name.
     pub(crate) fn find_unless_excluded<'a>(
         &self,
         rules: &'a TableConfigs,
@@ -111,10 +112,10 @@ struct StoredForm {
     protected: ProtectedColumns,
 }
 
-/// What reading the stored entries gave.
+/// The result of reading the stored entries.
 pub(crate) enum LoadResult {
     Unchanged,
-    /// `None` if nothing was stored yet.
+    /// The new entries; `None` if nothing is stored.
     Changed(Option<StoredRules>),
 }
 
@@ -123,7 +124,8 @@ fn hash_filter(filter: &str) -> String {
     format!("{:032x}", hash[..16].iter().fold(0u128, |all, byte| all << 8 | u128::from(*byte)))
 }
 
-/// Returns every key of an entry. A key that limits what is sent also belongs in [`parse_entry`].
+/// Returns every setting of an entry. A setting that limits what is sent must also be read in
+/// [`parse_entry`].
 fn describe_entry(entry: &TableConfig) -> Value {
     json!({
         "name": entry.name,
@@ -154,8 +156,8 @@ fn parse_entry(stored: &Value) -> serde_json::Result<TableConfig> {
     Ok(entry)
 }
 
-/// Returns what is stored and compared. Defaults are left out, so that a later version with more
-/// keys gives the same.
+/// Returns the entries as they are stored and compared. Defaults are left out, so that a later
+/// release with more settings gives the same JSON.
 pub(crate) fn describe_rules(tables: &TableConfigs, exclude: &[String], is_strict: bool) -> Value {
     let defaults = describe_entry(&TableConfig::new(""));
     let describe = |entry| {
@@ -173,7 +175,7 @@ pub(crate) fn describe_rules(tables: &TableConfigs, exclude: &[String], is_stric
     rules
 }
 
-/// Returns the statements that store the entries. They need one transaction.
+/// Returns the statements that store the entries. They must run in one transaction.
 pub(crate) fn format_store(
     names: &Names,
     rules: &Value,
@@ -224,7 +226,7 @@ pub(crate) async fn find(connections: &Connections, names: &Names) -> Result<Opt
     match load(connections, names, "").await {
         Ok(LoadResult::Changed(found)) => Ok(found),
         Err(error) if error.is_retryable() => Err(error),
-        // An unreadable row is replaced.
+        // An unreadable row counts as missing, so that the caller replaces it.
         Ok(LoadResult::Unchanged) | Err(_) => Ok(None),
     }
 }
@@ -242,14 +244,16 @@ impl StoredRules {
         self.rules["strict"] == true
     }
 
-    /// Names something that `own` sends of a table with these names, and the stored entries don't.
+    /// Describes something that `own` sends of a table with these names, and the stored entries
+    /// don't.
     pub(crate) fn find_excess(
         &self,
         own: &TableConfigs,
         names: &TableNames,
         key: &[String],
     ) -> Option<String> {
-        // A child's filter joins those of its parents, so each is hashed before that.
+        // Stored filters are hashes. A child's filter is combined with its parents' filters, so
+        // each own filter is hashed before they are combined.
         let all = || names.own.iter().chain(&names.parents).chain(&names.former);
         let matching = own.0.iter().filter(|entry| all().any(|name| entry.is_match(name)));
         let mut own = TableConfigs(matching.cloned().collect());
@@ -273,7 +277,7 @@ impl StoredRules {
         own.flat_map(|(_, columns)| columns).cloned().collect()
     }
 
-    /// Returns a table's name in [`ProtectedColumns::names`], or nothing.
+    /// Returns a table's name in [`ProtectedColumns::names`], or an empty text.
     pub(crate) fn find_protected_name(&self, system: u64, id: u32) -> &str {
         let found =
             if self.protected.system == system { self.protected.names.get(&id) } else { None };

@@ -1,9 +1,7 @@
-//! A consumer's position and what it knows of each table, in the database.
+//! Loads and stores a consumer's position and its state for each table.
 //!
-//! What lives here: the table `change_state`, and this source's rows of `checkpoint`. What does
-//! not: what the state means (`state.rs`).
-//! Invariant: a position and the state up to it are written by the one statement that checks the
-//! lease, or nothing is.
+//! Invariant: one statement checks the lease, and writes both a position and the state up to that
+//! position.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +17,7 @@ use crate::catalog::parse_row;
 use crate::session::state::TableState;
 use crate::shared::{Progress, StateUpdate, lock};
 
-/// Makes the statement's commit wait for the disk, whatever the database's default is.
+/// SQL that makes the statement's commit wait for the disk, whatever the database's default is.
 macro_rules! durably {
     () => {
         "CASE WHEN current_setting('synchronous_commit') = 'off'
@@ -28,8 +26,8 @@ macro_rules! durably {
 }
 pub(crate) use durably;
 
-/// One statement, so that all is of one moment. The first row has the slot, the position, and
-/// whether [`ALLOW_SNAPSHOT`] ran since that position was written.
+/// Reads a consumer's state in one statement, so that all parts are consistent. The first row has
+/// the slot, the position, and whether [`ALLOW_SNAPSHOT`] ran since that position was written.
 const LOAD: &str = "SELECT s.state ->> 'slot', 0::oid, c.position,
         coalesce(s.state ->> 'snapshot_after' = extract(epoch FROM c.updated_at)::text, false)
     FROM (SELECT) AS one
@@ -42,8 +40,8 @@ const LOAD: &str = "SELECT s.state ->> 'slot', 0::oid, c.position,
     WHERE s.outbox = {outbox_text} AND s.consumer = $1 AND s.relation <> 0
     ORDER BY 2";
 
-/// Allows a snapshot in place of the changes after the checkpoint `$2`. The next checkpoint ends
-/// the permission. It locks only the row that names the slot.
+/// Allows a snapshot to replace the changes after the checkpoint `$2`. The next checkpoint ends the
+/// permission. It locks only the row that names the slot.
 const ALLOW_SNAPSHOT: &str = concat!(
     "UPDATE {schema}.change_state AS s SET state = (s.state::jsonb
         || jsonb_build_object('snapshot_after', extract(epoch FROM c.updated_at)::text))::json
@@ -54,9 +52,10 @@ const ALLOW_SNAPSHOT: &str = concat!(
     durably!()
 );
 
-/// Locks the lease's row against a take-over, then the checkpoint's. A position is unknown if it is
-/// of another cluster or timeline, beyond the end of the log, or if the stored one is below `$11`,
-/// which was durable before: then another copy of the database answers.
+/// Moves the checkpoint. It locks the lease's row against a take-over, then the checkpoint's row.
+/// It refuses a position of another cluster or timeline, or beyond the end of the log. It also
+/// refuses if the stored position is below `$11`, which was durable before. Each of these means
+/// that another copy of the database answers.
 const ADVANCE: &str = concat!(
     "WITH ",
     fence!(),
@@ -104,12 +103,12 @@ const PROGRESS: &str = concat!(
     ORDER BY c.consumer"
 );
 
-/// All that is durable of a consumer.
+/// Everything that the database stores for a consumer.
 pub(crate) struct StoredState {
     pub(crate) position: Option<WalPosition>,
-    /// The name of its replication slot.
+    /// The name of the consumer's replication slot.
     pub(crate) slot: Option<String>,
-    /// Whether `init` has allowed a snapshot in place of the changes after the checkpoint.
+    /// Whether `init` has allowed a snapshot to replace the changes after the checkpoint.
     pub(crate) is_snapshot_allowed: bool,
     pub(crate) tables: BTreeMap<u32, TableState>,
 }
@@ -128,7 +127,7 @@ pub(crate) async fn load(store: &Database, consumer: &ConsumerName) -> Result<St
     })
 }
 
-/// Allows one snapshot of all tables, unless the checkpoint has left `place`.
+/// Allows one snapshot of all tables, unless the checkpoint is no longer at `position`.
 pub(crate) async fn allow_snapshot(
     store: &Database,
     consumer: &ConsumerName,
@@ -140,10 +139,10 @@ pub(crate) async fn allow_snapshot(
     store.query("allow a snapshot", ALLOW_SNAPSHOT, &params).await.map(drop)
 }
 
-/// Moves the checkpoint, and writes the updates that it passes.
+/// Moves the checkpoint, and writes the state updates that were queued before its position.
 ///
 /// # Cancellation
-/// A dropped call may or may not have been done. It can be repeated.
+/// A dropped call may or may not have taken effect. It can be repeated.
 pub(crate) async fn advance(
     store: &Database,
     (lease, consumer): (&HeldLease, &ConsumerName),
@@ -201,7 +200,8 @@ pub(crate) async fn advance(
     Ok(())
 }
 
-/// Returns where each consumer stands. The changes in the log can't be counted.
+/// Returns each consumer's checkpoint. It reports no backlog, because changes in the log can't be
+/// counted.
 pub(crate) async fn list_progress(store: &Database) -> Result<Vec<ConsumerProgress>> {
     let read = |row: &Row| parse_progress(row, 0);
     store.query("read the consumers' progress", PROGRESS, &[]).await?.iter().map(read).collect()

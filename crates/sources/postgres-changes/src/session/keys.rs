@@ -1,7 +1,6 @@
-//! The list of keys that a consumer may hold, for tables with `find_deletes`.
+//! Keeps the list of keys that a consumer may hold, for tables with `find_deletes`.
 //!
-//! What lives here: the table `change_key`. What does not: sending the deletes (`stream/`).
-//! Invariant: a key is listed before its row is handed out, and leaves only after its delete is
+//! Invariant: a key is listed before its row is handed out, and is removed only after its delete is
 //! checkpointed. A key that stays too long causes a needless delete, never a wrong one.
 
 use std::collections::{HashMap, VecDeque};
@@ -14,10 +13,11 @@ use tokio_postgres::types::Type;
 
 use crate::session::checkpoints::durably;
 
-/// Most keys that one statement removes or compares.
+/// The most keys that one statement removes or compares.
 pub(crate) const KEYS_AT_ONCE: usize = 8_192;
 
-/// Whether the listed key `k` is older than a position. Those of another cluster are.
+/// SQL for whether the listed key `k` is older than a position. A key from another cluster counts
+/// as older.
 macro_rules! is_before {
     ($position:literal) => {
         concat!(
@@ -42,8 +42,8 @@ const ADD: &str = concat!(
     durably!()
 );
 
-/// A key that was inserted again after the delete stays. The lateral join makes each key one
-/// look into the index, whatever the statistics say.
+/// Removes deleted keys from the list. A key that was inserted again after its delete stays. The
+/// lateral join forces one index lookup for each key, whatever the statistics say.
 const REMOVE: &str = concat!(
     "DELETE FROM {schema}.change_key WHERE ctid = ANY (ARRAY(
         SELECT f.ctid
@@ -55,15 +55,15 @@ const REMOVE: &str = concat!(
     " LIMIT 1) AS f))"
 );
 
-/// Deletes up to `$3` keys of table `$2`, or of any table if that is NULL.
+/// Deletes up to `$3` keys of table `$2`, or of any table if `$2` is NULL.
 const CLEAR: &str = "WITH gone AS (DELETE FROM {schema}.change_key WHERE ctid = ANY (ARRAY(
         SELECT k.ctid FROM {schema}.change_key AS k
         WHERE k.outbox = {outbox_text} AND k.consumer = $1 AND ($2::oid IS NULL OR k.relation = $2)
             AND ($4::bytea IS NULL OR k.position < $4) LIMIT $3)) RETURNING 1)
     SELECT count(*) FROM gone";
 
-/// Gives up to `$4` keys of table `$2` to table `$3`. Their new position is of no cluster, so they
-/// count as older than any snapshot.
+/// Moves up to `$4` keys from table `$2` to table `$3`. Their new position belongs to no cluster,
+/// so they count as older than any snapshot.
 const MOVE: &str = "WITH gone AS (DELETE FROM {schema}.change_key WHERE ctid = ANY (ARRAY(
         SELECT k.ctid FROM {schema}.change_key AS k
         WHERE k.outbox = {outbox_text} AND k.consumer = $1 AND k.relation = $2 LIMIT $4))
@@ -72,8 +72,9 @@ const MOVE: &str = "WITH gone AS (DELETE FROM {schema}.change_key WHERE ctid = A
         SELECT {outbox_text}, $1, $3, hash, key, int8send(0) FROM gone ON CONFLICT DO NOTHING)
     SELECT count(*) FROM gone";
 
-/// Takes the next `$4` keys after the hash `$3`. Returns the last hash and those older than `$5`.
-/// Those older than `$6` have a former key's columns, and are deleted instead.
+/// Examines the next `$4` keys after the hash `$3`. Returns the last hash, and the keys older than
+/// position `$5`. Keys older than `$6` have the columns of a former key, and are deleted instead of
+/// returned.
 const COMPARE: &str = concat!(
     "WITH page AS MATERIALIZED (SELECT k.ctid, k.hash, k.key, ",
     is_before!("$5"),
@@ -89,7 +90,7 @@ const COMPARE: &str = concat!(
 
 type KeyEntry = (u32, String, WalPosition);
 
-/// The changes of one consumer's list that are not written yet.
+/// The changes to one consumer's list of keys that are not written yet.
 #[derive(Default)]
 pub(crate) struct KeyList {
     added: HashMap<(u32, String), WalPosition>,
@@ -144,7 +145,7 @@ async fn write_keys(
     store.query("write the list of keys", sql, &params).await.map(drop)
 }
 
-/// Removes the keys of one table or of all, up to a position or without a bound.
+/// Removes the keys of one table, or of all tables. With `before`, it removes only older keys.
 pub(crate) async fn clear(
     store: &Database,
     consumer: &ConsumerName,
@@ -189,7 +190,8 @@ pub(crate) async fn move_to_table(
     }
 }
 
-/// Returns the next keys that no event has touched `since`, and the hash at which to go on.
+/// Returns the next keys that have had no event since the position `since`, and the hash at which
+/// to continue.
 pub(crate) async fn find_untouched(
     store: &Database,
     (consumer, table): (&ConsumerName, u32),

@@ -1,9 +1,7 @@
-//! One connection to a consumer's slot after another.
+//! Reads a consumer's slot, in one replication session after another.
 //!
-//! What lives here: connecting, receiving, and telling the server how far all is durable. What does
-//! not: what messages mean (`stream/`).
-//! Invariant: a session starts from the database's state, after all that the last one handed out is
-//! checkpointed. The server hears from a session in time, whatever its sink does.
+//! Invariant: a session starts from the database's state, after all that the last session handed
+//! out is checkpointed. A session sends its status updates in time, whatever its sink does.
 
 pub(crate) mod checkpoints;
 pub(crate) mod keys;
@@ -35,20 +33,21 @@ use crate::shared::{Progress, SharedState};
 use crate::stream::Stream;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
-/// After a session of this length, the next failure counts as a first one.
+/// After a session that lasted this long, the backoff starts again from its shortest wait.
 const STABLE_SESSION: Duration = Duration::from_secs(10);
-/// Longest wait for an answer that the server has at hand.
+/// The timeout for a request that the server can answer without waiting.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// After a read of this size more is probably waiting, so the next one comes at once.
+/// After a read of this many bytes, more data is probably waiting, so the next read is not delayed.
 const FULL_READ_BYTES: u64 = 64 << 10;
 const LATE_FRAME_TIMEOUT: Duration = Duration::from_millis(100);
-/// The time between two reports in milliseconds: a third of the server's time-out, at most 1 s.
+/// Reads the time between two status updates, in milliseconds: a third of `wal_sender_timeout`, and
+/// at most 1 s.
 const STATUS_EVERY: &str = "SELECT least(nullif(setting::bigint / 3, 0), 1000) FROM pg_settings
     WHERE name = 'wal_sender_timeout'";
-/// The setting would change the text of a `regclass` and its relatives.
+/// Turns off `quote_all_identifiers`, which would change the text of `regclass` and similar types.
 const PLAIN_NAMES: &str = "SET quote_all_identifiers = off";
 
-/// Reads until the task is dropped, or an error comes that no new session can mend.
+/// Runs one session after another, until the task is dropped or an error can't be retried.
 pub(crate) async fn run(mut output: Output) {
     let mut backoff = BACKOFF;
     loop {
@@ -92,7 +91,8 @@ async fn read_session(output: &mut Output) -> Result<std::convert::Infallible> {
             "the checkpoint has changed; reading restarts at the checkpoint",
         ));
     }
-    // A slot that is older than its publication can't be read.
+    // Check the publications before a slot is created, because a slot that is older than its
+    // publication can't be read.
     publication::check(&shared).await?;
     let mut walsender = Walsender::connect(connections.hosts()).await?;
     let system = await_answer(walsender.identify()).await?;
@@ -133,13 +133,15 @@ async fn read_session(output: &mut Output) -> Result<std::convert::Infallible> {
     }
 }
 
-/// Before version 18 the server stops for good at a change that was logged while a publication was
-/// missing. It gives the same code for a missing slot, which is replaced anyway.
+/// Returns whether the error means that a publication is missing. Before version 18, the server
+/// stops for good at a change that was logged while a publication was missing. It gives the same
+/// code for a missing slot, which is replaced anyway.
 fn is_publication_missing(error: &Error) -> bool {
     code_of(error) == Some("42704")
 }
 
-/// Whatever happened to the slot, the next session looks at it and names the remedy.
+/// Makes an error about the slot transient, so that the next session examines the slot and names
+/// the remedy.
 fn explain(slot: &str, error: Error) -> Error {
     let text = match code_of(&error) {
         Some("42704") => format!(
@@ -156,19 +158,20 @@ fn explain(slot: &str, error: Error) -> Error {
     Error::transient(text).with_source(error)
 }
 
-/// The replication connection, and what keeps it alive.
+/// The replication connection, and the status updates that keep it alive.
 struct ReplicationConnection {
     shared: Arc<SharedState>,
     walsender: SlotStream,
-    /// Closes when the server shuts down, which then waits for this session to leave.
+    /// An ordinary connection that closes when the server shuts down. The server then waits for
+    /// this session to disconnect.
     control: Connection,
     progress: Arc<Progress>,
     status: Interval,
-    /// The highest LSN that may be acknowledged to the slot; see [`Stream`].
+    /// The highest LSN that may be acknowledged to the slot. The [`Stream`] keeps it up to date.
     ack_limit: Arc<AtomicU64>,
     confirmed: Lsn,
     system: u64,
-    /// Since when this session has listened and received nothing.
+    /// When the current silence began, and how many bytes had been received by then.
     silent_since: Option<(Instant, u64)>,
 }
 
@@ -215,7 +218,7 @@ impl ReplicationConnection {
         })
     }
 
-    /// Runs `work`, and reports to the server meanwhile.
+    /// Runs `work`, and sends status updates to the server meanwhile.
     async fn keep_alive<T>(&mut self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let mut work = pin!(work);
         loop {
@@ -267,7 +270,8 @@ impl ReplicationConnection {
         }
     }
 
-    /// A server that decodes a large transaction is silent too, so its process is looked at.
+    /// Checks the server's process after a long silence. Silence alone is no failure, because a
+    /// server that decodes a large transaction sends nothing either.
     async fn check_silence(&mut self) -> Result<Option<Frame>> {
         let received = self.walsender.received_bytes();
         match self.silent_since.filter(|(_, before)| *before == received) {
@@ -277,7 +281,7 @@ impl ReplicationConnection {
                 let pid = self.walsender.pid();
                 let connections = shared.store.connections();
                 let backend_check = self.keep_alive(check_backend(connections, pid)).await;
-                // The process may have spoken while it was looked at.
+                // The process may have sent a frame during the check.
                 if let Ok(frame) = timeout(LATE_FRAME_TIMEOUT, self.walsender.next()).await {
                     self.silent_since = None;
                     return frame.map(Some);

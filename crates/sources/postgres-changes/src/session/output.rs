@@ -1,7 +1,5 @@
-//! What a reader's task hands out: pages of events, barriers, and errors.
+//! Collects events into pages, sends the pages to the relay, and waits for their checkpoints.
 //!
-//! What lives here: collecting and sending pages, and waiting for the checkpoint. What does not:
-//! which events there are (`stream/`).
 //! Invariant: positions only grow, and a page is sent only after its keys are listed.
 
 use std::sync::Arc;
@@ -18,30 +16,31 @@ use crate::session::keys::KeyList;
 use crate::session::state::{TableSchema, TableState};
 use crate::shared::{Progress, SharedState, StateUpdate, lock};
 
-/// A page is sent at this cost, in bytes; the relay reads as much at once.
+/// The size at which a page is sent, in bytes. The relay reads this much at once.
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
 
 const DEAD_LETTER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// An unreadable letter has no topic, and may be of any table.
+/// Counts the open dead letters of topic `$2`. An unreadable letter has no topic and may belong to
+/// any table, so it counts too.
 const COUNT_DEAD_LETTERS: &str = "SELECT count(*) FROM {schema}.dead_letter AS d
     WHERE d.outbox = {outbox_text} AND d.consumer = $1 AND d.partition = 'wal'
         AND d.state <> 'skipped' AND (d.topic = $2 OR d.topic IS NULL)";
 
 pub(crate) struct Page {
     pub(crate) batch: Batch,
-    /// Nothing follows until it is checkpointed.
+    /// Whether no further page follows until this page is checkpointed.
     pub(crate) is_barrier: bool,
 }
 
-/// The way to the relay, and how far it has been used.
+/// The channel to the relay, and the position of the last page sent on it.
 pub(crate) struct PageSender {
     sender: mpsc::Sender<Result<Page>>,
     sent_position: Option<WalPosition>,
 }
 
 impl PageSender {
-    /// Moves the entries into a page that ends at `place`. It waits while the relay has no room.
+    /// Sends the entries as a page that ends at `position`. It waits while the channel is full.
     pub(crate) async fn send(
         &mut self,
         entries: &mut Vec<Entry>,
@@ -62,11 +61,12 @@ pub(crate) struct Output {
     pub(crate) consumer: ConsumerName,
     pub(crate) progress: Arc<Progress>,
     sender: mpsc::Sender<Result<Page>>,
-    /// The position after the last page that was sent, or the checkpoint.
+    /// The position after the last page that was sent, or the checkpoint if none was sent yet.
     pub(crate) sent_position: Option<WalPosition>,
-    /// Sends the rows of a chunk. No other page is sent, and `sent` is old, until it is joined.
+    /// The task that sends a chunk's rows. Until it is joined, no other page is sent, and
+    /// `sent_position` is out of date.
     task: JoinSet<(PageSender, Result<()>)>,
-    /// The next session replaces the slot.
+    /// Whether the next session must replace the slot.
     pub(crate) is_slot_unreadable: bool,
 }
 
@@ -86,7 +86,8 @@ impl Output {
         PageSender { sender: self.sender.clone(), sent_position: self.sent_position }
     }
 
-    /// Waits until the task has sent its pages. An error must end the session. Cancel-safe.
+    /// Waits until the task has sent its pages. The caller must end the session on an error.
+    /// Cancel-safe.
     pub(crate) async fn join_task(&mut self) -> Result<()> {
         let Some(ended) = self.task.join_next().await else { return Ok(()) };
         let (pages, result) =
@@ -95,12 +96,12 @@ impl Output {
         result
     }
 
-    /// Tells the relay of trouble, unless it has not yet taken what came before.
+    /// Sends an error to the relay without waiting. The error is dropped if the channel is full.
     pub(crate) fn report(&self, error: Error) {
         let _ = self.sender.try_send(Err(error));
     }
 
-    /// Waits until the relay has room for the error.
+    /// Sends an error to the relay, and waits while the channel is full.
     pub(crate) async fn send_error(&self, error: Error) {
         let _ = self.sender.send(Err(error)).await;
     }
@@ -119,10 +120,10 @@ impl Output {
 /// The page that one session is filling.
 pub(crate) struct PageBuilder<'a> {
     pub(crate) output: &'a mut Output,
-    /// The position after the last entry or skipped stretch of the log.
+    /// The position after the last entry, or after the last part of the log that had no event.
     pub(crate) position: WalPosition,
     pub(crate) keys: KeyList,
-    /// Whether an update waits for a later position.
+    /// Whether a state update is queued that only a later position can make durable.
     pub(crate) has_update: bool,
     entries: Vec<Entry>,
     bytes: usize,
@@ -130,7 +131,7 @@ pub(crate) struct PageBuilder<'a> {
 }
 
 impl<'a> PageBuilder<'a> {
-    /// Starts after `place`, and drops the updates of a former session.
+    /// Starts after `position`, and drops the state updates of a former session.
     pub(crate) fn new(output: &'a mut Output, position: WalPosition) -> Self {
         lock(&output.progress.updates).clear();
         let keys = KeyList::default();
@@ -142,12 +143,12 @@ impl<'a> PageBuilder<'a> {
         &self.output.consumer
     }
 
-    /// Returns whether `place` lies beyond what the consumer has.
+    /// Returns whether `position` lies beyond what the consumer has.
     pub(crate) fn is_new(&self, position: WalPosition) -> bool {
         position.key() > self.position.key()
     }
 
-    /// Makes an update durable together with the next position.
+    /// Queues a state update, which the first checkpoint beyond the current position stores.
     pub(crate) fn save(&mut self, update: StateUpdate) {
         lock(&self.output.progress.updates).push_back((self.position, update));
         self.has_update = true;
@@ -158,7 +159,7 @@ impl<'a> PageBuilder<'a> {
         self.save(StateUpdate::Table(id, state.cloned().map(Box::new)));
     }
 
-    /// Moves on without an event.
+    /// Moves the page's position forward without an event.
     pub(crate) fn advance_to(&mut self, position: WalPosition) {
         if self.is_new(position) {
             (self.position, self.has_moved, self.has_update) = (position, true, false);
@@ -171,7 +172,7 @@ impl<'a> PageBuilder<'a> {
         self.advance_to(position);
     }
 
-    /// Lets a task send all up to `end`. The page must be empty, and the last task joined.
+    /// Lets a task send the events up to `end`. The page must be empty, and the last task joined.
     pub(crate) fn hand_to_task<F>(&mut self, end: WalPosition, send: impl FnOnce(PageSender) -> F)
     where
         F: Future<Output = (PageSender, Result<()>)> + Send + 'static,
@@ -188,7 +189,7 @@ impl<'a> PageBuilder<'a> {
         self.bytes >= PAGE_BYTES - PAGE_BYTES / 32
     }
 
-    /// Sends the page if anything has moved. It waits while the relay has no room.
+    /// Sends the page if its position has moved. It waits while the channel is full.
     pub(crate) async fn flush(&mut self) -> Result<()> {
         let durable = *self.output.progress.durable.borrow();
         self.keys.write(&self.output.shared.store, &self.output.consumer, durable).await?;
@@ -207,8 +208,9 @@ impl<'a> PageBuilder<'a> {
         Ok(())
     }
 
-    /// Waits until the table's events so far are delivered. A checkpoint also passes dead letters,
-    /// and one that is sent after a truncate would bring its row back.
+    /// Waits until the table's events so far are delivered, including its dead letters. A
+    /// checkpoint alone is not enough: a dead letter that is sent after a truncate would bring its
+    /// row back.
     pub(crate) async fn wait_for_table(&mut self, table: &TableSchema) -> Result<()> {
         self.wait_at_barrier().await?;
         let output = &self.output;

@@ -1,8 +1,7 @@
-//! A consumer's replication slot: its name, and where reading can start.
+//! Finds, creates or replaces a consumer's replication slot, and decides where reading starts.
 //!
-//! What lives here: finding, making and replacing it. What does not: reading (`session.rs`).
-//! Invariant: a consumer goes on without a snapshot only if the slot has not passed its checkpoint.
-//! This comparison is made at each start, so no crash can hide a gap.
+//! Invariant: a consumer continues without a snapshot only if the slot has not passed its
+//! checkpoint. This is checked at each start, so no crash can hide a gap.
 
 use std::time::Duration;
 
@@ -31,7 +30,8 @@ use crate::table::write_hex;
 const SLOT_BUSY_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Written before the slot is made, so that no slot is ever unknown.
+/// Stores the slot's name. It runs before the slot is created, so that no slot exists without a
+/// record.
 const RECORD: &str = concat!(
     "INSERT INTO {schema}.change_state (outbox, consumer, relation, state)
     VALUES ({outbox_text}, $1, 0, json_build_object('slot', $2::text))
@@ -46,7 +46,7 @@ pub(crate) struct SessionStart {
     pub(crate) slot: String,
     /// The slot sends every transaction whose commit record begins here or later.
     pub(crate) lsn: Lsn,
-    /// The checkpoint, if the slot has everything after it.
+    /// The checkpoint, if the slot has every change after it.
     pub(crate) resume_position: Option<WalPosition>,
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn to_confirmed(position: WalPosition) -> Lsn {
     Lsn(position.lsn.0.next_multiple_of(8))
 }
 
-/// Returns whether the slot still has every change after `place`.
+/// Returns whether the slot still has every change after `position`.
 pub(crate) fn can_resume(state: &SlotState, position: WalPosition, system: u64) -> bool {
     matches!(state, SlotState::Ready { confirmed, .. }
         if position.system == system && *confirmed <= to_confirmed(position))
@@ -71,7 +71,8 @@ pub(crate) fn can_take_snapshot(mode: SnapshotMode, stored: &StoredState) -> boo
 pub(crate) struct Gap {
     /// The consumer's checkpoint.
     pub(crate) after: WalPosition,
-    /// Whether `init` repairs it: it can come from a copy, and the settings allow snapshots.
+    /// Whether `init` repairs the gap: a copy of the database can have caused it, and the settings
+    /// allow snapshots.
     pub(crate) is_repairable: bool,
     cause: String,
 }
@@ -88,7 +89,7 @@ impl Gap {
                 ("the checkpoint comes from a copy of the database".to_owned(), true)
             }
             SlotState::Lost(why) => (format!("replication slot {slot} is lost ({why})"), false),
-            // A copy of the files has no slot, and looks the same otherwise.
+            // A physical copy of the database has no slot, and otherwise equals the original.
             SlotState::Missing | SlotState::Foreign(_) => {
                 (format!("replication slot {slot} is gone, or this database is a copy"), true)
             }
@@ -97,7 +98,7 @@ impl Gap {
         Self { after, is_repairable: is_copy && mode != SnapshotMode::Never, cause }
     }
 
-    /// Says what has happened, and what to do.
+    /// Returns a message that says what has happened, and what to do.
     pub(crate) fn describe(&self, consumer: &str) -> String {
         let repair = if self.is_repairable { "run postrider init, or " } else { "" };
         format!(
@@ -108,11 +109,13 @@ impl Gap {
     }
 }
 
-/// The hash keeps the slots of two outboxes apart, those of sinks with similar names, and those of
-/// a database and its copies. `database` is empty for the names of earlier releases.
+/// Builds the slot's name. A hash in it separates the slots of two outboxes, of sinks with similar
+/// names, and of a database and its copies. An empty `database` gives the name that earlier
+/// releases used.
 fn build_slot_name(output: &Output, database: &str) -> String {
     let store = &output.shared.store;
-    // TRUNCATE of all tables changes the identity, and the slot must be found again after it.
+    // A `TRUNCATE` of all Postrider's tables changes the outbox's identity, and the slot must be
+    // found again afterwards. So current names use the schema and the outbox's name.
     let outbox = match database {
         "" => Feed::identity(&store.0),
         _ => store.names().fill("{schema}.{outbox}"),
@@ -125,8 +128,8 @@ fn build_slot_name(output: &Output, database: &str) -> String {
     format!("{name}_{}", String::from_utf8_lossy(&hash))
 }
 
-/// Returns the consumer's slot, free of readers: the stored one, unless it is another database's
-/// or is gone and would get another name now.
+/// Returns the consumer's slot once it has no reader. That is the stored slot, unless it belongs to
+/// another database, or is gone and would get another name now.
 async fn choose_slot(output: &Output, stored: &StoredState) -> Result<(String, SlotState)> {
     if let Some(slot) = &stored.slot {
         let is_original = stored.position != Some(COPIED);
@@ -143,7 +146,7 @@ async fn choose_slot(output: &Output, stored: &StoredState) -> Result<(String, S
     Ok((slot, state))
 }
 
-/// Finds the slot free and usable, or makes one.
+/// Waits until the consumer's slot is free and usable, or creates a slot.
 ///
 /// # Errors
 /// `Permanent` if changes were missed and the settings forbid a snapshot.
@@ -156,7 +159,8 @@ pub(crate) async fn prepare(
     let store = &output.shared.store;
     let consumer = output.consumer.as_str();
     let (slot, mut state) = choose_slot(output, stored).await?;
-    // A restore in place leaves the slot, with changes that it has undone.
+    // A restore into the same database keeps the slot, which then has changes that the restore has
+    // undone.
     let is_stale = output.is_slot_unreadable || stored.position == Some(COPIED);
     if is_stale && matches!(state, SlotState::Ready { .. }) {
         state = SlotState::Lost("the slot is older than its publication".to_owned());

@@ -1,7 +1,5 @@
-//! What a consumer knows of one table, as it is stored with the checkpoint.
+//! The state of one table for one consumer, as it is stored with the checkpoint.
 //!
-//! What lives here: the stored form, and the list of snapshots that are still to be read. What does
-//! not: writing it (`checkpoints.rs`), and acting on it (`stream/`).
 //! Invariant: the stored state describes the table as of the checkpoint's position.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,66 +10,74 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::metadata::{Ownership, TableMetadata};
 use crate::filter::FilterState;
 
-/// Most causes that are kept of a stale table.
+/// The most causes that are kept for a stale table.
 const MAX_CAUSES: usize = 5;
-/// Most single rows that wait to be read again. Beyond that the whole table is read.
+/// The most single rows that wait to be read again. Beyond this number the whole table is read.
 pub(crate) const MAX_REREAD_KEYS: usize = 256;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct TableState {
-    /// The name under which an entry of the settings first matched. It survives a rename.
+    /// The name under which an entry first matched the table. It survives a rename.
     pub(crate) first_name: String,
-    /// Changes whenever the publication may have left changes out. `None` while it is not followed.
+    /// A text that changes whenever the publication may have left changes out. `None` while the
+    /// table is not captured.
     pub(crate) membership: Option<String>,
-    /// Whether its publication sends no deletes.
+    /// Whether the table's publication sends no deletes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) lacks_deletes: bool,
     /// Whether the consumer may have rows whose delete was not published.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) needs_truncate: bool,
-    /// Change with the table's definition, and with its partitions.
+    /// A hash of the table's definition. `partitions` is a hash of its partitions.
     pub(crate) definition: String,
     pub(crate) partitions: String,
     /// The schema that was last sent to the consumer.
     pub(crate) schema: Option<TableSchema>,
-    /// `None` in the state of a release that left filters to the publication.
+    /// The table's filter; `None` in state written by a release that left filters to the
+    /// publication.
     pub(crate) filter: Option<FilterState>,
-    /// The entry's `columns`, `hide` and `hash` at the last look. Earlier releases stored none.
+    /// The entry's `columns`, `hide` and `hash` at the last catalog poll. Earlier releases stored
+    /// none.
     pub(crate) lists: Option<[Vec<String>; 3]>,
-    /// Listed keys before this position have another form.
+    /// The position at which the key last changed. Older keys in `change_key` have the former form.
     pub(crate) key_since: Option<Position>,
-    /// The first one is in progress.
+    /// The snapshots that are still to be read. The first one is in progress.
     pub(crate) jobs: Vec<SnapshotJob>,
-    /// Keys, as texts of the key's columns, whose rows were sent without their large values.
+    /// The keys of single rows that must be read again, for example because they were sent without
+    /// their large values. Each key is the texts of its columns.
     pub(crate) reread: Vec<Vec<String>>,
-    /// Why the snapshot does not move.
+    /// The error that keeps the snapshot from progressing.
     pub(crate) error: Option<String>,
-    /// The table at the last look. Earlier releases stored none.
+    /// The table's metadata at the last catalog poll. Earlier releases stored none.
     #[serde(rename = "footprint")]
     pub(crate) metadata: Option<TableMetadata>,
-    /// Its publication at that look.
+    /// The owner of the table's publication at the last catalog poll.
     pub(crate) ownership: Option<Ownership>,
-    /// The footprints of all tables show what transactions below this id have done.
+    /// The stored metadata of all tables reflects every transaction below this id.
     pub(crate) horizon: Option<u64>,
-    /// Whether the log has shown a truncate of all its partitions since that look.
+    /// Whether the log has shown a truncate of all the table's partitions since the last catalog
+    /// poll.
     pub(crate) was_truncated: bool,
-    /// The partitions that the log has had changes of, and that look did not find, with names.
+    /// The partitions that had changes in the log but that the last catalog poll did not find, with
+    /// their names.
     pub(crate) new_partitions: BTreeMap<u32, String>,
-    /// What has changed its rows without an event, since its last whole snapshot.
+    /// What has changed the table's rows without an event since its last whole snapshot.
     pub(crate) stale: Vec<String>,
-    /// The schema event that is due for that.
+    /// The schema event that is due because rows have changed without an event.
     #[serde(rename = "notice")]
     pub(crate) schema_event: Option<SchemaEvent>,
-    /// All that is kept of a table that has left: its names, which a new table may take.
+    /// The names of a table that is no longer captured, which a new table may take. The other
+    /// fields are then empty.
     pub(crate) former_names: Vec<String>,
 }
 
-/// When a schema event tells of a change that wrote no row.
+/// Whether to send a schema event for a change that wrote no row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum SchemaEvent {
-    /// The columns differ, so a row may have brought the event already.
+    /// Send the event unless a later change has caused one already, as it does if the columns
+    /// differ.
     UnlessSent,
     Always,
 }
@@ -81,17 +87,18 @@ pub(crate) enum SchemaEvent {
 pub(crate) struct TableSchema {
     pub(crate) name: String,
     pub(crate) topic: String,
-    /// Changes with the settings that decide how values are written.
+    /// A text that changes with the settings that decide how values are written.
     pub(crate) form: String,
     /// The name, type and type modifier of each column that is sent.
     pub(crate) columns: Vec<(String, u32, i32)>,
     pub(crate) key: Vec<String>,
-    /// The same columns in Debezium's order; empty if the key has the stable form (`key_form.rs`).
+    /// The key's columns in Debezium's order; empty if the key has the stable form
+    /// (`table/key_form.rs`).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) key_order: Vec<String>,
     /// The columns that are hidden or hashed.
     pub(crate) protected: Vec<String>,
-    /// Those that are hidden because they may be a protected column under a new name.
+    /// The columns that are hidden because they may be a protected column under a new name.
     #[serde(rename = "inherited")]
     pub(crate) maybe_renamed: Vec<String>,
     /// The number of each column that has had a protected name, with that name.
@@ -99,12 +106,12 @@ pub(crate) struct TableSchema {
 }
 
 impl TableSchema {
-    /// Returns whether a row has the same key in both.
+    /// Returns whether a row has the same key under both schemas.
     pub(crate) fn has_same_key(&self, other: &Self) -> bool {
         self.has_same_key_values(other) && self.key_order == other.key_order
     }
 
-    /// The same, whichever form `key_form.rs` chooses.
+    /// Returns whether the keys have the same columns, types and `form`, in whatever order.
     pub(crate) fn has_same_key_values(&self, other: &Self) -> bool {
         self.form == other.form && self.list_key_types().eq(other.list_key_types())
     }
@@ -113,7 +120,7 @@ impl TableSchema {
         self.columns.iter().filter(|(name, ..)| self.key.contains(name))
     }
 
-    /// Returns whether a consumer can see no difference between the two.
+    /// Returns whether a consumer can see no difference between the two schemas.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         self.name == other.name && self.columns == other.columns && self.has_same_key(other)
     }
@@ -125,13 +132,14 @@ impl TableSchema {
 pub(crate) struct SnapshotJob {
     /// An operator's SQL condition. Without one the whole table is read.
     pub(crate) filter: Option<String>,
-    /// Transactions that wrote before the table was published must end first.
+    /// Whether the job must wait for the transactions that wrote to the table before it was
+    /// published.
     pub(crate) awaits_writers: bool,
     pub(crate) step: SnapshotStep,
-    /// Where it began.
+    /// The position at which the snapshot began.
     pub(crate) since: Option<Position>,
     pub(crate) rows: u64,
-    /// Whether rows have changed without an event since then.
+    /// Whether rows have changed without an event since the snapshot began.
     pub(crate) is_outdated: bool,
 }
 
@@ -141,9 +149,10 @@ pub(crate) struct SnapshotJob {
 pub(crate) enum SnapshotStep {
     #[default]
     Begin,
-    /// Reads the rows after this key: the order and text of each column of the index.
+    /// Reads the rows after this key. Each pair is an index column's name with its collation, and
+    /// its value as text.
     Rows(Vec<(String, String)>),
-    /// Compares the listed keys after this hash.
+    /// Searches the listed keys after this hash for rows that are gone.
     Deletes(Vec<u8>),
     End,
 }
@@ -155,21 +164,21 @@ impl TableState {
         !std::mem::take(&mut self.reread).is_empty()
     }
 
-    /// Replaces the snapshots of the whole table by one that starts anew.
+    /// Replaces all snapshots of the whole table by a single new one.
     pub(crate) fn restart_snapshot(&mut self, awaits_writers: bool) {
         let awaits_writers = awaits_writers || self.jobs.iter().any(|job| job.awaits_writers);
         self.jobs.retain(|job| job.filter.is_some());
         self.jobs.insert(0, SnapshotJob { awaits_writers, ..SnapshotJob::default() });
     }
 
-    /// Adds a snapshot, unless one that has not begun covers it.
+    /// Adds a snapshot, unless a snapshot that has not begun covers the same rows.
     pub(crate) fn queue_snapshot(&mut self, filter: Option<String>) {
         if !self.has_new_job(filter.as_deref()) {
             self.jobs.push(SnapshotJob { filter, ..SnapshotJob::default() });
         }
     }
 
-    /// Has one row read again.
+    /// Queues one row to be read again.
     pub(crate) fn queue_row(&mut self, key: Vec<String>) {
         if self.reread.len() >= MAX_REREAD_KEYS {
             self.queue_snapshot(None);

@@ -1,9 +1,7 @@
-//! One chunk of a snapshot: rows in key order, read in a short transaction.
+//! Reads one chunk of a snapshot, in key order, and keeps its rows as JSON.
 //!
-//! What lives here: the SQL, and the rows as JSON. What does not: that transaction (`view.rs`), and
-//! when a chunk is read and where it enters the stream (`stream/`).
-//! Invariant: a query names no column that is neither sent nor filtered by, so the role needs no
-//! right on it.
+//! Invariant: a query names only columns that are sent or filtered by, so the role needs no right
+//! on the other columns.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -23,9 +21,9 @@ use crate::table::{Table, Visibility};
 
 /// The size that a chunk aims at, in bytes of JSON. Reading stops at twice as much.
 pub(crate) const CHUNK_BYTES: usize = 4 << 20;
-/// Most rows of a chunk. A kill repeats one chunk.
+/// The most rows in a chunk. After a crash, one chunk is read again.
 pub(crate) const CHUNK_ROWS: usize = 16_384;
-/// The rows from which the size of their chunk is estimated.
+/// The number of rows from which a chunk's final size is estimated.
 const SAMPLE_ROWS: usize = 64;
 pub(crate) const ACTION: &str = "read a snapshot";
 /// Types with a lower `oid` are PostgreSQL's own.
@@ -35,9 +33,9 @@ const FIRST_USER_OID: u32 = 16_384;
 #[derive(Default)]
 pub(crate) struct ChunkRows {
     bytes: Vec<u8>,
-    /// `None` once it is taken.
+    /// The ranges of each row's key and JSON in `bytes`; `None` once the row is taken.
     spans: Vec<Option<(Range<usize>, Range<usize>)>>,
-    /// Built when the first change meets the chunk.
+    /// The index of each key in `spans`. It is built at the first call of `take`.
     by_key: Option<HashMap<Vec<u8>, usize>>,
 }
 
@@ -56,13 +54,13 @@ impl ChunkRows {
         self.spans.push(Some((start..middle, middle..self.bytes.len())));
     }
 
-    /// Drops the rows for which `kept` is false. No row may be taken yet.
+    /// Drops the rows for which `kept` is false. Call it before any row is taken.
     pub(crate) fn retain(&mut self, kept: &[bool]) {
         let mut kept = kept.iter();
         self.spans.retain(|_| kept.next() == Some(&true));
     }
 
-    /// Counts the rows, taken or not.
+    /// Counts the rows, including those that were taken.
     pub(crate) fn count(&self) -> usize {
         self.spans.len()
     }
@@ -81,14 +79,15 @@ impl ChunkRows {
         Some(&self.bytes[row])
     }
 
-    /// Returns the key and the row of those that were not taken.
+    /// Returns the key and the JSON of each row that was not taken.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let spans = self.spans.iter().flatten();
         spans.map(|(key, row)| (&self.bytes[key.clone()], &self.bytes[row.clone()]))
     }
 }
 
-/// The usual remedies are about Postrider's own tables.
+/// Converts a driver's error, with a remedy that fits the application's tables. The default
+/// remedies assume Postrider's own tables.
 pub(crate) fn explain(error: tokio_postgres::Error) -> Error {
     let Some(cause) = error.as_db_error() else { return failed(ACTION)(error) };
     match cause.code().code() {
@@ -99,7 +98,7 @@ pub(crate) fn explain(error: tokio_postgres::Error) -> Error {
         )),
         "42P01" | "3F000" => Error::transient(cause.message().to_owned()),
         code if code.starts_with("42") => Error::permanent(cause.message().to_owned()),
-        // The server's text may repeat a value of a row.
+        // The server's message is left out, because it may contain a row's value.
         code if code.starts_with("22") => {
             Error::permanent(format!("the server refused a value (SQLSTATE {code})"))
         }
@@ -107,8 +106,9 @@ pub(crate) fn explain(error: tokio_postgres::Error) -> Error {
     }
 }
 
-/// Compares a column of the key with a text, by the operators of its index. The pinned search path
-/// would otherwise find those of `text` for an extension's type, which order differently.
+/// Returns SQL that compares a key column with a value, by the operators of its index. For an
+/// extension's type, the pinned search path would otherwise find the operators of `text`, which
+/// order differently.
 fn compare(key: &KeyInfo, operator: &str, text: &str) -> String {
     let column = quote_identifier(&key.name);
     let value = quote_literal(text);
@@ -117,8 +117,8 @@ fn compare(key: &KeyInfo, operator: &str, text: &str) -> String {
     format!("{column}::{cast} OPERATOR({schema}.{operator}) {value}::{cast}")
 }
 
-/// Returns the conditions whose rows, one condition after another, are those after a key. It is
-/// all rows if the key or its order is another.
+/// Returns conditions that, applied one after another, select the rows after a key in key order.
+/// They select all rows if `after` is from another index or collation.
 pub(crate) fn select_after(table: &Table, after: &[(String, String)]) -> Vec<String> {
     if !table.order.iter().map(KeyInfo::format_order).eq(after.iter().map(|(order, _)| &**order)) {
         return vec!["true".to_owned()];
@@ -130,8 +130,9 @@ pub(crate) fn select_after(table: &Table, after: &[(String, String)]) -> Vec<Str
         let (names, values): (Vec<_>, Vec<_>) = pairs.iter().map(quote).unzip();
         return vec![format!("({}) > ({})", names.join(", "), values.join(", "))];
     }
-    // A comparison of rows has one operator's name for all columns. With OR in its place, the
-    // server would pass all rows that share the first column again for each chunk.
+    // A row comparison uses one operator name for all columns, so it can't be used here. A single
+    // condition with OR would make the server scan all rows that share the first column again for
+    // each chunk.
     let select = |last: usize| {
         let parts = pairs.iter().take(last + 1).enumerate();
         let parts = parts
@@ -149,7 +150,7 @@ pub(crate) fn select_keys(info: &TableInfo, table: &Table, keys: &[Vec<String>])
         }
         let is_built_in =
             info.columns.iter().any(|one| one.name == *name && one.type_id < FIRST_USER_OID);
-        // No index tells where another type's `=` is, so its text is compared.
+        // Without an index, the schema of a custom type's `=` is unknown, so texts are compared.
         let column = quote_identifier(name);
         let column = if is_built_in { column } else { format!("concat({column})") };
         format!("{column} = {}", quote_literal(text))
@@ -172,9 +173,10 @@ pub(crate) fn format_source(info: &TableInfo, conditions: &[&str]) -> String {
 pub(crate) struct RowQuery<'a> {
     pub(crate) info: &'a TableInfo,
     pub(crate) table: &'a Table,
-    /// An operator's, and the entry's filter.
+    /// The operator's condition and the entry's filter, as far as the query applies them.
     pub(crate) conditions: Vec<&'a str>,
-    /// The further columns that a filter needs, as places in `facts`.
+    /// The further columns that the relay needs to evaluate the filter, as indexes into
+    /// `info.columns`.
     pub(crate) needed: Option<&'a [usize]>,
 }
 
@@ -191,11 +193,11 @@ impl RowQuery<'_> {
     }
 }
 
-/// What ends each row of a query.
+/// The meaning of the last column in each row of a query.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LastColumn {
     OfTable,
-    /// One more, which says whether the row is sent.
+    /// An extra boolean column, which says whether the row is sent.
     IsWanted,
 }
 
@@ -203,17 +205,17 @@ pub(crate) enum LastColumn {
 #[derive(Default)]
 pub(crate) struct CopyResult {
     pub(crate) rows: ChunkRows,
-    /// The rows that the server sent, wanted or not.
+    /// The number of rows that the server sent, wanted or not.
     pub(crate) lines: usize,
     last_line: Option<Bytes>,
     /// For each row, the values that a filter needs.
     pub(crate) texts: NeededTexts,
-    /// Reading stopped at the size limit, and the connection can't be used again.
+    /// Whether reading stopped at the size limit. The connection can't be used again then.
     pub(crate) is_cut: bool,
 }
 
 impl CopyResult {
-    /// Adds the rows of a query that returns at most so many that all together are `limit`.
+    /// Runs `select` and adds its rows. All calls together must return at most `limit` rows.
     pub(crate) async fn add(
         &mut self,
         connection: &Connection,
@@ -247,7 +249,8 @@ impl CopyResult {
             }
             self.lines += 1;
             if self.lines == SAMPLE_ROWS {
-                // Growing by doubling would copy every row once more.
+                // Reserve the space at once, because growing by doubling would copy every row
+                // again.
                 let expected = (self.rows.size_bytes() / SAMPLE_ROWS).saturating_mul(limit);
                 self.rows.bytes.reserve(expected.min(CHUNK_BYTES) / 8 * 9);
             }
@@ -270,7 +273,7 @@ impl CopyResult {
     }
 }
 
-/// Reads up to `limit` rows, from one of `parts` after another.
+/// Reads up to `limit` rows, applying one condition of `parts` after another.
 pub(crate) async fn copy(
     connection: &Connection,
     query: &RowQuery<'_>,
@@ -318,7 +321,7 @@ fn split_line<'a>(line: &'a [u8], buffer: &'a mut Vec<u8>) -> Vec<Value<'a>> {
     values
 }
 
-/// COPY writes only these escapes: a backslash before b, f, n, r, t, v, or the character itself.
+/// Removes COPY's escapes: a backslash before b, f, n, r, t or v, or before a literal character.
 fn unescape<'a>(field: &[u8], out: &'a mut [u8]) -> &'a [u8] {
     let mut bytes = field.iter().copied();
     let mut length = 0;

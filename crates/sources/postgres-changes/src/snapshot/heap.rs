@@ -1,8 +1,6 @@
-//! Chunks of a table that has no index to page by: its rows in the order of their storage.
+//! Reads a table that has no index to page by, in the order in which its rows are stored.
 //!
-//! What lives here: the SQL, and the place at which reading goes on. What does not: where the rows
-//! enter the stream (`stream/scan.rs`).
-//! Invariant: under one database snapshot a row keeps its place until the table is rewritten. So
+//! Invariant: under one database snapshot a row keeps its `ctid` until the table is rewritten. So
 //! the chunks of one [`HeapCursor`] have each row once, if they all share a snapshot.
 
 use postrider_core::{Error, Result};
@@ -13,15 +11,16 @@ use tokio_postgres::types::Type;
 use crate::catalog::{TableInfo, tree};
 use crate::snapshot::chunk::{self, ACTION, CopyResult, RowQuery, explain};
 
-/// Most pages that one chunk reads, of all partitions together: 8 MiB, so its lock is short.
+/// The most pages that one chunk reads, over all partitions: 8 MiB, so that its lock is short.
 const CHUNK_PAGES: u64 = 1_024;
-/// A table of so many pages is tried as one chunk.
+/// A table with at most this many pages is first tried as a single chunk.
 const SMALL_PAGES: u64 = 16;
-/// Without `ctid`, each chunk passes all rows before it. That is allowed up to 256 MiB.
+/// The largest table that is read without the right to `ctid`: 256 MiB. Without `ctid`, each chunk
+/// has to skip all earlier rows.
 const MAX_PAGES_WITHOUT_CTID: u64 = 32_768;
 
-/// The pages of the largest partition of `$1`, those of all, and how many partitions have any. The
-/// caller has locked them.
+/// Reads the pages of the largest partition of table `$1`, the pages of all partitions, how many
+/// partitions have pages, and whether the role may read `ctid`. The caller has locked the table.
 const EXTENT: &str = concat!(
     "SELECT max(p.pages), sum(p.pages)::bigint, count(*) FILTER (WHERE p.pages > 0),
         has_column_privilege($1::oid, 'ctid', 'SELECT')
@@ -32,32 +31,33 @@ const EXTENT: &str = concat!(
     WHERE c.oid = $1"
 );
 
-/// Any other plan could return the rows in another order each time.
+/// Allows only sequential and TID scans. Any other plan could return the rows in another order each
+/// time.
 const KEEP_ORDER: &str = "SET LOCAL synchronize_seqscans = off; SET LOCAL enable_seqscan = on;
     SET LOCAL max_parallel_workers_per_gather = 0; SET LOCAL enable_tidscan = on;
     SET LOCAL enable_indexscan = off; SET LOCAL enable_indexonlyscan = off;
     SET LOCAL enable_bitmapscan = off";
 const ALLOW_INDEXES: &str = "SET LOCAL enable_indexscan = on; SET LOCAL enable_bitmapscan = on";
 
-/// How far a table has been read. A range of pages counts for all partitions at once, so no right
-/// on a partition is needed.
+/// How far a table has been read. A range of pages applies to all partitions at once, so the role
+/// needs no right on a partition.
 #[derive(Clone, Copy)]
 pub(crate) struct HeapCursor {
-    /// The range in hand begins here, and has `width` pages.
+    /// The first page of the current range, which has `width` pages.
     page: u64,
     width: u64,
-    /// The rows of that range that were read.
+    /// The number of rows of the current range that were read.
     offset: usize,
     /// No row of the snapshot lies on this page or beyond.
     end: u64,
     all_pages: u64,
     max_width: u64,
-    /// Grants on single columns do not include it.
+    /// Whether the role may read `ctid`. Grants on single columns do not include it.
     can_read_ctid: bool,
 }
 
 impl HeapCursor {
-    /// Measures a table that the transaction has locked.
+    /// Creates a cursor at the start of a table that the transaction has locked.
     pub(crate) async fn open(connection: &Connection, info: &TableInfo) -> Result<Self> {
         let params = [(&info.id as _, Type::OID)];
         let rows = query_rows(&connection.client, EXTENT, &params).await.map_err(failed(ACTION))?;
@@ -86,7 +86,7 @@ impl HeapCursor {
         self.page >= self.end
     }
 
-    /// Passes up to `limit` rows, and returns those that meet the conditions.
+    /// Reads up to `limit` rows, and returns those that meet the conditions.
     pub(crate) async fn copy(
         &mut self,
         connection: &Connection,
@@ -105,8 +105,9 @@ impl HeapCursor {
         Ok(copied)
     }
 
-    /// A condition does not decide which rows count, because it may give another answer each
-    /// time, as one with `now()` does.
+    /// Returns the query for the next rows. The conditions only flag rows, and do not affect
+    /// `OFFSET` and `LIMIT`, because a condition may give another answer each time, as one with
+    /// `now()` does.
     fn format_select(&self, query: &RowQuery<'_>, limit: usize) -> String {
         let range =
             format!("ctid >= '({},0)' AND ctid < '({},0)'", self.page, self.page + self.width);
@@ -129,7 +130,8 @@ impl HeapCursor {
         format!("SELECT {values}, wanted FROM ({rows}) AS r ({}, wanted)", names.join(", "))
     }
 
-    /// Aims at a range that one chunk can hold, because the rest of a range is read by skipping.
+    /// Moves past the rows that were read. The next range is sized to fit one chunk, because the
+    /// rest of a range can only be read by skipping rows.
     fn advance(&mut self, lines: usize, has_more: bool, limit: usize) {
         self.offset += lines;
         if has_more {

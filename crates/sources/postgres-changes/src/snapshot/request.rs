@@ -1,6 +1,5 @@
-//! An operator's request for a snapshot.
+//! Checks and stores an operator's request for a snapshot.
 //!
-//! What lives here: checking and storing it. What does not: taking it up (`stream/tables.rs`).
 //! Invariant: a request stays stored until the checkpoint that holds its job is written.
 
 use postrider_core::{ConsumerName, Error, Result};
@@ -12,18 +11,18 @@ use crate::session::checkpoints;
 use crate::shared::SharedState;
 use crate::snapshot::chunk;
 
-/// Longest condition, in bytes.
+/// The longest condition, in bytes.
 const MAX_FILTER_BYTES: usize = 64 << 10;
 
 const INSERT: &str = "INSERT INTO {schema}.snapshot_request (outbox, consumer, relation, filter)
     SELECT {outbox_text}, consumer, relation, $3
     FROM unnest($1::text[]) AS consumer, unnest($2::oid[]) AS relation";
 
-/// Who gets a snapshot, and how large the table is.
+/// Which sinks get a snapshot, and how large the table is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SnapshotRequest {
-    /// The sinks, by name.
+    /// The names of the sinks.
     pub sinks: Vec<ConsumerName>,
     /// The server's estimate of the table's rows, without regard to a condition.
     pub rows: u64,
@@ -31,7 +30,8 @@ pub struct SnapshotRequest {
     pub bytes: u64,
 }
 
-/// Checks a request, and returns it with its tables: one, or the partitions of one.
+/// Checks a request, and returns it with the `oid`s to read: the table's, or those of its
+/// partitions.
 pub(crate) async fn check(
     shared: &SharedState,
     table: &str,

@@ -1,6 +1,5 @@
-//! The rights that a snapshot needs on a table.
+//! Advises on the rights that a snapshot needs on a table.
 //!
-//! What lives here: the advice for a role that lacks some. What does not: reading (`chunk.rs`).
 //! Invariant: the advice never asks for a column that is neither sent nor filtered by.
 
 use postrider_core::Notice;
@@ -18,7 +17,7 @@ fn is_named_in(condition: &str, column: &str) -> bool {
     condition.contains(&quote_identifier(column)) || words.any(|word| word.to_lowercase() == column)
 }
 
-/// Says what this role lacks for a snapshot of a table whose events have `key`, if anything.
+/// Returns a notice if this role lacks a right for a snapshot of a table whose events have `key`.
 pub(crate) fn advise(info: &TableInfo, rule: &TableConfig, key: &[String]) -> Option<Notice> {
     let is_needed = |column: &&ColumnInfo| {
         let name = &column.name;

@@ -1,7 +1,5 @@
-//! The transactions in which a snapshot reads tables.
+//! Begins and ends the transactions in which a snapshot reads tables.
 //!
-//! What lives here: taking or importing a database snapshot, and locking tables under it. What does
-//! not: their rows (`chunk.rs`, `heap.rs`).
 //! Invariant: no table was renamed, altered or rewritten between the database snapshot and the
 //! lock. So the columns, the filter and the rows are all of that one snapshot.
 
@@ -20,8 +18,9 @@ use crate::snapshot::chunk::{ACTION, explain};
 
 const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;";
 
-/// For each table of `$1`: its name for a query, and all else that a query of it depends on. It
-/// locks nothing. Two sessions compare the answers, and `%I` depends on a setting.
+/// For each table of `$1`, reads its name for a query, and everything else that such a query
+/// depends on. It locks nothing. It avoids `%I`, which depends on a setting, because the answers of
+/// two sessions are compared.
 const SHAPES: &str = concat!(
     r#"SELECT format('%s"%s"."%s"', CASE WHEN c.relkind <> 'p' THEN 'ONLY ' END,
             replace(n.nspname, '"', '""'), replace(c.relname, '"', '""')),
@@ -35,12 +34,13 @@ const SHAPES: &str = concat!(
     WHERE c.oid = ANY ($1) ORDER BY c.oid"
 );
 
-/// Views are refused, because renaming the schema could put one under the table's name.
+/// Makes the server refuse views. Renaming a schema could put a view under the table's name.
 const REFUSE_VIEWS: &str = "SELECT set_config(name, 'view', true)
     FROM (VALUES ('restrict_nonsystem_relation_kind')) AS s (name)
     WHERE current_setting(name, true) IS NOT NULL;";
 
-/// Locks no table. The time-out frees the snapshot, and so vacuum, while a sink takes nothing.
+/// Sets the timeouts of the transaction that holds an exported snapshot. The idle timeout releases
+/// the snapshot, which blocks vacuum, if a sink takes nothing for long.
 const HOLD: &str = "SET LOCAL idle_in_transaction_session_timeout = '10min';
     SELECT set_config(name, '0', true) FROM (VALUES ('transaction_timeout')) AS s (name)
     WHERE current_setting(name, true) IS NOT NULL";
@@ -62,7 +62,7 @@ impl ExportedSnapshot {
     }
 
     /// Returns the server's time in microseconds since 1970, or `None` if the snapshot is gone. The
-    /// call also restarts the time-outs for idle transactions, the server's and a pooler's.
+    /// call also restarts the idle-transaction timeouts of the server and of a pooler.
     pub(crate) async fn touch(&self) -> Option<i64> {
         let sql = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint";
         query_rows(&self.holder.client, sql, &[]).await.ok()?.first()?.cell(0).ok()
@@ -76,8 +76,8 @@ fn read_shapes(rows: &[Row]) -> Result<Vec<(&str, &str)>> {
 /// Begins a transaction and locks the tables. Returns `false` if one of them is no longer as the
 /// transaction's snapshot shows it.
 ///
-/// `LOCK TABLE` would come before the snapshot, but it needs a right on the whole table. A query
-/// needs one on any column.
+/// `LOCK TABLE` could run before the snapshot is taken, but it needs a right on the whole table. So
+/// a query takes the lock, which needs a right on only one column.
 pub(crate) async fn begin(
     connections: &Connections,
     connection: &Connection,
@@ -89,7 +89,7 @@ pub(crate) async fn begin(
     let before = read_shapes(&before)?;
     let import =
         exported.map(|one| format!("SET TRANSACTION SNAPSHOT {};", quote_literal(&one.name)));
-    // We do not wait for one table while we hold others.
+    // A group of tables does not wait for one lock while it holds others.
     let lock_timeout_ms = if ids.len() > 1 { 1 } else { 250 };
     let locks = before.iter().map(|(name, _)| format!("SELECT FROM {name} LIMIT 0;"));
     // With row_security off, a policy causes an error instead of hiding rows or running its code.
@@ -125,7 +125,7 @@ pub(crate) async fn describe(
     Ok((tables, Snapshot::parse(only_row(&snapshot)?.cell(0)?)?))
 }
 
-/// Ends the transaction of [`begin`], and so its locks.
+/// Ends the transaction of [`begin`], which releases its locks.
 pub(crate) async fn end(connection: &Connection) -> Result<()> {
     connection.client.batch_execute("COMMIT").await.map_err(failed(ACTION))
 }

@@ -172,7 +172,8 @@ impl TableBuilder {
         view.check(&self.describe_use(states, member.id, [&member.name, &member.root], history))
     }
 
-    /// `names` are the table's own, and that of the partitioned table that it belongs to.
+    /// Returns the table's entry, unless the table is excluded. `names` has the table's own name,
+    /// and the name of the partitioned table that it belongs to.
     fn find_rule(
         &self,
         states: &TableStates,
@@ -190,7 +191,8 @@ impl TableBuilder {
         stored.as_ref().map_or("", |stored| stored.find_protected_name(self.system, id)).to_owned()
     }
 
-    /// `names` are those of the table and its root. The key is the one that was last sent.
+    /// Collects all names by which a table finds its entry, and the key that was last sent. `names`
+    /// has the table's own name and its root's name.
     fn describe_use(
         &self,
         states: &TableStates,
@@ -218,7 +220,8 @@ impl TableBuilder {
         EntryUse { rules: Arc::clone(&self.rules), names, key }
     }
 
-    /// Returns the schema that was last sent, with the columns that `init` found protected.
+    /// Returns the table's past: the schema that was last sent, with the columns that `init` found
+    /// protected.
     fn find_past(
         &self,
         states: &TableStates,
@@ -316,8 +319,8 @@ impl TableBuilder {
         .with_code(codes::TABLES_ENTRY))
     }
 
-    /// Leaves out of a table what strict mode has not approved, for a change at position `at`.
-    /// Returns `None` if that is its key.
+    /// Removes the columns that strict mode has not approved for a change at the LSN `at`. Returns
+    /// `None` if that removes a key column, or every column.
     ///
     /// # Errors
     /// `Permanent` if the table has a column now that a person has yet to approve.
@@ -328,7 +331,7 @@ impl TableBuilder {
         current: Option<&TableInfo>,
         past: &TablePast,
     ) -> Result<Option<Table>> {
-        // An approval that is seconds old must count, so it is not taken from the last look.
+        // Read the approvals again, because one that is newer than the last poll must count.
         let approvals = self.load_history(table.id).await?.approvals;
         let sent = table.columns.iter().filter(|one| one.visibility != Visibility::Hidden);
         let wanted = Vec::from_iter(sent.map(|column| column.name.as_str()));
@@ -337,7 +340,8 @@ impl TableBuilder {
         let unapproved =
             present.as_ref().map(|current| approvals.list_unapproved(&wanted, current));
         if let Some(new) = unapproved.filter(|new| !new.is_subset(&approvals.refused)) {
-            // If the table is dropped, nothing else will tell these from approved namesakes.
+            // Record the unapproved columns. If the table is dropped, nothing else will distinguish
+            // them from approved columns of the same names.
             let record = (table.id, RefusedColumns { columns: &new | &approvals.refused });
             let store = &self.shared.store;
             history::store(store.connections(), store.names(), "refused", &[record]).await?;
@@ -358,17 +362,17 @@ impl TableBuilder {
         if !has_key || columns.is_empty() {
             return Ok(None);
         }
-        // A protected key must not become a listed column, which could no longer be hidden.
+        // A key column in `maybe_renamed` is hashed. Listing it in `columns` would show its value.
         columns.retain(|name| !table.schema.maybe_renamed.contains(name));
         columns.push(String::new());
         let rule = table.rule.columns(columns);
         Table::build((&self.shared, &self.edition), relation, current, &rule, past).await.map(Some)
     }
 
-    /// Allows rows to be encoded by `table`, and records that they are.
+    /// Checks that rows may be encoded by `table`, and records its entry as in use.
     ///
     /// # Errors
-    /// `Permanent` with the remedy if they would show more than they should.
+    /// `Permanent` with the remedy if the rows would show more than they should.
     async fn admit(
         &self,
         states: &TableStates,
@@ -380,7 +384,8 @@ impl TableBuilder {
         let root = current.map_or("", |info| &info.root);
         let mut used = self.describe_use(states, table.id, [&table.schema.name, root], history);
         used.key.clone_from(&table.schema.key);
-        // A key from a unique index or an entry is not sent under every entry.
+        // Keep only the table's own key, which every entry sends. A key from a unique index or from
+        // `key` depends on the entry.
         used.key.retain(|name| current.is_none_or(|info| info.is_key(name)));
         let last = lock(&self.shared.sync_state).view.clone();
         if last.is_none_or(|view| view.check(&used).is_err()) {
@@ -398,8 +403,8 @@ impl TableBuilder {
     }
 }
 
-/// Refuses a name in `hide` or `hash` that the table has never had, as far as anybody has seen. The
-/// column may be among those that are shown, under another name.
+/// Refuses a name in `hide` or `hash` that the table is not known to have ever had. The column that
+/// was meant may be among those that are shown, under another name.
 fn check_protected(
     table: &Table,
     relation: &Relation,
@@ -407,7 +412,8 @@ fn check_protected(
     shown: &[String],
 ) -> Result<()> {
     let rule = &table.rule;
-    // A table that was renamed keeps its entry, which may since be meant for its successor.
+    // A renamed table keeps its entry, but that entry may now be meant for a new table of the old
+    // name.
     let is_named = current.is_some_and(|info| info.name() == rule.name || info.root == rule.name);
     for name in rule.hide.iter().chain(&rule.hash) {
         let is_known = relation.columns.iter().any(|column| column.name == *name)

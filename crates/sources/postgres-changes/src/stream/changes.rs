@@ -24,7 +24,7 @@ use crate::session::keys;
 use crate::session::state::SnapshotStep;
 use crate::table::{Op, Table};
 
-/// The buffer keeps at most this after a large row, in bytes.
+/// The capacity that the buffer keeps after a large row, in bytes.
 const KEPT_BUFFER_BYTES: usize = 1 << 20;
 const RETRY_EVERY: Duration = Duration::from_millis(500);
 
@@ -45,7 +45,8 @@ impl Stream<'_> {
         let Some((table, verdicts)) = self.wait_for_verdicts(id, rows).await? else {
             return self.change(id, old, new, is_update, Crossing::None).await;
         };
-        // An update without an old row has kept its key.
+        // An old row that is used only for its key. An update without an old row has kept its key,
+        // so the new row serves.
         let bare = || {
             let values = old.map(|old| &old.values).or(new)?.clone();
             Some(OldRow { values, is_full: false })
@@ -77,13 +78,14 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Has a row read from the table, where the filter can be decided.
+    /// Queues a row to be read from the table, because the log lacks a value that the filter needs.
     async fn read_undecided(&mut self, table: &Table, rows: Rows<'_>) -> Result<()> {
-        // A later change of the key is noticed only by comparing it with this schema.
+        // Record the schema first, because a later change of the key is noticed only by comparing
+        // with it.
         if !self.relations.is_schema_sent(table.id) && self.is_part_new(ChangePart::Schema) {
             self.send_schema_in_transaction(table).await?;
         }
-        // A snapshot that has not begun may have read its first rows already.
+        // A snapshot that has not begun may have read its first rows already, before this change.
         self.remove_from_chunk(table, None)?;
         let state = self.tables.state_mut(table.id);
         if state.jobs.iter().any(|job| job.filter.is_none() && job.step == SnapshotStep::Begin) {
@@ -100,7 +102,8 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Returns `None` if no filter applies. It waits while the filter does not fit the table.
+    /// Returns the filter's verdicts for the old and new row, or `None` if no filter applies. It
+    /// waits while the filter does not fit the table.
     async fn wait_for_verdicts(
         &mut self,
         id: u32,
@@ -175,7 +178,8 @@ impl Stream<'_> {
             );
         }
         let incomplete = self.builder.take_incomplete();
-        // The log may not describe the table again after the approval that completes it.
+        // An incomplete table is built again later, because the log may not describe it again after
+        // the approval of its missing columns.
         let is_incomplete = incomplete.contains_key(&id);
         self.tables.read_incomplete(incomplete, &mut self.snapshots, &mut self.pages);
         let mut columns =
@@ -185,8 +189,9 @@ impl Stream<'_> {
         Ok(table)
     }
 
-    /// Counts a change, and returns its table unless it has no event or the consumer has its whole
-    /// transaction already.
+    /// Counts a change, and sends the transaction's begin and the table's schema if they are due.
+    /// Returns `None` if the change has no event, or if the consumer has its whole transaction
+    /// already.
     async fn begin_change(&mut self, id: u32, op: Op) -> Result<Option<Arc<Table>>> {
         let open = self.log.transaction_mut()?;
         open.count_change()?;
@@ -276,7 +281,7 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Looks at the keys of a change, before its events are sent.
+    /// Handles a key that the log lacks or that is deferrable, before the change's events are sent.
     fn follow_key(
         &mut self,
         table: &Table,
@@ -291,8 +296,9 @@ impl Stream<'_> {
         }
     }
 
-    /// Notes that a row leaves one deferrable key, arrives at one, or both. `SET id = id + 1` gives
-    /// a key to a row before another one leaves it. That delete removes the wrong row from a copy.
+    /// Records that a row leaves a deferrable key, gets one, or both. `SET id = id + 1` gives a key
+    /// to one row before another row leaves it. The delete for the leaving row then removes the
+    /// wrong row from a consumer's copy, so that key is read again.
     fn follow_deferrable_key(
         &mut self,
         table: &Table,
@@ -312,7 +318,8 @@ impl Stream<'_> {
         }
     }
 
-    /// Has one row read again. A NULL has no text in `key`, so then the whole table is read.
+    /// Queues one row to be read again. If a key column is NULL, `key` lacks its text, and the
+    /// whole table is read instead.
     fn reread(&mut self, id: u32, key: Vec<String>) {
         let state = self.tables.state_mut(id);
         if state.schema.as_ref().is_some_and(|schema| schema.key.len() != key.len()) {
@@ -329,7 +336,7 @@ impl Stream<'_> {
         self.log.transaction().is_ok_and(|open| self.pages.is_new(open.stamp(part).position))
     }
 
-    /// Adds the event of a part of the present change, unless the consumer has it.
+    /// Adds one event of the current change to the page, unless the consumer has it.
     fn send_row(
         &mut self,
         table: &Table,
@@ -346,7 +353,8 @@ impl Stream<'_> {
         {
             match op {
                 Op::Delete => self.pages.keys.remove(table.id, key, stamp.position),
-                // An update, too, can be the first that the consumer hears of a row.
+                // An update also lists the key, because it can be the consumer's first event for a
+                // row.
                 _ => self.pages.keys.add(table.id, key, stamp.position),
             }
         }
@@ -376,7 +384,8 @@ impl Stream<'_> {
             self.pages.wait_for_table(&table.schema).await?;
             self.send_row(&table, Op::Truncate, RowChange::default(), ChangePart::Change)?;
         }
-        // Also after a restart right behind it: the truncate itself may be a dead letter.
+        // Wait for the truncate's delivery, also after a restart right after it, because the
+        // truncate itself may be a dead letter.
         if self.is_part_new(ChangePart::Insert) {
             self.pages.wait_for_table(&table.schema).await?;
             if table.rule.find_deletes {

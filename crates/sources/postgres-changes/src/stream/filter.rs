@@ -17,12 +17,12 @@ use crate::config::TableConfig;
 use crate::filter::{self, FilterState, Predicate, Texts, Verdict};
 use crate::table::Table;
 
-/// Most frames that are looked at ahead. They have arrived already, so they cost no more memory.
+/// The most frames that are read ahead. They have arrived already, so they cost no more memory.
 const AHEAD_FRAMES: usize = 4_096;
-/// A batch takes no further row at this size, in bytes. The known verdicts of a table are forgotten
+/// The size in bytes at which a batch takes no further row. A table's cache of verdicts is emptied
 /// at the same size.
 const BATCH_BYTES: usize = 1 << 20;
-/// What a row of a batch costs beside its texts, in bytes.
+/// The memory that a row of a batch takes in addition to its texts, in bytes.
 const ROW_BYTES: usize = 96;
 
 /// The rows of one insert, update or delete.
@@ -33,11 +33,11 @@ pub(super) struct Rows<'a> {
     pub(super) is_update: bool,
 }
 
-/// For the old and the new row: nothing if there is none, and no texts if a value is missing.
+/// One value for the old row and one for the new row; `None` if the change has no such row.
 pub(super) type Sides<T> = [Option<T>; 2];
 
 impl<'a> Rows<'a> {
-    /// Returns the new row, with the unchanged large values that the old one has.
+    /// Returns the new row, with its unchanged large values filled in from the old row.
     pub(super) fn fill_new(self) -> Option<Vec<Value<'a>>> {
         let mut old = self.old.into_iter().flat_map(|old| old.values.values());
         let fill = |value: Value<'a>| match (value, old.next()) {
@@ -47,7 +47,9 @@ impl<'a> Rows<'a> {
         Some(self.new?.values().map(fill).collect())
     }
 
-    /// `is_in_identity` says whether an update that changes the needed values has an old row.
+    /// Returns the values that the predicate needs of each row, or an inner `None` if one is
+    /// missing. `is_in_identity` says whether the log has an old row for each update that changes
+    /// those values.
     fn select(self, predicate: &Predicate, is_in_identity: bool) -> Sides<Option<Texts>> {
         let new = self.fill_new().map(|row| predicate.select(&row));
         let old = match self.old {
@@ -70,10 +72,10 @@ fn measure(texts: &Texts) -> usize {
     ROW_BYTES + texts.iter().flatten().map(String::len).sum::<usize>()
 }
 
-/// Returns the changes of a table among frames, until the log describes it anew.
+/// Returns a table's changes among `frames`, up to the next description of that table.
 fn list_changes(frames: &VecDeque<Frame>, id: u32) -> impl Iterator<Item = Message> {
     let messages = frames.iter().filter_map(move |frame| match frame {
-        // A change and a description begin with a tag and the table's id.
+        // Both a change and a description begin with a one-byte tag and the table's id.
         Frame::Data { payload, .. } if payload.get(1..5) == Some(&id.to_be_bytes()[..]) => {
             decode(payload.clone(), false).ok()
         }
@@ -104,12 +106,13 @@ pub(super) fn describe_undecided(table: &Table, reason: &str) -> Error {
     .with_code(codes::TABLES_ENTRY)
 }
 
-/// Who decides about the rows of one description of a table.
+/// What evaluates the filter for the rows of one description of a table.
 enum Evaluator {
     Relay(Predicate),
-    /// The publication has filtered them, by a column that the relay can't find.
+    /// The publication has filtered the rows already, by a column that the relay can't find.
     Server,
-    /// They are older than a column of the condition.
+    /// Nothing can evaluate the filter, for example because the rows are older than a column that
+    /// it names.
     Undecidable,
 }
 
@@ -117,7 +120,7 @@ enum Evaluator {
 pub(super) struct RowFilter {
     condition: Option<String>,
     evaluator: Evaluator,
-    /// The condition is immutable, so equal values have the same verdict.
+    /// A cache of verdicts. The condition is immutable, so equal values have the same verdict.
     verdicts: HashMap<Texts, Verdict>,
     bytes: usize,
 }
@@ -189,7 +192,9 @@ impl RowFilters {
         }
     }
 
-    /// Returns no verdicts if the server has filtered. The inner error is a reason to wait.
+    /// Returns the verdicts for the old and new row, or `None` if the server has filtered them.
+    /// Rows that were read ahead are evaluated in the same query. The inner error says why the
+    /// stream must wait.
     pub(super) async fn decide(
         &self,
         filter: &mut RowFilter,
@@ -253,7 +258,7 @@ impl RowFilters {
         let evaluator =
             match (filter::compile(connections, entry, relation, current).await?, current) {
                 (Ok(predicate), _) => Ok(Evaluator::Relay(predicate)),
-                // No correction could fit a table that is gone.
+                // The table is gone, so no correction of the filter could make it fit.
                 (Err(_), None) => Ok(Evaluator::Undecidable),
                 (Err(reason), Some(info)) => {
                     find_other_evaluator(connections, entry, relation, info, reason).await?
@@ -267,7 +272,8 @@ impl RowFilters {
     }
 }
 
-/// Finds out why the condition does not fit a description. The inner error is a reason to wait.
+/// Chooses the evaluator when the condition does not compile for the log's description of a table.
+/// The inner error says why the stream must wait.
 async fn find_other_evaluator(
     connections: &Connections,
     (rule, state): (&TableConfig, &FilterState),

@@ -14,16 +14,16 @@ use super::log::is_visible;
 use super::schedule::Scan;
 use crate::table::row_key::has_old_rows;
 
-/// Most bytes of the log that are held to see what they change.
+/// The most bytes of the log that are held while their effect on the scanned table is unknown.
 const HELD_BYTES: usize = 8 << 20;
 
 /// What a transaction does to the table that is scanned, from the least to the most.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ScanImpact {
     None,
-    /// It changes the table, but depends on no row of the scan.
+    /// The transaction changes the table, but depends on no row of the scan.
     Adds,
-    /// It must come after the scan's rows.
+    /// The transaction must come after the scan's rows.
     NeedsRows,
 }
 
@@ -37,7 +37,7 @@ struct HeldTransaction {
 }
 
 impl Scan {
-    /// Returns whether the table can have a change that must wait for the rows.
+    /// Returns whether the table can have a change that must wait for the scan's rows.
     fn can_block(&self) -> bool {
         self.table.has_key() || self.info.has_identity && has_old_rows(&self.table.rule)
     }
@@ -48,7 +48,7 @@ impl Scan {
             Message::Insert { relation, .. } if *relation == id && !self.table.has_key() => {
                 ScanImpact::Adds
             }
-            // It ends the scan, which then begins again.
+            // A truncate discards the scan, which then begins again, so it need not wait for rows.
             Message::Truncate { relations } if relations.contains(&id) => ScanImpact::Adds,
             Message::Insert { relation, .. }
             | Message::Update { relation, .. }
@@ -61,7 +61,7 @@ impl Scan {
         }
     }
 
-    /// Returns whether the transaction can get its events now, if none is held before it.
+    /// Returns whether the transaction can be applied now, provided that none is held before it.
     fn can_pass(&self, held: &HeldTransaction) -> bool {
         if self.is_begun {
             !self.can_block() || held.is_complete && held.impact < ScanImpact::NeedsRows
@@ -77,7 +77,7 @@ impl Scan {
 pub(super) struct HeldLog {
     transactions: VecDeque<HeldTransaction>,
     bytes: usize,
-    /// Every transaction whose commit record begins below this is here, or was passed on.
+    /// Every transaction whose commit record begins below this LSN is held here, or was released.
     received_lsn: u64,
 }
 
@@ -147,7 +147,7 @@ impl HeldLog {
             last.impact = last.impact.max(scan.find_impact(&message));
         }
         self.bytes += payload.len() + size_of::<Bytes>();
-        // The frame itself would keep all that was read with it.
+        // Copy the payload, because it shares its allocation with everything that was read with it.
         last.messages.push(Bytes::copy_from_slice(&payload));
         Ok(None)
     }

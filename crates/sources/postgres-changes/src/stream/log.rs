@@ -19,18 +19,19 @@ use crate::envelope::{Encoder, EventOrigin, EventStamp};
 use crate::session::output::PageBuilder;
 use crate::table::Table;
 
-/// A quiet stream hands out its position after this much log, in bytes, or after this time.
-/// Checkpointing it writes log itself.
+/// A stream without events hands out its position after this many bytes of log, or after
+/// `IDLE_AFTER`. It does not do so more often, because each checkpoint writes log itself.
 const IDLE_BYTES: u64 = 1 << 20;
 const IDLE_AFTER: Duration = Duration::from_secs(10);
-/// From 1970 to 2000, where the server's times begin, in microseconds.
+/// The microseconds from 1970 to 2000, which is the epoch of the server's timestamps.
 const SERVER_EPOCH_US: i64 = 946_684_800_000_000;
-/// How long, and in which steps, the stream pauses until what it has received is visible.
+/// How long a snapshot waits for the received transactions to become visible.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_millis(500);
 const VISIBILITY_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Most keys that are remembered for one transaction, which take about 1 MiB.
+/// The most keys that are remembered for one transaction. They take about 1 MiB.
 const MAX_INSERTED_KEYS: usize = 1 << 16;
-/// The ordinals of one change. Those that no [`ChangePart`] uses are kept for later versions.
+/// The number of ordinals for each change. Those that no [`ChangePart`] uses are reserved for later
+/// releases.
 const ORDINALS_PER_CHANGE: u32 = 8;
 
 /// The events that one change can cause, in their order. Each has an ordinal of its own.
@@ -38,12 +39,12 @@ const ORDINALS_PER_CHANGE: u32 = 8;
 pub(super) enum ChangePart {
     Begin,
     Schema,
-    /// The row as a snapshot has read it, before it is changed.
+    /// The row as a snapshot has read it, before the change.
     Read,
     Change,
-    /// Follows a delete in Debezium's envelope.
+    /// The tombstone that follows a delete in Debezium's envelope.
     Tombstone,
-    /// The insert of a changed key.
+    /// The insert under the new key, if an update changed the key.
     Insert,
 }
 
@@ -232,7 +233,8 @@ impl LogState {
         self.ack_limit.store(limit.0, Ordering::Relaxed);
     }
 
-    /// Forgets the received transactions that are visible by now, and returns the end of the log.
+    /// Forgets the received transactions that have become visible, and returns the LSN at which the
+    /// log ends.
     pub(super) async fn check_visibility(&mut self, connections: &Connections) -> Result<Lsn> {
         let sql = "SELECT pg_current_snapshot()::text, pg_current_wal_insert_lsn()::text";
         let rows = connections.query("take a snapshot", sql, &[]).await?;
@@ -241,7 +243,8 @@ impl LogState {
         Lsn::parse(only_row(&rows)?.cell(1)?)
     }
 
-    /// A chunk must see every transaction that the consumer has had, or its rows would be older.
+    /// Waits until every received transaction is visible. A chunk must see every transaction that
+    /// the consumer has had, or its rows would be older than the consumer's.
     pub(super) async fn wait_until_visible(&mut self, connections: &Connections) -> Result<()> {
         let deadline = Instant::now() + VISIBILITY_TIMEOUT;
         while !self.invisible.is_empty() {
@@ -264,7 +267,8 @@ fn hash_key(table: &Table, key: &[u8]) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one((table.id, key))
 }
 
-/// The log has the low 32 bits of an id. A slot keeps it within 2^31 of the present ones.
+/// Returns whether the snapshot sees a transaction. The log has only the low 32 bits of its id, but
+/// a slot keeps that id within 2^31 of the current ids.
 pub(super) fn is_visible(snapshot: &Snapshot, xid: u32) -> bool {
     let distance = xid.wrapping_sub(snapshot.xmax() as u32).cast_signed();
     snapshot.sees(snapshot.xmax().saturating_add_signed(distance.into()))

@@ -95,8 +95,8 @@ impl<'a> Stream<'a> {
         })
     }
 
-    /// Looks at the tables. A consumer that can't resume gets its first position, and with it a
-    /// snapshot of each table.
+    /// Runs the first catalog poll. A consumer that can't resume gets its first position, and a
+    /// snapshot of each table if the settings allow.
     pub(crate) async fn begin(&mut self, start: &SessionStart) -> Result<()> {
         self.builder.load_edition().await?;
         if self

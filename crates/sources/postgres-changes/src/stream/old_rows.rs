@@ -1,8 +1,9 @@
-//! Which columns of an old row the log really has.
+//! Works out which columns of an old row the log really has.
 //!
 //! The log marks a partition's old row as full or not by the partitioned table's replica identity,
-//! but fills it by the partition's own. It describes each partition before its first change, and
-//! does not say which one a later change is of.
+//! but fills it by the partition's own identity. The log describes each partition before its first
+//! change, and does not say which partition a later change belongs to.
+//!
 //! Invariant: after [`PartitionIdentities::follow`], a null in a full old row is SQL's NULL.
 
 use std::collections::{HashMap, HashSet};
@@ -10,8 +11,9 @@ use std::collections::{HashMap, HashSet};
 use postrider_postgres_replication::Value;
 use postrider_postgres_replication::pgoutput::{Message, OldRow, Relation};
 
-/// Returns whether `value`, a column of `old`, is what the row had. An index that is a replica
-/// identity has no NULLs, so in a row that is not full each null stands for an unknown value.
+/// Returns whether `value`, a column of `old`, is the row's real old value. An index that is a
+/// replica identity has no NULLs, so in an old row that is not full, each null stands for an
+/// unknown value.
 pub(crate) fn is_known(old: &OldRow, value: Value<'_>) -> bool {
     old.is_full || value != Value::Null
 }
@@ -29,8 +31,8 @@ impl Identity {
         if partition.replica_identity == b'f' {
             return Self::Full;
         }
-        // With a column list, a partition with another column order is described with the wrong
-        // columns.
+        // Columns are matched by name, with the root's flag as a fallback. With a column list, the
+        // server describes a partition that has another column order with the wrong columns.
         Self::Index(Vec::from_iter(root.columns.iter().map(|column| {
             partition.columns.iter().find(|own| own.name == column.name).unwrap_or(column).key
         })))
@@ -45,14 +47,14 @@ impl Identity {
 /// The replica identities of partitions, as of the stream's position.
 #[derive(Default)]
 pub(super) struct PartitionIdentities {
-    /// The descriptions since the last change.
+    /// The descriptions that the log has sent since the last change.
     descriptions: Vec<Relation>,
     /// For each partitioned table, the partitions that have each identity.
     roots: HashMap<u32, HashMap<Identity, HashSet<u32>>>,
 }
 
 impl PartitionIdentities {
-    /// Returns whether each update that changes a column has an old row.
+    /// Returns whether the log has an old row for each update that changes the column at `index`.
     pub(super) fn is_in_identity(&self, table: &Relation, index: usize) -> bool {
         // A partition with another number of columns is described again before its next change.
         let has_column = |identity: &Identity| match identity {

@@ -22,17 +22,17 @@ use crate::publication;
 use crate::session::state::TableState;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// With many tables the look at the catalog takes at most one part in so many of the time,
+/// The pause is this many times as long as the last poll took, which matters with many tables.
 const POLL_TIME_SHARE: u32 = 20;
-/// but comes at least this often.
+/// The longest pause between two polls.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// One look at the catalog.
+/// What one catalog poll has read, apart from the tables.
 struct CatalogPoll {
-    /// From before the look.
+    /// Every transaction below this id had ended before the poll.
     horizon: u64,
     overview: Overview,
-    /// The end of the log after it.
+    /// The LSN at which the log ended after the poll.
     end: Lsn,
 }
 
@@ -129,7 +129,7 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Takes up a changed filter, and changes of the columns that it names.
+    /// Binds the table's filter again if the filter or the table's definition has changed.
     async fn follow_filter(&mut self, member: &PublishedTable) -> Result<()> {
         let id = member.id;
         let states = self.tables.states();
@@ -166,7 +166,8 @@ impl Stream<'_> {
         let state = self.tables.state_mut(id);
         let is_followed = state.membership.is_some();
         let mut filter = state.filter.clone().unwrap_or_default();
-        // A release that stored no filter had it in the publication, whose change is noticed.
+        // A release that stored no filter had it in the publication. A change of the publication is
+        // noticed separately, so it does not count here.
         let is_changed = filter.bind(rule.filter.as_deref(), present) && state.filter.is_some();
         filter.is_adopted |= is_on_server && state.filter.is_none();
         filter.was_on_server |= is_on_server || is_followed && state.filter.is_none();
@@ -202,7 +203,7 @@ impl Stream<'_> {
         Ok(filter)
     }
 
-    /// Compares the tables whose hashes have changed.
+    /// Compares the old and new metadata of the tables whose hashes have changed.
     async fn compare_metadata(
         &mut self,
         members: &[PublishedTable],
@@ -229,7 +230,7 @@ impl Stream<'_> {
             let new = TableMetadata { hash, types_hash: poll.overview.types.clone(), ..new };
             self.compare_table(member, new, poll.end).await;
         }
-        // States are stored in order, so one table's can hold it for all.
+        // States are stored in order, so one table's state can hold the horizon for all tables.
         if self.watch.advance_horizon(poll.horizon, !ids.is_empty())
             && let Some(member) = members.first()
         {
@@ -278,7 +279,8 @@ impl Stream<'_> {
             if self.shared.config.table_events && !changes.is_empty() {
                 self.schema_events.remove(id);
             }
-            // Neither the log nor a row announces a new label or attribute.
+            // The log does not announce a new enum label or composite attribute, so build the table
+            // again.
             if old.types_hash != new.types_hash {
                 self.relations.invalidate_table(id);
             }
@@ -302,7 +304,8 @@ impl Stream<'_> {
     }
 }
 
-/// Returns the columns that are not sent. A filter may depend on any column.
+/// Returns the columns that are not sent. With a filter there are none, because the filter may
+/// depend on any column.
 fn list_unsent(rule: &TableConfig, tables: [&TableMetadata; 2], key: &[String]) -> Vec<String> {
     let is_sent = |name: &String| {
         let is_key = key.contains(name) || tables.iter().any(|table| table.key.contains(name));

@@ -31,13 +31,15 @@ use crate::snapshot::heap::HeapCursor;
 use crate::snapshot::view::{self, ExportedSnapshot};
 use crate::table::Table;
 
-/// The server's own time-out is shorter; this one is for a silent network.
+/// The timeout for reading chunks. The server's own timeout is shorter; this one catches a silent
+/// network.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
-/// After this time a group of tables gives up its locks, and leaves the rest for later.
+/// After this time, a read of several tables releases its locks and leaves the other tables for
+/// later.
 const GROUP_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Writes a record to the log and flushes it. Every transaction that the chunk saw has its commit
-/// record below the returned position, and the stream is sure to pass it.
+/// record below the returned LSN, and the stream is sure to pass that LSN.
 const WRITE_WATERMARK: &str = concat!(
     "UPDATE {schema}.change_state SET state = state
     WHERE outbox = {outbox_text} AND consumer = $1 AND relation = 0
@@ -48,25 +50,25 @@ const WRITE_WATERMARK: &str = concat!(
 
 /// Where the rows of a chunk come from.
 enum RowSource<'a> {
-    /// One of these conditions after another, in the key's order.
+    /// The rows that meet these conditions, one condition after another, in key order.
     Index(&'a [String]),
     Heap(&'a mut HeapCursor),
 }
 
-/// One transaction that reads tables, and what it has found.
+/// One transaction that reads tables, and what it has read so far.
 struct ReadTransaction {
     connection: Connection,
     snapshot: Arc<Snapshot>,
-    /// Set if the table is to be scanned.
+    /// The exported snapshot that the transaction has imported, if its table is to be scanned.
     exported: Option<ExportedSnapshot>,
     chunks: Vec<Chunk>,
     scan: Option<Box<Scan>>,
-    /// The rows that may still be read.
+    /// The number of rows that the transaction may still read.
     rows_left: usize,
     is_cut: bool,
 }
 
-/// Returns what follows the last rows of a job.
+/// Returns the step that follows the last rows of a job.
 fn find_step_after_rows(table: &Table, condition: Option<&str>) -> SnapshotStep {
     if condition.is_none() && table.rule.find_deletes && table.has_key() {
         SnapshotStep::Deletes(Vec::new())
@@ -122,7 +124,8 @@ impl<'a> ChunkReader<'a> {
         Ok(Watermark { lsn: Lsn::parse(row.cell(0)?)?, at_us: row.cell(1)? })
     }
 
-    /// The publication lacks what a transaction wrote before the table was added to it.
+    /// Fails while a transaction is open that wrote to a table before the table was published. The
+    /// publication lacks such a transaction's earlier changes, so the first snapshot must see them.
     async fn check_writers(&mut self, ids: &[u32]) -> Result<()> {
         let mut waiting = ids.to_vec();
         waiting.retain(|id| {
@@ -151,7 +154,8 @@ impl<'a> ChunkReader<'a> {
         }
     }
 
-    /// Only a connection whose transaction has ended is kept.
+    /// Returns the idle connection, or a new one. A connection is kept only after its transaction
+    /// has ended.
     async fn take_connection(&mut self) -> Result<Connection> {
         match self.snapshots.take_connection() {
             Some(connection) => Ok(connection),
@@ -165,13 +169,13 @@ impl<'a> ChunkReader<'a> {
         Ok(())
     }
 
-    /// Returns the most rows that are read at once.
+    /// Returns the most rows that are read at once, which `snapshot_rate` can lower.
     fn max_chunk_rows(&self) -> usize {
         let rate = self.shared.config.snapshot_rate;
         rate.map_or(CHUNK_ROWS, |rate| CHUNK_ROWS.min(rate.div_ceil(4) as usize))
     }
 
-    /// Sizes the table's next chunk by this one, and rests for `snapshot_rate`.
+    /// Sizes the table's next chunk by the chunk that was just read, and applies `snapshot_rate`.
     fn record_read(&mut self, id: u32, copied: &CopyResult, limit: usize) {
         let read = copied.lines;
         let fitting = CHUNK_BYTES * read.max(1) / copied.rows.size_bytes().max(1);
@@ -182,7 +186,8 @@ impl<'a> ChunkReader<'a> {
         }
     }
 
-    /// Returns `false` if it has only found that its tables need scans.
+    /// Reads the tables in one transaction, and queues the result. Returns `false` if it has only
+    /// found out that the tables need scans.
     async fn read_in_transaction(&mut self, ids: &[u32]) -> Result<bool> {
         let shared = self.shared;
         let connections = shared.store.connections();
@@ -234,7 +239,7 @@ impl<'a> ChunkReader<'a> {
         Ok(true)
     }
 
-    /// Does the reading of the table's next step.
+    /// Reads what the table's next snapshot step needs.
     async fn read_table(
         &mut self,
         transaction: &mut ReadTransaction,
@@ -257,7 +262,7 @@ impl<'a> ChunkReader<'a> {
         };
         schedule.is_jobs_turn = job.is_none();
         let limit = schedule.chunk_rows.min(transaction.rows_left);
-        // The place of a scan is not stored, so it begins again.
+        // A scan's cursor is not stored, so an interrupted scan begins again.
         let is_first = job.is_some_and(|job| match job.step {
             SnapshotStep::Begin => true,
             SnapshotStep::Rows(_) => table.order.is_empty(),
@@ -286,7 +291,8 @@ impl<'a> ChunkReader<'a> {
         Ok(())
     }
 
-    /// Reads the job's next rows, or else the single rows that wait.
+    /// Reads the job's next rows in key order. Without a job, it reads the single rows that are
+    /// queued.
     async fn read_by_key(
         &mut self,
         transaction: &mut ReadTransaction,
@@ -309,7 +315,8 @@ impl<'a> ChunkReader<'a> {
         transaction.rows_left = transaction.rows_left.saturating_sub(copied.lines);
         transaction.is_cut = copied.is_cut;
         chunk.effect = match job {
-            // It is unknown which keys are done. Fewer are read next.
+            // The read was cut short, so it is unknown which keys are done. The next read takes
+            // fewer.
             None if copied.is_cut && count > 1 => ChunkEffect::Reread(0),
             None => ChunkEffect::Reread(count),
             Some(_) if copied.is_cut || copied.lines == limit => {
@@ -321,7 +328,8 @@ impl<'a> ChunkReader<'a> {
         Ok(())
     }
 
-    /// A small table without an index to page by is one chunk. Any other needs a scan.
+    /// Reads a table without an index to page by as one chunk if it is small, or else prepares a
+    /// scan.
     async fn read_heap(
         &mut self,
         transaction: &mut ReadTransaction,
@@ -336,7 +344,7 @@ impl<'a> ChunkReader<'a> {
         let connection = &transaction.connection;
         let mut cursor = HeapCursor::open(connection, &info).await?;
         if let Some(exported) = transaction.exported.take() {
-            // A missing right must show before the consumer empties its copy.
+            // Read no rows, so that a missing right shows before the consumer empties its copy.
             let source = (RowSource::Heap(&mut cursor), condition);
             self.copy_filtered(connection, (&info, &chunk.table), source, 0).await?;
             transaction.scan = Some(Box::new(Scan {
@@ -386,7 +394,7 @@ impl<'a> ChunkReader<'a> {
         if !copied.is_cut {
             self.keep_connection(connection).await?;
         }
-        // Only now, because a chunk that fails is read again.
+        // The cursor moves only after success, so that a chunk that fails is read again.
         scan.cursor = cursor;
         self.record_read(id, &copied, limit);
         let next = if cursor.is_done() {
@@ -404,7 +412,8 @@ impl<'a> ChunkReader<'a> {
         Ok(Some((chunk, at_us)))
     }
 
-    /// Since the job began, each row that exists was read or inserted. The other keys are gone.
+    /// Fills the chunk with the next keys whose rows are gone. Since the job began, each existing
+    /// row was read or inserted, so a listed key without such an event is gone.
     async fn find_deletes(
         &self,
         state: &TableState,
@@ -432,7 +441,8 @@ impl<'a> ChunkReader<'a> {
         limit: usize,
     ) -> Result<CopyResult> {
         let predicate = self.compile_for_chunk(table, info).await?;
-        // One row's error fails the whole query, so the next attempt judges the rows one by one.
+        // An error for one row fails the whole query. So after a failure the filter is evaluated
+        // separately, which isolates that row.
         let has_failed = self.snapshots.schedule_mut(table.id).has_failed();
         let portable = predicate.as_ref().and_then(|one| one.portable.as_deref());
         let portable = if has_failed { None } else { portable };

@@ -17,13 +17,13 @@ use crate::table::Table;
 /// A table as the log last described it.
 struct RelationState {
     relation: Relation,
-    /// Built at its first change. The inner `None` means that no entry matches.
+    /// The table, which is built at its first change. The inner `None` means that no entry matches.
     table: Option<Option<Arc<Table>>>,
     is_schema_sent: bool,
-    /// Where the log ended before the table was built, if a later commit needs a new look. The log
-    /// announces neither a change of a composite type nor an approval.
+    /// If set, the table is built again once the stream reaches this LSN, where the log ended when
+    /// the table was built. The log announces neither a change of a composite type nor an approval.
     valid_until: Option<Lsn>,
-    /// Compiled at its first change, if its entry has one.
+    /// The entry's filter, which is compiled at the table's first change.
     filter: Option<Box<RowFilter>>,
 }
 
@@ -111,7 +111,7 @@ impl Relations {
         self.partitions.is_in_identity(relation, index)
     }
 
-    /// Warns once if the log can leave out the key that a row of this table had.
+    /// Warns once if the table's replica identity lacks a column of the key.
     pub(super) fn check_key_is_logged(&mut self, table: &Table, sink: &ConsumerName) {
         let Some(state) = self.by_id.get(&table.id) else { return };
         let mut key = table.columns.iter().enumerate().filter(|(_, column)| column.is_key);

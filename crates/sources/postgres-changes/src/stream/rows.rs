@@ -11,13 +11,13 @@ use postrider_postgres_replication::{Tuple, Value};
 use super::old_rows::is_known;
 use crate::table::{Table, TableColumn};
 
-/// How a change stands to the table's filter.
+/// Whether a change moves a row into the table's filter.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Crossing {
     None,
-    /// The old row fails it, and only lends its large values to the new one.
+    /// The old row fails the filter. It is not sent, and only supplies the new row's large values.
     Enters,
-    /// The old row may fail it, so only its key is sent.
+    /// The old row may fail the filter, so only its key is sent.
     Unknown,
 }
 
@@ -82,7 +82,8 @@ pub(super) fn encode(
     let mut old = old.map(|old| list_values(table, &old.values)).transpose()?;
     let mut new = new.map(|new| list_values(table, new)).transpose()?;
     if let (Some(old), Some(new)) = (&old, &mut new) {
-        // A large value is never null, so a null in the old row means that the log lacks it.
+        // Fill in unchanged large values from the old row. A large value is never null, so a null
+        // in the old row means that the log lacks the value.
         let pairs = new.iter_mut().zip(old);
         pairs
             .filter(|(new, old)| **new == Value::Unchanged && **old != Value::Null)
@@ -110,13 +111,13 @@ pub(super) fn encode(
             (column.is_key || is_changed(index))
                 && logged.is_none_or(|old| is_known(old, row[index]))
         };
-        // With a full identity, Debezium's consumers take a null for the row's value.
+        // Under a full identity Debezium's consumers trust each null, so omit unknown columns.
         let is_part =
             table.has_whole_rows && table.key_traits.is_full && !is_full && logged.is_some();
         let write = if is_part { Table::write_part } else { Table::write_object };
         append(out, |out| write(table, row, is_chosen, out))
     };
-    // Debezium's schema of a row requires its key.
+    // Debezium's schema of a row requires its key, so an old row without a key is left out.
     let is_valid = !table.has_whole_rows || encoded.old_key.is_some() || encoded.new_key.is_none();
     encoded.before = if is_valid { old.as_ref().map(|row| write_row(row, logged)) } else { None };
     encoded.after = new.as_ref().map(|row| write_row(row, None));
@@ -124,12 +125,13 @@ pub(super) fn encode(
     encoded.is_cut = sent.any(|(_, value)| matches!(value, Value::Oversize { .. }));
     let Some(new) = &new else { return Ok(encoded) };
     encoded.unchanged = append(out, |out| write_unchanged(table, new, out));
-    // Debezium's envelope has only null for some unchanged values, which would erase them.
+    // Debezium's envelope writes some unchanged values as null, which erases them in a copy.
     let is_erased = |(column, value): (&TableColumn, &Value<'_>)| {
         *value == Value::Unchanged && column.kind.find_debezium_placeholder().is_none()
     };
     let is_erasing = table.has_whole_rows && table.list_sent(new).any(is_erased);
-    // An update that moves a row into a filter is an insert, and the consumer lacks the row.
+    // Read the row again if the consumer may lack its large values. That includes an update that
+    // moves a row into the filter, which is sent as an insert.
     if !encoded.unchanged.is_empty()
         && encoded.new_key.is_some()
         && (encoded.is_key_change || !is_update || is_erasing || crossing == Crossing::Unknown)
@@ -140,7 +142,8 @@ pub(super) fn encode(
     Ok(encoded)
 }
 
-/// Returns whether the table has a key and `row` has its values. An old row comes with `logged`.
+/// Returns whether the table has a key and `row` has all its values. For an old row, pass the log's
+/// old row as `logged`.
 fn has_whole_key(table: &Table, row: &[Value<'_>], logged: Option<&OldRow>) -> bool {
     let mut values = table.columns.iter().zip(row).filter(|(column, _)| column.is_key);
     table.has_key()

@@ -90,7 +90,8 @@ impl Stream<'_> {
                 self.send_chunk(chunk, at_us).await?;
                 if !scan.cursor.is_done() {
                     self.snapshots.continue_scan(scan);
-                    // The stream catches up between two chunks, as far as it can.
+                    // The watermark lets the stream catch up before the next chunk, as far as it
+                    // can.
                     if !is_waiting {
                         let watermark = ChunkReader::new(self).write_watermark().await?;
                         self.snapshots.set_watermark(watermark);

@@ -24,38 +24,39 @@ use crate::table::Table;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 /// The first chunk is small, because the size of the rows is not known yet.
 const FIRST_CHUNK_ROWS: usize = 256;
-/// Most tables whose first chunks share a transaction, a look at the catalog and a mark.
+/// The most tables whose first chunks share a transaction, the catalog queries and a watermark.
 const GROUP_TABLES: usize = 32;
-/// A snapshot that has failed so often in a row is reported.
+/// A snapshot is reported once it has failed this many times in a row.
 const FAILURES_BEFORE_REPORT: u32 = 6;
-/// A scan that has failed for good sends all its rows again, so it waits this long.
+/// The wait before a scan that was given up begins again. It is long, because all rows are sent
+/// again.
 const SCAN_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// What a chunk does once the stream has passed its mark.
+/// What happens to the table's state once the stream has passed the chunk's watermark.
 pub(super) enum ChunkEffect {
     /// The table's schema has to be sent first.
     SendSchema,
-    /// So many of the single rows were read.
+    /// This many of the queued single rows were read.
     Reread(usize),
-    /// The first job goes on with this step.
+    /// The table's first job continues with this step.
     Job(SnapshotStep),
 }
 
 pub(super) struct Chunk {
     pub(super) table: Arc<Table>,
-    /// `None` if the rows are keys to delete.
+    /// The database snapshot under which the rows were read; `None` if the rows are keys to delete.
     pub(super) snapshot: Option<Arc<Snapshot>>,
     pub(super) rows: ChunkRows,
-    /// Whether the first job begins right before these rows.
+    /// Whether the table's first job begins right before these rows.
     pub(super) is_first: bool,
     pub(super) effect: ChunkEffect,
 }
 
-/// A record in the log that the stream is sure to pass.
+/// A record that was written to the log after a read, and that the stream is sure to pass.
 #[derive(Clone, Copy)]
 pub(super) struct Watermark {
     pub(super) lsn: Lsn,
-    /// When it was written, in microseconds since 1970.
+    /// When the record was written, in microseconds since 1970.
     pub(super) at_us: i64,
 }
 
@@ -67,9 +68,9 @@ pub(super) struct Scan {
     pub(super) snapshot: Arc<Snapshot>,
     pub(super) cursor: HeapCursor,
     pub(super) condition: Option<String>,
-    /// Whether its begin is in the stream.
+    /// Whether the scan's begin has been added to the stream.
     pub(super) is_begun: bool,
-    /// Whether the log has said that changes wait for it.
+    /// Whether `changes_waiting_for_scan` has been logged for this scan.
     pub(super) has_warned: bool,
 }
 
@@ -114,7 +115,7 @@ impl TableSchedule {
     }
 }
 
-/// The snapshots of one session.
+/// Schedules the snapshots of one session.
 pub(super) struct SnapshotScheduler {
     /// The chunks that wait for the stream to pass the watermark, at most one for each table.
     chunks: VecDeque<Chunk>,
@@ -220,8 +221,8 @@ impl SnapshotScheduler {
         None
     }
 
-    /// Returns `first` and the next tables that are read together with it. The look at the catalog
-    /// and the mark cost much more than a small table's rows.
+    /// Returns `first` and the next tables that are read together with it. Tables are grouped
+    /// because the catalog queries and the watermark cost much more than a small table's rows.
     pub(super) fn gather_group(&mut self, first: u32, states: &TableStates) -> Vec<u32> {
         let most = self.schedule_mut(first).group_tables;
         let busy = states.range(first..).filter(|(_, state)| state.has_work());
@@ -312,13 +313,13 @@ impl SnapshotScheduler {
         self.scan = Some(scan);
     }
 
-    /// Has the table's waiting chunk read again, or its scan begun again.
+    /// Discards the table's waiting chunk or its scan, so that the rows are read again.
     pub(super) fn discard_chunk(&mut self, id: u32) {
         self.chunks.retain(|chunk| chunk.table.id != id);
         self.scan.take_if(|scan| scan.table.id == id);
     }
 
-    /// Has a snapshot that was read, but has not begun, read again.
+    /// Discards the table's chunk or scan only if its snapshot has not begun in the stream.
     pub(super) fn discard_first_chunk(&mut self, id: u32) {
         self.chunks.retain(|chunk| chunk.table.id != id || !chunk.is_first);
         self.scan.take_if(|scan| scan.table.id == id && !scan.is_begun);
@@ -330,8 +331,8 @@ impl SnapshotScheduler {
     }
 }
 
-/// Returns whether the table's next chunk is a first one, which is small. A partitioned table is
-/// read alone, because each partition takes a lock.
+/// Returns whether the table can be read together with others: its next chunk is a first chunk,
+/// which is small. A partitioned table is read alone, because each partition takes a lock.
 fn can_join_group(state: &TableState) -> bool {
     state.jobs.first().is_some_and(|job| job.step == SnapshotStep::Begin)
         && state.reread.is_empty()

@@ -24,7 +24,8 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Records the table's schema at `stamp`, and tells the consumer if it has changed.
+    /// Records the table's schema at `stamp`. If the schema has changed, it also sends a schema
+    /// event or restarts the snapshot, as the settings ask.
     pub(super) async fn send_schema(&mut self, table: &Table, stamp: EventStamp<'_>) -> Result<()> {
         let id = table.id;
         let new = &table.schema;
@@ -34,7 +35,8 @@ impl Stream<'_> {
         }
         let changed = old.as_ref().filter(|old| !old.is_like(new));
         let has_event = self.shared.config.table_events && (old.is_none() || changed.is_some());
-        // A row's events have another key from here on, so only a barrier keeps their order.
+        // After a new name or key, a row's events have another key, so only a barrier keeps their
+        // order.
         let rekeyed = changed.filter(|old| old.name != new.name || !old.has_same_key(new));
         if let Some(old) = rekeyed {
             self.pages.wait_for_table(old).await?;
@@ -60,7 +62,8 @@ impl Stream<'_> {
             }
             if is_stale {
                 self.snapshots.restart(id, state, false);
-                // The catalog shows this change too. A look after the snapshot would repeat it.
+                // Poll now. The catalog shows this change too, and a poll after the snapshot would
+                // cause a second snapshot.
                 self.poll_at = Instant::now();
             }
         }
@@ -79,8 +82,8 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Sends the schema events that are due, between two transactions. Their positions follow that
-    /// of a quiet stream, and precede those of a chunk.
+    /// Sends the schema events that are due, between two transactions. Their positions follow the
+    /// position of an idle stream, and precede those of a chunk.
     pub(super) async fn send_schema_events(&mut self) -> Result<()> {
         let received_lsn = self.log.received_lsn();
         let mut position = self.log.to_position(received_lsn.0.saturating_sub(2), 1);
@@ -114,7 +117,8 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Stores the table's state. With `table_events`, the event `op` goes with it.
+    /// Stores the table's state. With `table_events`, it also sends the event `op`, between two
+    /// barriers.
     pub(super) async fn save_with_event(
         &mut self,
         table: &Table,

@@ -12,11 +12,13 @@ use crate::session::output::{PAGE_BYTES, PageSender};
 use crate::session::state::SnapshotStep;
 use crate::table::Op;
 
-/// Each page costs one look at the stored entries, so these hold four reads of the relay.
+/// The size of this task's pages. Each page costs one check of the stored entries, so a page holds
+/// four reads of the relay.
 const LARGE_PAGE_BYTES: usize = 4 * PAGE_BYTES - PAGE_BYTES / 32;
 
 impl Chunk {
-    /// Whether more rows follow, and these need nothing from the stream.
+    /// Returns whether a separate task can send the rows: more rows follow, and no key has to be
+    /// listed.
     pub(super) fn can_send_from_task(&self) -> bool {
         matches!(self.effect, ChunkEffect::Job(SnapshotStep::Rows(_)))
             && !self.table.rule.find_deletes
@@ -42,7 +44,7 @@ pub(super) async fn send_rows(
         if bytes >= LARGE_PAGE_BYTES {
             pages.send(&mut entries, position, false).await?;
             bytes = 0;
-            // The next chunk's reader may be waiting on this thread.
+            // The stream may be waiting on this thread to read the next chunk.
             tokio::task::yield_now().await;
         }
         position.ordinal = position.ordinal.saturating_add(1);

@@ -54,8 +54,8 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// A snapshot that fails is tried again later, and the stream goes on meanwhile. Returns
-    /// whether the failure lasts.
+    /// Schedules another attempt for a snapshot that has failed; the stream goes on meanwhile.
+    /// Returns whether the snapshot has failed often enough to be reported.
     pub(super) fn postpone(&mut self, id: u32, error: &Error) -> bool {
         if !self.snapshots.schedule_mut(id).record_failure(error) {
             return false;
@@ -94,15 +94,16 @@ impl Stream<'_> {
         true
     }
 
-    /// Takes the key of the present change out of the waiting chunk, unless the chunk saw the
-    /// change. The chunk's row is the state before the change, so it is sent right before it.
+    /// Takes the row of the current change out of the waiting chunk, unless the chunk saw the
+    /// change. The chunk's row is the state before the change, so it is sent right before the
+    /// change.
     pub(super) fn remove_from_chunk(&mut self, table: &Table, key: Option<&[u8]>) -> Result<()> {
         let Some(chunk) = self.snapshots.find_chunk(table.id) else { return Ok(()) };
         let open = self.log.transaction()?;
         if chunk.snapshot.as_ref().is_some_and(|snapshot| is_visible(snapshot, open.xid())) {
             return Ok(());
         }
-        // No row may come before the snapshot's begin, so the rows are read again.
+        // No row may precede the snapshot's begin, so a first chunk's rows are read again.
         if chunk.is_first && chunk.table.order.is_empty() {
             self.snapshots.discard_chunk(table.id);
             self.snapshots.schedule_mut(table.id).needs_scan = true;
@@ -131,7 +132,7 @@ impl Stream<'_> {
         self.log.find_snapshot_position(self.pages.position)
     }
 
-    /// Sends the chunks whose mark the stream has passed.
+    /// Sends the waiting chunks, whose watermark the stream must have passed.
     pub(super) async fn send_chunks(&mut self) -> Result<()> {
         while let Some(chunk) = self.snapshots.pop_chunk() {
             self.send_chunk(chunk, self.snapshots.watermark().at_us).await?;
@@ -184,7 +185,8 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Reserves the rows' positions, stores the chunk's effect after them, and starts the task.
+    /// Reserves the rows' positions, stores the chunk's effect after them, and starts a task that
+    /// sends the rows.
     async fn start_sending(&mut self, chunk: Chunk, origin: EventOrigin) -> Result<()> {
         let encoder = Encoder::new(&self.shared.config, &Feed::identity(&self.shared.store.0))?;
         self.pages.flush().await?;
@@ -219,7 +221,8 @@ impl Stream<'_> {
         let has_events =
             self.tables.states().get(&table.id).is_some_and(|state| state.schema.is_some());
         let is_unsent = self.snapshots.take_unsent(table.id) && !has_events;
-        // A crash before the first checkpoint would make the consumer look new again.
+        // Wait for a first checkpoint. A crash before it would make the consumer look new again,
+        // and the table's rows would be sent again without a truncate.
         if is_unsent && !table.has_key() && self.pages.output.progress.durable.borrow().is_none() {
             self.pages.wait_at_barrier().await?;
         }
@@ -243,8 +246,8 @@ impl Stream<'_> {
         let op = job.filter.is_none().then_some(Op::SnapshotBegin);
         self.save_with_event(table, op, stamp(position)).await?;
         self.pages.advance_to(position);
-        // Without a key, no row replaces the one that the consumer has. All of the table's events
-        // share a key, so this one needs no barrier.
+        // Without a key, a new row can't replace the consumer's row, so a truncate comes first. All
+        // of the table's events share one key, so the truncate needs no barrier.
         if !table.has_key() && !is_unsent && table.rule.has_operation(Op::Truncate.as_str()) {
             self.push_truncate(table, stamp(self.find_next_position()))?;
         }

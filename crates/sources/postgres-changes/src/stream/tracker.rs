@@ -25,7 +25,8 @@ use crate::session::state::{SchemaEvent, TableState};
 use crate::shared::{SharedState, StateUpdate};
 use crate::table::row_key::is_sent;
 
-/// Most tables that have left whose names are kept. Daily tables would add up without end.
+/// The most tables that are no longer captured and whose names are kept. Without a limit, tables
+/// that are created daily would add up forever.
 const MAX_FORMER_TABLES: usize = 1_000;
 
 const REQUESTS: &str = "SELECT r.id, r.relation, r.filter FROM {schema}.snapshot_request AS r
@@ -62,15 +63,17 @@ impl TableTracker {
         self.states.entry(id).or_default()
     }
 
-    /// In another cluster, a table's `oid` may belong to another table, and its columns may have
-    /// other numbers. `pg_upgrade` keeps the `oid`s; a dump does not. Listed keys follow the name.
+    /// Forgets the `oid`s and column numbers from another cluster, where they may mean other tables
+    /// and columns. `pg_upgrade` keeps the `oid`s; a dump does not. Listed keys move to the table
+    /// of the same name.
     pub(super) async fn forget_other_cluster(&mut self, consumer: &ConsumerName) -> Result<()> {
         let store = &self.shared.store;
         let ids: Vec<u32> = self.states.keys().copied().collect();
         let present = catalog::describe(store.connections(), &ids, &[]).await?;
         let publications = self.shared.config.list_publications();
         let mut successors = catalog::list_members(store.connections(), &publications).await?;
-        // Under a known `oid`, the keys of two tables would mix.
+        // Keys are not moved to an `oid` that has a state already, or the keys of two tables would
+        // mix.
         successors.retain(|member| !ids.contains(&member.id));
         for (id, state) in &mut self.states {
             state.filter.iter_mut().for_each(|filter| filter.columns.clear());
@@ -94,7 +97,7 @@ impl TableTracker {
         Ok(())
     }
 
-    /// After a gap, the footprints may be of another cluster.
+    /// Forgets all tables' metadata. After a gap, it may be from another cluster.
     pub(super) fn forget_metadata(&mut self) {
         self.states.values_mut().for_each(|state| (state.metadata, state.horizon) = (None, None));
     }
@@ -118,7 +121,8 @@ impl TableTracker {
         if !is_new && !has_other_partitions && state.definition == member.definition {
             return;
         }
-        // The log has none of the deletes from before this, and a snapshot alone removes no row.
+        // If deletes are published only from now on, the log lacks the earlier deletes, and a
+        // snapshot alone removes no row from the consumer's copy.
         state.needs_truncate |= state.lacks_deletes && member.has_deletes;
         state.lacks_deletes = !member.has_deletes;
         let needs_snapshot = if is_new {
@@ -130,7 +134,7 @@ impl TableTracker {
             );
             config.snapshot != SnapshotMode::Never
         } else {
-            // With a footprint, its comparison decides.
+            // If the table has stored metadata, comparing that metadata decides instead.
             config.snapshot_on_schema_change && state.metadata.is_none()
         };
         let may_be_stale = is_new || has_other_partitions && state.metadata.is_none();
@@ -157,7 +161,7 @@ impl TableTracker {
         pages.save_table(id, Some(state));
     }
 
-    /// Keeps a new owner of the publication from counting as a gap. Any other change of the
+    /// Keeps a change of the publication's owner from counting as a gap. Any other change of the
     /// publication's row counts, because its options may have left changes out for a while.
     pub(super) fn follow_owner(
         &mut self,
@@ -184,7 +188,7 @@ impl TableTracker {
         }
     }
 
-    /// Spares a snapshot if `init` has only moved a column list or a filter to or from the server.
+    /// Avoids a snapshot if `init` has only moved a column list or a filter to or from the server.
     pub(super) fn carry_membership(
         &mut self,
         member: &PublishedTable,
@@ -202,7 +206,8 @@ impl TableTracker {
         }
     }
 
-    /// Reads a table again, or warns, if a changed entry sends its present columns differently.
+    /// Marks a table as stale if a changed entry sends or hashes other columns, and restarts its
+    /// snapshot if the settings allow.
     pub(super) fn follow_lists(
         &mut self,
         id: u32,
@@ -239,7 +244,8 @@ impl TableTracker {
         pages.save_table(id, Some(state));
     }
 
-    /// Reads the tables again whose changes have lost a value to strict mode.
+    /// Marks the tables as stale whose changes have lost values to strict mode, and restarts their
+    /// snapshots if the settings allow.
     pub(super) fn read_incomplete(
         &mut self,
         tables: HashMap<u32, bool>,
@@ -302,8 +308,8 @@ impl TableTracker {
         }
     }
 
-    /// Records a partition with a change in the log. If it comes and goes between two looks,
-    /// nothing else shows that its rows are gone.
+    /// Records a partition that has a change in the log. If the partition is created and dropped
+    /// between two polls, nothing else shows that its rows are gone.
     pub(super) fn note_partition(
         &mut self,
         id: u32,
@@ -319,7 +325,8 @@ impl TableTracker {
         }
     }
 
-    /// Records that the log has a truncate of the whole table, which explains its new files.
+    /// Records that the log has a truncate of a whole partitioned table, which explains its new
+    /// files.
     pub(super) fn note_truncate(&mut self, id: u32, pages: &mut PageBuilder<'_>) {
         let has_partitions = |state: &&mut TableState| !state.partitions.is_empty();
         if let Some(state) = self.states.get_mut(&id).filter(has_partitions) {
@@ -370,7 +377,7 @@ impl TableTracker {
         }
         pages.save_table(id, self.states.get(&id));
         pages.flush().await?;
-        // The keys of a table that still exists serve its next snapshot.
+        // The keys of a table that still exists are kept for its next snapshot.
         let store = &self.shared.store;
         if catalog::describe(store.connections(), &[id], &[]).await?.is_empty() {
             keys::clear(store, pages.consumer(), Some(id), None).await?;
@@ -378,8 +385,9 @@ impl TableTracker {
         Ok(true)
     }
 
-    /// The names of a table that has left are kept while an entry matches them and no other table
-    /// is captured in its place. The report needs them to tell a recreated table from a new one.
+    /// Forgets the names of tables that are no longer captured. Names are kept while an entry
+    /// matches them and no captured table has them, because the report needs them to tell a
+    /// recreated table from a new one.
     pub(super) fn forget_former_tables(
         &mut self,
         rules: &TableConfigs,
@@ -430,7 +438,7 @@ impl TableTracker {
     }
 }
 
-/// Returns what precedes and what follows the version of the publication's row.
+/// Splits a membership into the publication's `oid` and the part after the publication's `xmin`.
 fn split_membership(membership: &str) -> Option<(&str, &str)> {
     let (publication, rest) = membership.split_once(':')?;
     Some((publication, rest.split_once(':')?.1))

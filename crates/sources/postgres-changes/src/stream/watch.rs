@@ -14,9 +14,9 @@ use crate::catalog::TableInfo;
 use crate::catalog::sample::sample_files;
 use crate::catalog::silent::{Comparison, SilentChange, SilentKind};
 
-/// How old the stored horizon may get. An older one makes `VACUUM FULL` harder to recognise.
+/// How often the horizon is stored. An older horizon makes `VACUUM FULL` harder to recognise.
 const STORE_HORIZON_EVERY: Duration = Duration::from_secs(60);
-/// A table that stays locked for so many looks is judged without a sample of its rows.
+/// A table that stays locked for this many polls is compared without a sample of its rows.
 const MAX_POSTPONED_POLLS: u32 = 10;
 
 /// Decides when a difference in a table's metadata counts as a silent change.
@@ -39,7 +39,9 @@ impl SilentChangeWatch {
         self.postponed.retain(|id, _| ids.contains(id));
     }
 
-    /// Returns `None` if a later look can tell better.
+    /// Returns the table's silent changes, or `None` if the comparison is postponed. It is
+    /// postponed while the table is locked, or while the log may yet show a truncate that explains
+    /// its new files.
     pub(super) async fn find_changes(
         &mut self,
         comparison: &mut Comparison<'_>,
@@ -60,7 +62,8 @@ impl SilentChangeWatch {
                 *failures += 1;
                 return None;
             }
-            // The role may not read the table, so the catalog alone decides.
+            // The table can't be sampled, for example for lack of a right, so the catalog alone
+            // decides.
             Err(_) => {}
         }
         let changes = comparison.list_changes();

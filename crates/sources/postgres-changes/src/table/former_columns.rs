@@ -1,9 +1,10 @@
-//! Protects the columns of a backlog that the table no longer has.
+//! Protects columns that older changes in the log still have, but the table no longer has.
 //!
 //! After a column was dropped or renamed, the operator corrects the entry. Older changes still have
-//! the column, and the log gives no numbers by which it could be followed.
-//! Invariant: a column that is gone is hidden if an entry ever protected its name, or if it took
-//! the place of one that was protected.
+//! the column, and the log gives no column numbers by which it could be recognised.
+//!
+//! Invariant: a column that is gone is hidden if an entry ever protected its name, or if it may be
+//! a protected column under another name.
 
 use std::collections::BTreeSet;
 
@@ -17,9 +18,9 @@ use crate::session::state::TableSchema;
 pub(crate) struct TablePast {
     /// The schema that was last sent. It has no columns if only `init` has seen the table.
     pub(crate) schema: Option<TableSchema>,
-    /// The names that its entries have ever had in `hide` or `hash`.
+    /// The column names that the table's entries have ever had in `hide` or `hash`.
     pub(crate) protected: BTreeSet<String>,
-    /// Its key at the last look at the catalog, or else that of a table of the same name.
+    /// The table's key at the last catalog poll, or else the key of a table of the same name.
     pub(crate) key: Vec<String>,
 }
 
@@ -28,7 +29,8 @@ impl TablePast {
         self.schema.as_ref().filter(|schema| !schema.columns.is_empty())
     }
 
-    /// Adds such columns of `relation` to those that `new` hides. `new` must have its key.
+    /// Hides, in `new`, each column of `relation` that the table no longer has and that may have
+    /// been protected. The key of `new` must be chosen already.
     pub(crate) fn hide_gone_columns(
         &self,
         new: &mut TableSchema,
@@ -40,7 +42,8 @@ impl TablePast {
         let sent = self.find_sent();
         let has_lost_one = match sent {
             Some(sent) => sent.protected.iter().any(is_missing),
-            // A pattern also names the columns of other tables.
+            // An entry with a pattern also names columns of other tables, so a missing name proves
+            // nothing.
             None if rule.is_pattern() && self.schema.is_none() => false,
             None => self.protected.iter().chain(&rule.hide).chain(&rule.hash).any(is_missing),
         };

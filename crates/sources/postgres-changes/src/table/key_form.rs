@@ -1,17 +1,16 @@
-//! Which bytes a key has in Debezium's envelope.
+//! Chooses the form of a key in Debezium's envelope: Debezium's own, or the stable form, which has
+//! the table's column order and writes a few types differently.
 //!
-//! What lives here: the choice between Debezium's own form and the stable one, which has the
-//! table's order of columns and other texts for a few types. What does not: which columns are the
-//! key (`row_key.rs`).
 //! Invariant: a key keeps the form that a consumer knows. The keys that `find_deletes` lists can
-//! outlast a table's state, so they always have the stable form; in another form, a row that exists
+//! outlast a table's state, so they always have the stable form. In another form, a row that exists
 //! would look deleted.
 
 use crate::config::TableConfig;
 use crate::session::state::TableSchema;
 
-/// Returns the key's columns in Debezium's order, or nothing for the stable form. `declared` has
-/// them as the index does, and `has_two_texts` tells whether the forms differ in a value.
+/// Returns the key's columns in Debezium's order, or an empty list for the stable form. `declared`
+/// has the columns in the index's order. `has_two_texts` says whether the two forms write some key
+/// value differently.
 pub(crate) fn choose_key_order(
     (schema, previous): (&TableSchema, Option<&TableSchema>),
     rule: &TableConfig,

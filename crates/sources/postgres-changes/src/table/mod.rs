@@ -1,9 +1,7 @@
-//! One table as its events show it: columns, key, topic and types.
+//! Applies an entry to a table, and writes the table's rows as JSON.
 //!
-//! What lives here: applying an entry of the settings to a table, and writing its rows as JSON.
-//! What does not: the event around a row (`envelope.rs`), and single values (`values.rs`).
-//! Invariant: the stream and a snapshot build a table here alike, so a row is the same for both. No
-//! hidden value is ever written.
+//! Invariant: the stream and a snapshot build a table in the same way, so a row is the same for
+//! both. No hidden value is ever written.
 
 pub(crate) mod former_columns;
 pub(crate) mod key_form;
@@ -31,7 +29,7 @@ use crate::table::names::{fill, fill_topic, name_member};
 use crate::table::row_key::{KeyChoice, KeyTraits, list_declared};
 use crate::values::{ColumnType, write_string};
 
-/// What an event of a table tells.
+/// The kind of an event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Op {
     Insert,
@@ -52,14 +50,14 @@ impl Op {
         OP_WORDS[self as usize]
     }
 
-    /// Returns Debezium's name for it.
+    /// Returns Debezium's letter for the operation.
     pub(crate) fn to_letter(self) -> char {
         match self {
             Self::Insert => 'c',
             Self::Update => 'u',
             Self::Delete => 'd',
             Self::Truncate => 't',
-            // The settings refuse the events of whole tables.
+            // Only `Read` occurs here, because `table_events` needs the native envelope.
             Self::Read | Self::Schema | Self::SnapshotBegin | Self::SnapshotEnd => 'r',
         }
     }
@@ -74,7 +72,7 @@ pub(crate) enum Visibility {
 
 pub(crate) struct TableColumn {
     pub(crate) name: String,
-    /// The name as JSON.
+    /// The column's name as a JSON string.
     pub(crate) label: Vec<u8>,
     pub(crate) kind: ColumnType,
     pub(crate) type_name: String,
@@ -86,20 +84,20 @@ pub(crate) struct Table {
     pub(crate) id: u32,
     pub(crate) rule: TableConfig,
     pub(crate) schema: TableSchema,
-    /// The name as JSON.
+    /// The table's name as a JSON string.
     pub(crate) label: Vec<u8>,
     /// All published columns, in the order of a row's values.
     pub(crate) columns: Vec<TableColumn>,
-    /// The unique index that a snapshot can page by. Its columns are in the key. It is empty if
-    /// there is none; the key may then have NULLs and duplicates.
+    /// The columns of the unique index that a snapshot can page by, which are all in the key. Empty
+    /// if there is no such index; the key may then have NULLs and duplicates.
     pub(crate) order: Vec<KeyInfo>,
     pub(crate) key_traits: KeyTraits,
     pub(crate) topic: Topic,
     /// Whether values have Debezium's forms, as in all envelopes but the native one.
     pub(crate) is_debezium: bool,
-    /// Whether a row has every column, also one whose value is not known.
+    /// Whether a row's JSON has every column, including those whose value is not known.
     pub(crate) has_whole_rows: bool,
-    /// Empty with the native envelope.
+    /// The fixed parts of Debezium's envelope; empty with the native envelope.
     pub(crate) layout: Layout,
     /// The index of each column of the key, in the order in which they are written.
     key_indexes: Vec<usize>,
@@ -124,8 +122,9 @@ pub(crate) fn to_relation(info: &TableInfo) -> Relation {
     }
 }
 
-/// Returns the columns that may be a protected one under a new name. The log does not tell a rename
-/// from a dropped and an added column. They stay hidden while the entry names a missing column.
+/// Returns the columns that may be a protected column under a new name. The log does not
+/// distinguish a rename from a dropped and an added column. These columns stay hidden while the
+/// entry names a missing column.
 fn list_maybe_renamed(
     relation: &Relation,
     rule: &TableConfig,
@@ -158,7 +157,8 @@ fn to_label(name: &str) -> Vec<u8> {
 }
 
 impl Table {
-    /// Applies `rule` to a description. `now` is `None` if the table is gone.
+    /// Applies `rule` to the log's description of a table. `current` is `None` if the table is
+    /// gone.
     ///
     /// # Errors
     /// `Permanent` if a column of the key is hidden and can't be hashed.
@@ -283,8 +283,9 @@ impl Table {
         self.write_members(row, self.key_indexes.iter().copied(), choose, out);
     }
 
-    /// Appends a JSON object of the chosen columns, without hidden ones and unchanged large values.
-    /// Debezium's rows have all other columns, too: as null, or as a placeholder.
+    /// Appends a JSON object of the chosen columns, without hidden columns and unchanged large
+    /// values. In Debezium's envelope, a column that is not chosen is null, and an unchanged value
+    /// is a placeholder.
     pub(crate) fn write_object(
         &self,
         row: &[Value<'_>],
@@ -350,7 +351,7 @@ impl Table {
                     write_hex(&hasher.clone().chain_update(text).finalize().into_bytes(), out);
                     out.push(b'"');
                 }
-                // An event with a value that was cut becomes a dead letter.
+                // NULL, or a value that was cut. An event with a cut value becomes a dead letter.
                 _ => out.extend_from_slice(b"null"),
             }
         }
@@ -378,7 +379,7 @@ impl Table {
 }
 
 impl TableSchema {
-    /// Comes after the hidden columns are known.
+    /// Chooses the key's columns. Call it after `maybe_renamed` is complete.
     fn choose_key(
         &mut self,
         (config, edition): (&ChangesConfig, &Edition),
@@ -388,7 +389,8 @@ impl TableSchema {
         past: &TablePast,
     ) -> Result<()> {
         let sent = past.find_sent().map(|schema| &schema.key[..]);
-        // With a full identity the log names no key, and the catalog has none of a dropped table.
+        // For a dropped table, the key of the last poll serves: the catalog has no key for it, and
+        // with a full replica identity the log names none.
         let previous = sent.or(current.is_none().then_some(&past.key)).unwrap_or_default();
         let is_debezium = config.envelope != Envelope::Native;
         let maybe_renamed = &self.maybe_renamed;
@@ -422,7 +424,7 @@ impl TableSchema {
         let is_protected_now =
             |number: i16| present.clone().any(|one| one.number == number && is_named(&one.name));
         self.numbers.retain(|(number, name)| is_named(name) || is_protected_now(*number));
-        // A backlog has the former name of a column whose entry already has the new one.
+        // Older changes may have a column's former name, while the entry already has its new name.
         let is_described = |number: i16| {
             let mut names = present.clone().filter(|one| one.number == number);
             names.any(|one| relation.columns.iter().any(|column| column.name == one.name))
@@ -465,7 +467,7 @@ impl TableSchema {
     }
 }
 
-/// Appends two lower-case digits for each byte.
+/// Appends two lower-case hexadecimal digits for each byte.
 pub(crate) fn write_hex(bytes: &[u8], out: &mut Vec<u8>) {
     let digit = |half: u8| b"0123456789abcdef"[usize::from(half)];
     let start = out.len();

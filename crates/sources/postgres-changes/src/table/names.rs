@@ -1,7 +1,5 @@
-//! The names that events give to a table and its columns.
+//! Builds the topics, event types and JSON member names for a table and its columns.
 //!
-//! What lives here: topics, types of events, and the members of a flat row. What does not: which
-//! columns are sent (`table.rs`).
 //! Invariant: a table's owner chooses its names, so no name makes a function here fail.
 
 use postrider_core::limits::MAX_NAME_BYTES;
@@ -12,7 +10,7 @@ use crate::edition::Edition;
 
 /// Kafka's limit, at which Debezium cuts a topic.
 const MAX_TOPIC_BYTES: usize = 249;
-/// What the flat envelope adds to a row.
+/// The members that the flat envelope adds to a row.
 const FLAT_MEMBERS: [&str; 6] =
     ["__deleted", "__op", "__table", "__lsn", "__source_ts_ms", "__unchanged"];
 
@@ -23,12 +21,13 @@ fn fill_names(template: &str, [schema, table]: [&str; 2], max_bytes: usize) -> S
     text
 }
 
-/// Fills a template with the names as they are.
+/// Fills in the template of an event type. The names are not adapted to Kafka's rules.
 pub(crate) fn fill(template: &str, relation: &Relation, op: &str) -> String {
     fill_names(&template.replace("{op}", op), [&relation.namespace, &relation.name], MAX_NAME_BYTES)
 }
 
-/// Fills the template of a topic. Its own text stays, because it may be meant for another broker.
+/// Fills in the template of a topic. Only the names are adapted to Kafka's rules, because the
+/// template's own text may be meant for another broker.
 pub(crate) fn fill_topic(
     template: &str,
     names: [&str; 2],
@@ -42,7 +41,8 @@ pub(crate) fn fill_topic(
     fill_names(template, [&schema, &table], MAX_TOPIC_BYTES)
 }
 
-/// Replaces what Kafka refuses in a topic. Like Debezium, it counts in units of UTF-16.
+/// Replaces each character that Kafka refuses in a topic by `_`. Like Debezium, it counts in UTF-16
+/// units.
 pub(crate) fn to_topic_part(name: &str) -> String {
     let replace = |unit: u16| match u8::try_from(unit) {
         Ok(byte) if byte.is_ascii_alphanumeric() || b".-".contains(&byte) => char::from(byte),
@@ -51,8 +51,8 @@ pub(crate) fn to_topic_part(name: &str) -> String {
     name.encode_utf16().map(replace).collect()
 }
 
-/// Returns a column's name in a row. One that the envelope uses itself gets underscores until it
-/// is free.
+/// Returns a column's name in a row's JSON. If the flat envelope uses that name itself, underscores
+/// are appended until no column has the name.
 pub(crate) fn name_member(column: &str, relation: &Relation, envelope: Envelope) -> String {
     let mut name = column.to_owned();
     if envelope == Envelope::Flat && FLAT_MEMBERS.contains(&column) {

@@ -1,10 +1,11 @@
-//! Which columns are the key that a table's events show.
+//! Chooses the columns that are the key of a table's events.
 //!
 //! The entry's `key` comes first, then the replica identity's index, the primary key, and a unique
-//! index, which the first edition leaves out. The log names only the replica identity; all else is
-//! as the catalog has it now.
-//! Invariant: a further unique index does not change a key, and a key that the relay picks from one
-//! never shows a column that the entry leaves out.
+//! index, which the first edition leaves out. The log names only the replica identity; the other
+//! indexes are as the catalog has them now.
+//!
+//! Invariant: an added unique index does not change a key, and a key that the relay picks from a
+//! unique index never shows a column that the entry leaves out.
 
 use postrider_core::{Error, Result};
 use postrider_postgres_replication::pgoutput::{Column, Relation};
@@ -12,13 +13,13 @@ use postrider_postgres_replication::pgoutput::{Column, Relation};
 use crate::catalog::{TableInfo, UniqueIndex};
 use crate::config::TableConfig;
 
-/// All that decides a table's key.
+/// Everything that decides a table's key.
 pub(crate) struct KeyChoice<'a> {
     pub(crate) relation: &'a Relation,
-    /// `None` if the table is gone.
+    /// The table as the catalog has it; `None` if the table is gone.
     pub(crate) current: Option<&'a TableInfo>,
     pub(crate) rule: &'a TableConfig,
-    /// The key of the consumer's last event.
+    /// The key columns of the consumer's last event of this table.
     pub(crate) previous: &'a [String],
     /// The columns that are hidden although the entry does not name them.
     pub(crate) maybe_renamed: &'a [String],
@@ -63,7 +64,8 @@ impl KeyChoice<'_> {
         }
         let primary = self.list_indexes().find(|index| index.is_primary);
         if !identity.is_empty() {
-            // Debezium takes the primary key even if a delete lacks it.
+            // Debezium prefers the primary key even if a delete lacks it. Here it is taken only if
+            // the old rows have it, or if neither updates nor deletes are sent.
             let primary =
                 primary.filter(|index| !has_old_rows(self.rule) || index.is_within(&identity));
             let primary =
@@ -77,8 +79,9 @@ impl KeyChoice<'_> {
         }
     }
 
-    /// Debezium takes the clustered index or the first by name, even if rows with a NULL then share
-    /// a key. Otherwise the oldest of the strictest counts.
+    /// Chooses a unique index as the key. Debezium takes the clustered index or the first by name,
+    /// even if rows with a NULL then share a key. The native envelope takes the oldest of the
+    /// strictest indexes.
     fn find_unique(&self) -> Option<Vec<String>> {
         let mut indexes: Vec<_> =
             self.list_indexes().filter(|index| self.is_debezium || index.is_strict()).collect();
@@ -88,7 +91,8 @@ impl KeyChoice<'_> {
             indexes.sort_by_key(|index| (index.is_deferrable, !index.is_not_null));
         }
         let keys: Vec<_> = indexes.into_iter().filter_map(|index| self.fit_sent(index)).collect();
-        // The catalog can't speak for a column that was dropped or renamed after this change.
+        // The catalog says nothing about a column that was dropped or renamed after this change, so
+        // a previous key with such a column is kept.
         let is_gone = |name: &String| {
             self.current.is_none_or(|info| info.columns.iter().all(|column| column.name != *name))
         };
@@ -106,7 +110,8 @@ impl KeyChoice<'_> {
         chosen.map(|column| column.name.clone()).collect()
     }
 
-    /// Returns the names in the table's order, if there are any and the description has them all.
+    /// Returns the names in the table's column order. Returns `None` if there are no names, or the
+    /// log's description lacks one of them.
     fn fit(&self, names: &[String]) -> Option<Vec<String>> {
         let found = self.select(|column| names.contains(&column.name));
         (!names.is_empty() && names.iter().all(|name| found.contains(name))).then_some(found)
@@ -119,9 +124,9 @@ impl KeyChoice<'_> {
     }
 }
 
-/// What a key can't be relied on for, as of one description of its table.
+/// The weaknesses of a table's key, as of one description of the table.
 pub(crate) struct KeyTraits {
-    /// Whether the table's replica identity is FULL. A partition's may be another.
+    /// Whether the table's replica identity is FULL. A partition may have another identity.
     pub(crate) is_full: bool,
     pub(crate) is_deferrable: bool,
     /// The key's columns that can be NULL.

@@ -21,7 +21,7 @@ pub(crate) struct TopicOwners(HashMap<String, Vec<Owner>>);
 #[derive(Clone, Copy)]
 pub(crate) struct TableTopic<'a> {
     pub(crate) id: u32,
-    /// The schema and the table.
+    /// The names of the schema and of the table.
     pub(crate) names: [&'a str; 2],
     pub(crate) template: &'a str,
     pub(crate) topic: &'a str,
@@ -41,7 +41,7 @@ impl TopicOwners {
         self.0.entry(table.topic.to_owned()).or_default().push(owner);
     }
 
-    /// Says, with the remedy, which other table has this one's topic by accident.
+    /// Returns a message, with the remedy, if another table has this table's topic by accident.
     pub(crate) fn find_collision(&self, table: TableTopic<'_>) -> Option<String> {
         let parts = table.list_parts();
         let differs = |(one, two): (&Option<String>, &Option<String>)| {

@@ -1,17 +1,17 @@
-//! The values that Debezium sends as bytes: decimals, bits and geometries.
+//! Writes the values that Debezium sends as bytes: decimals, bits and geometries.
 //!
-//! What lives here: their byte layouts. What does not: which type has which (`debezium.rs`).
 //! Invariant: a function that returns `Some` has appended exactly one JSON value.
 
 use std::io::Write;
 
 use super::scalars::{write_base64, write_hex_as_base64};
 
-/// PostgreSQL's most digits before and after the point. The conversion takes quadratic time.
+/// The most digits that a PostgreSQL `numeric` has. The limit matters, because the conversion takes
+/// quadratic time.
 const MAX_DIGITS: usize = 131_072 + 16_383;
-/// The digits that always fit a `u64`.
+/// The number of decimal digits that always fit a `u64`.
 const WORD_DIGITS: usize = 19;
-/// In the type of an EWKB value: a spatial reference id follows.
+/// The flag in an EWKB value's type that says that a spatial reference id follows.
 const HAS_SRID: u32 = 0x2000_0000;
 
 /// Appends an integer as Java's `BigInteger` has it: the shortest two's complement, big-endian.
@@ -30,7 +30,7 @@ pub(super) fn write_decimal(digits: &[u8], is_negative: bool, out: &mut Vec<u8>)
         }
         words.push(carry);
     }
-    // Room for the sign.
+    // An extra word leaves room for the sign bit.
     words.push(0);
     if is_negative {
         let mut carry = true;
@@ -55,7 +55,7 @@ pub(super) fn write_bits(text: &[u8], out: &mut Vec<u8>) {
     write_base64(&bytes, out);
 }
 
-/// Appends a `point`, which is also given as WKB.
+/// Appends a `point` as its coordinates and as WKB.
 pub(super) fn write_point(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let (x, y) =
         str::from_utf8(text).ok()?.strip_prefix('(')?.strip_suffix(')')?.split_once(',')?;
@@ -63,7 +63,7 @@ pub(super) fn write_point(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
     let x = parse(x)?;
     let y = parse(y)?;
     write!(out, "{{\"x\":{x:?},\"y\":{y:?},\"wkb\":").ok()?;
-    // Little-endian, and type 1.
+    // The WKB header says little-endian, and geometry type 1 (point).
     write_base64(&[&[1, 1, 0, 0, 0][..], &x.to_le_bytes(), &y.to_le_bytes()].concat(), out);
     out.extend_from_slice(b",\"srid\":null}");
     Some(())

@@ -1,8 +1,7 @@
 //! Looks up types in the database's catalog.
 //!
-//! What lives here: the query, and which type is which kind. What does not: values.
-//! Invariant: a built-in type is known by its `oid`, and an extension's type by its extension. A
-//! type of the same name that somebody else has made is never taken for it.
+//! Invariant: a built-in type is recognised by its `oid`, and an extension's type by its extension.
+//! A user's type of the same name is never mistaken for either.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,8 +20,8 @@ const MAX_DEPTH: usize = 8;
 /// Ends the search for a domain's base type if the catalog is damaged.
 const MAX_DOMAINS: usize = 1_000;
 
-/// The given types and all that they are made of. A dropped attribute has type 0. Locks nothing.
-/// With plain joins the server would read all types, two for each table.
+/// Reads the types `$1` and all types that they are made of. A dropped attribute has type 0. Locks
+/// nothing. With plain joins the server would read all types, of which each table has two.
 const TYPES: &str = "WITH RECURSIVE used(oid) AS (
         SELECT unnest($1)
         UNION
@@ -56,21 +55,22 @@ const TYPES: &str = "WITH RECURSIVE used(oid) AS (
 struct TypeEntry {
     /// `array`, `extension.type`, or the letter of `typtype`.
     class: String,
-    /// The base type, the element or the subtype.
+    /// The `oid` of a domain's base type, an array's element, or a range's subtype.
     inner: u32,
     modifier: i32,
     delimiter: u8,
-    /// The attributes, or the labels of an enum.
+    /// The names of a composite's attributes, or the labels of an enum.
     names: Vec<String>,
     attribute_types: Vec<u32>,
-    /// Those of `money`.
+    /// The number of decimals, if the type is `money`.
     decimals: u8,
 }
 
 struct Resolver<'a> {
     entries: &'a HashMap<u32, TypeEntry>,
     config: &'a ChangesConfig,
-    /// Composites by `oid` and depth. Without it, composites of composites cost exponential time.
+    /// A cache of composites, by `oid` and depth. Without it, nested composites would take
+    /// exponential time.
     composites: HashMap<(u32, usize), Kind>,
 }
 
@@ -137,8 +137,9 @@ impl Resolver<'_> {
         if let Some(known) = self.composites.get(&(oid, depth)) {
             return known.clone();
         }
-        // A value has no names, only a number of fields. If an attribute follows a dropped one, an
-        // older value can have the same number of fields with another meaning.
+        // A composite's text has no names, only fields. If an attribute follows a dropped
+        // attribute, an older value can have the same number of fields with another meaning. Such a
+        // type is written as text.
         let types = &entry.attribute_types;
         let live = types.iter().take_while(|oid| **oid != 0).count();
         if types.iter().skip(live).any(|oid| *oid != 0) {

@@ -1,8 +1,7 @@
-//! The form and the schema of each type in Debezium's envelope.
+//! Writes the value and the schema of each type for Debezium's envelope.
 //!
-//! What lives here: values and their schemas for Kafka Connect's JSON converter. What does not:
-//! the envelope around them (`envelope/debezium.rs`).
-//! Invariant: a value always fits its column's schema. One that the schema can't hold is null.
+//! Invariant: a value always fits its column's schema. A value that the schema can't hold becomes
+//! null.
 
 use std::io::Write;
 
@@ -19,9 +18,9 @@ use super::schemas::{describe_documented, describe_enum, set_schema_name};
 use super::temporal::write_time_in_utc;
 use crate::values::modes::{BinaryHandling, HstoreHandling, IntervalHandling};
 
-/// Stands for a large value that an update did not change.
+/// Debezium's placeholder for a large value that an update did not change.
 const UNAVAILABLE: &str = "__debezium_unavailable_value";
-/// The same in an array of UUIDs: the version 3 UUID of that text.
+/// The placeholder in an array of UUIDs: the version 3 UUID of [`UNAVAILABLE`].
 const UNAVAILABLE_UUID: &str = "b68a35a7-17ad-35b3-af2a-ae46edb4545a";
 
 impl ColumnType {
@@ -153,7 +152,7 @@ impl ColumnType {
         Some(())
     }
 
-    /// Appends all elements as one list. The schema has one dimension, and no bounds.
+    /// Appends all elements as one flat list, because the schema has one dimension and no bounds.
     fn write_flat_array(&self, text: &[u8], delimiter: u8, out: &mut Vec<u8>) -> Option<()> {
         let mut items = Scanner(text.get(text.iter().position(|byte| *byte == b'{')?..)?);
         out.push(b'[');

@@ -1,7 +1,5 @@
-//! `numeric`, `money` and floats in Debezium's forms.
+//! Writes `numeric`, `money` and floats in Debezium's forms.
 //!
-//! What lives here: their values and schemas under each `decimal_handling`. What does not: the
-//! bytes of a decimal (`binary.rs`).
 //! Invariant: only the mode `double` rounds.
 
 use std::fmt::LowerExp;
@@ -26,7 +24,7 @@ impl ColumnType {
         Some((packed >> 16, ((packed & 0x7ff) ^ 1024) - 1024))
     }
 
-    /// Returns the scale that all values share.
+    /// Returns the scale that all values of the column share, if there is one.
     fn find_scale(&self) -> Option<i32> {
         match self.kind {
             Kind::Money { decimals } => Some(decimals.max(MIN_MONEY_SCALE).into()),
@@ -85,7 +83,8 @@ pub(super) fn parse_money(text: &[u8], decimals: u8) -> Option<Vec<u8>> {
     Some(number)
 }
 
-/// Appends a decimal of the declared scale. Without one, the value has its own smallest scale.
+/// Appends a decimal with the declared scale. If no scale is declared, the value gets the smallest
+/// scale that holds it.
 fn write_precise(text: &[u8], declared: Option<i32>, out: &mut Vec<u8>) -> Option<()> {
     let unsigned = text.strip_prefix(b"-").unwrap_or(text);
     let mut halves = unsigned.splitn(2, |byte| *byte == b'.');

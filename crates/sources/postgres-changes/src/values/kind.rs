@@ -1,6 +1,5 @@
-//! What is known about a column's type.
+//! Describes a column's type, as far as writing its values needs.
 //!
-//! What lives here: the data. What does not: reading it (`catalog.rs`), writing values by it.
 //! Invariant: a domain is its base type here, and types nest only as deep as `catalog.rs` allows.
 
 use std::sync::Arc;
@@ -15,19 +14,19 @@ pub(crate) struct ColumnType {
     /// The type's modifier, such as a precision; -1 without one.
     pub(super) modifier: i32,
     pub(super) modes: Modes,
-    /// Whether Debezium's envelope has the text that stored keys have, where Debezium's own text
-    /// of the same value is another.
+    /// Whether Debezium's envelope writes values in the stable form that stored keys have, instead
+    /// of Debezium's own form. The two differ for a few types.
     pub(super) has_stable_text: bool,
 }
 
-/// The types that are more than a text to at least one envelope.
+/// The types that at least one envelope writes differently from plain text.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Kind {
     Text,
-    /// A text for which Debezium has a name.
+    /// A text type whose schema has a name in Debezium.
     NamedText(&'static str),
     Uuid,
-    /// With its labels, separated by commas.
+    /// An enum, with its labels separated by commas.
     Enum(Arc<str>),
     Boolean,
     Smallint,
@@ -37,7 +36,7 @@ pub(super) enum Kind {
     Real,
     Double,
     Numeric,
-    /// With the decimals of the currency, which `lc_monetary` decides.
+    /// `money`, with the currency's number of decimals, which `lc_monetary` decides.
     Money {
         decimals: u8,
     },
@@ -77,7 +76,8 @@ impl ColumnType {
         Self { kind, modifier, modes, has_stable_text: false }
     }
 
-    /// Returns whether Debezium's own text of a value can differ from the stable one.
+    /// Returns whether Debezium's own form of a value can differ from the stable form that stored
+    /// keys have.
     pub(crate) fn has_two_texts(&self) -> bool {
         match &self.kind {
             Kind::Real | Kind::Double | Kind::Vector { .. } => true,
@@ -88,7 +88,7 @@ impl ColumnType {
         }
     }
 
-    /// Chooses the stable text.
+    /// Makes Debezium's envelope write this type's values in the stable form.
     pub(crate) fn keep_stable_text(&mut self) {
         self.has_stable_text = true;
         if let Kind::Array { element, .. } = &mut self.kind {

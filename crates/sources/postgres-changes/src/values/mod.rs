@@ -1,7 +1,5 @@
-//! A value's text, as PostgreSQL writes it, turned into JSON.
+//! Turns PostgreSQL's text of a value into JSON (docs/changes/types.md).
 //!
-//! What lives here: the entry points; docs/changes/types.md lists each type's form. What
-//! does not: rows and events (`table.rs`).
 //! Invariant: any bytes give valid JSON; a text that does not fit its type becomes a string.
 
 mod binary;

@@ -1,8 +1,6 @@
 //! Debezium's modes, which choose the form of some types.
 //!
-//! What lives here: the choices, under Debezium's words, and the defaults. What does not: the forms
-//! themselves (`values/`).
-//! Invariant: each default is Debezium's.
+//! Invariant: each mode has the same default as in Debezium.
 
 use postrider_settings::choices;
 
@@ -28,7 +26,7 @@ pub enum TimePrecision {
     /// In milliseconds if the column has up to three decimals, otherwise in microseconds.
     #[default]
     Adaptive,
-    /// The same, but a `time` always in microseconds.
+    /// Like `Adaptive`, but a `time` is always in microseconds.
     AdaptiveTimeMicroseconds,
     /// In milliseconds, with Kafka Connect's own schemas.
     Connect,
@@ -108,8 +106,8 @@ pub(crate) struct Modes {
 }
 
 impl Modes {
-    /// Names the modes that are not the default. The text is stored with each table, and another
-    /// one counts as a change of the table. So it is empty for the defaults.
+    /// Returns a text that names the modes that are not the default. It is stored with each table,
+    /// and a different text counts as a change of the table. So it must be empty for the defaults.
     pub(crate) fn describe(self) -> String {
         let Self { decimal, time, binary, interval, hstore } = self;
         let numbers = [decimal as u8, time as u8, binary as u8, interval as u8, hstore as u8];

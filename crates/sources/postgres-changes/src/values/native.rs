@@ -1,8 +1,7 @@
-//! The form of each type in Postrider's own envelope.
+//! Writes the value of each type for Postrider's own envelope.
 //!
-//! What lives here: the choice of a form; ranges and composites. What does not: the catalog.
-//! Invariant: two different values of a type never get the same JSON. A value that has no such
-//! form becomes a string with PostgreSQL's text.
+//! Invariant: two different values of a type never get the same JSON. A value that has no such form
+//! becomes a string with PostgreSQL's text.
 
 use super::kind::{ColumnType, Kind};
 use super::scalars::{
@@ -25,7 +24,7 @@ impl ColumnType {
         }
     }
 
-    /// Fails if the value is to be written as its text.
+    /// Appends the value in its type's own form. Returns `None` if it must be written as its text.
     fn write_form(&self, text: &[u8], out: &mut Vec<u8>) -> Option<()> {
         let mut parts = Scanner(text);
         match &self.kind {
@@ -57,7 +56,8 @@ impl ColumnType {
             Kind::Hstore => write_hstore(text, out),
             Kind::Vector { .. } => write_vector(text, &write_number, out),
             Kind::Array { element, delimiter } => {
-                // Their own brackets would look like a further dimension.
+                // The brackets of an element that is an array or `jsonb` would look like a further
+                // dimension.
                 let has_brackets = matches!(element.kind, Kind::Array { .. } | Kind::Jsonb);
                 let dimensions = if has_brackets { 1 } else { MAX_DIMENSIONS };
                 let write_element = |text: &[u8], out: &mut Vec<u8>| {
@@ -76,7 +76,7 @@ impl ColumnType {
         }
     }
 
-    /// Consumes and appends a field of a range or a composite, where an empty one is NULL.
+    /// Consumes and appends a field of a range or a composite. An empty field is NULL.
     fn write_field(&self, parts: &mut Scanner<'_>, ends: [u8; 2], out: &mut Vec<u8>) -> Option<()> {
         match parts.take_part(ends, b"")? {
             Some(field) => self.write(&field, out),
@@ -99,7 +99,8 @@ impl ColumnType {
     }
 }
 
-/// Fails if the value has more or fewer fields than the type has now.
+/// Appends a composite as an object. Fails if the value has more or fewer fields than the type has
+/// now.
 fn write_composite(
     attributes: &[(String, ColumnType)],
     mut fields: Scanner<'_>,

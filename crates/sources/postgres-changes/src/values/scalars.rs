@@ -1,6 +1,5 @@
-//! Strings, numbers, bytes and documents as JSON.
+//! Writes strings, numbers, bytes and documents as JSON.
 //!
-//! What lives here: values without parts. What does not: dates and times (`time.rs`).
 //! Invariant: a function that returns `Some` has appended exactly one JSON value.
 
 use base64::Engine;
@@ -11,12 +10,13 @@ use serde::de::IgnoredAny;
 const MAX_JSON_DEPTH: usize = 64;
 /// The longest run of digits that is embedded. Many parsers refuse numbers beyond 10^308.
 const MAX_JSON_DIGITS: usize = 300;
-/// Bytes that are converted to base64 at once; a multiple of three, so only the end is padded.
+/// The number of bytes that are converted to base64 at once. It is a multiple of three, so only the
+/// last block is padded.
 const BASE64_BLOCK_BYTES: usize = 192;
 
 /// Appends a JSON string. Invalid UTF-8 becomes U+FFFD.
 pub(crate) fn write_string(text: &[u8], out: &mut Vec<u8>) {
-    // Without an early exit, the compiler checks many bytes at once.
+    // A fold without an early exit lets the compiler check many bytes at once.
     let is_special = |byte: u8| !(0x20..0x80).contains(&byte) | (byte == b'"') | (byte == b'\\');
     if text.iter().fold(false, |found, byte| found | is_special(*byte)) {
         // Writing to a vector can't fail.
@@ -41,7 +41,7 @@ pub(super) fn write_boolean(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// Returns what follows one or more digits.
+/// Returns the text after its leading digits, or `None` if it does not begin with a digit.
 fn skip_digits(text: &[u8]) -> Option<&[u8]> {
     let digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
     if digits > 0 { text.get(digits..) } else { None }
@@ -86,10 +86,10 @@ pub(super) fn write_hex_as_base64(hex: &[u8], out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// Appends a document as it is, if it is an object or an array that common parsers accept.
+/// Appends a JSON document unchanged, if it is an object or an array that common parsers accept.
 ///
-/// A scalar is not embedded: JSON's `null` would look like SQL's, and a string like a document
-/// that was not embedded.
+/// A scalar is not embedded: JSON's `null` would look like SQL's NULL, and a string would look like
+/// a document that was not embedded.
 pub(super) fn write_document(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
     if !matches!(text.first(), Some(b'{' | b'[')) || !is_within_limits(text) {
         return None;
@@ -99,7 +99,8 @@ pub(super) fn write_document(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// Checks the depth and the numbers of a document, and that it has no line break or surrogate.
+/// Returns whether a document's depth and numbers are within the limits, and it has no line break
+/// or surrogate escape.
 fn is_within_limits(text: &[u8]) -> bool {
     let mut depth = 0_usize;
     let mut digits = 0;

@@ -1,7 +1,5 @@
-//! Splits the text of a value that has parts.
+//! Splits the text of an array, range, composite or other value that has parts.
 //!
-//! What lives here: PostgreSQL's quoting, and the lists and maps that both envelopes write. What
-//! does not: the form of a part.
 //! Invariant: each step consumes input or fails, so the time is linear in the text.
 
 use std::borrow::Cow;
@@ -27,13 +25,13 @@ impl<'a> Scanner<'a> {
         Some(*first)
     }
 
-    /// Succeeds if all has been read.
+    /// Succeeds if the whole text has been read.
     pub(super) fn finish(&self) -> Option<()> {
         self.0.is_empty().then_some(())
     }
 
-    /// Consumes a quoted part, or a bare one up to one of `ends`. The bare word `null` gives
-    /// `Some(None)`.
+    /// Consumes a quoted part, or an unquoted part up to one of `ends`. An unquoted part that
+    /// equals `null` gives `Some(None)`.
     pub(super) fn take_part(
         &mut self,
         ends: [u8; 2],
@@ -90,7 +88,7 @@ impl<'a> Scanner<'a> {
         Some(())
     }
 
-    /// Consumes an array of at most so many dimensions, and appends nested JSON arrays.
+    /// Consumes an array of at most `dimensions` dimensions, and appends nested JSON arrays.
     pub(super) fn write_array(
         &mut self,
         delimiter: u8,

@@ -1,7 +1,6 @@
-//! The parts of which Kafka Connect's schemas are built.
+//! Builds the parts of Kafka Connect's schemas.
 //!
-//! What lives here: fields, structs and names. What does not: the schema of a type (`debezium.rs`).
-//! Invariant: a schema has only members whose order `layout.rs` knows.
+//! Invariant: a schema has only members whose order `envelope/layout.rs` knows.
 
 use serde_json::{Value, json};
 

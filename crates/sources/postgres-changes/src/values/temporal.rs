@@ -1,7 +1,5 @@
-//! Dates, times and intervals in Debezium's forms.
+//! Writes dates, times and intervals in Debezium's forms.
 //!
-//! What lives here: their values and schemas under each `time_precision` and `interval_handling`.
-//! What does not: reading PostgreSQL's texts (`time.rs`).
 //! Invariant: a value and its schema take their unit from one function.
 
 use std::io::Write;
@@ -20,10 +18,10 @@ const MONTH_MICROS: i128 = 2_629_800_000_000;
 /// The moments that Debezium sends for `infinity` and `-infinity`.
 const INFINITY: &[u8] = b"294247-01-10 04:00:25.2";
 const NEGATIVE_INFINITY: &[u8] = b"290309-12-21 19:59:27.6 BC";
-/// PostgreSQL's most decimals of a second.
+/// The most decimals of a second that PostgreSQL stores.
 const MAX_DECIMALS: usize = 6;
 
-/// What a `time` or a `timestamp` is counted in.
+/// The unit in which a `time` or a `timestamp` is written.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Unit {
     Millis,
@@ -100,7 +98,8 @@ impl ColumnType {
         write_count(days + i128::from(parse_clock(dated.time)?), unit, out)
     }
 
-    /// Appends as many decimals as the column declares.
+    /// Appends a `timestamptz` with as many decimals as the column declares, or with six in the
+    /// stable form.
     pub(super) fn write_zoned_timestamp(&self, text: &[u8], out: &mut Vec<u8>) -> Option<()> {
         let declared =
             if self.has_stable_text { None } else { usize::try_from(self.modifier).ok() };
@@ -122,7 +121,8 @@ impl ColumnType {
     }
 }
 
-/// Beyond 64 bits, Debezium's microseconds stay at the limit, and its nanoseconds are null.
+/// Appends a time as a number of `unit`. If it exceeds 64 bits, microseconds are clamped and
+/// nanoseconds become null, as in Debezium.
 fn write_count(micros: i128, unit: Unit, out: &mut Vec<u8>) -> Option<()> {
     let count = match unit {
         Unit::Millis => micros.div_euclid(1_000),
@@ -147,8 +147,8 @@ fn write_time_of_day(micros: i64, out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// Appends a date or a timestamp whose text ends in `zone`. It gets the year as Java writes it,
-/// and at least so many decimals.
+/// Appends a date or a timestamp whose text ends in `zone`. The year is written as Java writes it,
+/// and the seconds get at least `decimals` decimals.
 fn write_iso(text: &[u8], zone: &[u8], decimals: usize, out: &mut Vec<u8>) -> Option<()> {
     if text.ends_with(b"infinity") {
         write_string(text, out);

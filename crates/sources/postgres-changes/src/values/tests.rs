@@ -1,6 +1,5 @@
 //! Values through real servers: the page's examples, random values, and damaged texts.
 //!
-//! What lives here: each type by itself. What does not: whole events (`tests/it`).
 //! Invariant: an expected value is never computed by the code under test.
 
 use base64::Engine;
@@ -104,7 +103,7 @@ fn check_page(version: Version, extension: &str) {
     assert_eq!(missing.unwrap(), "", "the page lacks these types");
 }
 
-/// Cuts the text at each place, and replaces or inserts one byte there.
+/// Cuts the text at each offset, and replaces or inserts one byte there.
 fn check_damaged_texts(column: &ColumnType, text: &[u8]) {
     let check = |text: &[u8]| {
         let mut json = format!("[{},", write(column, text)).into_bytes();
@@ -184,7 +183,7 @@ fn deep_and_huge_values_stay_readable_for_a_parser_with_limits() {
     assert!(write(&array, &vec![b'{'; 1 << 20]).starts_with('"'));
 }
 
-/// Debezium itself sends something else for these, or the modifier is rare.
+/// Covers values for which Debezium itself sends something else, and rare type modifiers.
 #[test]
 fn debeziums_forms_hold_at_the_edges() {
     let fixture = Fixture::new(Version::V18);

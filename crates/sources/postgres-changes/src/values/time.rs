@@ -1,25 +1,23 @@
-//! Dates, times and intervals in ISO 8601.
+//! Parses PostgreSQL's dates, times and intervals, and writes them in ISO 8601.
 //!
-//! What lives here: reading the styles `ISO` and `postgres`. What does not: `infinity`, which stays
-//! a text.
 //! Invariant: nothing is rounded, and only digits and punctuation are copied into the JSON.
 
 use std::io::Write;
 
-/// The number of 1 January 1970, if 1 March of the year 0 is day 1.
+/// The day number of 1 January 1970, if 1 March of the year 0 is day 1.
 const DAYS_UNTIL_1970: i64 = 719_469;
 
-/// A date or a timestamp, cut behind its year.
+/// A date or a timestamp, split after its year.
 pub(super) struct DateParts<'a> {
-    /// As ISO 8601 counts: 1 BC is 0.
+    /// The year as ISO 8601 counts it: 1 BC is 0.
     pub(super) year: i64,
-    /// `-MM-DD`.
+    /// The text `-MM-DD`.
     pub(super) month_and_day: &'a [u8; 6],
     /// The time of day; empty for a date.
     pub(super) time: &'a [u8],
 }
 
-/// The three fields that PostgreSQL stores.
+/// An interval, in the three fields that PostgreSQL stores.
 #[derive(Default)]
 pub(super) struct Interval {
     pub(super) months: i64,
@@ -62,7 +60,7 @@ impl<'a> DateParts<'a> {
         Some(year * 365 + leap_days + (153 * month + 2) / 5 + day - DAYS_UNTIL_1970)
     }
 
-    /// Appends `T` and the time behind the date, if there is one, and then `zone`.
+    /// Appends the month and day, then `T` and the time if there is one, and then `zone`.
     pub(super) fn write_after_year(&self, zone: &[u8], out: &mut Vec<u8>) {
         out.extend_from_slice(self.month_and_day);
         if !self.time.is_empty() {
@@ -86,7 +84,7 @@ impl<'a> DateParts<'a> {
     }
 }
 
-/// Appends a time whose offset has minutes: `+02` becomes `+02:00`.
+/// Appends a `timetz`, and adds minutes to an offset that lacks them: `+02` becomes `+02:00`.
 pub(super) fn write_time_with_zone(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
     is_plain(text).then(|| {
         out.push(b'"');

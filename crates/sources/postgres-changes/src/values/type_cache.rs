@@ -1,8 +1,7 @@
-//! The types of columns, with a memory for PostgreSQL's own.
+//! Loads the types of columns, and caches the built-in types, which saves two queries for most
+//! tables.
 //!
-//! What lives here: sparing most tables two queries. What does not: these queries (`values.rs`,
-//! `catalog.rs`).
-//! Invariant: only a type that no statement or setting can change is remembered.
+//! Invariant: only a type that no statement or setting can change is cached.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -19,11 +18,12 @@ use crate::values::{ColumnType, load_types};
 /// A type, and its name as SQL writes it.
 type NamedType = (ColumnType, String);
 
-/// By `oid` and modifier.
+/// The built-in types that were loaded, by `oid` and modifier.
 #[derive(Default)]
 pub(crate) struct TypeCache(Mutex<HashMap<(u32, i32), NamedType>>);
 
-/// The decimals of `money` depend on `lc_monetary`.
+/// Returns whether a type can be cached: it is built in, and is not `money`, whose decimals depend
+/// on `lc_monetary`.
 fn is_fixed(oid: u32) -> bool {
     Type::from_oid(oid).is_some_and(|known| known != Type::MONEY && known != Type::MONEY_ARRAY)
 }

@@ -1,6 +1,5 @@
 //! Tables whose writes PostgreSQL refuses because they are published.
 //!
-//! What lives here: each cause against a real update, and its remedy. What does not: `doctor`.
 //! Invariant: the report names a table exactly if the server refuses its update.
 
 use postrider_servers::postgres::{Options, Version};

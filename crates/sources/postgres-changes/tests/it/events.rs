@@ -1,6 +1,5 @@
 //! What the events of inserts, updates, deletes and truncates hold, and their order.
 //!
-//! What lives here: tests of the stream without snapshots. What does not: single types.
 //! Invariant: each test names the events that it expects, so an extra one fails it.
 
 use std::sync::Arc;

@@ -1,6 +1,5 @@
 //! Failures that users of other tools have reported.
 //!
-//! What lives here: the cases that no other test covers.
 //! Invariant: each test repeats the conditions of its report.
 
 use postrider_servers::postgres::{Options, Version};

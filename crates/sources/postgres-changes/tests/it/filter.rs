@@ -1,7 +1,5 @@
 //! An entry's `filter`, as the relay applies it to the log and to snapshots.
 //!
-//! What lives here: its results, its refusals, and migrations of its columns. What does not: a
-//! filter in the publication.
 //! Invariant: no value of a row that fails the filter is sent, and the copy gets all other rows.
 
 use postrider_servers::postgres::{Options, Version};

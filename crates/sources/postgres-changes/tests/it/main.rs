@@ -1,6 +1,5 @@
 //! The changes of tables, read from real PostgreSQL servers.
 //!
-//! What lives here: the list of test modules. What does not: kills of a real relay (`faults`).
 //! Invariant: each test has a server of its own, because a new slot waits for the whole cluster.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by a panic")]

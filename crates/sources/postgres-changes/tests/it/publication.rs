@@ -1,6 +1,5 @@
 //! What `init` publishes, and tables that are added and removed while a consumer reads.
 //!
-//! What lives here: tests of the plan and its refusals. What does not: the command itself.
 //! Invariant: after each plan, the application can still update and delete.
 
 use postrider_source_postgres_changes::*;

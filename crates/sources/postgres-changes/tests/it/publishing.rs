@@ -1,6 +1,5 @@
 //! What the publications hold: relay or server, upgrades, locks, `exclude`, children, new tables.
 //!
-//! What lives here: those tests. What does not: the plan's refusals (`publication.rs`).
 //! Invariant: each test checks what a consumer gets, or what the application can still do.
 
 use postrider_postgres_replication::{Lsn, Walsender};

@@ -1,6 +1,5 @@
 //! Slots that are lost, servers that restart, and consumers that are removed.
 //!
-//! What lives here: tests of what happens between sessions. What does not: random schedules.
 //! Invariant: a gap in the stream is either mended or reported, never passed over.
 
 use postrider_core::*;

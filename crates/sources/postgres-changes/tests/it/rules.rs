@@ -1,6 +1,5 @@
 //! Entries that protect data: which are refused, and when new ones are in force.
 //!
-//! What lives here: tests of the stored entries. What does not: the commands `init` and `reload`.
 //! Invariant: the value `secret` may reach no consumer once an entry protects it.
 
 use std::sync::Arc;

@@ -1,7 +1,5 @@
 //! Snapshots of tables without an index to page by.
 //!
-//! What lives here: tables without a key, and keys that are not unique. What does not: chunks by
-//! key (`snapshot.rs`).
 //! Invariant: a consumer that keeps a table as a multiset, and empties it at each truncate, ends
 //! with the table's rows. It never gets a delete of a row that it lacks, unless a scan was cut off.
 

@@ -1,6 +1,5 @@
 //! Tables that change their columns, names, keys and partitions while they are read.
 //!
-//! What lives here: tests of schema events and of the events around them. What does not: types.
 //! Invariant: a change is sent once, also across a restart.
 
 use postrider_servers::postgres::{Options, Version};

@@ -1,8 +1,6 @@
 //! Changes that alter values without writing rows, and changes that alter none.
 //!
-//! What lives here: tests of what is reported and read again. What does not: changed columns as
-//! rows show them (`schema.rs`).
-//! Invariant: a test knows that the reader has looked at the catalog by a snapshot of `mark`.
+//! Invariant: a test knows that the reader has polled the catalog by a snapshot of `mark`.
 
 use postrider_servers::postgres::{Options, Version};
 use postrider_source_postgres_changes::*;

@@ -1,7 +1,5 @@
 //! Snapshots: exact beside changes, resumable, and on request.
 //!
-//! What lives here: tests that place a change at a chosen step of a snapshot. What does not: lost
-//! slots (`recovery.rs`).
 //! Invariant: the consumer's replica is compared with the table itself.
 
 use postrider_servers::postgres::{Options, Version};

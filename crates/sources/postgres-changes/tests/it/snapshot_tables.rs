@@ -1,7 +1,5 @@
 //! Snapshots of many tables, of unusual keys, and with few rights.
 //!
-//! What lives here: which tables and roles can have a snapshot. What does not: changes beside it
-//! (`snapshot.rs`, `scans.rs`).
 //! Invariant: each row of a quiet table is sent exactly once.
 
 use std::collections::BTreeMap;

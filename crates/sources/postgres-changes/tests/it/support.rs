@@ -1,6 +1,5 @@
 //! What the tests share: a server, and a consumer that keeps a replica.
 //!
-//! What lives here: `Fixture` and `TestConsumer`. What does not: any test.
 //! Invariant: a wait ends with a condition, never with a length of time.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -1,7 +1,5 @@
 //! Values on their whole way, through a snapshot and through the log.
 //!
-//! What lives here: what a test of one value can't show. What does not: each type's form, which
-//! `src/values/tests.rs` checks.
 //! Invariant: the expected values are those of docs/changes/types.md.
 
 use postrider_postgres_session::quote_literal;

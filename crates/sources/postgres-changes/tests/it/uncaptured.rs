@@ -1,6 +1,5 @@
 //! Tables that the entries match and that are not captured.
 //!
-//! What lives here: tests of how the report names them. What does not: publishing them.
 //! Invariant: no relay publishes a table by itself here.
 
 use postrider_servers::postgres::{Options, Version};

@@ -1,7 +1,5 @@
 //! The flat envelope.
 //!
-//! What lives here: what it does beyond Debezium's transform. What does not: the comparison with
-//! that transform (`java/`).
 //! Invariant: docs/changes/debezium.md promises what these tests expect.
 
 use postrider_servers::postgres::{Options, Version};

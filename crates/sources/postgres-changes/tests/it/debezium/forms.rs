@@ -1,7 +1,5 @@
 //! What decides the form of values and names: the server's settings, and Debezium's modes.
 //!
-//! What lives here: the tests of that which need no Java. What does not: each mode beside
-//! Debezium's (`java/`).
 //! Invariant: each value is checked in a snapshot and in the log.
 
 use std::fs;

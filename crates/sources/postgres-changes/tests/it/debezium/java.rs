@@ -1,7 +1,6 @@
-//! Our events beside Debezium's own, and through Kafka Connect's converter into its JDBC sink.
+//! Compares our events with Debezium's own, and sends them through Kafka Connect's converter into
+//! its JDBC sink, by `tests/connect/ConnectTasks.java`.
 //!
-//! What lives here: the tests that run `tests/connect/ConnectTasks.java`. What does not: Kafka; the
-//! records go through a pipe.
 //! Invariant: Java's process ends when its input is closed, also after a failed test.
 
 mod differences;

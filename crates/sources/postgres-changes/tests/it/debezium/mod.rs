@@ -1,6 +1,5 @@
 //! Debezium's envelope, where it goes beyond what Debezium itself can be compared with.
 //!
-//! What lives here: the tests that need no Java. What does not: Debezium's own code (`java.rs`).
 //! Invariant: docs/changes/debezium.md promises what these tests expect.
 
 mod flat;

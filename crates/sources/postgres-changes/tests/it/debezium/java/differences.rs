@@ -1,6 +1,5 @@
 //! The differences from Debezium that are known.
 //!
-//! What lives here: for each row of the guide, which fields it excuses. What does not: the reasons.
 //! Invariant: an entry says what one side sends wherever it can, so that it hides no other fault.
 
 use serde_json::{Value, json};

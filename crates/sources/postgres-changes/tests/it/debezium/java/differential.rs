@@ -1,7 +1,6 @@
-//! Debezium and Postrider read the same server, in each mode.
+//! Debezium and Postrider read the same server, in each mode. The tables are in `tables.sql`. The
+//! values are in `samples.txt`, one `type = text` a line; each is also tried in an array.
 //!
-//! What lives here: the run and its verdict. What does not: the tables (`tables.sql`), and the
-//! values (`samples.txt`, one `type = text` a line; each is also tried in an array).
 //! Invariant: a difference passes only if the guide has a row for it.
 
 use std::collections::BTreeMap;

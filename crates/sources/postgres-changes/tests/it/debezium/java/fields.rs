@@ -1,7 +1,5 @@
 //! Takes records apart, and pairs each field of ours with Debezium's.
 //!
-//! What lives here: what counts as one field. What does not: which differences are known
-//! (`differences.rs`).
 //! Invariant: a field that only one side has is listed too.
 
 use std::collections::{BTreeMap, BTreeSet};
