@@ -240,3 +240,40 @@ async fn filtered_changes_are_counted_once() {
     }
     assert_eq!(source.count_filtered().await.expect("counted")[&consumer.name], 3);
 }
+
+#[tokio::test]
+async fn a_key_that_is_stored_out_of_line_is_never_missing() {
+    let fixture = Fixture::new(
+        "CREATE TABLE items (id text PRIMARY KEY, n int, data bytea NOT NULL);
+        ALTER TABLE items ALTER id SET STORAGE EXTERNAL, ALTER data SET STORAGE EXTERNAL;
+        INSERT INTO items VALUES (repeat('k', 2500), 0, repeat('x', 9000)::bytea)",
+    )
+    .await;
+    let mut consumer = fixture.start(configure([items()]).snapshot(SnapshotMode::Never)).await;
+    fixture.sql.run("UPDATE items SET n = 1").await;
+    let event = consumer.take(1).await.remove(0);
+    assert_eq!(event["after"], json!({"id": "k".repeat(2500), "n": 1}));
+    assert_eq!([&event["op"], &event["unchanged"]], [&json!("update"), &json!(["data"])]);
+}
+
+#[tokio::test]
+async fn similar_and_hostile_names_stay_apart() {
+    let tables = [r#"a_b.c"#, r#"a.b_c"#, "a.\"x\"\"; DROP TABLE a.b_c; --\n{schema}\""];
+    let create = |table| {
+        format!(
+            "CREATE TABLE {table} (id int PRIMARY KEY, \"\"\"'\\\" text);
+            INSERT INTO {table} VALUES (1);"
+        )
+    };
+    let fixture = Fixture::new(&format!(
+        "CREATE SCHEMA a; CREATE SCHEMA a_b; {}",
+        tables.map(create).concat()
+    ))
+    .await;
+    let mut consumer = fixture.start(configure([TableConfig::new("a*.*")])).await;
+    let entries = consumer.take_entries(3).await;
+    let topics = entries.iter().map(|entry| entry.event().unwrap().topic().to_string());
+    let expected = ["a.b_c", "a.x\"; DROP TABLE a.b_c; --_{schema}", "a_b.c"].map(String::from);
+    assert_eq!(std::collections::BTreeSet::from_iter(topics), expected.into());
+    assert_eq!(parse(&entries[0])["after"], json!({"id": 1, "\"'\\": null}));
+}

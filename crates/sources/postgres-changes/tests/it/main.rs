@@ -9,7 +9,6 @@ mod conformance;
 mod debezium;
 mod editions;
 mod events;
-mod field;
 mod filter;
 mod keys;
 mod migrations;

@@ -144,3 +144,71 @@ async fn a_server_without_room_for_a_sinks_slot_is_reported() {
     consumer.step().await.unwrap();
     assert!(!is_reported(&consumer).await, "its own slot takes the last place");
 }
+
+async fn wait_for_free_slot(fixture: &Fixture) {
+    fixture.sql.wait_until("NOT EXISTS (SELECT FROM pg_replication_slots WHERE active)").await;
+}
+
+#[tokio::test]
+async fn rows_that_share_a_log_record_resume_one_by_one() {
+    let fixture = Fixture::new(ITEMS).await;
+    let mut consumer = fixture.start(configure([items()]).snapshot(SnapshotMode::Never)).await;
+    fixture.sql.run("COPY items (id) FROM PROGRAM 'seq 350'").await;
+    while consumer.entries.len() < 350 {
+        consumer.step().await.unwrap();
+        consumer.kill();
+    }
+    assert_eq!(
+        consumer.take_ops(350).await,
+        Vec::from_iter((1..=350).map(|id| format!("insert {id}")))
+    );
+}
+
+#[tokio::test]
+async fn the_first_change_after_a_restart_is_neither_skipped_nor_repeated() {
+    let fixture = Fixture::new(ITEMS).await;
+    let mut consumer = fixture.start(configure([items()]).snapshot(SnapshotMode::Never)).await;
+    // It begins before all others and commits after them.
+    let early = connect(&fixture.database.url()).await;
+    early.run("BEGIN; INSERT INTO items VALUES (0)").await;
+    for id in 1..=4 {
+        consumer.kill();
+        fixture.sql.run(&format!("INSERT INTO items VALUES ({id})")).await;
+        assert_eq!(consumer.take_ops(1).await, [format!("insert {id}")]);
+    }
+    consumer.kill();
+    early.run("COMMIT").await;
+    assert_eq!(consumer.take_ops(1).await, ["insert 0"]);
+}
+
+#[tokio::test]
+async fn a_slot_that_was_made_again_under_its_name_is_a_gap() {
+    let fixture = Fixture::new(ITEMS).await;
+    let mut consumer = fixture.start(configure([items()])).await;
+    consumer.kill();
+    wait_for_free_slot(&fixture).await;
+    let slot = fixture.sql.read("SELECT slot_name FROM pg_replication_slots").await;
+    fixture.sql.run(&format!("SELECT pg_drop_replication_slot('{slot}')")).await;
+    fixture.sql.run("INSERT INTO items VALUES (1)").await;
+    fixture
+        .sql
+        .run(&format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"))
+        .await;
+    assert!(consumer.find_error().await.chain().contains("has missed changes"));
+}
+
+#[tokio::test]
+async fn a_publication_that_is_younger_than_the_slot_is_mended_by_a_snapshot() {
+    for version in Version::ALL {
+        let fixture = Fixture::with(Options::new(version), ITEMS).await;
+        let mut consumer =
+            fixture.start(configure([items()]).snapshot(SnapshotMode::WhenNeeded)).await;
+        consumer.finish_snapshots().await;
+        consumer.kill();
+        wait_for_free_slot(&fixture).await;
+        fixture.sql.run("DROP PUBLICATION postrider_outbox").await;
+        fixture.sql.run("INSERT INTO items VALUES (1)").await;
+        consumer.source.prepare().await.unwrap();
+        assert_eq!(consumer.take_ops(1).await, ["read 1"]);
+    }
+}

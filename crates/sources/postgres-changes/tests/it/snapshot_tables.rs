@@ -217,3 +217,43 @@ async fn no_chunk_passes_the_rows_of_earlier_ones_again() {
     let rows: u32 = fixture.sql.read(passed).await.parse().unwrap();
     assert!(rows < 7_000, "{rows} rows were passed");
 }
+
+#[tokio::test]
+async fn an_inherited_row_is_read_once_and_under_its_own_table() {
+    let fixture = Fixture::new(
+        "CREATE TABLE parent (id int PRIMARY KEY);
+        CREATE TABLE child (PRIMARY KEY (id)) INHERITS (parent);
+        INSERT INTO parent VALUES (1); INSERT INTO child VALUES (2)",
+    )
+    .await;
+    let mut consumer = fixture.start(configure([TableConfig::new("public.*")])).await;
+    consumer.finish_snapshots().await;
+    fixture.sql.run("DELETE FROM parent WHERE id = 2").await;
+    let events = consumer.take(3).await;
+    let mut found =
+        Vec::from_iter(events.iter().map(|one| format!("{} {}", summarise(one), one["table"])));
+    found[..2].sort();
+    let expected =
+        [r#"read 1 "public.parent""#, r#"read 2 "public.child""#, r#"delete 2 "public.child""#];
+    assert_eq!(found, expected);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn many_snapshots_end_beside_one_that_fails() {
+    let create =
+        |n| format!("CREATE TABLE t{n} (id int PRIMARY KEY); INSERT INTO t{n} VALUES ({n});");
+    let fixture = Fixture::new(&(0..=20).map(create).collect::<String>()).await;
+    let mut consumer = fixture
+        .start(configure([TableConfig::new("public.*")]).snapshot(SnapshotMode::Never))
+        .await;
+    let holder = connect(&fixture.database.url()).await;
+    consumer.kill();
+    for n in 0..=20 {
+        consumer.source.request_snapshot(&format!("public.t{n}"), None, None).await.unwrap();
+    }
+    holder.run("BEGIN; LOCK t0").await;
+    assert!(!consumer.take_ops(20).await.contains(&"read 0".to_owned()));
+    holder.run("COMMIT").await;
+    assert_eq!(consumer.take_ops(1).await, ["read 0"]);
+}
