@@ -1,6 +1,5 @@
 //! Another revision of this workspace, checked out under the target folder.
 //!
-//! What lives here: making that checkout. What does not: what is built or measured in it.
 //! Invariant: the user's own work tree, index and branches stay as they are.
 
 use std::process::Command;

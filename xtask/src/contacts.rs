@@ -1,7 +1,5 @@
 //! `cargo xtask contacts`: the Contacts sample on Cosmos DB, a relay and a Service Bus, locally.
 //!
-//! What lives here: building the four programs, their settings, and the instructions. What
-//! does not: starting, watching and ending them (`contacts/running.rs`), and what they do.
 //! Invariant: the sample and the relay are the ones that anybody builds, on Cosmos DB by their
 //! configuration alone; all that is local are the addresses.
 

@@ -1,7 +1,5 @@
 //! `cargo xtask faults …`: the real relay under injected faults.
 //!
-//! What lives here: handing the flags on. What does not: the
-//! flags and the faults, which `harness/faults/` has.
 //! Invariant: what runs is what users run: the release profile, with failpoints added.
 
 use std::ffi::OsString;

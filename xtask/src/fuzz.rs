@@ -1,7 +1,5 @@
 //! `cargo xtask fuzz …`: the decoders of bytes from outside under a fuzzer.
 //!
-//! What lives here: the bounds of a run, the kept corpus, the call of cargo-fuzz. What does not:
-//! what a target looks for (`harness/fuzz/`, and the crate's own `fuzzing.rs`).
 //! Invariant: a run that found something fails, and its input stays where the output says.
 
 use std::path::Path;

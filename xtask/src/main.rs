@@ -1,7 +1,6 @@
-//! `cargo xtask …`: the one door to everything that is done to this workspace.
+//! `cargo xtask …`: the command line for all automation in this workspace.
 //!
-//! What lives here: the command line. What does not: the work, which each command's module does.
-//! Invariant: a command that is listed works on a fresh clone; nothing is listed before it does.
+//! Invariant: every listed command works on a fresh clone.
 
 mod api;
 mod bench;

@@ -1,7 +1,5 @@
 //! Runs a long command and shows what it is doing.
 //!
-//! What lives here: one child process, its collected output and a progress line. What does not:
-//! what the output means.
 //! Invariant: a child's output is read until it ends, so it never blocks on a full pipe; something
 //! it left running can't hold this process up.
 

@@ -1,7 +1,5 @@
 //! `cargo xtask services …`: the real servers that tests need.
 //!
-//! What lives here: installing them, and running them beside a command or in the foreground. What
-//! does not: how a server is started (`harness/servers/`) or what is installed (`test/needs.rs`).
 //! Invariant: the servers end with the command, at Ctrl-C, at SIGTERM, and also when this process
 //! is killed.
 

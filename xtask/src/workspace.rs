@@ -1,7 +1,5 @@
 //! Where the workspace is, and which files belong to it.
 //!
-//! What lives here: its root, its target folder, its files, and what `cargo metadata` says of it.
-//! What does not: judging any of that.
 //! Invariant: only files that are tracked or could be are listed, so build output never is.
 
 use std::collections::BTreeMap;

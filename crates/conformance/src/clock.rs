@@ -1,8 +1,6 @@
 //! Two clocks for tests: one that is advanced by hand, and one that follows Tokio's.
 //!
-//! What lives here: two implementations of `Clock`. What does not: the wall clock, which no test
-//! needs.
-//! Invariant: neither ever goes back.
+//! Invariant: neither clock ever goes back.
 
 use std::time::Duration;
 

@@ -3,9 +3,6 @@
 //! To test a sink, implement [`sink::SinkHarness`] and call [`sink_suite!`] in a test file.
 //! [`source_suite!`] and [`store_suite!`] work the same way.
 //!
-//! What lives here: behaviours, which are async functions that panic when a contract is broken;
-//! harness traits that set up an implementation; and macros that generate the tests. What does not:
-//! any store or sink, or the relay.
 //! Invariant: a behaviour uses only the traits of `postrider-core` and its harness, so it applies
 //! to every implementation. Every behaviour is listed in its macro.
 

@@ -1,6 +1,5 @@
 //! The macro that lists one test for each behaviour, and the check that none is left out.
 //!
-//! What lives here: the expansion that all three suites share. What does not: the lists.
 //! Invariant: a behaviour that no macro lists fails a test here.
 
 /// Expands to one `#[tokio::test]` for each behaviour; for the suites' macros alone.

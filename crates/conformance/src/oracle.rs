@@ -1,7 +1,5 @@
-//! The oracle: appended rows against delivered messages.
+//! The oracle, which compares the appended rows with the delivered messages.
 //!
-//! What lives here: one checker for every fault test, and its line of JSON. What does not: reading
-//! a database or a sink's log, which the caller does.
 //! Invariant: order is judged by the first delivery of each id, so a repeated delivery counts as a
 //! duplicate and never as an inversion.
 

@@ -1,6 +1,5 @@
 //! Events and names that the suites use.
 //!
-//! What lives here: short constructors. What does not: anything a harness provides.
 //! Invariant: an event's payload contains its number, so that a test can identify it.
 
 use bytes::Bytes;

@@ -1,6 +1,5 @@
 //! `cargo xtask bench all`: every benchmark, compared with the results of the last release.
 //!
-//! What lives here: running them, the results file, and the comparison. What does not: measuring.
 //! Invariant: each benchmark has a process of its own, so one that fails costs only its figures.
 
 use std::io::{BufRead, BufReader};

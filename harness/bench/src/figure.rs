@@ -1,7 +1,6 @@
 //! Figures: medians, spreads, goals, and how they are printed.
 //!
-//! What lives here: judging and printing. What does not: measuring.
-//! Invariant: one line a figure; `--check` fails when any goal is missed.
+//! Invariant: each figure is one line of output, and `--check` fails when any goal is missed.
 
 use std::fmt;
 use std::process::ExitCode;

@@ -1,6 +1,5 @@
 //! Stores full of events, and relays that drain them.
 //!
-//! What lives here: set-up shared by the measurements. What does not: judging.
 //! Invariant: the timed part holds nothing but the relay's own work.
 
 use std::path::Path;

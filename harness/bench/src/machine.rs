@@ -1,7 +1,5 @@
 //! What the machine and its processes do, as Linux counts it.
 //!
-//! What lives here: reading `/proc`, and deciding whether the machine was quiet. What does not:
-//! marking a figure (`figure.rs`).
 //! Invariant: this process, its descendants and the kernel's threads count as the benchmark's own.
 
 use std::collections::HashMap;

@@ -1,8 +1,5 @@
 //! Benchmarks of Postrider: `cargo xtask bench NAME`.
 //!
-//! What lives here: the command line. What does not: how figures are judged (`figure.rs`) and what
-//! is measured (`relay/`, `postgres/`, `wal/`, `changes/`, `cosmos/`, `servicebus.rs`,
-//! `sinks/`, `end_to_end/`, `serve/`, `mysql/`, `routing.rs`).
 //! Invariant: a goal is judged on a median, and a ratio's baseline is taken in the same run.
 
 mod all;

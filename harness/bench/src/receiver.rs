@@ -1,8 +1,6 @@
 //! A webhook receiver behind TLS that answers 204 and notes each event's id.
 //!
-//! What lives here: the server, its certificate and the sink that sends to it. What does not: the
-//! figures (`sinks/webhook.rs`, `end_to_end/`).
-//! Invariant: it speaks one version of HTTP only, on one thread of its own.
+//! Invariant: the receiver speaks only one version of HTTP, on a thread of its own.
 
 use std::collections::HashMap;
 use std::net::{SocketAddr, TcpListener};

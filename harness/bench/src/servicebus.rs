@@ -1,7 +1,5 @@
 //! Azure Service Bus as a sink, against the emulator in this process.
 //!
-//! What lives here: batches by session against one message awaited after another, against a bare
-//! AMQP loop, and with latency added. What does not: Azure itself, which is not in reach.
 //! Invariant: what is counted is what the emulator stored, and every run has a queue of its own.
 
 use std::collections::VecDeque;

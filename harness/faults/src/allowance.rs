@@ -1,6 +1,5 @@
 //! How many duplicates a schedule's faults account for, event by event.
 //!
-//! What lives here: the rule. What does not: counting what really came twice (`verdict.rs`).
 //! Invariant: an event may come once more for each of these, and for nothing else:
 //!
 //! 1. a lease that was *not* handed over in order, if the sink had the event by then and the

@@ -1,7 +1,6 @@
 //! How the receiver answers: by its outage, its fault rates, and the few events that it refuses.
 //!
-//! What lives here: the choice. What does not: sending it (`sinks/webhook.rs`).
-//! Invariant: once healed, everything is taken and confirmed.
+//! Invariant: after the faults have ended, the receiver accepts and confirms everything.
 
 use std::time::Duration;
 

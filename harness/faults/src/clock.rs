@@ -1,6 +1,5 @@
 //! The wall clock that a schedule's processes see.
 //!
-//! What lives here: moving it, through libfaketime. What does not: when.
 //! Invariant: only the wall clock moves; the clocks that count since boot, by which leases live,
 //! stay the machine's, as when an operator or NTP sets the time.
 

@@ -1,8 +1,5 @@
 //! A schedule's PostgreSQL server, and the proxies in front of it.
 //!
-//! What lives here: copying a prepared server, proxies and a pooler in front of it, what is done to
-//! all of them. What does not: what the database holds (`fixture/postgres.rs`), the replication
-//! slot (`cluster/slot.rs`).
 //! Invariant: relays and writers come in through a proxy of theirs, whatever stands behind it now;
 //! what takes long is done by threads, which healing waits for.
 

@@ -1,6 +1,5 @@
 //! An operator who pauses, resumes, reloads, drains and moves while the faults happen.
 //!
-//! What lives here: choosing and running the real commands. What does not: the faults (`runner/`).
 //! Invariant: no command allows a duplicate, so the judge's allowance is the same as without them.
 
 use std::collections::BTreeMap;

@@ -1,9 +1,7 @@
-//! What arrived at a sink, in order, and moments between arrivals.
+//! What arrived at a sink, in order, and marks for points in time between arrivals.
 //!
-//! What lives here: deliveries, marks and what a destination received. What does not: how they
-//! arrived (`sinks/webhook.rs`, `sinks/jsonl.rs`).
-//! Invariant: a delivery is before a mark if the sink had begun to hear of it when the mark was
-//! made, so that nothing that a dead relay had sent counts as sent later.
+//! Invariant: a delivery is before a mark if the sink had begun to receive it when the mark was
+//! made. So nothing that a dead relay had sent counts as sent later.
 
 use std::collections::HashMap;
 

@@ -1,7 +1,4 @@
 //! A small disk that can be filled.
-//!
-//! What lives here: mounting it, and writing until no byte fits. What does not: the mount namespace
-//! (`main.rs`).
 
 use std::ffi::CStr;
 use std::fs::File;

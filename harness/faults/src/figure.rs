@@ -1,6 +1,5 @@
 //! One measured figure, as benchmarks print theirs.
 //!
-//! What lives here: its forms for people and for programs. What does not: measuring.
 //! Invariant: a goal here is absolute, so there is neither baseline nor ratio.
 
 use std::process::ExitCode;

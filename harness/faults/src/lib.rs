@@ -1,8 +1,5 @@
 //! Real processes under injected faults, and the proof that nothing was lost.
 //!
-//! What lives here: schedules of faults, the processes and surroundings that they disturb, and the
-//! judgement of what arrived. What does not: the oracle's counts (`postrider-conformance`), and
-//! anything of the relay, which is only run as the binary that users have.
 //! Invariant: a schedule is derived from its seed and number alone and can be played again; what is
 //! true is read from the database's business rows, never from what a relay says.
 //!

@@ -1,7 +1,5 @@
 //! The fault runner's command line; `cargo xtask faults` builds everything and calls it.
 //!
-//! What lives here: flags, and the roles that this binary plays as a child of itself.
-//! What does not: any of the work.
 //! Invariant: exit code 0 means that every promise was kept in every schedule.
 
 use std::path::{Path, PathBuf};

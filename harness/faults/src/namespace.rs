@@ -1,7 +1,5 @@
 //! A private mount namespace for a run.
 //!
-//! What lives here: entering the namespace, and its shared memory. What does not: the small disks
-//! that are mounted in it (`disk.rs`).
 //! Invariant: no mount outlives the run.
 
 use std::os::unix::process::CommandExt;

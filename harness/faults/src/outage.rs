@@ -1,7 +1,5 @@
 //! Measures a relay during a broker outage with a growing backlog.
 //!
-//! What lives here: the measurement: the same backlog with the broker there, then without it. What
-//! does not: brokers (`broker/`), and the judgement of each event, which schedules do.
 //! Invariant: the relay has the settings of users, save that an event would be parked after three
 //! attempts of its own; so an outage that used them up would show. Times are judged only where the
 //! machine is quiet (`judges_times`).

@@ -1,7 +1,5 @@
 //! Plays one schedule with real processes.
 //!
-//! What lives here: a schedule from its first process to its judgement. What does not: what each
-//! fault does to the processes (`runner.rs`).
 //! Invariant: one thread does everything in turn, so that it sees each death and take-over; after
 //! the faults all is healed, and only then is anything judged.
 //!

@@ -1,6 +1,5 @@
 //! Relay processes: the real binary, started, stopped, killed and started again.
 //!
-//! What lives here: their configuration files, their starts and signals. What does not: when.
 //! Invariant: every start has a number of its own, which the receiver hears and the log carries;
 //! no relay outlives the thread that started it.
 

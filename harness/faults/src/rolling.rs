@@ -1,6 +1,5 @@
 //! Measures a rolling restart of three relays on PostgreSQL under load.
 //!
-//! What lives here: lease moves, duplicates and latency. What does not: crashes (`takeover.rs`).
 //! Invariant: every acquisition raises an epoch, so a lease that was released and taken back
 //! between two looks is still counted.
 

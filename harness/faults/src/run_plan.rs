@@ -1,6 +1,5 @@
 //! Runs many schedules, a few at a time, and sums up their results.
 //!
-//! What lives here: the run, its report for people and its closing line. What does not: a schedule.
 //! Invariant: the exit code is success only if every schedule passed; a failed one prints what it
 //! takes to replay it.
 

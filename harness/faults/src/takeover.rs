@@ -1,7 +1,5 @@
 //! How fast another relay serves everything: after kill -9, and after SIGTERM.
 //!
-//! What lives here: the two measurements, in real time with the default lease. What does not:
-//! faults in general.
 //! Invariant: a relay "serves all partitions" when an event of every partition that was committed
 //! after the signal has arrived at the sink; writers never pause, so that a hand-over happens under
 //! load.

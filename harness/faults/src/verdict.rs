@@ -1,8 +1,5 @@
 //! One schedule's verdict, and whether it passes.
 //!
-//! What lives here: the oracle's counts with what only this runner knows beside them: duplicates
-//! that no fault accounts for, transactions torn apart, accounts that do not add up. What does not:
-//! the oracle (`postrider-conformance`) and the allowance.
 //! Invariant: a schedule passes only if every count does, event by event; nothing evens out.
 
 use std::collections::{HashMap, HashSet};

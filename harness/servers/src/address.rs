@@ -1,8 +1,6 @@
 //! The parts of a `postgres://` address.
 //!
-//! What lives here: taking one apart and putting it together. What does not: escapes, which the
-//! addresses of test servers do not have.
-//! Invariant: what was taken apart and put together is the same.
+//! Invariant: parsing an address and formatting it again gives the same text.
 
 use crate::error::{Error, Result};
 

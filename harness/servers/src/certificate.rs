@@ -1,7 +1,5 @@
 //! The certificate of a server that offers TLS.
 //!
-//! What lives here: an authority for one server, and the server's certificate by it, both made by
-//! `openssl`, which comes with Debian's PostgreSQL. What does not: a server's settings.
 //! Invariant: the authority's key is gone when this returns; a certificate is good for two days.
 
 use std::path::Path;

@@ -1,9 +1,7 @@
 //! Microsoft's in-memory emulator of Azure Cosmos DB, behind an HTTP port.
 //!
-//! What lives here: finding the program, starting it, and asking it for containers, splits, regions
-//! and faults. What does not: the emulator itself (`harness/emulators/cosmos`), and clients of the
-//! service.
-//! Invariant: it ends when its standard input does, and so with the process that started it.
+//! Invariant: the emulator ends when its standard input does, and so with the process that started
+//! it.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;

@@ -1,7 +1,6 @@
 //! What can go wrong while a server is started, and what to do.
 //!
-//! What lives here: the one error type. What does not: a server's own errors, which are text here.
-//! Invariant: whoever reads one knows which program it was and what to run next.
+//! Invariant: each error names the program that failed and what to run next.
 
 use std::io;
 

@@ -1,7 +1,5 @@
-//! A server's folder, and the small shell process that outlives the test to clean up.
+//! A server's folder, and the keeper: a small shell process that outlives the test to clean up.
 //!
-//! What lives here: making the folder, telling the keeper which process runs in it. What does not:
-//! starting that process.
 //! Invariant: the keeper holds the reading end of a pipe whose only writer is this process. However
 //! this process ends, the pipe ends too; the keeper then ends the server and removes the folder. It
 //! is in a process group of its own, so no signal that is meant for the tests reaches it.

@@ -1,8 +1,6 @@
 //! Real servers for tests: PostgreSQL, PgBouncer, MySQL, MariaDB, NATS, RabbitMQ, Redis,
 //! Apache Kafka, Prometheus, a TCP proxy that misbehaves on demand, and hostile peers.
 //!
-//! What lives here: finding a server's programs, starting it on a free port in a folder of its own,
-//! ending it. What does not: installing anything (`cargo xtask services install`), and the tests.
 //! Invariant: a server and its folder are gone once its value is dropped, and also when the process
 //! that started it ends in any other way; a program that is missing is an error, never a skip.
 //!

@@ -1,9 +1,7 @@
 //! NATS servers with JetStream, of any supported version.
 //!
-//! What lives here: finding the programs, the configuration, start, stop and kill. What does not:
-//! streams, which tests make.
-//! Invariant: it listens on 127.0.0.1 alone, and what is stored survives a stop and, as each
-//! message is synced, a kill.
+//! Invariant: a server listens only on 127.0.0.1. Each message is synced, so stored messages
+//! survive a stop and a kill.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};

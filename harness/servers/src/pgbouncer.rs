@@ -1,8 +1,7 @@
 //! PgBouncer in transaction mode in front of a PostgreSQL server.
 //!
-//! What lives here: its configuration, start and end. What does not: the server behind it.
-//! Invariant: whoever comes in is let in and becomes the superuser behind it; it listens on
-//! 127.0.0.1 alone.
+//! Invariant: PgBouncer listens only on 127.0.0.1. It accepts every client, and connects it to the
+//! server as the superuser.
 
 use std::fs;
 use std::net::Ipv4Addr;

@@ -1,8 +1,7 @@
 //! Finds the servers' programs, and runs them as a user that they accept.
 //!
-//! What lives here: the search, the user, one short run. What does not: what is run.
-//! Invariant: PostgreSQL refuses to run as root, so there it runs as the user `postgres`; for
-//! everybody else it runs as they are.
+//! Invariant: PostgreSQL refuses to run as root, so under root it runs as the user `postgres`.
+//! Otherwise it runs as the current user.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};

@@ -1,6 +1,5 @@
 //! Prometheus, scraping relays and evaluating rules.
 //!
-//! What lives here: its configuration, start and end. What does not: queries, which tests send.
 //! Invariant: it listens on 127.0.0.1 alone.
 
 use std::fs;

@@ -1,6 +1,5 @@
 //! A TCP proxy that breaks connections as networks do.
 //!
-//! What lives here: the rules and the two pumps of a connection. What does not: any protocol.
 //! Invariant: it runs on a thread and a runtime of its own, so a test's paused clock or blocked
 //! runtime does not stop it; a rule holds for open connections too, from the next bytes on. Bytes
 //! are never changed or reordered, only held back, dropped or cut.

@@ -1,7 +1,5 @@
 //! The one Python environment that holds every package that tests need.
 //!
-//! What lives here: where it is, and whether it is complete. What does not: installing it
-//! (`cargo xtask services install`).
 //! Invariant: it counts as installed only when its receipt equals `requirements.txt`, so an old or
 //! interrupted installation is never used.
 

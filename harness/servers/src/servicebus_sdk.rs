@@ -1,7 +1,5 @@
 //! Microsoft's own clients of Azure Service Bus, for tests that drive them.
 //!
-//! What lives here: which versions, where they are kept, what runs them. What does not: installing
-//! them (`cargo xtask services install`), and the scripts that use them.
 //! Invariant: an installation of an older version counts as missing.
 
 use std::path::PathBuf;

@@ -1,7 +1,5 @@
 //! Microsoft's T-SQL parser, with which tests check SQL when no SQL Server is available.
 //!
-//! What lives here: finding the program and asking it about one text. What does not: which texts
-//! are checked, and what they do: a parser knows no table and no type.
 //! Invariant: a text is accepted only if every batch of it parses in the grammar asked for.
 
 use std::path::{Path, PathBuf};

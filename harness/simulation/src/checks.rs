@@ -1,6 +1,5 @@
 //! The invariants of a simulation, at every step and at its end.
 //!
-//! What lives here: the invariants. What does not: making things happen.
 //! Invariant: the checks read the store and the brokers directly, never through a faulty wrapper.
 
 use std::collections::{HashMap, HashSet};

@@ -1,6 +1,5 @@
 //! The real relay in a seeded simulation: fake clock, memory store and sink, injected faults.
 //!
-//! What lives here: running one scenario and checking it. What does not: the relay itself.
 //! Invariant: a scenario is a function of its seed, so that a failure can be reproduced.
 
 mod checks;

@@ -1,6 +1,5 @@
 //! `cargo xtask sim`: many seeded scenarios, one after the other.
 //!
-//! What lives here: the command line and the totals. What does not: a scenario's steps.
 //! Invariant: the exit code is 1 if any scenario broke a guarantee, and its seed is printed.
 
 use clap::Parser;

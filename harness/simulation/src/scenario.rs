@@ -1,6 +1,5 @@
 //! A scenario: the random steps of one simulation, until it has settled.
 //!
-//! What lives here: generating events and faults. What does not: the invariants (`checks.rs`).
 //! Invariant: after the faults end, everything recovers by itself, except what an operator
 //! requeues.
 

@@ -1,6 +1,5 @@
 //! A simulation: one store, two brokers, and relays that start and stop.
 //!
-//! What lives here: set-up and the relays' handles. What does not: the steps of a scenario.
 //! Invariant: all randomness comes from the seed, and all time is Tokio's paused time.
 
 use std::sync::{Arc, Mutex};

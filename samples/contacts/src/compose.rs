@@ -1,7 +1,5 @@
 //! The service put together: the only file that names concrete stores.
 //!
-//! What lives here: one arm for each kind of store. What does not: anything that uses them; the
-//! rest of the service sees `DocumentStore` and `Journal`.
 //! Invariant: a service that opened can serve; whatever is wrong with its store shows here.
 
 use std::sync::Arc;

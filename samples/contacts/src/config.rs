@@ -1,7 +1,5 @@
 //! The service's configuration.
 //!
-//! What lives here: the configuration and its safe defaults. What does not: flags and environment
-//! (`main.rs`), and what is made of it (`compose.rs`).
 //! Invariant: a configuration without secrets still runs; it only receives nothing.
 
 use std::path::PathBuf;

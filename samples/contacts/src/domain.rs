@@ -1,9 +1,7 @@
 //! The contact and the events that its changes raise.
 //!
-//! What lives here: the entity, whose methods are the only way to change it. What does not: the
-//! values' rules (`values.rs`), storing (`service.rs`), HTTP.
-//! Invariant: no change without its event, no event without its change. The JSON of contact and
-//! events is that of the article on the outbox with Azure Cosmos DB.
+//! Invariant: every change raises its event, and no event is raised without a change. The JSON of
+//! contact and events follows the article on the outbox with Azure Cosmos DB.
 
 use postrider::{DomainEvent, Entity, PendingEvents, Timestamp};
 use serde::{Deserialize, Serialize};

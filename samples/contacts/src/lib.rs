@@ -1,7 +1,5 @@
 //! A contacts service whose events are delivered by Postrider: what a user of the crate writes.
 //!
-//! What lives here: the service as a library, so that a demonstration can run it in its own
-//! process. What does not: the relay that delivers its events, which runs beside it.
 //! Invariant: for its outbox this crate names only the facade `postrider`. `postrider-http` is
 //! just its web server; any other would do.
 

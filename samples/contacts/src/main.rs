@@ -1,6 +1,5 @@
 //! The binary `contacts`: the sample service on its own.
 //!
-//! What lives here: flags, environment and signals. What does not: anything that the service does.
 //! Invariant: it ends with 0 after a stop that was asked for, and with a reason otherwise.
 
 use std::future::Future;

@@ -1,7 +1,5 @@
 //! The web pages: files built into the binary.
 //!
-//! What lives here: which path answers with which file. What does not: what the pages show, which
-//! they ask the API for, and the security headers, which the server adds.
 //! Invariant: no page loads anything from another host, and no script stands inside a page.
 
 use axum::Router;

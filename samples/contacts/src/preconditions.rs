@@ -1,7 +1,5 @@
 //! The conditions under which a client wants an answer or a change (RFC 9110, section 13).
 //!
-//! What lives here: `If-Match`, `If-None-Match`, and the request header `ETag` that the original
-//! sample of the article used for both. What does not: the current version, which the store knows.
 //! Invariant: a header that cannot be read is refused, never taken for "no condition".
 
 use axum::extract::{FromRef, FromRequestParts};

@@ -1,7 +1,5 @@
 //! Errors as the client sees them: RFC 9457 problem documents.
 //!
-//! What lives here: `Problem`, its status map, and the middleware that writes it out. What does
-//! not: deciding which problem it is, which the handlers do.
 //! Invariant: every 4xx or 5xx of a route is `application/problem+json` with the request's path
 //! and trace id, and a 5xx is logged here, once, with its cause.
 

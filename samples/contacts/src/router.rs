@@ -1,6 +1,5 @@
 //! The service as an HTTP application.
 //!
-//! What lives here: joining the routes and layers. What does not: the handlers (`api`, `page.rs`).
 //! Invariant: every route passes through the same layers.
 
 use axum::Router;

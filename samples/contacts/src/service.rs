@@ -1,7 +1,5 @@
 //! Contacts, read and changed through a unit of work.
 //!
-//! What lives here: the service and its use cases. What does not: HTTP (`api`), the contact's rules
-//! (`domain.rs`) and the choice of a store (`compose.rs`).
 //! Invariant: a change is made on the version that was read, or not at all: two clients can never
 //! overwrite each other unseen, whether they send `If-Match` or not.
 

@@ -1,7 +1,5 @@
 //! The request's trace: continued from the caller's `traceparent`, else begun here.
 //!
-//! What lives here: the middleware and the context that events are raised under. What does not:
-//! exporting spans.
 //! Invariant: every request has a trace id, shown in problems and carried by the events it raises.
 
 use std::sync::Arc;

@@ -1,8 +1,6 @@
 //! What a contact is made of, each value checked when it is made.
 //!
-//! What lives here: name, email, description, company and their rules; the list of violations. What
-//! does not: the contact itself (`domain.rs`), and HTTP.
-//! Invariant: a value that exists keeps its rule; limits count characters, not bytes.
+//! Invariant: every value is valid once it is constructed. Limits count characters, not bytes.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,5 @@
 //! `cargo xtask bench NAME --against REV`: the work tree against another revision.
 //!
-//! What lives here: building both, running them in pairs, the report. What does not: the interval
-//! (`ratio.rs`).
 //! Invariant: the sides take turns to go first, and a ratio above 1 means the work tree is better.
 
 use std::collections::BTreeMap;

@@ -1,7 +1,5 @@
 //! `cargo xtask bench build`: what the release build, or the demo's, costs to build from nothing.
 //!
-//! What lives here: one cold build and its figures. What does not: downloads, which come first and
-//! are not measured.
 //! Invariant: the build has an empty target folder of its own, and no compiler cache.
 
 use std::process::ExitCode;

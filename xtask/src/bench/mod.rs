@@ -1,7 +1,5 @@
 //! `cargo xtask bench …`: figures of this revision, alone or against another one.
 //!
-//! What lives here: which flags belong to xtask and which to the benchmark program. What does not:
-//! the benchmarks (`harness/bench/`), comparing (`against.rs`) and the cold build (`build.rs`).
 //! Invariant: a flag that xtask does not know reaches the benchmark program unchanged.
 
 mod against;

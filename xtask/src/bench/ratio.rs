@@ -1,6 +1,5 @@
 //! The median ratio of paired measurements, its 95 % confidence interval, and the verdict.
 //!
-//! What lives here: the statistics. What does not: measuring and printing.
 //! Invariant: swapping the two sides gives the reciprocal, so neither side is favoured.
 
 /// An interval that holds the bound decides nothing if its ends are further apart than this factor.

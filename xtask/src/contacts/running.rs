@@ -1,7 +1,5 @@
 //! Programs that run until a signal, and the folder they use.
 //!
-//! What lives here: starting each, waiting for its first line, looking whether all still run, and
-//! ending them in the opposite order. What does not: which programs they are.
 //! Invariant: Ctrl-C reaches this process alone, so that the relay drains while what it needs still
 //! runs; programs and folder are gone when this value is, and also when this process is killed.
 

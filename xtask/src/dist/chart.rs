@@ -1,7 +1,5 @@
 //! The Helm chart, and the plain manifests that are rendered from it.
 //!
-//! What lives here: packing, rendering, validating and installing them. What does not: the
-//! templates (`packaging/helm`), and starting Kubernetes (`api_server.rs`).
 //! Invariant: a manifest without a schema fails the check, except for the one ServiceMonitor.
 
 use std::path::{Path, PathBuf};

@@ -1,7 +1,5 @@
 //! The container image, made without a daemon.
 //!
-//! What lives here: its one layer and its configuration. What does not: which files it holds
-//! (`packaging/image/fill-root.sh`), and running it.
 //! Invariant: the user, the command and the environment are read from the Dockerfile, so the two
 //! images cannot drift apart.
 

@@ -1,7 +1,5 @@
 //! `cargo xtask dist`: what users install, and the proof that it starts.
 //!
-//! What lives here: the flags, the release build, the list of artefacts and the report. What does
-//! not: how each is made (`packages.rs`, `image.rs`, `chart.rs`, `sbom.rs`) or tried (`trials.rs`).
 //! Invariant: a trial uses the file that users get, never the folder that it was made of.
 
 mod api_server;

@@ -1,7 +1,5 @@
 //! The archive, the Debian package, the wheel and the npm package.
 //!
-//! What lives here: which file goes where in each. What does not: the files' texts (`packaging/`),
-//! and trying the packages.
 //! Invariant: every launcher replaces itself with the binary, so signals and exit codes are the
 //! binary's own.
 

@@ -1,7 +1,5 @@
 //! A private copy of this system, in which a package can be installed and run.
 //!
-//! What lives here: the namespaces, commands inside them, and a relay that delivers one event
-//! there. What does not: what is asked of each package (`trials.rs`).
 //! Invariant: nothing that a trial writes reaches the host. The root is an overlay in memory,
 //! `/run` is empty, so the host's systemd is out of reach, and the network is loopback alone.
 

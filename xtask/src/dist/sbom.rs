@@ -1,7 +1,5 @@
 //! The software bill of materials, in CycloneDX 1.5.
 //!
-//! What lives here: turning `cargo tree` into that document, and validating it. What does not:
-//! which licences are allowed (`deny.toml`).
 //! Invariant: it lists the crates that are linked into the binary. Tools that read `cargo metadata`
 //! also list what other members of the workspace turn on, which is why none is used.
 

@@ -1,7 +1,5 @@
 //! The T-SQL of the SQL Server store, laid out for sqlcmd, Flyway and DbUp.
 //!
-//! What lives here: the name that each tool wants for a script. What does not: the SQL, which is
-//! the store's `migrations/`, and the package's own texts (`packaging/sqlserver`).
 //! Invariant: every script is its migration byte for byte, and a new schema version has new names.
 
 use std::path::{Path, PathBuf};

@@ -1,7 +1,5 @@
 //! What all artefacts are made of: the stripped binary, its completions and its man pages.
 //!
-//! What lives here: that tree of files, the commands that work on it, and tar. What does not: the
-//! layout of any one package.
 //! Invariant: no time, owner, mode or order comes from the builder, so one binary and one commit
 //! give the same bytes twice.
 

@@ -1,7 +1,5 @@
 //! Uses each package as a user would: installs it, runs a relay from it, removes it.
 //!
-//! What lives here: what each package must do. What does not: the isolation (`sandbox.rs`), and the
-//! checks of the chart and of the bill of materials, which stand beside their makers.
 //! Invariant: every package with a binary delivers an event, drains at SIGTERM and ends with 0.
 
 use std::path::Path;

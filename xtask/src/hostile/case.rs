@@ -1,7 +1,5 @@
 //! Runs one attack on one sink or store.
 //!
-//! What lives here: the quiet phase, in which the peer is silent, and the attack. What does not:
-//! the goals (`report.rs`).
 //! Invariant: every variant of the attack is played. A sink's variants run at once, as several
 //! sinks of one relay; a store's run in turn, because a relay has one source.
 

@@ -1,6 +1,5 @@
 //! Events that flow to a healthy sink beside the attacked ones.
 //!
-//! What lives here: a writer, and the rate and latency of what arrives. What does not: the verdict.
 //! Invariant: both ends read the system's monotonic clock, in seconds.
 
 use std::io::{BufRead, BufReader};

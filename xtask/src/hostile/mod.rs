@@ -1,7 +1,5 @@
 //! `cargo xtask hostile`: the real binary against peers that misbehave on the wire.
 //!
-//! What lives here: choosing the cases, running them side by side, and the summary. What does not:
-//! the peers (`harness/servers/src/hostile`), one case (`case.rs`) and its verdict (`report.rs`).
 //! Invariant: a case whose attack never reached the relay fails.
 
 mod case;

@@ -1,6 +1,5 @@
 //! One process of the binary under test.
 //!
-//! What lives here: starting it, and watching its memory and its end. What does not: its peers.
 //! Invariant: the process is killed when its value is dropped.
 
 use std::fs;

@@ -1,6 +1,5 @@
 //! The figures of one case, and the verdict on them.
 //!
-//! What lives here: the goals, and one line of output. What does not: measuring.
 //! Invariant: a case passes only if it lists no failure.
 
 use postrider_servers::hostile::Attack;

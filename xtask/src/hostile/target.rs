@@ -1,6 +1,5 @@
 //! The sinks and stores that have a peer.
 //!
-//! What lives here: their protocols and settings. What does not: running them.
 //! Invariant: limits and timeouts keep their defaults, so a case shows what users get.
 
 use postrider_servers::hostile::{Attack, Protocol};

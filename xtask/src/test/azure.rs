@@ -1,7 +1,5 @@
 //! The step `azure`: the sample's Bicep files compile, and agree with what the relay needs.
 //!
-//! What lives here: getting the compiler, reading its output, and running a relay as the template
-//! would. What does not: the files (`samples/contacts/azure`), and a deployment: none is made.
 //! Invariant: what is checked comes from the compiled template, not from its source.
 
 use std::fs;

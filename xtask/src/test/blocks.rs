@@ -1,7 +1,5 @@
 //! Runs the commands and checks the configurations that the pages show, so that they stay true.
 //!
-//! What lives here: finding the blocks and running a page's blocks as one script. What does not:
-//! Rust blocks, which are doctests of the crates that include the page; SQL (`sql_pages.rs`).
 //! Invariant: a page runs in an empty folder of its own, with the binary built from this tree first
 //! on the search path, and has to end by itself. One that speaks of `DATABASE_URL` finds a fresh
 //! database there, of each version in turn, and `psql` on the search path.

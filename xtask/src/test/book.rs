@@ -1,7 +1,5 @@
 //! `cargo xtask book`: builds the pages in `docs/` as an mdBook, and checks spelling and links.
 //!
-//! What lives here: the three programs, how they are installed and how they are called. What does
-//! not: the place of pages in the table of contents (`tidy/pages.rs`).
 //! Invariant: nothing is asked of the network; links to other sites are not checked.
 
 use std::path::PathBuf;

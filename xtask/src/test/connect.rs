@@ -1,7 +1,5 @@
 //! The jars of Debezium and Kafka Connect, which read the events in Debezium's envelope.
 //!
-//! What lives here: fetching them with Maven, and compiling the program that runs them. What does
-//! not: installing Java and Maven (`servers.rs`), and the tests.
 //! Invariant: the receipt is written last, so an old or interrupted installation is never used.
 
 use std::fs;

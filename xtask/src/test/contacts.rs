@@ -1,7 +1,5 @@
 //! `cargo xtask contacts`, from its start to its end, as a person uses it.
 //!
-//! What lives here: creating a contact, receiving its event with Microsoft's own client, stopping.
-//! What does not: the command (`../contacts.rs`).
 //! Invariant: after the stop there is no folder, and nobody listens where the programs did.
 
 use std::io::{Read, Write};

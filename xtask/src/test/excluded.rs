@@ -1,7 +1,5 @@
 //! The emulator of Azure Cosmos DB, which is a workspace of its own.
 //!
-//! What lives here: building it where `harness/servers/` looks for it, and what the other steps do
-//! for every other crate. What does not: starting it.
 //! Invariant: it has its own lock file and its own folder under the target folder, so that nothing
 //! of it is in any other build.
 

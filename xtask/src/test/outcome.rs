@@ -1,7 +1,6 @@
 //! How a step of `cargo xtask test` ends.
 //!
-//! What lives here: the outcome of a command, and the build that all steps share. What does not:
-//! the steps. Invariant: the exit status decides, and a failure keeps the output that shows it.
+//! Invariant: the exit status decides, and a failure keeps the output that shows it.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;

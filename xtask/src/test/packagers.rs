@@ -1,8 +1,7 @@
 //! The programs that make and try the packages, and how they are installed.
 //!
-//! What lives here: their list, their folder, and what is missing. What does not: using them
-//! (`dist/`).
-//! Invariant: a system that can't have them still runs all other steps, and this one says why not.
+//! Invariant: a system that can't install these programs still runs all other steps, and this step
+//! reports the reason.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

@@ -1,6 +1,5 @@
 //! `cargo xtask test --quick`: the checks for the change at hand.
 //!
-//! What lives here: which steps and tests those are. What does not: running them.
 //! Invariant: everything that is left out is named in the report.
 
 use std::collections::{BTreeMap, BTreeSet};

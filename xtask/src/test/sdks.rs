@@ -1,8 +1,6 @@
 //! What tests take from npm: Microsoft's clients of Service Bus and Cosmos DB, axe-core, and a
 //! client of server-sent events.
 //!
-//! What lives here: installing those for Node.js, with npm. What does not: which versions, and
-//! where they are kept, which `harness/servers/` knows; what the tests do with them.
 //! Invariant: what is installed is what the lock file says.
 
 use std::path::Path;

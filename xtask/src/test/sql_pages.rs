@@ -1,7 +1,5 @@
 //! Runs the SQL that the pages on PostgreSQL show, on every version that tests run against.
 //!
-//! What lives here: a page's blocks as one script for `psql`, and the output that the page shows
-//! for them. What does not: shell blocks (`blocks.rs`).
 //! Invariant: a page runs in a fresh database of a server of its own, initialised by the binary,
 //! and every line of output is one that the page shows.
 

@@ -1,7 +1,6 @@
 //! Counts of tests, read from what the test runners print.
 //!
-//! What lives here: `Tally` and the two formats it is read from. What does not: running tests.
-//! Invariant: a line that is no closing line of a runner counts nothing.
+//! Invariant: only a test runner's summary line is counted.
 
 use std::fmt;
 use std::iter::Sum;

@@ -1,6 +1,5 @@
 //! The subjects of new commits fit on one line of `git log`.
 //!
-//! What lives here: the limit, and how far back it is checked. What does not: the wording.
 //! Invariant: merges are left out, because git writes their subjects.
 
 use anyhow::Result;

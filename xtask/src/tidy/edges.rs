@@ -1,8 +1,6 @@
 //! Who may use whom: the table in crates/README.md against `cargo metadata`.
 //!
-//! What lives here: reading the table, and judging each dependency between crates of this
-//! workspace. What does not: the table itself, which is for people first.
-//! Invariant: an edge that the table does not have, fails; so does a crate that it does not know.
+//! Invariant: the check fails for a dependency or a crate that is not in the table.
 
 use serde_json::Value;
 

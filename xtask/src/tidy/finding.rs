@@ -1,7 +1,6 @@
 //! What a house rule reports.
 //!
-//! What lives here: a finding and its text. What does not: the rules.
-//! Invariant: a finding names its place and its remedy.
+//! Invariant: a finding names its location and its remedy.
 
 use std::fmt;
 

@@ -1,8 +1,7 @@
-//! What must stand nowhere in this repository, or nowhere in a build.
+//! Finds texts and crates that must not appear in this repository or in a build.
 //!
-//! What lives here: one machine's paths, download hosts, open ends without an issue, and crates
-//! that would bring a second answer to a settled question. What does not: licences (`deny.toml`).
-//! Invariant: the texts searched for are put together here, so that this file does not hold them.
+//! Invariant: the forbidden texts are assembled from parts, so that this file does not contain
+//! them.
 
 use super::finding::Finding;
 use crate::workspace::TextFile;

@@ -1,7 +1,4 @@
-//! The same file names in every store and in every sink: learn one, know all.
-//!
-//! What lives here: the file names that each adapter has. What does not: what is in them.
-//! Invariant: whoever knows one adapter finds their way in the next.
+//! Checks that every store, and every sink, has the same file names.
 
 use super::finding::Finding;
 use super::suites::list_adapters;

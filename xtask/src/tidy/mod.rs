@@ -1,7 +1,5 @@
 //! The house rules, so that people need not remember them.
 //!
-//! What lives here: the list of rules and the command line. What does not: the rules, one idea
-//! a file.
 //! Invariant: every rule has a test on a small sample that breaks it.
 
 mod budgets;

@@ -1,7 +1,5 @@
-//! Words that say nothing and therefore name nothing here.
+//! Finds names that contain a banned, meaningless word.
 //!
-//! What lives here: the banned words and how a name is cut into words. What does not: finding the
-//! names in Rust (`syntax.rs`).
 //! Invariant: only names that this project gives are judged, never a foreign crate's.
 
 use super::finding::Finding;

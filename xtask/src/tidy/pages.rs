@@ -1,6 +1,5 @@
 //! Pages are in the table of contents, and point at files that exist. Code names pages that exist.
 //!
-//! What lives here: these three rules. What does not: links to other sites.
 //! Invariant: a file that is moved or renamed takes every page with it, or the check fails.
 
 use std::path::Path;

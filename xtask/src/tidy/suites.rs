@@ -1,7 +1,4 @@
-//! Every store and every sink runs the shared suites.
-//!
-//! What lives here: which suite belongs to which folder. What does not: the suites (`conformance`).
-//! Invariant: an adapter that skips its suite can't pass for one that keeps the contract.
+//! Checks that every store and every sink runs the shared suites.
 
 use std::collections::BTreeSet;
 

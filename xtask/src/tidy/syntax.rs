@@ -1,6 +1,5 @@
 //! Rules that need a file's syntax: the length and shape of functions, and the names of items.
 //!
-//! What lives here: one walk over the syntax tree. What does not: the banned words (`names.rs`).
 //! Invariant: test modules are walked for names only; a test may be as long as its story.
 
 use syn::spanned::Spanned;

@@ -1,7 +1,5 @@
 //! Wrappers that inject random faults: errors before and after the effect, delays, partial batches.
 //!
-//! What lives here: the seeded injector and the wrapper type. What does not: the traits that the
-//! wrapper implements (`source.rs`, `sink.rs`, `store.rs`).
 //! Invariant: a wrapper keeps the contract of the trait that it wraps. An error after the effect
 //! simulates a lost answer; nothing else is invented.
 

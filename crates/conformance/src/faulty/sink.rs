@@ -1,6 +1,5 @@
 //! Injects faults into a sink.
 //!
-//! What lives here: `Sink` for the wrapper. What does not: choosing faults.
 //! Invariant: a failed event was either not sent or lost its confirmation. After a call breaks off,
 //! nothing later in it is sent, so that keys stay in order.
 

@@ -1,6 +1,5 @@
 //! Injects faults into a source and its readers.
 //!
-//! What lives here: `Source` for the wrapper. What does not: choosing faults.
 //! Invariant: a batch whose answer was lost is returned by the next call. A reader continues at the
 //! same position, whether the call failed or was dropped.
 

@@ -1,6 +1,5 @@
 //! Injects faults into a relay's store: leases, checkpoints, dead letters, retention.
 //!
-//! What lives here: the five store traits for the wrapper. What does not: choosing faults.
 //! Invariant: a write whose answer is lost did take effect; the relay cannot know that.
 
 use std::collections::BTreeMap;

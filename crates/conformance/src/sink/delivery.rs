@@ -1,7 +1,5 @@
 //! What every sink promises when all goes well.
 //!
-//! What lives here: fidelity, order, ids, confirmation, closing, secrets. What does not: faults of
-//! the receiver.
 //! Invariant: what was confirmed is at the receiver, as it was appended.
 
 use std::time::Duration;

@@ -1,7 +1,5 @@
 //! What every sink promises when its receiver fails.
 //!
-//! What lives here: error kinds, the outcome of each event, and what follows a failure. What does
-//! not: retries, which are the relay's job.
 //! Invariant: a behaviour passes without checks if the harness cannot produce its fault.
 
 use std::time::Duration;

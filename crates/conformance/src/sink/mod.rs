@@ -1,7 +1,5 @@
 //! The sink suite: what every sink promises the relay.
 //!
-//! What lives here: the harness for a sink and its receiver, the macro that generates the tests,
-//! and shared steps. What does not: the behaviours.
 //! Invariant: the suite asks the receiver what was delivered, never the sink.
 
 pub mod delivery;

@@ -1,7 +1,5 @@
 //! Checks that a consumer in another language receives an event under the documented names.
 //!
-//! What lives here: an event with every attribute set, and the comparison with what such a consumer
-//! printed. What does not: the consumers, which are in each sink's tests.
 //! Invariant: the compared data was read by a third-party client.
 
 use bytes::Bytes;

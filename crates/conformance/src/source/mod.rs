@@ -1,7 +1,5 @@
 //! The source suite: what every source promises the relay.
 //!
-//! What lives here: the harness, a harness for any store's feed, and the macro that generates the
-//! tests. What does not: the behaviours (`reading.rs`).
 //! Invariant: the suite treats positions as opaque; it only passes back what it was given.
 
 mod log;

@@ -1,7 +1,5 @@
 //! What every source promises its readers.
 //!
-//! What lives here: reading, resuming, start positions and the end of a partition. What does not:
-//! the meaning of positions.
 //! Invariant: a later reader returns the same records as an earlier one, in the same order.
 
 use std::time::Duration;

@@ -1,6 +1,5 @@
 //! What every store promises of an append.
 //!
-//! What lives here: visibility, identity and limits of appended events. What does not: reading.
 //! Invariant: an event exists exactly if its transaction commits.
 
 use postrider_core::limits::{MAX_APPEND_EVENTS, MAX_PAYLOAD_BYTES};

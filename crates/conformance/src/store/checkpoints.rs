@@ -1,6 +1,5 @@
 //! What every store promises of checkpoints and of a consumer's progress.
 //!
-//! What lives here: positions, tallies, progress and removal. What does not: fencing, retention.
 //! Invariant: published + filtered + parked + dropped + pending = appended, at every moment.
 
 use postrider_core::{

@@ -1,7 +1,5 @@
 //! What every store promises of dead letters: the whole state machine.
 //!
-//! What lives here: parking, waiting, release, refusal, skipping and dropping. What does not:
-//! fencing.
 //! Invariant: the dead letters of a key are released in the order in which they were written.
 
 use postrider_core::{

@@ -1,6 +1,5 @@
 //! What every document store promises: versions, whole batches, pages.
 //!
-//! What lives here: documents, and the events saved with them. What does not: entities.
 //! Invariant: a write that was not made against the current version changes nothing.
 
 use std::time::Duration;

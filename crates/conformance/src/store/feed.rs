@@ -1,7 +1,5 @@
 //! What every store promises of its feed: the contract, clause by clause.
 //!
-//! What lives here: order, completeness and positions. What does not: retention and raising, which
-//! have files of their own.
 //! Invariant: nothing committed is skipped, and nothing appears behind what was read.
 
 use std::collections::HashSet;

@@ -1,7 +1,6 @@
-//! What every store promises of writes under a lease: a stale one writes nothing.
+//! What every store promises of writes under a lease: a write with an outdated epoch changes
+//! nothing.
 //!
-//! What lives here: each fenced write, tried with an outdated epoch. What does not: how a lease is
-//! lost (`leases.rs`).
 //! Invariant: after `Fenced`, the store is unchanged.
 
 use postrider_core::{

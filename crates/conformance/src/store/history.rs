@@ -1,7 +1,5 @@
 //! What every store promises of the history.
 //!
-//! What lives here: numbers, order, trimming and concurrent writers. What does not: what a relay
-//! does with a control.
 //! Invariant: of two writers of one number, exactly one succeeds.
 
 use std::sync::Arc;

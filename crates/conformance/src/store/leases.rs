@@ -1,7 +1,5 @@
 //! What every store promises of leases and of the list of live relays.
 //!
-//! What lives here: who gets a lease and under which epoch. What does not: writes under one
-//! (`fencing.rs`).
 //! Invariant: two relays never hold one lease, and an epoch never repeats.
 
 use std::sync::Arc;

@@ -1,8 +1,6 @@
 //! The store suite: the contracts of a store's feed, leases, checkpoints, dead letters,
 //! documents and inbox.
 //!
-//! What lives here: the harness that a store provides, the macro that generates the tests, and
-//! shared steps. What does not: the behaviours (one file for each area).
 //! Invariant: appending differs by store and is hidden by the harness; all else uses the traits.
 
 pub mod append;

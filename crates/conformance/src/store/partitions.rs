@@ -1,6 +1,5 @@
 //! What every store promises when the number of partitions is raised.
 //!
-//! What lives here: generations, successors, and dead letters that move. What does not: hashing.
 //! Invariant: a consumer that finishes a partition before it reads the successor sees each key in
 //! commit order.
 

@@ -1,9 +1,8 @@
 //! What every store promises of retention: it never deletes what a consumer has not passed.
 //!
-//! What lives here: pruning and the horizon. What does not: when a relay prunes.
-//! Invariant: an implementation may keep more than it could prune (its newest row, say), so each
-//! behaviour leaves an unpassed row at the end; one that deletes whole segments keeps the ten
-//! events until all of them may go.
+//! Invariant: a store may keep more than it could prune, such as its newest row, so each behaviour
+//! ends with a row that no consumer has passed. A store that deletes whole segments keeps all ten
+//! events until it may delete them all.
 
 use std::sync::Arc;
 use std::time::Duration;

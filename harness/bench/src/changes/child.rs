@@ -1,7 +1,5 @@
-//! A relay of the table's changes in a process of its own.
+//! Runs a relay of a table's changes in a process of its own.
 //!
-//! What lives here: the source's settings, and that process. What does not: timing and watching it
-//! (`wal/child.rs`, `end_to_end/comparison.rs`).
 //! Invariant: all settings are the defaults, except for the snapshot and the envelope.
 
 use std::process::Command;

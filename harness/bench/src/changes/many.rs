@@ -1,6 +1,5 @@
 //! The snapshot of many tables with one row each.
 //!
-//! What lives here: those tables, and their figures. What does not: the large table (`table.rs`).
 //! Invariant: each run has a new consumer, so its time includes creating the slot.
 
 use std::time::Duration;

@@ -1,6 +1,5 @@
-//! The figures of `cargo xtask bench postgres-changes`.
+//! The options of `cargo xtask bench postgres-changes`.
 //!
-//! What lives here: what can be set. What does not: measuring (`run.rs`, `rival.rs`).
 //! Invariant: both sides of a pair read the same log or table, and each has a slot of its own that
 //! was made before the first change.
 

@@ -1,7 +1,5 @@
-//! The table's inserts into a broker, against Debezium.
+//! Compares Postrider with Debezium at sending a table's inserts to a broker.
 //!
-//! What lives here: the routes and their figures. What does not: starting and watching the sides
-//! (`end_to_end/`), and Debezium's settings (`harness/bench/peers/DebeziumRelay.java`).
 //! Invariant: both sides send Debezium's envelope as JSON without schemas, and wait for the broker.
 
 use anyhow::{Context, Result, ensure};

@@ -1,7 +1,5 @@
 //! Runs `cargo xtask bench postgres-changes`.
 //!
-//! What lives here: the figures against PostgreSQL's own tools, and their goals. What does not:
-//! Debezium (`rival.rs`).
 //! Invariant: the relay's time is from the start of its process to its last event.
 
 use std::time::Duration;

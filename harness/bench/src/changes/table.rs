@@ -1,6 +1,5 @@
-//! The measured table, its changes, and the slots that stand before them.
+//! The measured table, its changes, and the slots that are created before those changes.
 //!
-//! What lives here: writing rows, and making slots and checkpoints. What does not: reading them.
 //! Invariant: each slot is handed out once, so nothing has to be put back between two runs.
 
 use std::cell::RefCell;

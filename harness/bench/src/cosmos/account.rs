@@ -1,8 +1,6 @@
 //! The emulated account of a measurement.
 //!
-//! What lives here: containers with a backlog, the SDK's change feed by itself, what was asked of
-//! the account. What does not: relays, and what is judged (`mod.rs`).
-//! Invariant: what was asked is what the emulator counted, by whomever it was asked.
+//! Invariant: requests are counted by the emulator, whichever client sent them.
 
 use std::num::NonZeroU32;
 use std::sync::Arc;

@@ -1,8 +1,5 @@
 //! Azure Cosmos DB as a source, against Microsoft's emulator.
 //!
-//! What lives here: draining a backlog against the SDK's change feed by itself, what either is
-//! charged, what rest costs. What does not: the account and what it is asked (`account.rs`); the
-//! service itself, which is not in reach.
 //! Invariant: both sides of a pair read the same documents of the same container through the same
 //! client, in pages of the same size; the relay is the real one, with its leases and checkpoints in
 //! the account, and only its sink does nothing but count.

@@ -1,8 +1,6 @@
 //! Postrider's side of `end-to-end`: a relay in a process of its own.
 //!
-//! What lives here: what that process does. What does not: starting and watching it
-//! (`comparison.rs`).
-//! Invariant: it has default settings, and it runs until its standard input ends.
+//! Invariant: the relay has default settings, and runs until its standard input ends.
 
 use std::io::Read;
 use std::path::PathBuf;

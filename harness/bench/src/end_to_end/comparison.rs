@@ -1,7 +1,5 @@
 //! The processes that are compared: Postrider's relay and its rivals.
 //!
-//! What lives here: starting one, watching it from outside, and ending it. What does not: what it
-//! does (`child.rs`, `peer.rs`).
 //! Invariant: every side is watched in the same way, and it runs until it is ended.
 
 use std::io::Write;

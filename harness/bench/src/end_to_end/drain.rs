@@ -1,8 +1,7 @@
 //! Draining a backlog into a broker.
 //!
-//! What lives here: one run of one side, and its numbers. What does not: the processes
-//! (`comparison.rs`) and the goals (`run.rs`).
-//! Invariant: time and processor time count from the first message to the last, so no start counts.
+//! Invariant: wall time and CPU time count from the first message to the last, so start-up is not
+//! measured.
 
 use std::cell::Cell;
 use std::collections::HashSet;

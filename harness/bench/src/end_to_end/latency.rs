@@ -1,6 +1,5 @@
 //! From a commit to a subscriber of the broker, at a fixed rate.
 //!
-//! What lives here: the writers, and the waits of their events. What does not: draining.
 //! Invariant: one subscriber measures every side, from the answer to the commit on. Each run has a
 //! fresh database, and a late writer slows no other down.
 

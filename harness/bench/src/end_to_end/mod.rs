@@ -1,7 +1,5 @@
 //! The figures of `cargo xtask bench end-to-end`: from PostgreSQL into brokers, against rivals.
 //!
-//! What lives here: what can be set, and the outbox with its backlog. What does not: the processes
-//! that are measured (`comparison.rs`) and measuring, one idea a file.
 //! Invariant: all sides read the same rows from the same log, by copies of one slot. They write
 //! into empty streams of one server and wait for every confirmation.
 

@@ -1,7 +1,5 @@
 //! The rivals: mq-bridge, and Debezium's engine.
 //!
-//! What lives here: installing them, their settings and their command lines. What does not:
-//! Debezium's settings (`harness/bench/peers/DebeziumRelay.java`), and what is measured.
 //! Invariant: a rival moves its slot only after the broker's acknowledgement. An installation
 //! writes its receipt last, so an old or interrupted one is never used.
 

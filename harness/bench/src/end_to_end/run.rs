@@ -1,6 +1,5 @@
 //! Runs `cargo xtask bench end-to-end`.
 //!
-//! What lives here: the routes, their figures and their goals. What does not: measuring.
 //! Invariant: Postrider's own figures have the same names with and without rivals.
 
 use std::time::Duration;

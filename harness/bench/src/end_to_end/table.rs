@@ -1,6 +1,5 @@
 //! One table of all sides, with what each guarantees.
 //!
-//! What lives here: the table as Markdown. What does not: goals and spreads (`run.rs`).
 //! Invariant: a cell is the median of the runs, except that lost and repeated events are summed.
 
 use super::comparison::Candidate;

@@ -1,6 +1,5 @@
 //! An application's transaction from Rust: a business row, an event and the commit.
 //!
-//! What lives here: the ways to write the event. What does not: counting and timing them.
 //! Invariant: every way sends the same values as parameters, and only `Unprepared` is parsed again.
 
 use anyhow::Result;

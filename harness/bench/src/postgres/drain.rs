@@ -1,7 +1,5 @@
-//! Draining a backlog: the relay against what a table can give, and against other ways.
+//! Compares how fast the relay drains a backlog with other ways to read a table.
 //!
-//! What lives here: the rounds, each with every way in turn. What does not: the ways of others
-//! (`tables.rs`).
 //! Invariant: the relay is the real one, with leases and checkpoints in the database; only its sink
 //! does nothing but count.
 

@@ -1,9 +1,7 @@
-//! Transactions that stay open: what the others' events notice of them.
+//! Measures how two transactions that stay open affect the events of other transactions.
 //!
-//! What lives here: the same load beside two open transactions and without them. What does not: the
-//! proof that their own events arrive in order, which is a test of the store.
-//! Invariant: one of them has written an event, the other elsewhere; both are open from before the
-//! first event to after the last.
+//! Invariant: one open transaction has written an event, and the other has written elsewhere. Both
+//! are open from before the first event until after the last.
 
 use std::time::Duration;
 

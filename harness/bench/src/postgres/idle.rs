@@ -1,7 +1,6 @@
-//! What an idle relay asks of the database.
+//! Counts the statements and writes of an idle relay.
 //!
-//! What lives here: counting statements and writes after a time of quiet. What does not: CPU.
-//! Invariant: every statement of the relay counts; the server itself writes them down.
+//! Invariant: the server records the statements itself, so every statement of the relay counts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,5 @@
 //! What an append costs the server, in instructions that callgrind counts.
 //!
-//! What lives here: a server under valgrind, and the count for one session. What does not: the
-//! transactions (`client.rs`), and throughput (`writer.rs`).
 //! Invariant: only the writer's own server process is counted, once its caches are warm.
 
 use std::os::unix::fs::MetadataExt;

@@ -1,8 +1,7 @@
-//! From commit to confirmation at 1,000 events a second, and what the ticks take of the disk.
+//! Measures the latency from commit to confirmation at 1,000 events a second, and the disk use of
+//! ticks.
 //!
-//! What lives here: these figures of a quiet server. What does not: the same beside open
-//! transactions (`held.rs`).
-//! Invariant: every wait counts, also those of the first events.
+//! Invariant: the latency of every event counts, including the first events.
 
 use std::time::Duration;
 

@@ -1,6 +1,5 @@
 //! The figures of `cargo xtask bench postgres-feed`.
 //!
-//! What lives here: what can be set. What does not: measuring, one idea a file.
 //! Invariant: each figure has a fresh database on one server, which this process starts and ends.
 
 mod batch;

@@ -1,6 +1,4 @@
 //! Runs `cargo xtask bench postgres-feed`.
-//!
-//! What lives here: the order of the figures. What does not: measuring them.
 
 use anyhow::Result;
 

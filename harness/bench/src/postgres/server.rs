@@ -1,7 +1,5 @@
 //! The measured server, its databases, and sessions on them.
 //!
-//! What lives here: starting PostgreSQL as a production server is set up, fresh databases, the
-//! server's own log as a measuring device. What does not: any figure.
 //! Invariant: fsync, synchronous_commit and full_page_writes are on, and every table is logged.
 
 use std::ops::Deref;

@@ -1,7 +1,5 @@
 //! The backlog, and what it is compared with: plain tables of the same rows.
 //!
-//! What lives here: filling an outbox fast, the plain outbox and the ways others drain one. What
-//! does not: judging.
 //! Invariant: a plain table has the outbox's columns and its two indexes, and is logged.
 
 use std::io::{Seek, Write};

@@ -1,7 +1,5 @@
 //! What an append costs its writer: throughput at 16 clients, and the p99 at half that rate.
 //!
-//! What lives here: the rounds, by pgbench for the SQL function and by Rust for the library. What
-//! does not: the server's instructions (`instructions.rs`).
 //! Invariant: both sides of a pair write the same business row and the same event by the same
 //! client, in turn, for the same time. A relay has caught up before the clock starts.
 

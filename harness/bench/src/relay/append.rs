@@ -1,6 +1,5 @@
 //! What an event costs its writer: the same transaction with and without it.
 //!
-//! What lives here: the pair of transactions. What does not: the relay.
 //! Invariant: both sides write the same business row, in WAL mode with `synchronous = FULL`, to a
 //! file of their own, in turn.
 

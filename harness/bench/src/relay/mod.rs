@@ -1,7 +1,5 @@
 //! The figures of `cargo xtask bench relay`.
 //!
-//! What lives here: throughput, memory and growth. What does not: the writer's cost (`append.rs`)
-//! and one poisoned key (`poison.rs`).
 //! Invariant: each run has a fresh store and a fresh relay.
 
 mod append;

@@ -1,7 +1,6 @@
-//! One poisoned key among 10,000: what the others notice.
+//! Measures how one key whose events are always refused affects the latency of the others among
+//! 10,000 keys.
 //!
-//! What lives here: the latency from commit to confirmation at a fixed rate, with and without a key
-//! whose events are always refused. What does not: throughput.
 //! Invariant: both sides of a pair append the same events at the same rate; the poisoned key's own
 //! latencies are left out on both.
 

@@ -1,7 +1,5 @@
 //! The figures of `cargo xtask bench serve`.
 //!
-//! What lives here: draining, latency, waiting readers and a flood. What does not: the server's
-//! process (`server.rs`) and its readers (`readers.rs`).
 //! Invariant: each figure has a fresh database and a fresh server, and readers parse every line.
 
 mod readers;

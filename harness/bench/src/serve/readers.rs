@@ -1,6 +1,5 @@
 //! Readers that speak FeedAPI.
 //!
-//! What lives here: requests, and parsing their lines. What does not: what is measured (`mod.rs`).
 //! Invariant: any refusal ends a reader with an error, so that no figure hides one.
 
 use std::time::Instant;

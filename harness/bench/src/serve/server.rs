@@ -1,7 +1,6 @@
-//! The feed's server in a process of its own, so that its memory is nobody else's.
+//! Runs the feed's server in a process of its own, so that its memory can be measured alone.
 //!
-//! What lives here: that process, and starting it. What does not: readers (`readers.rs`).
-//! Invariant: it has the settings of `postrider serve` by default, except for the rate limit.
+//! Invariant: the server has the default settings of `postrider serve`, except for the rate limit.
 
 use std::io::{BufRead, BufReader, Read};
 use std::net::SocketAddr;

@@ -1,6 +1,4 @@
 //! What the benchmark of sinks needs from each broker.
-//!
-//! What lives here: the trait, and the cost of sending. What does not: any one broker.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

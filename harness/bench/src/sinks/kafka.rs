@@ -1,6 +1,5 @@
-//! Apache Kafka, as a single node or as three.
+//! The benchmark's Apache Kafka, with one node or three, and `rdkafka` as the baseline.
 //!
-//! What lives here: the topic, and `rdkafka` by itself. What does not: the pairs (`mod.rs`).
 //! Invariant: the baseline is an idempotent producer as the sink's is, its records have the headers
 //! that the sink gives them, and each one's confirmation by all replicas is counted. Like the
 //! sink, it builds its headers inside its time, and connects and ends outside it.

@@ -1,7 +1,5 @@
 //! Brokers as sinks, against their own client libraries.
 //!
-//! What lives here: the pairs and their judgement. What does not: what is special to a broker
-//! (`kafka.rs`, `nats.rs`, `rabbitmq.rs`, `redis.rs`, `webhook.rs`).
 //! Invariant: both sides of a pair send the same events in the same form through the same client
 //! library to the same server, each to an empty stream or queue, and what is timed ends with the
 //! last confirmation. The baseline's messages are made before its time begins, except Kafka's.

@@ -1,6 +1,5 @@
-//! NATS JetStream.
+//! The benchmark's NATS JetStream, and `async-nats` as the baseline.
 //!
-//! What lives here: the stream, and `async-nats` by itself. What does not: the pairs (`mod.rs`).
 //! Invariant: the baseline's messages have the headers that the sink gives them, and each one's
 //! acknowledgement is awaited.
 

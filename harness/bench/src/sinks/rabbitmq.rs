@@ -1,6 +1,5 @@
-//! RabbitMQ.
+//! The benchmark's RabbitMQ queue, and `lapin` as the baseline.
 //!
-//! What lives here: the queue, and `lapin` by itself. What does not: the pairs (`mod.rs`).
 //! Invariant: the baseline's messages have the properties that the sink gives them, are mandatory
 //! and persistent, and each one's confirmation is awaited.
 

@@ -1,7 +1,5 @@
-//! Redis Streams.
+//! The benchmark's Redis stream, and the crate `redis` as the baseline.
 //!
-//! What lives here: the stream, and the crate `redis` by itself. What does not: the pairs
-//! (`mod.rs`).
 //! Invariant: the baseline calls the sink's own script, which drops repetitions as well as it
 //! appends, once for each entry. What `XADD` alone does, which drops none, is shown as well.
 

@@ -1,6 +1,5 @@
-//! A webhook receiver, over HTTP/1.1 or HTTP/2 with TLS.
+//! The benchmark's webhook, over HTTP/1.1 or HTTP/2 with TLS, and `reqwest` as the baseline.
 //!
-//! What lives here: `reqwest` by itself. What does not: the server (`receiver.rs`).
 //! Invariant: the baseline has the sink's headers and as many requests in flight. Its signatures
 //! are made before the time begins; both sides connect within their time.
 

@@ -1,7 +1,5 @@
 //! A backlog in the log that can be drained again and again: slots and a checkpoint from before it.
 //!
-//! What lives here: making it, putting slot and checkpoint back, and pg_recvlogical on another slot
-//! of the same place. What does not: judging.
 //! Invariant: the relay and pg_recvlogical read the same log, each from a slot that was made before
 //! the first event and is a fresh copy for each run.
 

@@ -1,8 +1,7 @@
-//! A relay in a process of its own, so that its memory is nobody else's.
+//! Runs a relay in a process of its own, so that its memory can be measured alone.
 //!
-//! What lives here: the process's work, what it tells, and starting it. What does not: what it
-//! reads (`backlog.rs`), and judging.
-//! Invariant: its time is from before anything is connected to until the last event was confirmed.
+//! Invariant: the measured time starts before the first connection and ends when the last event is
+//! confirmed.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;

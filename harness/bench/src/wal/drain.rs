@@ -1,6 +1,5 @@
 //! Draining a backlog from the log: the relay against pg_recvlogical, which does nothing with it.
 //!
-//! What lives here: the rounds. What does not: the two readers (`backlog.rs`).
 //! Invariant: both read the same log in the same round, the relay first or last in turn.
 
 use anyhow::Result;

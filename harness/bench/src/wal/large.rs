@@ -1,7 +1,5 @@
-//! One large transaction, with a relay in the stream while it is written.
+//! Measures one large transaction that is written while a relay streams the log.
 //!
-//! What lives here: these figures, from one run. What does not: savepoints, which the store's tests
-//! show.
 //! Invariant: the server waits five seconds for its reader and no longer.
 
 use anyhow::Result;

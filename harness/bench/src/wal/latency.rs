@@ -1,7 +1,6 @@
 //! From commit to confirmation through the log, at a fixed rate.
 //!
-//! What lives here: the two rates and their goals. What does not: the writers (`paced.rs`).
-//! Invariant: every wait counts, once the relay is in the stream.
+//! Invariant: the latency of every event counts, once the relay streams the log.
 
 use std::time::Duration;
 

@@ -1,7 +1,5 @@
-//! A slot that was lost: all rows that were missed come from the table.
+//! Measures the catch-up from the table after a slot is lost.
 //!
-//! What lives here: the time of it, and its rate against COPY. What does not: that exactly the
-//! missed rows come, which the store's tests show.
 //! Invariant: the checkpoint is from before the first row; the time ends with the last event.
 
 use anyhow::{Result, ensure};

@@ -1,6 +1,4 @@
 //! Runs `cargo xtask bench postgres-wal`.
-//!
-//! What lives here: the order of the figures. What does not: measuring them.
 
 use anyhow::Result;
 

@@ -1,6 +1,5 @@
 //! From the start of a process to its first event, with events waiting in the log.
 //!
-//! What lives here: this one figure. What does not: the process (`child.rs`).
 //! Invariant: the slot and the checkpoint are there; the process before it stopped in order.
 
 use anyhow::Result;

@@ -1,8 +1,7 @@
-//! What tests do to the account beside the service's own interface, under `/_emu/`.
+//! The endpoints under `/_emu/` by which tests control the account: containers, splits, merges,
+//! regions, faults and counters.
 //!
-//! What lives here: containers with a number of ranges, splits, merges, regions, faults, counters.
-//! What does not: what a client of the service can do by itself.
-//! Invariant: an answer comes when what was asked for has happened, never before.
+//! Invariant: a request is answered only after its change has taken effect.
 
 use std::time::Duration;
 

@@ -1,9 +1,7 @@
-//! A change feed that is read from a time on.
+//! Answers the first read of a change feed that starts at a time (`If-Modified-Since`).
 //!
-//! What lives here: the first answer to `If-Modified-Since`. What does not: what is read on from
-//! it, which is any other change feed.
-//! Invariant: the answer has no document, only the place before the first change at that time or
-//! after it, as the service's has; a client that throws the place away never reads anything.
+//! Invariant: like the service's answer, it has no document, only the position before the first
+//! change at or after that time. A client that discards the position never reads anything.
 
 use azure_core::http::Request;
 use azure_core::http::headers::HeaderName;

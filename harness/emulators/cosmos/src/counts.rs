@@ -1,7 +1,5 @@
-//! What was asked, and what it cost.
+//! Counts requests by operation and by status, and sums their request charges.
 //!
-//! What lives here: counters of requests by operation and by status, and the sum of request
-//! charges. What does not: judging them.
 //! Invariant: every answer is counted once, faults and lost answers included.
 
 use std::collections::BTreeMap;

@@ -1,7 +1,6 @@
 //! Requests that this program itself sends to Microsoft's emulator.
 //!
-//! What lives here: sending them to the write region. What does not: clients' requests.
-//! Invariant: they meet no fault and are not counted.
+//! Invariant: these requests get no injected faults and are not counted.
 
 use azure_core::http::headers::HeaderName;
 use azure_core::http::{Method, Request};

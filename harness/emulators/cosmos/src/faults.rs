@@ -1,8 +1,7 @@
-//! Faults on demand: which requests they meet, and what those get instead of an answer.
+//! Faults on demand: which requests they hit, and what those requests get instead of an answer.
 //!
-//! What lives here: the rules, and the draw of one for a request. What does not: carrying it out
-//! (`service.rs`).
-//! Invariant: a rule meets exactly as many requests as it says; the eldest one that fits is drawn.
+//! Invariant: a rule hits exactly as many requests as it says, and the oldest matching rule
+//! applies.
 
 use serde::{Deserialize, Serialize};
 

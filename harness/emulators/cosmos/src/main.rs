@@ -1,7 +1,5 @@
 //! The emulator as a program.
 //!
-//! What lives here: its arguments, its listeners, and its end. What does not: how a request is
-//! answered (`server.rs`), which Microsoft's own emulator does.
 //! Invariant: standard output has the connection string as its first line, once clients can
 //! connect.
 

@@ -1,12 +1,8 @@
-//! Places in the change feed that outlive a merge, as the service's do.
+//! Keeps positions in the change feed valid across a merge of ranges, as the service does.
 //!
-//! What lives here: which range an etag is of, what became of that range, and the same place by the
-//! numbers that documents have now. What does not: the merge itself, and pages, which are those of
-//! Microsoft's emulator.
-//! Invariant: the service keeps documents' numbers over a merge, and reads on in the part that a
-//! place is of; the emulator numbers anew, so that a place is identified by the document that it
-//! stands after. Nothing that was written before a merge is skipped or repeated by reading on over
-//! it.
+//! Invariant: the service keeps documents' numbers across a merge, but Microsoft's emulator
+//! renumbers them, so a position is identified by the document before it. Reading across a merge
+//! neither skips nor repeats anything that was written before the merge.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,6 +1,5 @@
 //! What a request asks for, as far as faults and counters need to know.
 //!
-//! What lives here: the operation's name and the signed parts of a path. What does not: answering.
 //! Invariant: a name is taken from the path and the headers alone, as the service does, never from
 //! the content.
 

@@ -1,10 +1,8 @@
-//! One request from its bytes to its answer.
+//! Handles one HTTP request: checks its signature, applies faults, and passes it to Microsoft's
+//! emulator.
 //!
-//! What lives here: connections (HTTP/1.1, and HTTP/2 without TLS), the signature's check, faults,
-//! counters, and handing a request to Microsoft's emulator. What does not: what the emulator makes
-//! of it.
-//! Invariant: a request that a fault says is carried out is carried out whole before its answer is
-//! lost; one that is not never reaches the emulator.
+//! Invariant: if a fault loses an answer, the request is first carried out completely. If a fault
+//! refuses a request, the request never reaches the emulator.
 
 use std::convert::Infallible;
 use std::sync::Arc;

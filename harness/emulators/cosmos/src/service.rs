@@ -1,6 +1,5 @@
 //! The account's state, and answers in the service's own shape.
 //!
-//! What lives here: what all requests share. What does not: connections and routing (`server.rs`).
 //! Invariant: every header of an answer is ASCII.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,7 +1,5 @@
-//! Whether a request is signed by the account's key.
+//! Checks that a request is signed with the account's key.
 //!
-//! What lives here: the master key's signature over verb, resource and date. What does not: tokens
-//! of Entra ID, which only the service can judge.
 //! Invariant: what the service would refuse for its signature is refused here.
 
 use azure_core::credentials::Secret;

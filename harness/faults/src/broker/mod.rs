@@ -1,7 +1,5 @@
 //! The destination for every broker: a real server behind a proxy that injects network faults.
 //!
-//! What lives here: outages, what a fault leaves unconfirmed, and what arrived. What does not: what
-//! is special to a broker (`sinks/`), servers and the proxy (`harness/servers/`).
 //! Invariant: an event counts as delivered once the server holds it, whatever its sender heard. A
 //! server that syncs what it confirms may be killed as well as stopped. Nothing here waits for a
 //! server that starts: that has a thread of its own, so that deaths and take-overs are seen.

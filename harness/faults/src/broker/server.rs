@@ -1,6 +1,4 @@
 //! What the fault runner needs from each broker.
-//!
-//! What lives here: the trait and its terms. What does not: any one broker, and the faults.
 
 use std::net::SocketAddr;
 use std::time::Duration;

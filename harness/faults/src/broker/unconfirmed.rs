@@ -1,7 +1,5 @@
 //! Events whose confirmation a fault may have lost.
 //!
-//! What lives here: which places of the broker's order may have been under way. What does not: the
-//! faults, and counting what came twice.
 //! Invariant: a fault that ends connections, or loses answers, excuses one repetition of what may
 //! have been under way at that moment and of nothing else. More than `under_way` events never are:
 //! the sinks are set so. What they had sent may be stored a little before or after the count is

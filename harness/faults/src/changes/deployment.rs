@@ -1,7 +1,5 @@
 //! One schedule's database, relay, stream and writers.
 //!
-//! What lives here: setting them up, and carrying out a step. What does not: the order of the steps
-//! and the judgement (`mod.rs`).
 //! Invariant: every wait fails as soon as the relay, the reader or a writer has failed.
 
 use std::path::{Path, PathBuf};

@@ -1,7 +1,5 @@
 //! Judges the order of change events, by the versions that writers give to rows.
 //!
-//! What lives here: inversions, gaps, phantoms, duplicates and their allowance. What does not: the
-//! comparison of rows (`tables.sql`), which alone would miss what a later change or snapshot heals.
 //! Invariant: only the first message with an id is judged. A later one is a duplicate.
 //!
 //! A key's versions rise in commit order, also across a delete. A row has its `version`, and in

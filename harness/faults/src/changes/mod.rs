@@ -1,7 +1,5 @@
 //! Every change of twelve tables under faults: does a replica of the events equal the source?
 //!
-//! What lives here: the course of one schedule, and its judgement. What does not: the plan
-//! (`plan.rs`), the consumer (`replica.rs`), the rules for order and duplicates (`history.rs`).
 //! Invariant: the server compares the rows, after it has turned the replica's JSON back into typed
 //! values. No code of the source takes part in that.
 //!

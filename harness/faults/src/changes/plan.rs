@@ -1,6 +1,5 @@
 //! What a schedule of table changes does, and in which order.
 //!
-//! What lives here: the sizes, the themes and the settings that vary. What does not: doing it.
 //! Invariant: a plan follows from its seed, its number and its size alone.
 
 use std::time::Duration;

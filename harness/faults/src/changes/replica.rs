@@ -1,6 +1,5 @@
 //! A consumer that builds a replica of tables from their change events.
 //!
-//! What lives here: reading an event, and applying it. What does not: judging (`history.rs`).
 //! Invariant: it knows nothing of the source but the events, and keeps each value's JSON as it is.
 
 use std::collections::{BTreeMap, HashMap};

@@ -1,7 +1,5 @@
 //! The stream of NATS JetStream that the relay fills, and the task that reads it in its order.
 //!
-//! What lives here: the server, the stream and its reader. What does not: what becomes of an event
-//! (`replica.rs`, `history.rs`).
 //! Invariant: the stream forgets ids before a killed relay's lease ends, so every replay is seen.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,7 +1,5 @@
 //! The application: sixteen writers that change the tables.
 //!
-//! What lives here: their transactions and their pace. What does not: the statements
-//! (`workload.sql`).
 //! Invariant: whatever is rolled back on purpose has negative versions.
 
 use std::collections::BTreeMap;

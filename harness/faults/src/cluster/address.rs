@@ -1,7 +1,4 @@
 //! How the fault runner itself reaches PostgreSQL.
-//!
-//! What lives here: the user, the database and the URL. What does not: the proxies that relays
-//! connect through.
 
 use postrider_servers::postgres::Server;
 

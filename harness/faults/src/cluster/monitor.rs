@@ -1,7 +1,5 @@
 //! A third connection that watches how far the slot was acknowledged.
 //!
-//! What lives here: looking, and the rule. What does not: what is done to the slot
-//! (`cluster/slot.rs`).
 //! Invariant: the slot is read first and the checkpoints after it: they only grow, so a slot that
 //! was seen beyond them really was. While a fault is at the slot nothing is judged; a slot that was
 //! just made, or moved by hand, may be ahead of the checkpoints, and may not move until it no

@@ -1,9 +1,7 @@
 //! What is done to the replication slot, and to the publication behind it.
 //!
-//! What lives here: doing it, against a relay that makes the slot again. What does not: the
-//! functions in the database that do it (`fixture/wal.rs`).
-//! Invariant: the watch over the slot knows of everything that is done to it by hand, for as long
-//! as it lasts.
+//! Invariant: the slot's monitor knows of every deliberate change to the slot, for as long as the
+//! change lasts.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

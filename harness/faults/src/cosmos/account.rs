@@ -1,6 +1,5 @@
 //! The account of one schedule: entities and their events, written, and read as the truth.
 //!
-//! What lives here: writers and what the container holds at the end. What does not: relays.
 //! Invariant: an event and its entity's new number are one batch; a writer whose answer was lost
 //! looks before it writes again, with the same ids.
 

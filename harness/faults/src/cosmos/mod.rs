@@ -1,9 +1,5 @@
 //! Schedules from Azure Cosmos DB to Azure Service Bus: the article's system under faults.
 //!
-//! What lives here: carrying a plan out with real relays, from the first process to the judgement.
-//! What does not: the plan (`plan.rs`), writers and the truth (`account.rs`), take-overs
-//! (`takeover.rs`), the other sources, whose databases tell of each take-over by triggers of their
-//! own.
 //! Invariant: the account is Microsoft's own emulator, the bus's messages are received by their own
 //! SDK; the bus drops repetitions, so that no event at all may arrive twice.
 

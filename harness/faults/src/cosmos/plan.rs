@@ -1,6 +1,5 @@
 //! What one schedule from Azure Cosmos DB does, derived from its seed and number alone.
 //!
-//! What lives here: the plan and its derivation. What does not: carrying it out (`mod.rs`).
 //! Invariant: the same seed and number give the same plan; every kind of trouble comes up within a
 //! round of themes, because each has its turn to be the theme.
 

@@ -1,7 +1,5 @@
 //! How soon the ranges of a relay that was killed are served by others.
 //!
-//! What lives here: the measurement, in real time with the default lease, three relays and twelve
-//! ranges. What does not: the same of a database in a file (`../takeover.rs`), faults in general.
 //! Invariant: all ranges are served when the dead relay holds none of them, and an event of each
 //! key that was saved after the kill has arrived.
 

@@ -1,6 +1,6 @@
-//! The operators' mistakes and the copies that are played, each with its documented repair.
+//! The operators' mistakes and database copies that schedules play, each with its documented
+//! repair.
 //!
-//! What lives here: the table. What does not: applying a step (`deployment.rs`).
 //! Invariant: no cause destroys a committed event, so every event must arrive.
 
 use self::CopyStep::{

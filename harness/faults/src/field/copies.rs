@@ -1,7 +1,5 @@
 //! Copies of a PostgreSQL database, and the operator who runs `init` when the relay asks for it.
 //!
-//! What lives here: each way to copy, with PostgreSQL's own tools. What does not: which events are
-//! pending meanwhile (`causes.rs`).
 //! Invariant: the operator repairs only what the relay has named, in its log or at `/readyz`.
 
 use std::fs;

@@ -1,7 +1,5 @@
 //! One schedule's database, relay and receiver.
 //!
-//! What lives here: setting them up, appending, and applying a step. What does not: time and
-//! judgement (`play.rs`).
 //! Invariant: the relay has default settings and no more rights than the guides give it.
 
 use std::fs;

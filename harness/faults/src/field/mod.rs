@@ -1,7 +1,5 @@
 //! Operators' mistakes under a running relay: is `/readyz` true, and does delivery come back?
 //!
-//! What lives here: the flags, the choice of causes, and the sums. What does not: the causes
-//! (`causes.rs`) and one schedule (`play.rs`).
 //! Invariant: a schedule that could not be played counts as failed.
 
 mod causes;

@@ -1,6 +1,5 @@
 //! One schedule: events flow, the fault lasts a while, and an operator repairs it.
 //!
-//! What lives here: the timeline and its measurements. What does not: sums (`mod.rs`).
 //! Invariant: what is pending is counted from commits and arrivals, never asked of the relay.
 
 use std::collections::HashSet;

@@ -1,7 +1,5 @@
 //! The numbered events of a schedule, and how changes of a table stand for them.
 //!
-//! What lives here: an event's message, and reading changes as such messages. What does not:
-//! writing them (`deployment.rs`).
 //! Invariant: only a snapshot's row stands for the earlier changes of its key. A change that the
 //! log skips stays missing.
 

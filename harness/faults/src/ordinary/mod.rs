@@ -1,7 +1,5 @@
 //! Ordinary work without faults: does every event arrive, under one id, and does no guard trip?
 //!
-//! What lives here: the flags and the sums. What does not: the configurations (`choices.rs`) and
-//! one schedule (`play.rs`).
 //! Invariant: a schedule that could not be played counts as failed.
 
 mod choices;

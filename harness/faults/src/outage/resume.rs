@@ -1,7 +1,5 @@
 //! Measures how soon delivery resumes after an outage, by number of keys and partitions.
 //!
-//! What lives here: one relay for each combination, all side by side before one receiver for each
-//! sink. What does not: large backlogs (`outage.rs`).
 //! Invariant: a confirmation is read from the checkpoint, so a time includes writing that.
 
 use std::path::Path;

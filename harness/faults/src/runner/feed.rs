@@ -1,7 +1,5 @@
 //! What only the schedules of the feed over HTTP do.
 //!
-//! What lives here: waiting for the servers, raises and restores of SQLite, and counting what
-//! happened. What does not: the reader (`sinks/feed/`).
 //! Invariant: a count says what was done, not what was planned.
 
 use anyhow::{Context, Result, bail};

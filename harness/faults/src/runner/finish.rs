@@ -1,7 +1,5 @@
 //! The end of a schedule.
 //!
-//! What lives here: ending all faults, and stopping the relays. What does not: deciding when the
-//! schedule is over (`play.rs`).
 //! Invariant: a relay gets at most one signal to stop, so that it can drain.
 
 use std::time::Duration;

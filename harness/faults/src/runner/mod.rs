@@ -1,8 +1,5 @@
 //! The processes of one schedule, and what each fault does to them.
 //!
-//! What lives here: starting, watching and disturbing relays, writers and their surroundings. What
-//! does not: what is done to a PostgreSQL server (`postgres.rs`), when a schedule is over and what
-//! it proves (`play.rs`).
 //! Invariant: a relay that ends is started again, as any supervisor would; only a death that was
 //! asked for, or the code for "not ready", is taken as normal.
 

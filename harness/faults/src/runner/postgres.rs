@@ -1,7 +1,5 @@
 //! Faults of a PostgreSQL server and of the connections to it.
 //!
-//! What lives here: beginning them, and the change from a server to its older copy. What does not:
-//! how it is done (`cluster.rs`), faults of every source.
 //! Invariant: nothing here waits for a server: take-overs must be seen while it is away.
 
 use std::process::Stdio;

@@ -1,9 +1,7 @@
 //! What may go wrong in a schedule.
 //!
-//! What lives here: the kinds of faults. What does not: which of them a schedule has, and what they
-//! do.
-//! Invariant: a fault says all that it takes to make it, so that a plan that was written down can
-//! be read.
+//! Invariant: a fault holds everything that is needed to inject it, so that a saved plan can be
+//! read back.
 
 use std::time::Duration;
 

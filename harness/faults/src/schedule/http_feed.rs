@@ -1,7 +1,5 @@
 //! What one schedule does to the servers and the reader of the feed over HTTP.
 //!
-//! What lives here: the changes to a relay's schedule: 16 writers, more raises, more restores. What
-//! does not: the reader (`sinks/feed/`), and the splits of Cosmos DB (`cosmos/plan.rs`).
 //! Invariant: within 30 schedules, each protocol meets a restore with and without a relay.
 
 use std::time::Duration;

@@ -1,7 +1,5 @@
 //! What one schedule does, derived from its seed, number, source and sink alone.
 //!
-//! What lives here: the plan of a schedule, and its derivation for SQLite. What does not: that for
-//! PostgreSQL (`postgres.rs`, `postgres_wal.rs`), and carrying it out.
 //! Invariant: the same seed, number, source and sink give the same plan, whatever ran before; every
 //! kind of fault comes up within a round of themes, because each has its turn to be the theme.
 

@@ -1,7 +1,5 @@
 //! What one schedule does to a relay on PostgreSQL.
 //!
-//! What lives here: the derivation. What does not: the plan's form, and what is the same for every
-//! source (`mod.rs`).
 //! Invariant: a server only ends suddenly where it is durable; where an older copy takes its place
 //! nothing else happens to the server, and no relay is stopped, so that what the copy undid can be
 //! distinguished from what was lost.

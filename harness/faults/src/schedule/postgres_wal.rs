@@ -1,7 +1,5 @@
 //! What one schedule does to a relay that reads PostgreSQL's write-ahead log.
 //!
-//! What lives here: the derivation. What does not: the plan's form (`mod.rs`), and faults that are
-//! the same for the feed (`postgres.rs`).
 //! Invariant: as for the feed; and where an older copy takes the server's place, the slot is left
 //! alone, for the copy has none.
 

@@ -1,6 +1,5 @@
 //! The destination for `jsonl`: the files, as any reader finds them.
 //!
-//! What lives here: reading every file in order, and marks. What does not: writing them.
 //! Invariant: rotated files are read in the order of their names, then the current one; a line
 //! counts when it is whole, and an unfinished one is passed over as the format's readers do.
 

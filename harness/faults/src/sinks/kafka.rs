@@ -2,8 +2,6 @@
 //! in transactions, and only what is committed counts. Busy keys are always pipelined instead,
 //! and their topic may grow.
 //!
-//! What lives here: the topic, and reading it. What does not: outages (`broker/`), the server, and
-//! the way to it that tells relays the proxy's port (`harness/servers/src/kafka/`).
 //! Invariant: relays have no more events under way, all together, than `under_way` in the topic's
 //! nature. Node 0 stands behind the proxy, and is the one that is stopped and killed. It gets the
 //! lead back whenever it has started, so that the next fault hits the leader too.

@@ -1,6 +1,5 @@
 //! NATS JetStream: a stream that drops repetitions by their ids.
 //!
-//! What lives here: the stream, and reading it. What does not: outages (`broker/`), the server.
 //! Invariant: the stream's duplicate window is longer than any schedule.
 
 use std::net::SocketAddr;

@@ -1,6 +1,5 @@
 //! Redis Streams: a stream whose script drops repetitions by a key for each id.
 //!
-//! What lives here: the stream, and reading it. What does not: outages (`broker/`), the server.
 //! Invariant: the server remembers ids for longer than any schedule lasts, and drops none of them
 //! for want of memory.
 

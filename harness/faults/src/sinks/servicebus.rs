@@ -1,7 +1,5 @@
 //! The destination for `servicebus`: the emulator, with duplicate detection on.
 //!
-//! What lives here: the queue that relays send to, its outages, and receiving all of it at the end
-//! by Microsoft's own SDK for Python. What does not: the emulator itself, and judging what came.
 //! Invariant: what arrived is what receivers of sessions got, in the order in which each had it; if
 //! the queue held anything else, that is reported.
 

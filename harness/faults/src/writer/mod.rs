@@ -1,8 +1,6 @@
 //! Writers: applications that append business rows with their events.
 //!
-//! What lives here: what they say. What does not: how they say it to each source (`sqlite.rs`,
-//! `postgres.rs`), starting and killing them.
-//! Invariant: a payload begins with an id of its own, so that two events never say the same.
+//! Invariant: a payload begins with an id of its own, so that no two events have the same payload.
 
 pub mod mysql;
 pub mod postgres;

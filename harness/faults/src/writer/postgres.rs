@@ -1,7 +1,5 @@
 //! A writer on PostgreSQL: an application with one connection that it loses now and then.
 //!
-//! What lives here: the body of a writer's process, and of one that holds a transaction open. What
-//! does not: starting and killing it.
 //! Invariant: an event and its row of truth are written in one transaction, the row while the
 //! append holds the key's lock. Whether a commit with an unknown end took place is decided by the
 //! truth alone, and what did not is appended again under the same ids.

@@ -1,7 +1,5 @@
 //! A writer on SQLite: an application of one thread.
 //!
-//! What lives here: the body of a writer's process, and of one that holds the write lock. What does
-//! not: starting and killing it.
 //! Invariant: an event and its row of truth are written in one transaction or not at all.
 
 use std::path::Path;

@@ -1,7 +1,5 @@
 //! The ways in which a peer misbehaves.
 //!
-//! What lives here: their list, and the scripts that are alike in all protocols. What does not:
-//! the bytes of any protocol.
 //! Invariant: a script sends the same bytes in every run.
 
 use std::hash::{DefaultHasher, Hasher};

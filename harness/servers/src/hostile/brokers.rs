@@ -1,6 +1,5 @@
 //! Scripts for the brokers' binary protocols: both AMQPs, RabbitMQ's streams and Kafka.
 //!
-//! What lives here: their bytes. What does not: attacks that are alike everywhere (`attack.rs`).
 //! Invariant: a peer accepts any login.
 
 use super::attack::{Attack, DEPTHS, HUGE_BYTES, encode_length};

@@ -1,6 +1,5 @@
 //! Scripts for PostgreSQL, SQL Server and MySQL.
 //!
-//! What lives here: their bytes. What does not: attacks that are alike everywhere (`attack.rs`).
 //! Invariant: a peer accepts any login, and knows no SQL.
 
 use super::attack::{Attack, HUGE_BYTES, encode_length};

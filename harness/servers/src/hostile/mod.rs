@@ -1,7 +1,5 @@
 //! Loopback peers that misbehave in each protocol that Postrider speaks as a client.
 //!
-//! What lives here: the attacks, and a server that plays them. What does not: judging the client,
-//! which the adapters' tests and `cargo xtask hostile` do.
 //! Invariant: a peer only listens on 127.0.0.1 and answers whoever connects to it.
 
 mod attack;

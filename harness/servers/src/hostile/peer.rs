@@ -1,6 +1,5 @@
 //! The server that plays scripts to its clients.
 //!
-//! What lives here: listening, playing each step, and counting. What does not: any protocol.
 //! Invariant: a dropped peer leaves no thread and no connection. "Without end" stops at 256 MiB for
 //! each connection, so a client without a limit fails its test and does not exhaust the machine.
 

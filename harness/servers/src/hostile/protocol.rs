@@ -1,6 +1,5 @@
 //! The protocols that a peer can speak.
 //!
-//! What lives here: their list, and the way to each one's scripts. What does not: the scripts.
 //! Invariant: an attack without a script does not apply: the protocol has no nested values.
 
 use super::attack::Attack;

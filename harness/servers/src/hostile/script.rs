@@ -1,6 +1,5 @@
 //! What a peer does on one connection, step by step.
 //!
-//! What lives here: the steps and their builder. What does not: playing them (`peer.rs`).
 //! Invariant: the last step is the attack; all steps before it only lead the client there.
 
 /// Short patterns are repeated up to this size for one write.

@@ -1,7 +1,5 @@
 //! Runs a client against every attack of its protocol.
 //!
-//! What lives here: the loop that each adapter's tests share. What does not: memory and the other
-//! sinks of a process, which `cargo xtask hostile` judges.
 //! Invariant: no case passes before the client has reached the attack, however slow the machine is.
 
 use std::time::Duration;

@@ -1,6 +1,5 @@
 //! Scripts for the protocols that are made of lines: HTTP, NATS and Redis.
 //!
-//! What lives here: their bytes. What does not: attacks that are alike everywhere (`attack.rs`).
 //! Invariant: a peer accepts any login.
 
 use super::attack::{Attack, DEPTHS, HUGE_BYTES};

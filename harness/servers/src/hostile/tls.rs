@@ -1,7 +1,5 @@
 //! A TLS server that no client should trust, and forwarding a connection to a server.
 //!
-//! What lives here: `openssl s_server` with a fresh authority. What does not: what a protocol says
-//! before its handshake.
 //! Invariant: the handshake succeeds if the client accepts the certificate, so that it is noticed.
 
 use std::fs::File;

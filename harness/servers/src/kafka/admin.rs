@@ -1,7 +1,5 @@
 //! What an operator does to a Kafka cluster: topics, users, ACLs, quotas, leaders.
 //!
-//! What lives here: these requests. Kafka's tools would start a JVM for each, and `rdkafka` has
-//! only those for topics. What does not: their encoding (`wire.rs`).
 //! Invariant: a change returns only when every running node has applied it.
 
 use std::io;

@@ -1,7 +1,5 @@
 //! A Kafka cluster of a test's own.
 //!
-//! What lives here: starting its nodes together, and ending single ones. What does not: the broker
-//! that tests share (`shared.rs`).
 //! Invariant: when a start returns, every node serves its partitions. Each node is a broker and a
 //! controller, so three nodes work while one is down.
 

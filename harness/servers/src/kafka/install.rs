@@ -1,7 +1,5 @@
 //! The installation of Kafka in the cache folder, with what makes its starts cheap.
 //!
-//! What lives here: fetching the jars, a formatted log directory, and Java's archive of classes.
-//! What does not: installing Java and Maven (`cargo xtask services install`).
 //! Invariant: the archive gets its name last, so an interrupted installation is never used.
 
 use std::fs;

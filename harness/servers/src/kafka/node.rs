@@ -1,7 +1,5 @@
 //! One Kafka process and its folder.
 //!
-//! What lives here: where the installation is, the command line of Java, start and end. What does
-//! not: the configuration (`settings.rs`).
 //! Invariant: a node keeps its ports and its data over a restart.
 
 use std::fs;

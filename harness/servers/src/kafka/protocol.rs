@@ -1,7 +1,5 @@
 //! The parts of Kafka's protocol that a proxy needs.
 //!
-//! What lives here: where a broker tells its address, requests with records, and an answer
-//! to them. What does not: who passes them on (`proxy.rs`, and men in the middle of tests).
 //! Invariant: what is not understood is passed on unchanged; a frame never grows or shrinks.
 
 /// The broker has fewer in-sync replicas than the topic asks for.

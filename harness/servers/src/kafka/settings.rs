@@ -1,7 +1,5 @@
 //! The configuration of a Kafka node.
 //!
-//! What lives here: the options of a cluster, its ports, and the text of `server.properties`. What
-//! does not: processes (`node.rs`).
 //! Invariant: a test's own settings come last, so they replace the others.
 
 use std::net::{Ipv4Addr, SocketAddr};

@@ -1,7 +1,5 @@
 //! The broker that tests share, and each test's names on it.
 //!
-//! What lives here: the choice between a broker that the environment names and one of this process.
-//! What does not: brokers that a test may stop (`cluster.rs`).
 //! Invariant: a test changes only topics, users and quotas with its own suffix.
 
 use std::net::SocketAddr;

@@ -1,7 +1,5 @@
 //! The encoding of Kafka's administrative requests, and their answers.
 //!
-//! What lives here: one request on a connection of its own. What does not: what is asked
-//! (`admin.rs`), and requests of other clients (`protocol.rs`).
 //! Invariant: an answer that ends too early is an error, never a panic.
 
 use std::io::{self, Read, Write};

@@ -1,6 +1,5 @@
 //! PostgreSQL: private servers, and fresh databases on a shared one.
 //!
-//! What lives here: the public names. What does not: how they work, one idea a file.
 //! Invariant: a test that only needs a database asks [`shared`]; one that stops, breaks or
 //! configures a server starts its own by [`Options`].
 //!

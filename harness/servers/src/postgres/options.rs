@@ -1,8 +1,7 @@
 //! The options of a private server.
 //!
-//! What lives here: the options and the settings that every server gets. What does not: starting.
 //! Invariant: the defaults allow logical replication and prepared transactions, and are fast rather
-//! than durable; whoever pulls the plug asks for `durable`.
+//! than durable. A test that crashes the server asks for `durable`.
 
 use super::version::Version;
 

@@ -1,7 +1,5 @@
 //! One private server: a data folder, a port, and at most one process.
 //!
-//! What lives here: making the data, starting, stopping, killing, copying. What does not: databases
-//! on it (`database.rs`) and the end of the folder (`folder.rs`).
 //! Invariant: port and data stay the same from launch to drop; the keeper knows of every process
 //! before anything is waited for, and forgets it before it is waited away.
 

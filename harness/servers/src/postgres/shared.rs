@@ -1,7 +1,5 @@
 //! Which server ordinary tests share.
 //!
-//! What lives here: the choice between a server that the environment names and one of this process,
-//! and the servers that a whole test run shares. What does not: databases.
 //! Invariant: without a server there is an error, never a skipped test.
 
 use std::sync::{Mutex, PoisonError};

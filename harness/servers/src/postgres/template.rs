@@ -1,7 +1,5 @@
 //! A saved result of `initdb`. Copying it takes a tenth of the time that `initdb` takes.
 //!
-//! What lives here: its place in the cache, saving it, and a new system identifier for a copy. What
-//! does not: running the copy (`server.rs`).
 //! Invariant: a template appears whole, never changes, and belongs to one build of PostgreSQL.
 
 use std::fs::{self, OpenOptions};

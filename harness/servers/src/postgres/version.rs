@@ -1,8 +1,6 @@
 //! The versions that tests run against, and where their programs are.
 //!
-//! What lives here: the oldest supported and the newest version, and the search for each. What does
-//! not: installing them.
-//! Invariant: a place that the environment names comes first, and nothing else is tried then.
+//! Invariant: if the environment names a location, no other location is tried.
 
 use std::path::PathBuf;
 use std::process::Command;

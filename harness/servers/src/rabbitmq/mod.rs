@@ -1,8 +1,5 @@
 //! RabbitMQ servers.
 //!
-//! What lives here: finding the program, the configuration, start, stop, kill, alarms; the server
-//! that tests share. What does not: streams (`streams.rs`); exchanges and queues, which tests make
-//! under their own names.
 //! Invariant: server and port mapper listen on 127.0.0.1 alone, on free ports, and keep everything
 //! in folders of their own; durable queues survive a stop.
 

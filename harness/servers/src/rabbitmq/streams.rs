@@ -1,7 +1,5 @@
 //! Streams of a RabbitMQ server.
 //!
-//! What lives here: where clients of the stream protocol find it, and when its streams outlive its
-//! sudden end. What does not: the server (`mod.rs`), and making streams, which is the tests' work.
 //! Invariant: a kill after [`RabbitMq::wait_until_streams_last`] loses no stream.
 
 use std::fs;

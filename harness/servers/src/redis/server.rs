@@ -1,9 +1,7 @@
 //! One Redis process.
 //!
-//! What lives here: finding the program, the configuration, start, stop and kill. What does not:
-//! streams and users, which tests make.
-//! Invariant: it listens on 127.0.0.1 alone, and what it has answered survives a stop and, as each
-//! write is synced, a kill.
+//! Invariant: the server listens only on 127.0.0.1. Each write is synced, so acknowledged writes
+//! survive a stop and a kill.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};

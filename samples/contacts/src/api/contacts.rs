@@ -1,7 +1,5 @@
 //! The contacts' endpoints.
 //!
-//! What lives here: one handler for each row of the endpoint table, and its description for
-//! OpenAPI. What does not: reading and changing contacts (`service.rs`).
 //! Invariant: every answer about one contact carries its ETag.
 
 use axum::Extension;

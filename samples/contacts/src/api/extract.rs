@@ -1,7 +1,5 @@
 //! What handlers take from a request, each refusal a problem document.
 //!
-//! What lives here: the contact's id in the path, and the JSON body. What does not: conditions
-//! (`preconditions.rs`) and the rules of the values (`values.rs`).
 //! Invariant: no bytes from outside reach a handler unread, and none makes the service panic.
 
 use axum::Json;

@@ -1,6 +1,5 @@
-//! Whether the process lives, and whether it can serve.
+//! The liveness and readiness probes.
 //!
-//! What lives here: the two probes. What does not: the relay's readiness, which it tells itself.
 //! Invariant: ready means that the store just answered.
 
 use axum::extract::State;

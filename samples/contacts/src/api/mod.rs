@@ -1,6 +1,5 @@
 //! The HTTP API and its OpenAPI document.
 //!
-//! What lives here: the routes. What does not: what the receiver does (`receiver`), and the pages.
 //! Invariant: the document is made from the same routes that answer, so that they cannot differ.
 
 mod contacts;

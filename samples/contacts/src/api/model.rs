@@ -1,7 +1,5 @@
-//! The JSON that goes in and out.
+//! The JSON bodies of requests and responses.
 //!
-//! What lives here: request and answer bodies, and how a request becomes checked values. What does
-//! not: the rules (`values.rs`) and the event payloads (`domain.rs`).
 //! Invariant: a field that is unknown is refused, so that a misspelt one is never silently dropped.
 
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,5 @@
 //! The received events as Server-Sent Events.
 //!
-//! What lives here: the endpoint. What does not: following the journal (`receiver`).
 //! Invariant: a browser that reconnects continues after the last event that it got.
 
 use std::convert::Infallible;

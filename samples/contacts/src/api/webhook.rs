@@ -1,6 +1,5 @@
 //! The webhook's endpoint, and the receiver's routes.
 //!
-//! What lives here: verifying and reading a delivery. What does not: keeping it (`receiver`).
 //! Invariant: a body is parsed only after its signature is verified.
 
 use std::sync::atomic::Ordering;

@@ -1,7 +1,5 @@
 //! The journal: events in the order in which they arrived, each once.
 //!
-//! What lives here: the `Journal` trait and its records. What does not: a database (`sqlite.rs`,
-//! `postgres.rs`).
 //! Invariant: numbers only grow, and an event that was delivered twice has one number.
 
 use async_trait::async_trait;

@@ -1,7 +1,5 @@
 //! The receiver: a consumer of the contacts' events, such as any other service would have.
 //!
-//! What lives here: the endpoints' state. What does not: the sender, which is Postrider's relay;
-//! the journal (`journal.rs`) and its followers (`stream.rs`).
 //! Invariant: only signed data is trusted. A 2xx response means that the event is in the journal,
 //! once, however often it is delivered.
 

@@ -1,9 +1,7 @@
 //! The journal in PostgreSQL, beside the inbox, so that one transaction writes both.
 //!
-//! What lives here: two tables and their statements. What does not: verifying deliveries, and
-//! following the journal.
-//! Invariant: a number is drawn under a row's lock that is held to the commit, so that whoever sees
-//! a number sees all smaller ones.
+//! Invariant: a number is assigned under a row lock that is held until the commit, so a reader that
+//! sees a number also sees all smaller ones.
 
 use async_trait::async_trait;
 use postrider::postgres::tokio_postgres::types::FromSql;

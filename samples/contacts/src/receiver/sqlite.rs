@@ -1,7 +1,5 @@
 //! The journal in SQLite, beside the inbox, so that one transaction writes both.
 //!
-//! What lives here: two tables and their statements. What does not: verifying deliveries, and
-//! following the journal.
 //! Invariant: a number is given once in the life of the database, under its write lock.
 
 use std::sync::{Arc, Mutex, PoisonError};

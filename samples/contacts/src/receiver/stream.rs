@@ -1,6 +1,5 @@
 //! The received events as a stream that goes on: for pages and for a terminal.
 //!
-//! What lives here: following the journal. What does not: receiving, HTTP (`sse.rs`).
 //! Invariant: a reader sees the events in the journal's order without gaps, from where it was; a
 //! slow one costs a page of them in memory, and loses only what the journal keeps no longer.
 

@@ -1,7 +1,5 @@
 //! The API on Microsoft's emulator of Azure Cosmos DB, and the article's walk-through.
 //!
-//! What lives here: what the documents in the container look like, and the whole way through a
-//! relay once. What does not: the store's own tests.
 //! Invariant: documents are looked at as any client of the service sees them.
 
 use std::process::{Command, Stdio};

@@ -1,7 +1,5 @@
 //! The brokers, as all sides see them.
 //!
-//! What lives here: an empty stream or topic, what it holds, and a subscriber. What does not: who
-//! sends to it.
 //! Invariant: a stream of NATS is kept in files, and a topic has four partitions; each is there
 //! before anybody sends, and each message counts by the id of its event.
 

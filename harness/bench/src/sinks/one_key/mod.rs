@@ -1,6 +1,5 @@
 //! One busy key into every sink, against the same sink with one event in each call.
 //!
-//! What lives here: the pairs. What does not: the servers (`targets.rs`).
 //! Invariant: both sides run the real relay with default settings, through the same line. Their
 //! time starts with the first confirmation, so that connecting counts for neither.
 

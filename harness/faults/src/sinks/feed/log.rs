@@ -1,6 +1,5 @@
 //! What the reader of the feed has got, and what has happened to it.
 //!
-//! What lives here: its record, and when it crashes. What does not: judging it (`mod.rs`).
 //! Invariant: a crash allows a duplicate of each event in its page, and of no other.
 
 use std::collections::HashSet;

@@ -1,7 +1,5 @@
 //! The reader of a schedule with `--sink http-feed`, and the load balancer in front of its servers.
 //!
-//! What lives here: starting both, their outages, and the judgement. What does not: the protocols
-//! (`protocols.rs`).
 //! Invariant: an event may come again only after the reader has crashed in its page, or after a
 //! restore. A restart of a server or a database, a raise and a split allow no duplicate.
 

@@ -1,6 +1,5 @@
 //! A reader for each protocol of the feed: the Rust client, and three small loops.
 //!
-//! What lives here: requests, and reading their answers. What does not: the record (`log.rs`).
 //! Invariant: a loop moves its cursor together with the events, so it never repeats one by itself.
 //! A network failure, status 429 and status 503 are retried; any other failure is a finding.
 

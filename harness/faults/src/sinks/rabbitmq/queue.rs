@@ -1,7 +1,5 @@
 //! RabbitMQ: a durable queue, which drops no repetitions.
 //!
-//! What lives here: the queue, and emptying it. What does not: outages (`broker/`), the server,
-//! streams (`stream.rs`).
 //! Invariant: relays have no more events under way, all together, than `under_way` in the queue's
 //! nature: a repetition of anything else is one too many.
 

@@ -1,8 +1,7 @@
 //! RabbitMQ: a stream, which drops repetitions by publishing ids.
 //!
-//! What lives here: the stream, and reading it. What does not: outages (`broker/`), the server,
-//! queues (`queue.rs`).
-//! Invariant: it is read by another client over another protocol than the one that is judged.
+//! Invariant: the stream is read by a different client, over a different protocol, than the one
+//! under test.
 
 use std::net::SocketAddr;
 use std::time::Duration;
