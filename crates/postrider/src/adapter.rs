@@ -1,7 +1,6 @@
-//! The traits that stores and sinks implement, and the values that they exchange with a relay.
+//! The traits and values that you need to write a store or sink, or to call one directly, for
+//! example to read a feed or list dead letters.
 //!
-//! What lives here: what you need to write a store or sink, or to call one directly, for example to
-//! read a feed or list dead letters. What does not: what is needed to append and deliver events.
 //! Invariant: a struct that an adapter fills in is exhaustive, so that no new field goes unnoticed.
 
 #[doc(inline)]

@@ -1,8 +1,4 @@
-//! The relay and subscriptions, and the short way to run them inside the application.
-//!
-//! What lives here: the engine's names, and what fills in the choices that an application rarely
-//! makes: `embedded`, `feed_of`, `run_until`. What does not: the engine.
-//! Invariant: nothing here does what the engine's own names can't.
+//! The relay and subscriptions, with shortcuts to run them inside the application.
 
 use std::future::Future;
 use std::pin::pin;
@@ -92,7 +88,7 @@ impl EmbeddedRelay {
         self.builder.build()
     }
 
-    /// Builds it and runs it as [`run_until`] does.
+    /// Builds the relay and runs it as [`run_until`] does.
     ///
     /// # Errors
     /// As [`RelayBuilder::build`] and [`Relay::run`].
@@ -100,7 +96,8 @@ impl EmbeddedRelay {
         run_until(self.build()?, stop).await
     }
 
-    /// Builds it, delivers what is pending, and ends. For a time limit, call [`Relay::run_once`].
+    /// Builds the relay, delivers the pending events, and returns. For a time limit, call
+    /// [`Relay::run_once`].
     ///
     /// # Errors
     /// As [`RelayBuilder::build`] and [`Relay::run_once`].

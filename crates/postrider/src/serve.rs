@@ -1,7 +1,4 @@
 //! The feed over HTTP, as routes of your own axum service.
-//!
-//! What lives here: the server's names, and the short way to open one. What does not: a listener.
-//! Invariant: nothing here does what [`FeedServer::open`] can't.
 
 use std::sync::Arc;
 

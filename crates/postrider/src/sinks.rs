@@ -1,8 +1,6 @@
-//! Sinks: where a relay delivers to.
+//! The sinks that a relay can deliver to: one module for each enabled feature.
 //!
-//! What lives here: one module for each sink whose feature is on. What does not: the trait that
-//! they implement, [`Sink`](crate::adapter::Sink).
-//! Invariant: every sink waits for the other side's own confirmation.
+//! Invariant: every sink waits for the receiver's own confirmation.
 
 #[cfg(any(feature = "sns", feature = "sqs"))]
 #[doc(inline)]

@@ -1,8 +1,7 @@
-//! The client: from a discovery to a task for each partition, and back.
+//! The client: discovers a feed's partitions and runs a task for each.
 //!
-//! What lives here: which partition starts when, and with which cursor. What does not: reading one
-//! (`partition.rs`).
-//! Invariant: a child starts after its parent has ended, and all tasks end before a new discovery.
+//! Invariant: a child partition starts after its parent has ended, and all tasks end before a new
+//! discovery.
 
 use std::collections::{BTreeMap, HashMap};
 use std::panic::resume_unwind;
@@ -20,7 +19,7 @@ use crate::discovery::{Discovery, Id, Partition};
 use crate::page::Page;
 use crate::partition::{FIRST, FIRST_WAIT, Handler, Reader};
 
-/// The cursor that stands for the last acknowledgement.
+/// The special cursor that asks the server to continue after the last acknowledged cursor.
 const ACKNOWLEDGED: &str = "_ack";
 const GONE: &str = "the feed answered 410: events were deleted, or its database was restored";
 
@@ -32,12 +31,13 @@ impl FeedClient {
     /// Checks the settings. It sends no request.
     ///
     /// # Errors
-    /// `Permanent`, starting with the wrong setting.
+    /// `Permanent` for a wrong setting. The message starts with the setting's name.
     pub fn new(config: FeedConfig) -> Result<Self> {
         Ok(Self(Arc::new(Connection::new(config)?)))
     }
 
-    /// Passes each page with events to `handler` and then saves its cursor, until `stop`.
+    /// Passes each page that has events to `handler` and then saves the page's cursor, until `stop`
+    /// is cancelled.
     ///
     /// Partitions are handled concurrently, and the pages of one partition in order. After a
     /// `Transient` or `Throttled` error, the handler gets the same page again.
@@ -99,7 +99,7 @@ impl FeedClient {
                 Err(Interruption::Gone) => {
                     let remedy = "delete all saved cursors to read the feed from the start, or \
                          set restart_when_gone to do that automatically";
-                    return Err(Error::corrupt(format!("{GONE}; {remedy}")));
+                    return Err(Error::corrupt(GONE).with_remedy(remedy));
                 }
             }
             // Servers behind one address may disagree about the partitions for a moment.
@@ -112,7 +112,8 @@ impl FeedClient {
 
 async fn drop_cursors(reader: &Reader) -> ReadResult<()> {
     tracing::warn!(event = "feed_cursor_gone", "{GONE}; starting again");
-    // The cursors that the server keeps were restored with its database.
+    // If the server keeps the cursors, there is nothing to clear: they were restored with the
+    // server's database.
     let Some(store) = &reader.cursors else { return Ok(()) };
     reader.retry("dropping the cursors", &reader.stop, || store.clear()).await
 }
@@ -183,7 +184,8 @@ fn find_cursor<'a>(saved: &'a BTreeMap<u16, String>, partition: &Partition) -> O
     [&partition.id].into_iter().chain(ancestors).find_map(|id| saved.get(&id.0)).map(String::as_str)
 }
 
-/// The interruption with the highest rank decides what follows.
+/// Ranks interruptions. If several partitions are interrupted, the highest rank decides what the
+/// client does next.
 fn rank_interruption(interruption: &Interruption) -> u8 {
     match interruption {
         Interruption::Cancelled => 0,

@@ -1,7 +1,6 @@
 //! The settings of the client.
 //!
-//! What lives here: the values, their defaults, and the check of the URL. What does not: their use.
-//! Invariant: plain text leaves this host only with `allow_plain`.
+//! Invariant: HTTP without TLS goes to another host only with `allow_plain`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,7 +12,7 @@ use url::{Host, Url};
 #[derive(Debug, Clone)]
 #[must_use]
 pub struct FeedConfig {
-    /// It may have a secret in its query.
+    /// A secret, because the URL's query may contain one.
     url: Secret,
     allow_plain: bool,
     pub(crate) token: Option<Secret>,
@@ -25,7 +24,8 @@ pub struct FeedConfig {
 }
 
 impl FeedConfig {
-    /// Reads the feed whose discovery is at `url`, such as `https://orders.example/feed`.
+    /// Creates the settings for the feed whose discovery document is at `url`, such as
+    /// `https://orders.example/feed`.
     pub fn new(url: impl Into<String>) -> Self {
         Self {
             url: Secret::new(url),
@@ -66,14 +66,16 @@ impl FeedConfig {
         Self { max_backoff, ..self }
     }
 
-    /// Sets how much of one answer is read; 32 MiB by default.
+    /// Sets the most bytes that the client reads of one response; 32 MiB by default.
     pub fn max_page_bytes(self, max_page_bytes: usize) -> Self {
         Self { max_page_bytes, ..self }
     }
 
-    /// At status 410, drops all cursors and starts at the oldest event, instead of failing.
+    /// Sets whether status 410 makes the client drop all cursors and start at the oldest event,
+    /// instead of failing.
     ///
-    /// The handler then gets events again, and it never gets those that were deleted.
+    /// After such a restart, the handler gets some events a second time, and it never gets the
+    /// events that were deleted.
     pub fn restart_when_gone(self, restart_when_gone: bool) -> Self {
         Self { restart_when_gone, ..self }
     }
@@ -81,12 +83,12 @@ impl FeedConfig {
     pub(crate) fn parse_url(&self) -> Result<Url> {
         let url = Url::parse(self.url.expose()).ok();
         let url = url.filter(|url| ["http", "https"].contains(&url.scheme())).ok_or_else(|| {
-            Error::permanent("url: is not an HTTP URL; write one such as https://example.com/feed")
+            refuse("url", "is not an HTTP URL")
+                .with_remedy("write one such as https://example.com/feed")
         })?;
         if !url.username().is_empty() || url.password().is_some() {
-            return Err(Error::permanent(
-                "url: contains a user or a password; use the `token` setting instead",
-            ));
+            let error = refuse("url", "contains a user or a password");
+            return Err(error.with_remedy("use the `token` setting instead"));
         }
         let is_loopback = match url.host() {
             Some(Host::Ipv4(address)) => address.is_loopback(),
@@ -94,11 +96,14 @@ impl FeedConfig {
             host => host == Some(Host::Domain("localhost")),
         };
         if url.scheme() == "http" && !is_loopback && !self.allow_plain {
-            return Err(Error::permanent(
-                "url: plain text (no TLS) to another host is not allowed; use https, or set \
-                 allow_plain",
-            ));
+            let error = refuse("url", "plain text (no TLS) to another host is not allowed");
+            return Err(error.with_remedy("use https, or set allow_plain"));
         }
         Ok(url)
     }
+}
+
+/// Returns the error for a wrong value of the setting `key`.
+pub(crate) fn refuse(key: &'static str, problem: &str) -> Error {
+    Error::permanent(format!("{key}: {problem}")).with_key(key)
 }

@@ -1,7 +1,7 @@
-//! The three requests of the client, and what their statuses mean.
+//! The client's HTTP requests, their size limits, and what their statuses mean.
 //!
-//! What lives here: HTTP, and the limits on what a server may send. What does not: retries.
-//! Invariant: the token goes to the configured URL only, and no error has it, a URL or a payload.
+//! Invariant: the token goes only to the configured URL. No error contains the token, a URL or a
+//! payload.
 
 use std::time::Duration;
 
@@ -14,25 +14,27 @@ use serde::Deserialize;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use url::Url;
 
-use crate::config::FeedConfig;
+use crate::config::{FeedConfig, refuse};
 use crate::discovery::Discovery;
 use crate::page::Page;
 
-/// How long the server may wait for an event. Postrider's waits at most 15 s by default.
+/// How long a long poll may wait for an event. Postrider's server waits at most 15 s by default.
 const WAIT_SECONDS: &str = "15";
-/// For a whole request, including that wait.
+/// The timeout for a whole request, including the wait of a long poll.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Twice a usual page of Postrider's server. Only [`MAX_LARGE_ANSWERS`] at a time may be longer.
+/// Twice the size of a usual page from Postrider's server. At most [`MAX_LARGE_ANSWERS`] larger
+/// responses are in memory at a time.
 const SMALL_ANSWER_BYTES: usize = 1 << 20;
 const MAX_LARGE_ANSWERS: usize = 2;
 const MAX_PROBLEM_BYTES: usize = 4_096;
-/// A token of Postrider's server is longer, so it can't reach a log as a problem's code.
+/// The longest problem code that is logged. Postrider's bearer tokens are longer, so a token that a
+/// server echoes as the code can't reach the log.
 const MAX_CODE_BYTES: usize = 31;
 
 /// Why the reading of all partitions ends.
 pub(crate) enum Interruption {
-    /// The caller or another partition has asked for it.
+    /// The caller has stopped the client, or another partition was interrupted.
     Cancelled,
     /// The partitions have changed.
     Rediscover,
@@ -65,7 +67,7 @@ impl Connection {
         let mut headers = HeaderMap::new();
         if let Some(token) = &config.token {
             let mut value = HeaderValue::try_from(format!("Bearer {}", token.expose()))
-                .map_err(|_| Error::permanent("token: has a control character; remove it"))?;
+                .map_err(|_| refuse("token", "has a control character").with_remedy("remove it"))?;
             value.set_sensitive(true);
             headers.insert(AUTHORIZATION, value);
         }
@@ -77,12 +79,13 @@ impl Connection {
             .timeout(REQUEST_TIMEOUT)
             .connect_timeout(CONNECT_TIMEOUT);
         if let Some(path) = &config.ca_file {
-            let fail = || Error::permanent(format!("ca_file: read PEM file {}", path.display()));
+            let fail = || refuse("ca_file", &format!("read PEM file {}", path.display()));
             let pem = std::fs::read(path).map_err(|cause| fail().with_source(cause))?;
             let roots = Certificate::from_pem_bundle(&pem).ok().filter(|roots| !roots.is_empty());
             builder = builder.tls_certs_only(roots.ok_or_else(fail)?);
         } else if url.scheme() == "http" {
-            // This also works on a machine that has no authorities.
+            // Plain HTTP needs no trusted certificates. An empty list also works on a machine that
+            // has none installed.
             builder = builder.tls_certs_only([]);
         }
         let http = builder.build().map_err(|cause| {
@@ -141,7 +144,7 @@ impl Connection {
         self.send(self.http.post(self.build_url("ack", cursor))).await.map(drop)
     }
 
-    /// Returns the answer if it is a success.
+    /// Sends the request and returns the response if its status is 2xx.
     async fn send(&self, request: RequestBuilder) -> ReadResult<Response> {
         let response = request.send().await.map_err(describe_network_error)?;
         let retry_after = response.headers().get(RETRY_AFTER);

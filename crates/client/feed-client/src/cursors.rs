@@ -1,6 +1,5 @@
-//! Where a reader's cursors are kept.
+//! Stores a reader's cursors: the trait, and an implementation for a file.
 //!
-//! What lives here: the trait, and cursors in a file. What does not: cursors that the server keeps.
 //! Invariant: after a crash, the file has all of the old cursors or all of the new ones.
 
 use std::collections::BTreeMap;
@@ -42,7 +41,8 @@ impl FileCursors {
     /// Reads the file if it exists, and locks `PATH.lock` until the last clone is dropped.
     ///
     /// # Errors
-    /// `Permanent` if the file can't be read or another reader has it. `Corrupt` if it is damaged.
+    /// `Permanent` if the file can't be read or another reader has locked it. `Corrupt` if the file
+    /// is damaged.
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
         let shown = path.as_ref().display();
         let fail =
@@ -50,15 +50,13 @@ impl FileCursors {
         let path = std::path::absolute(&path).map_err(fail)?;
         let lock = File::create(path.with_added_extension("lock")).map_err(fail)?;
         lock.try_lock().map_err(|cause| {
-            let text = format!("cannot lock cursor file {shown}; each reader needs its own file");
-            Error::permanent(text).with_source(cause)
+            let error = Error::permanent(format!("cannot lock cursor file {shown}"));
+            error.with_remedy("each reader needs its own file").with_source(cause)
         })?;
         let cursors = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|_| {
-                Error::corrupt(format!(
-                    "cursor file {shown} is damaged; restore it, or delete it to read the feed \
-                     from the start"
-                ))
+                Error::corrupt(format!("cursor file {shown} is damaged"))
+                    .with_remedy("restore it, or delete it to read the feed from the start")
             })?,
             Err(cause) if cause.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
             Err(cause) => return Err(fail(cause)),
@@ -66,7 +64,8 @@ impl FileCursors {
         Ok(Self(Arc::new(CursorFile { path, cursors: Mutex::new(cursors), _lock: lock })))
     }
 
-    /// Runs `work` where it may block, also for a write of another partition.
+    /// Runs `work` on a blocking thread. Even a read may block, because another partition's write
+    /// holds the lock.
     async fn use_cursors<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Path, &mut BTreeMap<u16, String>) -> io::Result<T> + Send + 'static,
@@ -89,9 +88,9 @@ fn replace_file(path: &Path, cursors: &BTreeMap<u16, String>) -> io::Result<()> 
     file.sync_all()?;
     fs::rename(temporary, path)?;
     // Windows can't open a folder as a file.
-    match path.parent().filter(|_| cfg!(unix)) {
-        Some(folder) => File::open(folder)?.sync_all(),
-        None => Ok(()),
+    match path.parent() {
+        Some(folder) if cfg!(unix) => File::open(folder)?.sync_all(),
+        _ => Ok(()),
     }
 }
 

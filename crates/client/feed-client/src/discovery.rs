@@ -1,6 +1,5 @@
-//! The list of a feed's partitions.
+//! Parses the discovery document, which lists a feed's partitions.
 //!
-//! What lives here: reading the discovery document. What does not: requesting it.
 //! Invariant: no id is listed twice, so no two tasks read the same partition.
 
 use std::collections::HashSet;
@@ -8,7 +7,8 @@ use std::collections::HashSet;
 use postrider_core::{Error, Result};
 use serde::Deserialize;
 
-/// Each partition costs a task and a connection. A Postrider feed lists at most 2,047 after raises.
+/// Each partition costs a task and a connection. A Postrider feed lists at most 2,047 partitions,
+/// counting those that were closed when their number was raised.
 const MAX_PARTITIONS: usize = 4_096;
 
 #[derive(Deserialize)]
@@ -28,7 +28,8 @@ pub(crate) struct Partition {
     pub(crate) cursor_from_partitions: Option<Vec<Id>>,
 }
 
-/// The specification writes ids as texts, and its Go library writes some as numbers.
+/// A partition's id. The FeedAPI specification uses strings, but its Go library sends some ids as
+/// numbers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
 #[serde(try_from = "RawId")]
 pub(crate) struct Id(pub(crate) u16);
@@ -53,7 +54,7 @@ impl TryFrom<RawId> for Id {
 
 impl Discovery {
     pub(crate) fn parse(body: &[u8]) -> Result<Self> {
-        // The parser's error may quote the body.
+        // The parser's error is dropped, because it may quote the body.
         let discovery: Self = serde_json::from_slice(body).map_err(|_| {
             Error::transient("the response is not a FeedAPI 2 discovery document; check the url")
         })?;

@@ -1,7 +1,6 @@
-//! Reads a feed over HTTP by FeedAPI, version 2, and keeps a durable cursor.
+//! Reads a feed over HTTP by [FeedAPI](https://github.com/vippsas/feedapi-spec), version 2, and
+//! keeps a durable cursor.
 //!
-//! What lives here: the client, and where its cursors are kept. What does not: the server, and any
-//! database. The specification is at <https://github.com/vippsas/feedapi-spec>.
 //! Invariant: the handler gets the events of a key in order, and a cursor is saved only after the
 //! handler has finished the events before it.
 

@@ -1,7 +1,7 @@
-//! The events of one answer.
+//! Parses one response of the feed into a page of events.
 //!
-//! What lives here: reading an answer's lines. What does not: requesting it.
-//! Invariant: a page ends at a cursor. Events behind the last cursor come again in the next page.
+//! Invariant: a page ends at a cursor. Events after the response's last cursor come again in the
+//! next page.
 
 use bytes::Bytes;
 use postrider_core::{Error, Result};
@@ -22,7 +22,7 @@ pub struct Page {
     pub events: Vec<Bytes>,
     /// Where the partition continues after these events.
     pub cursor: String,
-    /// Whether the server says that the partition ends here. Only Postrider's does.
+    /// Whether the server says that the partition ends here. Only Postrider's server says so.
     pub(crate) is_end: bool,
 }
 
@@ -37,20 +37,20 @@ struct Line<'a> {
 }
 
 impl Page {
-    /// Reads the events as CloudEvents, which those of Postrider are.
+    /// Decodes the events as CloudEvents. Postrider's server always sends CloudEvents.
     ///
     /// # Errors
-    /// `Permanent` if one is not a CloudEvent.
+    /// `Permanent` if an event is not a CloudEvent.
     pub fn decode(&self) -> Result<Vec<CloudEvent>> {
         self.events.iter().map(|event| CloudEvent::from_structured(event)).collect()
     }
 
-    /// Returns `None` if the lines have no cursor.
+    /// Parses the lines of a response. Returns `None` if no line has a cursor.
     pub(crate) fn parse(partition: u16, body: &Bytes) -> Result<Option<Self>> {
         let mut events = Vec::new();
         let mut last = None;
         for text in body.split(|byte| *byte == b'\n').filter(|text| !text.trim_ascii().is_empty()) {
-            // The parser's error may quote a payload.
+            // The parser's error is dropped, because it may quote a payload.
             let line: Line<'_> = serde_json::from_slice(text).map_err(|_| {
                 Error::transient("the feed's response has a line that is not valid FeedAPI")
             })?;

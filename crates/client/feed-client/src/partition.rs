@@ -1,6 +1,5 @@
 //! The task of one partition: fetch a page, handle it, save its cursor.
 //!
-//! What lives here: that loop, and retries. What does not: which partitions are read (`client.rs`).
 //! Invariant: cancellation ends a request or a wait, never a call of the handler or a save.
 
 use std::pin::Pin;
@@ -18,9 +17,10 @@ use crate::page::Page;
 
 /// The cursor that stands for the oldest event.
 pub(crate) const FIRST: &str = "_first";
-/// The first wait after a failure or an empty page. Both double.
+/// The first wait after a failure or an empty page. The wait doubles with each further failure or
+/// empty page.
 pub(crate) const FIRST_WAIT: Duration = Duration::from_millis(25);
-/// How often a server without long polls is asked while nothing happens.
+/// The longest interval between polls of an idle partition, for servers without long polls.
 const IDLE_POLL: Duration = Duration::from_secs(1);
 
 pub(crate) type Handler =
@@ -70,8 +70,9 @@ impl Reader {
         round: &CancellationToken,
     ) -> ReadResult<String> {
         let is_closed = partition.closed == Some(true);
-        // Retention may have emptied a closed partition long ago. The server would then refuse its
-        // last cursor in a child, although this reader has missed nothing.
+        // A new reader saves no cursor in a closed partition until it finds an event there.
+        // Retention may have emptied the partition long ago. The server would then refuse the
+        // partition's last cursor in a child, although the reader has missed nothing.
         let mut is_new = is_closed && cursor == FIRST;
         let mut idle = FIRST_WAIT;
         loop {
@@ -94,7 +95,8 @@ impl Reader {
             if is_end && !is_closed {
                 return Err(Interruption::Rediscover);
             }
-            // The specification does not make a parent's cursor valid in a child. Postrider does.
+            // Only Postrider's server, which sets `is_end`, accepts a parent's cursor in a child.
+            // The specification does not promise that.
             if is_end || (is_closed && is_empty && !has_moved) {
                 return Ok(if is_end && !is_new { cursor } else { FIRST.to_owned() });
             }
@@ -105,7 +107,8 @@ impl Reader {
         }
     }
 
-    /// A new discovery does not cancel this, because the handler would get the page again.
+    /// Saves a cursor. Only `stop` ends the retries, not a new discovery: without the cursor, the
+    /// handler would get the page again.
     async fn save(&self, partition: u16, cursor: &str) -> ReadResult<()> {
         let action = "saving the cursor";
         match &self.cursors {

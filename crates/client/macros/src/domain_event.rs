@@ -1,9 +1,7 @@
-//! `#[derive(DomainEvent)]`.
+//! Expands `#[derive(DomainEvent)]`.
 //!
-//! What lives here: its attribute and what it generates. What does not: the checks that `Entity`
-//! shares (`input.rs`).
-//! Invariant: topic, name, version and key are all written down; none is guessed, because a guess
-//! would change when the code is renamed.
+//! Invariant: topic, name, version and key must all be given. None is derived from a Rust name,
+//! because renaming the code would then change the messages.
 
 use proc_macro2::TokenStream;
 use quote::{quote, quote_spanned};

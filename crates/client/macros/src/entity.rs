@@ -1,7 +1,5 @@
-//! `#[derive(Entity)]`.
+//! Expands `#[derive(Entity)]`.
 //!
-//! What lives here: its attribute and what it generates. What does not: the checks that
-//! `DomainEvent` shares (`input.rs`).
 //! Invariant: an entity's type is explicit, because every stored document contains it.
 
 use proc_macro2::TokenStream;

@@ -1,7 +1,5 @@
-//! What both derives ask of their input.
+//! The checks of the input that both derives share.
 //!
-//! What lives here: named fields, marked fields, checked texts, and the path to our crate. What
-//! does not: what is generated.
 //! Invariant: every error points at the code and says what to write there.
 
 use proc_macro_crate::{FoundCrate, crate_name};
@@ -10,10 +8,11 @@ use quote::quote;
 use syn::punctuated::Punctuated;
 use syn::{Data, DeriveInput, Error, Field, Fields, Ident, LitStr, Result, Token};
 
-/// Longest name or topic, in bytes; the limit that the runtime has as well.
+/// The longest name or topic, in bytes. The same limit applies at run time.
 const MAX_NAME_BYTES: usize = 255;
 
-/// The path of the crate that the traits are named by, where the derive is used.
+/// Returns the path by which the user's crate reaches the traits: through `postrider`, or else
+/// through `postrider-unit-of-work`.
 pub(crate) fn find_crate_path() -> Result<TokenStream> {
     for name in ["postrider", "postrider-unit-of-work"] {
         let found = match crate_name(name) {
@@ -27,7 +26,7 @@ pub(crate) fn find_crate_path() -> Result<TokenStream> {
     Err(Error::new(Span::call_site(), "add `postrider` to the dependencies in Cargo.toml"))
 }
 
-/// The fields of a struct that has names for them.
+/// Returns the fields of a struct with named fields, and refuses any other input.
 pub(crate) fn get_named_fields<'a>(
     input: &'a DeriveInput,
     derive: &str,
@@ -41,7 +40,8 @@ pub(crate) fn get_named_fields<'a>(
     Err(Error::new_spanned(&input.ident, message))
 }
 
-/// The one field marked with `#[attribute(mark)]`, if there is one.
+/// Returns the field that has `#[attribute(option)]`, if any. Refuses a second such field, and
+/// options that are not in `options`.
 pub(crate) fn find_marked_field<'a>(
     fields: &'a Punctuated<Field, Token![,]>,
     attribute: &str,
@@ -68,7 +68,7 @@ pub(crate) fn find_marked_field<'a>(
     Ok(found)
 }
 
-/// A text that the runtime would take as a name.
+/// Refuses a name that would be refused at run time: empty, too long, or with control characters.
 pub(crate) fn check_name(what: &str, text: &LitStr) -> Result<()> {
     let value = text.value();
     let fault = if value.is_empty() {

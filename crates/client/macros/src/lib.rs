@@ -1,9 +1,7 @@
 //! Derives for domain events and entities.
 //!
-//! What lives here: `#[derive(DomainEvent)]` and `#[derive(Entity)]`, and the checks that make a
-//! mistake a compile error that names the remedy. What does not: the traits (`unit-of-work`).
-//! Invariant: the generated code names the façade `postrider`, or the crate `unit-of-work` where
-//! only that one is a dependency, and nothing else.
+//! Invariant: the generated code needs no dependency except `postrider`, or
+//! `postrider-unit-of-work` in a crate that has only that one.
 
 mod domain_event;
 mod entity;
@@ -25,10 +23,10 @@ pub fn derive_domain_event(input: TokenStream) -> TokenStream {
 
 /// Makes a struct an entity.
 ///
-/// On the struct: `#[entity(type = "contact")]`, and `coalesce` if an action that is raised again
-/// replaces the one that is still pending. On one field each: `#[entity(id)]`, and
-/// `#[entity(pending)]` for the `PendingEvents<Self>`, which needs `#[serde(skip)]`; optionally
-/// `#[entity(partition_key)]`. The struct must be `serde::Serialize` and `Deserialize` too.
+/// On the struct: `#[entity(type = "contact")]`. Add `coalesce` if a new event should replace a
+/// pending event of the same type. On one field each: `#[entity(id)]`, and `#[entity(pending)]` for
+/// the `PendingEvents<Self>`, which needs `#[serde(skip)]`; optionally `#[entity(partition_key)]`.
+/// The struct must be `serde::Serialize` and `Deserialize` too.
 #[proc_macro_derive(Entity, attributes(entity))]
 pub fn derive_entity(input: TokenStream) -> TokenStream {
     let input = parse_macro_input!(input as DeriveInput);

@@ -1,7 +1,5 @@
-//! What a unit of work will save: entities with their changes, and standalone events.
+//! Collects the entities and events of a unit of work, and builds the batch that saves them.
 //!
-//! What lives here: collecting changes, and building their batch. What does not: input or output;
-//! handlers and the store are called in `unit_of_work.rs`.
 //! Invariant: building the batch changes nothing, so it can be repeated after a failure.
 
 use std::any::Any;
@@ -23,9 +21,9 @@ use crate::{CommitError, DomainEvent, Entity};
 /// What happens to a deleted entity's document.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Removal {
-    /// It stays, marked as deleted: reads and pages leave it out.
+    /// The document stays, marked as deleted. Reads and pages leave it out.
     Soft,
-    /// It is removed.
+    /// The document is removed.
     Hard,
 }
 
@@ -35,7 +33,8 @@ pub struct Changes {
     tracked: Vec<TrackedEntity>,
     raised: Vec<RaisedEvent>,
     handled: HashSet<EventId>,
-    /// The lengths of the lists when the running handlers of an event started.
+    /// The lengths of `tracked` and `raised` before the current event's handlers started. If a
+    /// handler fails, both lists are cut back to these lengths.
     unfinished: Option<(usize, usize)>,
 }
 
@@ -65,14 +64,14 @@ impl Changes {
         self.track(entity, Change::Create);
     }
 
-    /// Saves `entity` over its document, which must exist, and be in the given version if one is
-    /// given.
+    /// Replaces the document of `entity`. The document must exist, and must have the version
+    /// `if_match` if that is given.
     pub fn update<T: Entity>(&mut self, entity: T, if_match: impl Into<Option<ETag>>) {
         self.track(entity, Change::Update { if_match: if_match.into() });
     }
 
-    /// Deletes `entity`'s document, which must exist, and be in the given version if one is given.
-    /// Events that the entity raised are saved either way.
+    /// Deletes the document of `entity`. The document must exist, and must have the version
+    /// `if_match` if that is given. The entity's events are saved with either kind of `removal`.
     pub fn delete<T: Entity>(
         &mut self,
         entity: T,
@@ -112,7 +111,7 @@ impl Changes {
         (&*self.tracked[self.find::<T>(id)?].entity as &dyn Any).downcast_ref()
     }
 
-    /// Returns an entity for changes. An attached one will then be saved.
+    /// Returns an entity for changes. If the entity was only attached, the commit will save it.
     pub fn entity_mut<T: Entity>(&mut self, id: &str) -> Option<&mut T> {
         let at = self.find::<T>(id)?;
         let tracked = &mut self.tracked[at];
@@ -139,7 +138,7 @@ impl Changes {
         self.tracked.push(TrackedEntity { entity: Box::new(entity), change });
     }
 
-    /// The first event whose handlers have not run.
+    /// Returns the first event whose handlers have not run.
     pub(crate) fn next_unhandled(&self) -> Option<RaisedEvent> {
         let mut events = self.tracked.iter().flat_map(|tracked| tracked.entity.collect());
         let of_entities = events.find(|raised| !self.handled.contains(&raised.tag.id));
@@ -164,7 +163,7 @@ impl Changes {
         }
     }
 
-    /// Gives a time to every event that has none.
+    /// Sets the creation time of every event that has none yet.
     pub(crate) fn stamp(&mut self, now: Timestamp) {
         for tracked in &mut self.tracked {
             tracked.entity.stamp(now);
@@ -220,7 +219,8 @@ impl Changes {
     }
 }
 
-/// The partition key that everything shares.
+/// Returns the partition key that all documents and events share. Fails if the keys differ, or if
+/// an entity was added twice.
 fn find_partition_key(written: &[&TrackedEntity], raised: &[RaisedEvent]) -> Result<String> {
     let documents = written.iter().map(|tracked| {
         let entity = &tracked.entity;
@@ -287,7 +287,7 @@ impl TrackedEntity {
         }
     }
 
-    /// Returns its write and the size of that in bytes.
+    /// Returns the operation that saves this entity, and the operation's size in bytes.
     fn operation(&self) -> Result<(DocumentOperation, usize)> {
         if let Change::Delete { if_match, removal: Removal::Hard } = &self.change {
             let id = self.entity.id();

@@ -1,8 +1,5 @@
-//! Domain events: what happened, as a type of the application.
+//! Domain events: the application's own event types, and their conversion to a `NewEvent`.
 //!
-//! What lives here: the trait, its conversion to a `NewEvent`, and the link from an event to its
-//! entity. What does not: collecting events (`entity.rs`) and the envelope's members
-//! (`envelope.rs`).
 //! Invariant: `TYPE` and `TOPIC` are constants, so that renaming a struct changes no message.
 
 use std::any::Any;
@@ -28,15 +25,16 @@ impl<T: serde::Serialize> ToJson for T {}
 pub trait DomainEvent: ToJson {
     /// What happened, for example `OrderPlaced`; the message's type or subject.
     const TYPE: &'static str;
-    /// The version of the payload's shape, from 1; travels in the header [`EVENT_VERSION`].
+    /// The version of the payload's schema, starting at 1. It is sent in the header
+    /// [`EVENT_VERSION`].
     const VERSION: u32;
-    /// Where it goes.
+    /// The topic that the event is sent to.
     const TOPIC: &'static str;
 
     /// Returns the key, such as the order's id. Events with the same key keep their order.
     fn key(&self) -> String;
 
-    /// Converts it into an event for `append`, with its fields as the JSON payload.
+    /// Converts the domain event into an event for `append`, with its fields as the JSON payload.
     ///
     /// # Errors
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) if it cannot be serialised,
@@ -96,7 +94,7 @@ fn to_json<E: serde::Serialize>(event_type: &str, event: &E) -> Result<Vec<u8>> 
     })
 }
 
-/// The event's builder with everything that a domain event says about itself.
+/// Returns a builder with the domain event's key, topic, type, version header and JSON payload.
 pub(crate) fn builder(
     topic: &'static str,
     event_type: &'static str,

@@ -1,7 +1,5 @@
 //! Entities and their unsaved events.
 //!
-//! What lives here: the trait, the list, its rules for new entities and repeated events. What does
-//! not: the payload's JSON (`envelope.rs`) and saving (`unit_of_work.rs`).
 //! Invariant: an event gets its id when it is raised, and that id never names another event. Only
 //! saving or removing takes an event off the list.
 
@@ -30,7 +28,7 @@ use crate::{DomainEvent, EventOf};
 pub trait Entity: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The document's type, for example `contact`.
     const TYPE: &'static str;
-    /// Whether raising an action again replaces the one that is still pending.
+    /// Whether a new event replaces a pending event of the same type.
     const COALESCE: bool;
 
     /// Returns the id, which is unique within its partition key.
@@ -41,10 +39,10 @@ pub trait Entity: Serialize + DeserializeOwned + Send + Sync + 'static {
         self.id()
     }
 
-    /// Returns the events that it has raised and that are not saved yet.
+    /// Returns the entity's events that are not saved yet.
     fn pending(&self) -> &PendingEvents<Self>;
 
-    /// Returns the same list for changes. The unit of work calls this.
+    /// Returns the entity's pending events for changes. The unit of work calls this.
     fn pending_mut(&mut self) -> &mut PendingEvents<Self>;
 }
 
@@ -70,7 +68,7 @@ struct CreatedEvent<T> {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tag {
     pub(crate) id: EventId,
-    /// Set by the first commit that tries to save the event, and kept by all later ones.
+    /// The event's `createdAt`. The first commit attempt sets it, and later attempts keep it.
     pub(crate) at: Option<Timestamp>,
     pub(crate) not_before: Option<SystemTime>,
 }
@@ -91,9 +89,9 @@ pub(crate) struct RaisedEvent {
 /// A description of one pending event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PendingEvent {
-    /// The id under which it will be delivered.
+    /// The id under which the event will be delivered.
     pub id: EventId,
-    /// What happened.
+    /// The event's type, for example `OrderPlaced`.
     pub event_type: &'static str,
 }
 
@@ -110,13 +108,13 @@ impl<T> PendingEvents<T> {
         Self { created: Some(created), raised: Vec::new(), is_new: true }
     }
 
-    /// Takes an event off the list, if it is there.
+    /// Removes the pending events of type `E`.
     pub fn remove<E: EventOf<T>>(&mut self) {
         self.created.take_if(|created| created.event_type == E::TYPE);
         self.raised.retain(|raised| raised.event.event_type() != E::TYPE);
     }
 
-    /// Takes every event off the list, a new entity's own included.
+    /// Removes all pending events, including the creation event of a new entity.
     pub fn clear(&mut self) {
         self.created = None;
         self.raised.clear();
@@ -139,14 +137,15 @@ impl<T> PendingEvents<T> {
         created.chain(raised).map(|(id, event_type)| PendingEvent { id, event_type })
     }
 
-    /// The events with their content; a new entity's own is built from `entity`.
+    /// Returns the pending events with their content. The creation event of a new entity is built
+    /// from the current state of `entity`.
     pub(crate) fn collect(&self, entity: &T) -> Vec<RaisedEvent> {
         let created =
             self.created.iter().map(|c| RaisedEvent { tag: c.tag, event: (c.make)(entity) });
         created.chain(self.raised.iter().cloned()).collect()
     }
 
-    /// Gives a time to every event that has none.
+    /// Sets the creation time of every event that has none yet.
     pub(crate) fn stamp(&mut self, now: Timestamp) {
         let created = self.created.iter_mut().map(|c| &mut c.tag);
         for tag in created.chain(self.raised.iter_mut().map(|r| &mut r.tag)) {
@@ -203,7 +202,7 @@ impl<T> Clone for PendingEvents<T> {
     }
 }
 
-/// Types and ids only: payloads never reach a log.
+/// Shows only types and ids, so that payloads never reach a log.
 impl<T> fmt::Debug for PendingEvents<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.iter()).finish()

@@ -1,9 +1,7 @@
 //! The document envelope: the JSON that documents and event documents have on a document store.
 //!
-//! What lives here: the envelope's members and those that an event's `data` gains. What does not:
-//! writing it; SQL stores keep the members in columns.
-//! Invariant: the members and their order are those of the article on the outbox with Azure
-//! Cosmos DB, so that its readers understand ours.
+//! Invariant: the members and their order follow the article on the transactional outbox with Azure
+//! Cosmos DB, so that programs written from that article can read our documents.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -38,7 +36,7 @@ pub struct Envelope<'a> {
 }
 
 impl<'a> Envelope<'a> {
-    /// A document's envelope; `_etag` and `_ts` are left out of one that was never saved.
+    /// Returns a document's envelope. It has no `_etag` and `_ts` if the document was never saved.
     ///
     /// # Errors
     /// [`ErrorKind::Corrupt`](postrider_core::ErrorKind::Corrupt) if its data is not JSON.
@@ -55,12 +53,13 @@ impl<'a> Envelope<'a> {
         })
     }
 
-    /// An event document's envelope: its `data` is the event's payload. Event documents expire
-    /// after `ttl_seconds`, which has to outlast every outage of relay and sink.
+    /// Returns the envelope of an event document, whose `data` is the event's payload. The document
+    /// expires after `ttl_seconds`, which must be longer than any outage of the relay or the sink.
     ///
     /// # Errors
     /// [`ErrorKind::Corrupt`](postrider_core::ErrorKind::Corrupt) if its payload is not JSON.
-    /// `Unsupported` for an event for later, because an envelope has no member for its time.
+    /// `Unsupported` if the event has `not_before`, because an envelope has no member for that
+    /// time.
     pub fn of_event(event: &'a Event, ttl_seconds: i64) -> Result<Self> {
         if event.not_before().is_some() {
             return Err(Error::unsupported(
@@ -79,7 +78,7 @@ impl<'a> Envelope<'a> {
         })
     }
 
-    /// Returns its size as JSON, in bytes.
+    /// Returns the envelope's size as JSON, in bytes.
     pub(crate) fn json_bytes(&self) -> Result<usize> {
         let json = serde_json::to_vec(self).map_err(|e| {
             Error::permanent("document cannot be serialised as JSON").with_source(e)
@@ -94,7 +93,7 @@ fn parse_raw<'a>(id: &str, json: &'a [u8]) -> Result<&'a RawValue> {
     })
 }
 
-/// An event's `data`: its own fields, then `action`, `id` and `createdAt`.
+/// Encodes an event's `data`: the event's own fields, then `action`, `id` and `createdAt`.
 pub(crate) fn encode_event_data(raised: &RaisedEvent, at: Timestamp) -> Result<Vec<u8>> {
     let action = raised.event.event_type();
     let mut json = raised.event.to_json()?;

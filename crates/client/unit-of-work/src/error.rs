@@ -1,7 +1,5 @@
 //! Why a commit saved nothing.
 //!
-//! What lives here: `CommitError` and its conversion from a store's error. What does not: the
-//! reactions to it, which are the caller's.
 //! Invariant: after any error, the unit of work still holds everything that it held.
 
 use std::time::Duration;
@@ -31,7 +29,7 @@ pub enum CommitError {
     PreconditionFailed {
         /// The document's id.
         id: String,
-        /// The version that is current, if the store says.
+        /// The document's current version, if the store reports it.
         current_etag: Option<ETag>,
     },
     /// The commit exceeds a limit; the text names it.

@@ -1,8 +1,5 @@
 //! Entities that raise domain events, saved together with them in one commit.
 //!
-//! What lives here: domain events, entities and their pending events, the document envelope, the
-//! unit of work and the repository. What does not: any store; stores implement the `DocumentStore`
-//! trait of `core`.
 //! Invariant: a commit saves every document and event of a unit of work, or nothing. What was not
 //! saved stays in the unit of work with the same event ids.
 

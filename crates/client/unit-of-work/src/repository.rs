@@ -1,6 +1,5 @@
 //! The repository: reads entities back from their documents.
 //!
-//! What lives here: point reads and pages. What does not: writing; a unit of work does it.
 //! Invariant: a softly deleted entity is not found, whatever version the caller has of it.
 
 use std::marker::PhantomData;
@@ -23,16 +22,16 @@ pub enum EntityRead<T> {
     Found(T, ETag),
     /// The caller's version is still the current one.
     NotModified,
-    /// There is none, or it was deleted.
+    /// The entity does not exist, or it was deleted.
     NotFound,
 }
 
 /// One page of entities with their versions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EntityPage<T> {
-    /// In a stable order of the store's choice.
+    /// The entities and their versions, in a stable order that the store chooses.
     pub entities: Vec<(T, ETag)>,
-    /// Where the next page begins; none at the end.
+    /// Where the next page begins; `None` on the last page.
     pub continuation: Option<String>,
 }
 
@@ -61,8 +60,8 @@ impl<T: Entity, S: DocumentStore + ?Sized> Repository<T, S> {
         id: &str,
         if_none_match: Option<&ETag>,
     ) -> Result<EntityRead<T>> {
-        // The version is compared here and not by the store: its "not modified" would not tell
-        // whether the version that both know is a deleted one.
+        // The version is compared here, not by the store. The store would answer "not modified"
+        // even if that version is a softly deleted document.
         let document = match self.store.read(partition_key, id, None).await? {
             DocumentRead::Found(document) => document,
             DocumentRead::NotModified | DocumentRead::NotFound => return Ok(EntityRead::NotFound),
@@ -80,7 +79,8 @@ impl<T: Entity, S: DocumentStore + ?Sized> Repository<T, S> {
     /// Reads a page of at most `size` entities, starting where the previous page ended.
     ///
     /// # Errors
-    /// `Permanent` for a continuation that is not the store's own; `Corrupt` as above.
+    /// `Permanent` for a continuation that this store did not issue. `Corrupt` if a document cannot
+    /// be read as a `T`.
     pub async fn read_page(
         &self,
         size: u32,

@@ -1,7 +1,5 @@
 //! The unit of work: one commit saves entities and their events together.
 //!
-//! What lives here: the commit with its handlers, and its answer. What does not: what a batch looks
-//! like (`changes.rs`) and how a store saves it.
 //! Invariant: every rule that needs no store is checked before the store is called.
 
 use std::any::{Any, TypeId};
@@ -19,8 +17,8 @@ use crate::changes::{TrackedEntity, take_entity};
 use crate::domain_event::AnyEvent;
 use crate::{BoxError, Changes, CommitError, DomainEvent, Entity, Removal};
 
-/// Most events whose handlers run in one commit. Coalesced events replace each other, so that the
-/// limit on operations alone would not end handlers that raise each other's events.
+/// The most events whose handlers run in one commit. This ends handlers that keep raising each
+/// other's events. The limit on operations would not, because coalesced events replace each other.
 pub const MAX_HANDLED_EVENTS: usize = 1_000;
 
 /// What an event handler returns: `Box::pin(async move { … })`.
@@ -31,9 +29,10 @@ type Handler =
 
 /// Collects entities and events, and saves all of them in one transaction, or none.
 ///
-/// It is owned and used through `&mut self`, so that two tasks cannot share one by accident. All
-/// of one commit shares one partition key. A failed commit leaves everything in place, under the
-/// same event ids, to be committed again or [taken](UnitOfWork::take) back.
+/// It is used through `&mut self`, so that two tasks cannot share it by accident. All entities and
+/// events of one commit must have the same partition key. After a failed commit, the unit of work
+/// still holds everything under the same event ids: commit again, or [take](UnitOfWork::take) the
+/// entities back.
 pub struct UnitOfWork<S: DocumentStore + ?Sized> {
     store: Arc<S>,
     clock: Arc<dyn Clock>,
@@ -66,7 +65,7 @@ impl<S: DocumentStore + ?Sized> UnitOfWork<S> {
         self
     }
 
-    /// Every event saved from now on carries the caller's span.
+    /// Adds the caller's trace context to every event that is saved from now on.
     pub fn trace(&mut self, trace: TraceContext) -> &mut Self {
         self.trace = Some(trace);
         self
@@ -193,12 +192,12 @@ pub struct Committed {
 }
 
 impl Committed {
-    /// The documents that were written, with their new versions.
+    /// Returns the documents that were written, with their new versions.
     pub fn documents(&self) -> &[SavedDocument] {
         &self.documents
     }
 
-    /// The events that were appended, in order.
+    /// Returns the ids of the events that were appended, in order.
     pub fn events(&self) -> &[EventId] {
         &self.events
     }

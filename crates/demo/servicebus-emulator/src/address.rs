@@ -1,23 +1,21 @@
-//! Addresses, in the several ways in which clients spell them.
+//! Parses link addresses, which clients spell in several ways.
 //!
-//! What lives here: finding the path in an address, and what of an entity it names. What does not:
-//! whether there is such an entity.
-//! Invariant: an address is only read; what is sent back is always the client's own spelling.
+//! Invariant: a client always gets its own spelling of an address back.
 
 /// What a link is attached to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Destination {
-    /// Where tokens are put.
+    /// The `$cbs` node, which takes tokens (claims-based security).
     Cbs,
-    /// Requests about an entity, whose path this is.
+    /// The `$management` node of the entity at this path.
     Management(String),
-    /// An entity's messages, by its path.
+    /// The queue, topic or subscription at this path.
     Entity(String),
 }
 
 const MANAGEMENT: &str = "/$management";
 
-/// Finds the place that an address names.
+/// Returns the node or entity that a link's address names.
 pub(crate) fn parse_destination(address: &str) -> Destination {
     let path = path(address);
     let lower = path.to_lowercase();
@@ -25,7 +23,8 @@ pub(crate) fn parse_destination(address: &str) -> Destination {
         return Destination::Cbs;
     }
     match lower.strip_suffix(MANAGEMENT) {
-        // Lower case may be longer or shorter: the path is cut, if it can be, where it was found.
+        // Keep the client's spelling of the path. Lower-casing can change a text's length, so fall
+        // back to the lower-case path if the cut is not valid.
         Some(entity) => {
             Destination::Management(path.get(..entity.len()).unwrap_or(entity).to_owned())
         }
@@ -38,7 +37,8 @@ pub(crate) fn key(address: &str) -> String {
     path(address).to_lowercase()
 }
 
-/// `orders` of `orders`, `/orders`, `sb://host/orders` and `amqps://host:5671/orders/`.
+/// Returns the path in an address. It is `orders` for each of `orders`, `/orders`,
+/// `sb://host/orders` and `amqps://host:5671/orders/`.
 fn path(address: &str) -> &str {
     let path = match address.split_once("://") {
         Some((_, rest)) => rest.split_once('/').map_or("", |(_, path)| path),

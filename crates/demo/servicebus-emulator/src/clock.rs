@@ -1,8 +1,6 @@
-//! The emulator's clock.
+//! The emulator's clock, which tests can move forward.
 //!
-//! What lives here: the one place where time is read, and moving it forward for tests. What does
-//! not: what time does to messages (`broker/`).
-//! Invariant: it never moves back because of a caller.
+//! Invariant: no call moves the clock back.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -30,13 +28,13 @@ impl Clock {
         }
     }
 
-    /// Milliseconds since 1970.
+    /// Returns the time in milliseconds since 1970.
     pub(crate) fn now_ms(&self) -> i64 {
         let passed = millis(self.started.elapsed());
         self.started_ms.saturating_add(passed).saturating_add(self.added_ms.load(Ordering::SeqCst))
     }
 
-    /// Moves it forward.
+    /// Moves the clock forward.
     pub(crate) fn advance(&self, by: Duration) {
         let _ = self.added_ms.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |added| {
             Some(added.saturating_add(millis(by)))
@@ -44,7 +42,7 @@ impl Clock {
     }
 }
 
-/// Whole milliseconds, as many as fit.
+/// Converts a duration to whole milliseconds, saturating at `i64::MAX`.
 pub(crate) fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }

@@ -1,9 +1,6 @@
-//! What the emulator has: queues, topics, subscriptions, and their settings.
+//! The emulator's configuration: queues, topics, subscriptions, and their settings.
 //!
-//! What lives here: the settings, their defaults, and reading them from TOML. What does not: what
-//! they do (`broker/`).
-//! Invariant: a configuration that was checked names no entity twice, and none that can't be
-//! addressed.
+//! Invariant: in a checked configuration, every entity has a unique name that clients can address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -31,21 +28,21 @@ pub const NAME_CHARS_MAX: usize = 260;
 pub struct Config {
     /// Where to listen; port 0 takes a free one.
     pub listen: SocketAddr,
-    /// The name of the key that opens the whole namespace.
+    /// The name of the shared access key, which grants access to the whole namespace.
     pub shared_access_key_name: String,
-    /// The key itself.
+    /// The shared access key.
     pub shared_access_key: String,
-    /// The SQLite file in which entities outlive the emulator; without it all is in memory. It is
-    /// made if it is not there, and one emulator at a time has it.
+    /// The SQLite file that keeps the entities across restarts. Without it, everything is in
+    /// memory. The file is created if it is missing, and only one emulator can use it at a time.
     pub data: Option<PathBuf>,
-    /// By name.
+    /// The queues, by name.
     pub queues: BTreeMap<String, Entity>,
-    /// By name.
+    /// The topics, by name.
     pub topics: BTreeMap<String, Topic>,
 }
 
 impl Default for Config {
-    /// A free port of this machine alone, a key that everybody knows, and no entities.
+    /// Returns a free loopback port, a publicly known key, and no entities.
     fn default() -> Self {
         Self {
             listen: (Ipv4Addr::LOCALHOST, 0).into(),
@@ -75,7 +72,7 @@ impl std::fmt::Debug for Config {
 pub struct Entity {
     /// Whether every message needs a session, and every receiver locks one.
     pub requires_session: bool,
-    /// How long a message-id is remembered; without it, repeated ids are messages like others.
+    /// How long duplicate detection remembers a message id. `None` turns duplicate detection off.
     #[serde(deserialize_with = "optional_duration")]
     pub duplicate_detection_window: Option<Duration>,
     /// Whether the rules of a partitioned entity apply to batches and duplicate detection.
@@ -85,14 +82,14 @@ pub struct Entity {
     /// How long a message or a session is locked for its receiver.
     #[serde(deserialize_with = "duration")]
     pub lock_duration: Duration,
-    /// After so many deliveries without success a message goes to the dead-letter queue.
+    /// A message goes to the dead-letter queue after this many unsuccessful deliveries.
     pub max_delivery_count: u32,
-    /// How long messages live that don't say so themselves, and the longest that any lives.
+    /// The time to live of messages that set none, and the upper limit for those that set one.
     #[serde(deserialize_with = "optional_duration")]
     pub default_time_to_live: Option<Duration>,
-    /// Whether a message that outlived its time goes to the dead-letter queue, or nowhere.
+    /// Whether an expired message goes to the dead-letter queue. Otherwise it is deleted.
     pub dead_letter_on_expiration: bool,
-    /// How much it holds in bytes of messages, its dead letters not counted.
+    /// The entity's capacity in bytes of messages, not counting its dead letters.
     pub max_entity_bytes: u64,
 }
 
@@ -117,17 +114,17 @@ impl Default for Entity {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Topic {
-    /// How long a message-id is remembered; without it, repeated ids are messages like others.
+    /// How long duplicate detection remembers a message id. `None` turns duplicate detection off.
     #[serde(deserialize_with = "optional_duration")]
     pub duplicate_detection_window: Option<Duration>,
     /// Whether the rules of a partitioned entity apply to batches and duplicate detection.
     pub enable_partitioning: bool,
     /// The largest message, in bytes.
     pub max_message_bytes: u64,
-    /// How long messages live that don't say so themselves, and the longest that any lives.
+    /// The time to live of messages that set none, and the upper limit for those that set one.
     #[serde(deserialize_with = "optional_duration")]
     pub default_time_to_live: Option<Duration>,
-    /// By name. Each gets a copy of every message; there are no filters.
+    /// The subscriptions, by name. Each gets a copy of every message; there are no filters.
     pub subscriptions: BTreeMap<String, Entity>,
 }
 
@@ -151,7 +148,7 @@ impl Topic {
         self
     }
 
-    /// Returns the settings of the entity that takes messages in.
+    /// Returns the settings of the topic's own entity, to which senders attach.
     pub(crate) fn to_entity(&self) -> Entity {
         Entity {
             duplicate_detection_window: self.duplicate_detection_window,
@@ -185,10 +182,10 @@ impl Config {
         self
     }
 
-    /// Reads it from TOML and checks it.
+    /// Parses a configuration from TOML and checks it.
     ///
     /// # Errors
-    /// When a setting is unknown, has the wrong type or a value that can't be.
+    /// When a setting is unknown, has the wrong type or has an invalid value.
     pub fn from_toml(text: &str) -> Result<Self> {
         let config: Self = toml::from_str(text).map_err(|error| Error::Syntax(Box::new(error)))?;
         config.check()?;

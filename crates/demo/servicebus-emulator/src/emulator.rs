@@ -1,7 +1,7 @@
-//! The emulator as a whole: starting, stopping, looking, moving its clock.
+//! The emulator's public handle, its listener and its timer task.
 //!
-//! What lives here: the listener, and the task that does what is due. What does not: connections.
-//! Invariant: when it was stopped or dropped, its port is free and no task of it runs.
+//! Invariant: after the emulator is stopped or dropped, its port is free and none of its tasks
+//! runs.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,14 +23,15 @@ use crate::shared::Shared;
 
 /// How many clients may be connected at once.
 const CONNECTIONS_MAX: usize = 1_000;
-/// How long connections have to say goodbye.
+/// How long connections have to close in order when the emulator stops.
 const STOP_WITHIN: Duration = Duration::from_secs(3);
-/// After a connection could not be taken, until the next try.
+/// The pause after a failed accept.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
-/// The longest sleep of whoever does what is due.
+/// The longest sleep of the task that runs the timers.
 const NAP: Duration = Duration::from_secs(3_600);
 
-/// A running emulator. Dropping it ends it at once; [`Emulator::stop`] lets clients know.
+/// A running emulator. Dropping it cuts all connections at once; [`Emulator::stop`] closes them in
+/// order.
 #[derive(Debug)]
 pub struct Emulator {
     address: SocketAddr,
@@ -43,7 +44,8 @@ impl Emulator {
     /// Starts the emulator. Clients can connect when this returns.
     ///
     /// # Errors
-    /// When the configuration can't be, its address can't be bound, or its file can't be had.
+    /// When the configuration is invalid, the address can't be bound, or the data file can't be
+    /// used.
     pub async fn start(config: Config) -> Result<Self> {
         config.check()?;
         let listen = config.listen;
@@ -67,7 +69,7 @@ impl Emulator {
         Ok(Self { address, shared, stop, tasks })
     }
 
-    /// Returns the address that it listens on.
+    /// Returns the address that the emulator listens on.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
@@ -84,8 +86,8 @@ impl Emulator {
         )
     }
 
-    /// Returns a view of an entity: `orders`, `topic/Subscriptions/name`, or either's
-    /// `$DeadLetterQueue`.
+    /// Returns a view of an entity. The path is `orders` or `topic/Subscriptions/name`, optionally
+    /// followed by `/$DeadLetterQueue`.
     #[must_use]
     pub fn entity(&self, path: &str) -> EntityView<'_> {
         EntityView { shared: &self.shared, path: path.to_owned() }
@@ -109,14 +111,15 @@ impl Emulator {
         self.shared.connections.load(Ordering::Relaxed)
     }
 
-    /// Returns how many of those connections were WebSockets.
+    /// Returns how many of the connections so far were WebSockets.
     #[must_use]
     pub fn websockets(&self) -> u64 {
         self.shared.websockets.load(Ordering::Relaxed)
     }
 
-    /// Moves its clock forward and does what has become due: locks and windows end, messages expire
-    /// or appear, as if the time had passed. Clients' own clocks stay as they are.
+    /// Moves the emulator's clock forward, as if the time had passed: locks and duplicate detection
+    /// windows end, messages expire, and scheduled messages appear. The clients' clocks do not
+    /// move.
     pub fn advance(&self, by: Duration) {
         self.shared.broker.clock.advance(by);
         self.shared.broker.advance();
@@ -128,7 +131,7 @@ impl Emulator {
     pub async fn stop(mut self) {
         self.stop.cancel();
         let ended = async { while self.tasks.join_next().await.is_some() {} };
-        // Whoever is still there is ended by dropping the set.
+        // The tasks that are still running after the timeout are aborted.
         let _ = timeout(STOP_WITHIN, ended).await;
         self.tasks.shutdown().await;
     }
@@ -149,7 +152,7 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, stop: CancellationTo
             () = stop.cancelled() => break,
         };
         let Ok((socket, _)) = accepted else {
-            // No file descriptors, most likely: some will be free soon.
+            // The process has probably run out of file descriptors, so wait for some to be closed.
             sleep(ACCEPT_AGAIN).await;
             continue;
         };
@@ -166,11 +169,12 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, stop: CancellationTo
     while clients.join_next().await.is_some() {}
 }
 
-/// Does what is due, when it is due.
+/// Runs the broker's timers when they are due.
 async fn run_timers(shared: Arc<Shared>, stop: CancellationToken) {
     let mut changes = shared.broker.watch_changes();
     loop {
-        // First: a change that comes while the clock is read must not be slept through.
+        // Mark changes as seen before running the timers, so that a change made meanwhile ends the
+        // sleep below.
         changes.mark_unchanged();
         let next_ms = shared.broker.advance();
         let left_ms = next_ms.map(|at| at.saturating_sub(shared.broker.clock.now_ms()).max(1));

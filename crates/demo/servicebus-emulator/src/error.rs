@@ -1,7 +1,5 @@
-//! What can go wrong with the emulator itself.
+//! The errors of configuring and starting the emulator.
 //!
-//! What lives here: errors of its configuration and its start. What does not: errors for clients
-//! (`refusal.rs`).
 //! Invariant: no message holds a key or a payload.
 
 /// Why an emulator was not started.
@@ -11,12 +9,12 @@ pub enum Error {
     /// The configuration can't be read.
     #[error("the configuration can't be read")]
     Syntax(#[source] Box<toml::de::Error>),
-    /// The configuration asks for what can't be.
+    /// The configuration has an invalid name or value.
     #[error("{name}: {problem}")]
     Config {
-        /// The entity, or the setting.
+        /// The name of the entity or the setting.
         name: String,
-        /// What is wrong with it.
+        /// What is wrong with the entity or the setting.
         problem: String,
     },
     /// The address can't be bound.
@@ -24,22 +22,22 @@ pub enum Error {
     Listen {
         /// The address.
         address: std::net::SocketAddr,
-        /// Why not.
+        /// The operating system's error.
         #[source]
         source: std::io::Error,
     },
-    /// The file of the entities can't be used.
+    /// The data file can't be used.
     #[error("data {}: {problem}", .path.display())]
     Data {
         /// The file.
         path: std::path::PathBuf,
-        /// What was wanted of it, or what is wrong with it.
+        /// The operation that failed, or what is wrong with the file.
         problem: &'static str,
-        /// Why not.
+        /// SQLite's error, if there is one.
         #[source]
         source: Option<rusqlite::Error>,
     },
 }
 
-/// The result of starting.
+/// The result of configuring or starting an emulator.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -1,8 +1,6 @@
 //! Faults on demand, for tests.
 //!
-//! What lives here: what is to go wrong, and asking whether it is this transfer's turn. What does
-//! not: doing it (`connection/`).
-//! Invariant: a fault that was asked for N transfers hits the next N and no others.
+//! Invariant: a fault that is set for N transfers hits the next N transfers and no others.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -20,36 +18,36 @@ const COMMANDS_MAX: usize = 256;
 /// What an entity may be used for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Status {
-    /// For everything.
+    /// The entity allows sending and receiving.
     #[default]
     Active,
-    /// For nothing.
+    /// The entity allows neither sending nor receiving.
     Disabled,
-    /// For receiving alone.
+    /// The entity allows only receiving.
     SendDisabled,
-    /// For sending alone.
+    /// The entity allows only sending.
     ReceiveDisabled,
 }
 
-/// What every connection is to do now.
+/// An instruction that is broadcast to all connections.
 #[derive(Debug, Clone)]
 pub(crate) enum Command {
-    /// Take away the links to an entity.
+    /// Detach all links to an entity.
     DetachLinks { key: String, refusal: Refusal },
     /// Give an entity's senders the credit that was withheld.
     GiveCredit { key: String },
     /// Forget all tokens.
     ExpireTokens,
-    /// Close, saying why.
+    /// Close the connection with this error.
     Close(Refusal),
-    /// End without a word.
+    /// Drop the connection without a close frame.
     Drop,
 }
 
-/// What becomes of a transfer.
+/// What the injected faults do to an incoming transfer.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// It is stored; its answer may get lost.
+    /// The transfer is stored, but its answer may be withheld.
     Store {
         answer: AnswerMode,
     },
@@ -61,7 +59,7 @@ pub(crate) enum Verdict {
 pub(crate) enum AnswerMode {
     Given,
     Lost,
-    /// The connection ends before it.
+    /// The connection is dropped before the answer is sent.
     Dropped,
 }
 
@@ -110,7 +108,7 @@ impl FaultState {
         self.lock().token_lifetime
     }
 
-    /// Whether the next token is refused.
+    /// Returns whether to refuse this put-token request, and counts it against the fault.
     pub(crate) fn take_token_refusal(&self) -> bool {
         let mut state = self.lock();
         let refuses = state.refuse_tokens > 0;
@@ -118,7 +116,8 @@ impl FaultState {
         refuses
     }
 
-    /// Returns whether the next token's answer waits for the one after it.
+    /// Returns whether to hold back the reply to this put-token request, and counts it against the
+    /// fault.
     pub(crate) fn is_token_answer_late(&self) -> bool {
         let mut state = self.lock();
         let late = state.late_token_answers > 0;
@@ -131,7 +130,7 @@ impl FaultState {
         self.lock().entities.get(key).is_some_and(|faults| faults.withholds_credit)
     }
 
-    /// Whether an entity may be sent to.
+    /// Checks that the entity's status allows sending.
     pub(crate) fn check_send(&self, key: &str) -> Result<(), Refusal> {
         match self.status(key) {
             Status::Active | Status::ReceiveDisabled => Ok(()),
@@ -139,7 +138,7 @@ impl FaultState {
         }
     }
 
-    /// Whether an entity may be received from.
+    /// Checks that the entity's status allows receiving.
     pub(crate) fn check_receive(&self, key: &str) -> Result<(), Refusal> {
         match self.status(key) {
             Status::Active | Status::SendDisabled => Ok(()),
@@ -151,7 +150,7 @@ impl FaultState {
         self.lock().entities.get(key).map(|faults| faults.status).unwrap_or_default()
     }
 
-    /// What is to become of a transfer that has just come.
+    /// Decides which fault, if any, applies to an incoming transfer.
     pub(crate) fn decide_transfer(&self, key: &str, now_ms: i64) -> Verdict {
         if let Err(refusal) = self.check_send(key) {
             return Verdict::Reject(refusal);
@@ -218,7 +217,7 @@ impl Faults<'_> {
     }
 
     fn send_command(&self, command: Command) {
-        // Nobody is connected: then there is nobody to hear it.
+        // Sending fails only if no client is connected, and then there is nothing to do.
         let _ = self.state.commands.send(command);
     }
 
@@ -236,7 +235,8 @@ impl Faults<'_> {
         });
     }
 
-    /// Rejects transfers as `com.microsoft:server-busy` for a while of the emulator's clock.
+    /// Rejects transfers with `com.microsoft:server-busy` for `duration`, measured by the
+    /// emulator's clock.
     pub fn throttle_for(&self, path: &str, duration: Duration) {
         let until = self.broker.clock.now_ms().saturating_add(millis(duration));
         self.update_entity(path, |faults| faults.throttled_until_ms = Some(until));
@@ -266,7 +266,7 @@ impl Faults<'_> {
         }
     }
 
-    /// Switches an entity off or on. Links that it then can't serve are taken away with
+    /// Sets an entity's status. Any status but `Active` detaches all links to the entity with
     /// `com.microsoft:entity-disabled`.
     pub fn set_status(&self, path: &str, status: Status) {
         self.update_entity(path, |faults| faults.status = status);
@@ -276,7 +276,7 @@ impl Faults<'_> {
         }
     }
 
-    /// Takes away all links to an entity, senders' and receivers', with a condition.
+    /// Detaches all sender and receiver links of an entity with the error `condition`.
     pub fn detach_links(&self, path: &str, condition: &str) {
         let refusal = Refusal::new(condition, "Detached by the emulator on demand.");
         self.send_command(Command::DetachLinks { key: key(path), refusal });
@@ -300,24 +300,25 @@ impl Faults<'_> {
         self.state.lock().refuse_tokens = requests;
     }
 
-    /// Answers the next put-token requests only when their connection makes another one, just
-    /// before that one's answer.
+    /// Holds back the replies to the next `requests` put-token requests. They are sent just before
+    /// the reply to a later put-token request on the same connection.
     pub fn answer_tokens_late(&self, requests: u64) {
         self.state.lock().late_token_answers = requests;
     }
 
-    /// Lets every token expire now: links are taken away with `amqp:unauthorized-access`.
+    /// Expires every token at once, and detaches the links to entities with
+    /// `amqp:unauthorized-access`.
     pub fn expire_tokens(&self) {
         self.send_command(Command::ExpireTokens);
     }
 
-    /// Lets tokens that come from now on be valid for no longer than this, whatever they say.
+    /// Limits the lifetime of tokens that arrive from now on, whatever expiry they carry.
     pub fn set_token_lifetime(&self, lifetime: Option<Duration>) {
         self.state.lock().token_lifetime = lifetime;
     }
 
-    /// Holds back every frame of the emulator for so long; frames keep their order, and what comes
-    /// in is read at once.
+    /// Delays every outgoing frame by `latency`. Frames keep their order, and incoming frames are
+    /// not delayed.
     pub fn set_latency(&self, latency: Duration) {
         self.state.lock().latency = latency;
     }

@@ -1,9 +1,7 @@
-//! A connection as a fuzzer feeds it, and the invariants that it looks for.
+//! Entry points for fuzzers: a connection that takes arbitrary bytes, and a service for a fuzzed
+//! client.
 //!
-//! What lives here: a connection with a link of every kind, and random bytes after that; and the
-//! service's side of a connection, for fuzzing a client. What does not: who calls it
-//! (`harness/fuzz/`, and the tests on random bytes).
-//! Invariant: for no bytes whatever does a connection panic, loop, or write what is no frame.
+//! Invariant: no input makes a connection panic, loop or write an invalid frame.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,7 +41,9 @@ pub fn prelude() -> Vec<Bytes> {
     let sources = ["orders", "$cbs", "orders/$management", "topic/subscriptions/all", "sessions"];
     for (handle, address) in (10..).zip(sources) {
         let mut attach = link("r", handle, Role::Receiver, address, "me");
-        if let Some(source) = attach.source.as_mut().filter(|_| address == "sessions") {
+        if address == "sessions"
+            && let Some(source) = &mut attach.source
+        {
             let any = (Symbol::from("com.microsoft:session-filter"), Value::Null);
             source.filter = Some(OrderedMap::from_iter([any]));
         }
@@ -56,7 +56,7 @@ pub fn prelude() -> Vec<Bytes> {
 /// Feeds raw bytes to a connection that has received the prelude.
 ///
 /// # Panics
-/// If an invariant does not hold: that is what a fuzzer looks for.
+/// If the connection breaks an invariant. A fuzzer reports that panic as a finding.
 pub fn connection(bytes: &[u8]) {
     let sessions = Entity { requires_session: true, ..Entity::default() };
     let config = Config::default()
@@ -139,12 +139,12 @@ pub fn refusal(what: RefusalScope, condition: &str, description: &str) -> Bytes 
     frame.unwrap_or_default()
 }
 
-/// What [`refusal`] is about.
+/// What a [`refusal`] frame refuses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefusalScope {
-    /// All transfers up to this number.
+    /// All transfers up to this delivery id.
     Transfers(u32),
-    /// The link of this handle.
+    /// The link with this handle.
     Link(u32),
     /// The session.
     Session,
@@ -161,7 +161,7 @@ fn feed(connection: &mut Connection, bytes: &[u8]) {
 fn check_output(connection: &mut Connection, greeted: bool) {
     let mut output = BytesMut::new();
     while let Some(bytes) = connection.pop_due(Instant::now()) {
-        // The headers and the frames of SASL, which come first.
+        // Skip the protocol headers and the SASL frames at the start.
         if greeted && output.is_empty() && (bytes.starts_with(b"AMQP") || bytes.get(5) == Some(&1))
         {
             continue;

@@ -1,8 +1,6 @@
-//! What an entity holds, for tests.
+//! Read-only views of an entity's messages and counters, for tests.
 //!
-//! What lives here: messages as they are stored, and what was counted. What does not: changing
-//! them.
-//! Invariant: looking changes nothing; what is due is not done by it.
+//! Invariant: a view changes nothing, and does not run due timers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,20 +18,20 @@ use crate::shared::{Counts, Shared};
 /// The state of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MessageState {
-    /// It waits for a receiver.
+    /// The message waits for a receiver.
     Active,
-    /// A receiver holds it.
+    /// A receiver holds the message's lock.
     Locked,
-    /// It can be had by its number alone.
+    /// The message can be received only by its sequence number.
     Deferred,
-    /// It is to appear later.
+    /// The message becomes available at its scheduled time.
     Scheduled,
 }
 
 /// A property's or an annotation's value.
 #[derive(Debug, Clone, PartialEq)]
 pub enum PropertyValue {
-    /// Nothing.
+    /// A null value.
     Null,
     /// A string.
     Text(String),
@@ -41,9 +39,9 @@ pub enum PropertyValue {
     Symbol(String),
     /// A boolean.
     Boolean(bool),
-    /// A number of any whole type.
+    /// An integer of any width.
     Integer(i128),
-    /// A number with a fraction.
+    /// A floating-point number.
     Float(f64),
     /// Milliseconds since 1970.
     Timestamp(i64),
@@ -59,45 +57,45 @@ pub enum PropertyValue {
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct StoredMessage {
-    /// Its number in its entity.
+    /// The message's sequence number in its entity.
     pub sequence_number: i64,
-    /// Where it stands.
+    /// The message's state.
     pub state: MessageState,
-    /// How often it was delivered without success.
+    /// The number of unsuccessful deliveries.
     pub delivery_count: u32,
-    /// As text, whatever its type.
+    /// The message id, formatted as text whatever its AMQP type is.
     pub message_id: Option<String>,
-    /// The group-id.
+    /// The session id, which AMQP calls `group-id`.
     pub session_id: Option<String>,
-    /// The label.
+    /// The subject, which Service Bus also calls the label.
     pub subject: Option<String>,
-    /// Its type of content.
+    /// The media type of the body.
     pub content_type: Option<String>,
-    /// As text, whatever its type.
+    /// The correlation id, formatted as text whatever its AMQP type is.
     pub correlation_id: Option<String>,
-    /// Where answers are wanted.
+    /// The `reply-to` address.
     pub reply_to: Option<String>,
-    /// Where it is for.
+    /// The `to` address.
     pub to: Option<String>,
-    /// How long it lives by its own header.
+    /// The time to live from the message's header.
     pub time_to_live: Option<Duration>,
-    /// Whether its header says so.
+    /// The `durable` flag from the message's header.
     pub durable: bool,
     /// Application properties.
     pub application_properties: BTreeMap<String, PropertyValue>,
     /// Message annotations as they were sent.
     pub annotations: BTreeMap<String, PropertyValue>,
-    /// The bytes of its data sections.
+    /// The concatenated bytes of the message's data sections.
     pub body: Vec<u8>,
-    /// All of it on the wire, as it was sent.
+    /// The size of the whole encoded message, as it was sent.
     pub wire_bytes: usize,
-    /// Why it is a dead letter.
+    /// The reason for which the message was dead-lettered.
     pub dead_letter_reason: Option<String>,
-    /// What is said beside the reason.
+    /// The description that accompanies the dead-letter reason.
     pub dead_letter_description: Option<String>,
 }
 
-/// A queue, topic, subscription or dead-letter queue, looked at from outside.
+/// A read-only view of a queue, topic, subscription or dead-letter queue.
 #[derive(Debug, Clone)]
 pub struct EntityView<'a> {
     pub(crate) shared: &'a Shared,
@@ -114,14 +112,14 @@ impl EntityView<'_> {
         all.unwrap_or_default()
     }
 
-    /// Returns all messages of its dead-letter queue.
+    /// Returns all messages in the entity's dead-letter queue.
     #[must_use]
     pub fn dead_letters(&self) -> Vec<StoredMessage> {
         let path = format!("{}/$DeadLetterQueue", self.path);
         EntityView { shared: self.shared, path }.messages()
     }
 
-    /// Returns its counters.
+    /// Returns the entity's counters.
     #[must_use]
     pub fn counts(&self) -> Counts {
         self.shared.counts(&key(&self.path))

@@ -1,9 +1,8 @@
-//! A local Azure Service Bus for development and tests.
+//! A local Azure Service Bus for development and tests. It speaks the AMQP 1.0 that Microsoft's
+//! clients need, keeps entities in memory or in a file, and injects faults on demand. It has none
+//! of the service's HTTP interfaces.
 //!
-//! What lives here: a server that speaks AMQP 1.0 as far as Microsoft's own clients need it, with
-//! queues, topics and subscriptions in memory, or in a file too, and faults on demand. What does
-//! not: the service's HTTP interfaces.
-//! Invariant: what comes in over the wire can end its own connection, but nothing else.
+//! Invariant: bad input from a client can end that client's connection, but nothing else.
 //!
 //! ```
 //! use postrider_servicebus_emulator::{Config, Emulator, Entity};

@@ -1,9 +1,7 @@
 //! The emulator as a program.
 //!
-//! What lives here: its arguments, and its end by a signal. What does not: what it does (the
-//! library).
-//! Invariant: standard output has the connection string as its first line, once clients can
-//! connect.
+//! Invariant: the first line of standard output is the connection string. It is printed once
+//! clients can connect.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -1,7 +1,5 @@
 //! The errors that clients receive.
 //!
-//! What lives here: conditions, descriptions, and the number that goes with them in answers to
-//! requests. What does not: who decides.
 //! Invariant: a description holds no payload and no token.
 
 use fe2o3_amqp_types::definitions::{Error, ErrorCondition, Fields};
@@ -10,15 +8,15 @@ use serde_amqp::primitives::Symbol;
 
 use crate::wire;
 
-/// Conditions that Azure Service Bus uses beside those of AMQP itself.
+/// The error conditions that Azure Service Bus uses: its own and those of AMQP.
 pub mod condition {
-    /// Too many requests: wait and come again.
+    /// The service is throttling; retry later.
     pub const SERVER_BUSY: &str = "com.microsoft:server-busy";
-    /// The service took too long, or nothing came in time.
+    /// The operation timed out, or no session became available in time.
     pub const TIMEOUT: &str = "com.microsoft:timeout";
     /// An administrator has switched the entity off.
     pub const ENTITY_DISABLED: &str = "com.microsoft:entity-disabled";
-    /// An argument has a value that can't be.
+    /// An argument has an invalid value.
     pub const ARGUMENT_ERROR: &str = "com.microsoft:argument-error";
     /// Another receiver holds the session.
     pub const SESSION_CANNOT_BE_LOCKED: &str = "com.microsoft:session-cannot-be-locked";
@@ -26,13 +24,13 @@ pub mod condition {
     pub const SESSION_LOCK_LOST: &str = "com.microsoft:session-lock-lost";
     /// The message's lock has expired.
     pub const MESSAGE_LOCK_LOST: &str = "com.microsoft:message-lock-lost";
-    /// No message has this number.
+    /// No message has this sequence number.
     pub const MESSAGE_NOT_FOUND: &str = "com.microsoft:message-not-found";
-    /// A receiver's wish to dead-letter a message.
+    /// A receiver rejects a message with this condition to dead-letter it.
     pub const DEAD_LETTER: &str = "com.microsoft:dead-letter";
     /// There is no such entity.
     pub const NOT_FOUND: &str = "amqp:not-found";
-    /// It can't be done with this entity, or not now.
+    /// The operation is not allowed on this entity, or not in this state.
     pub const NOT_ALLOWED: &str = "amqp:not-allowed";
     /// The token is missing, wrong or expired.
     pub const UNAUTHORIZED: &str = "amqp:unauthorized-access";
@@ -40,33 +38,33 @@ pub mod condition {
     pub const RESOURCE_LIMIT: &str = "amqp:resource-limit-exceeded";
     /// A message is larger than its link allows.
     pub const MESSAGE_SIZE: &str = "amqp:link:message-size-exceeded";
-    /// More messages than the link has credit for.
+    /// A sender has sent more messages than its link has credit for.
     pub const TRANSFER_LIMIT: &str = "amqp:link:transfer-limit-exceeded";
-    /// The link is taken away; attach again.
+    /// The service has detached the link; attach again.
     pub const DETACH_FORCED: &str = "amqp:link:detach-forced";
-    /// The connection is taken away; connect again.
+    /// The service has closed the connection; connect again.
     pub const CONNECTION_FORCED: &str = "amqp:connection:forced";
-    /// Bytes are no AMQP.
+    /// The bytes are not valid AMQP.
     pub const DECODE_ERROR: &str = "amqp:decode-error";
-    /// A frame is not as the specification has it.
+    /// A frame violates the specification.
     pub const FRAMING_ERROR: &str = "amqp:connection:framing-error";
-    /// Nothing like this is known here.
+    /// The operation is not implemented.
     pub const NOT_IMPLEMENTED: &str = "amqp:not-implemented";
     /// The service failed.
     pub const INTERNAL_ERROR: &str = "amqp:internal-error";
-    /// The session has no link of this handle.
+    /// The session has no link with this handle.
     pub const UNATTACHED_HANDLE: &str = "amqp:session:unattached-handle";
     /// The link's name or handle is in use.
     pub const HANDLE_IN_USE: &str = "amqp:session:handle-in-use";
 }
 
-/// A condition as it is spelled on the wire.
+/// Returns a condition's name as it is spelled on the wire.
 pub(crate) fn condition_name(condition: &ErrorCondition) -> String {
     let spelled = wire::encode(condition).and_then(|bytes| wire::decode::<Symbol>(&bytes));
     spelled.map(|Symbol(name)| name).unwrap_or_default()
 }
 
-/// A condition and what goes with it.
+/// An AMQP error for a client: a condition and its description.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Refusal {
     pub condition: String,
@@ -78,7 +76,7 @@ impl Refusal {
         Self { condition: condition.to_owned(), description: description.into() }
     }
 
-    /// Converts it to the error that ends a link, a session or a connection.
+    /// Converts the refusal to the error that ends a link, a session or a connection.
     pub(crate) fn to_error(&self) -> Error {
         Error {
             condition: ErrorCondition::Custom(Symbol::new(self.condition.as_str())),
@@ -88,7 +86,7 @@ impl Refusal {
         }
     }
 
-    /// Converts it to the outcome that rejects a message.
+    /// Converts the refusal to the outcome that rejects a message.
     pub(crate) fn to_rejected(&self) -> DeliveryState {
         DeliveryState::Rejected(Rejected { error: Some(self.to_error()) })
     }

@@ -1,7 +1,5 @@
-//! Requests to a node, and answers to them.
+//! Decodes requests to the `$cbs` and `$management` nodes, and encodes the replies.
 //!
-//! What lives here: taking a request apart and putting an answer together. What does not: what is
-//! asked for (`cbs.rs`, `management/`).
 //! Invariant: an answer's correlation-id is the request's message-id, of the same type.
 
 use bytes::Bytes;
@@ -19,7 +17,7 @@ use crate::wire::{self, Malformed, scan};
 const VALUE_SECTION: [u8; 3] = [0x00, 0x53, 0x77];
 const VALUE_CODE: u64 = 0x77;
 
-/// A request.
+/// A decoded request to a `$cbs` or `$management` node.
 pub(crate) struct Request {
     pub id: Option<MessageId>,
     pub reply_to: Option<String>,
@@ -56,13 +54,13 @@ impl Request {
         }
     }
 
-    /// A field of a body that is a map.
+    /// Returns a field of the body, if the body is a map.
     pub(crate) fn field(&self, name: &str) -> Option<&Value> {
         let Value::Map(map) = &self.body else { return None };
         field(map, name)
     }
 
-    /// Puts the answer together.
+    /// Encodes the reply to this request.
     pub(crate) fn answer(
         &self,
         properties: ApplicationProperties,
@@ -87,12 +85,12 @@ impl Request {
     }
 }
 
-/// A field of a map, whose keys may be strings or symbols.
+/// Returns a field of a map whose keys may be strings or symbols.
 pub(crate) fn field<'a>(map: &'a OrderedMap<Value, Value>, name: &str) -> Option<&'a Value> {
     map.iter().find(|(key, _)| as_text(key) == Some(name)).map(|(_, value)| value)
 }
 
-/// A whole number of any type.
+/// Returns an integer of any AMQP type as an `i64`, if it fits.
 pub(crate) fn integer(value: &Value) -> Option<i64> {
     match value {
         Value::Ubyte(number) => Some(i64::from(*number)),
@@ -116,7 +114,7 @@ pub(crate) fn elements(value: &Value) -> Option<&[Value]> {
     }
 }
 
-/// A map with strings as keys.
+/// Builds a map with strings as keys.
 pub(crate) fn map<const N: usize>(fields: [(&str, Value); N]) -> Value {
     let pairs = fields.into_iter().map(|(name, value)| (Value::String(name.to_owned()), value));
     Value::Map(OrderedMap::from_iter(pairs))
@@ -129,14 +127,15 @@ pub(crate) fn binary(bytes: &[u8]) -> Value {
 /// An answer to a request.
 #[derive(Debug)]
 pub(crate) struct Reply {
-    /// The entity whose node was asked; none for tokens.
+    /// The key of the entity for a `$management` request; `None` for a `$cbs` request.
     pub node: Option<String>,
-    /// Where the client wants to have it, if it says.
+    /// The `reply-to` address of the request, if it has one.
     pub reply_to: Option<String>,
     pub bytes: Bytes,
 }
 
-/// A value as an application property may have it.
+/// Converts a value to the simple type that application properties need. Returns `None` for other
+/// values, such as lists and maps.
 pub(crate) fn to_simple_value(value: &Value) -> Option<SimpleValue> {
     Some(match value.clone() {
         Value::Null => SimpleValue::Null,

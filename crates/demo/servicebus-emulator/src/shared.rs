@@ -1,7 +1,6 @@
 //! What all connections of one emulator share.
 //!
-//! What lives here: the broker, the faults, the counters. What does not: sockets.
-//! Invariant: counters only grow; each is raised by the one place that does what it counts.
+//! Invariant: counters only grow.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,23 +11,23 @@ use crate::config::Config;
 use crate::error::Result;
 use crate::faults::{FaultState, Faults};
 
-/// What an entity has seen since the emulator started.
+/// An entity's counters since the emulator started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Counts {
-    /// Deliveries that came whole from senders, rejected ones too.
+    /// Complete deliveries from senders, including rejected ones.
     pub transfers: u64,
     /// Transfers that were batches.
     pub batches: u64,
     /// Messages that were stored, or scheduled.
     pub messages: u64,
-    /// Messages that were dropped as repetitions.
+    /// Messages that duplicate detection dropped.
     pub duplicates: u64,
     /// Transfers that were rejected.
     pub rejected: u64,
-    /// Transfers for which their link had been waiting: none before them was still unanswered. A
-    /// sender that awaits each transfer has as many as transfers, one that has several in flight
-    /// has fewer.
+    /// Transfers that arrived when no earlier transfer of their link was unanswered. This equals
+    /// `transfers` for a sender that awaits each transfer, and is lower for a sender that has
+    /// several in flight.
     pub round_trips: u64,
     /// Links that senders attached.
     pub sender_links: u64,
@@ -76,7 +75,7 @@ impl Shared {
             put_tokens: AtomicU64::new(0),
             connections: AtomicU64::new(0),
             websockets: AtomicU64::new(0),
-            // 0 is nobody.
+            // Link ids start at 1.
             links: AtomicU64::new(1),
         }
     }
@@ -86,7 +85,7 @@ impl Shared {
         Faults { state: &self.faults, broker: &self.broker }
     }
 
-    /// A number that no other link has.
+    /// Returns a new, unique link id.
     pub(crate) fn next_link(&self) -> LinkId {
         self.links.fetch_add(1, Ordering::Relaxed)
     }

@@ -1,8 +1,7 @@
-//! Who may use which entity: shared access signatures, and what a connection has shown.
+//! Verifies shared access signatures, and tracks which entities a connection may use.
 //!
-//! What lives here: checking a signature, remembering what it opens and until when. What does not:
-//! the request that carries it (`cbs.rs`).
-//! Invariant: a token is never kept, logged or returned; only what it opens is.
+//! Invariant: a token is never stored, logged or returned. Only its audience and its expiry are
+//! kept.
 
 use std::collections::HashMap;
 
@@ -20,11 +19,12 @@ use crate::refusal::{Refusal, condition};
 const AUDIENCES_MAX: usize = 1_024;
 const SAS_PREFIX: &str = "SharedAccessSignature ";
 
-/// What a connection may use, by lower-case path, until a time in milliseconds since 1970.
+/// A connection's authorizations: the lower-case path of each token's audience, with its expiry in
+/// milliseconds since 1970.
 #[derive(Debug, Default)]
 pub(crate) struct Tokens {
     open: HashMap<String, i64>,
-    /// The connection proved by its user name and password that it may use everything.
+    /// Whether the connection logged in with SASL PLAIN, which grants access to everything.
     everything: bool,
 }
 
@@ -46,7 +46,7 @@ impl Tokens {
         self.open.clear();
     }
 
-    /// Whether the connection may use an entity now.
+    /// Checks that the connection has an unexpired token for the entity `key`.
     pub(crate) fn check(&self, key: &str, now_ms: i64) -> Result<(), Refusal> {
         let mut until = None;
         for (audience, one) in &self.open {
@@ -65,7 +65,7 @@ impl Tokens {
         }
     }
 
-    /// When the next token expires.
+    /// Returns when the next token expires.
     pub(crate) fn next_expiry_ms(&self, now_ms: i64) -> Option<i64> {
         self.open.values().copied().filter(|until| *until > now_ms).min()
     }
@@ -85,9 +85,9 @@ fn is_audience_of(audience: &str, key: &str) -> bool {
     }
 }
 
-/// Looks at a token for an audience; until when it is valid, in milliseconds since 1970.
+/// Verifies a token for `audience`, and returns its expiry in milliseconds since 1970.
 ///
-/// Tokens that are no shared access signatures are taken as they are: nobody here could check them.
+/// The emulator can check only shared access signatures. It accepts any other token for one hour.
 pub(crate) fn verify(
     config: &Config,
     token: &str,

@@ -1,7 +1,5 @@
-//! What happens to every request before its handler, and to every answer after it.
+//! Checks each request's `Host`, `Origin` and body, and adds security headers to each response.
 //!
-//! What lives here: the checks of `Host` and `Origin`, reading the body, and security headers. What
-//! does not: connections (`server.rs`).
 //! Invariant: a refusal repeats nothing that the client has sent.
 
 use std::net::IpAddr;
@@ -32,7 +30,8 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
     ("cache-control", "no-store"),
 ];
 
-/// An extension of a request for a health path whose `Host` is not one of the server's names.
+/// A request extension that marks a request to a health path whose `Host` is not one of the
+/// server's names.
 #[derive(Debug, Clone, Copy)]
 pub struct UnknownHost;
 
@@ -64,12 +63,13 @@ impl IntoResponse for Refusal {
     }
 }
 
-/// Gives routes that another server serves the checks and the headers of [`serve`](crate::serve).
+/// Adds the request checks and security headers of [`serve`](crate::serve) to a router that another
+/// HTTP server serves.
 pub fn guard(router: Router, options: ServerOptions) -> Router {
     let options = std::sync::Arc::new(options);
     router.layer(from_fn(move |mut request: Request, next: Next| {
         let options = std::sync::Arc::clone(&options);
-        // HTTP/2 has the host in the address, and no header for it.
+        // HTTP/2 sends the host in the URI and has no `Host` header.
         if let Some(Ok(host)) = request.uri().authority().map(|host| host.as_str().parse()) {
             request.headers_mut().entry(header::HOST).or_insert(host);
         }
@@ -87,7 +87,7 @@ pub fn guard(router: Router, options: ServerOptions) -> Router {
 /// Checks the request and returns it with its whole body in memory.
 pub(crate) async fn admit(request: Request, options: &ServerOptions) -> Result<Request, Refusal> {
     let (mut head, body) = request.into_parts();
-    // A request without `Host` is not from a browser.
+    // A request without `Host` passes, because browsers always send that header.
     if !head.headers.get_all(header::HOST).iter().all(|host| is_own_host(host, &options.hosts)) {
         let is_read = [Method::GET, Method::HEAD].contains(&head.method);
         if !(is_read && options.health_paths.contains(&head.uri.path())) {
@@ -100,7 +100,7 @@ pub(crate) async fn admit(request: Request, options: &ServerOptions) -> Result<R
     Ok(Request::from_parts(head, body.map_err(|_| SLOW_BODY)??))
 }
 
-/// Refuses what a browser sends for another site.
+/// Refuses a cross-origin request: one whose `Origin` differs from its `Host`.
 fn check_origin(headers: &HeaderMap) -> Result<(), Refusal> {
     let is_own_origin = |origin: &HeaderValue| {
         let origin = origin.as_bytes();
@@ -111,7 +111,8 @@ fn check_origin(headers: &HeaderMap) -> Result<(), Refusal> {
     headers.get_all(header::ORIGIN).iter().all(is_own_origin).then_some(()).ok_or(FOREIGN_ORIGIN)
 }
 
-/// An attacker can point a name at this server (DNS rebinding), but not an IP address.
+/// Returns whether `Host` is an IP address, `localhost` or one of `names`. An attacker can point
+/// any other name at this server (DNS rebinding), but not an IP address.
 fn is_own_host(value: &HeaderValue, names: &[String]) -> bool {
     let Ok(authority) = Authority::try_from(value.as_bytes()) else { return false };
     let host = authority.host();

@@ -1,7 +1,6 @@
-//! An HTTP/1.1 server for ports that strangers and browsers can reach.
+//! An HTTP/1.1 server with timeouts, limits and origin checks, for ports that strangers and
+//! browsers can reach.
 //!
-//! What lives here: time-outs, limits, the checks of `Host` and `Origin`, and security headers.
-//! What does not: routes, what a token permits, and certificates.
 //! Invariant: a handler only sees a complete request that no other web site has sent, except at
 //! the health paths.
 

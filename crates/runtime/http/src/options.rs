@@ -1,6 +1,5 @@
 //! The limits of one server.
 //!
-//! What lives here: the options and their defaults. What does not: enforcing them.
 //! Invariant: with the defaults, clients hold at most 128 file descriptors and 16 MiB of requests.
 
 use std::time::Duration;

@@ -1,8 +1,7 @@
 //! Accepts connections within limits, and drains them at the end.
 //!
-//! What lives here: the life of a connection. What does not: the checks of a request (`guard.rs`).
 //! Invariant: slow clients cannot lock others out, because a full server closes the connection that
-//! has waited longest. It never closes one while its handler runs.
+//! has waited longest. It never closes a connection while its handler runs.
 
 use std::convert::Infallible;
 use std::io;
@@ -36,9 +35,10 @@ use crate::write_timeout::WriteTimeout;
 
 /// The largest head of a request, and the size of a connection's buffers.
 const MAX_HEAD_BYTES: usize = 64 * 1024;
-/// Even a full server gives each client this long to send a request or to take an answer.
+/// Even at the connection limit, a client has this long to send a request or read a response before
+/// its connection may be closed.
 const MIN_WAIT: Duration = Duration::from_millis(100);
-/// How often a full server looks for a connection to close.
+/// How often a server at its connection limit checks for a connection to close.
 const EVICT_EVERY: Duration = Duration::from_millis(10);
 /// The longest wait for running requests after a stop.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -94,7 +94,7 @@ struct Server {
 
 /// What the accepting task knows of one connection.
 struct ConnectionSlot {
-    /// Since when the connection waits for its client; `None` while a handler runs.
+    /// When the connection began to wait for its client; `None` while a handler runs.
     waiting_since: Mutex<Option<Instant>>,
     evict: Notify,
 }
@@ -109,7 +109,7 @@ impl ConnectionSlot {
     }
 }
 
-/// Keeps a connection from being closed for another one, until it is dropped.
+/// Protects a connection from eviction until this guard is dropped.
 struct BusyGuard(Arc<ConnectionSlot>);
 
 impl BusyGuard {
@@ -193,7 +193,8 @@ async fn run_handshake(
 }
 
 async fn serve_connection(socket: TcpStream, server: Arc<Server>, slot: Arc<ConnectionSlot>) {
-    // A line of a stream must not wait for the acknowledgement of the line before.
+    // Without `TCP_NODELAY`, each line of a stream could wait for the TCP acknowledgement of the
+    // previous line.
     let _ = socket.set_nodelay(true);
     let Some(socket) = run_handshake(socket, &server, &slot).await else { return };
     let socket = WriteTimeout::new(socket, server.options.write_timeout);
@@ -213,7 +214,7 @@ async fn serve_connection(socket: TcpStream, server: Arc<Server>, slot: Arc<Conn
                 serving.as_mut().graceful_shutdown();
                 break serving.await;
             }
-            // A request may have arrived since this connection was chosen.
+            // A request may have arrived since this connection was chosen for eviction.
             () = slot.evict.notified() => if slot.can_evict() {
                 return;
             }
@@ -247,7 +248,8 @@ async fn answer(
         }
         Err(refusal) => refusal.into_response(),
     };
-    // Otherwise clients that keep sending requests would never give up their connections.
+    // At the connection limit, close the connection after the response. Otherwise clients that keep
+    // sending requests would never give up their connections.
     if server.is_full.load(Ordering::Relaxed) {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }

@@ -1,18 +1,16 @@
-//! Bearer tokens.
+//! Checks configured bearer tokens, and reads the token of a request.
 //!
-//! What lives here: the rule for a configured token, and reading one from a request. What does not:
-//! what a token permits.
 //! Invariant: a token is too long to be guessed, because no server limits the number of guesses.
 
 use axum::http::{HeaderMap, header};
 
-/// 128 bits in hexadecimal digits.
+/// The shortest token: 128 bits as hexadecimal digits.
 const MIN_TOKEN_BYTES: usize = 32;
 
 /// Checks a configured token.
 ///
 /// # Errors
-/// What is wrong and how to make a good token.
+/// A text that says what is wrong and how to create a good token.
 pub fn check_token(token: &str) -> Result<(), String> {
     if token.len() >= MIN_TOKEN_BYTES && token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Ok(());

@@ -1,7 +1,6 @@
 //! Ends a connection whose client has stopped reading.
 //!
-//! What lives here: a wrapper around a connection. What does not: time-outs for requests.
-//! Invariant: only a write that waits is timed, so a quiet stream may stay open.
+//! Invariant: only a blocked write is timed, so an idle stream may stay open.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

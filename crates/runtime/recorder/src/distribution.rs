@@ -1,6 +1,5 @@
 //! The values of one histogram, in classic and in native buckets.
 //!
-//! What lives here: the bounds of both kinds of bucket. What does not: any format.
 //! Invariant: each value is in one bucket of each kind, and there are at most 416 native buckets.
 
 use std::collections::BTreeMap;
@@ -8,7 +7,7 @@ use std::collections::BTreeMap;
 /// Classic buckets for every duration in seconds: 1 ms to 1 hour.
 const SECONDS: &[f64] =
     &[0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0, 300.0, 3_600.0];
-/// Classic buckets for the events in one call.
+/// Classic buckets for the other histograms, which count the events in one call.
 const EVENTS: &[f64] = &[1.0, 4.0, 16.0, 64.0, 256.0, 1_024.0, 4_096.0];
 
 /// Each power of two has 2^3 native buckets, so a bucket is 9 % wide.
@@ -21,17 +20,18 @@ const LARGEST: f64 = 4_294_967_296.0;
 /// What a histogram has recorded since the start.
 #[derive(Clone)]
 pub struct Distribution {
-    /// How many values there were.
+    /// The number of recorded values.
     pub count: u64,
-    /// Their sum.
+    /// The sum of the recorded values.
     pub sum: f64,
     /// The upper bounds of the classic buckets.
     pub bounds: &'static [f64],
-    /// The values in each classic bucket. The last one has those above all bounds.
+    /// The number of values in each classic bucket. The last bucket counts the values above all
+    /// bounds.
     pub classic: Vec<u64>,
-    /// The values in each native bucket. Bucket `i` ends at 2^(i/8).
+    /// The number of values in each native bucket. Bucket `i` ends at 2^(i/8).
     pub native: BTreeMap<i32, u64>,
-    /// The values that count as zero.
+    /// The number of values at or below [`ZERO_THRESHOLD`].
     pub zeros: u64,
 }
 

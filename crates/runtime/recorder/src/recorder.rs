@@ -1,6 +1,5 @@
 //! The recorder behind the `metrics` macros.
 //!
-//! What lives here: the current value of each series. What does not: any format.
 //! Invariant: the list of series is locked only to find or copy them, never during I/O.
 
 use std::collections::BTreeMap;
@@ -40,9 +39,9 @@ struct SharedDistribution(Mutex<Distribution>);
 pub struct Series {
     /// The metric's name.
     pub name: String,
-    /// Its labels.
+    /// The names and values of the series' labels.
     pub labels: Labels,
-    /// Its value.
+    /// The series' value.
     pub value: Value,
 }
 
@@ -57,7 +56,8 @@ pub enum Value {
 }
 
 impl Metrics {
-    /// Calls `collect` for each list of series. What it records appears in that list only.
+    /// Registers `collect` to run in each call of [`Self::list_series`]. The series that it records
+    /// appear in that call's result only.
     pub fn add_collector(&self, collect: impl Fn() + Send + Sync + 'static) {
         self.collectors.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::new(collect));
     }

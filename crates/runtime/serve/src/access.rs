@@ -1,7 +1,5 @@
-//! Who reads, and how much of the server each reader may use.
+//! Authenticates readers by their tokens, and limits each reader's rate, requests and memory.
 //!
-//! What lives here: tokens, and each reader's limits on rate, requests and memory. What does not:
-//! limits on connections (`postrider-http`), and what a scope matches (`filter.rs`).
 //! Invariant: every limit belongs to one reader, so that no reader can use up another's.
 //!
 //! # Metrics
@@ -22,15 +20,17 @@ use crate::config::{ReaderConfig, ServeConfig};
 use crate::filter::Scope;
 use crate::problem::{ApiResult, BAD_TOKEN, NO_TOKEN, RATE_LIMIT, REQUEST_LIMIT, SLOW_READERS};
 
-/// The name of all readers without a token. No configured name has brackets.
+/// The reader name for requests without a token. It can't clash with a configured name, which has
+/// no parentheses.
 const ANONYMOUS: &str = "(anonymous)";
 /// The most bytes of one reader's answers that wait to be sent (32 MiB).
 pub(crate) const BUDGET_BYTES: usize = 32 << 20;
-/// How long a request waits for its reader's budget.
+/// How long a request waits for room in its reader's memory budget.
 const BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most reads of the database that one reader starts at a time.
 const MAX_READS: usize = 8;
-/// A reader may send the requests of this much time at once.
+/// The burst that the rate limit allows: a reader may send this much time's worth of requests at
+/// once.
 const BURST: Duration = Duration::from_secs(1);
 
 /// The client behind one token, or all clients without a token.
@@ -38,11 +38,12 @@ pub(crate) struct Reader {
     pub(crate) labels: Vec<metrics::Label>,
     pub(crate) scope: Scope,
     pub(crate) consumer: Option<ConsumerName>,
-    /// The time that each request uses up.
+    /// The time between two requests at the maximum rate. Each request adds it to `used_until`.
     request_cost: Duration,
-    /// Up to when the time is used up (the generic cell rate algorithm).
+    /// The rate limiter's state (generic cell rate algorithm). A request is refused while this time
+    /// is more than [`BURST`] ahead.
     used_until: Mutex<Instant>,
-    /// Limits its concurrent reads of the database.
+    /// Limits the reader's concurrent reads of the database.
     pub(crate) reads: Semaphore,
     requests: Arc<Semaphore>,
     budget: Arc<Semaphore>,
@@ -90,7 +91,8 @@ impl Reader {
         Ok(OpenRequest { gauge, _permit: permit })
     }
 
-    /// Waits for room for an answer. One that is larger than the budget takes all of it.
+    /// Reserves `bytes` of the reader's memory budget, waiting if needed. A response that is larger
+    /// than the budget reserves all of it.
     pub(crate) async fn reserve(&self, bytes: usize) -> ApiResult<OwnedSemaphorePermit> {
         let bytes = u32::try_from(bytes.min(BUDGET_BYTES)).unwrap_or(u32::MAX);
         let reserved = timeout(BUDGET_TIMEOUT, Arc::clone(&self.budget).acquire_many_owned(bytes));
@@ -100,7 +102,7 @@ impl Reader {
 
 /// All readers of a feed.
 pub(crate) struct Readers {
-    /// By the hash of the token, so that the time of a search says nothing about a token.
+    /// The key is the token's hash, so that the time of a lookup reveals nothing about a token.
     by_token: HashMap<[u8; 32], Arc<Reader>>,
     anonymous: Option<Arc<Reader>>,
 }

@@ -1,6 +1,5 @@
-//! The encoded events of one answer.
+//! Collects the encoded events of one response, and compacts them by key on request.
 //!
-//! What lives here: its limits, and compaction. What does not: the formats (`format.rs`).
 //! Invariant: events keep their order. Compaction drops an event only for a later one of its key
 //! in the same batch.
 
@@ -8,7 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use postrider_core::{Key, Timestamp};
 
-/// The most that one batch holds. Its first event always fits.
+/// The limits of one batch. The first event is accepted even if it exceeds them.
 #[derive(Clone, Copy)]
 pub(crate) struct Capacity {
     pub(crate) events: usize,
@@ -17,13 +16,13 @@ pub(crate) struct Capacity {
 
 pub(crate) struct Batch {
     capacity: Capacity,
-    /// Numbered in the order in which they came.
+    /// The encoded events, by a number that gives their order.
     events: BTreeMap<usize, Vec<u8>>,
     pushed: usize,
     bytes: usize,
-    /// The number of each key's event, if the batch is compacted.
+    /// For compaction: the number in `events` of each key's latest event.
     latest: HashMap<Key, usize>,
-    /// The oldest and the newest time of its events.
+    /// The oldest and the newest append time of the batch's events.
     pub(crate) times: Option<(Timestamp, Timestamp)>,
 }
 
@@ -41,7 +40,8 @@ impl Batch {
         self.events.is_empty()
     }
 
-    /// Adds an event and returns whether it fits. With `key`, it replaces that key's earlier one.
+    /// Adds an event, or returns `false` if it does not fit. With `key`, the event replaces the
+    /// earlier event of that key.
     pub(crate) fn push(&mut self, encoded: Vec<u8>, time: Timestamp, key: Option<&Key>) -> bool {
         let replaced = key.and_then(|key| self.latest.get(key)).copied();
         let freed = replaced.and_then(|number| self.events.get(&number)).map_or(0, Vec::len);

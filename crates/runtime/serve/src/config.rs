@@ -1,7 +1,7 @@
 //! The settings of the feed and of its readers.
 //!
-//! What lives here: the keys and the rules between them. What does not: the listener's keys.
-//! Invariant: nobody can read unless a setting says so; a scope without a value is refused.
+//! Invariant: nobody can read unless a setting allows it, and an empty list of topics, types or key
+//! prefixes is refused.
 
 use std::time::Duration;
 
@@ -95,14 +95,15 @@ impl ServeConfig {
     /// Checks all settings, including those of the readers.
     ///
     /// # Errors
-    /// `Permanent`, starting with the key.
+    /// `Permanent` for a wrong setting. The message starts with the setting's name.
     pub fn check(&self) -> Result<()> {
         self.check_ranges()?;
         EventSource::new(self.source.as_str())?;
         if !self.open && self.readers.is_empty() {
-            let text = "open: nobody can read the feed, because open = false and no reader is \
-                 configured; add [[serve.reader]] with `name` and `token`, or set open = true";
-            return Err(Error::permanent(text));
+            let problem =
+                "nobody can read the feed, because open = false and no reader is configured";
+            let remedy = "add [[serve.reader]] with `name` and `token`, or set open = true";
+            return Err(refuse("open", problem).with_remedy(remedy));
         }
         let mut readers = self.readers.iter().enumerate();
         readers.try_for_each(|(index, reader)| reader.check(&self.readers[..index]))
@@ -110,50 +111,52 @@ impl ServeConfig {
 }
 
 impl ReaderConfig {
-    /// Starts the consumer name of each reader. No sink may have such a name, because a reader
-    /// would move its checkpoints.
+    /// The prefix of each reader's consumer name. No sink's name may start with it, because a
+    /// reader would move that sink's checkpoints.
     pub const CONSUMER_PREFIX: &str = "feed:";
 
     /// Checks the settings, and that no reader in `others` has the same name or token.
     ///
     /// # Errors
-    /// `Permanent`, starting with the key.
+    /// `Permanent` for a wrong setting. The message starts with the setting's name.
     pub fn check(&self, others: &[Self]) -> Result<()> {
         self.check_ranges()?;
-        let refuse = |text: String| Err(Error::permanent(text));
         let is_in_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if !(1..=MAX_NAME_BYTES).contains(&self.name.len()) || !self.name.chars().all(is_in_name) {
-            return refuse(format!(
-                "name: needs 1 to {MAX_NAME_BYTES} letters, digits, dashes, underscores or dots"
-            ));
+            let problem =
+                format!("needs 1 to {MAX_NAME_BYTES} letters, digits, dashes, underscores or dots");
+            return Err(refuse("name", &problem));
         }
         if others.iter().any(|other| other.name == self.name) {
-            return refuse(format!("name: another reader is called {:?}; rename one", self.name));
+            let problem = format!("another reader is called {:?}", self.name);
+            return Err(refuse("name", &problem).with_remedy("rename one"));
         }
-        postrider_http::check_token(self.token.expose())
-            .map_err(|text| Error::permanent(format!("token: {text}")))?;
+        postrider_http::check_token(self.token.expose()).map_err(|text| refuse("token", &text))?;
         if let Some(other) = others.iter().find(|other| other.token == self.token) {
-            return refuse(format!(
-                "token: reader {} has the same token; give each reader its own",
-                other.name
-            ));
+            let problem = format!("reader {} has the same token", other.name);
+            return Err(refuse("token", &problem).with_remedy("give each reader its own"));
         }
         for (key, scope) in
             [("topics", &self.topics), ("types", &self.types), ("key_prefixes", &self.key_prefixes)]
         {
             if scope.as_ref().is_some_and(|all| all.is_empty() || all.iter().any(String::is_empty))
             {
-                return refuse(format!(
-                    "{key}: is empty; set a value, or remove the setting to allow all"
-                ));
+                let remedy = "set a value, or remove the setting to allow all";
+                return Err(refuse(key, "is empty").with_remedy(remedy));
             }
         }
         Ok(())
     }
 
-    /// Returns the consumer under which the server keeps this reader's cursors, if it does.
+    /// Returns the consumer under which the server keeps this reader's cursors, or `None` without
+    /// `keep_cursor`.
     pub fn consumer(&self) -> Option<ConsumerName> {
         let name = self.keep_cursor.then(|| format!("{}{}", Self::CONSUMER_PREFIX, self.name))?;
         ConsumerName::new(name).ok()
     }
+}
+
+/// Returns the error for a wrong value of the setting `key`.
+fn refuse(key: &'static str, problem: &str) -> Error {
+    Error::permanent(format!("{key}: {problem}")).with_key(key)
 }

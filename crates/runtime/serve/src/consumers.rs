@@ -1,9 +1,8 @@
-//! The cursors that the server keeps for named readers.
+//! Stores the cursors of readers with `keep_cursor` as checkpoints, which retention respects like
+//! those of a sink. Each write holds a lease only for its own duration.
 //!
-//! What lives here: their checkpoints, written under a lease that lasts for one write. What does
-//! not: the routes. Retention counts these checkpoints like those of a sink.
-//! Invariant: a checkpoint never moves back, and a successor gets one only when its parent is
-//! acknowledged to its end.
+//! Invariant: a checkpoint never moves back. A successor partition gets a checkpoint only after its
+//! parent is acknowledged to the end.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -34,7 +33,8 @@ enum Write<'a> {
 pub(crate) struct Consumers {
     store: RelayStore,
     holder: RelayId,
-    /// Acquiring a lease again fences the earlier one, so each consumer's writes run one at a time.
+    /// One lock for each consumer, so that its writes run one at a time. Acquiring a lease a second
+    /// time would fence the write that holds the first.
     turns: HashMap<ConsumerName, Mutex<()>>,
 }
 
@@ -54,7 +54,8 @@ impl Consumers {
                 if self.store.checkpoints.checkpoint(name, &partition).await?.is_none() {
                     let start = Write::Advance(&Position::START, 0);
                     let written = self.write(name, &partition, start).await;
-                    // Another server may have registered it and moved on.
+                    // A failed write is harmless if a checkpoint exists: another server may have
+                    // registered the consumer and advanced it.
                     if self.store.checkpoints.checkpoint(name, &partition).await?.is_none() {
                         written?;
                     }
@@ -95,7 +96,7 @@ impl Consumers {
             }
             Write::Finish(successors) => checkpoints.finish(&lease, name, successors).await,
         };
-        // The lease also ends by itself.
+        // A failed release is harmless, because the lease expires.
         let _ = self.store.release(&lease).await;
         written
     }
@@ -117,8 +118,8 @@ impl Consumers {
         })
     }
 
-    /// Finishes each ended partition in which the consumer has nothing left, and returns the
-    /// partitions that it has to read then.
+    /// Finishes each ended partition in which the consumer has nothing left to read. Returns the
+    /// partitions that the consumer has to read afterwards.
     async fn settle(
         &self,
         database: &Database,
@@ -133,7 +134,9 @@ impl Consumers {
             }
             let cursor = self.read(database, name, &ended.id).await?;
             let page = database.read(&cursor.places[0], ONE_ENTRY).await?;
-            if let Some(successors) = page.ended.filter(|_| page.entries.is_empty()) {
+            if page.entries.is_empty()
+                && let Some(successors) = page.ended
+            {
                 self.write(name, &ended.id, Write::Finish(&successors)).await.map_err(report)?;
                 current = database.feed.partitions(name).await.map_err(report)?;
             }
@@ -141,7 +144,8 @@ impl Consumers {
         Ok(current)
     }
 
-    /// Returns whether the consumer has finished a partition. Refuses one that it can't read yet.
+    /// Returns whether the consumer has finished a partition. Fails if the consumer has not
+    /// finished the partition's ancestors yet.
     async fn is_finished(
         &self,
         database: &Database,
@@ -157,7 +161,8 @@ impl Consumers {
         if listed.list_ancestors(&listing).any(|ancestor| current.contains(&ancestor.id)) {
             return Err(PARENT_UNFINISHED);
         }
-        // Otherwise it was split since the listing.
+        // If the listing does not show the partition as closed, it was split, and the reader must
+        // repeat the discovery.
         (listed.state == PartitionState::Closed).then_some(true).ok_or(REDISCOVER)
     }
 
@@ -173,8 +178,9 @@ impl Consumers {
         Ok(Cursor { is_end, ..self.read(database, name, id).await? })
     }
 
-    /// Returns the checkpoints that a cursor of a partition moves: its own, those of its children
-    /// if it was split while the reader handled its page, or none if it is finished.
+    /// Returns the partitions whose checkpoints an acknowledgement in partition `id` moves. That is
+    /// `id` itself, or its children if it was split while the reader handled the page, or none if
+    /// the consumer has finished it.
     async fn list_targets(
         &self,
         database: &Database,
@@ -197,7 +203,7 @@ impl Consumers {
         Ok(children.map(|listed| listed.id.clone()).collect())
     }
 
-    /// Moves the consumer to a cursor. Repeating it changes nothing.
+    /// Moves the consumer's checkpoint to `cursor`. Repeating an acknowledgement changes nothing.
     pub(crate) async fn acknowledge(
         &self,
         database: &Database,
@@ -215,11 +221,13 @@ impl Consumers {
         if place.position == Position::START || ulids.is_some_and(|(new, old)| new <= old) {
             return Ok(());
         }
-        // After a restore, a cursor may name a place that later events will pass.
+        // Check that the cursor is still valid. After a restore it may be ahead of the feed, and a
+        // checkpoint there would skip new events.
         let next = database.read(place, ONE_ENTRY).await?;
         let mut count = cursor.count.unwrap_or(0).saturating_sub(kept.count.unwrap_or(0));
         for id in &targets {
-            // A lease that fails says nothing about the cursor, so the reader must not start again.
+            // A failure to get the lease says nothing about the cursor, so it is reported as
+            // temporary and not as `ACK_REFUSED`.
             let lease = self.acquire(name, id).await.map_err(|error| database.report(&error))?;
             let write = Write::Advance(&place.position, std::mem::take(&mut count));
             let Err(error) = self.write_under(lease, name, write).await else { continue };

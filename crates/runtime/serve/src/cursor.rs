@@ -1,8 +1,8 @@
 //! A reader's position in the feed, and its encoding as a cursor.
 //!
-//! What lives here: the bytes of a cursor and their checksum. What does not: moving a cursor.
-//! Invariant: only a cursor that this feed made for the same partition or part reaches the store.
-//! The checksum depends on the feed's identity alone, so every server of a feed accepts it.
+//! Invariant: the store only sees cursors that this feed issued for the same partition or slice.
+//! The checksum depends on no server's own state, so every server of a feed accepts the same
+//! cursors.
 
 use std::collections::VecDeque;
 
@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 use crate::problem::{ApiResult, BAD_CURSOR, LONG_CURSOR};
 use crate::slice::Slice;
 
-/// Half of the head of a request that `postrider-http` accepts.
+/// Half of the largest request head that `postrider-http` accepts.
 const MAX_CURSOR_CHARS: usize = 32 * 1024;
 const CHECKSUM_BYTES: usize = 9;
 /// The first byte has the version of the layout and two flags.
@@ -32,11 +32,13 @@ pub(crate) struct FeedPosition {
 /// Where a reader continues.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Cursor {
-    /// One place for FeedAPI, and one or more for a [`Slice`]. The first is read next.
+    /// One position for FeedAPI, and one or more for a [`Slice`]. The first is read next.
     pub(crate) places: VecDeque<FeedPosition>,
-    /// Whether this is the end of a closed partition. It stays valid after retention.
+    /// Whether the cursor is at the end of a closed partition. Such a cursor stays valid after
+    /// retention has deleted the partition's events.
     pub(crate) is_end: bool,
-    /// The entries before this place, if the server keeps the reader's cursor.
+    /// The number of entries before the cursor. It is set only if the server keeps the reader's
+    /// cursor.
     pub(crate) count: Option<u64>,
 }
 
@@ -66,7 +68,7 @@ impl CursorCodec {
         std::array::from_fn(|at| digest[at])
     }
 
-    /// Returns the text, which needs no escapes in a URL or in JSON.
+    /// Encodes a cursor as text that needs no escapes in a URL or in JSON.
     pub(crate) fn encode(&self, cursor: &Cursor, slice: Option<Slice>) -> ApiResult<String> {
         let flag = |is_set: bool, flag: u8| u8::from(is_set) * flag;
         let mut bytes = Vec::with_capacity(64);
@@ -82,14 +84,16 @@ impl CursorCodec {
         Some(BASE64.encode(bytes)).filter(|text| text.len() <= MAX_CURSOR_CHARS).ok_or(LONG_CURSOR)
     }
 
-    /// Reads a cursor. It has at least one place, and exactly one without `slice`.
+    /// Decodes and verifies a cursor. The result has at least one position, and exactly one without
+    /// `slice`.
     pub(crate) fn decode(&self, text: &str, slice: Option<Slice>) -> ApiResult<Cursor> {
         if text.len() > MAX_CURSOR_CHARS {
             return Err(LONG_CURSOR);
         }
         let bytes = BASE64.decode(text).map_err(|_| BAD_CURSOR)?;
         let (bytes, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>().ok_or(BAD_CURSOR)?;
-        // The time that it takes to compare two hashes says nothing about the checksum.
+        // Compare hashes, so that the time of the comparison reveals nothing about the valid
+        // checksum.
         if Sha256::digest(checksum) != Sha256::digest(self.compute_checksum(bytes, slice)) {
             return Err(BAD_CURSOR);
         }

@@ -1,7 +1,5 @@
-//! The calls to the feed, and what a reader receives when one fails.
+//! The calls to the feed's database, and the problem that a reader receives when a call fails.
 //!
-//! What lives here: the list of partitions, the log of failures, and distinguishing a lost cursor
-//! from a broken database. What does not: sharing pages (`pages.rs`).
 //! Invariant: a cursor is reported as gone only while other positions can be read.
 
 use std::collections::HashMap;
@@ -19,9 +17,10 @@ use tokio::time::Instant;
 use crate::cursor::FeedPosition;
 use crate::problem::{ApiResult, CURSOR_GONE, Problem, UNAVAILABLE};
 
-/// Enough to see whether a position can be read, and whether anything follows.
+/// The smallest read. It shows whether a position can be read, and whether any entry follows.
 pub(crate) const ONE_ENTRY: BatchLimit = BatchLimit { records: 1, bytes: 1 };
-/// How long a discovery, a failure or a health check is reused.
+/// How long a listing of the partitions, a failure to list them, or a health check's result is
+/// reused.
 const REUSE_FOR: Duration = Duration::from_secs(1);
 
 /// All partitions, parents before their children.
@@ -32,9 +31,11 @@ pub(crate) struct Database {
     pub(crate) feed: Arc<dyn Feed>,
     started: Instant,
     failures: StdMutex<Retry>,
-    /// The last listing and when it began. Requests use it without a wait.
+    /// The last listing of the partitions, and when its query began. Requests read it without
+    /// waiting for a query that is running.
     listing: StdMutex<Option<(Instant, Listing)>>,
-    /// Held while the partitions are listed. Keeps when that last failed.
+    /// When listing the partitions last failed. This lock is held during a listing, so only one
+    /// runs at a time.
     listing_failed: Mutex<Option<Instant>>,
     heads: Mutex<HashMap<PartitionId, (Instant, Position)>>,
     checked: Mutex<Option<(Instant, Result<()>)>>,
@@ -53,14 +54,15 @@ impl Database {
         }
     }
 
-    /// Logs a failure unless it was logged lately, and returns the reader's response.
+    /// Logs a failure unless it was logged recently, and returns the problem to send to the reader.
     pub(crate) fn report(&self, error: &Error) -> Problem {
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         failures.record_failure(error, self.started.elapsed());
         UNAVAILABLE
     }
 
-    /// Returns the last listing, however old. A read finds out when a partition has ended.
+    /// Returns the last listing of the partitions, however old. That is safe, because a read
+    /// reports when its partition has ended.
     pub(crate) async fn list_known(&self) -> ApiResult<Listing> {
         self.list_since(self.started).await
     }
@@ -70,7 +72,7 @@ impl Database {
         self.list_since(Instant::now().checked_sub(REUSE_FOR).unwrap_or(self.started)).await
     }
 
-    /// Returns a listing that began at or after `since`. Concurrent calls share one.
+    /// Returns a listing whose query began at or after `since`. Concurrent calls share one query.
     pub(crate) async fn list_since(&self, since: Instant) -> ApiResult<Listing> {
         let lock = || self.listing.lock().unwrap_or_else(PoisonError::into_inner);
         let find = || lock().clone().filter(|(at, _)| *at >= since).map(|(_, listing)| listing);
@@ -92,7 +94,8 @@ impl Database {
         Ok(listing)
     }
 
-    /// Returns the state of a partition that a read has found to have ended.
+    /// Returns whether a partition was closed or split. Call it after a read has reported the
+    /// partition's end.
     pub(crate) async fn find_ended_state(&self, id: &PartitionId) -> ApiResult<PartitionState> {
         let find = |listing: Listing| {
             let state = listing.iter().find(|listed| listed.id == *id)?.state;
@@ -104,8 +107,8 @@ impl Database {
         }
     }
 
-    /// Returns the place after the newest event of a partition, as it was at `since` or later.
-    /// The calls take turns, because some stores lock for this.
+    /// Returns the position of a partition's newest event, as it was at `since` or later. Calls run
+    /// one at a time, because some stores take a lock to find the head.
     pub(crate) async fn find_head(
         &self,
         id: &PartitionId,
@@ -124,8 +127,9 @@ impl Database {
         Ok(FeedPosition { partition: id.clone(), position })
     }
 
-    /// Returns the position for a cursor. The start would still be valid after retention has
-    /// deleted events, so on a SQL store the first millisecond stands in for it.
+    /// Returns the position to put into a cursor. On a SQL store, the first millisecond of 1970
+    /// replaces `Position::START`. `START` stays valid after retention has deleted events, so the
+    /// reader would not notice the gap.
     pub(crate) fn pin(&self, id: &PartitionId, position: &Position) -> Position {
         let is_sql = || id.to_numbers().is_some() || self.feed.whole().is_some();
         if *position == Position::START && is_sql() {
@@ -135,7 +139,7 @@ impl Database {
         }
     }
 
-    /// Reads at the head of one partition.
+    /// Tests the database by reading at the head of the newest partition.
     async fn probe(&self) -> Result<()> {
         let listed = self.feed.list_partitions().await?;
         let newest = listed.last().ok_or_else(|| Error::corrupt("the feed has no partition"))?;
@@ -143,7 +147,7 @@ impl Database {
         self.feed.read(&newest.id, &head, ONE_ENTRY).await.map(drop)
     }
 
-    /// Returns whether the feed could be read within the last second.
+    /// Checks that the feed can be read. The result is reused for a second.
     pub(crate) async fn check(&self) -> Result<()> {
         let mut checked = self.checked.lock().await;
         match checked.as_ref().filter(|(at, _)| at.elapsed() < REUSE_FOR) {
@@ -156,7 +160,8 @@ impl Database {
         }
     }
 
-    /// Reads the page after a place.
+    /// Reads the page after a position. Fails with `CURSOR_GONE` if the store refuses that position
+    /// but can read others.
     pub(crate) async fn read(
         &self,
         place: &FeedPosition,
@@ -168,11 +173,12 @@ impl Database {
             matches!(kind, Some(ErrorKind::Permanent | ErrorKind::Fenced))
         };
         let mut page = read().await;
-        // A missing right has the same kind as a refused position, but it fails the probe, too.
+        // A missing privilege has the same error kind as a refused position. The probe
+        // distinguishes them: it fails only for the privilege.
         if is_refused(&page) {
             self.probe().await.map_err(|error| self.report(&error))?;
             page = read().await;
-            // A restore may have taken partitions away.
+            // The start of a partition can't be gone, unless a restore has removed the partition.
             let listing = self.list_recent().await?;
             let is_oldest = place.position == Position::START
                 && (self.feed.whole().as_ref() == Some(&place.partition)
@@ -186,10 +192,12 @@ impl Database {
         Ok(page)
     }
 
-    /// Returns where a reader continues in a successor, after the empty page `last` at `end`.
+    /// Returns where a reader continues in the successor `next`. `last` is the parent's final,
+    /// empty page, which was read at `end`.
     ///
-    /// A store moves a successor's start up to its retention horizon, because no consumer can lag
-    /// behind that. A reader without a checkpoint can.
+    /// A store moves a successor's start up to the retention horizon, because no consumer with a
+    /// checkpoint can be behind the horizon. A reader without a checkpoint can be, and then gets
+    /// `CURSOR_GONE`.
     pub(crate) async fn enter(
         &self,
         end: &FeedPosition,

@@ -1,6 +1,5 @@
-//! Which events a reader may see, and which it asks for.
+//! Selects events by the scope of a token and the filter of a request.
 //!
-//! What lives here: the scope of a token and the filter of a request. What does not: tokens.
 //! Invariant: a request can only narrow its token's scope, because an event must match both.
 
 use postrider_core::{EventField, EventFilter, Pattern};
@@ -10,7 +9,7 @@ use crate::problem::{ApiResult, OUT_OF_SCOPE, Problem};
 use crate::query::Query;
 use crate::syntax::find_foreign_syntax;
 
-/// The most values of all filters of one request. Each is compared with each event.
+/// The most filter values in one request. Every value is compared with every event.
 const MAX_VALUES: usize = 100;
 const BAD_HEADER: &str = "include-header and exclude-header need a header; send NAME=PATTERN";
 
@@ -27,7 +26,8 @@ fn is_allowed(list: &[String], is_match: impl Fn(&str) -> bool) -> bool {
     list.is_empty() || list.iter().any(|value| is_match(value))
 }
 
-/// Asks for one of the values, if there are any.
+/// Restricts `filter` to events whose `field` matches one of `values`. An empty list changes
+/// nothing.
 fn narrow(
     filter: EventFilter,
     field: EventField,
@@ -53,10 +53,10 @@ impl Scope {
         Self::new(list(&config.topics), list(&config.types), list(&config.key_prefixes))
     }
 
-    /// Reads the filter of a request. A plain value outside the scope is refused, because the
-    /// reader would wait for its events for ever.
+    /// Parses the filter of a request. A topic, type or key outside the token's scope is refused,
+    /// because the reader would wait for such events for ever.
     pub(crate) fn parse_filter(&self, query: &Query) -> ApiResult<EventFilter> {
-        // FeedAPI's own two, which ignore case.
+        // FeedAPI defines these two parameters, and their values ignore case.
         let [caseless, skipped] = ["event-types", "skip-event-types"].map(|name| {
             let parts = query.list(name).flat_map(|value| value.split(';'));
             parts.filter(|part| !part.is_empty()).map(str::to_owned).collect::<Vec<_>>()
@@ -95,7 +95,8 @@ fn check_syntax(pattern: &str, is_key: bool) -> ApiResult<()> {
     find_foreign_syntax(pattern, is_key).map(Problem::bad_parameter).map_or(Ok(()), Err)
 }
 
-/// Adds the parameters that a sink has as settings.
+/// Adds the `include-…` and `exclude-…` parameters to `filter`. They work like a sink's filter
+/// settings.
 fn add_patterns(
     mut filter: EventFilter,
     list: &mut dyn FnMut(&str) -> Vec<String>,

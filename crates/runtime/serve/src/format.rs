@@ -1,8 +1,7 @@
 //! How events and cursors are written in each protocol.
 //!
-//! What lives here: the four formats, and the event that stands for a malformed entry. What does
-//! not: CloudEvents themselves (`postrider-encoding`).
-//! Invariant: a reader gets the payload's bytes back. One that can't be embedded is in base 64.
+//! Invariant: a reader gets the payload's exact bytes. A payload that can't be embedded in JSON is
+//! sent in Base64.
 
 use std::io::Write;
 
@@ -17,14 +16,15 @@ use sha2::{Digest, Sha256};
 
 /// The type of the event that replaces an entry which can't be read.
 const MALFORMED_TYPE: &str = "postrider.malformed";
-/// ZeroEventHub's headers that are sent unasked, because `data` can't be understood without them.
+/// ZeroEventHub headers that are sent even if the reader did not ask for them, because `data` can't
+/// be understood without them.
 const ENCODING_HEADER: &str = "postrider-encoding";
 const TYPE_HEADER: &str = "ce_type";
 
 /// The format of an answer.
 pub(crate) enum Format {
     FeedApi,
-    /// With the reader's partition and the headers that it asks for.
+    /// Holds the reader's partition number and the names of the headers that the reader asks for.
     ZeroEventHub(u32, Vec<String>),
     HttpFeeds,
     ServerSentEvents,
@@ -73,7 +73,7 @@ impl Format {
         }
     }
 
-    /// Completes what [`Self::write_event`] has written, which may be nothing.
+    /// Ends a page or a chunk in `out`, which may hold no events.
     pub(crate) fn finish(&self, out: &mut Vec<u8>, cursor: &str, is_end: bool) {
         // Writing to memory never fails.
         let _ = match self {
@@ -89,7 +89,8 @@ impl Format {
                 }
                 writeln!(out, "]")
             }
-            // Some clients ignore an `id` without data.
+            // Without events, send the cursor as an event of its own: some clients ignore an `id`
+            // without data.
             Self::ServerSentEvents if out.is_empty() => {
                 write!(out, "event: cursor\nid: {cursor}\ndata: {cursor}\n\n")
             }
@@ -98,7 +99,8 @@ impl Format {
     }
 }
 
-/// With `cursor_id`, writes an item of HTTP Feeds, whose `id` must be the cursor.
+/// Appends a record as a structured CloudEvent. With `cursor_id`, it is an item of HTTP Feeds,
+/// whose `id` must be the cursor.
 fn write_cloud_event(
     out: &mut Vec<u8>,
     encoder: &Encoder,
@@ -158,8 +160,9 @@ fn write_version_1(
     };
 }
 
-/// Returns the event that reports a malformed entry to a reader. It has neither the entry's bytes
-/// nor the reason, which may quote them. `position` is formatted for display.
+/// Returns the event that reports a malformed entry to a reader. The event contains neither the
+/// entry's bytes nor the decoding error, which may quote those bytes. `position` is formatted for
+/// display.
 pub(crate) fn describe_malformed(
     malformed: &Malformed,
     key: Option<&Key>,

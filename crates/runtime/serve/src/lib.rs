@@ -1,7 +1,6 @@
-//! Serves a feed over HTTP, for readers who have no broker and no database login.
+//! Serves a feed over HTTP, for readers who have no broker and no database login. One axum router
+//! speaks FeedAPI, ZeroEventHub, HTTP Feeds and server-sent events.
 //!
-//! What lives here: FeedAPI, ZeroEventHub, HTTP Feeds and server-sent events as one axum router,
-//! with tokens and limits. What does not: a listener, any store, and retention.
 //! Invariant: a reader that continues with a cursor gets every later event that its token allows,
 //! in order per key, or an error. It never gets a gap.
 

@@ -1,9 +1,7 @@
-//! Pages that readers share.
+//! Shares one database read among all readers at the same position, and caches the page briefly.
 //!
-//! What lives here: one read for all who ask for the same place, and a small cache. What does not:
-//! waiting at the head (`watch.rs`).
-//! Invariant: a page with entries never changes, so any reader may have it. An empty page only
-//! serves readers who accept the time at which its read began.
+//! Invariant: a page with entries never changes, so any reader may get it. An empty page goes out
+//! of date, so a reader gets it only if its read began recently enough for that reader.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,10 +18,12 @@ use crate::problem::ApiResult;
 
 /// The largest page. A thousand small events cost 2 MiB as [`Entry::cost_bytes`] counts.
 pub(crate) const FULL_PAGE: BatchLimit = BatchLimit { records: 1_000, bytes: 3 << 20 };
-/// The cache's limits. It has room for the head of each of the most partitions.
+/// The cache's limits. There is room for one page at the head of each partition, even with the
+/// maximum number of partitions.
 const KEPT_BYTES: usize = 16 << 20;
 const KEPT_PAGES: usize = 2_048;
-/// Readers that share a page come within a moment. Later, retention may have deleted its events.
+/// How long a page with entries is reused. Readers that share a page ask for it at nearly the same
+/// time, and later retention may have deleted its events.
 const KEEP_ENTRIES_FOR: Duration = Duration::from_secs(2);
 /// Readers that waited for a failed read share its failure, instead of repeating it one by one.
 const KEEP_FAILURE_FOR: Duration = Duration::from_millis(200);
@@ -46,7 +46,8 @@ impl FinishedRead {
     }
 }
 
-/// If the request that reads is dropped, the next one that waits reads instead.
+/// One database read that several requests wait for. If the request that runs the read is dropped,
+/// a waiting request runs it instead.
 #[derive(Default)]
 struct SharedRead {
     read: OnceCell<FinishedRead>,
@@ -62,7 +63,8 @@ struct Cache {
 }
 
 impl Cache {
-    /// Returns the slot of a place: one that is usable, one that is being read, or a new one.
+    /// Returns the shared read for a position: a finished one that is still usable, one that is
+    /// running, or a new one.
     fn find_slot(&mut self, place: &FeedPosition, since: Instant) -> Slot {
         let known = self.by_place.get(place);
         if let Some(slot) =
@@ -105,10 +107,11 @@ impl Pages {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a page after `place`. If it is empty, its read began at or after `since`.
+    /// Returns a page after the position `after`. If the page is empty, its read began at or after
+    /// `since`.
     ///
-    /// A shared page may have more or fewer entries than `records`. A caller that starts a read
-    /// waits for one of its `turns` first. Cancel-safe.
+    /// A shared page may have more or fewer entries than `records`. A caller that has to start a
+    /// database read first waits for one of `permits`. Cancel-safe.
     pub(crate) async fn read(
         &self,
         place: &FeedPosition,
@@ -118,9 +121,11 @@ impl Pages {
     ) -> ApiResult<Arc<FeedPage>> {
         loop {
             let slot = self.lock_cache().find_slot(place, since);
-            let _turn = match turns.filter(|_| !slot.is_started.load(Ordering::Relaxed)) {
-                Some(turns) => turns.acquire().await.ok(),
-                None => None,
+            let _turn = match turns {
+                Some(turns) if !slot.is_started.load(Ordering::Relaxed) => {
+                    turns.acquire().await.ok()
+                }
+                _ => None,
             };
             let mut is_own = false;
             let read = slot.read.get_or_init(|| {

@@ -1,7 +1,5 @@
-//! Why a request is refused.
+//! Every refusal of a request, as a problem document (RFC 9457).
 //!
-//! What lives here: every refusal, as a problem document (RFC 9457). What does not: its cause in
-//! the database, which only the log has.
 //! Invariant: a refusal repeats nothing that the reader has sent, and its `code` never changes.
 
 use axum::http::{HeaderValue, StatusCode, header};
@@ -91,7 +89,7 @@ impl Problem {
         self.into_response().map(|_| body.into())
     }
 
-    /// Returns the document on one line.
+    /// Returns the problem document as one line of JSON.
     pub(crate) fn to_json(self) -> String {
         let Self { status, code, detail } = self;
         format!("{{\"status\":{},\"code\":\"{code}\",\"detail\":\"{detail}\"}}\n", status.as_u16())

@@ -1,8 +1,7 @@
 //! The parameters of a request.
 //!
-//! What lives here: decoding them. What does not: their meaning in each protocol (`routes/`).
-//! Invariant: names ignore case. Unknown ones are ignored, because the protocols may grow, unless
-//! they resemble a filter.
+//! Invariant: names ignore case. Unknown parameters are ignored, because the protocols may add
+//! some, but a name that resembles a filter is refused.
 
 use postrider_core::limits::MAX_PARTITIONS;
 use postrider_settings::nearest;
@@ -50,7 +49,8 @@ impl Query {
 
     /// Refuses a misspelt filter, without which the reader would get events that it does not want.
     pub(crate) fn check_spelling(&self) -> ApiResult<()> {
-        // Any two short names are only a few letters apart.
+        // Any two short names differ by only a few letters, so only the plural of a filter counts
+        // as a short misspelling.
         let resembles = |name: &str| match name.len() {
             ..5 => FILTERS.contains(&name.trim_end_matches('s')),
             _ => nearest(name, FILTERS).is_some(),

@@ -1,9 +1,8 @@
 //! Reads the feed for one request: from a cursor to the next chunk of a response.
 //!
-//! What lives here: filtering, following successors, and waiting for events. What does not: HTTP
-//! (`response.rs`, `routes/`).
 //! Invariant: the cursor passes an entry only if the entry is in the chunk, was replaced there by a
-//! later one of its key, or is not for this reader. It enters a successor only at its parent's end.
+//! later event of its key, or is filtered out. The cursor enters a successor partition only at the
+//! end of the parent.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -12,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::select_all;
 use postrider_core::{
-    Entry, EventFilter, FeedPage, PartitionId, PartitionState, Position, Record, Timestamp,
+    Entry, Event, EventFilter, FeedPage, PartitionId, PartitionState, Position, Record, Timestamp,
 };
 use postrider_settings::parse_switch;
 use tokio::sync::OwnedSemaphorePermit;
@@ -41,11 +40,11 @@ pub(crate) const LAST: &str = "_last";
 /// Why a chunk has no more events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StopReason {
-    /// It has no room for another event.
+    /// The chunk has no room for another event.
     Full,
-    /// Nothing follows now.
+    /// The reader has reached the head of the feed.
     Head,
-    /// More may follow at once.
+    /// The chunk was ended early, and more events may be ready.
     More,
 }
 
@@ -53,7 +52,7 @@ pub(crate) enum StopReason {
 pub(crate) struct Chunk {
     pub(crate) bytes: Vec<u8>,
     pub(crate) events: usize,
-    /// The oldest and the newest time of its events.
+    /// The oldest and the newest append time of the chunk's events.
     pub(crate) times: Option<(Timestamp, Timestamp)>,
     pub(crate) stop: StopReason,
     pub(crate) cursor: String,
@@ -65,23 +64,25 @@ pub(crate) struct ReadSession {
     pub(crate) cursor: Cursor,
     pub(crate) format: Format,
     pub(crate) capacity: Capacity,
-    /// `None` reads one partition to its end. A slice goes on into the successors.
+    /// With `None`, the session reads one partition to its end. With a slice, it continues into the
+    /// successors.
     slice: Option<Slice>,
     filter: EventFilter,
     is_compacting: bool,
     /// After this time, a chunk ends with the page that is being read.
     scan_until: Instant,
-    /// Present if the reader waits.
+    /// The change signal of each partition. It is `None` unless the reader waits for events.
     news: Option<HashMap<PartitionId, News>>,
 }
 
-/// Returns the cursor that a reader of a slice has sent.
+/// Returns the cursor that `text` stands for in a slice: `_first`, `_last` or an encoded cursor.
 pub(crate) async fn find_slice_cursor(call: &Call, text: &str, slice: Slice) -> ApiResult<Cursor> {
     if ![FIRST, LAST].contains(&text) {
         return call.state.cursors.decode(text, Some(slice));
     }
     let database = call.state.database();
-    let mut partitions = Vec::from_iter(database.feed.whole().filter(|_| slice == Slice::WHOLE));
+    let whole = if slice == Slice::WHOLE { database.feed.whole() } else { None };
+    let mut partitions = Vec::from_iter(whole);
     if partitions.is_empty() {
         let listing = database.list_recent().await?;
         let wanted = listing.iter().filter(|listed| match text {
@@ -128,8 +129,8 @@ impl ReadSession {
         })
     }
 
-    /// Returns the next chunk, with its share of the reader's budget. At the head, it waits up to
-    /// `wait` for an event.
+    /// Returns the next chunk, and the permit for its bytes from the reader's memory budget. At the
+    /// head of the feed, it waits up to `wait` for an event.
     pub(crate) async fn next_chunk(
         &mut self,
         wait: Duration,
@@ -146,7 +147,8 @@ impl ReadSession {
             let before = self.cursor.clone();
             let chunk = self.read_chunk().await?;
             if chunk.bytes.len() > needed {
-                // A large event must not wait in memory for its share.
+                // The chunk exceeds the reservation. Drop it and read it again, so that a large
+                // event does not stay in memory while it waits for the budget.
                 needed = chunk.bytes.len();
                 self.cursor = before;
                 continue;
@@ -173,7 +175,8 @@ impl ReadSession {
         let _ = select_all(changes).await;
     }
 
-    /// Returns the time after which an empty page of the partition must have been read.
+    /// Returns the earliest time at which the read of an empty page may have begun. An older empty
+    /// page of this partition may be out of date.
     fn find_freshness(&mut self, partition: &PartitionId) -> Instant {
         let Some(all) = &mut self.news else { return self.call.arrived };
         if all.get(partition).is_some_and(|news| news.has_changed().is_err()) {
@@ -188,7 +191,7 @@ impl ReadSession {
         let mut batch = Batch::new(self.capacity);
         let stop = match self.fill(&mut batch).await {
             Ok(stop) => stop,
-            // The next request gets this failure.
+            // Send the events that were read. The reader's next request will meet the failure.
             Err(_) if !batch.is_empty() => StopReason::More,
             Err(problem) => return Err(problem),
         };
@@ -200,7 +203,7 @@ impl ReadSession {
         Ok(Chunk { bytes, events, times, stop, cursor })
     }
 
-    /// Reads a page of each place in turn.
+    /// Fills the batch with one page from each of the cursor's partitions in turn.
     async fn fill(&mut self, batch: &mut Batch) -> ApiResult<StopReason> {
         let state = Arc::clone(&self.call.state);
         let is_selective = self.is_compacting
@@ -209,7 +212,8 @@ impl ReadSession {
         let mut pages = 0;
         let mut at_head = 0;
         while !self.cursor.is_end && at_head < self.cursor.places.len() {
-            // Looking for the head would delay the events that are there.
+            // Stop after one page of each partition if there are events: reading on to the head
+            // would delay them.
             let has_enough =
                 !batch.is_empty() && !self.is_compacting && pages >= self.cursor.places.len();
             if has_enough || (pages > 0 && Instant::now() > self.scan_until) {
@@ -235,13 +239,15 @@ impl ReadSession {
             }
             let is_head = state.database().feed.is_head(&page, &place.position);
             at_head = if is_head { at_head + 1 } else { 0 };
-            // Shared pages come without a wait, and other readers need the thread.
+            // A cached page arrives without an await that yields, so yield here to let other
+            // readers run.
             tokio::task::consume_budget().await;
         }
         Ok(StopReason::Head)
     }
 
-    /// Moves the first place over a page, and returns whether all of it fitted.
+    /// Adds a page's matching events to the batch, and advances the cursor's first position past
+    /// them. Returns whether the whole page fitted.
     fn take(
         &mut self,
         page: &FeedPage,
@@ -256,12 +262,13 @@ impl ReadSession {
             if let Some(record) = record {
                 let mut cursor = Ok(String::new());
                 if self.format.has_event_cursors() {
-                    // A reader that continues here starts with the next partition, so none starves.
+                    // The event's cursor starts with the next partition, so that no partition
+                    // starves when a reader continues from it.
                     self.cursor.places.rotate_left(1);
                     cursor = state.cursors.encode(&self.cursor, self.slice);
                     self.cursor.places.rotate_right(1);
                 }
-                let key = entry.event().filter(|_| self.is_compacting).map(|event| event.key());
+                let key = if self.is_compacting { entry.event().map(Event::key) } else { None };
                 let fits = cursor.map(|cursor| {
                     let mut encoded = Vec::with_capacity(record.event.payload().len() + 384);
                     self.format.write_event(&mut encoded, &state.encoder, &record, &cursor);
@@ -278,7 +285,8 @@ impl ReadSession {
         Ok(true)
     }
 
-    /// Returns what this reader gets for an entry.
+    /// Returns the record that this reader gets for an entry, or `None` if the entry is filtered
+    /// out.
     fn select<'a>(&self, entry: &'a Entry, id: &PartitionId) -> ApiResult<Option<Cow<'a, Record>>> {
         if self.slice.is_some_and(|slice| !slice.has_key(id, entry.key())) {
             return Ok(None);
@@ -291,8 +299,9 @@ impl ReadSession {
             }
             Entry::Malformed(malformed) => malformed,
         };
-        // Its topic and type are unknown, so its key may be outside the token's scope.
-        let key = entry.key().filter(|_| self.call.reader.scope.filter.has_only_keys());
+        // A malformed entry has no known topic or type. If the token's scope restricts more than
+        // keys, the entry may be outside it, so its key is withheld.
+        let key = if self.call.reader.scope.filter.has_only_keys() { entry.key() } else { None };
         if entry.key().is_some_and(|key| !self.call.reader.scope.filter.is_key_match(key))
             || key.is_some_and(|key| !self.filter.is_key_match(key))
         {
@@ -304,7 +313,8 @@ impl ReadSession {
         record.map(|record| Some(Cow::Owned(record))).map_err(|error| database.report(&error))
     }
 
-    /// Leaves the first place, whose partition has ended there.
+    /// Handles the end of the partition at the cursor's first position. A slice continues in the
+    /// successors; a single partition ends, or asks for a new discovery if it was split.
     async fn leave_partition(&mut self, end: &FeedPosition, last: &FeedPage) -> ApiResult<()> {
         let database = self.call.state.database();
         let Some(slice) = self.slice else {

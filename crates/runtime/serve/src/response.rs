@@ -1,8 +1,7 @@
-//! From chunks to an HTTP answer: a page or a stream.
+//! Turns chunks into an HTTP response, either a page or a stream, with caching and compression.
 //!
-//! What lives here: caching, compression, and holding the reader's budget until the bytes are sent.
-//! What does not: reading (`reading.rs`).
-//! Invariant: only an answer that stays true may be cached, and only without a token in public.
+//! Invariant: only a page that stays valid may be cached, and a public cache may keep it only if
+//! the request had no token.
 //!
 //! # Metrics
 //!
@@ -27,11 +26,12 @@ use crate::problem::{ApiResult, Problem, UNAVAILABLE};
 use crate::reading::{Chunk, ReadSession, StopReason};
 use crate::state::Call;
 
-/// Has the cursor after a page, also where the format has no place for it.
+/// The response header with the cursor after a page. Some formats have no field for that cursor in
+/// the body.
 const CURSOR_HEADER: HeaderName = HeaderName::from_static("postrider-cursor");
-/// Proxies refuse larger headers.
+/// A longer cursor is not sent as a header, because proxies refuse large headers.
 const MAX_CURSOR_HEADER_BYTES: usize = 2_048;
-/// Smaller pages fit into one packet anyway.
+/// Smaller pages are not compressed, because they fit into one packet anyway.
 const MIN_COMPRESSED_BYTES: usize = 1_024;
 /// A page that is not full may be cached once its events are this old.
 const SETTLED_AFTER: Duration = Duration::from_secs(60);
@@ -73,7 +73,8 @@ fn find_max_age(call: &Call, chunk: &Chunk) -> Option<u64> {
     is_settled.then(|| kept.unwrap_or(LONGEST_CACHING).min(LONGEST_CACHING).as_secs())
 }
 
-/// Answers with one page. `is_fixed` says that the request names its place by a real cursor.
+/// Answers with one page. Only a page with `is_fixed` may be cached: its request has an encoded
+/// cursor, not a name such as `_first`.
 pub(crate) async fn send_page(
     call: &Arc<Call>,
     content_type: &'static str,
@@ -84,14 +85,14 @@ pub(crate) async fn send_page(
     if (1..=MAX_CURSOR_HEADER_BYTES).contains(&chunk.cursor.len()) {
         headers.push((CURSOR_HEADER, chunk.cursor.clone()));
     }
-    if let Some(seconds) = find_max_age(call, &chunk).filter(|_| is_fixed) {
+    if is_fixed && let Some(seconds) = find_max_age(call, &chunk) {
         let has_token = call.headers.contains_key(header::AUTHORIZATION);
         let caching = if has_token {
             format!("private, max-age={seconds}")
         } else {
             format!("public, max-age={seconds}, immutable")
         };
-        // Weak, because it is the same for each compression.
+        // The ETag is weak, because it is the same for every content encoding.
         let tag = format!("\"{}\"", call.state.cursors.hash(&chunk.bytes));
         let is_known = list_items(&call.headers, header::IF_NONE_MATCH).any(|a| a.ends_with(&tag));
         headers.extend([(header::CACHE_CONTROL, caching), (header::ETAG, format!("W/{tag}"))]);
@@ -104,7 +105,8 @@ pub(crate) async fn send_page(
     if let Some(coding) = choose_coding(&call.headers)
         && chunk.bytes.len() >= MIN_COMPRESSED_BYTES
     {
-        // The budget goes along, in case the request is dropped meanwhile.
+        // The closure owns the budget, so the memory stays counted if the request is dropped during
+        // compression.
         let compress = move || {
             chunk.bytes = coding.compress(&chunk.bytes)?;
             Some((chunk, budget))
@@ -150,7 +152,8 @@ impl Coding {
         }
     }
 
-    /// Compresses at the fastest level: events repeat their attributes, so more gains little.
+    /// Compresses at the fastest level. Events repeat their attributes, so a higher level gains
+    /// little.
     fn compress(self, bytes: &[u8]) -> Option<Vec<u8>> {
         match self {
             Self::Zstd => {
@@ -185,7 +188,8 @@ pub(crate) async fn send_stream(
 ) -> ApiResult<Response> {
     let partitions = listing.map(|listing| listing.len());
     let end = Instant::now() + length.min(LONGEST_STREAM);
-    // The first chunk comes at once, so that a wrong cursor gets its status.
+    // Read the first chunk without waiting and before the response starts, so that a wrong cursor
+    // gets an HTTP error status.
     let (chunk, budget) = reading.next_chunk(Duration::from_nanos(1)).await?;
     let first = hold(&reading.call, chunk, budget);
     let content_type = reading.format.content_type();
@@ -206,7 +210,8 @@ pub(crate) async fn send_stream(
             Err(problem) if matches!(reading.format, Format::ServerSentEvents) => {
                 Some((write_problem_event(problem), None))
             }
-            // Some clients take any unknown line for an event. Their next request gets the status.
+            // End the stream without an error line, because some clients take any unknown line for
+            // an event. The reader's next request gets the error status.
             Err(_) => None,
         }
     });
@@ -215,7 +220,7 @@ pub(crate) async fn send_stream(
 }
 
 pub(crate) fn build_stream(content_type: &'static str, body: Body) -> Response {
-    // nginx would collect the lines.
+    // Without this header, nginx would buffer the stream.
     let unbuffered = (HeaderName::from_static("x-accel-buffering"), "no".to_owned());
     build(content_type, vec![(header::CACHE_CONTROL, "no-store".to_owned()), unbuffered], body)
 }

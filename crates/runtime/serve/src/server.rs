@@ -1,7 +1,7 @@
 //! The public interface of the feed server.
 //!
-//! What lives here: opening it, its router, and its health. What does not: any request.
-//! Invariant: retention waits for each reader with `keep_cursor` before any request is served.
+//! Invariant: each reader with `keep_cursor` has checkpoints before any request is served, so
+//! retention waits for it.
 
 use std::sync::Arc;
 
@@ -24,8 +24,8 @@ use crate::watch::Watches;
 
 /// Serves one feed over HTTP. Cloning shares the server.
 ///
-/// Any number of servers may serve the same feed: they accept each other's cursors. Until it
-/// is stopped or dropped, each moves events for later into the feed when they are due.
+/// Any number of servers may serve the same feed: they accept each other's cursors. Until it is
+/// stopped or dropped, each server moves delayed events into the feed when they are due.
 #[derive(Clone)]
 pub struct FeedServer(Arc<State>);
 
@@ -90,8 +90,8 @@ impl FeedServer {
         Box::pin(self.0.database().check())
     }
 
-    /// Ends all streams and long polls, now and from now on. Call it when a graceful shutdown
-    /// begins, which would otherwise wait for them.
+    /// Ends all streams and long polls, including those that start later. Call it when a graceful
+    /// shutdown begins, which would otherwise wait for them.
     pub fn stop(&self) {
         self.0.stop.cancel();
     }

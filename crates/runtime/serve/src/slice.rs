@@ -1,7 +1,7 @@
-//! One of `n` parts of a feed, however many partitions the feed has or had.
+//! Divides a feed into `n` parts, however many partitions the feed has or had.
 //!
-//! What lives here: which partitions and keys belong to a part. What does not: reading them.
-//! Invariant: each event belongs to exactly one of the `n` parts, which reads its partition.
+//! Invariant: each event belongs to exactly one of the `n` parts, and that part reads the event's
+//! partition.
 
 use postrider_core::{Key, PartitionId, key_hash};
 
@@ -16,7 +16,8 @@ impl Slice {
     /// The whole feed.
     pub(crate) const WHOLE: Self = Self { index: 0, count: 1 };
 
-    /// Returns `(r, m)`: all that the partition says about a part is that its index is `r` mod `m`.
+    /// Returns `(r, m)`: the partition's events belong to the parts whose index is `r` modulo `m`.
+    /// `m` is the greatest common divisor of the numbers of parts and partitions.
     fn find_remainder(self, partition: &PartitionId) -> (u32, u32) {
         let (index, count) = partition.to_numbers().unwrap_or((0, 1));
         let mut divisor = count;
@@ -32,15 +33,16 @@ impl Slice {
         self.index % divisor == remainder
     }
 
-    /// Returns whether this part has all keys of one of its partitions.
+    /// Returns whether every key of `partition` belongs to this part. The partition must pass
+    /// [`Self::has_partition`].
     pub(crate) fn has_all(self, partition: &PartitionId) -> bool {
         self.find_remainder(partition).1 == self.count
     }
 
-    /// Returns whether this part has a key of one of its partitions.
+    /// Returns whether `key` belongs to this part. The partition must pass [`Self::has_partition`].
     ///
-    /// A key's part is `key_hash % count`. The remainder comes from the partition, so that a row
-    /// which a writer has put into the wrong partition still has a reader.
+    /// A key's part is `key_hash % count`. The remainder modulo the common divisor is taken from
+    /// the partition instead, so that a row in the wrong partition still has a reader.
     pub(crate) fn has_key(self, partition: &PartitionId, key: Option<&Key>) -> bool {
         let (_, divisor) = self.find_remainder(partition);
         divisor == self.count

@@ -1,6 +1,5 @@
 //! What the requests of one server share, and one admitted request.
 //!
-//! What lives here: those two structs. What does not: any route.
 //! Invariant: a `Call` exists only for a known reader within its limits.
 
 use std::sync::Arc;
@@ -33,7 +32,8 @@ pub(crate) struct State {
     pub(crate) clock: Arc<dyn Clock>,
     /// Ends streams and long polls.
     pub(crate) stop: CancellationToken,
-    /// Moves due events, because no relay may be running.
+    /// The task that moves delayed events into the feed when they are due. No relay may be running
+    /// to do that.
     pub(crate) _mover: JoinSet<Option<()>>,
 }
 

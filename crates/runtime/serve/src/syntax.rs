@@ -2,7 +2,8 @@
 //!
 //! Such a pattern matches nothing, so its reader or sink would miss events in silence.
 
-/// Returns the remedy if `pattern` has a foreign syntax. A key may contain `,` and `|`.
+/// Returns the remedy if `pattern` uses a syntax that Postrider does not have. A pattern for a key
+/// may contain `,` and `|`.
 pub fn find_foreign_syntax(pattern: &str, is_key: bool) -> Option<&'static str> {
     if pattern.starts_with('!') {
         Some("'!' does not negate; exclude the pattern instead")

@@ -1,8 +1,7 @@
-//! Waiting at the head: one task looks at a partition for all readers who wait there.
+//! Watches the head of each partition with one task, for all readers that wait there.
 //!
-//! What lives here: those tasks and their signals. What does not: handing out events.
-//! Invariant: a reader subscribes before it reads. The task signals after it has found its start,
-//! and after each page with entries, so a signal follows every event that the reader has not seen.
+//! Invariant: a reader subscribes before it reads. The task signals once it has found the head, and
+//! after each page with entries, so a signal follows every event that the reader has not seen.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,28 +15,31 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::pages::{FULL_PAGE, Pages};
 use crate::problem::ApiResult;
 
-/// A task ends when it has had no reader for this long. Long polls come back sooner.
+/// A watch task ends when it has had no reader for this long. A client that long-polls sends its
+/// next request sooner.
 const LINGER: Duration = Duration::from_secs(30);
-/// The pause after a failure or the partition's end.
+/// The pause before a watch task ends after a failure or at the partition's end. No new task starts
+/// for the partition meanwhile.
 const RESTART_AFTER: Duration = Duration::from_secs(1);
 /// How often readers of a quiet partition get its newer position, so that retention does not pass
 /// their cursors.
 const QUIET_SIGNAL_EVERY: Duration = Duration::from_secs(10);
-/// A feed that watches by itself is still read this often, in case it misses something.
+/// A feed that polls the store for changes by itself is still read this often, in case it misses a
+/// change.
 const WATCHED_READ_EVERY: Duration = Duration::from_secs(60);
 
-/// The time of the last change. An empty page that was read before then is out of date. The sender
-/// is dropped when the task ends; subscribe again then.
+/// Receives the time of a partition's last change. An empty page that was read before that time is
+/// out of date. The sender is dropped when the watch task ends; subscribe again then.
 pub(crate) type News = watch::Receiver<Instant>;
 
 #[derive(Default)]
 struct Tasks {
-    /// One receiver of each task, which does not count as a reader.
+    /// One receiver for each watch task. It is cloned for readers and does not count as a reader.
     news: HashMap<PartitionId, News>,
     running: JoinSet<()>,
 }
 
-/// The tasks of one server. They end when it is dropped.
+/// The watch tasks of one server. Dropping this value ends them.
 pub(crate) struct Watches {
     pages: Arc<Pages>,
     poll: PollInterval,

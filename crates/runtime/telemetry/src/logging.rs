@@ -1,8 +1,7 @@
 //! Log lines on standard error, and the exports to a collector.
 //!
-//! What lives here: the subscriber, made once. What does not: what is logged.
-//! Invariant: logs never go to standard output, which belongs to the command's answer. One event
-//! is one line, without control characters from its fields.
+//! Invariant: logs never go to standard output, which carries the command's result. One event is
+//! one line, without control characters from its fields.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::Arc;
@@ -77,7 +76,7 @@ pub fn quiet_config() -> LogConfig {
     LogConfig { format: LogFormat::Text, level: "warn".to_owned() }
 }
 
-/// Limits the libraries in [`OTHERS`] to warnings, unless the directives name them.
+/// Limits the [`NOISY_LIBRARIES`] to warnings, unless the directives name them.
 fn with_others(directives: &str) -> String {
     let parts: Vec<&str> = directives.split(',').map(str::trim).collect();
     let is_verbose =
@@ -104,7 +103,8 @@ impl<'a> FormatFields<'a> for EscapedFields {
     }
 }
 
-/// Standard error for lines of JSON. The subscriber writes each line in one call.
+/// Writes JSON log lines to standard error, with control characters escaped. The subscriber writes
+/// each line in one call.
 struct EscapedJson;
 
 impl Write for EscapedJson {

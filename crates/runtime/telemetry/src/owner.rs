@@ -19,7 +19,7 @@ pub(crate) struct Owner {
     pub(crate) name: String,
 }
 
-/// Returns the owner of an event, unless the event names it itself.
+/// Returns the route or member of a log event's spans, unless the event already has a field for it.
 pub(crate) fn find_owner<S>(event: &Event<'_>, scope: Option<Scope<'_, S>>) -> Option<Owner>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
@@ -28,7 +28,7 @@ where
     event.metadata().fields().field(owner.key).is_none().then_some(owner)
 }
 
-/// Keeps the owner with each span that names one.
+/// Stores an [`Owner`] in each `route` or `member` span.
 pub(crate) struct OwnerLayer;
 
 impl Layer<Registry> for OwnerLayer {

@@ -8,7 +8,7 @@ use tracing::{Event, Level};
 use tracing_subscriber::layer::Context;
 use tracing_subscriber::{Layer, Registry};
 
-/// What a relay logs when it loses its database and finds it again.
+/// The log events that a relay repeats when it loses its database and reconnects.
 const REPEATED: [&str; 10] = [
     "group_leave_failed",
     "lag_unknown",
@@ -24,7 +24,8 @@ const REPEATED: [&str; 10] = [
 /// An error that lasts is logged again after this time, so none stays hidden.
 const QUIET_FOR: Duration = Duration::from_secs(60);
 
-/// When a member last logged such a line, and whether that was a failure or a recovery.
+/// The level and time of the last [`REPEATED`] line of a fleet's member. The level distinguishes a
+/// failure from a recovery.
 struct LastLine(Level, Instant);
 
 pub(crate) struct RepeatLimit;

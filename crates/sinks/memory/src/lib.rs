@@ -1,6 +1,5 @@
 //! A sink in memory, for tests, simulations and benchmarks.
 //!
-//! What lives here: the sink and its log. What does not: scripted failures (`script.rs`).
 //! Invariant: an outcome is `Confirmed` only after the event is in the log. After a failure, no
 //! later event of its key is stored in the same call.
 
@@ -24,15 +23,15 @@ use script::Script;
 /// One event that the sink stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delivery {
-    /// Its index in the log, from 0.
+    /// The event's index in the sink's log, from 0.
     pub index: u64,
-    /// The partition it came from.
+    /// The partition that the event came from.
     pub partition: PartitionId,
-    /// Its position there.
+    /// The event's position in that partition.
     pub position: Position,
     /// The complete event.
     pub event: Event,
-    /// When it was stored.
+    /// When the sink stored the event.
     pub at: Timestamp,
 }
 
@@ -160,12 +159,12 @@ impl MemorySink {
         self.inner.state().script.latency = latency;
     }
 
-    /// Closes the gate: calls block before they store anything.
+    /// Makes calls to `publish` block before they store anything, until [`release`](Self::release).
     pub fn hold(&self) {
         self.inner.gate_open.send_replace(false);
     }
 
-    /// Opens the gate.
+    /// Lets the calls continue that [`hold`](Self::hold) has blocked.
     pub fn release(&self) {
         self.inner.gate_open.send_replace(true);
     }
@@ -215,7 +214,7 @@ impl Inner {
         self.state.lock().expect("no holder of the log's lock panics")
     }
 
-    /// Waits for the gate; a call that is dropped here has stored nothing.
+    /// Waits while the sink is on hold. A call that is dropped here has stored nothing.
     async fn wait_at_gate(&self) {
         if *self.gate_open.borrow() {
             return;
@@ -226,7 +225,8 @@ impl Inner {
     }
 }
 
-/// Counts a call at the gate, also when it is dropped there.
+/// Counts a call as waiting until this guard is dropped, so that a cancelled call stops counting
+/// too.
 struct WaitingGuard<'a>(&'a AtomicU64);
 
 impl<'a> WaitingGuard<'a> {

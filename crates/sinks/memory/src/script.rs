@@ -1,8 +1,7 @@
 //! Scripted failures of the memory sink.
 //!
-//! What lives here: which fault applies to an event. What does not: storing or answering.
-//! Invariant: faults apply in this order: an outage, the event's, its key's, the next event's. A
-//! counted fault is used up by the event that it applies to.
+//! Invariant: the first fault that applies wins, in this order: an outage, `fail_event`,
+//! `fail_key`, `fail_next`. Each event that a counted fault fails uses up one count.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -1,6 +1,5 @@
 //! CloudEvents 1.0: the JSON document of structured mode, and decoding of both modes.
 //!
-//! What lives here: the format. What does not: which attributes an event gets (`encoder.rs`).
 //! Invariant: a JSON payload is in `data` byte for byte, any other in `data_base64`. Decoding
 //! returns the same bytes, and rejects invalid input without panicking.
 
@@ -16,7 +15,7 @@ use crate::http::{CLOUD_EVENTS_PREFIX, decode_header_value};
 use crate::payload::{Lines, is_json};
 use crate::time::parse_rfc3339;
 
-/// The one version that is written and read.
+/// The only CloudEvents version that is written and read.
 pub const SPEC_VERSION: &str = "1.0";
 /// Media type of a structured message.
 pub const STRUCTURED_CONTENT_TYPE: &str = "application/cloudevents+json";
@@ -31,13 +30,13 @@ pub type Extensions = BTreeMap<String, String>;
 pub struct CloudEvent {
     /// Unique within the source: the event's id.
     pub id: String,
-    /// Where it comes from.
+    /// The system that the event comes from.
     pub source: String,
-    /// What happened.
+    /// The event's type, for example `OrderPlaced`.
     pub event_type: String,
-    /// What it happened to: the event's key.
+    /// What the event is about: its key.
     pub subject: Option<String>,
-    /// When it was appended.
+    /// When the event was appended.
     pub time: Option<Timestamp>,
     /// Media type of the data.
     pub data_content_type: Option<String>,
@@ -140,7 +139,7 @@ fn is_attribute_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= MAX_NAME_BYTES && name.bytes().all(legal)
 }
 
-/// An attribute's text. `null` counts as absent (JSON format 1.0.2, 2.2).
+/// Returns an attribute's value as text. `null` counts as absent (JSON format 1.0.2, 2.2).
 fn parse_scalar(name: &str, raw: &RawValue) -> Result<Option<String>> {
     match serde_json::from_str(raw.get()) {
         Ok(serde_json::Value::String(text)) => Ok(Some(text)),
@@ -155,7 +154,8 @@ fn parse_scalar(name: &str, raw: &RawValue) -> Result<Option<String>> {
     }
 }
 
-/// `data` of a JSON media type is its own bytes; of another one, a JSON string is its text.
+/// Returns the payload in the member `data`. For a JSON media type, that is the member's raw JSON.
+/// For any other type, a JSON string is unquoted.
 fn parse_inline_data(raw: &RawValue, content_type: Option<&String>) -> Bytes {
     let json = content_type.is_none_or(|content_type| is_json(content_type));
     match serde_json::from_str::<String>(raw.get()) {

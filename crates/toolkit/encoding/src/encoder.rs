@@ -1,7 +1,6 @@
-//! Encodes a record as a message.
+//! Encodes a record as a message. The sink adds its protocol's attribute prefix: `ce-` in HTTP,
+//! `ce_` in Kafka, `cloudEvents:` in AMQP.
 //!
-//! What lives here: `Encoding` and the encoder. What does not: a protocol's attribute prefix (`ce-`
-//! in HTTP, `ce_` in Kafka, `cloudEvents:` in AMQP), which the sink adds.
 //! Invariant: with `plain` and `cloudevents-binary` the body is the payload itself, not a copy.
 
 use postrider_core::{Record, Result};
@@ -55,7 +54,7 @@ impl Encoder {
         Ok(Self::new(encoding, source.map(EventSource::new).transpose()?.unwrap_or_default()))
     }
 
-    /// Returns its encoding.
+    /// Returns the encoding that this encoder writes.
     pub fn encoding(&self) -> Encoding {
         self.encoding
     }
@@ -81,8 +80,8 @@ impl Encoder {
         }
     }
 
-    /// Appends the record as a structured CloudEvent, whatever the encoding is. Each of `more` is
-    /// added as an attribute, or replaces the one of its name.
+    /// Appends the record as a structured CloudEvent, whatever the encoding is. Each attribute in
+    /// `more` is added, and replaces a standard attribute of the same name.
     pub fn write_structured(
         &self,
         out: &mut Vec<u8>,

@@ -1,7 +1,5 @@
 //! The headers that travel beside a message's body.
 //!
-//! What lives here: an event's trace and custom headers, and the full set for HTTP and NATS. What
-//! does not: the names that other brokers use.
 //! Invariant: the trace context is sent once, and only if it is valid.
 
 use std::borrow::Cow;

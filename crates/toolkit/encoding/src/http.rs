@@ -1,6 +1,5 @@
 //! Attribute values in HTTP headers: the percent-encoding of the CloudEvents HTTP binding.
 //!
-//! What lives here: encoding and decoding of one value. What does not: header names and requests.
 //! Invariant: an encoded value is visible ASCII without spaces, and decodes to the same text.
 
 use std::borrow::Cow;
@@ -8,11 +7,11 @@ use std::borrow::Cow;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode, utf8_percent_encode};
 use postrider_core::{Error, Result};
 
-/// What CloudEvents attributes are prefixed with in HTTP headers.
+/// The prefix of CloudEvents attributes in HTTP headers.
 pub const CLOUD_EVENTS_PREFIX: &str = "ce-";
 
-/// Space, double quote, percent, and all outside U+0021–U+007E
-/// (CloudEvents 1.0.2, HTTP protocol binding, 3.1.3.2).
+/// The characters that are percent-encoded: space, double quote, percent, and all outside
+/// U+0021–U+007E (CloudEvents 1.0.2, HTTP protocol binding, 3.1.3.2).
 const ENCODED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'%');
 
 /// Encodes a value for an HTTP header.
@@ -20,7 +19,8 @@ pub fn encode_header_value(value: &str) -> Cow<'_, str> {
     utf8_percent_encode(value, ENCODED).into()
 }
 
-/// Reads a header's value back; a quoted value loses its quotes first, as the binding asks.
+/// Decodes an HTTP header's value. A quoted value is unquoted first, as the CloudEvents HTTP
+/// binding requires.
 ///
 /// # Errors
 /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) if the decoded bytes are not

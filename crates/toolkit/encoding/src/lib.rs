@@ -1,7 +1,5 @@
 //! How an event becomes a message: plain and CloudEvents, and templates over an event.
 //!
-//! What lives here: the encodings that every sink offers, their decoding, and the `{topic}`
-//! placeholders of sink settings. What does not: a protocol's framing, which is the sink's job.
 //! Invariant: payload bytes are never changed; whatever is encoded decodes to the same bytes.
 
 mod cloud_events;

@@ -1,6 +1,5 @@
 //! An encoded event, ready for a sink.
 //!
-//! What lives here: the type. What does not: making it (`encoder.rs`).
 //! Invariant: its `Debug` output never shows the body.
 
 use bytes::Bytes;
@@ -17,7 +16,7 @@ pub struct Message {
 }
 
 impl std::fmt::Debug for Message {
-    /// Without the body: it never reaches a log.
+    /// Leaves out the body, which must never reach a log.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Message {{ {}, {} bytes }}", self.content_type, self.body.len())
     }

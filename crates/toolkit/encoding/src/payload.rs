@@ -1,7 +1,5 @@
 //! Checks whether a payload can be embedded in a JSON document unchanged.
 //!
-//! What lives here: the test for JSON media types and the check of the bytes. What does not:
-//! parsing them; nobody needs the values.
 //! Invariant: what `as_json` returns is exactly the payload's bytes.
 
 use postrider_core::Event;
@@ -35,9 +33,9 @@ pub fn as_json(event: &Event) -> Option<&RawValue> {
 /// Whether a JSON document may have line breaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lines {
-    /// It must stay on one line.
+    /// The document must stay on one line.
     One,
-    /// It may have several.
+    /// The document may have several lines.
     Any,
 }
 
@@ -46,7 +44,8 @@ impl Lines {
     /// allowed.
     pub fn embed(self, event: &Event) -> Option<&str> {
         let has_break = || event.payload().contains(&b'\n') || event.payload().contains(&b'\r');
-        as_json(event).map(RawValue::get).filter(|_| self == Self::Any || !has_break())
+        let json = as_json(event)?.get();
+        (self == Self::Any || !has_break()).then_some(json)
     }
 }
 

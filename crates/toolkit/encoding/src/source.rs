@@ -1,7 +1,6 @@
 //! The CloudEvents `source`: where an event comes from.
 //!
-//! What lives here: the newtype and the check of its form. What does not: resolving it.
-//! Invariant: it is a non-empty URI-reference (RFC 3986), as CloudEvents 1.0 demands.
+//! Invariant: a source is a non-empty URI-reference (RFC 3986), as CloudEvents 1.0 requires.
 
 use std::fmt;
 
@@ -20,18 +19,15 @@ impl EventSource {
     pub fn new(text: impl Into<String>) -> Result<Self> {
         let text = text.into();
         if text.is_empty() {
-            return Err(Error::permanent(
-                "source is empty; set it to a name for this system, such as /shop/orders",
-            ));
+            let error = Error::permanent("source is empty").with_key("source");
+            return Err(error.with_remedy("set it to a name for this system, such as /shop/orders"));
         }
-        match find_illegal_byte(text.as_bytes()) {
-            Some(at) => Err(Error::permanent(format!(
-                "source {text:?} is not a URI reference: the character at byte {} is not allowed; \
-                 percent-encode it",
-                at + 1
-            ))),
-            None => Ok(Self(text)),
-        }
+        let Some(at) = find_illegal_byte(text.as_bytes()) else { return Ok(Self(text)) };
+        let problem = format!(
+            "source {text:?} is not a URI reference: the character at byte {} is not allowed",
+            at + 1
+        );
+        Err(Error::permanent(problem).with_key("source").with_remedy("percent-encode it"))
     }
 
     /// Returns the text.
@@ -41,7 +37,7 @@ impl EventSource {
 }
 
 impl Default for EventSource {
-    /// `/postrider`: valid, and enough while one system sends.
+    /// Returns `/postrider`, which is enough as long as only one system sends events.
     fn default() -> Self {
         Self("/postrider".into())
     }
@@ -53,7 +49,8 @@ impl fmt::Debug for EventSource {
     }
 }
 
-/// Characters of RFC 3986 (unreserved, reserved), and `%` before two hexadecimal digits.
+/// Returns the index of the first byte that RFC 3986 does not allow. It allows unreserved and
+/// reserved characters, and `%` before two hexadecimal digits.
 fn find_illegal_byte(bytes: &[u8]) -> Option<usize> {
     let legal = |at: usize, byte: u8| match byte {
         b'%' => {

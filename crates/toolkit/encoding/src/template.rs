@@ -1,7 +1,5 @@
 //! Templates over an event: `{topic}`, `{type}`, `{key}`, `{header.NAME}`.
 //!
-//! What lives here: parsing, with errors that give the offset, and rendering. What does not: what a
-//! rendered text is used for; the sink chooses how values are escaped.
 //! Invariant: a value is escaped as a whole; only the template's own text can add structure.
 
 use std::fmt;
@@ -13,13 +11,15 @@ const PLACEHOLDERS: [&str; 3] = ["topic", "type", "key"];
 const HEADER_PREFIX: &str = "header.";
 /// Longest template, in bytes: far above any URL or subject that a broker takes.
 const MAX_TEMPLATE_BYTES: usize = 8 * 1024;
-/// Room for a usual subject or topic, in bytes, so that it is allocated once.
+/// The initial capacity of a rendered text, in bytes. A usual subject or topic fits without a
+/// second allocation.
 const USUAL_TEXT_BYTES: usize = 56;
 
 /// RFC 3986's unreserved characters stay; everything else is encoded.
 const URL_ENCODED: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
-/// As in a URL, but without the dot: no value can name a folder, a hidden file or a suffix.
+/// Like [`URL_ENCODED`], but dots are encoded too, so that no value can name a folder, a hidden
+/// file or a file extension.
 const FILE_ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
 
 /// How the values of placeholders are escaped.
@@ -53,8 +53,9 @@ impl Template {
     /// Parses a template. A sink does this once, when it is created.
     ///
     /// # Errors
-    /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) that names the byte and the
-    /// nearest placeholder. The text itself is not repeated: it may hold a secret.
+    /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) with the offset of the
+    /// mistake and the most similar placeholder. The error does not repeat the template, which may
+    /// hold a secret.
     pub fn parse(text: &str) -> Result<Self> {
         if text.is_empty() {
             return Err(Error::permanent("template is empty"));
@@ -78,14 +79,12 @@ impl Template {
                 continue;
             }
             if brace == "}" {
-                return Err(Error::permanent(format!(
-                    "template has an unmatched }} at byte {place}; write }}}} for a literal brace"
-                )));
+                let problem = format!("template has an unmatched }} at byte {place}");
+                return Err(Error::permanent(problem).with_remedy("write }} for a literal brace"));
             }
             let Some((name, after)) = after.split_once('}') else {
-                return Err(Error::permanent(format!(
-                    "template has an unclosed {{ at byte {place}; write {{{{ for a literal brace"
-                )));
+                let problem = format!("template has an unclosed {{ at byte {place}");
+                return Err(Error::permanent(problem).with_remedy("write {{ for a literal brace"));
             };
             if !literal.is_empty() {
                 parts.push(Part::Literal(std::mem::take(&mut literal)));
@@ -158,7 +157,7 @@ impl Template {
 }
 
 impl fmt::Debug for Template {
-    /// Placeholders only: the text between them may hold a secret.
+    /// Shows only the placeholders, because the text between them may hold a secret.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Template(")?;
         for part in &self.0 {
@@ -192,16 +191,10 @@ fn parse_placeholder(name: &str, place: usize) -> Result<Part> {
     let distance = |candidate: &&str| strsim::damerau_levenshtein(candidate, name);
     let nearest = PLACEHOLDERS.into_iter().min_by_key(distance).filter(|near| distance(near) <= 2);
     let shown: String = name.chars().take(40).collect();
-    Err(Error::permanent(match nearest {
-        Some(near) => {
-            format!(
-                "template has the unknown placeholder {{{shown}}} at byte {place}; did you \
-                 mean {{{near}}}?"
-            )
-        }
-        None => format!(
-            "template has the unknown placeholder {{{shown}}} at byte {place}; use {{topic}}, \
-             {{type}}, {{key}} or {{header.NAME}}"
-        ),
-    }))
+    let remedy = match nearest {
+        Some(near) => format!("did you mean {{{near}}}?"),
+        None => "use {topic}, {type}, {key} or {header.NAME}".to_owned(),
+    };
+    let problem = format!("template has the unknown placeholder {{{shown}}} at byte {place}");
+    Err(Error::permanent(problem).with_remedy(remedy))
 }

@@ -1,16 +1,14 @@
 //! Times as text: RFC 3339 with milliseconds.
 //!
-//! What lives here: the one form in which messages carry times, and its parser. What does not:
-//! reading a clock.
 //! Invariant: a formatted time parses to the same `Timestamp`, up to the end of the year 9999.
 
 use jiff::fmt::temporal::DateTimePrinter;
 use postrider_core::{Error, Result, Timestamp};
 
-/// Milliseconds are always written, so that texts of one sink compare as times do.
+/// Always writes milliseconds, so that formatted times sort in the same order as the times.
 const PRINTER: DateTimePrinter = DateTimePrinter::new().precision(Some(3));
 
-/// Formats a time as `2023-01-02T15:04:05.000Z`. Later years than 9999 are clamped.
+/// Formats a time as `2023-01-02T15:04:05.000Z`. A time after the year 9999 is clamped.
 pub fn format_rfc3339(time: Timestamp) -> String {
     let ms = i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
     let time = jiff::Timestamp::from_millisecond(ms).unwrap_or(jiff::Timestamp::MAX);

@@ -1,6 +1,4 @@
-//! Cursors in a file.
-//!
-//! What lives here: reopening, the lock, and damage.
+//! Tests of the cursor file: reopening, locking and damage.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,5 @@
 //! Commits: what is saved, what is refused, and what stays for the next try.
 //!
-//! What lives here: outcomes of `commit`. What does not: handlers and exact JSON.
 //! Invariant: after every refusal the store holds what it held before.
 
 use std::sync::Arc;

@@ -1,6 +1,5 @@
 //! A small application: a contact that coalesces its events, and an account that does not.
 //!
-//! What lives here: entities and events. What does not: tests.
 //! Invariant: the contact's JSON is that of the article.
 
 use postrider_macros::{DomainEvent, Entity};

@@ -1,6 +1,5 @@
 //! The JSON that is stored and delivered: the article's, member for member.
 //!
-//! What lives here: exact texts. What does not: the outcome of commits.
 //! Invariant: a change of these texts is a change for every reader of the documents.
 
 use postrider_core::{Document, DocumentRead, DocumentStore};

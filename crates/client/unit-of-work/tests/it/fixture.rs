@@ -1,7 +1,5 @@
-//! The store and the clock of the tests.
+//! The tests' clock, and their store, which can fail a commit or lose its answer.
 //!
-//! What lives here: the model store behind a door that can fail a commit, or save it and lose the
-//! answer, and that counts its calls. What does not: any rule of the unit of work.
 //! Invariant: a fault is used up by one commit.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

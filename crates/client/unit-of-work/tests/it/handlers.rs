@@ -1,6 +1,5 @@
 //! Event handlers: inside the commit, before the save.
 //!
-//! What lives here: when handlers run and what they may do. What does not: plain commits.
 //! Invariant: what a handler adds is saved with its event, or neither is.
 
 use std::sync::Arc;

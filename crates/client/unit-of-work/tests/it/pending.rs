@@ -1,6 +1,5 @@
 //! What is pending on an entity, before anything is saved.
 //!
-//! What lives here: the rules of raising and coalescing. What does not: commits.
 //! Invariant: these tests need no store.
 
 use std::collections::HashSet;

@@ -1,6 +1,5 @@
 //! Reading entities back.
 //!
-//! What lives here: point reads and pages. What does not: writing.
 //! Invariant: softly deleted entities stay unseen.
 
 use postrider_core::{DocumentBatch, DocumentOperation, DocumentStore, ETag, ErrorKind, Timestamp};

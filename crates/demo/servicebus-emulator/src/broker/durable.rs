@@ -1,10 +1,8 @@
-//! What of a queue outlives the emulator, where it has a file.
+//! Tracks a queue's unsaved changes, and restores a queue from the data file.
 //!
-//! What lives here: what has changed since it was last saved, and taking back what was saved. What
-//! does not: the file (`store.rs`), and when it is written (`mod.rs`).
-//! Invariant: whatever of a message, a session's state, a known id or the next number has changed
-//! is named here until it was saved. Locks are no part of it: they end with the emulator, as if
-//! their messages had never been delivered.
+//! Invariant: every change to a message, a session's state, a remembered id or the next sequence
+//! number is tracked until it is saved. Locks are not saved: after a restart, locked messages are
+//! as if they had not been delivered.
 
 use bytes::Bytes;
 
@@ -57,16 +55,16 @@ impl Queue {
         self.next_sequence_number
     }
 
-    /// Goes on from a number that was saved.
+    /// Restores the next sequence number from the data file. The number never decreases.
     pub(crate) fn restore_number(&mut self, next: i64) {
         self.next_sequence_number = self.next_sequence_number.max(next);
     }
 
-    /// Takes a message back as it was saved.
+    /// Restores a message from the data file.
     pub(crate) fn restore(&mut self, stored: QueuedMessage) {
         let number = stored.sequence_number;
         let state = stored.state;
-        // A topic holds only what is to appear later; anything else would wait there for ever.
+        // A topic holds only scheduled messages. Any other message would stay in it for ever.
         if self.kind == EntityKind::Topic && !matches!(state, State::Scheduled { .. }) {
             return;
         }
@@ -85,14 +83,14 @@ impl Queue {
         }
     }
 
-    /// Knows an id again.
+    /// Restores a message id for duplicate detection from the data file.
     pub(crate) fn restore_seen(&mut self, id: String, until_ms: i64) {
         if self.settings.duplicate_detection_window.is_some() {
             self.seen.is_new(id, until_ms);
         }
     }
 
-    /// Takes back what a session's last holder had left.
+    /// Restores a session's state from the data file.
     pub(crate) fn restore_session(&mut self, id: &str, state: Bytes) {
         self.sessions.entry(id.to_owned()).or_default().state = Some(state);
     }

@@ -1,8 +1,7 @@
-//! One message: taken apart as far as the broker must look into it, and put together again.
+//! Decodes the parts of a message that the broker needs, and encodes the message for receivers.
 //!
-//! What lives here: sections, limits of single fields, batches. What does not: where messages wait.
-//! Invariant: application properties, body and footer are never decoded on their way, so a receiver
-//! gets the very bytes that were sent.
+//! Invariant: a receiver gets the exact bytes of the body and the footer. The same holds for the
+//! application properties, unless a settlement or dead-lettering has changed them.
 
 use bytes::Bytes;
 use fe2o3_amqp_types::messaging::annotations::{Annotations, OwnedKey};
@@ -42,11 +41,11 @@ pub(crate) struct Message {
     pub header: Header,
     pub annotations: Annotations,
     pub properties: Properties,
-    /// The section, or nothing.
+    /// The encoded application-properties section; empty if the message has none.
     pub application_properties: Bytes,
-    /// The sections of the body and the footer.
+    /// The encoded sections of the body and the footer.
     pub body: Bytes,
-    /// What it takes.
+    /// The message's size in bytes, as it was sent.
     pub size: usize,
 }
 
@@ -56,7 +55,7 @@ pub(crate) struct Envelope<'a> {
     pub enqueued_ms: i64,
     pub delivery_count: u32,
     pub locked_until_ms: Option<i64>,
-    /// 0 active, 1 deferred, 2 scheduled.
+    /// The value of `x-opt-message-state`: 0 for active, 1 for deferred, 2 for scheduled.
     pub state: i32,
     pub dead_letter: Option<&'a DeadLetterInfo>,
 }
@@ -70,9 +69,9 @@ pub(crate) struct DeadLetterInfo {
 }
 
 impl Message {
-    /// Takes one encoded message apart.
+    /// Splits an encoded message into its sections, and decodes those that the broker needs.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
-        // A copy, or one small message would keep all that was read along with it in memory.
+        // Copy the bytes. Otherwise one small message would keep the whole read buffer in memory.
         let bytes = Bytes::copy_from_slice(bytes);
         let mut message = Self { size: bytes.len(), ..Self::default() };
         let mut body: Option<(usize, usize)> = None;
@@ -99,7 +98,7 @@ impl Message {
         Ok(message)
     }
 
-    /// Takes a batch apart: an envelope whose data sections hold one whole message each.
+    /// Decodes a batch: an outer message whose data sections each hold one whole message.
     pub(crate) fn decode_batch(bytes: &[u8]) -> Result<Vec<Self>, Refusal> {
         let malformed = |error: Malformed| Refusal::new(condition::DECODE_ERROR, error.to_string());
         let mut messages = Vec::new();
@@ -132,7 +131,8 @@ impl Message {
         self.properties.message_id.as_ref().map(format_id)
     }
 
-    /// Clients expect one of every message that they receive.
+    /// Gives the message a random id if it has none. Clients expect an id on every message that
+    /// they receive.
     pub(crate) fn ensure_id(&mut self) {
         let id = &mut self.properties.message_id;
         if id.is_none() {
@@ -147,13 +147,14 @@ impl Message {
         }
     }
 
-    /// Returns what a partitioned entity with duplicate detection or sessions places it by.
+    /// Returns the key that decides the partition in an entity with duplicate detection or
+    /// sessions: the session id, else the partition key, else the message id.
     pub(crate) fn routing_key(&self) -> Option<String> {
         let key = self.session_id().or_else(|| self.partition_key());
         key.map(str::to_owned).or_else(|| self.message_id())
     }
 
-    /// When it is to appear, in milliseconds since 1970.
+    /// Returns the scheduled enqueue time, in milliseconds since 1970.
     pub(crate) fn scheduled_ms(&self) -> Option<i64> {
         match self.annotation(SCHEDULED_TIME)? {
             Value::Timestamp(time) => Some(time.milliseconds()),
@@ -193,7 +194,7 @@ impl Message {
         Ok(())
     }
 
-    /// Puts it together for a receiver.
+    /// Encodes the message for a receiver, with the broker's metadata from `envelope`.
     pub(crate) fn encode(&self, envelope: &Envelope<'_>) -> Result<Bytes, Malformed> {
         let mut bytes = wire::encode(&self.header_for(envelope))?;
         bytes.extend(wire::encode(&MessageAnnotations(self.annotations_for(envelope)))?);
@@ -267,8 +268,8 @@ impl Message {
         wire::decode(&self.application_properties)
     }
 
-    /// Returns the bytes of all data sections, one after the other; none if the body is something
-    /// else.
+    /// Returns the concatenated bytes of all data sections. The result is empty if the body is an
+    /// AMQP value or sequence.
     pub(crate) fn data(&self) -> Vec<u8> {
         let mut data = Vec::new();
         for section in scan::split_sections(&self.body).unwrap_or_default() {
@@ -294,7 +295,7 @@ impl Message {
     }
 }
 
-/// An id as text, whatever its type.
+/// Formats a message id of any type as text.
 pub(crate) fn format_id(id: &MessageId) -> String {
     match id {
         MessageId::String(text) => text.clone(),
@@ -304,12 +305,12 @@ pub(crate) fn format_id(id: &MessageId) -> String {
     }
 }
 
-/// A moment as it goes over the wire.
+/// Converts milliseconds since 1970 to an AMQP timestamp.
 pub(crate) fn to_timestamp(ms: i64) -> Value {
     Value::Timestamp(Timestamp::from_milliseconds(ms))
 }
 
-/// Text, as clients send it.
+/// Returns the text of a string or a symbol. Clients send either.
 pub(crate) fn as_text(value: &Value) -> Option<&str> {
     match value {
         Value::String(text) | Value::Symbol(Symbol(text)) => Some(text),

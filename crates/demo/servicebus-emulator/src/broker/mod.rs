@@ -1,11 +1,8 @@
-//! The namespace: all entities, and what passes between them.
+//! The namespace: all entities, and the moves of messages between them.
 //!
-//! What lives here: finding an entity by its address, taking messages in, copies for subscriptions,
-//! dead letters, and waking whoever waits. What does not: what happens within one queue
-//! (`queue.rs`), and the wire.
-//! Invariant: whatever changes an entity first does what has become due, and afterwards moves what
-//! leaves it, in the same critical section; where there is a file, what was changed is saved before
-//! any client is notified.
+//! Invariant: a change to an entity first runs its due timers and then forwards its outgoing
+//! messages, all under one lock. With a data file, the change is saved before any client is
+//! notified.
 
 mod durable;
 pub(crate) mod message;
@@ -39,12 +36,12 @@ use store::Store;
 /// The last part of a dead-letter queue's address.
 const DEAD_LETTERS: &str = "$deadletterqueue";
 
-/// What became of a transfer's messages.
+/// The result of storing the messages of one transfer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SubmitResult {
-    /// The numbers of those that were stored.
+    /// The sequence numbers of the messages that were stored.
     pub sequence_numbers: Vec<i64>,
-    /// How many were dropped as repetitions.
+    /// The number of messages that duplicate detection dropped.
     pub duplicates: u64,
 }
 
@@ -59,7 +56,7 @@ pub(crate) struct Broker {
 #[derive(Debug)]
 struct Entities {
     queues: HashMap<String, Queue>,
-    /// By topic.
+    /// The keys of each topic's subscriptions, by the topic's key.
     subscriptions: HashMap<String, Vec<String>>,
     store: Option<Store>,
 }
@@ -94,7 +91,8 @@ impl Broker {
         entities.queues.values_mut().for_each(Queue::make_durable);
         store.load(&mut entities.queues, path)?;
         entities.store = Some(store);
-        // What has no place any more becomes a dead letter at once.
+        // A restored message without a session id is dead-lettered if its entity now requires
+        // sessions. Move such messages at once.
         let now_ms = broker.clock.now_ms();
         for key in &keys {
             entities.move_leaving(key, now_ms);
@@ -103,24 +101,24 @@ impl Broker {
         Ok(broker)
     }
 
-    /// Tells of every change that a receiver may wait for.
+    /// Subscribes to changes that may give a waiting receiver a message.
     pub(crate) fn watch_changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
-    /// Wakes whoever waits.
+    /// Wakes all subscribers of [`Self::watch_changes`].
     pub(crate) fn wake(&self) {
         self.changed.send_modify(|version| *version = version.wrapping_add(1));
     }
 
-    /// Whether there is such an entity, and what it is.
+    /// Returns the kind and the settings of the entity at `path`, if it exists.
     pub(crate) fn find(&self, path: &str) -> Option<(EntityKind, Entity)> {
         let entities = self.lock();
         let queue = entities.queues.get(&key(path))?;
         Some((queue.kind, queue.settings.clone()))
     }
 
-    /// Takes the messages of one transfer in: all of them or none.
+    /// Stores the messages of one transfer: all of them or none.
     pub(crate) fn submit(
         &self,
         path: &str,
@@ -149,7 +147,8 @@ impl Broker {
         saved.map(|()| submitted)
     }
 
-    /// Does something with one entity, as of now.
+    /// Runs the entity's due timers, calls `act` with the entity and the current time, and saves
+    /// the changes.
     pub(crate) fn with<T>(
         &self,
         path: &str,
@@ -171,12 +170,12 @@ impl Broker {
         result.and_then(|done| saved.map(|()| done))
     }
 
-    /// Looks at one entity, as it is.
+    /// Calls `see` with one entity, without running its timers or changing it.
     pub(crate) fn inspect<T>(&self, path: &str, see: impl FnOnce(&Queue) -> T) -> Option<T> {
         self.lock().queues.get(&key(path)).map(see)
     }
 
-    /// Does what is due everywhere, and returns when to do so next.
+    /// Runs the due timers of all entities, and returns when the next timer is due.
     pub(crate) fn advance(&self) -> Option<i64> {
         let now_ms = self.clock.now_ms();
         let mut entities = self.lock();
@@ -194,7 +193,7 @@ impl Broker {
             entities.move_leaving(key, now_ms);
         }
         let next = entities.queues.values().filter_map(Queue::next_timer_ms).min();
-        // It is tried again with the next change.
+        // If saving fails, the next change retries it.
         let _ = entities.save(now_ms);
         drop(entities);
         if !keys.is_empty() {
@@ -269,7 +268,8 @@ impl Entities {
         Ok(())
     }
 
-    /// Brings what leaves an entity to where it belongs.
+    /// Moves an entity's outgoing messages to its dead-letter queue, or from a topic to its
+    /// subscriptions.
     fn move_leaving(&mut self, key: &str, now_ms: i64) {
         let Some(queue) = self.queues.get_mut(key) else { return };
         for leaving in std::mem::take(&mut queue.leaving) {
@@ -289,13 +289,14 @@ impl Entities {
             if let Some(subscription) = self.queues.get_mut(&key) {
                 subscription.put(Arc::clone(message), now_ms);
             }
-            // Without a session it may have become a dead letter at once.
+            // A subscription that requires sessions dead-letters a message without a session id at
+            // once.
             self.move_leaving(&key, now_ms);
         }
     }
 }
 
-/// How entities are found: by their path in lower case.
+/// Returns the key by which an entity is found: its path in lower case.
 pub(crate) fn key(path: &str) -> String {
     path.trim_matches('/').to_lowercase()
 }

@@ -1,7 +1,4 @@
-//! One queue: what waits, what is locked, and what leaves.
-//!
-//! What lives here: a message's states and the ways between them. What does not: sessions' own
-//! locks (`sessions.rs`), and where messages go that leave (`mod.rs`).
+//! One queue: the states of its messages, and the transitions between them.
 //!
 //! ```text
 //!              due                 deliver                 complete
@@ -11,8 +8,8 @@
 //!                      └──── abandon, expiry ──────┘ └─ defer ─▶ Deferred ─ by number ─▶ Locked
 //! ```
 //!
-//! Invariant: a message is in exactly one of these states; `ready` and `locks` say the same as the
-//! messages' own states; a lock that has ended can't settle anything.
+//! Invariant: a message is in exactly one of these states, and `ready` and `locks` agree with the
+//! messages' states. An expired lock can't settle a message.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -35,7 +32,7 @@ use crate::refusal::{Refusal, condition};
 /// The messages, locks and sessions of one entity.
 #[derive(Debug)]
 pub(crate) struct Queue {
-    /// As its configuration spells it.
+    /// The entity's path, as the configuration spells it.
     pub path: String,
     pub kind: EntityKind,
     pub settings: Entity,
@@ -48,7 +45,7 @@ pub(crate) struct Queue {
     pub(super) seen: RecentIds,
     pub(super) next_sequence_number: i64,
     pub(super) bytes: u64,
-    /// None, where nothing is saved.
+    /// The changes that are not in the data file yet; `None` if the emulator has no data file.
     pub(super) unsaved: Option<UnsavedChanges>,
 }
 
@@ -83,7 +80,7 @@ impl Queue {
         self.timers.next_ms()
     }
 
-    /// Returns whether it can take messages of so many bytes.
+    /// Checks that the queue has room for `count` more messages of `bytes` bytes in total.
     pub(crate) fn has_room_for(&self, bytes: u64, count: usize) -> Result<(), Refusal> {
         if self.bytes.saturating_add(bytes) > self.settings.max_entity_bytes {
             let text = format!("The maximum entity size of {} has been reached.", self.path);
@@ -97,8 +94,8 @@ impl Queue {
         Ok(())
     }
 
-    /// Returns whether a message was not sent before within the window; if so, its id is
-    /// remembered.
+    /// Returns `false` if the message's id was already seen within the duplicate detection window.
+    /// Otherwise it remembers the id.
     pub(crate) fn is_new(&mut self, message: &Message, now_ms: i64) -> bool {
         let Some(window) = self.settings.duplicate_detection_window else { return true };
         let Some(mut id) = message.message_id() else { return true };
@@ -108,13 +105,13 @@ impl Queue {
         self.seen.forget(now_ms);
         let until_ms = now_ms.saturating_add(millis(window));
         let is_new = self.seen.is_new(id.clone(), until_ms);
-        if let Some(unsaved) = self.unsaved.as_mut().filter(|_| is_new) {
+        if is_new && let Some(unsaved) = &mut self.unsaved {
             unsaved.seen.push((id, until_ms));
         }
         is_new
     }
 
-    /// Takes a message in, and returns its number.
+    /// Enqueues or schedules a message, and returns its sequence number.
     pub(crate) fn put(&mut self, message: Arc<Message>, now_ms: i64) -> i64 {
         let sequence_number = self.next_sequence_number;
         self.next_sequence_number += 1;
@@ -140,7 +137,7 @@ impl Queue {
         sequence_number
     }
 
-    /// Takes a dead letter in, under the number that it had.
+    /// Enqueues a dead-lettered message under its original sequence number.
     pub(crate) fn put_dead_letter(&mut self, mut dead_letter: QueuedMessage) {
         dead_letter.state = State::Ready;
         dead_letter.delivery_count = 0;
@@ -184,7 +181,7 @@ impl Queue {
                 let session = session.to_owned();
                 self.sessions.entry(session).or_default().ready.insert(sequence_number);
             }
-            // Only a topic can bring it here.
+            // Only a topic's copy can lack the session id: a direct send without one is refused.
             None => self.move_to_dead_letters(
                 sequence_number,
                 "Session id is null.",
@@ -217,7 +214,7 @@ impl Queue {
         Some(stored)
     }
 
-    /// Sends a message to the dead letters.
+    /// Moves a message to the dead-letter queue.
     fn move_to_dead_letters(&mut self, sequence_number: i64, reason: &str, description: &str) {
         let reason = Some(reason.to_owned());
         let description = Some(description.to_owned());
@@ -259,7 +256,7 @@ impl Queue {
         self.take(sequence_number, session, mode, now_ms)
     }
 
-    /// Gives a message, ready or deferred, to a receiver.
+    /// Delivers a ready or deferred message: locks it, or removes it in receive-and-delete mode.
     pub(super) fn take(
         &mut self,
         sequence_number: i64,
@@ -276,7 +273,8 @@ impl Queue {
         if !matches!(stored.state, State::Ready | State::Deferred) {
             return None;
         }
-        // What can be decoded can be encoded; a message that can't be is never shown to anybody.
+        // A message that was decoded can be encoded. If encoding fails anyway, the message is never
+        // delivered.
         let bytes = stored.message.encode(&stored.envelope(locked)).ok()?;
         if mode == ReceiveMode::Delete {
             self.remove(sequence_number);
@@ -298,7 +296,7 @@ impl Queue {
         Some(Delivery { token, bytes })
     }
 
-    /// Does what a receiver wants with a message that it holds.
+    /// Applies a receiver's settlement to the message that `token` locks.
     pub(crate) fn settle(
         &mut self,
         token: Uuid,
@@ -375,7 +373,7 @@ impl Queue {
         self.expire(lock.sequence_number, now_ms);
     }
 
-    /// Removes a message that has outlived its time, unless somebody holds it.
+    /// Removes or dead-letters a message whose time to live is over, unless the message is locked.
     fn expire(&mut self, sequence_number: i64, now_ms: i64) {
         let Some(stored) = self.messages.get(&sequence_number) else { return };
         let over = stored.expires_ms.is_some_and(|expires_ms| expires_ms <= now_ms);
@@ -391,7 +389,7 @@ impl Queue {
         }
     }
 
-    /// Makes a message's lock last from now on again.
+    /// Renews a message's lock, and returns when it expires.
     pub(crate) fn renew(&mut self, token: Uuid, now_ms: i64) -> Result<i64, Refusal> {
         let lock = self.locks.get_mut(&token).ok_or_else(lock_lost)?;
         let until_ms = now_ms.saturating_add(millis(self.settings.lock_duration));
@@ -403,7 +401,7 @@ impl Queue {
         Ok(until_ms)
     }
 
-    /// Removes messages that were to appear later.
+    /// Cancels scheduled messages: all of them, or none if one is not found.
     pub(crate) fn cancel(&mut self, sequence_numbers: &[i64]) -> Result<(), Refusal> {
         let scheduled = |number: &i64| {
             let stored = self.messages.get(number);
@@ -423,7 +421,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Does what is due; whether anything was.
+    /// Runs the due timers, and returns whether there were any.
     pub(crate) fn advance(&mut self, now_ms: i64) -> bool {
         let mut any = false;
         while let Some(timer) = self.timers.pop_due(now_ms) {

@@ -1,14 +1,14 @@
-//! The message-ids that an entity has seen within its window of duplicate detection.
+//! The message ids that an entity has seen within its duplicate detection window.
 //!
-//! What lives here: remembering and forgetting them. What does not: what is done with a repetition.
 //! Invariant: an id is forgotten only when its window is over, never to make room.
 
 use std::collections::{HashSet, VecDeque};
 
-/// How many ids one entity remembers. Beyond it messages are refused, or ids would be doubled.
+/// The most message ids that one entity remembers. Further messages are refused, because forgetting
+/// ids would let duplicates through.
 pub(crate) const IDS_MAX: usize = 1_000_000;
 
-/// Ids in the order in which they came.
+/// Message ids, in the order in which they arrived.
 #[derive(Debug, Default)]
 pub(crate) struct RecentIds {
     ids: HashSet<String>,
@@ -16,7 +16,7 @@ pub(crate) struct RecentIds {
 }
 
 impl RecentIds {
-    /// Forgets what is over.
+    /// Forgets the ids whose window has ended.
     pub(crate) fn forget(&mut self, now_ms: i64) {
         while self.order.front().is_some_and(|(until, _)| *until <= now_ms) {
             if let Some((_, id)) = self.order.pop_front() {
@@ -34,7 +34,7 @@ impl RecentIds {
         true
     }
 
-    /// Returns whether so many more ids can be remembered.
+    /// Returns whether `count` more ids can be remembered.
     pub(crate) fn has_room_for(&self, count: usize) -> bool {
         self.ids.len().saturating_add(count) <= IDS_MAX
     }

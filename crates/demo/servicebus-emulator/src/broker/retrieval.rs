@@ -1,9 +1,7 @@
-//! Messages by their numbers: looking without taking, and taking what was deferred.
+//! Peeks at messages, and receives deferred messages by sequence number.
 //!
-//! What lives here: peek and receive-by-sequence-number. What does not: the usual way to a receiver
-//! (`queue.rs`).
-//! Invariant: an answer never holds more than [`PEEK_BYTES_MAX`] and the one message that crosses
-//! it.
+//! Invariant: a peek returns at most [`PEEK_BYTES_MAX`] bytes, plus the one message that crosses
+//! that limit.
 
 use bytes::Bytes;
 
@@ -11,13 +9,14 @@ use super::queue::{Delivery, EntityKind, Queue, ReceiveMode, State};
 use super::sessions::session_lost;
 use crate::refusal::{Refusal, condition};
 
-/// The most messages that one look shows.
+/// The most messages that one peek returns.
 const PEEK_MESSAGES_MAX: usize = 250;
-/// After so many bytes a look ends; the client looks on from there.
+/// A peek ends after this many bytes. The client then continues with another peek.
 const PEEK_BYTES_MAX: usize = 1024 * 1024;
 
 impl Queue {
-    /// Shows messages from a number on, of one session or of all.
+    /// Returns messages without locking them, starting at the sequence number `from`. With
+    /// `session`, it returns only that session's messages.
     pub(crate) fn peek(
         &self,
         from: i64,

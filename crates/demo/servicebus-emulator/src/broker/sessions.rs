@@ -1,8 +1,7 @@
-//! Sessions: who holds which, until when, and what they keep between receivers.
+//! Service Bus sessions: their locks and their stored state.
 //!
-//! What lives here: locks of sessions, the next available one, a session's state. What does not:
-//! the messages in them (`queue.rs`).
-//! Invariant: a session has one holder at most; when the holder goes, so do its claims on messages.
+//! Invariant: a session has at most one holder. When the holder loses the session, its messages are
+//! unlocked too.
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -14,7 +13,7 @@ use super::timers::TimerEvent;
 use crate::clock::millis;
 use crate::refusal::{Refusal, condition};
 
-/// A session that a receiver was given.
+/// A session lock that a receiver was granted.
 #[derive(Debug)]
 pub(crate) struct SessionGrant {
     pub id: String,
@@ -22,7 +21,7 @@ pub(crate) struct SessionGrant {
 }
 
 impl Queue {
-    /// Gives a named session to a receiver.
+    /// Locks the session `id` for a receiver's link.
     pub(crate) fn accept_session(
         &mut self,
         id: &str,
@@ -40,7 +39,7 @@ impl Queue {
         Ok(SessionGrant { id: id.to_owned(), until_ms })
     }
 
-    /// Gives the free session whose message has waited longest, if there is one.
+    /// Locks the unlocked session whose first message has waited longest, if there is one.
     pub(crate) fn accept_next_session(
         &mut self,
         link: LinkId,
@@ -57,7 +56,7 @@ impl Queue {
         self.sessions.get(id).is_some_and(|session| session.is_held_by(link))
     }
 
-    /// Makes a session's lock last from now on again.
+    /// Renews a session's lock, and returns when it expires.
     pub(crate) fn renew_session(&mut self, id: &str, now_ms: i64) -> Result<i64, Refusal> {
         let until_ms = now_ms.saturating_add(millis(self.settings.lock_duration));
         let holder = self.sessions.get_mut(id).and_then(|session| session.holder.as_mut());
@@ -68,10 +67,10 @@ impl Queue {
         Ok(until_ms)
     }
 
-    /// Takes a session from its holder.
+    /// Unlocks a session and its messages, if `link` holds the session's lock.
     pub(crate) fn release_session(&mut self, id: &str, link: LinkId, now_ms: i64) {
         if self.is_session_holder(id, link) {
-            // Whoever gives a session back has not failed with its messages.
+            // Releasing a session does not raise the delivery count of its messages.
             self.free_session(id, false, now_ms);
         }
     }
@@ -96,7 +95,7 @@ impl Queue {
         self.remove_empty_session(id);
     }
 
-    /// Forgets a session of which nothing is left.
+    /// Removes a session that has no ready messages, no holder and no state.
     pub(super) fn remove_empty_session(&mut self, id: &str) {
         let empty = |session: &Session| {
             session.ready.is_empty() && session.holder.is_none() && session.state.is_none()
@@ -111,7 +110,7 @@ impl Queue {
         self.sessions.get(id)?.state.clone()
     }
 
-    /// Leaves something for the next holder, or nothing.
+    /// Sets a session's state, or clears it with `None`. The session must be locked.
     pub(crate) fn set_session_state(
         &mut self,
         id: &str,

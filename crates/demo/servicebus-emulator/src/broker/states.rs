@@ -1,8 +1,4 @@
-//! What a queue is made of: messages, the states that they are in, claims on them.
-//!
-//! What lives here: the types, and what a state is called on the wire. What does not: the ways
-//! between states (`queue.rs`).
-//! Invariant: a message's state has all that belongs to it, and nothing of another state.
+//! The types that a queue consists of: messages, their states, locks and sessions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,7 +13,7 @@ use super::message::{Envelope, Message};
 /// The application properties that a receiver wants to change.
 pub(crate) type Changes = Vec<(String, SimpleValue)>;
 
-/// What an entity is.
+/// The kind of an entity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum EntityKind {
     Queue,
@@ -47,14 +43,14 @@ pub(crate) struct QueuedMessage {
     pub dead_letter: Option<DeadLetterInfo>,
 }
 
-/// A receiver's claim on a message.
+/// A receiver's lock on a message.
 #[derive(Debug)]
 pub(crate) struct Lock {
     pub sequence_number: i64,
     pub until_ms: i64,
-    /// With a session, the session's lock decides.
+    /// The message's session, if any. The message then stays locked as long as the session does.
     pub session: Option<String>,
-    /// Without success it goes back there.
+    /// Whether the message was deferred before. If so, unlocking it makes it deferred again.
     pub was_deferred: bool,
 }
 
@@ -65,7 +61,7 @@ pub(crate) enum ReceiveMode {
     Delete,
 }
 
-/// What a receiver wants to become of a message.
+/// How a receiver settles a message.
 #[derive(Debug, Clone)]
 pub(crate) enum Settlement {
     Complete,
@@ -76,7 +72,7 @@ pub(crate) enum Settlement {
         description: Option<String>,
         changes: Changes,
     },
-    /// As if it had never been delivered.
+    /// Unlocks the message without raising its delivery count.
     Release,
 }
 
@@ -91,7 +87,7 @@ pub(crate) struct Delivery {
 #[derive(Debug)]
 pub(crate) enum ForwardedMessage {
     DeadLetter(Box<QueuedMessage>),
-    /// To all subscriptions.
+    /// A topic's message, to be copied to all its subscriptions.
     Publish(Arc<Message>),
 }
 
@@ -112,10 +108,10 @@ impl QueuedMessage {
     }
 }
 
-/// Names a link for as long as the emulator runs.
+/// Identifies a link. It is unique for as long as the emulator runs.
 pub(crate) type LinkId = u64;
 
-/// What is kept of one session.
+/// A Service Bus session: its ready messages, its lock and its state.
 #[derive(Debug, Default)]
 pub(crate) struct Session {
     pub ready: BTreeSet<i64>,
@@ -142,11 +138,11 @@ impl Session {
 /// What has changed since a queue was last saved.
 #[derive(Debug, Default)]
 pub(crate) struct UnsavedChanges {
-    /// Messages that came, changed or went.
+    /// The sequence numbers of messages that were added, changed or removed.
     pub messages: BTreeSet<i64>,
-    /// Sessions whose state is another.
+    /// The ids of sessions whose state has changed.
     pub sessions: BTreeSet<String>,
-    /// Ids that are known since, and until when.
+    /// The new message ids for duplicate detection, each with the end of its window.
     pub seen: Vec<(String, i64)>,
 }
 

@@ -1,8 +1,7 @@
-//! The file in which entities outlive the emulator.
+//! The SQLite file that keeps the entities across restarts.
 //!
-//! What lives here: its tables, reading all of it at the start, writing what has changed. What does
-//! not: what changes when (`durable.rs`).
-//! Invariant: a change is written whole or not at all, and one emulator at a time has the file.
+//! Invariant: a change is written completely or not at all, and only one emulator uses the file at
+//! a time.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -18,14 +17,14 @@ use super::message::{DeadLetterInfo, Message};
 use super::queue::{Queue, QueuedMessage, State};
 use crate::error::{Error, Result};
 
-/// "PSBE": a file that says so is an emulator's.
+/// SQLite's `application_id` for the emulator's files: "PSBE" in ASCII.
 const APPLICATION: i32 = 0x5053_4245;
-/// Of the tables.
+/// The version of the tables, stored as SQLite's `user_version`.
 const VERSION: i32 = 1;
-/// How long an emulator that is just ending may still have the file.
+/// How long to wait for the file's lock, which an emulator that is stopping may still hold.
 const BUSY: Duration = Duration::from_secs(2);
 
-/// Runs once, in a transaction that has the file for itself.
+/// Creates the tables. It runs once, in an exclusive transaction.
 const TABLES: &str = "
 create table entities (path text primary key, next_sequence_number integer not null) strict;
 create table messages (
@@ -41,8 +40,8 @@ create table seen (path text not null, id text not null, until_ms integer not nu
     primary key (path, id)) strict;
 create index seen_by_end on seen (path, until_ms);";
 
-// None of the following locks anything by itself: the file belongs to this emulator alone from its
-// start to its end.
+// The following statements need no locks of their own: the emulator holds an exclusive lock on the
+// file for as long as it runs.
 const PUT_MESSAGE: &str = "insert or replace into messages (path, sequence_number, state, due_ms, \
     enqueued_ms, expires_ms, delivery_count, size, content, letter_source, letter_reason, \
     letter_description) values (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9, ?10, ?11, ?12)";
@@ -70,7 +69,7 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Opens the file or makes it, and takes it for this emulator alone.
+    /// Opens or creates the file, and locks it exclusively.
     pub(crate) fn open(path: &Path) -> Result<Self> {
         let failed = |source| Error::Data {
             path: path.to_owned(),
@@ -109,8 +108,8 @@ impl Store {
         Ok(Self { connection })
     }
 
-    /// Gives every queue back what was saved of it. What belongs to an entity that is not there
-    /// now stays in the file.
+    /// Restores every queue from the file. The rows of an entity that is no longer configured stay
+    /// in the file.
     pub(crate) fn load(&self, queues: &mut HashMap<String, Queue>, path: &Path) -> Result<()> {
         let failed = |source| Error::Data {
             path: path.to_owned(),
@@ -156,7 +155,7 @@ impl Store {
         Ok(())
     }
 
-    /// Writes what has changed in these queues, all of it or nothing; it is durable afterwards.
+    /// Saves the changes of these queues durably, in one transaction.
     pub(crate) fn save<'a>(
         &mut self,
         queues: impl Iterator<Item = (&'a String, &'a Queue)>,

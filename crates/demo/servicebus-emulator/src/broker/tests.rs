@@ -1,7 +1,6 @@
-//! Queues, topics and sessions without a wire.
+//! Tests of queues, topics and sessions without AMQP.
 //!
-//! What lives here: what becomes of messages, step by step. What does not: frames.
-//! Invariant: time is moved, never waited for.
+//! Invariant: tests move the clock and never sleep.
 
 use std::time::Duration;
 

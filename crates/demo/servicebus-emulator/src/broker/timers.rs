@@ -1,18 +1,17 @@
-//! What happens by itself as time passes.
+//! A queue's timers: for scheduled messages, expiry and locks.
 //!
-//! What lives here: a queue's appointments. What does not: what is done when one is due.
-//! Invariant: an appointment may be out of date when it comes; whoever keeps it looks again.
+//! Invariant: a timer may be out of date when it fires, so its handler checks the current state.
 
 use std::collections::BTreeSet;
 
 use uuid::Uuid;
 
-/// What is due.
+/// What happens when a timer fires.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum TimerEvent {
-    /// A scheduled message appears.
+    /// The scheduled message with this sequence number becomes available.
     Scheduled(i64),
-    /// A message has outlived its time.
+    /// The time to live of the message with this sequence number ends.
     Expiry(i64),
     /// A message's lock ends.
     Lock(Uuid),
@@ -20,7 +19,7 @@ pub(crate) enum TimerEvent {
     Session(String),
 }
 
-/// Appointments by time, in milliseconds since 1970.
+/// A queue's timers, ordered by their time in milliseconds since 1970.
 #[derive(Debug, Default)]
 pub(crate) struct Timers(BTreeSet<(i64, TimerEvent)>);
 
@@ -33,7 +32,7 @@ impl Timers {
         self.0.remove(&(at_ms, timer));
     }
 
-    /// Returns the next one that is due.
+    /// Removes and returns the earliest timer, if it is due.
     pub(crate) fn pop_due(&mut self, now_ms: i64) -> Option<TimerEvent> {
         if self.next_ms()? > now_ms {
             return None;

@@ -1,9 +1,8 @@
-//! Attaching links: to an entity, to its management, to where tokens are put.
+//! Attaches links to an entity, to its `$management` node or to `$cbs`.
 //!
-//! What lives here: which link becomes what, and refusing those that can't be. What does not: what
-//! they do afterwards.
-//! Invariant: an answer has the client's own source and target, addresses spelled as they came; a
-//! refused link is answered by an attach without the refused end and a detach that says why.
+//! Invariant: the answering attach repeats the client's source and target with their original
+//! spelling. A refused link gets an attach without the refused terminus, then a detach with the
+//! reason.
 
 use fe2o3_amqp_types::definitions::{Role, SenderSettleMode};
 use fe2o3_amqp_types::messaging::{Source, TargetArchetype};
@@ -26,7 +25,7 @@ use crate::refusal::{Refusal, condition};
 const TIMEOUT: &str = "com.microsoft:timeout";
 /// The longest that a receiver may wait for a session.
 const WAIT_MAX_MS: i64 = 24 * 60 * 60 * 1_000;
-/// The largest request to a management node, and message to any other that has no limit of its own.
+/// The largest request to a `$management` or `$cbs` node, in bytes.
 const REQUEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 impl Session {
@@ -99,7 +98,7 @@ impl Session {
         };
         let handle = attach.handle.0;
         let id = context.shared.next_link();
-        // A receiver that waits for a session is answered when it has one.
+        // If the receiver asks for a session, its attach is answered only once it has locked one.
         if !matches!(&node, Node::Egress(egress) if egress.waits_until_ms().is_some()) {
             let answer = mirror_attach(attach, Role::Sender);
             context.out.push_frame(self.channel, &answer, &[])?;
@@ -165,7 +164,7 @@ fn attach_egress(
     let asked = attach.source.as_deref().and_then(session_filter);
     let mut egress = Egress::new(key.clone(), mode);
     match (settings.requires_session, asked) {
-        // The Python SDK sends the filter without a session everywhere.
+        // The Python SDK sends an empty session filter even for entities without sessions.
         (false, None | Some(None)) => {}
         (false, Some(Some(_))) => {
             let text = format!("{path} has no sessions: it can't be received from by session.");
@@ -190,7 +189,8 @@ fn check_token(path: &str, context: &ConnectionContext) -> Result<(), Refusal> {
     context.tokens.check(&entity_key(path), context.shared.broker.clock.now_ms())
 }
 
-/// Returns the JavaScript SDK has a token for this node alone.
+/// Returns the path of an entity's management node. Tokens are checked against this path, because
+/// the JavaScript SDK sends a token for that node only.
 fn management_path(path: &str) -> String {
     format!("{path}/$management")
 }

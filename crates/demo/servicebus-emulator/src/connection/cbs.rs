@@ -1,7 +1,6 @@
-//! Tokens: the node `$cbs`.
+//! Handles put-token requests to the `$cbs` node (claims-based security).
 //!
-//! What lives here: the request put-token. What does not: checking a token (`tokens.rs`).
-//! Invariant: a token that was refused opens nothing, and what an earlier one opened stays open.
+//! Invariant: a refused token grants nothing, and does not revoke what an earlier token granted.
 
 use std::sync::atomic::Ordering;
 
@@ -17,7 +16,7 @@ use crate::refusal::{Refusal, condition};
 use crate::request::{Reply, Request};
 use crate::tokens;
 
-/// Answers one request.
+/// Answers a request to the `$cbs` node.
 pub(crate) fn answer(bytes: &Bytes, context: &mut ConnectionContext) -> Result<Reply, Refusal> {
     let request = Request::decode(bytes)?;
     let (code, description) = match put_token(&request, context) {

@@ -1,7 +1,4 @@
-//! What a client sends, for tests and fuzzing.
-//!
-//! What lives here: frames as the official clients build them, as values. What does not: a client.
-//! Invariant: everything here is well formed; whoever wants it otherwise breaks it.
+//! Builds the well-formed frames that the official clients send, for tests and fuzzing.
 
 use fe2o3_amqp_types::definitions::{Handle, ReceiverSettleMode, Role, SenderSettleMode};
 use fe2o3_amqp_types::messaging::{MessageId, Properties, Source, Target, TargetArchetype};
@@ -16,7 +13,8 @@ use serde_bytes::ByteBuf;
 use crate::wire;
 use crate::wire::frame::{self, AMQP_HEADER, Kind, SASL_HEADER};
 
-/// Returns all that a client sends before `open`, logging in with name and key.
+/// Returns the bytes that a client sends before `open`: the protocol headers and a SASL PLAIN
+/// login.
 pub(crate) fn greeting() -> Vec<u8> {
     let response = ByteBuf::from(*b"\0RootManageSharedAccessKey\0SAS_KEY_VALUE");
     let init = SaslInit {

@@ -1,7 +1,6 @@
 //! The state of a connection that its sessions and links use.
 //!
-//! What lives here: outgoing frames, tokens and pending replies. What does not: the sessions.
-//! Invariant: replies about tokens keep their order, also when a fault delays them.
+//! Invariant: replies to put-token requests keep their order, even when a fault delays them.
 
 use std::sync::Arc;
 
@@ -17,16 +16,17 @@ pub(crate) struct ConnectionContext {
     pub out: FrameQueue,
     pub tokens: Tokens,
     pub replies: Vec<Reply>,
-    /// Answers to tokens that wait for the next one's.
+    /// Replies to put-token requests that a fault holds back until the next such request is
+    /// answered.
     pub late_replies: Vec<Reply>,
-    /// The largest frame that the peer takes, in bytes.
+    /// The largest frame that the peer accepts, in bytes.
     pub frame_bytes_max: usize,
-    /// A fault asks for the end of this connection.
+    /// Whether an injected fault asks to drop this connection.
     pub drop: bool,
 }
 
 impl ConnectionContext {
-    /// Takes the answer to a request, which may have to wait for the next one about a token.
+    /// Queues the reply to a request. A fault may hold back a put-token reply until the next one.
     pub(crate) fn reply(&mut self, reply: Reply) {
         if reply.node.is_none() {
             if self.shared.faults.is_token_answer_late() {

@@ -1,8 +1,6 @@
-//! Runs a connection on a socket.
+//! Runs a connection on a socket: reading, writing, timeouts and heartbeats.
 //!
-//! What lives here: reading, writing, time-outs, heartbeats, the emulator's end. What does not:
-//! what any byte means.
-//! Invariant: what the connection holds in the broker is given back however the socket ends.
+//! Invariant: the connection's session locks in the broker are released however the socket ends.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,20 +18,20 @@ use crate::faults::Command;
 use crate::refusal::{Refusal, condition};
 use crate::shared::Shared;
 
-/// A peer that does not open the connection within this time is nobody.
+/// A client that does not open the AMQP connection within this time is disconnected.
 const OPEN_WITHIN: Duration = Duration::from_secs(20);
-/// How long a last frame may take to leave.
+/// How long writing the last frames and closing the socket may take.
 const CLOSE_WITHIN: Duration = Duration::from_secs(2);
-/// How much is read at once.
+/// The buffer space for one read from the socket.
 const READ_BYTES: usize = 64 * 1024;
-/// Never, for a timer.
+/// The longest sleep, which is also used when no timer is set.
 const FAR: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Serves one client until it or the emulator ends.
+/// Serves one client until the connection ends or the emulator stops.
 pub(crate) async fn serve(stream: TcpStream, shared: Arc<Shared>, stop: CancellationToken) {
-    // Answers are small and awaited.
+    // Replies are small and the client waits for them, so send them without delay.
     let _ = stream.set_nodelay(true);
-    // Before the first byte, so that a fault from now on reaches this connection.
+    // Subscribe before reading the first byte, so that every later fault reaches this connection.
     let commands = shared.faults.commands();
     let accepted = stop.run_until_cancelled(timeout(OPEN_WITHIN, Socket::accept(stream))).await;
     let Some(Ok(Ok(mut socket))) = accepted else { return };
@@ -46,7 +44,7 @@ pub(crate) async fn serve(stream: TcpStream, shared: Arc<Shared>, stop: Cancella
     if let Err(error) = ended {
         tracing::debug!(%error, "a connection broke");
     } else if !connection.is_dropped() {
-        // The peer may have stopped reading: then its close is not worth waiting for.
+        // The peer may have stopped reading, so the wait for an orderly close is limited.
         let _ = timeout(CLOSE_WITHIN, finish(&mut socket, &mut connection)).await;
     }
 }
@@ -64,7 +62,7 @@ async fn run(
     let mut last_write = Instant::now();
     let mut tick_ms: Option<i64> = None;
     loop {
-        // The clock may have been moved past it.
+        // A test may have moved the emulator's clock past the next timer.
         if tick_ms.is_some_and(|at_ms| at_ms <= shared.broker.clock.now_ms()) {
             connection.tick();
         }
@@ -89,7 +87,8 @@ async fn run(
                 if read? == 0 {
                     return Ok(());
                 }
-                // A fault holds from the next frame, also if both waited for this task.
+                // A fault must apply to the next frame, so handle waiting commands before the bytes
+                // that were just read.
                 while !commands.is_empty() {
                     connection.handle_command(&receive_command(&mut commands).await);
                 }
@@ -120,7 +119,8 @@ async fn run(
     }
 }
 
-/// Waits for the next command. A connection that has missed some is dropped.
+/// Waits for the next command. If the connection has fallen behind and missed commands, it returns
+/// `Command::Drop`.
 async fn receive_command(commands: &mut Receiver<Command>) -> Command {
     commands.recv().await.unwrap_or(Command::Drop)
 }
@@ -132,7 +132,7 @@ fn next_tick(at_ms: Option<i64>, shared: &Shared) -> Option<Instant> {
     Some(Instant::now() + Duration::from_millis(left.unsigned_abs()).min(FAR))
 }
 
-/// Writes what may leave; whether there was anything.
+/// Writes the frames that are due, and returns whether there were any.
 async fn write_due(socket: &mut Socket, connection: &mut Connection) -> std::io::Result<bool> {
     let mut output = BytesMut::new();
     while let Some(frame) = connection.pop_due(Instant::now()) {
@@ -145,7 +145,7 @@ async fn write_due(socket: &mut Socket, connection: &mut Connection) -> std::io:
     Ok(true)
 }
 
-/// Writes what is left, each frame at its time.
+/// Writes the remaining frames, each when it is due, and closes the socket.
 async fn finish(socket: &mut Socket, connection: &mut Connection) -> std::io::Result<()> {
     while !connection.out().is_empty() {
         if let Some(due) = connection.out().next_due() {
@@ -154,7 +154,8 @@ async fn finish(socket: &mut Socket, connection: &mut Connection) -> std::io::Re
         write_due(socket, connection).await?;
     }
     socket.shut_down().await?;
-    // A reset could take the last frame from a peer that is still sending: hear it out.
+    // Read until the peer closes. Closing with unread bytes would send a TCP reset, and the peer
+    // could lose our last frame.
     while socket.read(&mut BytesMut::with_capacity(READ_BYTES)).await? > 0 {}
     Ok(())
 }

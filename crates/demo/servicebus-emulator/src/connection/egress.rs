@@ -1,9 +1,7 @@
-//! Messages that go out to receivers.
+//! Delivers messages and replies to receivers' links.
 //!
-//! What lives here: waiting for a session, credit, cutting a message into frames, drain. What does
-//! not: what receivers do with them (`settling.rs`).
-//! Invariant: a message is locked for the link before its first frame is written, and a drain is
-//! answered only when nothing that could go out is left behind.
+//! Invariant: a message is locked before its first frame is written. A drain is answered only after
+//! every available message has been sent.
 
 use bytes::Bytes;
 use fe2o3_amqp_types::definitions::{Handle, Role};
@@ -23,13 +21,13 @@ use crate::broker::sessions::{SessionGrant, session_lost};
 use crate::refusal::{Refusal, condition};
 use crate::wire;
 
-/// How long a receiver waits for a session if it does not say.
+/// How long a receiver waits for a session if its attach sets no timeout.
 pub(super) const WAIT_DEFAULT_MS: i64 = 60_000;
 const LOCKED_UNTIL: &str = "com.microsoft:locked-until-utc";
-/// From the first day of the year 1 to 1970, in units of 100 ns.
+/// The start of 1970 in .NET ticks: units of 100 ns since the start of the year 1.
 const TICKS_TO_1970: i64 = 621_355_968_000_000_000;
 const TICKS_PER_MS: i64 = 10_000;
-/// A frame's head, and what the flag of further frames adds to a transfer.
+/// The bytes of a frame's header, plus room for the `more` flag in the transfer.
 const FRAME_OVERHEAD_BYTES: usize = 8 + 8;
 
 /// The status of a receiver that waits for a session.
@@ -67,12 +65,12 @@ impl Egress {
         }
     }
 
-    /// Gives a session back. Messages without one stay locked until their time is over, so that a
-    /// receiver can settle them by their tokens after its link is gone.
+    /// Releases the link's session, if it holds one. Messages without a session stay locked until
+    /// their locks expire, so that a receiver can settle them by lock token after its link is gone.
     pub(super) fn release(&self, link: LinkId, context: &ConnectionContext) {
         let Some(id) = self.session() else { return };
         let broker = &context.shared.broker;
-        // The entity can't be gone: none ever is.
+        // The entity still exists, because entities are never deleted.
         let _ = broker.with(&self.key, |queue, now_ms| {
             queue.release_session(id, link, now_ms);
             Ok(())
@@ -101,7 +99,7 @@ impl Egress {
 }
 
 impl Session {
-    /// Sends what a link can send now.
+    /// Sends as many messages or replies on a link as its credit and the session's window allow.
     pub(super) fn pump_link(
         &mut self,
         handle: u32,
@@ -123,7 +121,8 @@ impl Session {
         self.answer_drain(handle, context)
     }
 
-    /// Looks for a session; whether the link has one now.
+    /// Tries to lock a session for a link that waits for one, and returns whether the link now has
+    /// it.
     fn wait(&mut self, handle: u32, context: &mut ConnectionContext) -> Result<bool, Refusal> {
         let Some(link) = self.links.get_mut(&handle) else { return Ok(false) };
         let Node::Egress(egress) = &mut link.node else { return Ok(false) };
@@ -151,7 +150,7 @@ impl Session {
         }
     }
 
-    /// Sends one message or one answer; whether there was one and credit for it.
+    /// Sends one message or reply. Returns `false` if there is none, or if the link has no credit.
     fn send_next(&mut self, handle: u32, context: &mut ConnectionContext) -> Result<bool, Refusal> {
         let Some(link) = self.links.get_mut(&handle) else { return Ok(false) };
         let (bytes, unsettled) = match &mut link.node {
@@ -175,7 +174,7 @@ impl Session {
                 let Some(Delivery { token, bytes }) = next else { return Ok(false) };
                 context.shared.count(key, |counts| counts.deliveries += 1);
                 let unsettled = UnsettledDelivery { handle, key: key.clone(), token };
-                (bytes, Some(unsettled).filter(|_| mode == ReceiveMode::PeekLock))
+                (bytes, (mode == ReceiveMode::PeekLock).then_some(unsettled))
             }
             Node::Answers(answers) if link.credit > 0 => match answers.pop() {
                 Some(bytes) => (bytes, None),
@@ -209,7 +208,7 @@ impl Session {
         Ok(true)
     }
 
-    /// Cuts a delivery into frames that the peer takes.
+    /// Splits a delivery into frames that fit the peer's maximum frame size.
     fn send_in_frames(
         &mut self,
         transfer: Transfer,
@@ -230,7 +229,7 @@ impl Session {
         }
     }
 
-    /// Answers a drain once nothing can go out any more.
+    /// Answers a drain request by using up the link's credit, unless the session is blocked.
     fn answer_drain(
         &mut self,
         handle: u32,

@@ -1,8 +1,6 @@
 //! Frames that wait to be written.
 //!
-//! What lives here: their order, the added latency, and counting what is still unanswered. What
-//! does not: sockets.
-//! Invariant: frames leave in the order in which they came, none before its time.
+//! Invariant: frames are written in the order in which they were queued, and none before it is due.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -14,10 +12,11 @@ use crate::broker::LinkId;
 use crate::refusal::{Refusal, condition};
 use crate::wire::frame::{self, Kind};
 
-/// With so many bytes waiting, nothing is read and nothing is delivered.
+/// While more than this many bytes wait to be written, the connection reads nothing and delivers no
+/// messages.
 pub(crate) const WAITING_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// One frame, when it may leave, and the transfers of a link that it answers.
+/// An encoded frame, the time at which it is due, and how many transfers of which link it answers.
 #[derive(Debug)]
 struct QueuedFrame {
     bytes: Bytes,
@@ -30,25 +29,25 @@ struct QueuedFrame {
 pub(crate) struct FrameQueue {
     frames: VecDeque<QueuedFrame>,
     bytes: usize,
-    /// What every frame is held back for.
+    /// The injected delay of every frame.
     pub latency: std::time::Duration,
     unanswered: HashMap<LinkId, u32>,
 }
 
 impl FrameQueue {
-    /// Adds bytes that are no frame.
+    /// Queues bytes that are not a frame, such as a protocol header.
     pub(crate) fn push_raw(&mut self, bytes: &[u8]) {
         self.push(Bytes::copy_from_slice(bytes), None);
     }
 
-    /// Adds a frame of SASL.
+    /// Queues a SASL frame.
     pub(crate) fn push_sasl<T: Serialize>(&mut self, performative: &T) -> Result<(), Refusal> {
         let bytes = frame::write(Kind::Sasl, 0, performative, &[]).map_err(internal_refusal)?;
         self.push(bytes, None);
         Ok(())
     }
 
-    /// Adds a frame.
+    /// Queues an AMQP frame.
     pub(crate) fn push_frame<T: Serialize>(
         &mut self,
         channel: u16,
@@ -61,7 +60,7 @@ impl FrameQueue {
         Ok(())
     }
 
-    /// Adds a frame that answers so many transfers of a link.
+    /// Queues a frame that answers `count` transfers of a link.
     pub(crate) fn answer<T: Serialize>(
         &mut self,
         channel: u16,
@@ -82,7 +81,7 @@ impl FrameQueue {
     fn push(&mut self, bytes: Bytes, answers: Option<(LinkId, u32)>) {
         self.bytes += bytes.len();
         let due = Instant::now() + self.latency;
-        // A latency that was lowered must not let later frames overtake.
+        // If the latency was lowered, a later frame must still not overtake an earlier one.
         let due = self.frames.back().map_or(due, |last| last.due.max(due));
         self.frames.push_back(QueuedFrame { bytes, due, answers });
     }
@@ -117,7 +116,8 @@ impl FrameQueue {
         self.frames.is_empty()
     }
 
-    /// Notes a transfer; whether all before it on its link were answered.
+    /// Counts a transfer as unanswered. Returns whether all earlier transfers of its link were
+    /// answered.
     pub(crate) fn record_transfer(&mut self, link: LinkId) -> bool {
         let unanswered = self.unanswered.entry(link).or_default();
         *unanswered += 1;

@@ -1,10 +1,8 @@
-//! Transfers that come in: messages from senders, and requests.
+//! Receives transfers: messages from senders, and requests.
 //!
-//! What lives here: putting a delivery together from its frames, credit, and answering it. What
-//! does not: what the broker does with messages, or what a request asks for.
-//! Invariant: an accepted transfer is in the broker before the answer is written; a delivery never
-//! takes more memory than its link allows for one message, envelope included, and what is larger is
-//! rejected once it has passed.
+//! Invariant: an accepted transfer is in the broker before its answer is written. A delivery never
+//! takes more memory than its link's size limit; a larger one is discarded, and rejected after its
+//! last frame.
 
 use bytes::{Bytes, BytesMut};
 use fe2o3_amqp_types::definitions::Role;
@@ -21,18 +19,18 @@ use crate::faults::{AnswerMode, Verdict};
 use crate::management;
 use crate::refusal::{Refusal, condition};
 
-/// The format of a transfer whose data sections are messages.
+/// The message format of a batch: a transfer whose data sections each hold a message.
 const BATCH_FORMAT: u32 = 0x8001_3700;
 /// The largest request, in bytes.
 const REQUEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// A delivery that has come whole.
+/// A delivery whose frames have all arrived.
 struct CompleteDelivery {
     delivery_id: u32,
     format: u32,
     settled: bool,
     bytes: Bytes,
-    /// Too large to be kept.
+    /// Set if the delivery exceeded the size limit. Its bytes were then discarded.
     refusal: Option<Refusal>,
 }
 
@@ -51,7 +49,7 @@ impl Session {
         let (partial, limit) = match &mut link.node {
             Node::Ingress(ingress) => (&mut ingress.partial, ingress.message_bytes_max),
             Node::Requests(requests) => (&mut requests.partial, REQUEST_BYTES_MAX),
-            // It was on its way when the link was taken away.
+            // The peer sent this transfer before it saw our detach.
             Node::Detached => return Ok(()),
             Node::Egress(_) | Node::Answers(_) => {
                 let text = "Transfers don't come on a receiver's link.";
@@ -68,7 +66,7 @@ impl Session {
         }
         let aborted = transfer.aborted;
         let whole = put_together(partial, transfer, payload, limit)?;
-        if let Some(whole) = whole.filter(|_| !aborted) {
+        if !aborted && let Some(whole) = whole {
             self.handle_delivery(handle, whole, context)?;
         }
         self.refill_credit(handle, context)
@@ -173,7 +171,7 @@ impl Session {
     }
 }
 
-/// Adds a frame to its delivery; the delivery once it is whole, or once it was given up.
+/// Appends a transfer frame to its delivery. Returns the delivery once it is complete or aborted.
 fn put_together(
     partial: &mut Option<PartialDelivery>,
     transfer: Transfer,

@@ -1,7 +1,5 @@
 //! The state of a link, for each purpose that it can have.
 //!
-//! What lives here: the types that a session holds. What does not: attaching (`attach.rs`) and
-//! transfers (`ingress.rs`, `egress.rs`).
 //! Invariant: a link keeps its purpose until it is detached.
 
 use std::collections::VecDeque;
@@ -16,7 +14,7 @@ use crate::broker::queue::ReceiveMode;
 /// How many transfers a sender may have in flight.
 pub(super) const SENDER_CREDIT: u32 = 1_000;
 
-/// The filter that names a session, or asks for any.
+/// The source filter by which a receiver asks for a named session, or for any session.
 pub(super) const SESSION_FILTER: &str = "com.microsoft:session-filter";
 
 /// One link.
@@ -32,20 +30,20 @@ pub(super) struct Link {
 /// What a link is for.
 #[derive(Debug)]
 pub(super) enum Node {
-    /// Messages come in.
+    /// The client sends messages to an entity.
     Ingress(Ingress),
-    /// Messages go out.
+    /// The client receives messages from an entity.
     Egress(Egress),
-    /// Requests come in.
+    /// The client sends requests to `$cbs` or `$management`.
     Requests(RequestLink),
-    /// Their answers go out.
+    /// The client receives the replies to its requests.
     Answers(ReplyLink),
-    /// This side has detached it; the peer has not said so yet.
+    /// The emulator has detached the link, and the peer has not confirmed that yet.
     Detached,
 }
 
 impl Link {
-    /// Returns the entity that it uses, if it needs a token.
+    /// Returns the key of the entity whose messages this link sends or receives.
     pub(super) fn key(&self) -> Option<&str> {
         match &self.node {
             Node::Ingress(ingress) => Some(&ingress.key),
@@ -66,19 +64,19 @@ pub(super) struct Ingress {
 /// A link on which requests arrive.
 #[derive(Debug)]
 pub(super) struct RequestLink {
-    /// The entity that they are about; none for tokens.
+    /// The path of the entity for a `$management` link; `None` for a `$cbs` link.
     pub path: Option<String>,
     pub partial: Option<PartialDelivery>,
 }
 
-/// A delivery of which frames are still to come.
+/// A delivery whose last frame has not arrived yet.
 #[derive(Debug)]
 pub(super) struct PartialDelivery {
     pub delivery_id: u32,
     pub format: u32,
     pub settled: bool,
     pub bytes: BytesMut,
-    /// All that came, whether it was kept or not.
+    /// The number of bytes received so far, including those discarded for exceeding the size limit.
     pub size: u64,
 }
 
@@ -109,11 +107,11 @@ pub(super) struct Egress {
 /// Whether a receiver holds a session, or waits for one.
 #[derive(Debug)]
 pub(super) enum SessionHold {
-    /// Its entity has none.
+    /// The receiver's entity has no sessions.
     None,
-    /// It waits; its attach is not answered yet.
+    /// The receiver waits for a session, and its attach is not answered yet.
     Waiting { asked: Option<String>, attach: Box<Attach>, until_ms: i64 },
-    /// It holds this one.
+    /// The receiver holds the session with this id.
     Held(String),
 }
 

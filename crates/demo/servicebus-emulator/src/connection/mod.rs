@@ -1,15 +1,12 @@
-//! One connection, as a machine that takes bytes and makes bytes.
-//!
-//! What lives here: the way from the first header to the close, and handing frames to sessions.
-//! What does not: sockets and time-outs (`driver.rs`), sessions and links (`session.rs`).
+//! One AMQP connection, as a state machine that takes bytes and returns bytes.
 //!
 //! ```text
 //! Header ─SASL header─▶ SaslInit ─init─▶ HeaderAfterSasl ─header─▶ Open ─open─▶ Running ─▶ Closed
 //!    └─────────────────── AMQP header ────────────────────────────▲
 //! ```
 //!
-//! Invariant: bytes that are no AMQP, or frames out of order, end the connection with a condition
-//! that says so; nothing that comes in can make it panic.
+//! Invariant: invalid bytes or frames out of order close the connection with an error condition. No
+//! input causes a panic.
 
 mod attach;
 mod cbs;
@@ -51,10 +48,10 @@ pub(crate) use context::ConnectionContext;
 use frame_queue::FrameQueue;
 use session::Session;
 
-/// The highest number of a session on one connection.
+/// The highest channel number, which limits the AMQP sessions of one connection.
 const CHANNEL_MAX: u16 = 255;
 
-/// How far a connection has come.
+/// The stage of a connection's handshake and life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Header,
@@ -70,10 +67,10 @@ enum Phase {
 pub(crate) struct Connection {
     phase: Phase,
     sessions: BTreeMap<u16, Session>,
-    /// What the peer wants to hear something within.
+    /// The interval of heartbeats: half of the peer's idle timeout, if it has one.
     heartbeat: Option<Duration>,
     context: ConnectionContext,
-    /// End it at once, without another word.
+    /// Whether to end the connection at once, without a close frame.
     dropped: bool,
 }
 
@@ -97,7 +94,7 @@ impl Connection {
         }
     }
 
-    /// Takes what has come; what is not whole yet stays in `input`.
+    /// Handles all complete frames in `input`. An incomplete frame stays there.
     pub(crate) fn receive(&mut self, input: &mut BytesMut) {
         self.context.out.latency = self.context.shared.faults.latency();
         while !self.is_over() {
@@ -148,7 +145,8 @@ impl Connection {
                 self.context.out.push_raw(&AMQP_HEADER);
                 self.phase = Phase::Open;
             }
-            // By the specification the answer is the header that would have been right.
+            // The AMQP specification answers an unsupported protocol header with a supported one,
+            // and then closes.
             _ => {
                 self.context.out.push_raw(&SASL_HEADER);
                 self.phase = Phase::Closed;
@@ -235,7 +233,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends what has become possible to send.
+    /// Sends the messages and replies that the links of all sessions can send.
     pub(crate) fn pump(&mut self) {
         if self.phase != Phase::Running {
             return;
@@ -251,7 +249,7 @@ impl Connection {
         }
     }
 
-    /// Does what a fault, or the emulator's end, asks of every connection.
+    /// Carries out a command from an injected fault or from the emulator's shutdown.
     pub(crate) fn handle_command(&mut self, command: &Command) {
         match command {
             Command::DetachLinks { key, refusal } => self.detach_where(refusal, |one| one == key),
@@ -277,7 +275,7 @@ impl Connection {
         }
     }
 
-    /// Takes links away whose token has expired.
+    /// Detaches the links whose token has expired.
     fn detach_expired(&mut self) {
         let now_ms = self.context.shared.broker.clock.now_ms();
         let mut expired = Vec::new();
@@ -303,18 +301,19 @@ impl Connection {
         }
     }
 
-    /// Does what time asks for.
+    /// Handles timers: detaches links with expired tokens, and ends waits for a session that have
+    /// timed out.
     pub(crate) fn tick(&mut self) {
         self.detach_expired();
         self.pump();
     }
 
-    /// When to call [`Self::tick`] next.
+    /// Returns when to call [`Self::tick`] next.
     pub(crate) fn next_tick_ms(&self) -> Option<i64> {
         let now_ms = self.context.shared.broker.clock.now_ms();
         let waits = self.sessions.values().filter_map(Session::next_tick_ms);
         let used = self.sessions.values().any(|session| session.keys().next().is_some());
-        let expiry = self.context.tokens.next_expiry_ms(now_ms).filter(|_| used);
+        let expiry = if used { self.context.tokens.next_expiry_ms(now_ms) } else { None };
         waits.chain(expiry).min()
     }
 
@@ -328,11 +327,11 @@ impl Connection {
         let opened = matches!(self.phase, Phase::Open | Phase::Running);
         if opened {
             if self.phase == Phase::Open {
-                // A close comes after an open, even if that is all there is.
+                // AMQP requires an open frame before a close frame, even to refuse a connection.
                 self.open_to_close();
             }
             let close = Close { error: refusal.map(Refusal::to_error) };
-            // It can't fail: an error of two strings can be encoded.
+            // This can't fail, because an error that consists of two strings can always be encoded.
             let _ = self.context.out.push_frame(0, &close, &[]);
         }
         self.phase = Phase::Closed;
@@ -354,7 +353,7 @@ impl Connection {
         let _ = self.context.out.push_frame(0, &open, &[]);
     }
 
-    /// Gives back what its links hold.
+    /// Ends all AMQP sessions, and releases the session locks that their links hold in the broker.
     pub(crate) fn release(&mut self) {
         for session in self.sessions.values_mut() {
             session.release_links(&mut self.context);
@@ -362,7 +361,7 @@ impl Connection {
         self.sessions.clear();
     }
 
-    /// Returns whether nothing more is read.
+    /// Returns whether the connection is closed or dropped.
     pub(crate) fn is_over(&self) -> bool {
         self.phase == Phase::Closed || self.dropped
     }
@@ -383,7 +382,7 @@ impl Connection {
         &mut self.context.out
     }
 
-    /// Returns the next bytes to write, if it is time.
+    /// Returns the next bytes to write, if they are due.
     pub(crate) fn pop_due(&mut self, now: Instant) -> Option<Bytes> {
         self.context.out.pop_due(now)
     }

@@ -1,18 +1,17 @@
-//! Answers to requests, on their way back.
+//! Finds the link on which the reply to a request is sent.
 //!
-//! What lives here: finding the link that an answer belongs to.
-//! What does not: the answers (`cbs.rs`, `management/`).
-//! Invariant: an answer goes to a link of the same connection and the same node; one that nobody
-//! can take is dropped.
+//! Invariant: a reply goes to a link of the same connection and the same node. If no such link has
+//! room, the reply is dropped.
 
 use super::link::{Node, ReplyLink};
 use super::session::Session;
 use crate::request::Reply;
 
-/// How many answers wait for credit on one link. A client has asked for each.
+/// The most replies that wait for credit on one link.
 const ANSWERS_MAX: usize = 64;
 
-/// Gives an answer to its link: the one whose address the request named, or else the newest.
+/// Queues a reply on a link of the request's node: the link that `reply-to` names, or else the
+/// newest.
 pub(super) fn enqueue<'a>(sessions: impl Iterator<Item = &'a mut Session>, reply: Reply) {
     let mut best: Option<(bool, u64, &mut ReplyLink)> = None;
     for session in sessions {

@@ -1,7 +1,7 @@
-//! Who connects.
+//! Authenticates a connection by SASL.
 //!
-//! What lives here: what is offered, and judging what comes. What does not: tokens (`tokens.rs`).
-//! Invariant: a wrong password ends the connection; none at all opens nothing, tokens must follow.
+//! Invariant: a wrong password ends the connection. An anonymous login grants nothing until the
+//! client sends tokens.
 
 use bytes::Bytes;
 use fe2o3_amqp_types::sasl::{SaslCode, SaslInit, SaslMechanisms, SaslOutcome};
@@ -14,13 +14,13 @@ use crate::wire;
 const ANONYMOUS: &str = "ANONYMOUS";
 const PLAIN: &str = "PLAIN";
 
-/// Says what is understood.
+/// Sends the list of supported SASL mechanisms.
 pub(crate) fn offer_mechanisms(context: &mut ConnectionContext) -> Result<(), Refusal> {
     let names = [ANONYMOUS, PLAIN].map(Symbol::from).to_vec();
     context.out.push_sasl(&SaslMechanisms { sasl_server_mechanisms: Array::from(names) })
 }
 
-/// Judges what was chosen, and says so.
+/// Checks the client's `sasl-init` frame, and sends the outcome.
 pub(crate) fn authenticate(context: &mut ConnectionContext, body: &Bytes) -> Result<(), Refusal> {
     let init: SaslInit = wire::decode(body)
         .map_err(|error| Refusal::new(condition::DECODE_ERROR, error.to_string()))?;

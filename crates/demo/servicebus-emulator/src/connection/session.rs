@@ -1,10 +1,7 @@
-//! One session of a connection: its windows, its links, and what they have in flight.
+//! One AMQP session: its windows, its links, and their unsettled deliveries.
 //!
-//! What lives here: who gets which frame, the session's windows, ending it. What does not:
-//! attaching (`attach.rs`), messages coming in (`ingress.rs`) and going out (`egress.rs`), settling
-//! (`settling.rs`).
-//! Invariant: no frame goes out beyond the peer's window; what must wait goes out before anything
-//! that came later.
+//! Invariant: no transfer frame is sent beyond the peer's window, and waiting transfer frames keep
+//! their order.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,9 +15,10 @@ use super::link::{Link, Node};
 use crate::broker::key;
 use crate::refusal::{Refusal, condition};
 
-/// How many frames of transfers the peer may send before it hears of a new window.
+/// The session's incoming window: how many transfer frames the peer may send before it gets a new
+/// flow frame.
 const INCOMING_WINDOW: u32 = 5_000;
-/// The highest handle, and so the most links of a session less one.
+/// The highest link handle. Handles start at 0, so a session has at most 4,096 links.
 const HANDLE_MAX: u32 = 4_095;
 
 /// A delivery that the peer has not settled.
@@ -113,7 +111,7 @@ impl Session {
         }
     }
 
-    /// Counts a frame of a transfer, and tells the peer of a new window in time.
+    /// Counts an incoming transfer frame, and renews the incoming window when half of it is used.
     fn count_incoming(&mut self, context: &mut ConnectionContext) -> Result<(), Refusal> {
         self.next_incoming_id = self.next_incoming_id.wrapping_add(1);
         self.incoming_window = self.incoming_window.saturating_sub(1);
@@ -125,7 +123,7 @@ impl Session {
         Ok(())
     }
 
-    /// A flow of the session, or of one of its links.
+    /// Builds a flow frame for the session, with the state of `link` if that is given.
     pub(super) fn flow_frame(&self, link: Option<(u32, &Link)>) -> Flow {
         Flow {
             next_incoming_id: Some(self.next_incoming_id),
@@ -142,7 +140,7 @@ impl Session {
         }
     }
 
-    /// Tells the peer how a link stands.
+    /// Sends a flow frame with a link's credit and delivery count.
     pub(super) fn send_flow(
         &mut self,
         handle: u32,
@@ -170,7 +168,8 @@ impl Session {
             let count = flow.delivery_count.unwrap_or(0);
             let limit = count.wrapping_add(flow.link_credit.unwrap_or(0));
             let credit = limit.wrapping_sub(link.delivery_count);
-            // A count from before some deliveries that crossed the flow may leave less than none.
+            // If deliveries crossed the peer's flow frame, the credit can come out negative
+            // (wrapped). That means no credit.
             link.credit = if credit > u32::MAX / 2 { 0 } else { credit };
             link.drain = flow.drain;
         }
@@ -180,7 +179,7 @@ impl Session {
         self.pump(context)
     }
 
-    /// Sends a frame of a transfer, or keeps it until there is a window.
+    /// Sends a transfer frame, or queues it until the peer's window has room.
     pub(super) fn send_transfer(
         &mut self,
         transfer: Transfer,
@@ -201,12 +200,12 @@ impl Session {
         Ok(())
     }
 
-    /// Returns whether nothing more may go out now.
+    /// Returns whether deliveries must wait, because the peer's window or the write queue is full.
     pub(super) fn is_blocked(&self, context: &ConnectionContext) -> bool {
         !self.waiting.is_empty() || context.out.is_full()
     }
 
-    /// Sends what has become possible to send.
+    /// Sends the messages and replies that the session's links can send.
     pub(super) fn pump(&mut self, context: &mut ConnectionContext) -> Result<(), Refusal> {
         if self.ended {
             return Ok(());
@@ -231,7 +230,7 @@ impl Session {
         Ok(())
     }
 
-    /// Gives back what a link holds.
+    /// Forgets a link's unsettled deliveries and queued frames, and releases its session lock.
     fn release(&mut self, handle: u32, link: &Link, context: &mut ConnectionContext) {
         self.unsettled.retain(|_, unsettled| unsettled.handle != handle);
         self.waiting.retain(|(transfer, _)| transfer.handle.0 != handle);
@@ -241,7 +240,7 @@ impl Session {
         }
     }
 
-    /// Gives back what all links hold.
+    /// Removes all links, and releases what they hold.
     pub(super) fn release_links(&mut self, context: &mut ConnectionContext) {
         for (handle, link) in std::mem::take(&mut self.links) {
             self.release(handle, &link, context);
@@ -265,7 +264,7 @@ impl Session {
         context.out.push_frame(self.channel, &detach, &[])
     }
 
-    /// Detaches the links to some entities.
+    /// Detaches the links whose entity key matches `affected`.
     pub(super) fn detach_where(
         &mut self,
         refusal: &Refusal,
@@ -293,12 +292,12 @@ impl Session {
         context.out.push_frame(self.channel, &End { error: Some(refusal.to_error()) }, &[])
     }
 
-    /// Returns the entities that its links use.
+    /// Returns the keys of the entities that the session's links use.
     pub(super) fn keys(&self) -> impl Iterator<Item = &str> {
         self.links.values().filter_map(Link::key)
     }
 
-    /// When a link has waited long enough.
+    /// Returns the earliest time at which a link's wait for a Service Bus session times out.
     pub(super) fn next_tick_ms(&self) -> Option<i64> {
         let waits = self.links.values().filter_map(|link| match &link.node {
             Node::Egress(egress) => egress.waits_until_ms(),

@@ -1,9 +1,7 @@
-//! What receivers say of the messages that they hold.
+//! Applies receivers' dispositions to the messages that they have locked.
 //!
-//! What lives here: reading dispositions, and answering them. What does not: what becomes of the
-//! message (`broker/queue.rs`).
-//! Invariant: a receiver that waits for an answer gets its own state back, or a rejection that says
-//! that its lock was lost.
+//! Invariant: a receiver that waits for an answer gets its own outcome back, or a rejection that
+//! says why settling failed, such as a lost lock.
 
 use fe2o3_amqp_types::definitions::Role;
 use fe2o3_amqp_types::messaging::{DeliveryState, Modified, Rejected};
@@ -26,7 +24,7 @@ impl Session {
         disposition: &Disposition,
         context: &mut ConnectionContext,
     ) -> Result<(), Refusal> {
-        // A sender that settles what was settled here already says nothing new.
+        // Ignore a sender's disposition: the emulator has already settled its transfers.
         if disposition.role == Role::Sender {
             return Ok(());
         }
@@ -49,7 +47,8 @@ impl Session {
         context: &mut ConnectionContext,
     ) -> Result<(), Refusal> {
         let settlement = disposition.state.as_ref().and_then(to_settlement);
-        // Without an outcome it is only forgotten: the lock ends by itself.
+        // A disposition without an outcome changes nothing in the broker. If it is settled, the
+        // delivery is forgotten below, and the message's lock expires later.
         if settlement.is_none() && !disposition.settled {
             return Ok(());
         }
@@ -90,7 +89,8 @@ fn to_confirmed_state(state: DeliveryState) -> DeliveryState {
     }
 }
 
-/// What an outcome asks for; nothing if it is none.
+/// Converts an AMQP outcome to a settlement. Returns `None` for `Received`, which is not an
+/// outcome.
 fn to_settlement(state: &DeliveryState) -> Option<Settlement> {
     Some(match state {
         DeliveryState::Accepted(_) => Settlement::Complete,

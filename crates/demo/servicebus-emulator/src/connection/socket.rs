@@ -1,7 +1,5 @@
 //! A client's connection: AMQP directly over TCP, or inside a WebSocket on the same port.
 //!
-//! What lives here: telling the two apart, the handshake, and moving bytes. What does not: when to
-//! read and write (`driver.rs`).
 //! Invariant: a WebSocket is accepted only at the service's path and with its subprotocol.
 
 use std::io;
@@ -24,14 +22,15 @@ const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// The size of the messages that the emulator writes.
 const WRITE_BYTES: usize = 64 << 10;
 
-/// One client.
+/// A client's socket: plain TCP or a WebSocket.
 pub(super) enum Socket {
     Tcp(TcpStream),
     Web(Box<WebSocketStream<TcpStream>>),
 }
 
 impl Socket {
-    /// Waits for the client's first byte, and makes the handshake if it begins an HTTP `GET`.
+    /// Waits for the client's first byte. If that starts an HTTP `GET`, it performs the WebSocket
+    /// handshake.
     pub(super) async fn accept(stream: TcpStream) -> io::Result<Self> {
         let mut first = [0];
         stream.peek(&mut first).await?;
@@ -46,7 +45,7 @@ impl Socket {
         Ok(Self::Web(Box::new(accepted.map_err(io::Error::other)?)))
     }
 
-    /// Appends what arrives next, and returns its length: 0 at the end. Cancel-safe.
+    /// Appends the next bytes to `input`, and returns their number: 0 at the end. Cancel-safe.
     pub(super) async fn read(&mut self, input: &mut BytesMut) -> io::Result<usize> {
         let messages = match self {
             Self::Tcp(stream) => return stream.read_buf(input).await,
@@ -76,7 +75,7 @@ impl Socket {
         Ok(())
     }
 
-    /// Says that nothing more will be written.
+    /// Closes the writing side of the socket.
     pub(super) async fn shut_down(&mut self) -> io::Result<()> {
         match self {
             Self::Tcp(stream) => stream.shutdown().await,

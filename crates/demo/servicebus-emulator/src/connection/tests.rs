@@ -1,8 +1,6 @@
-//! A connection without a socket: a client of a few lines, frame by frame.
+//! Tests of a connection without a socket, frame by frame.
 //!
-//! What lives here: what each frame is answered with. What does not: the official clients, which
-//! `tests/` runs.
-//! Invariant: nothing waits; what is not there after a frame does not come.
+//! Invariant: no test waits: the connection answers each frame at once or not at all.
 
 use bytes::{Bytes, BytesMut};
 use fe2o3_amqp_types::definitions::{Error, Role};

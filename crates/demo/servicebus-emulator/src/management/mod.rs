@@ -1,8 +1,6 @@
-//! Requests about an entity: its node `$management`.
+//! Answers requests to an entity's `$management` node.
 //!
-//! What lives here: which operation is asked for, and its answer's status. What does not: the
-//! operations (`operations.rs`).
-//! Invariant: every request gets an answer; one that is not known gets 501 and says so.
+//! Invariant: every request gets an answer, and an unknown operation gets status 501.
 
 mod operations;
 

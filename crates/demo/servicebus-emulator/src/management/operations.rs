@@ -1,8 +1,6 @@
 //! The operations of an entity's management node.
 //!
-//! What lives here: reading an operation's arguments, doing it, its result. What does not: the
-//! request around it (`mod.rs`), and what it does to a queue (`broker/`).
-//! Invariant: an argument that is missing or has another type is refused by its name.
+//! Invariant: if an argument is missing or has the wrong type, the refusal names it.
 
 use bytes::Bytes;
 use serde_amqp::Value;
@@ -16,13 +14,13 @@ use crate::refusal::{Refusal, condition};
 use crate::request::{Request, binary, elements, field, integer, map, to_simple_value};
 use crate::shared::Shared;
 
-/// What an operation gives back: nothing at all is 204.
+/// The result of an operation: the reply's body, or `None` for status 204.
 type Outcome = Result<Option<Value>, Refusal>;
 
-/// The most messages, numbers or tokens of one request.
+/// The most messages, sequence numbers or lock tokens in one request.
 const ELEMENTS_MAX: usize = 4_500;
 
-/// What an operation works on.
+/// One management request, with the path of its entity.
 struct Call<'a> {
     path: &'a str,
     request: &'a Request,
@@ -105,7 +103,7 @@ impl Call<'_> {
     fn receive_deferred(&self) -> Outcome {
         let numbers = self.numbers()?;
         self.shared.faults.check_receive(&crate::broker::key(self.path))?;
-        // 0 is the receiver that settles by receiving.
+        // Mode 0 means receive-and-delete.
         let mode = match self.request.field("receiver-settle-mode").and_then(integer) {
             Some(0) => ReceiveMode::Delete,
             _ => ReceiveMode::PeekLock,
@@ -149,7 +147,7 @@ impl Call<'_> {
         Ok(match as_text(self.field("disposition-status")?) {
             Some("completed") => Settlement::Complete,
             Some("abandoned") => Settlement::Abandon(changes),
-            // The service's own spelling.
+            // Azure Service Bus spells it this way.
             Some("defered") => Settlement::Defer(changes),
             Some("suspended") => Settlement::DeadLetter {
                 reason: text_of("deadletter-reason"),
@@ -229,7 +227,7 @@ impl Call<'_> {
     }
 }
 
-/// A token as a delivery's tag has it.
+/// Parses a lock token in the little-endian byte order of a delivery tag.
 fn parse_guid(bytes: &ByteBuf) -> Option<Uuid> {
     Uuid::from_slice_le(bytes).ok()
 }

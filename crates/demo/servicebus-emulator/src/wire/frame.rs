@@ -1,8 +1,7 @@
-//! Frames: a size, a kind, a channel, a performative and what follows it.
+//! Reads and writes AMQP frames and protocol headers.
 //!
-//! What lives here: reading and writing them, and the protocol headers before them. What does not:
-//! their order.
-//! Invariant: a frame above [`FRAME_BYTES_MAX`] is refused by its first four bytes.
+//! Invariant: a frame above [`FRAME_BYTES_MAX`] is refused by its header, before its body is
+//! buffered.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use fe2o3_amqp_types::performatives::Performative;
@@ -13,15 +12,16 @@ use serde_amqp::primitives::{OrderedMap, Symbol};
 
 use super::{Malformed, decode, encode, scan};
 
-/// The largest frame in bytes that is taken and that is announced. The service announces as much.
+/// The largest frame that the emulator accepts and announces, in bytes. Azure Service Bus announces
+/// the same size.
 pub(crate) const FRAME_BYTES_MAX: u32 = 65_536;
-/// The smallest that a peer may announce, by the specification.
+/// The smallest maximum frame size that the AMQP specification lets a peer announce.
 pub(crate) const FRAME_BYTES_MIN: u32 = 512;
-/// Size, data offset, kind and channel.
+/// The size of a frame's header: size, data offset, kind and channel.
 const HEAD_BYTES: usize = 8;
-/// What opens a connection with SASL.
+/// The protocol header that starts the SASL exchange.
 pub(crate) const SASL_HEADER: [u8; 8] = *b"AMQP\x03\x01\x00\x00";
-/// What opens a connection without it, or after it.
+/// The protocol header that starts AMQP itself, after SASL or without it.
 pub(crate) const AMQP_HEADER: [u8; 8] = *b"AMQP\x00\x01\x00\x00";
 
 /// What a frame is for.
@@ -31,23 +31,23 @@ pub(crate) enum Kind {
     Sasl,
 }
 
-/// A frame as it came.
+/// A received frame whose body is not decoded yet.
 #[derive(Debug)]
 pub(crate) struct RawFrame {
     pub kind: Kind,
     pub channel: u16,
-    /// Empty if the frame only says that the peer lives.
+    /// The performative and its payload; empty in a heartbeat.
     pub body: Bytes,
 }
 
-/// Returns the next eight bytes, once they are there.
+/// Removes the eight bytes of a protocol header from `input`, once they have arrived.
 pub(crate) fn take_header(input: &mut BytesMut) -> Option<[u8; 8]> {
     let header = input.first_chunk::<8>().copied()?;
     input.advance(header.len());
     Some(header)
 }
 
-/// Returns the next frame, once it is there whole.
+/// Removes the next frame from `input`, once all of it has arrived.
 pub(crate) fn take_frame(input: &mut BytesMut) -> Result<Option<RawFrame>, Malformed> {
     let Some(head) = input.first_chunk::<HEAD_BYTES>().copied() else { return Ok(None) };
     let [s0, s1, s2, s3, offset, kind, c0, c1] = head;
@@ -73,7 +73,7 @@ pub(crate) fn take_frame(input: &mut BytesMut) -> Result<Option<RawFrame>, Malfo
     Ok(Some(RawFrame { kind, channel: u16::from_be_bytes([c0, c1]), body: frame }))
 }
 
-/// Takes a frame's body apart: the performative, and the payload behind it.
+/// Splits a frame's body into the performative and the payload after it.
 pub(crate) fn split_performative(mut body: Bytes) -> Result<(Performative, Bytes), Malformed> {
     let length = scan::value_len(&body)?;
     let bytes = body.split_to(length);
@@ -102,7 +102,7 @@ fn with_symbol_keys(value: Value) -> Value {
     }
 }
 
-/// A frame ready to be sent.
+/// Encodes a frame.
 pub(crate) fn write<T: Serialize>(
     kind: Kind,
     channel: u16,

@@ -1,8 +1,7 @@
 //! Bytes and frames of AMQP 1.0.
 //!
-//! What lives here: cutting frames out of bytes and putting them together, and looking over values
-//! before they are decoded. What does not: what a frame makes a connection do.
-//! Invariant: no bytes whatever make it panic, or take memory beyond their own and the limits here.
+//! Invariant: no input causes a panic, and memory is bounded by the input's size and the limits in
+//! these modules.
 
 pub(crate) mod frame;
 pub(crate) mod scan;

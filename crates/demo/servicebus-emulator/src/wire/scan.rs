@@ -1,19 +1,16 @@
-//! Looks over encoded AMQP values before anything decodes them.
+//! Validates the structure of encoded AMQP values before they are decoded.
 //!
-//! What lives here: lengths, nesting and counts of values, and where a message's sections lie. What
-//! does not: what the values mean.
-//! Invariant: what passed here is whole, nested at most [`DEPTH_MAX`] deep, and has no more
-//! elements than bytes, so that a decoder's stack and memory are bounded by the bytes that were
-//! received.
+//! Invariant: a value that passes is complete, is nested at most [`DEPTH_MAX`] deep, and has no
+//! more elements than bytes. So the received bytes bound a decoder's stack and memory.
 
 use std::ops::Range;
 
-/// Bytes that are no AMQP, and why. It never holds the bytes.
+/// Why received bytes are not valid AMQP. It never holds the bytes themselves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Malformed(pub &'static str);
 
-/// How deep values may lie in each other. The deepest that a client has reason to send is about 8.
+/// The deepest nesting of values that is accepted. Real clients need a depth of about 8.
 const DEPTH_MAX: u8 = 24;
 
 /// The code that opens a described value.
@@ -28,11 +25,11 @@ pub(crate) fn value_len(bytes: &[u8]) -> Result<usize, Malformed> {
 
 /// One section of a message.
 pub(crate) struct Section {
-    /// The number of its descriptor.
+    /// The numeric code of the section's descriptor.
     pub code: u64,
-    /// All of it, descriptor included.
+    /// The byte range of the whole section, including its descriptor.
     pub whole: Range<usize>,
-    /// What is described.
+    /// The byte range of the section's value, after its descriptor.
     pub value: Range<usize>,
 }
 
@@ -55,7 +52,7 @@ pub(crate) fn split_sections(bytes: &[u8]) -> Result<Vec<Section>, Malformed> {
     Ok(found)
 }
 
-/// Returns the bytes of a binary value, which `bytes` holds and nothing else.
+/// Returns the range of the content in `bytes`, which must hold exactly one AMQP binary value.
 pub(crate) fn binary_range(bytes: &[u8]) -> Option<Range<usize>> {
     let head = match bytes.first()? {
         0xa0 => 2,
@@ -78,7 +75,7 @@ fn descriptor_code(bytes: &[u8]) -> Result<u64, Malformed> {
     }
 }
 
-/// Returns the few descriptors that may come by name.
+/// Returns the numeric code for a message section's symbolic descriptor.
 fn code_for_name(name: &[u8]) -> Result<u64, Malformed> {
     const NAMES: &[(&str, u64)] = &[
         ("amqp:header:list", 0x70),
@@ -99,11 +96,11 @@ fn code_for_name(name: &[u8]) -> Result<u64, Malformed> {
 #[derive(Clone, Copy)]
 enum Width {
     Fixed(usize),
-    /// A size of so many bytes, then the value.
+    /// A size field of this many bytes, then the value.
     Variable(usize),
-    /// A size and a count of so many bytes each, then the elements.
+    /// A size field and a count field of this many bytes each, then the elements.
     Compound(usize),
-    /// The same, then one constructor for all elements.
+    /// Like `Compound`, but with one constructor for all elements before them.
     Array(usize),
 }
 
@@ -189,7 +186,8 @@ impl Scanner<'_> {
         let end = self.at.checked_add(size).filter(|end| *end <= self.bytes.len());
         let end = end.ok_or(Malformed("a list, map or array is cut off"))?;
         let count = self.read_number(width)?;
-        // Elements without a byte of their own would be an array of any length for nothing.
+        // Some elements take no bytes. Without this check, a few bytes could declare an array of
+        // any length.
         if count > size {
             return Err(Malformed("a list, map or array has more elements than bytes"));
         }

@@ -1,7 +1,5 @@
-//! Entities that outlive the emulator in a file.
+//! Tests that entities in a data file survive a restart and `kill -9`.
 //!
-//! What lives here: what is there after an orderly restart, and after `kill -9` amid sends and
-//! completions; files that can't be had. What does not: what is never kept (locks, faults, counts).
 //! Invariant: the tests rely on what was confirmed to a client, and on nothing else.
 
 use std::collections::BTreeSet;

@@ -1,7 +1,5 @@
-//! The emulator as clients meet it.
+//! Tests of the emulator with Microsoft's SDKs and a Rust client.
 //!
-//! What lives here: Microsoft's own SDKs and a client in Rust against it, its faults, its program,
-//! its page.
 //! Invariant: each test has an emulator of its own on a free port, and leaves nothing behind.
 
 mod client;

@@ -1,8 +1,6 @@
 //! One test for each step of each client: Microsoft's SDKs, and one in Rust.
 //!
-//! What lives here: which steps there are, and what each leaves in the emulator. What does not: the
-//! steps themselves (`tests/sdk`, `client/steps.rs`).
-//! Invariant: a step is the same for every client, and so is what it leaves.
+//! Invariant: a step is the same for every client, and leaves the same state in the emulator.
 
 use std::time::Duration;
 

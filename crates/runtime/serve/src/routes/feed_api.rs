@@ -1,8 +1,8 @@
-//! FeedAPI, version 2: discovery, one partition for each request, and acknowledgements.
+//! [FeedAPI](https://github.com/vippsas/feedapi-spec), version 2: discovery, one partition for each
+//! request, and acknowledgements.
 //!
-//! What lives here: its parameters, and how raised and split partitions are listed. What does not:
-//! reading (`reading.rs`). The specification is at <https://github.com/vippsas/feedapi-spec>.
-//! Invariant: the token changes whenever the partitions do, and is the same on every server.
+//! Invariant: the discovery token changes whenever the partitions do, and is the same on every
+//! server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +26,8 @@ use crate::state::Call;
 /// The cursor that stands for the reader's last acknowledgement.
 const ACKNOWLEDGED: &str = "_ack";
 
-/// Partitions are only ever added, and each addition ends another.
+/// Computes FeedAPI's discovery token from the number of partitions and the newest id. That covers
+/// every change, because partitions are only added, and one ends only when others are added.
 fn compute_token(call: &Call, listing: &Listing) -> String {
     let newest = listing.last().map(|listed| listed.id.as_str()).unwrap_or_default();
     call.state.cursors.hash(format!("{} {newest}", listing.len()).as_bytes())
@@ -112,7 +113,7 @@ pub(super) async fn fetch(call: &Arc<Call>) -> ApiResult<Response> {
     send_page(call, reading.format.content_type(), page, !text.starts_with('_')).await
 }
 
-/// Returns the cursor in `listed` that a text stands for.
+/// Returns the cursor in the partition `listed` that the `cursor` parameter `text` stands for.
 async fn find_cursor(
     call: &Call,
     text: &str,
@@ -133,7 +134,8 @@ async fn find_cursor(
     let place = &cursor.places[0];
     if place.partition == listed.id {
         if cursor.is_end && listed.state == PartitionState::Open {
-            // Another server has seen a raise, or a restore has opened the partition again.
+            // The cursor says that the partition has ended, but our listing shows it open. Either
+            // another server has a newer listing, or a restore has reopened the partition.
             let now = database.list_since(call.arrived).await?;
             return Err(if now == *listing { CURSOR_GONE } else { REDISCOVER });
         }
@@ -144,14 +146,16 @@ async fn find_cursor(
     if ancestor.state == PartitionState::Split {
         return Ok(start(place.position.clone()));
     }
-    // Unlike `_first`, the parent's last cursor shows whether events were deleted meanwhile.
+    // The cursor belongs to a closed ancestor. Unlike `_first`, the parent's last cursor shows
+    // whether events were deleted meanwhile.
     let last = database.read(place, ONE_ENTRY).await?;
-    let mut successors = last.ended.iter().flatten().filter(|_| last.entries.is_empty());
-    match successors.find(|next| next.partition == listed.id) {
-        Some(next) => Ok(Cursor::new([database.enter(place, &last, next).await?])),
+    match last.ended.iter().flatten().find(|next| next.partition == listed.id) {
+        Some(next) if last.entries.is_empty() => {
+            Ok(Cursor::new([database.enter(place, &last, next).await?]))
+        }
         // A restore has opened the parent again.
-        None if cursor.is_end && listed.parent == Some(ancestor.number) => Err(CURSOR_GONE),
-        None => Err(PARENT_UNFINISHED),
+        _ if cursor.is_end && listed.parent == Some(ancestor.number) => Err(CURSOR_GONE),
+        _ => Err(PARENT_UNFINISHED),
     }
 }
 

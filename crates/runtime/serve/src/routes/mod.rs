@@ -1,7 +1,5 @@
-//! The paths of the feed.
+//! Admits each request and passes it to the protocol that its path and parameters select.
 //!
-//! What lives here: which protocol a request speaks, and admitting it. What does not: the
-//! protocols, which have a file each.
 //! Invariant: every route is behind `answer`, so none runs for an unknown reader.
 //!
 //! # Metrics
@@ -26,12 +24,12 @@ use crate::problem::{ApiResult, Problem, READ_ONLY};
 use crate::query::Query;
 use crate::state::{Call, State};
 
-/// Stands for the reader in the metrics of a request without a valid token.
+/// The `reader` label of the metrics for a request without a valid token.
 const UNKNOWN_READER: &str = "(unknown)";
 
 #[derive(Clone, Copy)]
 enum Route {
-    /// The discovery, or a fetch of either version, by its parameters.
+    /// A discovery request, or a fetch of FeedAPI version 1 or 2. The parameters decide which.
     Root,
     Events,
     Ack,

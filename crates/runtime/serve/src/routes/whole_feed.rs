@@ -1,7 +1,6 @@
-//! The protocols without partitions: HTTP Feeds and server-sent events.
+//! The protocols without partitions: [HTTP Feeds](https://www.http-feeds.org) and server-sent
+//! events.
 //!
-//! What lives here: their parameters. What does not: merging partitions (`reading.rs`). The
-//! specifications are at <https://www.http-feeds.org> and in the HTML standard.
 //! Invariant: each event has a cursor, and an empty batch means that the reader is at the head.
 
 use std::sync::Arc;
@@ -42,9 +41,11 @@ pub(super) async fn send_events(call: &Arc<Call>) -> ApiResult<Response> {
     send_stream(start(call, text, Format::ServerSentEvents).await?, LONGEST_STREAM, None).await
 }
 
-/// Answers a temporary problem with status 200, because any other ends an `EventSource` for ever.
+/// Answers a temporary problem with status 200, because any other status stops an `EventSource`
+/// from reconnecting.
 pub(super) fn ask_to_reconnect(problem: Problem) -> Response {
-    // A comment, because an event without an id would clear the client's last id.
+    // The problem is sent as a comment, because an event without an id would clear the client's
+    // last id.
     let body = format!("retry: 1000\n: {}", problem.to_json()).into();
     let mut response = build_stream(Format::ServerSentEvents.content_type(), body);
     response.extensions_mut().insert(problem);

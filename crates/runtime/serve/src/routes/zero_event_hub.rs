@@ -1,9 +1,8 @@
-//! ZeroEventHub, which FeedAPI calls version 1: `n` partitions, and a cursor for each.
+//! [ZeroEventHub](https://github.com/vippsas/zeroeventhub), which FeedAPI calls version 1: `n`
+//! partitions, and a cursor for each.
 //!
-//! What lives here: its parameters. What does not: which events a partition has (`slice.rs`). The
-//! specification is at <https://github.com/vippsas/zeroeventhub>.
-//! Invariant: the reader chooses `n`. It stays valid when the feed's partitions change, because
-//! this protocol can't announce that.
+//! Invariant: the reader chooses `n`. That number stays valid when the feed's partitions change,
+//! because this protocol can't announce such a change.
 
 use std::sync::Arc;
 
@@ -45,17 +44,19 @@ pub(super) async fn fetch(call: &Arc<Call>) -> ApiResult<Response> {
             page.cursor.clear();
         }
         drop(chunks);
-        // Beyond the budget, the remaining partitions get no line and keep their cursors.
+        // If the page exceeds the reader's whole memory budget, send it as it is. The remaining
+        // partitions get no line and keep their cursors.
         if page.bytes.len() <= needed || needed >= BUDGET_BYTES {
             let content_type = Format::FeedApi.content_type();
             return send_page(call, content_type, (page, budget), is_fixed).await;
         }
-        // A large event must not wait in memory for its share.
+        // The page exceeds the reservation. Drop it and read it again, so that a large event does
+        // not stay in memory while it waits for the budget.
         needed = 2 * page.bytes.len();
     }
 }
 
-/// Returns one or more cursors.
+/// Parses the parameters `n` and `cursor0`, `cursor1` and so on. Returns at least one cursor.
 fn parse_cursors(call: &Call) -> ApiResult<Vec<(Slice, &str)>> {
     let count = call.query.get_number("n", BAD_COUNT)?.and_then(|n| u32::try_from(n).ok());
     let count = count.filter(|count| (1..=MAX_PARTITIONS).contains(count));
@@ -71,7 +72,8 @@ fn parse_cursors(call: &Call) -> ApiResult<Vec<(Slice, &str)>> {
     Some(cursors).filter(|all| !all.is_empty()).ok_or(Problem::bad_parameter(BAD_CURSORS))
 }
 
-/// Reads one of `shares` partitions of a request.
+/// Reads one partition of a request that names `shares` partitions. Each gets an equal share of the
+/// page's capacity.
 async fn read(call: &Arc<Call>, slice: Slice, text: &str, shares: usize) -> ApiResult<Chunk> {
     let names = call.query.list("headers").flat_map(|names| names.split(','));
     let names = names.take(MAX_HEADER_NAMES).map(str::to_owned).collect();

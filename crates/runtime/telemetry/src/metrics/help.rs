@@ -1,14 +1,16 @@
 //! What each metric means, for `# HELP` lines and their equivalents in the other formats.
 
-/// A copy of the reference's table, because a packaged crate has no `docs` folder.
+/// A copy of the table of metrics in the reference pages, because a packaged crate has no `docs`
+/// folder.
 const TABLE: &str = include_str!("help.txt");
 
-/// Returns the meaning on one line, or `None` for a metric that is not Postrider's.
+/// Returns a metric's help text on one line, or `None` for a metric that is not Postrider's.
 pub(crate) fn find_help(name: &str) -> Option<String> {
     TABLE.lines().find_map(|row| {
         let rest = row.strip_prefix("| `")?.strip_prefix(name)?.strip_prefix("` | ")?;
         let (_labels, meaning) = rest.strip_suffix(" |")?.split_once(" | ")?;
-        // A script that searches for `NAME 1` must not find the help.
+        // A help text must not start with a digit: a script that searches for the sample `NAME 1`
+        // would match the `# HELP` line.
         let verb = if meaning.starts_with(char::is_numeric) { "is " } else { "" };
         Some(format!("{verb}{}", meaning.trim_start_matches("histogram: ")))
     })

@@ -1,7 +1,5 @@
-//! The metrics of this process.
+//! Records this process's metrics, and serves them in Prometheus' two formats.
 //!
-//! What lives here: Prometheus' two formats. What does not: keeping the values (`crates/runtime/recorder`),
-//! most names (the relay, `admin.rs`), and OTLP (`otlp/`).
 //! Invariant: every format shows the same series. Memory does not grow with the recorded values.
 //!
 //! # Metrics

@@ -1,7 +1,7 @@
 //! Prometheus' protobuf format, `io.prometheus.client.MetricFamily`.
 //!
-//! What lives here: the fields of that format that the relay uses. What does not: the buckets.
-//! Invariant: a histogram carries its classic and its native buckets; the server chooses.
+//! Invariant: a histogram carries both its classic and its native buckets; the Prometheus server
+//! chooses which to keep.
 
 use postrider_recorder::{Distribution, SCHEMA, Series, Value, ZERO_THRESHOLD};
 use prost::Message;
@@ -70,7 +70,7 @@ struct Histogram {
     zeros: u64,
     #[prost(message, repeated, tag = "12")]
     spans: Vec<Span>,
-    /// Each native bucket's count, less that of the bucket before it.
+    /// Each native bucket's count minus the count of the previous bucket.
     #[prost(sint64, repeated, packed = "false", tag = "13")]
     deltas: Vec<i64>,
 }
@@ -83,10 +83,11 @@ struct Bucket {
     upper_bound: f64,
 }
 
-/// Native buckets that follow each other.
+/// A run of consecutive native buckets.
 #[derive(Message)]
 struct Span {
-    /// The gap after the last span; for the first span, its first index.
+    /// The number of empty buckets since the previous span. In the first span, it is the index of
+    /// the first bucket.
     #[prost(sint32, required, tag = "1")]
     offset: i32,
     #[prost(uint32, required, tag = "2")]

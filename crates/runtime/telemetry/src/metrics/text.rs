@@ -1,6 +1,5 @@
 //! Prometheus' text format.
 //!
-//! What lives here: series as lines, with classic buckets. What does not: native buckets.
 //! Invariant: no label value can end its line or its quotes.
 
 use std::fmt::{Display, Write as _};

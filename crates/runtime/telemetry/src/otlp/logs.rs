@@ -1,7 +1,6 @@
-//! Log lines by OTLP.
+//! Exports Postrider's own log lines by OTLP. Lines of libraries are left out, because they may
+//! show requests and would report each export.
 //!
-//! What lives here: a queue of Postrider's own log lines. What does not: lines of libraries, which
-//! may show requests, and would report each export.
 //! Invariant: logging never waits for the collector. A full queue drops the new line.
 
 use std::fmt::Debug;
@@ -35,7 +34,7 @@ const MAX_TEXT_CHARS: usize = 2_048;
 /// Puts log lines into the queue.
 pub(crate) struct LogLayer(SyncSender<LogRecord>);
 
-/// Starts sending what the returned layer collects.
+/// Starts the thread that exports log lines, and returns it with the layer that collects them.
 pub(super) fn start(url: &str, resource: &Resource) -> Result<(ExportThread, LogLayer)> {
     let (sender, queue) = sync_channel(MAX_LINES);
     let resource = convert_resource(resource);

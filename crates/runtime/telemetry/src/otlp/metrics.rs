@@ -1,6 +1,5 @@
-//! Metrics by OTLP.
+//! Exports the series of `/metrics` by OTLP.
 //!
-//! What lives here: the series of `/metrics` as OTLP messages. What does not: keeping them.
 //! Invariant: names are unchanged and values are cumulative, so a lost request loses no count.
 
 use std::sync::{Arc, OnceLock};
@@ -22,7 +21,8 @@ use super::post::{ExportThread, build_attribute, build_scope, convert_resource, 
 use crate::metrics::help::find_help;
 use crate::metrics::{Metrics, Series, Value};
 
-/// Starts sending `metrics` at each interval, from the moment they are set.
+/// Starts the thread that exports `metrics` at each interval. It sends nothing until `metrics` is
+/// set.
 pub(super) fn start(
     url: &str,
     every: Duration,

@@ -1,7 +1,6 @@
 //! Traces, metrics and logs to an OpenTelemetry collector, by OTLP over HTTP.
 //!
-//! What lives here: starting and ending the three exporters. What does not: what each one sends.
-//! Invariant: a collector that is slow or gone costs telemetry, never a delivery.
+//! Invariant: a slow or unreachable collector can lose telemetry, but never affects a delivery.
 
 mod logs;
 mod metrics;
@@ -37,7 +36,7 @@ pub(crate) struct Exporters {
 }
 
 impl Exporters {
-    /// Starts them. Also returns the layer that collects log lines, if they are exported.
+    /// Starts the exporters. Also returns the layer that collects log lines, if logs are exported.
     ///
     /// # Errors
     /// When an address or a header is not usable.
@@ -72,12 +71,12 @@ impl Exporters {
         Arc::new(TracedSink { sink, name: name.to_owned(), system, tracer, relation })
     }
 
-    /// Gives the exporter its metrics. It sends nothing before.
+    /// Sets the metrics to export. The metrics exporter sends nothing before this call.
     pub(crate) fn set_metrics(&self, metrics: Metrics) {
         self.metrics.get_or_init(|| metrics);
     }
 
-    /// Sends what is left. Blocks for a few seconds at most.
+    /// Sends the remaining telemetry. Blocks for a few seconds at most.
     pub(crate) fn finish(&self) {
         let (running, ended) = mpsc::channel();
         self.threads.iter().for_each(|thread| thread.stop(running.clone()));

@@ -1,7 +1,6 @@
-//! Requests to the collector, and the parts that all of them have.
+//! Posts OTLP requests to the collector from a thread, and builds the parts that all requests
+//! share.
 //!
-//! What lives here: the HTTP client, and a thread that posts at intervals. What does not: the
-//! content of a request.
 //! Invariant: a request is never repeated, and the body of an answer is never read.
 
 use std::convert::Infallible;
@@ -85,7 +84,7 @@ impl ExportThread {
 }
 
 fn send(request: reqwest::blocking::RequestBuilder) -> Result<()> {
-    // The address may hold a secret.
+    // The URL is removed from the error, because it may hold a secret.
     let status = request.send().map_err(reqwest::Error::without_url)?.status();
     ensure!(status.is_success(), "the collector answered {status}");
     Ok(())

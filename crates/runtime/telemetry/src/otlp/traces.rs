@@ -1,9 +1,7 @@
-//! Traces to an OpenTelemetry collector, by OTLP over HTTP.
+//! Records each delivery as a span, and exports the spans by OTLP over HTTP.
 //!
-//! What lives here: the exporter, and a sink that records each delivery as a span. What does not:
-//! the trace headers that travel with an event, which every sink passes on as they are.
-//! Invariant: a collector that is slow or gone costs traces, never a delivery; spans hold neither
-//! payloads nor keys.
+//! Invariant: a slow or unreachable collector can lose traces, but never affects a delivery. Spans
+//! hold neither payloads nor keys.
 
 use std::sync::Arc;
 
@@ -46,13 +44,14 @@ pub(super) fn build_provider(
         .build())
 }
 
-/// Returns the conventions' name of a kind's broker. Those that they do not list keep ours.
+/// Returns the `messaging.system` name that OpenTelemetry's semantic conventions give to a kind of
+/// sink. A kind that they do not list keeps Postrider's name.
 pub(super) fn name_system(kind: &str) -> &str {
     let names = [("rabbitmq-stream", "rabbitmq"), ("sqs", "aws_sqs"), ("sns", "aws.sns")];
     names.into_iter().find(|(ours, _)| *ours == kind).map_or(kind, |(_, theirs)| theirs)
 }
 
-/// A sink whose deliveries are spans.
+/// Wraps a sink and records each delivery as a span.
 pub(super) struct TracedSink {
     pub(super) sink: Arc<dyn Sink>,
     pub(super) name: String,
@@ -62,14 +61,16 @@ pub(super) struct TracedSink {
 }
 
 impl TracedSink {
-    /// Starts the span of one delivery. An event has none unless its producer's span was recorded.
+    /// Starts the span of one delivery. Returns `None` unless the event carries a sampled trace
+    /// context.
     fn start_span(&self, batch: &Publish<'_>, record: &Record) -> Option<Span> {
         let event = &record.event;
         let producer = parse_span_context(&event.trace()?).filter(SpanContext::is_sampled)?;
         let builder = self
             .tracer
             .span_builder(format!("send {}", event.topic()))
-            // The conventions keep `Producer` for the span whose context the message carries.
+            // OpenTelemetry's conventions reserve `Producer` for the span whose context the message
+            // carries.
             .with_kind(SpanKind::Client)
             .with_links(vec![Link::with_context(producer.clone())])
             .with_attributes([
@@ -90,13 +91,13 @@ impl TracedSink {
     }
 }
 
-/// Returns the producer's span.
+/// Parses the span context that the event's producer attached.
 fn parse_span_context(trace: &TraceContext) -> Option<SpanContext> {
     let mut parts = trace.traceparent.split('-').skip(1);
     let trace_id = TraceId::from_hex(parts.next()?).ok()?;
     let span_id = SpanId::from_hex(parts.next()?).ok()?;
     let flags = TraceFlags::new(u8::from_str_radix(parts.next()?, 16).ok()?);
-    // Vendors' additions that are not a valid tracestate are left out; the trace goes on without.
+    // An invalid `tracestate` is ignored, and the trace continues without it.
     let state = trace.tracestate.as_deref().unwrap_or_default();
     let state = state.parse::<TraceState>().unwrap_or_default();
     Some(SpanContext::new(trace_id, span_id, flags, true, state)).filter(SpanContext::is_valid)

@@ -1,6 +1,5 @@
 //! The faulty wrapper over a memory sink.
 //!
-//! What lives here: that its outcomes are true of the log. What does not: sources and stores.
 //! Invariant: what is confirmed is in the log, and no key is overtaken in one call.
 
 use std::collections::HashSet;

@@ -1,6 +1,5 @@
-//! The memory sink's harness.
+//! Connects the memory sink to the shared sink suite.
 //!
-//! What lives here: the sink is its own receiver, so faults are its scripts. What does not: tests.
 //! Invariant: every fault of the suite can be scripted.
 
 use std::marker::PhantomData;

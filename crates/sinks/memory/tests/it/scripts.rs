@@ -1,6 +1,5 @@
 //! The memory sink's own scripts.
 //!
-//! What lives here: keys, events, outages, latency, counting. What does not: the shared suite.
 //! Invariant: a script touches only what it names.
 
 use std::sync::Arc;

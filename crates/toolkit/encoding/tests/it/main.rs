@@ -1,7 +1,5 @@
-//! Encodings and templates, from the outside: what goes in comes out.
+//! Round trips through each encoding, and tests of templates.
 //!
-//! What lives here: round trips through each encoding, and templates. What does not: one file's
-//! own vectors, which stand beside the code.
 //! Invariant: every test compares bytes, not meanings.
 
 use bytes::Bytes;

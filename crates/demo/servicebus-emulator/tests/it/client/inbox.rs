@@ -1,8 +1,7 @@
-//! Receiving: links with and without sessions, and what is said of messages.
+//! Receives and settles messages, with and without sessions.
 //!
-//! What lives here: attaching, taking exactly so many messages, settling them. What does not:
-//! renewing locks and looking by number (`management.rs`).
-//! Invariant: no message is asked for that nobody waits for, so none is locked in vain.
+//! Invariant: the client asks only for messages that a test waits for, so no other message gets
+//! locked.
 
 use std::time::Duration;
 

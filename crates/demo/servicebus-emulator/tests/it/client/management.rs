@@ -1,7 +1,5 @@
 //! Requests to an entity's `$management` node.
 //!
-//! What lives here: asking and being answered, and each operation's fields. What does not: what is
-//! done with the answers.
 //! Invariant: one request at a time; an answer belongs to the request before it, and says so.
 
 use fe2o3_amqp::session::SessionHandle;

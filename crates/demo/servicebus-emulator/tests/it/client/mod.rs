@@ -1,9 +1,7 @@
 //! A small client of Service Bus in Rust, on `fe2o3-amqp` alone.
 //!
-//! What lives here: connecting, tokens, links, and why something was refused. What does not: what
-//! is done with it (`steps.rs`), receiving (`inbox.rs`), requests (`management.rs`).
-//! Invariant: it knows nothing of the emulator but its connection string, so that what it can do
-//! here any client of AMQP 1.0 can.
+//! Invariant: the client knows only the emulator's connection string, so any AMQP 1.0 client can do
+//! what it does.
 
 mod inbox;
 mod management;

@@ -1,8 +1,7 @@
 //! Messages as they are sent, alone and in batches.
 //!
-//! What lives here: which field of a message carries what. What does not: sending them.
 //! Invariant: a batch is laid out as the official clients do it: whole messages in data sections,
-//! under the first one's identity.
+//! under the first message's identity.
 
 use fe2o3_amqp::Sendable;
 use fe2o3_amqp::types::messaging::message::__private::Serializable;

@@ -1,8 +1,7 @@
-//! The steps of the client in Rust, by the names that the SDKs' scripts have for theirs.
+//! The test steps of the Rust client, named like the steps in the SDKs' scripts.
 //!
-//! What lives here: messages and their fates, sessions, locks. What does not: refusals and broken
-//! connections (`steps_trouble.rs`), and what is left in the emulator afterwards (`../steps.rs`).
-//! Invariant: a step ends its connection in order, so that all it said has been heard by then.
+//! Invariant: a step closes its connection in order, so the emulator has handled all its frames
+//! when the step ends.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

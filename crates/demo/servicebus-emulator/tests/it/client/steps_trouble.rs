@@ -1,7 +1,5 @@
-//! The steps in which the client is refused something, or loses it.
+//! The test steps in which the client is refused or loses its connection.
 //!
-//! What lives here: limits, a wrong key, entities that are busy, full or off, connections that
-//! break. What does not: steps in which all goes well (`steps.rs`).
 //! Invariant: a refusal is recognised by its condition, never by its text.
 
 use std::time::Duration;
