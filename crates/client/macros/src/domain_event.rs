@@ -8,7 +8,9 @@ use quote::{quote, quote_spanned};
 use syn::spanned::Spanned;
 use syn::{DeriveInput, Error, LitInt, LitStr, Result, Type};
 
-use crate::input::{check_name, find_crate_path, find_marked_field, get_named_fields, set_once};
+use crate::input::{
+    check_name, find_crate_path, find_field_with_option, get_named_fields, set_once,
+};
 
 #[derive(Default)]
 struct Attributes {
@@ -35,7 +37,7 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
     if version.base10_parse::<u32>()? == 0 {
         return Err(Error::new_spanned(version, "versions begin at 1"));
     }
-    let key = find_marked_field(fields, "event", "key", &["key"])?.ok_or_else(|| {
+    let key = find_field_with_option(fields, "event", "key", &["key"])?.ok_or_else(|| {
         Error::new_spanned(
             &input.ident,
             "event has no key; put `#[event(key)]` on the key field (events with the same key \

@@ -7,9 +7,11 @@ use quote::{quote, quote_spanned};
 use syn::spanned::Spanned;
 use syn::{DeriveInput, Error, LitStr, Result};
 
-use crate::input::{check_name, find_crate_path, find_marked_field, get_named_fields, set_once};
+use crate::input::{
+    check_name, find_crate_path, find_field_with_option, get_named_fields, set_once,
+};
 
-const MARKS: [&str; 3] = ["id", "partition_key", "pending"];
+const FIELD_OPTIONS: [&str; 3] = ["id", "partition_key", "pending"];
 
 #[derive(Default)]
 struct Attributes {
@@ -26,15 +28,16 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
         .ok_or_else(|| missing("entity without a type; add `#[entity(type = \"…\")]`"))?;
     check_name("type", &document_type)?;
     let coalesce = attributes.coalesce.is_some();
-    let id = find_marked_field(fields, "entity", "id", &MARKS)?
+    let id = find_field_with_option(fields, "entity", "id", &FIELD_OPTIONS)?
         .ok_or_else(|| missing("entity without an id; put `#[entity(id)]` on its field"))?;
-    let pending = find_marked_field(fields, "entity", "pending", &MARKS)?.ok_or_else(|| {
-        missing(
-            "entity has no field for pending events; add `#[serde(skip)] #[entity(pending)] \
+    let pending =
+        find_field_with_option(fields, "entity", "pending", &FIELD_OPTIONS)?.ok_or_else(|| {
+            missing(
+                "entity has no field for pending events; add `#[serde(skip)] #[entity(pending)] \
              events: PendingEvents<Self>`, and replace `Self` with the entity's name",
-        )
-    })?;
-    let partition_key = find_marked_field(fields, "entity", "partition_key", &MARKS)?;
+            )
+        })?;
+    let partition_key = find_field_with_option(fields, "entity", "partition_key", &FIELD_OPTIONS)?;
 
     let root = find_crate_path()?;
     let ident = &input.ident;

@@ -42,23 +42,23 @@ pub(crate) fn get_named_fields<'a>(
 
 /// Returns the field that has `#[attribute(option)]`, if any. Refuses a second such field, and
 /// options that are not in `options`.
-pub(crate) fn find_marked_field<'a>(
+pub(crate) fn find_field_with_option<'a>(
     fields: &'a Punctuated<Field, Token![,]>,
     attribute: &str,
-    mark: &str,
-    marks: &[&str],
+    option: &str,
+    options: &[&str],
 ) -> Result<Option<&'a Field>> {
     let mut found = None;
     for field in fields {
         for attr in field.attrs.iter().filter(|attr| attr.path().is_ident(attribute)) {
             attr.parse_nested_meta(|meta| {
-                if !marks.iter().any(|known| meta.path.is_ident(known)) {
-                    let all = marks.join("`, `");
+                if !options.iter().any(|known| meta.path.is_ident(known)) {
+                    let all = options.join("`, `");
                     return Err(meta.error(format!("unknown option; a field can have `{all}`")));
                 }
-                if meta.path.is_ident(mark) && found.replace(field).is_some() {
+                if meta.path.is_ident(option) && found.replace(field).is_some() {
                     return Err(meta.error(format!(
-                        "`#[{attribute}({mark})]` is on two fields; keep it on one"
+                        "`#[{attribute}({option})]` is on two fields; keep it on one"
                     )));
                 }
                 Ok(())

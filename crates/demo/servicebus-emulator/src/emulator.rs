@@ -24,11 +24,11 @@ use crate::shared::Shared;
 /// How many clients may be connected at once.
 const CONNECTIONS_MAX: usize = 1_000;
 /// How long connections have to close in order when the emulator stops.
-const STOP_WITHIN: Duration = Duration::from_secs(3);
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause after a failed accept.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The longest sleep of the task that runs the timers.
-const NAP: Duration = Duration::from_secs(3_600);
+const SLEEP_MAX: Duration = Duration::from_secs(3_600);
 
 /// A running emulator. Dropping it cuts all connections at once; [`Emulator::stop`] closes them in
 /// order.
@@ -132,14 +132,14 @@ impl Emulator {
         self.stop.cancel();
         let ended = async { while self.tasks.join_next().await.is_some() {} };
         // The tasks that are still running after the timeout are aborted.
-        let _ = timeout(STOP_WITHIN, ended).await;
+        let _ = timeout(STOP_TIMEOUT, ended).await;
         self.tasks.shutdown().await;
     }
 }
 
 async fn accept(listener: TcpListener, shared: Arc<Shared>, stop: CancellationToken) {
     let mut clients = JoinSet::new();
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -153,16 +153,16 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>, stop: CancellationTo
         };
         let Ok((socket, _)) = accepted else {
             // The process has probably run out of file descriptors, so wait for some to be closed.
-            sleep(ACCEPT_AGAIN).await;
+            sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        let Ok(place) = Arc::clone(&places).try_acquire_owned() else { continue };
+        let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else { continue };
         shared.connections.fetch_add(1, Ordering::Relaxed);
         let shared = Arc::clone(&shared);
         let stop = stop.clone();
         clients.spawn(async move {
             connection::serve(socket, shared, stop).await;
-            drop(place);
+            drop(permit);
         });
     }
     drop(listener);
@@ -178,9 +178,10 @@ async fn run_timers(shared: Arc<Shared>, stop: CancellationToken) {
         changes.mark_unchanged();
         let next_ms = shared.broker.advance();
         let left_ms = next_ms.map(|at| at.saturating_sub(shared.broker.clock.now_ms()).max(1));
-        let nap = left_ms.map_or(NAP, |ms| Duration::from_millis(ms.unsigned_abs()).min(NAP));
+        let delay =
+            left_ms.map_or(SLEEP_MAX, |ms| Duration::from_millis(ms.unsigned_abs()).min(SLEEP_MAX));
         tokio::select! {
-            () = sleep_until(Instant::now() + nap) => {}
+            () = sleep_until(Instant::now() + delay) => {}
             changed = changes.changed() => {
                 if changed.is_err() {
                     return;

@@ -35,7 +35,7 @@ pub(crate) struct Consumers {
     holder: RelayId,
     /// One lock for each consumer, so that its writes run one at a time. Acquiring a lease a second
     /// time would fence the write that holds the first.
-    turns: HashMap<ConsumerName, Mutex<()>>,
+    write_locks: HashMap<ConsumerName, Mutex<()>>,
 }
 
 impl Consumers {
@@ -44,12 +44,16 @@ impl Consumers {
         names: impl Iterator<Item = ConsumerName>,
     ) -> Result<Self> {
         let holder = RelayId::new(format!("serve-{}", uuid::Uuid::new_v4().simple()))?;
-        Ok(Self { store, holder, turns: names.map(|name| (name, Mutex::default())).collect() })
+        Ok(Self {
+            store,
+            holder,
+            write_locks: names.map(|name| (name, Mutex::default())).collect(),
+        })
     }
 
     /// Gives each new consumer its first checkpoints, so that retention waits for it from now on.
     pub(crate) async fn register(&self, database: &Database) -> Result<()> {
-        for name in self.turns.keys() {
+        for name in self.write_locks.keys() {
             for partition in database.feed.partitions(name).await? {
                 if self.store.checkpoints.checkpoint(name, &partition).await?.is_none() {
                     let start = Write::Advance(&Position::START, 0);
@@ -120,7 +124,7 @@ impl Consumers {
 
     /// Finishes each ended partition in which the consumer has nothing left to read. Returns the
     /// partitions that the consumer has to read afterwards.
-    async fn settle(
+    async fn finish_ended_partitions(
         &self,
         database: &Database,
         name: &ConsumerName,
@@ -133,7 +137,7 @@ impl Consumers {
                 continue;
             }
             let cursor = self.read(database, name, &ended.id).await?;
-            let page = database.read(&cursor.places[0], ONE_ENTRY).await?;
+            let page = database.read(&cursor.positions[0], ONE_ENTRY).await?;
             if page.entries.is_empty()
                 && let Some(successors) = page.ended
             {
@@ -152,7 +156,7 @@ impl Consumers {
         name: &ConsumerName,
         id: &PartitionId,
     ) -> ApiResult<bool> {
-        let current = self.settle(database, name).await?;
+        let current = self.finish_ended_partitions(database, name).await?;
         if current.contains(id) {
             return Ok(false);
         }
@@ -173,7 +177,7 @@ impl Consumers {
         name: &ConsumerName,
         id: &PartitionId,
     ) -> ApiResult<Cursor> {
-        let _turn = self.turns.get(name).ok_or(NO_CONSUMER)?.lock().await;
+        let _lock = self.write_locks.get(name).ok_or(NO_CONSUMER)?.lock().await;
         let is_end = self.is_finished(database, name, id).await?;
         Ok(Cursor { is_end, ..self.read(database, name, id).await? })
     }
@@ -196,7 +200,7 @@ impl Consumers {
             let is_finished = self.is_finished(database, name, id).await?;
             return Ok(Vec::from_iter((!is_finished).then(|| id.clone())));
         }
-        let current = self.settle(database, name).await?;
+        let current = self.finish_ended_partitions(database, name).await?;
         let children = listing.iter().filter(|listed| {
             current.contains(&listed.id) && listed.list_ancestors(&listing).any(|a| a.id == *id)
         });
@@ -210,33 +214,33 @@ impl Consumers {
         name: &ConsumerName,
         cursor: &Cursor,
     ) -> ApiResult<()> {
-        let _turn = self.turns.get(name).ok_or(NO_CONSUMER)?.lock().await;
-        let place = &cursor.places[0];
-        let targets = self.list_targets(database, name, &place.partition).await?;
+        let _lock = self.write_locks.get(name).ok_or(NO_CONSUMER)?.lock().await;
+        let to = &cursor.positions[0];
+        let targets = self.list_targets(database, name, &to.partition).await?;
         if targets.is_empty() {
             return Ok(());
         }
-        let kept = self.read(database, name, &place.partition).await?;
-        let ulids = place.position.to_ulid().ok().zip(kept.places[0].position.to_ulid().ok());
-        if place.position == Position::START || ulids.is_some_and(|(new, old)| new <= old) {
+        let kept = self.read(database, name, &to.partition).await?;
+        let ulids = to.position.to_ulid().ok().zip(kept.positions[0].position.to_ulid().ok());
+        if to.position == Position::START || ulids.is_some_and(|(new, old)| new <= old) {
             return Ok(());
         }
         // Check that the cursor is still valid. After a restore it may be ahead of the feed, and a
         // checkpoint there would skip new events.
-        let next = database.read(place, ONE_ENTRY).await?;
+        let next = database.read(to, ONE_ENTRY).await?;
         let mut count = cursor.count.unwrap_or(0).saturating_sub(kept.count.unwrap_or(0));
         for id in &targets {
             // A failure to get the lease says nothing about the cursor, so it is reported as
             // temporary and not as `ACK_REFUSED`.
             let lease = self.acquire(name, id).await.map_err(|error| database.report(&error))?;
-            let write = Write::Advance(&place.position, std::mem::take(&mut count));
+            let write = Write::Advance(&to.position, std::mem::take(&mut count));
             let Err(error) = self.write_under(lease, name, write).await else { continue };
             let problem = database.report(&error);
             return Err(if error.kind() == ErrorKind::Permanent { ACK_REFUSED } else { problem });
         }
         if next.ended.is_some() {
-            database.find_ended_state(&place.partition).await?;
-            self.settle(database, name).await?;
+            database.find_ended_state(&to.partition).await?;
+            self.finish_ended_partitions(database, name).await?;
         }
         Ok(())
     }

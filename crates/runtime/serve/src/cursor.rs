@@ -33,7 +33,7 @@ pub(crate) struct FeedPosition {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Cursor {
     /// One position for FeedAPI, and one or more for a [`Slice`]. The first is read next.
-    pub(crate) places: VecDeque<FeedPosition>,
+    pub(crate) positions: VecDeque<FeedPosition>,
     /// Whether the cursor is at the end of a closed partition. Such a cursor stays valid after
     /// retention has deleted the partition's events.
     pub(crate) is_end: bool,
@@ -43,8 +43,8 @@ pub(crate) struct Cursor {
 }
 
 impl Cursor {
-    pub(crate) fn new(places: impl IntoIterator<Item = FeedPosition>) -> Self {
-        Self { places: places.into_iter().collect(), is_end: false, count: None }
+    pub(crate) fn new(positions: impl IntoIterator<Item = FeedPosition>) -> Self {
+        Self { positions: positions.into_iter().collect(), is_end: false, count: None }
     }
 }
 
@@ -74,7 +74,7 @@ impl CursorCodec {
         let mut bytes = Vec::with_capacity(64);
         bytes.push(VERSION | flag(cursor.is_end, IS_END) | flag(cursor.count.is_some(), HAS_COUNT));
         bytes.extend(cursor.count.iter().flat_map(|count| count.to_be_bytes()));
-        for FeedPosition { partition, position } in &cursor.places {
+        for FeedPosition { partition, position } in &cursor.positions {
             for part in [partition.as_str().as_bytes(), position.as_bytes()] {
                 bytes.extend(u16::try_from(part.len()).map_err(|_| LONG_CURSOR)?.to_be_bytes());
                 bytes.extend(part);
@@ -97,7 +97,9 @@ impl CursorCodec {
         if Sha256::digest(checksum) != Sha256::digest(self.compute_checksum(bytes, slice)) {
             return Err(BAD_CURSOR);
         }
-        parse(bytes).filter(|cursor| slice.is_some() || cursor.places.len() == 1).ok_or(BAD_CURSOR)
+        parse(bytes)
+            .filter(|cursor| slice.is_some() || cursor.positions.len() == 1)
+            .ok_or(BAD_CURSOR)
     }
 }
 
@@ -114,18 +116,18 @@ fn parse(mut bytes: &[u8]) -> Option<Cursor> {
     while !bytes.is_empty() {
         let partition = PartitionId::new(str::from_utf8(take_part(&mut bytes)?).ok()?).ok()?;
         let position = Position::from_bytes(take_part(&mut bytes)?).ok()?;
-        cursor.places.push_back(FeedPosition { partition, position });
+        cursor.positions.push_back(FeedPosition { partition, position });
     }
-    (flags <= IS_END | HAS_COUNT && !cursor.places.is_empty()).then_some(cursor)
+    (flags <= IS_END | HAS_COUNT && !cursor.positions.is_empty()).then_some(cursor)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn make_cursor(places: u32, position_bytes: usize) -> Cursor {
+    fn make_cursor(positions: u32, position_bytes: usize) -> Cursor {
         let position = Position::from_bytes(&vec![7; position_bytes]).expect("short enough");
-        let partitions = (0..places).map(|index| PartitionId::numbered(index, places));
+        let partitions = (0..positions).map(|index| PartitionId::numbered(index, positions));
         Cursor::new(
             partitions.map(|partition| FeedPosition { partition, position: position.clone() }),
         )

@@ -36,9 +36,9 @@ pub(crate) struct Database {
     listing: StdMutex<Option<(Instant, Listing)>>,
     /// When listing the partitions last failed. This lock is held during a listing, so only one
     /// runs at a time.
-    listing_failed: Mutex<Option<Instant>>,
+    listing_failed_at: Mutex<Option<Instant>>,
     heads: Mutex<HashMap<PartitionId, (Instant, Position)>>,
-    checked: Mutex<Option<(Instant, Result<()>)>>,
+    last_check: Mutex<Option<(Instant, Result<()>)>>,
 }
 
 impl Database {
@@ -48,9 +48,9 @@ impl Database {
             started: Instant::now(),
             failures: StdMutex::new(Retry::new("serving the feed", Backoff::fixed(REUSE_FOR))),
             listing: StdMutex::default(),
-            listing_failed: Mutex::default(),
+            listing_failed_at: Mutex::default(),
             heads: Mutex::default(),
-            checked: Mutex::default(),
+            last_check: Mutex::default(),
         }
     }
 
@@ -79,7 +79,7 @@ impl Database {
         if let Some(listing) = find() {
             return Ok(listing);
         }
-        let mut failed_at = self.listing_failed.lock().await;
+        let mut failed_at = self.listing_failed_at.lock().await;
         if let Some(listing) = find() {
             return Ok(listing);
         }
@@ -130,7 +130,7 @@ impl Database {
     /// Returns the position to put into a cursor. On a SQL store, the first millisecond of 1970
     /// replaces `Position::START`. `START` stays valid after retention has deleted events, so the
     /// reader would not notice the gap.
-    pub(crate) fn pin(&self, id: &PartitionId, position: &Position) -> Position {
+    pub(crate) fn to_cursor_position(&self, id: &PartitionId, position: &Position) -> Position {
         let is_sql = || id.to_numbers().is_some() || self.feed.whole().is_some();
         if *position == Position::START && is_sql() {
             Ulid::from_time(Timestamp::from_millis(1)).into()
@@ -149,12 +149,12 @@ impl Database {
 
     /// Checks that the feed can be read. The result is reused for a second.
     pub(crate) async fn check(&self) -> Result<()> {
-        let mut checked = self.checked.lock().await;
-        match checked.as_ref().filter(|(at, _)| at.elapsed() < REUSE_FOR) {
+        let mut last_check = self.last_check.lock().await;
+        match last_check.as_ref().filter(|(at, _)| at.elapsed() < REUSE_FOR) {
             Some((_, result)) => result.clone(),
             None => {
                 let result = self.probe().await;
-                *checked = Some((Instant::now(), result.clone()));
+                *last_check = Some((Instant::now(), result.clone()));
                 result
             }
         }
@@ -164,10 +164,10 @@ impl Database {
     /// but can read others.
     pub(crate) async fn read(
         &self,
-        place: &FeedPosition,
+        after: &FeedPosition,
         limit: BatchLimit,
     ) -> ApiResult<FeedPage> {
-        let read = || self.feed.read(&place.partition, &place.position, limit);
+        let read = || self.feed.read(&after.partition, &after.position, limit);
         let is_refused = |page: &Result<FeedPage>| {
             let kind = page.as_ref().err().map(Error::kind);
             matches!(kind, Some(ErrorKind::Permanent | ErrorKind::Fenced))
@@ -180,9 +180,9 @@ impl Database {
             page = read().await;
             // The start of a partition can't be gone, unless a restore has removed the partition.
             let listing = self.list_recent().await?;
-            let is_oldest = place.position == Position::START
-                && (self.feed.whole().as_ref() == Some(&place.partition)
-                    || listing.iter().any(|listed| listed.id == place.partition));
+            let is_oldest = after.position == Position::START
+                && (self.feed.whole().as_ref() == Some(&after.partition)
+                    || listing.iter().any(|listed| listed.id == after.partition));
             if is_refused(&page) && !is_oldest {
                 return Err(CURSOR_GONE);
             }
@@ -198,7 +198,7 @@ impl Database {
     /// A store moves a successor's start up to the retention horizon, because no consumer with a
     /// checkpoint can be behind the horizon. A reader without a checkpoint can be, and then gets
     /// `CURSOR_GONE`.
-    pub(crate) async fn enter(
+    pub(crate) async fn enter_successor(
         &self,
         end: &FeedPosition,
         last: &FeedPage,
@@ -215,7 +215,7 @@ impl Database {
             let is_pruned = error.kind() == ErrorKind::Permanent;
             return Err(if is_pruned { CURSOR_GONE } else { self.report(&error) });
         }
-        let position = self.pin(&partition, &next.from);
+        let position = self.to_cursor_position(&partition, &next.from);
         Ok(FeedPosition { partition, position })
     }
 }

@@ -58,23 +58,23 @@ type Slot = Arc<SharedRead>;
 
 #[derive(Default)]
 struct Cache {
-    by_place: HashMap<FeedPosition, Slot>,
+    by_position: HashMap<FeedPosition, Slot>,
     oldest_first: VecDeque<(FeedPosition, Slot)>,
 }
 
 impl Cache {
     /// Returns the shared read for a position: a finished one that is still usable, one that is
     /// running, or a new one.
-    fn find_slot(&mut self, place: &FeedPosition, since: Instant) -> Slot {
-        let known = self.by_place.get(place);
+    fn find_slot(&mut self, after: &FeedPosition, since: Instant) -> Slot {
+        let known = self.by_position.get(after);
         if let Some(slot) =
             known.filter(|slot| slot.read.get().is_none_or(|read| read.is_usable(since)))
         {
             return Arc::clone(slot);
         }
         let slot = Slot::default();
-        self.by_place.insert(place.clone(), Arc::clone(&slot));
-        self.oldest_first.push_back((place.clone(), Arc::clone(&slot)));
+        self.by_position.insert(after.clone(), Arc::clone(&slot));
+        self.oldest_first.push_back((after.clone(), Arc::clone(&slot)));
         self.evict();
         slot
     }
@@ -83,10 +83,10 @@ impl Cache {
         let size = |slot: &Slot| slot.read.get().map_or(0, |read| read.bytes);
         let mut bytes: usize = self.oldest_first.iter().map(|(_, slot)| size(slot)).sum();
         while bytes > KEPT_BYTES || self.oldest_first.len() > KEPT_PAGES {
-            let Some((place, slot)) = self.oldest_first.pop_front() else { break };
+            let Some((after, slot)) = self.oldest_first.pop_front() else { break };
             bytes = bytes.saturating_sub(size(&slot));
-            if self.by_place.get(&place).is_some_and(|known| Arc::ptr_eq(known, &slot)) {
-                self.by_place.remove(&place);
+            if self.by_position.get(&after).is_some_and(|known| Arc::ptr_eq(known, &slot)) {
+                self.by_position.remove(&after);
             }
         }
     }
@@ -114,16 +114,16 @@ impl Pages {
     /// database read first waits for one of `permits`. Cancel-safe.
     pub(crate) async fn read(
         &self,
-        place: &FeedPosition,
+        after: &FeedPosition,
         records: usize,
         since: Instant,
-        turns: Option<&Semaphore>,
+        permits: Option<&Semaphore>,
     ) -> ApiResult<Arc<FeedPage>> {
         loop {
-            let slot = self.lock_cache().find_slot(place, since);
-            let _turn = match turns {
-                Some(turns) if !slot.is_started.load(Ordering::Relaxed) => {
-                    turns.acquire().await.ok()
+            let slot = self.lock_cache().find_slot(after, since);
+            let _permit = match permits {
+                Some(permits) if !slot.is_started.load(Ordering::Relaxed) => {
+                    permits.acquire().await.ok()
                 }
                 _ => None,
             };
@@ -131,7 +131,7 @@ impl Pages {
             let read = slot.read.get_or_init(|| {
                 slot.is_started.store(true, Ordering::Relaxed);
                 is_own = true;
-                self.fetch(place, records)
+                self.fetch(after, records)
             });
             let read = read.await;
             if is_own {
@@ -143,9 +143,9 @@ impl Pages {
         }
     }
 
-    async fn fetch(&self, place: &FeedPosition, records: usize) -> FinishedRead {
+    async fn fetch(&self, after: &FeedPosition, records: usize) -> FinishedRead {
         let began = Instant::now();
-        let page = self.database.read(place, BatchLimit { records, ..FULL_PAGE }).await;
+        let page = self.database.read(after, BatchLimit { records, ..FULL_PAGE }).await;
         let entries = page.iter().flat_map(|page| &page.entries);
         let bytes = entries.map(Entry::cost_bytes).sum();
         FinishedRead { began, ended: Instant::now(), bytes, page: page.map(Arc::new) }

@@ -24,7 +24,7 @@ use crate::pages::FULL_PAGE;
 use crate::problem::{ApiResult, Problem, REDISCOVER};
 use crate::slice::Slice;
 use crate::state::Call;
-use crate::watch::News;
+use crate::watch::ChangeSignal;
 
 /// The most bytes of events in one answer, or in one chunk of a stream (512 KiB).
 pub(crate) const CHUNK_BYTES: usize = 512 << 10;
@@ -72,7 +72,7 @@ pub(crate) struct ReadSession {
     /// After this time, a chunk ends with the page that is being read.
     scan_until: Instant,
     /// The change signal of each partition. It is `None` unless the reader waits for events.
-    news: Option<HashMap<PartitionId, News>>,
+    signals: Option<HashMap<PartitionId, ChangeSignal>>,
 }
 
 /// Returns the cursor that `text` stands for in a slice: `_first`, `_last` or an encoded cursor.
@@ -94,7 +94,7 @@ pub(crate) async fn find_slice_cursor(call: &Call, text: &str, slice: Slice) -> 
     }
     let mut cursor = Cursor::new([]);
     for partition in partitions {
-        cursor.places.push_back(match text {
+        cursor.positions.push_back(match text {
             FIRST => FeedPosition { partition, position: Position::START },
             _ => database.find_head(&partition, call.arrived).await?,
         });
@@ -125,7 +125,7 @@ impl ReadSession {
             slice,
             is_compacting,
             scan_until: call.arrived + SCAN_TIMEOUT,
-            news: None,
+            signals: None,
         })
     }
 
@@ -137,7 +137,7 @@ impl ReadSession {
     ) -> ApiResult<(Chunk, OwnedSemaphorePermit)> {
         let until = Instant::now() + wait;
         if !wait.is_zero() {
-            self.news.get_or_insert_default();
+            self.signals.get_or_insert_default();
         }
         let stop = self.call.state.stop.clone();
         let mut needed = CHUNK_BYTES + CURSOR_BYTES;
@@ -159,16 +159,16 @@ impl ReadSession {
             }
             drop((chunk, permit));
             tokio::select! {
-                () = self.wait_for_news() => {}
+                () = self.wait_for_change() => {}
                 () = sleep_until(until) => {}
                 () = stop.cancelled() => {}
             }
         }
     }
 
-    async fn wait_for_news(&mut self) {
-        let all = self.news.iter_mut().flat_map(HashMap::values_mut);
-        let changes: Vec<_> = all.map(|news| Box::pin(news.changed())).collect();
+    async fn wait_for_change(&mut self) {
+        let all = self.signals.iter_mut().flat_map(HashMap::values_mut);
+        let changes: Vec<_> = all.map(|signal| Box::pin(signal.changed())).collect();
         if changes.is_empty() {
             return std::future::pending().await;
         }
@@ -178,8 +178,8 @@ impl ReadSession {
     /// Returns the earliest time at which the read of an empty page may have begun. An older empty
     /// page of this partition may be out of date.
     fn find_freshness(&mut self, partition: &PartitionId) -> Instant {
-        let Some(all) = &mut self.news else { return self.call.arrived };
-        if all.get(partition).is_some_and(|news| news.has_changed().is_err()) {
+        let Some(all) = &mut self.signals else { return self.call.arrived };
+        if all.get(partition).is_some_and(|signal| signal.has_changed().is_err()) {
             all.remove(partition);
         }
         let subscribe = || self.call.state.watches.subscribe(partition);
@@ -211,33 +211,33 @@ impl ReadSession {
             || !self.call.reader.scope.filter.is_empty();
         let mut pages = 0;
         let mut at_head = 0;
-        while !self.cursor.is_end && at_head < self.cursor.places.len() {
+        while !self.cursor.is_end && at_head < self.cursor.positions.len() {
             // Stop after one page of each partition if there are events: reading on to the head
             // would delay them.
             let has_enough =
-                !batch.is_empty() && !self.is_compacting && pages >= self.cursor.places.len();
+                !batch.is_empty() && !self.is_compacting && pages >= self.cursor.positions.len();
             if has_enough || (pages > 0 && Instant::now() > self.scan_until) {
                 return Ok(StopReason::More);
             }
-            let place = self.cursor.places[0].clone();
-            let since = self.find_freshness(&place.partition);
+            let after = self.cursor.positions[0].clone();
+            let since = self.find_freshness(&after.partition);
             let is_selective =
-                is_selective || self.slice.is_some_and(|slice| !slice.has_all(&place.partition));
+                is_selective || self.slice.is_some_and(|slice| !slice.has_all(&after.partition));
             let records = if is_selective { FULL_PAGE.records } else { self.capacity.events };
-            let turns = Some(&self.call.reader.reads);
-            let page = state.pages.read(&place, records, since, turns).await?;
+            let permits = Some(&self.call.reader.reads);
+            let page = state.pages.read(&after, records, since, permits).await?;
             pages += 1;
             if page.entries.is_empty() && page.ended.is_some() {
-                self.leave_partition(&place, &page).await?;
+                self.leave_partition(&after, &page).await?;
                 at_head = 0;
                 continue;
             }
-            let has_room = self.take(&page, &place.partition, batch)?;
-            self.cursor.places.rotate_left(1);
+            let has_room = self.take(&page, &after.partition, batch)?;
+            self.cursor.positions.rotate_left(1);
             if !has_room || (batch.len() >= self.capacity.events && !self.is_compacting) {
                 return Ok(StopReason::Full);
             }
-            let is_head = state.database().feed.is_head(&page, &place.position);
+            let is_head = state.database().feed.is_head(&page, &after.position);
             at_head = if is_head { at_head + 1 } else { 0 };
             // A cached page arrives without an await that yields, so yield here to let other
             // readers run.
@@ -257,16 +257,16 @@ impl ReadSession {
         let state = Arc::clone(&self.call.state);
         for entry in &page.entries {
             let record = self.select(entry, partition)?;
-            let position = &mut self.cursor.places[0].position;
+            let position = &mut self.cursor.positions[0].position;
             let before = std::mem::replace(position, entry.position().clone());
             if let Some(record) = record {
                 let mut cursor = Ok(String::new());
                 if self.format.has_event_cursors() {
                     // The event's cursor starts with the next partition, so that no partition
                     // starves when a reader continues from it.
-                    self.cursor.places.rotate_left(1);
+                    self.cursor.positions.rotate_left(1);
                     cursor = state.cursors.encode(&self.cursor, self.slice);
-                    self.cursor.places.rotate_right(1);
+                    self.cursor.positions.rotate_right(1);
                 }
                 let key = if self.is_compacting { entry.event().map(Event::key) } else { None };
                 let fits = cursor.map(|cursor| {
@@ -275,13 +275,14 @@ impl ReadSession {
                     batch.push(encoded, record.appended_at, key)
                 });
                 if fits != Ok(true) {
-                    self.cursor.places[0].position = before;
+                    self.cursor.positions[0].position = before;
                     return fits;
                 }
             }
             self.cursor.count = self.cursor.count.map(|count| count.saturating_add(1));
         }
-        self.cursor.places[0].position = state.database().pin(partition, &page.position);
+        self.cursor.positions[0].position =
+            state.database().to_cursor_position(partition, &page.position);
         Ok(true)
     }
 
@@ -322,15 +323,15 @@ impl ReadSession {
                 database.find_ended_state(&end.partition).await? == PartitionState::Closed;
             return self.cursor.is_end.then_some(()).ok_or(REDISCOVER);
         };
-        let mut places = Vec::new();
+        let mut positions = Vec::new();
         for next in last.ended.iter().flatten().filter(|next| slice.has_partition(&next.partition))
         {
-            places.push(database.enter(end, last, next).await?);
+            positions.push(database.enter_successor(end, last, next).await?);
         }
-        self.cursor.places.pop_front();
-        self.cursor.places.extend(places);
-        if let Some(news) = &mut self.news {
-            news.remove(&end.partition);
+        self.cursor.positions.pop_front();
+        self.cursor.positions.extend(positions);
+        if let Some(signals) = &mut self.signals {
+            signals.remove(&end.partition);
         }
         Ok(())
     }

@@ -52,7 +52,11 @@ impl AsRef<[u8]> for BudgetedBytes {
     }
 }
 
-fn hold(call: &Arc<Call>, mut chunk: Chunk, mut budget: OwnedSemaphorePermit) -> Bytes {
+fn to_budgeted_bytes(
+    call: &Arc<Call>,
+    mut chunk: Chunk,
+    mut budget: OwnedSemaphorePermit,
+) -> Bytes {
     metrics::counter!("postrider_serve_events_total", call.reader.labels.clone())
         .increment(chunk.events as u64);
     chunk.bytes.shrink_to_fit();
@@ -115,7 +119,7 @@ pub(crate) async fn send_page(
         (chunk, budget) = compressed.ok().flatten().ok_or(UNAVAILABLE)?;
         headers.push((header::CONTENT_ENCODING, coding.name().to_owned()));
     }
-    Ok(build(content_type, headers, hold(call, chunk, budget).into()))
+    Ok(build(content_type, headers, to_budgeted_bytes(call, chunk, budget).into()))
 }
 
 fn build(content_type: &'static str, headers: Vec<(HeaderName, String)>, body: Body) -> Response {
@@ -191,7 +195,7 @@ pub(crate) async fn send_stream(
     // Read the first chunk without waiting and before the response starts, so that a wrong cursor
     // gets an HTTP error status.
     let (chunk, budget) = reading.next_chunk(Duration::from_nanos(1)).await?;
-    let first = hold(&reading.call, chunk, budget);
+    let first = to_budgeted_bytes(&reading.call, chunk, budget);
     let content_type = reading.format.content_type();
     let rest = stream::unfold(Some(Box::new(reading)), move |reading| async move {
         let mut reading = reading?;
@@ -206,7 +210,9 @@ pub(crate) async fn send_stream(
             return None;
         }
         match reading.next_chunk(left.min(state.config.heartbeat_interval)).await {
-            Ok((chunk, budget)) => Some((hold(&reading.call, chunk, budget), Some(reading))),
+            Ok((chunk, budget)) => {
+                Some((to_budgeted_bytes(&reading.call, chunk, budget), Some(reading)))
+            }
             Err(problem) if matches!(reading.format, Format::ServerSentEvents) => {
                 Some((write_problem_event(problem), None))
             }

@@ -30,12 +30,12 @@ const WATCHED_READ_EVERY: Duration = Duration::from_secs(60);
 
 /// Receives the time of a partition's last change. An empty page that was read before that time is
 /// out of date. The sender is dropped when the watch task ends; subscribe again then.
-pub(crate) type News = watch::Receiver<Instant>;
+pub(crate) type ChangeSignal = watch::Receiver<Instant>;
 
 #[derive(Default)]
 struct Tasks {
     /// One receiver for each watch task. It is cloned for readers and does not count as a reader.
-    news: HashMap<PartitionId, News>,
+    signals: HashMap<PartitionId, ChangeSignal>,
     running: JoinSet<()>,
 }
 
@@ -51,14 +51,16 @@ impl Watches {
         Self { pages, poll, tasks: Mutex::default() }
     }
 
-    pub(crate) fn subscribe(&self, partition: &PartitionId) -> News {
+    pub(crate) fn subscribe(&self, partition: &PartitionId) -> ChangeSignal {
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(news) = tasks.news.get(partition).filter(|news| news.has_changed().is_ok()) {
-            return news.clone();
+        if let Some(signal) =
+            tasks.signals.get(partition).filter(|signal| signal.has_changed().is_ok())
+        {
+            return signal.clone();
         }
         while tasks.running.try_join_next().is_some() {}
-        let (sender, news) = watch::channel(Instant::now());
-        tasks.news.insert(partition.clone(), news.clone());
+        let (sender, signal) = watch::channel(Instant::now());
+        tasks.signals.insert(partition.clone(), signal.clone());
         let pages = Arc::clone(&self.pages);
         let partition = partition.clone();
         let poll = self.poll;
@@ -70,7 +72,7 @@ impl Watches {
                 sleep(RESTART_AFTER).await;
             }
         });
-        news
+        signal
     }
 }
 
@@ -87,24 +89,25 @@ async fn follow(
     sender: &watch::Sender<Instant>,
 ) -> ApiResult<WatchExit> {
     let feed = &pages.database.feed;
-    let mut place = pages.database.find_head(partition, Instant::now()).await?;
+    let mut after = pages.database.find_head(partition, Instant::now()).await?;
     let mut since = Instant::now();
     sender.send_replace(since);
-    let mut signalled = place.position.clone();
+    let mut last_signal_position = after.position.clone();
     let mut last_reader = Instant::now();
     let mut wait = poll.busy;
     while last_reader.elapsed() < LINGER {
-        let page = pages.read(&place, FULL_PAGE.records, since, None).await?;
+        let page = pages.read(&after, FULL_PAGE.records, since, None).await?;
         if page.entries.is_empty() && page.ended.is_some() {
             return Ok(WatchExit::PartitionEnded);
         }
-        let is_head = feed.is_head(&page, &place.position);
-        place.position = page.position.clone();
+        let is_head = feed.is_head(&page, &after.position);
+        after.position = page.position.clone();
         since = Instant::now();
-        let is_due = sender.borrow().elapsed() >= QUIET_SIGNAL_EVERY && place.position != signalled;
+        let is_due = sender.borrow().elapsed() >= QUIET_SIGNAL_EVERY
+            && after.position != last_signal_position;
         if is_due || !page.entries.is_empty() {
             sender.send_replace(since);
-            signalled = place.position.clone();
+            last_signal_position = after.position.clone();
         }
         if !page.entries.is_empty() {
             wait = poll.busy;
@@ -112,7 +115,7 @@ async fn follow(
         drop(page);
         if is_head {
             let longest = if feed.watches() { WATCHED_READ_EVERY } else { wait };
-            let _ = timeout(longest, feed.changed_after(&place.position)).await;
+            let _ = timeout(longest, feed.changed_after(&after.position)).await;
             wait = (wait * 2).min(poll.idle);
             since = Instant::now();
         }

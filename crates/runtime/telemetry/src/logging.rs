@@ -27,7 +27,7 @@ use crate::otlp::Exporters;
 const LEVEL_VARIABLE: &str = "POSTRIDER_LOG";
 
 /// Prefixes of libraries that log each request. Only their warnings are of use to an operator.
-const OTHERS: [&str; 2] = ["azure", "typespec"];
+const NOISY_LIBRARIES: [&str; 2] = ["azure", "typespec"];
 
 /// The log filter and the running exporters.
 pub struct Tracing {
@@ -77,16 +77,16 @@ pub fn quiet_config() -> LogConfig {
 }
 
 /// Limits the [`NOISY_LIBRARIES`] to warnings, unless the directives name them.
-fn with_others(directives: &str) -> String {
+fn limit_noisy_libraries(directives: &str) -> String {
     let parts: Vec<&str> = directives.split(',').map(str::trim).collect();
     let is_verbose =
         |part: &&str| ["info", "debug", "trace"].contains(&&*part.to_ascii_lowercase());
     let has_verbose_level = parts.iter().any(is_verbose);
     let mut whole = directives.to_owned();
-    for other in OTHERS {
-        let is_named = parts.iter().any(|part| part.starts_with(other));
+    for library in NOISY_LIBRARIES {
+        let is_named = parts.iter().any(|part| part.starts_with(library));
         if !is_named && has_verbose_level {
-            whole += &format!(",{other}=warn");
+            whole += &format!(",{library}=warn");
         }
     }
     whole
@@ -125,7 +125,7 @@ fn build_filter(level: &str) -> Result<EnvFilter> {
     };
     let directives = normalize_level(&directives);
     check_level(&directives).map_err(|text| Usage(format!("{LEVEL_VARIABLE}: {text}")))?;
-    let directives = with_others(&directives);
+    let directives = limit_noisy_libraries(&directives);
     EnvFilter::builder().parse(&directives).context("read the log level")
 }
 
@@ -182,8 +182,8 @@ mod tests {
             ("error", ""),
             ("postrider_relay=debug", ""),
         ] {
-            assert_eq!(with_others(asked), format!("{asked}{added}"));
-            check_level(&with_others(asked)).expect("directives");
+            assert_eq!(limit_noisy_libraries(asked), format!("{asked}{added}"));
+            check_level(&limit_noisy_libraries(asked)).expect("directives");
         }
     }
 }

@@ -47,14 +47,14 @@ enum StorageMode {
 pub struct MemorySink {
     inner: Arc<Inner>,
     capabilities: Capabilities,
-    keep: StorageMode,
+    mode: StorageMode,
 }
 
 struct Inner {
     clock: Arc<dyn Clock>,
     state: Mutex<State>,
     gate_open: watch::Sender<bool>,
-    counted: AtomicU64,
+    delivered: AtomicU64,
     waiting: AtomicU64,
 }
 
@@ -67,7 +67,7 @@ struct State {
 }
 
 /// The default capabilities, which set practically no limit.
-const ROOMY: Capabilities = Capabilities {
+const DEFAULT_CAPABILITIES: Capabilities = Capabilities {
     max_event_bytes: None,
     max_batch_records: 4_096,
     max_batch_bytes: 4 * 1024 * 1024,
@@ -87,15 +87,15 @@ impl MemorySink {
         Self::with(clock, StorageMode::CountOnly)
     }
 
-    fn with(clock: Arc<dyn Clock>, keep: StorageMode) -> Self {
+    fn with(clock: Arc<dyn Clock>, mode: StorageMode) -> Self {
         let inner = Inner {
             clock,
             state: Mutex::default(),
             gate_open: watch::Sender::new(true),
-            counted: AtomicU64::new(0),
+            delivered: AtomicU64::new(0),
             waiting: AtomicU64::new(0),
         };
-        Self { inner: Arc::new(inner), capabilities: ROOMY, keep }
+        Self { inner: Arc::new(inner), capabilities: DEFAULT_CAPABILITIES, mode }
     }
 
     /// Replaces the capabilities. With a `dedup_window`, the sink stores each id once and returns
@@ -113,7 +113,7 @@ impl MemorySink {
 
     /// Returns how many events were stored, including duplicates.
     pub fn delivered(&self) -> u64 {
-        self.inner.counted.load(Ordering::Acquire)
+        self.inner.delivered.load(Ordering::Acquire)
     }
 
     /// Returns how many calls are blocked by [`hold`](Self::hold).
@@ -126,7 +126,7 @@ impl MemorySink {
         let mut state = self.inner.state();
         state.log.clear();
         state.seen.clear();
-        self.inner.counted.store(0, Ordering::Release);
+        self.inner.delivered.store(0, Ordering::Release);
     }
 
     /// Fails the next `times` events with `fault`, whatever their key.
@@ -181,7 +181,7 @@ impl MemorySink {
             event: record.event.clone(),
             at: self.inner.clock.now(),
         });
-        self.inner.counted.fetch_add(1, Ordering::Release);
+        self.inner.delivered.fetch_add(1, Ordering::Release);
         Outcome::Confirmed
     }
 
@@ -219,7 +219,7 @@ impl Inner {
         if *self.gate_open.borrow() {
             return;
         }
-        let _counted = WaitingGuard::new(&self.waiting);
+        let _waiting = WaitingGuard::new(&self.waiting);
         let mut open = self.gate_open.subscribe();
         open.wait_for(|open| *open).await.expect("the sink owns the gate, and outlives the call");
     }
@@ -250,8 +250,8 @@ impl Sink for MemorySink {
 
     async fn publish(&self, batch: Publish<'_>) -> Vec<Outcome> {
         let records = batch.records();
-        if self.keep == StorageMode::CountOnly {
-            self.inner.counted.fetch_add(records.len() as u64, Ordering::Release);
+        if self.mode == StorageMode::CountOnly {
+            self.inner.delivered.fetch_add(records.len() as u64, Ordering::Release);
             return records.iter().map(|_| Outcome::Confirmed).collect();
         }
         let latency = self.inner.state().script.latency;

@@ -71,10 +71,10 @@ mod tests {
         for yes in ["/shop", "urn:uuid:1", "https://example.com/a%20b?x#y", "//h", "a"] {
             assert!(EventSource::new(yes).is_ok(), "{yes}");
         }
-        for (no, place) in [("a b", "byte 2"), ("/é", "byte 2"), ("%2", "byte 1"), ("<", "byte 1")]
+        for (no, offset) in [("a b", "byte 2"), ("/é", "byte 2"), ("%2", "byte 1"), ("<", "byte 1")]
         {
             let text = EventSource::new(no).expect_err("no URI").to_string();
-            assert!(text.contains(place), "{text}");
+            assert!(text.contains(offset), "{text}");
         }
         assert!(EventSource::new("").is_err());
         assert!(EventSource::new(EventSource::default().as_str()).is_ok());

@@ -70,7 +70,7 @@ impl Template {
         let mut literal = String::new();
         let mut rest = text;
         while let Some(at) = rest.find(['{', '}']) {
-            let place = text.len() - rest.len() + at + 1;
+            let offset = text.len() - rest.len() + at + 1;
             literal.push_str(&rest[..at]);
             let (brace, after) = rest[at..].split_at(1);
             if let Some(after) = after.strip_prefix(brace) {
@@ -79,17 +79,17 @@ impl Template {
                 continue;
             }
             if brace == "}" {
-                let problem = format!("template has an unmatched }} at byte {place}");
+                let problem = format!("template has an unmatched }} at byte {offset}");
                 return Err(Error::permanent(problem).with_remedy("write }} for a literal brace"));
             }
             let Some((name, after)) = after.split_once('}') else {
-                let problem = format!("template has an unclosed {{ at byte {place}");
+                let problem = format!("template has an unclosed {{ at byte {offset}");
                 return Err(Error::permanent(problem).with_remedy("write {{ for a literal brace"));
             };
             if !literal.is_empty() {
                 parts.push(Part::Literal(std::mem::take(&mut literal)));
             }
-            parts.push(parse_placeholder(name, place)?);
+            parts.push(parse_placeholder(name, offset)?);
             rest = after;
         }
         literal.push_str(rest);
@@ -173,7 +173,7 @@ impl fmt::Debug for Template {
     }
 }
 
-fn parse_placeholder(name: &str, place: usize) -> Result<Part> {
+fn parse_placeholder(name: &str, offset: usize) -> Result<Part> {
     match name {
         "topic" => return Ok(Part::Topic),
         "type" => return Ok(Part::Type),
@@ -183,7 +183,7 @@ fn parse_placeholder(name: &str, place: usize) -> Result<Part> {
     if let Some(header) = name.strip_prefix(HEADER_PREFIX) {
         // A name that no event can carry would refuse every event; refuse it here instead.
         Headers::new().insert(header, "").map_err(|cause| {
-            Error::permanent(format!("template has an invalid placeholder at byte {place}"))
+            Error::permanent(format!("template has an invalid placeholder at byte {offset}"))
                 .with_source(cause)
         })?;
         return Ok(Part::Header(header.to_owned()));
@@ -195,6 +195,6 @@ fn parse_placeholder(name: &str, place: usize) -> Result<Part> {
         Some(near) => format!("did you mean {{{near}}}?"),
         None => "use {topic}, {type}, {key} or {header.NAME}".to_owned(),
     };
-    let problem = format!("template has the unknown placeholder {{{shown}}} at byte {place}");
+    let problem = format!("template has the unknown placeholder {{{shown}}} at byte {offset}");
     Err(Error::permanent(problem).with_remedy(remedy))
 }

@@ -95,7 +95,7 @@ impl Broker {
         // sessions. Move such messages at once.
         let now_ms = broker.clock.now_ms();
         for key in &keys {
-            entities.move_leaving(key, now_ms);
+            entities.forward_outgoing(key, now_ms);
         }
         drop(entities);
         Ok(broker)
@@ -140,7 +140,7 @@ impl Broker {
                 }
             }
         }
-        entities.move_leaving(&key, now_ms);
+        entities.forward_outgoing(&key, now_ms);
         let saved = entities.save(now_ms);
         drop(entities);
         self.wake();
@@ -160,8 +160,8 @@ impl Broker {
         let queue = entities.queues.get_mut(&key).ok_or_else(|| not_found(path))?;
         let mut moved = queue.advance(now_ms);
         let result = act(queue, now_ms);
-        moved |= !queue.leaving.is_empty();
-        entities.move_leaving(&key, now_ms);
+        moved |= !queue.outgoing.is_empty();
+        entities.forward_outgoing(&key, now_ms);
         let saved = entities.save(now_ms);
         drop(entities);
         if moved {
@@ -190,7 +190,7 @@ impl Broker {
             if let Some(queue) = entities.queues.get_mut(key) {
                 queue.advance(now_ms);
             }
-            entities.move_leaving(key, now_ms);
+            entities.forward_outgoing(key, now_ms);
         }
         let next = entities.queues.values().filter_map(Queue::next_timer_ms).min();
         // If saving fails, the next change retries it.
@@ -270,10 +270,10 @@ impl Entities {
 
     /// Moves an entity's outgoing messages to its dead-letter queue, or from a topic to its
     /// subscriptions.
-    fn move_leaving(&mut self, key: &str, now_ms: i64) {
+    fn forward_outgoing(&mut self, key: &str, now_ms: i64) {
         let Some(queue) = self.queues.get_mut(key) else { return };
-        for leaving in std::mem::take(&mut queue.leaving) {
-            match leaving {
+        for outgoing in std::mem::take(&mut queue.outgoing) {
+            match outgoing {
                 ForwardedMessage::DeadLetter(stored) => {
                     if let Some(letters) = self.queues.get_mut(&format!("{key}/{DEAD_LETTERS}")) {
                         letters.put_dead_letter(*stored);
@@ -291,7 +291,7 @@ impl Entities {
             }
             // A subscription that requires sessions dead-letters a message without a session id at
             // once.
-            self.move_leaving(&key, now_ms);
+            self.forward_outgoing(&key, now_ms);
         }
     }
 }

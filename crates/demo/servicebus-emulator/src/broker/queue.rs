@@ -4,7 +4,7 @@
 //!              due                 deliver                 complete
 //! Scheduled ────────▶ Ready ───────────────────▶ Locked ─────────────▶ gone
 //!                      ▲  │ expiry, or received    │ │ │  dead-letter, or too many deliveries
-//!                      │  ▼ and deleted: gone      │ │ └──────────────▶ leaving
+//!                      │  ▼ and deleted: gone      │ │ └──────────────▶ outgoing
 //!                      └──── abandon, expiry ──────┘ └─ defer ─▶ Deferred ─ by number ─▶ Locked
 //! ```
 //!
@@ -41,7 +41,7 @@ pub(crate) struct Queue {
     pub(super) sessions: BTreeMap<String, Session>,
     pub(super) locks: HashMap<Uuid, Lock>,
     pub(super) timers: Timers,
-    pub(super) leaving: Vec<ForwardedMessage>,
+    pub(super) outgoing: Vec<ForwardedMessage>,
     pub(super) seen: RecentIds,
     pub(super) next_sequence_number: i64,
     pub(super) bytes: u64,
@@ -60,7 +60,7 @@ impl Queue {
             sessions: BTreeMap::new(),
             locks: HashMap::new(),
             timers: Timers::default(),
-            leaving: Vec::new(),
+            outgoing: Vec::new(),
             seen: RecentIds::default(),
             next_sequence_number: 1,
             bytes: 0,
@@ -152,7 +152,7 @@ impl Queue {
     fn make_visible(&mut self, sequence_number: i64, now_ms: i64) {
         if self.kind == EntityKind::Topic {
             if let Some(stored) = self.remove(sequence_number) {
-                self.leaving.push(ForwardedMessage::Publish(stored.message));
+                self.outgoing.push(ForwardedMessage::Publish(stored.message));
             }
             return;
         }
@@ -235,7 +235,7 @@ impl Queue {
         }
         stored.dead_letter =
             Some(DeadLetterInfo { source: self.path.clone(), reason, description });
-        self.leaving.push(ForwardedMessage::DeadLetter(Box::new(stored)));
+        self.outgoing.push(ForwardedMessage::DeadLetter(Box::new(stored)));
     }
 
     /// Returns the next message for a receiver.
@@ -348,13 +348,13 @@ impl Queue {
     }
 
     /// Releases a lock without completing the message.
-    pub(super) fn unlock(&mut self, token: Uuid, counts: bool, now_ms: i64) {
+    pub(super) fn unlock(&mut self, token: Uuid, counts_as_delivery: bool, now_ms: i64) {
         let Some(lock) = self.release_lock(token) else { return };
         let Some(stored) = self.messages.get_mut(&lock.sequence_number) else { return };
-        stored.delivery_count = stored.delivery_count.saturating_add(u32::from(counts));
+        stored.delivery_count = stored.delivery_count.saturating_add(u32::from(counts_as_delivery));
         let count = stored.delivery_count;
         stored.state = State::Deferred;
-        if counts {
+        if counts_as_delivery {
             self.touch(lock.sequence_number);
         }
         if count >= self.settings.max_delivery_count && self.kind != EntityKind::DeadLetters {

@@ -82,7 +82,7 @@ impl Queue {
         }
     }
 
-    fn free_session(&mut self, id: &str, counts: bool, now_ms: i64) {
+    fn free_session(&mut self, id: &str, counts_as_delivery: bool, now_ms: i64) {
         let Some(session) = self.sessions.get_mut(id) else { return };
         if let Some(holder) = session.holder.take() {
             self.timers.remove(holder.until_ms, TimerEvent::Session(id.to_owned()));
@@ -90,7 +90,7 @@ impl Queue {
         let held = self.locks.iter().filter(|(_, lock)| lock.session.as_deref() == Some(id));
         let held: Vec<Uuid> = held.map(|(token, _)| *token).collect();
         for token in held {
-            self.unlock(token, counts, now_ms);
+            self.unlock(token, counts_as_delivery, now_ms);
         }
         self.remove_empty_session(id);
     }

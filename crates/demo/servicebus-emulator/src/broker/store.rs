@@ -18,11 +18,11 @@ use super::queue::{Queue, QueuedMessage, State};
 use crate::error::{Error, Result};
 
 /// SQLite's `application_id` for the emulator's files: "PSBE" in ASCII.
-const APPLICATION: i32 = 0x5053_4245;
+const APPLICATION_ID: i32 = 0x5053_4245;
 /// The version of the tables, stored as SQLite's `user_version`.
 const VERSION: i32 = 1;
 /// How long to wait for the file's lock, which an emulator that is stopping may still hold.
-const BUSY: Duration = Duration::from_secs(2);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Creates the tables. It runs once, in an exclusive transaction.
 const TABLES: &str = "
@@ -79,7 +79,7 @@ impl Store {
         // SQLite would create it with mode 0644. If this fails, SQLite reports the reason.
         let _ = File::options().write(true).create_new(true).mode(0o600).open(path);
         let mut connection = Connection::open(path).map_err(failed)?;
-        connection.busy_timeout(BUSY).map_err(failed)?;
+        connection.busy_timeout(BUSY_TIMEOUT).map_err(failed)?;
         connection.pragma_update(None, "locking_mode", "exclusive").map_err(failed)?;
         let tx = connection.transaction_with_behavior(rusqlite::TransactionBehavior::Exclusive);
         let tx = tx.map_err(failed)?;
@@ -89,14 +89,14 @@ impl Store {
         let version = version.map_err(failed)?;
         let foreign = |problem| Error::Data { path: path.to_owned(), problem, source: None };
         match (application, version) {
-            (APPLICATION, VERSION) => {}
-            (APPLICATION, _) => return Err(foreign("it was written by another version")),
+            (APPLICATION_ID, VERSION) => {}
+            (APPLICATION_ID, _) => return Err(foreign("it was written by another version")),
             _ if !is_empty(&tx).map_err(failed)? => {
                 return Err(foreign("it is another program's database"));
             }
             _ => {
                 tx.execute_batch(TABLES).map_err(failed)?;
-                tx.pragma_update(None, "application_id", APPLICATION).map_err(failed)?;
+                tx.pragma_update(None, "application_id", APPLICATION_ID).map_err(failed)?;
                 tx.pragma_update(None, "user_version", VERSION).map_err(failed)?;
             }
         }

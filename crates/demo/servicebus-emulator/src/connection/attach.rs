@@ -34,11 +34,11 @@ impl Session {
         attach: Attach,
         context: &mut ConnectionContext,
     ) -> Result<(), Refusal> {
-        let made = match attach.role {
+        let result = match attach.role {
             Role::Sender => self.take_sender(&attach, context),
             Role::Receiver => self.take_receiver(&attach, context),
         };
-        match made {
+        match result {
             Ok(()) => Ok(()),
             Err(refusal) => self.refuse(&attach, &refusal, context),
         }
@@ -50,8 +50,8 @@ impl Session {
         attach: &Attach,
         context: &mut ConnectionContext,
     ) -> Result<(), Refusal> {
-        let place = address::parse_destination(target_address(attach).unwrap_or_default());
-        let (node, limit) = match place {
+        let destination = address::parse_destination(target_address(attach).unwrap_or_default());
+        let (node, limit) = match destination {
             Destination::Cbs => (Node::Requests(RequestLink::cbs()), REQUEST_BYTES_MAX),
             Destination::Management(path) => {
                 check_token(&management_path(&path), context)?;
@@ -85,9 +85,9 @@ impl Session {
         attach: &Attach,
         context: &mut ConnectionContext,
     ) -> Result<(), Refusal> {
-        let place = address::parse_destination(source_address(attach).unwrap_or_default());
+        let destination = address::parse_destination(source_address(attach).unwrap_or_default());
         let reply_to = || target_address(attach).unwrap_or_default().to_owned();
-        let node = match place {
+        let node = match destination {
             Destination::Cbs => Node::Answers(ReplyLink::new(None, reply_to())),
             Destination::Management(path) => {
                 check_token(&management_path(&path), context)?;

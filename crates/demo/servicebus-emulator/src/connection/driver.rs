@@ -19,13 +19,13 @@ use crate::refusal::{Refusal, condition};
 use crate::shared::Shared;
 
 /// A client that does not open the AMQP connection within this time is disconnected.
-const OPEN_WITHIN: Duration = Duration::from_secs(20);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long writing the last frames and closing the socket may take.
-const CLOSE_WITHIN: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The buffer space for one read from the socket.
 const READ_BYTES: usize = 64 * 1024;
 /// The longest sleep, which is also used when no timer is set.
-const FAR: Duration = Duration::from_secs(24 * 60 * 60);
+const SLEEP_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Serves one client until the connection ends or the emulator stops.
 pub(crate) async fn serve(stream: TcpStream, shared: Arc<Shared>, stop: CancellationToken) {
@@ -33,7 +33,7 @@ pub(crate) async fn serve(stream: TcpStream, shared: Arc<Shared>, stop: Cancella
     let _ = stream.set_nodelay(true);
     // Subscribe before reading the first byte, so that every later fault reaches this connection.
     let commands = shared.faults.commands();
-    let accepted = stop.run_until_cancelled(timeout(OPEN_WITHIN, Socket::accept(stream))).await;
+    let accepted = stop.run_until_cancelled(timeout(OPEN_TIMEOUT, Socket::accept(stream))).await;
     let Some(Ok(Ok(mut socket))) = accepted else { return };
     if matches!(socket, Socket::Web(_)) {
         shared.websockets.fetch_add(1, Ordering::Relaxed);
@@ -45,7 +45,7 @@ pub(crate) async fn serve(stream: TcpStream, shared: Arc<Shared>, stop: Cancella
         tracing::debug!(%error, "a connection broke");
     } else if !connection.is_dropped() {
         // The peer may have stopped reading, so the wait for an orderly close is limited.
-        let _ = timeout(CLOSE_WITHIN, finish(&mut socket, &mut connection)).await;
+        let _ = timeout(CLOSE_TIMEOUT, finish(&mut socket, &mut connection)).await;
     }
 }
 
@@ -58,7 +58,7 @@ async fn run(
 ) -> std::io::Result<()> {
     let mut input = BytesMut::new();
     let mut changes = shared.broker.watch_changes();
-    let opened_by = Instant::now() + OPEN_WITHIN;
+    let open_deadline = Instant::now() + OPEN_TIMEOUT;
     let mut last_write = Instant::now();
     let mut tick_ms: Option<i64> = None;
     loop {
@@ -76,9 +76,9 @@ async fn run(
         let beat = connection.heartbeat().map(|beat| last_write + beat);
         tick_ms = connection.next_tick_ms();
         let due = [connection.out().next_due(), beat, next_tick(tick_ms, shared)];
-        let mut wake = due.into_iter().flatten().min().unwrap_or(Instant::now() + FAR);
+        let mut wake = due.into_iter().flatten().min().unwrap_or(Instant::now() + SLEEP_MAX);
         if !connection.is_running() {
-            wake = wake.min(opened_by);
+            wake = wake.min(open_deadline);
         }
         input.reserve(READ_BYTES);
         let reads = !connection.out().is_full();
@@ -102,7 +102,7 @@ async fn run(
             }
             command = receive_command(&mut commands) => connection.handle_command(&command),
             () = sleep_until(wake) => {
-                if !connection.is_running() && Instant::now() >= opened_by {
+                if !connection.is_running() && Instant::now() >= open_deadline {
                     return Ok(());
                 }
                 if connection.heartbeat().is_some_and(|beat| last_write.elapsed() >= beat) {
@@ -129,7 +129,7 @@ async fn receive_command(commands: &mut Receiver<Command>) -> Command {
 fn next_tick(at_ms: Option<i64>, shared: &Shared) -> Option<Instant> {
     let at_ms = at_ms?;
     let left = at_ms.saturating_sub(shared.broker.clock.now_ms()).max(1);
-    Some(Instant::now() + Duration::from_millis(left.unsigned_abs()).min(FAR))
+    Some(Instant::now() + Duration::from_millis(left.unsigned_abs()).min(SLEEP_MAX))
 }
 
 /// Writes the frames that are due, and returns whether there were any.

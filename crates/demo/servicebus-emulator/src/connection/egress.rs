@@ -32,9 +32,9 @@ const FRAME_OVERHEAD_BYTES: usize = 8 + 8;
 
 /// The status of a receiver that waits for a session.
 enum WaitStatus {
-    Over(SessionGrant),
+    Granted(SessionGrant),
     Refused(Refusal),
-    GoesOn,
+    Pending,
 }
 
 impl Egress {
@@ -80,15 +80,15 @@ impl Egress {
 
     fn try_session(&self, link: LinkId, context: &ConnectionContext) -> WaitStatus {
         let SessionHold::Waiting { asked, until_ms, .. } = &self.hold else {
-            return WaitStatus::GoesOn;
+            return WaitStatus::Pending;
         };
         let granted = context.shared.broker.with(&self.key, |queue, now_ms| match asked {
             Some(id) => queue.accept_session(id, link, now_ms).map(Some),
             None => Ok(queue.accept_next_session(link, now_ms)),
         });
         match granted {
-            Ok(Some(granted)) => WaitStatus::Over(granted),
-            Ok(None) if context.shared.broker.clock.now_ms() < *until_ms => WaitStatus::GoesOn,
+            Ok(Some(granted)) => WaitStatus::Granted(granted),
+            Ok(None) if context.shared.broker.clock.now_ms() < *until_ms => WaitStatus::Pending,
             Ok(None) => {
                 let text = "No session became available within the time that was given.";
                 WaitStatus::Refused(Refusal::new(condition::TIMEOUT, text))
@@ -127,7 +127,7 @@ impl Session {
         let Some(link) = self.links.get_mut(&handle) else { return Ok(false) };
         let Node::Egress(egress) = &mut link.node else { return Ok(false) };
         let outcome = egress.try_session(link.id, context);
-        if matches!(outcome, WaitStatus::GoesOn) {
+        if matches!(outcome, WaitStatus::Pending) {
             return Ok(false);
         }
         let SessionHold::Waiting { attach, .. } =
@@ -136,7 +136,7 @@ impl Session {
             return Ok(false);
         };
         match outcome {
-            WaitStatus::Over(granted) => {
+            WaitStatus::Granted(granted) => {
                 context.out.push_frame(self.channel, &with_session(&attach, &granted), &[])?;
                 egress.hold = SessionHold::Held(granted.id);
                 Ok(true)
@@ -146,7 +146,7 @@ impl Session {
                 self.refuse(&attach, &refusal, context)?;
                 Ok(false)
             }
-            WaitStatus::GoesOn => Ok(false),
+            WaitStatus::Pending => Ok(false),
         }
     }
 

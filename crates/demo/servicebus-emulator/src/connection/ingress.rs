@@ -65,7 +65,7 @@ impl Session {
             link.delivery_count = link.delivery_count.wrapping_add(1);
         }
         let aborted = transfer.aborted;
-        let whole = put_together(partial, transfer, payload, limit)?;
+        let whole = append_frame(partial, transfer, payload, limit)?;
         if !aborted && let Some(whole) = whole {
             self.handle_delivery(handle, whole, context)?;
         }
@@ -172,7 +172,7 @@ impl Session {
 }
 
 /// Appends a transfer frame to its delivery. Returns the delivery once it is complete or aborted.
-fn put_together(
+fn append_frame(
     partial: &mut Option<PartialDelivery>,
     transfer: Transfer,
     payload: &Bytes,

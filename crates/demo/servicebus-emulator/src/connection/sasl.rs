@@ -24,7 +24,7 @@ pub(crate) fn offer_mechanisms(context: &mut ConnectionContext) -> Result<(), Re
 pub(crate) fn authenticate(context: &mut ConnectionContext, body: &Bytes) -> Result<(), Refusal> {
     let init: SaslInit = wire::decode(body)
         .map_err(|error| Refusal::new(condition::DECODE_ERROR, error.to_string()))?;
-    let welcome = match init.mechanism.as_str() {
+    let is_accepted = match init.mechanism.as_str() {
         ANONYMOUS => true,
         PLAIN => {
             let response = init.initial_response.unwrap_or_default();
@@ -36,9 +36,9 @@ pub(crate) fn authenticate(context: &mut ConnectionContext, body: &Bytes) -> Res
         }
         _ => false,
     };
-    let code = if welcome { SaslCode::Ok } else { SaslCode::Auth };
+    let code = if is_accepted { SaslCode::Ok } else { SaslCode::Auth };
     context.out.push_sasl(&SaslOutcome { code, additional_data: None })?;
-    if welcome {
+    if is_accepted {
         return Ok(());
     }
     Err(Refusal::new(condition::UNAUTHORIZED, "The name, the key or the mechanism is wrong."))

@@ -131,8 +131,8 @@ async fn find_cursor(
         }
         _ => call.state.cursors.decode(text, None)?,
     };
-    let place = &cursor.places[0];
-    if place.partition == listed.id {
+    let after = &cursor.positions[0];
+    if after.partition == listed.id {
         if cursor.is_end && listed.state == PartitionState::Open {
             // The cursor says that the partition has ended, but our listing shows it open. Either
             // another server has a newer listing, or a restore has reopened the partition.
@@ -141,17 +141,17 @@ async fn find_cursor(
         }
         return Ok(cursor);
     }
-    let ancestor = listed.list_ancestors(listing).find(|ancestor| ancestor.id == place.partition);
+    let ancestor = listed.list_ancestors(listing).find(|ancestor| ancestor.id == after.partition);
     let ancestor = ancestor.ok_or(BAD_CURSOR)?;
     if ancestor.state == PartitionState::Split {
-        return Ok(start(place.position.clone()));
+        return Ok(start(after.position.clone()));
     }
     // The cursor belongs to a closed ancestor. Unlike `_first`, the parent's last cursor shows
     // whether events were deleted meanwhile.
-    let last = database.read(place, ONE_ENTRY).await?;
+    let last = database.read(after, ONE_ENTRY).await?;
     match last.ended.iter().flatten().find(|next| next.partition == listed.id) {
         Some(next) if last.entries.is_empty() => {
-            Ok(Cursor::new([database.enter(place, &last, next).await?]))
+            Ok(Cursor::new([database.enter_successor(after, &last, next).await?]))
         }
         // A restore has opened the parent again.
         _ if cursor.is_end && listed.parent == Some(ancestor.number) => Err(CURSOR_GONE),

@@ -25,7 +25,7 @@ use self::traces::{TracedSink, name_system};
 use crate::metrics::Metrics;
 
 /// How long the end of the process waits for the last metrics and log lines.
-const FINISH_WITHIN: Duration = Duration::from_secs(2);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The exporters that the configuration asks for.
 #[derive(Default)]
@@ -90,7 +90,7 @@ impl Exporters {
                 "cannot flush the trace exporter; the last traces may be lost"
             );
         }
-        let _ = ended.recv_timeout(FINISH_WITHIN);
+        let _ = ended.recv_timeout(FINISH_TIMEOUT);
     }
 }
 
