@@ -6,7 +6,7 @@ use fe2o3_amqp_types::definitions::{Error, ErrorCondition, Fields};
 use fe2o3_amqp_types::messaging::{DeliveryState, Rejected};
 use serde_amqp::primitives::Symbol;
 
-use crate::wire;
+use crate::wire::{self, Malformed};
 
 /// The error conditions that Azure Service Bus uses: its own and those of AMQP.
 pub mod condition {
@@ -69,6 +69,12 @@ pub(crate) fn condition_name(condition: &ErrorCondition) -> String {
 pub(crate) struct Refusal {
     pub condition: String,
     pub description: String,
+}
+
+impl From<Malformed> for Refusal {
+    fn from(error: Malformed) -> Self {
+        Self::new(condition::DECODE_ERROR, error.to_string())
+    }
 }
 
 impl Refusal {

@@ -27,15 +27,14 @@ pub(crate) struct Request {
 
 impl Request {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Refusal> {
-        let malformed = |error: Malformed| Refusal::new(condition::DECODE_ERROR, error.to_string());
-        let message = Message::decode(bytes).map_err(malformed)?;
-        let properties = message.application_properties().map_err(malformed)?;
-        let sections = scan::split_sections(&message.body).map_err(malformed)?;
+        let message = Message::decode(bytes)?;
+        let properties = message.application_properties()?;
+        let sections = scan::split_sections(&message.body)?;
         let body = sections.into_iter().find(|section| section.code == VALUE_CODE);
         let body = match body {
             Some(section) => {
                 let value = message.body.get(section.value).unwrap_or_default();
-                wire::decode(value).map_err(malformed)?
+                wire::decode(value)?
             }
             None => Value::Null,
         };

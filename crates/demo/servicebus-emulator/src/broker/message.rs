@@ -100,9 +100,8 @@ impl Message {
 
     /// Decodes a batch: an outer message whose data sections each hold one whole message.
     pub(crate) fn decode_batch(bytes: &[u8]) -> Result<Vec<Self>, Refusal> {
-        let malformed = |error: Malformed| Refusal::new(condition::DECODE_ERROR, error.to_string());
         let mut messages = Vec::new();
-        for section in scan::split_sections(bytes).map_err(malformed)? {
+        for section in scan::split_sections(bytes)? {
             if section.code != DATA {
                 continue;
             }
@@ -112,9 +111,8 @@ impl Message {
             }
             let value = bytes.get(section.value).unwrap_or_default();
             let inner = scan::binary_range(value).and_then(|inner| value.get(inner));
-            let inner = inner.ok_or(Malformed("a data section is not binary"));
-            let inner = inner.map_err(malformed)?;
-            messages.push(Self::decode(inner).map_err(malformed)?);
+            let inner = inner.ok_or(Malformed("a data section is not binary"))?;
+            messages.push(Self::decode(inner)?);
         }
         if messages.is_empty() {
             return Err(Refusal::new(condition::ARGUMENT_ERROR, "The batch has no messages."));

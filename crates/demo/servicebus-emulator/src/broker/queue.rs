@@ -337,8 +337,7 @@ impl Queue {
         }
         self.touch(sequence_number);
         let Some(stored) = self.messages.get_mut(&sequence_number) else { return Ok(()) };
-        let changed = Arc::make_mut(&mut stored.message).change_properties(changes);
-        changed.map_err(|error| Refusal::new(condition::DECODE_ERROR, error.to_string()))
+        Ok(Arc::make_mut(&mut stored.message).change_properties(changes)?)
     }
 
     fn release_lock(&mut self, token: Uuid) -> Option<Lock> {

@@ -33,9 +33,7 @@ impl Queue {
             if shown.len() == count.min(PEEK_MESSAGES_MAX) || bytes > PEEK_BYTES_MAX {
                 break;
             }
-            let encoded = stored.message.encode(&stored.envelope(None));
-            let encoded = encoded
-                .map_err(|error| Refusal::new(condition::DECODE_ERROR, error.to_string()))?;
+            let encoded = stored.message.encode(&stored.envelope(None))?;
             bytes += encoded.len();
             shown.push(encoded);
         }

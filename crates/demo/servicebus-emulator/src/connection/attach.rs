@@ -16,10 +16,10 @@ use super::link::{
     Egress, Ingress, Link, Node, ReplyLink, RequestLink, SENDER_CREDIT, SESSION_FILTER,
     mirror_attach,
 };
-use super::session::{Session, entity_key};
+use super::session::Session;
 use crate::address::{self, Destination};
-use crate::broker::not_found;
 use crate::broker::queue::{EntityKind, ReceiveMode};
+use crate::broker::{self, not_found};
 use crate::refusal::{Refusal, condition};
 
 const TIMEOUT: &str = "com.microsoft:timeout";
@@ -92,7 +92,7 @@ impl Session {
             Destination::Management(path) => {
                 check_token(&management_path(&path), context)?;
                 context.shared.broker.find(&path).ok_or_else(|| not_found(&path))?;
-                Node::Answers(ReplyLink::new(Some(entity_key(&path)), reply_to()))
+                Node::Answers(ReplyLink::new(Some(broker::key(&path)), reply_to()))
             }
             Destination::Entity(path) => Node::Egress(attach_egress(&path, attach, context)?),
         };
@@ -138,7 +138,7 @@ fn attach_ingress(path: &str, context: &ConnectionContext) -> Result<Ingress, Re
         let text = format!("Messages can't be sent to {path}.");
         return Err(Refusal::new(condition::NOT_ALLOWED, text));
     }
-    let key = entity_key(path);
+    let key = broker::key(path);
     context.shared.faults.check_send(&key)?;
     context.shared.count(&key, |counts| counts.sender_links += 1);
     Ok(Ingress::new(key, settings.max_message_bytes))
@@ -155,7 +155,7 @@ fn attach_egress(
         let text = format!("{path} is a topic: receive from its subscriptions.");
         return Err(Refusal::new(condition::NOT_ALLOWED, text));
     }
-    let key = entity_key(path);
+    let key = broker::key(path);
     context.shared.faults.check_receive(&key)?;
     let mode = match attach.snd_settle_mode {
         SenderSettleMode::Settled => ReceiveMode::Delete,
@@ -186,7 +186,7 @@ fn attach_egress(
 }
 
 fn check_token(path: &str, context: &ConnectionContext) -> Result<(), Refusal> {
-    context.tokens.check(&entity_key(path), context.shared.broker.clock.now_ms())
+    context.tokens.check(&broker::key(path), context.shared.broker.clock.now_ms())
 }
 
 /// Returns the path of an entity's management node. Tokens are checked against this path, because

@@ -265,11 +265,7 @@ fn store(
     bytes: &Bytes,
     context: &ConnectionContext,
 ) -> Result<SubmitResult, Refusal> {
-    let messages = if is_batch {
-        Message::decode_batch(bytes)?
-    } else {
-        let message = Message::decode(bytes);
-        vec![message.map_err(|error| Refusal::new(condition::DECODE_ERROR, error.to_string()))?]
-    };
+    let messages =
+        if is_batch { Message::decode_batch(bytes)? } else { vec![Message::decode(bytes)?] };
     context.shared.broker.submit(key, messages)
 }

@@ -156,7 +156,7 @@ impl Connection {
     }
 
     fn handle_frame(&mut self, channel: u16, body: Bytes) -> Result<(), Refusal> {
-        let (performative, payload) = frame::split_performative(body).map_err(decoding_refusal)?;
+        let (performative, payload) = frame::split_performative(body)?;
         match (self.phase, performative) {
             (Phase::Open, Performative::Open(open)) => self.open(&open),
             (Phase::Open, _) => Err(not_allowed("the first frame is an open")),
@@ -235,12 +235,20 @@ impl Connection {
 
     /// Sends the messages and replies that the links of all sessions can send.
     pub(crate) fn pump(&mut self) {
-        if self.phase != Phase::Running {
-            return;
+        if self.phase == Phase::Running {
+            self.visit_sessions(Session::pump);
         }
+    }
+
+    /// Calls `visit` for every session. If a call fails, the connection is closed afterwards with
+    /// the last error.
+    fn visit_sessions(
+        &mut self,
+        visit: impl Fn(&mut Session, &mut ConnectionContext) -> Result<(), Refusal>,
+    ) {
         let mut failed = None;
         for session in self.sessions.values_mut() {
-            if let Err(refusal) = session.pump(&mut self.context) {
+            if let Err(refusal) = visit(session, &mut self.context) {
                 failed = Some(refusal);
             }
         }
@@ -253,25 +261,15 @@ impl Connection {
     pub(crate) fn handle_command(&mut self, command: &Command) {
         match command {
             Command::DetachLinks { key, refusal } => self.detach_where(refusal, |one| one == key),
-            Command::GiveCredit { key } => self.give_credit(key),
+            Command::GiveCredit { key } => {
+                self.visit_sessions(|session, context| session.give_credit(key, context));
+            }
             Command::ExpireTokens => {
                 self.context.tokens.forget();
                 self.detach_where(&tokens::expired(), |_| true);
             }
             Command::Close(refusal) => self.close_with(refusal),
             Command::Drop => self.dropped = true,
-        }
-    }
-
-    fn give_credit(&mut self, key: &str) {
-        let mut failed = None;
-        for session in self.sessions.values_mut() {
-            if let Err(refusal) = session.give_credit(key, &mut self.context) {
-                failed = Some(refusal);
-            }
-        }
-        if let Some(refusal) = failed {
-            self.close_with(&refusal);
         }
     }
 
@@ -290,15 +288,7 @@ impl Connection {
     }
 
     fn detach_where(&mut self, refusal: &Refusal, affected: impl Fn(&str) -> bool) {
-        let mut failed = None;
-        for session in self.sessions.values_mut() {
-            if let Err(refusal) = session.detach_where(refusal, &affected, &mut self.context) {
-                failed = Some(refusal);
-            }
-        }
-        if let Some(refusal) = failed {
-            self.close_with(&refusal);
-        }
+        self.visit_sessions(|session, context| session.detach_where(refusal, &affected, context));
     }
 
     /// Handles timers: detaches links with expired tokens, and ends waits for a session that have
@@ -390,10 +380,6 @@ impl Connection {
 
 fn framing_refusal(error: Malformed) -> Refusal {
     Refusal::new(condition::FRAMING_ERROR, error.to_string())
-}
-
-fn decoding_refusal(error: Malformed) -> Refusal {
-    Refusal::new(condition::DECODE_ERROR, error.to_string())
 }
 
 fn not_allowed(why: &str) -> Refusal {

@@ -22,8 +22,7 @@ pub(crate) fn offer_mechanisms(context: &mut ConnectionContext) -> Result<(), Re
 
 /// Checks the client's `sasl-init` frame, and sends the outcome.
 pub(crate) fn authenticate(context: &mut ConnectionContext, body: &Bytes) -> Result<(), Refusal> {
-    let init: SaslInit = wire::decode(body)
-        .map_err(|error| Refusal::new(condition::DECODE_ERROR, error.to_string()))?;
+    let init: SaslInit = wire::decode(body)?;
     let is_accepted = match init.mechanism.as_str() {
         ANONYMOUS => true,
         PLAIN => {

@@ -12,7 +12,6 @@ use uuid::Uuid;
 
 use super::ConnectionContext;
 use super::link::{Link, Node};
-use crate::broker::key;
 use crate::refusal::{Refusal, condition};
 
 /// The session's incoming window: how many transfer frames the peer may send before it gets a new
@@ -305,9 +304,4 @@ impl Session {
         });
         waits.min()
     }
-}
-
-/// A link's entity, by which it is found.
-pub(super) fn entity_key(path: &str) -> String {
-    key(path)
 }

@@ -61,10 +61,7 @@ impl Call<'_> {
                 let text = format!("A message has {} bytes.", bytes.len());
                 return Err(Refusal::new(condition::MESSAGE_SIZE, text));
             }
-            let message = Message::decode(bytes);
-            let decoded =
-                message.map_err(|error| Refusal::new(condition::DECODE_ERROR, error.to_string()));
-            messages.push(decoded?);
+            messages.push(Message::decode(bytes)?);
         }
         let key = crate::broker::key(self.path);
         self.shared.faults.check_send(&key)?;
