@@ -1,8 +1,8 @@
 //! Mistakes that must not compile, with messages that name the remedy.
 //!
-//! What lives here: the run over `tests/misuse`; the programs name the façade alone, as users do.
-//! They have a crate of their own, so that they are always compiled with the same features.
-//! What does not: programs that compile.
+//! The programs in `tests/misuse` name only the facade, as users do. They have a crate of their
+//! own, so that they are always compiled with the same features.
+//!
 //! Invariant: each program fails for the one reason that its file's name gives.
 
 /// An append that outlives its transaction is among them (`append_after_commit`,
