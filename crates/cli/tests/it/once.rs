@@ -240,6 +240,9 @@ mod postgres {
                 number % KEYS
             ));
         });
+        // The slot must also pass the transactions that the last run itself receives.
+        sql("UPDATE old SET id = id WHERE id = 1");
+        sql("UPDATE old SET id = id WHERE id = 2");
         check_remains(&server, &home);
     }
 }

@@ -17,8 +17,8 @@ use crate::statement::{ReadCell, only_row};
 const END: &str =
     "SELECT s.system_identifier, pg_current_wal_insert_lsn()::text FROM pg_control_system() AS s";
 
-/// A stream moves its slot once a second.
-const SLOT_MOVES_WITHIN: Duration = Duration::from_millis(2_500);
+/// A stream moves its slot once a second, and less often while the server answers slowly.
+const SLOT_MOVES_WITHIN: Duration = Duration::from_secs(5);
 const SLOT_POLL: Duration = Duration::from_millis(100);
 
 /// The newest mark of a source.

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::envelope::{Encoder, EventOrigin, EventStamp};
 use crate::session::output::PageBuilder;
+use crate::shared::SharedState;
 use crate::table::Table;
 
 /// A stream without events hands out its position after this many bytes of log, or after
@@ -228,9 +229,19 @@ impl LogState {
         }
     }
 
-    pub(super) fn update_ack_limit(&self) {
-        let limit = self.invisible.first().map_or(self.received_lsn, |(_, commit)| *commit);
-        self.ack_limit.store(limit.0, Ordering::Relaxed);
+    /// Lets the slot move up to the first transaction that may be invisible.
+    pub(super) async fn update_ack_limit(&mut self, shared: &SharedState) -> Result<()> {
+        // A relay that runs once ends before the next poll of the catalog would check visibility.
+        // Its slot would stay at the run's first transaction, and keep all later log.
+        if shared.mark.is_between(self.find_ack_limit(), self.received_lsn) {
+            Box::pin(self.check_visibility(shared.store.connections())).await?;
+        }
+        self.ack_limit.store(self.find_ack_limit().0, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn find_ack_limit(&self) -> Lsn {
+        self.invisible.first().map_or(self.received_lsn, |(_, commit)| *commit)
     }
 
     /// Forgets the received transactions that have become visible, and returns the LSN at which the

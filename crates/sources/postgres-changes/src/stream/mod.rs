@@ -209,7 +209,7 @@ impl<'a> Stream<'a> {
         if !self.log.is_in_transaction() {
             self.log.advance_idle_position(&mut self.pages);
         }
-        self.log.update_ack_limit();
+        self.log.update_ack_limit(&self.shared).await?;
         self.pages.flush().await
     }
 
