@@ -16,7 +16,7 @@ use tokio::sync::watch;
 pub(crate) const NO_TOKEN: &str =
     "an embedded console needs a token; set viewer_token or operator_token in [admin]";
 /// The HTML attributes whose paths get the prefix.
-const LINKS: [&str; 4] = ["href", "src", "action", "data-url"];
+const LINKS: [&str; 5] = ["href", "src", "action", "formaction", "data-url"];
 
 /// The middleware of an embedded console: adds the path under which the console is nested to the
 /// links in each response.
@@ -65,4 +65,19 @@ pub(crate) async fn add_prefix(response: Response, prefix: &str, shared: &[&str]
         })
     });
     Response::from_parts(head, page.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::response::Html;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_button_with_an_action_of_its_own_gets_the_prefix() {
+        let page = Html(r#"<form action="/a"><button formaction="/b">"#).into_response();
+        let page = add_prefix(page, "/m", &[]).await.into_body();
+        let page = axum::body::to_bytes(page, 1_024).await.unwrap();
+        assert_eq!(page, r#"<form action="/m/a"><button formaction="/m/b">"#);
+    }
 }
