@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::connect::Link;
 use crate::error::is_batch_wide;
-use crate::inbox::{Answer, Inbox};
+use crate::reports::{Answer, Inbox};
 use crate::login::BatchMode;
 use crate::run::{MIN_RUN, Run};
 use crate::sink::{Call, GRACE, InFlightGuard, Kafka, QUEUE_POLL, RefusedEvent};

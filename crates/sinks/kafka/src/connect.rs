@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 
 use crate::bearer::{Bearer, TokenKeeper};
 use crate::error::create_error;
-use crate::inbox::{Answer, SendResult, Ticket};
+use crate::reports::{Answer, SendResult, Ticket};
 use crate::login::{BatchMode, Credentials, Login};
 use crate::overrides::RETRY_BACKOFF_MS;
 
@@ -425,7 +425,7 @@ impl Drop for Link {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::inbox::Inbox;
+    use crate::reports::Inbox;
     use crate::wait::wait_for;
 
     #[test]

@@ -17,7 +17,7 @@ mod connect;
 mod encode;
 mod error;
 mod gapless;
-mod inbox;
+mod reports;
 mod inspect;
 #[cfg(feature = "kind")]
 pub mod kind;

@@ -9,7 +9,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use rdkafka::error::RDKafkaErrorCode as Code;
 
-use crate::inbox::SendResult;
+use crate::reports::SendResult;
 use crate::wait::wait_for;
 
 pub(crate) type ResultReceiver = tokio::sync::oneshot::Receiver<SendResult>;

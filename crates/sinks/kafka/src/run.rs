@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::connect::Link;
 use crate::error::is_size;
-use crate::inbox::{Inbox, SendResult};
+use crate::reports::{Inbox, SendResult};
 use crate::login::BatchMode;
 use crate::sink::{Call, InFlightGuard, Kafka, estimate_bytes};
 
