@@ -27,10 +27,10 @@ fn read_frames(bytes: &[u8]) -> Option<()> {
     for piece in bytes.chunks(1 + bytes.len() % 251) {
         incoming.reserve().extend_from_slice(piece);
         while incoming.advance().ok()? {
-            if let Frame::Delivered { head, .. } = incoming.frame()? {
-                chunk::ChunkHeader::read(head)?;
+            if let Frame::Deliver { header, .. } = incoming.frame()? {
+                chunk::ChunkHeader::read(header)?;
                 while incoming.advance_piece(4).ok()? {
-                    let (chunk::Entry::Message(mut rest) | chunk::Entry::Packed(mut rest)) =
+                    let (chunk::Entry::Message(mut rest) | chunk::Entry::SubBatch(mut rest)) =
                         chunk::Entry::read(incoming.current())?;
                     incoming.skip(&mut rest).ok()?;
                 }

@@ -17,7 +17,7 @@ use async_rs::Runtime;
 use futures_util::{FutureExt, Stream as FuturesStream, StreamExt};
 use lapin::options::ConfirmSelectOptions;
 use lapin::uri::{AMQPQueryString, AMQPUri};
-use lapin::{AsyncTcpStream, Channel, Connection, ConnectionProperties, Event};
+use lapin::{AsyncTcpStream, Channel, ConnectionProperties, Event};
 use postrider_core::{Error, ErrorKind, Result};
 use postrider_transport::{CutOnDrop, Filter, FilterHandle, FrameScanner, Stream};
 use tokio::time::timeout;
@@ -36,20 +36,20 @@ const HEARTBEAT_S: u16 = 10;
 const NO_REASON: &str = "connection.blocked";
 
 /// A connection.
-pub(crate) struct Link {
-    connection: Connection,
+pub(crate) struct Connection {
+    inner: lapin::Connection,
     cutter: CutOnDrop,
     filter: FilterHandle,
     pub(crate) close_reason: CloseReason,
     /// Takes no new events; who sent what is under way may wait for its answer.
-    retired: AtomicBool,
+    is_retired: AtomicBool,
     /// Somebody did not wait for the answer of what is under way.
-    given_up: AtomicBool,
+    is_abandoned: AtomicBool,
     /// Channels that were opened so far, and how many there may be.
-    opened: AtomicUsize,
-    enough: usize,
-    most: usize,
-    pub(crate) under_way: InFlight,
+    channel_count: AtomicUsize,
+    retire_after: usize,
+    channel_max: usize,
+    pub(crate) in_flight: InFlight,
     notices: Mutex<ConnectionEvents>,
 }
 
@@ -59,12 +59,12 @@ struct ConnectionEvents {
     reason: String,
 }
 
-impl Link {
+impl Connection {
     /// Connects to one server and logs in.
     pub(crate) async fn open(
         address: &Address,
         login: &Login,
-        in_flight: usize,
+        max_events: usize,
         channels: Option<usize>,
     ) -> Result<Self> {
         let (stream, cutter) = reach::open_stream(address, login).await?;
@@ -82,35 +82,35 @@ impl Link {
         let properties = ConnectionProperties::default()
             .with_connection_name("postrider".into())
             .with_auth_provider(address.auth.clone());
-        let handed = Mutex::new(Some(stream.compat()));
+        let socket = Mutex::new(Some(stream.compat()));
         // It is called on the library's own thread, and once: nothing is made again by itself.
         let connect = async move |_: AMQPUri, _: Runtime<TokioRuntime>| {
             silence_this_thread();
-            let stream = lock(&handed).take();
+            let stream = lock(&socket).take();
             let gone = || lapin::Error::from(io::Error::from(io::ErrorKind::NotConnected));
             stream.map(AsyncTcpStream::Plain).ok_or_else(gone)
         };
         let runtime = Runtime::new(TokioRuntime::current());
-        let connection = Connection::connector(uri, runtime, connect, properties).await;
-        let connection = connection.map_err(|failure| filter.explain(connect_error(&failure)))?;
+        let inner = lapin::Connection::connector(uri, runtime, connect, properties).await;
+        let inner = inner.map_err(|failure| filter.explain(connect_error(&failure)))?;
         filter.finish_login();
-        let notices = Box::pin(connection.events_listener());
-        let most = usize::from(connection.configuration().channel_max()).max(1);
+        let notices = Box::pin(inner.events_listener());
+        let channel_max = usize::from(inner.configuration().channel_max()).max(1);
         // One number for each, and twice as many for channels that the broker closes.
-        let events = in_flight.min(most / 3).max(1);
-        let under_way = InFlight::new(events, channels, returns, cutter.end_token().clone());
+        let events = max_events.min(channel_max / 3).max(1);
+        let in_flight = InFlight::new(events, channels, returns, cutter.end_token().clone());
         Ok(Self {
-            connection,
+            inner,
             cutter,
             filter,
             close_reason,
-            retired: AtomicBool::new(false),
-            given_up: AtomicBool::new(false),
-            opened: AtomicUsize::new(0),
+            is_retired: AtomicBool::new(false),
+            is_abandoned: AtomicBool::new(false),
+            channel_count: AtomicUsize::new(0),
             // Whoever has room for an event by then may open one more.
-            enough: (most - events).max(1),
-            most,
-            under_way,
+            retire_after: (channel_max - events).max(1),
+            channel_max,
+            in_flight,
             notices: Mutex::new(ConnectionEvents { events: notices, reason: NO_REASON.to_owned() }),
         })
     }
@@ -128,7 +128,7 @@ impl Link {
     /// # Errors
     /// Why none could be opened. It says nothing of any event.
     pub(crate) async fn acquire_channel(&self) -> lapin::Result<Channel> {
-        if let Some(channel) = self.under_way.take_idle_channel() {
+        if let Some(channel) = self.in_flight.take_idle_channel() {
             return Ok(channel);
         }
         let channel = self.open_channel().await?;
@@ -141,30 +141,30 @@ impl Link {
     /// # Errors
     /// Why none could be opened.
     pub(crate) async fn open_channel(&self) -> lapin::Result<Channel> {
-        let opened = self.opened.fetch_add(1, Ordering::Relaxed) + 1;
-        if opened > self.enough {
+        let count = self.channel_count.fetch_add(1, Ordering::Relaxed) + 1;
+        if count > self.retire_after {
             self.retire();
         }
-        if opened > self.most {
+        if count > self.channel_max {
             return Err(lapin::ErrorKind::ChannelsLimitReached.into());
         }
-        self.connection.create_channel().await
+        self.inner.create_channel().await
     }
 
     /// Largest frame, in bytes.
     pub(crate) fn frame_max(&self) -> usize {
-        usize::try_from(self.connection.configuration().frame_max()).unwrap_or(usize::MAX)
+        usize::try_from(self.inner.configuration().frame_max()).unwrap_or(usize::MAX)
     }
 
     /// Returns whether new events may be sent on it.
     pub(crate) fn is_up(&self) -> bool {
-        !self.retired.load(Ordering::SeqCst) && self.is_connected()
+        !self.is_retired.load(Ordering::SeqCst) && self.is_connected()
     }
 
     /// Returns whether the connection is alive. After it fails, the client library reports the
     /// connection's error for every event, so such an answer says nothing about the event.
     pub(crate) fn is_connected(&self) -> bool {
-        !self.cutter.end_token().is_cancelled() && self.connection.status().connected()
+        !self.cutter.end_token().is_cancelled() && self.inner.status().connected()
     }
 
     /// Returns why the broker has blocked this connection, if it has.
@@ -175,29 +175,29 @@ impl Link {
                 notices.reason = reason;
             }
         }
-        self.connection.status().blocked().then(|| notices.reason.clone())
+        self.inner.status().blocked().then(|| notices.reason.clone())
     }
 
     /// Stops accepting events; they go to a new connection. Callers may keep waiting for answers,
     /// but an abandoned event must not arrive after events of the new connection.
     fn retire(&self) {
-        self.retired.store(true, Ordering::SeqCst);
-        if self.given_up.load(Ordering::SeqCst) {
+        self.is_retired.store(true, Ordering::SeqCst);
+        if self.is_abandoned.load(Ordering::SeqCst) {
             self.cut();
         }
     }
 
     /// Records that nobody waits any more for the answer to an in-flight event.
     pub(crate) fn mark_abandoned(&self) {
-        self.given_up.store(true, Ordering::SeqCst);
-        if self.retired.load(Ordering::SeqCst) {
+        self.is_abandoned.store(true, Ordering::SeqCst);
+        if self.is_retired.load(Ordering::SeqCst) {
             self.cut();
         }
     }
 
     /// Cuts the connection at once, so that nothing more is sent.
     pub(crate) fn cut(&self) {
-        self.retired.store(true, Ordering::SeqCst);
+        self.is_retired.store(true, Ordering::SeqCst);
         self.cutter.cut();
     }
 
@@ -208,9 +208,9 @@ impl Link {
 
     /// Closes the connection gracefully, or cuts it if that fails.
     pub(crate) async fn close(&self, within: Duration) {
-        self.retired.store(true, Ordering::SeqCst);
+        self.is_retired.store(true, Ordering::SeqCst);
         // Whoever can't hear it will see the connection end.
-        let _ = timeout(within, self.connection.close(200, "OK".into())).await;
+        let _ = timeout(within, self.inner.close(200, "OK".into())).await;
         self.cut();
     }
 }

@@ -21,8 +21,8 @@ use postrider_core::{Error, Evidence, Unroutable};
 
 use crate::codes;
 
-fn to_evidence(said: &AMQPError) -> Evidence {
-    Evidence::new(said.get_id(), said.get_message().as_str())
+fn to_evidence(reply: &AMQPError) -> Evidence {
+    Evidence::new(reply.get_id(), reply.get_message().as_str())
 }
 
 /// Returns the error for an event that the broker returned. Its text is the broker's own:
@@ -103,10 +103,10 @@ pub(crate) fn channel_limit_error(reason: &str) -> Error {
 /// Returns the error for one event's channel, while its connection lives. The broker's own text
 /// follows: it holds names and limits, and nothing of the event.
 pub(crate) fn publish_error(failure: &lapin::Error, exchange: &str, how: Unroutable) -> Error {
-    let Failure::ProtocolError(said) = failure.kind() else {
+    let Failure::ProtocolError(reply) = failure.kind() else {
         return connection_lost_error().with_source(failure.to_string());
     };
-    let error = match said.kind() {
+    let error = match reply.kind() {
         AMQPErrorKind::Soft(AMQPSoftError::NOTFOUND) => how
             .to_error(format!("the exchange {exchange:?} does not exist"))
             .with_code(codes::SINK_DESTINATION),
@@ -116,7 +116,7 @@ pub(crate) fn publish_error(failure: &lapin::Error, exchange: &str, how: Unrouta
         .with_code(codes::RABBITMQ_WRITE_RIGHT),
         AMQPErrorKind::Soft(AMQPSoftError::PRECONDITIONFAILED | AMQPSoftError::CONTENTTOOLARGE) => {
             let is_size =
-                said.get_message().as_str().contains("PRECONDITION_FAILED - message size");
+                reply.get_message().as_str().contains("PRECONDITION_FAILED - message size");
             Error::permanent("the broker refuses the event")
                 .with_code(is_size.then_some(codes::RABBITMQ_SIZE))
         }
@@ -125,15 +125,15 @@ pub(crate) fn publish_error(failure: &lapin::Error, exchange: &str, how: Unrouta
             Error::transient("the broker closed the connection; the event may or may not be stored")
         }
     };
-    error.with_evidence(to_evidence(said)).with_source(said.get_message().to_string())
+    error.with_evidence(to_evidence(reply)).with_source(reply.get_message().to_string())
 }
 
 /// Returns the error for a connection that could not be made.
 pub(crate) fn connect_error(failure: &lapin::Error) -> Error {
-    let Failure::ProtocolError(said) = failure.kind() else {
+    let Failure::ProtocolError(reply) = failure.kind() else {
         return Error::transient("connect to RabbitMQ").with_source(failure.to_string());
     };
-    let (code, meaning) = match said.kind() {
+    let (code, meaning) = match reply.kind() {
         AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED) => {
             (Some(codes::NET_LOGIN), "the login is refused")
         }
@@ -147,32 +147,32 @@ pub(crate) fn connect_error(failure: &lapin::Error) -> Error {
     };
     Error::transient(format!("connect to RabbitMQ: {meaning}"))
         .with_code(code)
-        .with_evidence(to_evidence(said))
-        .with_source(said.get_message().to_string())
+        .with_evidence(to_evidence(reply))
+        .with_source(reply.get_message().to_string())
 }
 
 /// Returns the error for an exchange or queue that could not be checked or declared.
 pub(crate) fn topology_error(failure: &lapin::Error, what: &str) -> Error {
     let error = Error::transient(format!("{what} cannot be used"));
-    let Failure::ProtocolError(said) = failure.kind() else {
+    let Failure::ProtocolError(reply) = failure.kind() else {
         return error.with_source(failure.to_string());
     };
-    let code = match said.kind() {
+    let code = match reply.kind() {
         AMQPErrorKind::Soft(AMQPSoftError::NOTFOUND) => Some(codes::SINK_DESTINATION),
         AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED) => Some(codes::SINK_RIGHTS),
         AMQPErrorKind::Soft(_) | AMQPErrorKind::Hard(_) => None,
     };
     error
         .with_code(code)
-        .with_evidence(to_evidence(said))
-        .with_source(said.get_message().to_string())
+        .with_evidence(to_evidence(reply))
+        .with_source(reply.get_message().to_string())
 }
 
 /// Returns whether a declaration failed because what exists has another type, or is not durable.
 pub(crate) fn is_other_type(failure: &lapin::Error) -> bool {
-    let Failure::ProtocolError(said) = failure.kind() else { return false };
+    let Failure::ProtocolError(reply) = failure.kind() else { return false };
     let differs =
-        |name| said.get_message().as_str().contains(&format!("inequivalent arg '{name}'"));
+        |name| reply.get_message().as_str().contains(&format!("inequivalent arg '{name}'"));
     ["type", "x-queue-type", "durable"].into_iter().any(differs)
 }
 

@@ -30,10 +30,10 @@ use crate::frames::ReturnTracker;
 
 /// The most payload in flight. A 2 MB/s link carries this much within one confirmation timeout;
 /// more events would only wait in the client library until they time out.
-const KIB_UNDER_WAY: usize = 8 << 10;
+const MAX_KIB_IN_FLIGHT: usize = 8 << 10;
 /// A channel that is unused for so long is closed while batches are sent. The client library looks
 /// at every open channel for each frame: with 512 of them, that doubles its processor time.
-const UNUSED: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A message and where it goes.
 pub(crate) struct OutgoingMessage {
@@ -100,7 +100,7 @@ pub(crate) struct InFlight {
     channels: Arc<Semaphore>,
     shared: Arc<Shared>,
     tasks: Mutex<JoinSet<()>>,
-    ended: CancellationToken,
+    end_token: CancellationToken,
 }
 
 struct Shared {
@@ -108,7 +108,7 @@ struct Shared {
     /// Each with the time of its last use, oldest first.
     idle: Mutex<Vec<(Channel, Instant)>>,
     /// When an event was answered last.
-    answered: Mutex<Instant>,
+    last_answer: Mutex<Instant>,
 }
 
 pub(crate) fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -122,19 +122,19 @@ impl InFlight {
         events: usize,
         channels: Option<usize>,
         returns: ReturnTracker,
-        ended: CancellationToken,
+        end_token: CancellationToken,
     ) -> Self {
         let shared =
-            Shared { returns, idle: Mutex::default(), answered: Mutex::new(Instant::now()) };
+            Shared { returns, idle: Mutex::default(), last_answer: Mutex::new(Instant::now()) };
         Self {
             // Several batches are under way, so that the broker never waits for the next one.
             batch_events: events.div_ceil(4),
             slots: Arc::new(Semaphore::new(events)),
-            kib: Arc::new(Semaphore::new(KIB_UNDER_WAY)),
+            kib: Arc::new(Semaphore::new(MAX_KIB_IN_FLIGHT)),
             channels: Arc::new(Semaphore::new(channels.unwrap_or(Semaphore::MAX_PERMITS))),
             shared: Arc::new(shared),
             tasks: Mutex::default(),
-            ended,
+            end_token,
         }
     }
 
@@ -146,7 +146,7 @@ impl InFlight {
     ) -> Option<Vec<SendPermit>> {
         let kib = |record: &&Record| record.event.payload().len().div_ceil(1_024).max(1);
         // What is larger than all of it goes alone.
-        let total = events.iter().map(kib).sum::<usize>().min(KIB_UNDER_WAY);
+        let total = events.iter().map(kib).sum::<usize>().min(MAX_KIB_IN_FLIGHT);
         let take = async |from: &Arc<Semaphore>, count: usize| {
             Arc::clone(from).acquire_many_owned(u32::try_from(count).ok()?).await.ok()
         };
@@ -194,12 +194,12 @@ impl InFlight {
         let (finish, done) = oneshot::channel();
         let sent = PendingBatch { answers: Arc::clone(&answers), done };
         let shared = Arc::clone(&self.shared);
-        let ended = self.ended.clone();
+        let end_token = self.end_token.clone();
         let task = async move {
             tokio::select! {
                 biased;
                 () = shared.publish_all(channel, messages, &answers) => {}
-                () = ended.cancelled() => return,
+                () = end_token.cancelled() => return,
             }
             drop(permit);
             // The caller may have stopped waiting.
@@ -218,7 +218,7 @@ impl InFlight {
 
     /// Returns whether nothing was answered for so long.
     pub(crate) fn is_silent_for(&self, time: Duration) -> bool {
-        lock(&self.shared.answered).elapsed() >= time
+        lock(&self.shared.last_answer).elapsed() >= time
     }
 }
 
@@ -234,7 +234,7 @@ impl Shared {
         let mut pending: FuturesUnordered<_> = all.into_iter().enumerate().map(start).collect();
         let mut is_open = true;
         let is_batch = pending.len() > 1;
-        while let Some((index, (mut answer, _room))) = pending.next().await {
+        while let Some((index, (mut answer, _permit))) = pending.next().await {
             if let Ok(Confirmation::Ack(Some(back)) | Confirmation::Nack(Some(back))) = &mut answer
             {
                 let id = back.properties.message_id().clone().unwrap_or_default();
@@ -254,7 +254,8 @@ impl Shared {
             // Before the last room is free, so that its next user opens no further channel.
             if is_open && pending.is_empty() {
                 let mut idle = lock(&self.idle);
-                let unused = idle.partition_point(|(_, used)| is_batch && used.elapsed() > UNUSED);
+                let unused =
+                    idle.partition_point(|(_, used)| is_batch && used.elapsed() > IDLE_TIMEOUT);
                 idle.drain(..unused);
                 idle.push((channel.clone(), Instant::now()));
             }
@@ -262,7 +263,7 @@ impl Shared {
     }
 
     fn record_answer(&self) {
-        *lock(&self.answered) = Instant::now();
+        *lock(&self.last_answer) = Instant::now();
     }
 }
 

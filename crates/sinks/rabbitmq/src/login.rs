@@ -110,7 +110,7 @@ impl Login {
 /// Parses one entry of `servers`.
 fn parse_server(text: &str, number: usize, config: &AccessConfig) -> Result<Address> {
     let refused = |why: &str| Error::permanent(format!("servers: entry {number} {why}"));
-    let (none, encrypt) = match config.scheme {
+    let (invalid, tls_scheme) = match config.scheme {
         Scheme::Amqp => (
             "is not a valid address; use amqps://host:5671/vhost or amqp://host:5672/vhost",
             "amqps://",
@@ -130,17 +130,17 @@ fn parse_server(text: &str, number: usize, config: &AccessConfig) -> Result<Addr
         Scheme::Amqp => text.parse().ok(),
         Scheme::Stream => parse_stream_url(text),
     };
-    let url: AMQPUri = url.ok_or_else(|| refused(none))?;
+    let url: AMQPUri = url.ok_or_else(|| refused(invalid))?;
     // The library that reads the URL takes IPv6 hosts for localhost.
     let host = parse_ipv6_host(text).map_or(url.authority.host, str::to_owned);
     let encrypted = url.scheme == AMQPScheme::AMQPS;
     if !encrypted {
         let subject = format!("servers: entry {number}");
-        check_plain_text(&subject, &host, config.tls.allow_plain, &format!("use {encrypt}"))?;
+        check_plain_text(&subject, &host, config.tls.allow_plain, &format!("use {tls_scheme}"))?;
     }
     if config.external && !encrypted {
         return Err(refused(&format!(
-            "does not use TLS, but `external = true` requires it; use {encrypt}"
+            "does not use TLS, but `external = true` requires it; use {tls_scheme}"
         )));
     }
     if url.vhost.is_empty() {
@@ -163,7 +163,7 @@ fn parse_server(text: &str, number: usize, config: &AccessConfig) -> Result<Addr
         }
     };
     if encrypted && ServerName::try_from(host.as_str()).is_err() {
-        return Err(refused(none));
+        return Err(refused(invalid));
     }
     Ok(Address { host, port: url.authority.port, is_encrypted: encrypted, vhost: url.vhost, auth })
 }

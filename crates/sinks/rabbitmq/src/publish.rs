@@ -31,7 +31,7 @@ use tracing::instrument::WithSubscriber;
 use crate::batching::Batching;
 use crate::channel_limit::ChannelLimit;
 use crate::config::RabbitMqConfig;
-use crate::connect::Link;
+use crate::connect::Connection;
 use crate::encode::{build_properties, choose_attribute_prefix, to_short_string};
 use crate::error::{
     batch_refused_error, blocked_error, connection_lost_error, nack_error, no_channel_error,
@@ -79,7 +79,7 @@ pub struct RabbitMq {
     in_flight: usize,
     timeout: Duration,
     connect_timeout: Duration,
-    link: SharedConnection<Link>,
+    connection: SharedConnection<Connection>,
     /// The server of the list that is tried next.
     next_server: AtomicUsize,
     batching: Mutex<Batching>,
@@ -89,7 +89,7 @@ pub struct RabbitMq {
 /// One call of the relay.
 #[derive(Clone, Copy)]
 struct Call<'a> {
-    link: &'a Link,
+    connection: &'a Connection,
     records: &'a [Record],
     /// No event begins to leave after this time.
     until: Instant,
@@ -128,7 +128,7 @@ impl RabbitMq {
             in_flight: config.in_flight,
             timeout: config.timeout,
             connect_timeout: config.connect_timeout,
-            link: SharedConnection::new("RabbitMQ", Link::is_up),
+            connection: SharedConnection::new("RabbitMQ", Connection::is_up),
             next_server: AtomicUsize::new(0),
             batching: Mutex::default(),
             channel_limit: Mutex::default(),
@@ -136,32 +136,37 @@ impl RabbitMq {
     }
 
     /// Returns the connection, and opens a new one if it is not up.
-    async fn ensure_link(&self) -> Result<Arc<Link>> {
-        self.link.get(|| self.connect()).await
+    async fn ensure_connection(&self) -> Result<Arc<Connection>> {
+        self.connection.get(|| self.connect()).await
     }
 
-    async fn connect(&self) -> Result<Link> {
+    async fn connect(&self) -> Result<Connection> {
         let login = self.login.get();
         let channels = lock(&self.channel_limit).update(self.in_flight);
         let open = |address| {
-            Link::open(address, &login, self.in_flight, channels).with_subscriber(Dispatch::none())
+            Connection::open(address, &login, self.in_flight, channels)
+                .with_subscriber(Dispatch::none())
         };
-        let link = try_each_server(&login, &self.next_server, self.connect_timeout, open).await?;
-        lock(&self.channel_limit).watch(link.close_reason.clone());
+        let connection =
+            try_each_server(&login, &self.next_server, self.connect_timeout, open).await?;
+        lock(&self.channel_limit).watch(connection.close_reason.clone());
         if self.topology.declare {
-            self.finish_in_time(&link, self.topology.settle(&link)).await?;
+            self.finish_in_time(&connection, self.topology.ensure(&connection)).await?;
         }
-        Ok(link)
+        Ok(connection)
     }
 
     /// Bounds the time for work on the topology.
     async fn finish_in_time<T>(
         &self,
-        link: &Link,
+        connection: &Connection,
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         let late = |_| Err(Error::transient("timed out checking the exchange and the queue"));
-        timeout(self.timeout, work).await.unwrap_or_else(late).map_err(|error| link.explain(error))
+        timeout(self.timeout, work)
+            .await
+            .unwrap_or_else(late)
+            .map_err(|error| connection.explain(error))
     }
 
     /// Sends one event of each key. `first` says that they are the call's first events.
@@ -180,7 +185,7 @@ impl RabbitMq {
         let mut probe = pin!(maybe_done(OptionFuture::from(probe)));
         // Its queue may be silent, so the others wait only for a moment.
         let _ = timeout(PROBE_WAIT, probe.as_mut()).await;
-        let batches = indexes.chunks(call.link.under_way.batch_events);
+        let batches = indexes.chunks(call.connection.in_flight.batch_events);
         let batches = join_all(batches.map(|indexes| self.send_batch(call, indexes, first)));
         let ((), batches) = tokio::join!(probe.as_mut(), batches);
         batches.into_iter().chain(probe.take_output().flatten()).flatten().collect()
@@ -188,24 +193,24 @@ impl RabbitMq {
 
     /// Sends events of different keys, on a shared channel where possible.
     async fn send_batch(&self, call: Call<'_>, indexes: &[usize], first: bool) -> Vec<Settled> {
-        let Call { link, records, until } = call;
+        let Call { connection, records, until } = call;
         let fail_all = |error: Error| {
-            let error = link.explain(error);
+            let error = connection.explain(error);
             indexes.iter().map(|index| (*index, Outcome::Failed(error.clone()))).collect()
         };
-        if let Err(error) = check_usable(link) {
+        if let Err(error) = check_usable(connection) {
             return fail_all(error);
         }
         let events: Vec<_> = indexes.iter().map(|index| &records[*index]).collect();
         // The time ends this wait as well: the caller forgets a call that lasts.
-        let permits = match link.under_way.acquire_permits(&events, until).await {
+        let permits = match connection.in_flight.acquire_permits(&events, until).await {
             Some(permits) => permits,
             None if first => return fail_all(no_permit_error()),
             None => return indexes.iter().map(|index| (*index, Outcome::HeldBack)).collect(),
         };
-        let settle = |index, fate: Result<()>| match fate {
+        let settle = |index, result: Result<()>| match result {
             Ok(()) => (index, Outcome::Confirmed),
-            Err(error) => (index, Outcome::Failed(link.explain(error))),
+            Err(error) => (index, Outcome::Failed(connection.explain(error))),
         };
         let may_share = |message: &OutgoingMessage| {
             let exchange = message.exchange.as_str();
@@ -217,7 +222,7 @@ impl RabbitMq {
         let mut settled = Vec::with_capacity(indexes.len());
         let mut alone = Vec::new();
         for (&index, permit) in indexes.iter().zip(permits) {
-            match self.encode(link, &records[index], permit) {
+            match self.encode(connection, &records[index], permit) {
                 Ok(message) if may_share(&message) => {
                     shared.push(index);
                     messages.push(message);
@@ -228,12 +233,12 @@ impl RabbitMq {
             }
         }
         let ids: Vec<_> = shared.iter().map(|index| records[*index].event.id()).collect();
-        let (fates, alone) =
+        let (results, alone) =
             tokio::join!(self.send_on_shared_channel(call, messages, &ids), join_all(alone));
         let mut again = Vec::new();
-        for (index, fate) in shared.iter().zip(fates) {
-            match fate {
-                Some(fate) => settled.push(settle(*index, fate)),
+        for (index, result) in shared.iter().zip(results) {
+            match result {
+                Some(result) => settled.push(settle(*index, result)),
                 None if Instant::now() < until => again.push(self.send_alone(call, index, first)),
                 None => settled.push(settle(*index, Err(batch_refused_error()))),
             }
@@ -257,7 +262,7 @@ impl RabbitMq {
         let exchange = message.exchange.clone();
         let bytes = message.body.len();
         let answer = self.send(call, vec![message]).await?.each.pop().flatten();
-        self.interpret_confirmation(call.link, answer, exchange.as_str())?;
+        self.interpret_confirmation(call.connection, answer, exchange.as_str())?;
         lock(&self.batching).record_confirmation(exchange.as_str(), bytes, Instant::now());
         Ok(())
     }
@@ -272,23 +277,28 @@ impl RabbitMq {
         if messages.is_empty() {
             return Vec::new();
         }
-        let link = call.link;
+        let connection = call.connection;
         let answers = match self.send(call, messages).await {
             Ok(answers) => answers,
             Err(error) => return vec![Some(Err(error)); ids.len()],
         };
         let returned = answers.find_returned(ids);
-        let judge = |(answer, id)| match answer {
-            None => Some(Err(self.timeout_error(link))),
+        let interpret = |(answer, id)| match answer {
+            None => Some(Err(self.timeout_error(connection))),
             Some(Ok(Confirmation::Ack(_))) if !returned.contains(id) => Some(Ok(())),
             Some(Ok(Confirmation::Nack(_))) if !returned.contains(id) => Some(Err(nack_error())),
-            Some(_) if !link.is_connected() => Some(Err(connection_lost_error())),
+            Some(_) if !connection.is_connected() => Some(Err(connection_lost_error())),
             Some(_) => None,
         };
-        answers.each.into_iter().zip(ids).map(judge).collect()
+        answers.each.into_iter().zip(ids).map(interpret).collect()
     }
 
-    fn encode(&self, link: &Link, record: &Record, permit: SendPermit) -> Result<OutgoingMessage> {
+    fn encode(
+        &self,
+        connection: &Connection,
+        record: &Record,
+        permit: SendPermit,
+    ) -> Result<OutgoingMessage> {
         let Route { exchange, routing_key } = self.render_route(record)?;
         let message = self.encoder.encode(record);
         if message.body.len() > self.max_message_size {
@@ -300,33 +310,34 @@ impl RabbitMq {
             .with_code(crate::codes::RABBITMQ_SIZE));
         }
         let properties =
-            build_properties(record, &message, self.attribute_prefix, link.frame_max())?;
+            build_properties(record, &message, self.attribute_prefix, connection.frame_max())?;
         Ok(OutgoingMessage { exchange, routing_key, properties, body: message.body, permit })
     }
 
     /// Sends messages on one channel, and returns the answers that come in time.
     async fn send(
         &self,
-        Call { link, until, .. }: Call<'_>,
+        Call { connection, until, .. }: Call<'_>,
         messages: Vec<OutgoingMessage>,
     ) -> Result<BatchConfirmations> {
         let permit =
-            link.under_way.acquire_channel_permit(until).await.ok_or_else(no_permit_error)?;
-        check_usable(link)?;
-        let in_time = Instant::now() + self.timeout;
-        let channel = match wait_while_connected(link, in_time, link.acquire_channel()).await? {
-            Some(Ok(channel)) => channel,
-            Some(Err(failure)) => {
-                // Where no channel can be opened, no other will be either.
-                link.cut();
-                return Err(no_channel_error(&failure));
-            }
-            None => return Err(self.timeout_error(link)),
-        };
-        let mut waiting = AnswerGuard { link, answered: false };
-        let mut sent = link.under_way.send(channel, permit, messages);
-        let done = wait_while_connected(link, in_time, &mut sent.done).await;
-        waiting.answered = matches!(done, Ok(Some(_)));
+            connection.in_flight.acquire_channel_permit(until).await.ok_or_else(no_permit_error)?;
+        check_usable(connection)?;
+        let deadline = Instant::now() + self.timeout;
+        let channel =
+            match wait_while_connected(connection, deadline, connection.acquire_channel()).await? {
+                Some(Ok(channel)) => channel,
+                Some(Err(failure)) => {
+                    // Where no channel can be opened, no other will be either.
+                    connection.cut();
+                    return Err(no_channel_error(&failure));
+                }
+                None => return Err(self.timeout_error(connection)),
+            };
+        let mut waiting = AnswerGuard { connection, is_answered: false };
+        let mut sent = connection.in_flight.send(channel, permit, messages);
+        let done = wait_while_connected(connection, deadline, &mut sent.done).await;
+        waiting.is_answered = matches!(done, Ok(Some(_)));
         let mut answers = sent.take_answers();
         if !matches!(done, Ok(None)) {
             // The wait did not time out, so a missing answer ended with the connection.
@@ -348,11 +359,11 @@ impl RabbitMq {
     /// Interprets the broker's answer to an event that was alone on its channel.
     fn interpret_confirmation(
         &self,
-        link: &Link,
+        connection: &Connection,
         answer: Option<lapin::Result<Confirmation>>,
         exchange: &str,
     ) -> Result<()> {
-        match answer.ok_or_else(|| self.timeout_error(link))? {
+        match answer.ok_or_else(|| self.timeout_error(connection))? {
             Ok(Confirmation::Ack(None)) => Ok(()),
             Ok(Confirmation::Ack(Some(message)) | Confirmation::Nack(Some(message))) => {
                 Err(returned_error(&message, self.unroutable))
@@ -361,8 +372,8 @@ impl RabbitMq {
             Ok(Confirmation::NotRequested) => {
                 Err(Error::transient("the channel is not in confirm mode"))
             }
-            Err(failure) if link.is_connected() => {
-                link.under_way.record_answer();
+            Err(failure) if connection.is_connected() => {
+                connection.in_flight.record_answer();
                 Err(publish_error(&failure, exchange, self.unroutable))
             }
             Err(failure) => Err(connection_lost_error().with_source(failure.to_string())),
@@ -370,15 +381,15 @@ impl RabbitMq {
     }
 
     /// Returns the error for an event that got no answer in time.
-    fn timeout_error(&self, link: &Link) -> Error {
-        if let Some(reason) = link.blocked_reason() {
+    fn timeout_error(&self, connection: &Connection) -> Error {
+        if let Some(reason) = connection.blocked_reason() {
             // What is under way is taken once the broker reads again, before whatever is sent then:
             // it stands first in the client library too.
             return blocked_error(&reason);
         }
         // A connection on which nothing at all was answered is not trusted again.
-        if link.under_way.is_silent_for(self.timeout) {
-            link.cut();
+        if connection.in_flight.is_silent_for(self.timeout) {
+            connection.cut();
         }
         // One queue alone may be silent.
         Error::throttled(format!(
@@ -436,12 +447,12 @@ impl Sink for RabbitMq {
         if records.is_empty() {
             return Vec::new();
         }
-        let link = match self.ensure_link().await {
-            Ok(link) => link,
+        let connection = match self.ensure_connection().await {
+            Ok(connection) => connection,
             Err(error) => return fail_call(records, &error),
         };
         let until = Instant::now() + batch.sending_time();
-        let call = Call { link: &link, records, until };
+        let call = Call { connection: &connection, records, until };
         let mut outcomes: Vec<_> = records.iter().map(|_| Outcome::HeldBack).collect();
         let mut chains = by_key(records);
         for turn in 0.. {
@@ -464,18 +475,18 @@ impl Sink for RabbitMq {
     }
 
     async fn examine(&self) -> Result<Vec<Notice>> {
-        let link = self.ensure_link().await?;
-        let notices = self.finish_in_time(&link, self.topology.settle(&link)).await?;
+        let connection = self.ensure_connection().await?;
+        let notices = self.finish_in_time(&connection, self.topology.ensure(&connection)).await?;
         if self.topology.declare {
-            self.finish_in_time(&link, self.topology.compare_types(&link)).await?;
+            self.finish_in_time(&connection, self.topology.compare_types(&connection)).await?;
         }
         Ok(notices)
     }
 
     /// Sends nothing more. There is nothing to flush: each event was confirmed on its own.
     async fn close(&self) -> Result<()> {
-        if let Some(link) = self.link.close().await {
-            link.close(self.timeout).await;
+        if let Some(connection) = self.connection.close().await {
+            connection.close(self.timeout).await;
         }
         Ok(())
     }

@@ -27,13 +27,13 @@ pub(crate) async fn try_each_server<'a, T, F: Future<Output = Result<T>>>(
     login: &'a Login,
     next: &AtomicUsize,
     within: Duration,
-    to: impl Fn(&'a Address) -> F,
+    open: impl Fn(&'a Address) -> F,
 ) -> Result<T> {
     let addresses = &login.addresses;
     let start = next.fetch_add(1, Ordering::Relaxed) % addresses.len().max(1);
     let mut attempts = Vec::new();
     for address in addresses.iter().cycle().skip(start).take(addresses.len()) {
-        attempts.push(with_connect_timeout(within, Box::pin(to(address))));
+        attempts.push(with_connect_timeout(within, Box::pin(open(address))));
     }
     race_attempts(attempts, SERVER_HEAD_START).await.map_err(|mut errors: Vec<Error>| {
         errors.pop().unwrap_or_else(|| {
@@ -48,13 +48,13 @@ pub(crate) async fn try_each_server<'a, T, F: Future<Output = Result<T>>>(
 /// Its own, or `Transient` when the time is over.
 pub(crate) async fn with_connect_timeout<T>(
     within: Duration,
-    made: impl Future<Output = Result<T>>,
+    connect: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let late = |_| {
         Error::transient("connect to RabbitMQ: there was no answer in time")
             .with_code(codes::NET_CONNECT)
     };
-    timeout(within, made).await.map_err(late)?
+    timeout(within, connect).await.map_err(late)?
 }
 
 /// Connects to one server, with TLS if its address says so. Also returns a guard that cuts the

@@ -12,7 +12,7 @@ use postrider_encoding::Template;
 
 use crate::codes;
 use crate::config::{ExchangeType, QueueType, RabbitMqConfig};
-use crate::connect::Link;
+use crate::connect::Connection;
 use crate::encode::to_short_string;
 use crate::error::{is_other_type, topology_error};
 
@@ -88,14 +88,14 @@ impl Topology {
     ///
     /// # Errors
     /// `Transient`, naming the key.
-    pub(crate) async fn settle(&self, link: &Link) -> Result<Vec<Notice>> {
+    pub(crate) async fn ensure(&self, connection: &Connection) -> Result<Vec<Notice>> {
         let mut notices = Vec::new();
         for part in self.list_parts() {
             let name = part.describe();
             let failed = |failure| topology_error(&failure, &name);
-            match self.declare_part(link, part, Mode::Passive).await.map_err(failed) {
+            match self.declare_part(connection, part, Mode::Passive).await.map_err(failed) {
                 Err(error) if self.declare && error.code() == Some(codes::SINK_DESTINATION) => {
-                    self.declare_part(link, part, Mode::Active).await.map_err(failed)?;
+                    self.declare_part(connection, part, Mode::Active).await.map_err(failed)?;
                 }
                 // From RabbitMQ 4.2.6 on, looking needs a permission that publishing does not.
                 Err(error) if !self.declare && error.code() == Some(codes::SINK_RIGHTS) => {
@@ -110,7 +110,7 @@ impl Topology {
         if let (true, Some(exchange), Some(queue)) = (self.declare, &self.exchange, &self.queue) {
             let what =
                 "declare: the binding (it needs read on the exchange and write on the queue)";
-            let bound = self.bind_queue(link, exchange, queue).await;
+            let bound = self.bind_queue(connection, exchange, queue).await;
             bound.map_err(|failure| topology_error(&failure, what))?;
         }
         Ok(notices)
@@ -118,9 +118,9 @@ impl Topology {
 
     /// Reports an exchange or queue that is not durable, or not of the type in the settings. The
     /// broker names only the first difference, so other arguments can hide a queue's type.
-    pub(crate) async fn compare_types(&self, link: &Link) -> Result<()> {
+    pub(crate) async fn compare_types(&self, connection: &Connection) -> Result<()> {
         for part in self.list_parts() {
-            if let Err(failure) = self.declare_part(link, part, Mode::Active).await
+            if let Err(failure) = self.declare_part(connection, part, Mode::Active).await
                 && is_other_type(&failure)
             {
                 let text =
@@ -136,8 +136,13 @@ impl Topology {
     }
 
     /// Uses a channel of its own, because a refusal closes the channel.
-    async fn declare_part(&self, link: &Link, part: Part<'_>, mode: Mode) -> lapin::Result<()> {
-        let channel = link.open_channel().await?;
+    async fn declare_part(
+        &self,
+        connection: &Connection,
+        part: Part<'_>,
+        mode: Mode,
+    ) -> lapin::Result<()> {
+        let channel = connection.open_channel().await?;
         let passive = mode == Mode::Passive;
         let mut arguments = FieldTable::default();
         match part {
@@ -160,11 +165,11 @@ impl Topology {
 
     async fn bind_queue(
         &self,
-        link: &Link,
+        connection: &Connection,
         exchange: &ShortString,
         queue: &ShortString,
     ) -> lapin::Result<()> {
-        let channel = link.open_channel().await?;
+        let channel = connection.open_channel().await?;
         let key = self.binding_key.clone();
         let options = QueueBindOptions::default();
         let none = FieldTable::default();

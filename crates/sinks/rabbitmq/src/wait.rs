@@ -7,22 +7,22 @@
 use postrider_core::{Error, Result};
 use tokio::time::{Instant, timeout_at};
 
-use crate::connect::Link;
+use crate::connect::Connection;
 use crate::error::{blocked_error, connection_lost_error};
 
 /// Checks that an event may be sent on the connection now.
-pub(crate) fn check_usable(link: &Link) -> Result<()> {
-    if !link.is_connected() {
+pub(crate) fn check_usable(connection: &Connection) -> Result<()> {
+    if !connection.is_connected() {
         return Err(Error::transient(
             "the connection to RabbitMQ was lost before the event was sent",
         ));
     }
-    if !link.is_up() {
+    if !connection.is_up() {
         return Err(Error::throttled(
             "the connection accepts no more events; the next attempt opens a new one",
         ));
     }
-    match link.blocked_reason() {
+    match connection.blocked_reason() {
         Some(reason) => Err(blocked_error(&reason)),
         None => Ok(()),
     }
@@ -33,27 +33,27 @@ pub(crate) fn check_usable(link: &Link) -> Result<()> {
 /// # Errors
 /// The connection ended.
 pub(crate) async fn wait_while_connected<T>(
-    link: &Link,
-    in_time: Instant,
+    connection: &Connection,
+    deadline: Instant,
     wait: impl Future<Output = T>,
 ) -> Result<Option<T>> {
     tokio::select! {
         biased;
-        came = timeout_at(in_time, wait) => Ok(came.ok()),
-        () = link.wait_until_closed() => Err(connection_lost_error()),
+        result = timeout_at(deadline, wait) => Ok(result.ok()),
+        () = connection.wait_until_closed() => Err(connection_lost_error()),
     }
 }
 
 /// Notifies the connection if a wait ends without an answer, also when the wait is cancelled.
 pub(crate) struct AnswerGuard<'a> {
-    pub(crate) link: &'a Link,
-    pub(crate) answered: bool,
+    pub(crate) connection: &'a Connection,
+    pub(crate) is_answered: bool,
 }
 
 impl Drop for AnswerGuard<'_> {
     fn drop(&mut self) {
-        if !self.answered {
-            self.link.mark_abandoned();
+        if !self.is_answered {
+            self.connection.mark_abandoned();
         }
     }
 }

@@ -51,7 +51,7 @@ impl RabbitMqStreamConfig {
                 && !part.super_stream
                 && part.stream.strip_prefix(&whole.stream).is_some_and(|rest| rest.starts_with('-'))
         };
-        let places = |config: &Self| -> HashSet<ServerLocation> {
+        let list_servers = |config: &Self| -> HashSet<ServerLocation> {
             config
                 .servers
                 .iter()
@@ -60,7 +60,7 @@ impl RabbitMqStreamConfig {
         };
         self.producer == other.producer
             && (self.stream == other.stream || is_part(self, other) || is_part(other, self))
-            && !places(self).is_disjoint(&places(other))
+            && !list_servers(self).is_disjoint(&list_servers(other))
     }
 }
 

@@ -8,21 +8,21 @@
 
 use uuid::Uuid;
 
-use super::wire::{HEAD_BYTES, Input};
+use super::wire::{CHUNK_HEADER_BYTES, Input};
 
 /// Bytes of an entry's head, of which the first says how many it is.
-const MESSAGE_HEAD_BYTES: usize = 4;
-const PACKED_HEAD_BYTES: usize = 1 + 2 + 4 + 4;
+const MESSAGE_HEADER_BYTES: usize = 4;
+const SUB_BATCH_HEADER_BYTES: usize = 1 + 2 + 4 + 4;
 /// First half of the first byte.
 const MAGIC: u8 = 0x5;
 /// Messages of users; other chunks hold what the server keeps for itself.
-const MESSAGES: u8 = 0;
+const USER_CHUNK: u8 = 0;
 
 /// The header of a chunk: a group of messages that were stored together.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ChunkHeader {
     /// Offset behind its last message.
-    pub(crate) end: u64,
+    pub(crate) end_offset: u64,
     /// Messages, and packs of them, that follow.
     pub(crate) entries: u16,
 }
@@ -30,7 +30,7 @@ pub(crate) struct ChunkHeader {
 impl ChunkHeader {
     /// Parses the header of a delivered chunk.
     pub(crate) fn read(bytes: &[u8]) -> Option<Self> {
-        let mut input = Input(bytes.get(..HEAD_BYTES)?);
+        let mut input = Input(bytes.get(..CHUNK_HEADER_BYTES)?);
         if input.u8()? >> 4 != MAGIC {
             return None;
         }
@@ -39,9 +39,9 @@ impl ChunkHeader {
         let records = input.u32()?;
         let _time = input.u64()?;
         let _epoch = input.u64()?;
-        let first = input.u64()?;
-        let entries = if kind == MESSAGES { entries } else { 0 };
-        Some(Self { end: first.checked_add(u64::from(records))?, entries })
+        let first_offset = input.u64()?;
+        let entries = if kind == USER_CHUNK { entries } else { 0 };
+        Some(Self { end_offset: first_offset.checked_add(u64::from(records))?, entries })
     }
 }
 
@@ -49,7 +49,7 @@ impl ChunkHeader {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Chunk {
     /// Offset behind its last message.
-    pub(crate) end: u64,
+    pub(crate) end_offset: u64,
     /// Ids of those that stand in it one by one: 65,535 at most. Messages that somebody packed
     /// together, and may have compressed, are not among them: this sink packs none.
     pub(crate) ids: Vec<Uuid>,
@@ -61,25 +61,25 @@ pub(crate) enum Entry {
     /// A message of so many bytes.
     Message(usize),
     /// So many bytes of them.
-    Packed(usize),
+    SubBatch(usize),
 }
 
 impl Entry {
     /// The longer of its two heads.
-    pub(crate) const MAX_HEAD_BYTES: usize = PACKED_HEAD_BYTES;
+    pub(crate) const MAX_HEADER_BYTES: usize = SUB_BATCH_HEADER_BYTES;
 
     /// Returns the length of an entry's header, given its first byte.
     pub(crate) fn header_bytes(first: u8) -> usize {
-        if first & 0x80 == 0 { MESSAGE_HEAD_BYTES } else { PACKED_HEAD_BYTES }
+        if first & 0x80 == 0 { MESSAGE_HEADER_BYTES } else { SUB_BATCH_HEADER_BYTES }
     }
 
     /// Parses an entry's header.
-    pub(crate) fn read(head: &[u8]) -> Option<Self> {
-        let length = u32::from_be_bytes(*head.last_chunk()?);
+    pub(crate) fn read(header: &[u8]) -> Option<Self> {
+        let length = u32::from_be_bytes(*header.last_chunk()?);
         let length = usize::try_from(length).ok()?;
-        match head.len() {
-            MESSAGE_HEAD_BYTES => Some(Self::Message(length)),
-            PACKED_HEAD_BYTES => Some(Self::Packed(length)),
+        match header.len() {
+            MESSAGE_HEADER_BYTES => Some(Self::Message(length)),
+            SUB_BATCH_HEADER_BYTES => Some(Self::SubBatch(length)),
             _ => None,
         }
     }
@@ -105,27 +105,27 @@ pub(crate) mod tests {
 
     #[test]
     fn a_head_that_is_malformed_is_none() {
-        let bytes = chunk(MESSAGES, 3, 5, b"");
-        assert_eq!(ChunkHeader::read(&bytes), Some(ChunkHeader { end: 12, entries: 3 }));
+        let bytes = chunk(USER_CHUNK, 3, 5, b"");
+        assert_eq!(ChunkHeader::read(&bytes), Some(ChunkHeader { end_offset: 12, entries: 3 }));
         for end in 0..bytes.len() {
             assert_eq!(ChunkHeader::read(&bytes[..end]), None, "{end}");
         }
         assert_eq!(
             ChunkHeader::read(&chunk(1, 1, 0, b"")),
-            Some(ChunkHeader { end: 7, entries: 0 })
+            Some(ChunkHeader { end_offset: 7, entries: 0 })
         );
         assert_eq!(ChunkHeader::read(&[&[0x40], &bytes[1..]].concat()), None);
     }
 
     #[test]
     fn an_entry_is_a_message_or_a_pack() {
-        for (head, entry) in [
+        for (header, entry) in [
             (&b"\0\0\x01\x02"[..], Entry::Message(258)),
-            (b"\x80\0\x03\0\0\0\x09\0\0\0\x01", Entry::Packed(1)),
+            (b"\x80\0\x03\0\0\0\x09\0\0\0\x01", Entry::SubBatch(1)),
         ] {
-            assert_eq!(Entry::header_bytes(head[0]), head.len());
-            assert_eq!(Entry::read(head), Some(entry));
-            assert_eq!(Entry::read(&head[1..]), None);
+            assert_eq!(Entry::header_bytes(header[0]), header.len());
+            assert_eq!(Entry::read(header), Some(entry));
+            assert_eq!(Entry::read(&header[1..]), None);
         }
     }
 }

@@ -70,12 +70,12 @@ impl RabbitMqStreamConfig {
     pub fn check(&self) -> Result<()> {
         self.check_ranges()?;
         self.to_access().check()?;
-        for (key, text, most) in [
+        for (key, text, limit) in [
             ("stream", &self.stream, MAX_REFERENCE_BYTES),
             ("producer", &self.producer, MAX_PRODUCER_BYTES),
         ] {
-            if !(1..=most).contains(&text.len()) {
-                return Err(Error::permanent(format!("{key}: must have 1 to {most} bytes")));
+            if !(1..=limit).contains(&text.len()) {
+                return Err(Error::permanent(format!("{key}: must have 1 to {limit} bytes")));
             }
         }
         Ok(())

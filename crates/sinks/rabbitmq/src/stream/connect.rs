@@ -32,57 +32,57 @@ use crate::login::{Address, Login};
 use crate::reach;
 
 /// The only producer of a connection.
-const PUBLISHER: u8 = 1;
+const PUBLISHER_ID: u8 = 1;
 /// Largest frame to send, in bytes, where the server names no limit: its default.
-const FRAME_MAX: u32 = 1 << 20;
+const DEFAULT_FRAME_MAX: u32 = 1 << 20;
 /// The server's own proposals stay below: an event has at most 16 MiB.
-const MOST_FRAME_MAX: u32 = 32 << 20;
+const FRAME_MAX_LIMIT: u32 = 32 << 20;
 /// The longest heartbeat interval in seconds, as over AMQP. Each side sends two heartbeats per
 /// interval, and treats the other as dead after two silent intervals.
 const HEARTBEAT_S: u32 = 10;
 
 /// How often to check whether a heartbeat is due: half of the shortest interval a server can ask
 /// for.
-pub(crate) const BEAT: Duration = Duration::from_millis(500);
+pub(crate) const HEARTBEAT_POLL: Duration = Duration::from_millis(500);
 
 /// A connection.
-pub(crate) struct Link {
+pub(crate) struct Connection {
     /// Cuts the connection when it is dropped; so before the stream, which would end it in order,
     /// with what is still on its way.
     _cutter: CutOnDrop,
     stream: Stream,
-    ended: CancellationToken,
+    end_token: CancellationToken,
     incoming: ReadBuffer,
     outgoing: BytesMut,
-    number: u32,
-    subscriptions: u8,
+    correlation_id: u32,
+    subscription_id: u8,
     /// Whether a chunk of the latest subscription has begun to arrive.
     has_delivery: bool,
     has_subscribed: Arc<AtomicBool>,
     frame_max: usize,
-    patience: Duration,
+    timeout: Duration,
     /// What is waited for has to come by then.
-    until: Instant,
+    deadline: Instant,
     /// What was agreed on. Long before that, so that logging in has but its own time.
     heartbeat: Duration,
     /// When something was sent last, and came last.
-    sent: Instant,
-    heard: Instant,
+    last_sent: Instant,
+    last_received: Instant,
     /// Which node it leads to, if that says so.
     node: Option<Node>,
     /// Its place among the connections that a sink may have.
     _permit: OwnedSemaphorePermit,
 }
 
-impl Link {
+impl Connection {
     /// Connects and logs in to one server.
     ///
     /// # Errors
     /// `Transient`.
-    pub(crate) async fn to(
+    pub(crate) async fn open(
         address: &Address,
         login: &Login,
-        patience: Duration,
+        timeout: Duration,
         connections: &Arc<Semaphore>,
     ) -> Result<Self> {
         let permit = Arc::clone(connections).try_acquire_owned();
@@ -91,10 +91,10 @@ impl Link {
         let rules = FloodRules::default();
         let has_subscribed = Arc::clone(&rules.has_subscribed);
         let (stream, filter) = Filter::new(stream, FrameScanner::new(rules));
-        let mut link = Self::from_stream(Box::new(stream), cutter, patience, permit);
-        link.has_subscribed = has_subscribed;
-        match link.log_in(address).await.map(|()| filter.finish_login()) {
-            Ok(()) => Ok(link),
+        let mut connection = Self::from_stream(Box::new(stream), cutter, timeout, permit);
+        connection.has_subscribed = has_subscribed;
+        match connection.log_in(address).await.map(|()| filter.finish_login()) {
+            Ok(()) => Ok(connection),
             Err(error) if error.kind() == ErrorKind::Transient => Err(error),
             // Whatever it means elsewhere, here it is said of the way to the server.
             Err(error) => {
@@ -108,25 +108,25 @@ impl Link {
     fn from_stream(
         stream: Stream,
         cutter: CutOnDrop,
-        patience: Duration,
+        timeout: Duration,
         permit: OwnedSemaphorePermit,
     ) -> Self {
         Self {
-            ended: cutter.end_token().clone(),
+            end_token: cutter.end_token().clone(),
             _cutter: cutter,
             stream,
             incoming: ReadBuffer::default(),
             outgoing: BytesMut::new(),
-            number: 0,
-            subscriptions: 0,
+            correlation_id: 0,
+            subscription_id: 0,
             has_delivery: false,
             has_subscribed: Arc::default(),
-            frame_max: FRAME_MAX as usize,
-            patience,
-            until: Instant::now() + patience,
+            frame_max: DEFAULT_FRAME_MAX as usize,
+            timeout,
+            deadline: Instant::now() + timeout,
             heartbeat: Duration::from_secs(u64::from(u16::MAX)),
-            sent: Instant::now(),
-            heard: Instant::now(),
+            last_sent: Instant::now(),
+            last_received: Instant::now(),
             node: None,
             _permit: permit,
         }
@@ -136,14 +136,14 @@ impl Link {
         let auth = &address.auth;
         let mechanism = auth.mechanism();
         let data = auth.auth_starter().map_err(Error::transient)?;
-        self.begin(Request::PeerProperties { name: "postrider" }).await?;
-        self.begin(Request::SaslHandshake).await?;
-        self.begin(Request::SaslAuthenticate {
+        self.log_in_step(Request::PeerProperties { name: "postrider" }).await?;
+        self.log_in_step(Request::SaslHandshake).await?;
+        self.log_in_step(Request::SaslAuthenticate {
             mechanism: mechanism.as_str(),
             data: data.as_bytes(),
         })
         .await?;
-        self.wait_anew();
+        self.reset_deadline();
         let (proposed, heartbeat_s) = loop {
             match self.read_frame().await? {
                 Frame::Tune { frame_max, heartbeat_s } => break (frame_max, heartbeat_s),
@@ -152,8 +152,8 @@ impl Link {
             }
         };
         let frame_max = match proposed {
-            0 => FRAME_MAX,
-            proposed => proposed.min(MOST_FRAME_MAX),
+            0 => DEFAULT_FRAME_MAX,
+            proposed => proposed.min(FRAME_MAX_LIMIT),
         };
         self.frame_max = usize::try_from(frame_max).unwrap_or(usize::MAX);
         // A server that wants none gets them all the same: it has to be noticed when it is dead.
@@ -162,7 +162,7 @@ impl Link {
             proposed => proposed.min(HEARTBEAT_S),
         };
         self.heartbeat = Duration::from_secs(u64::from(heartbeat_s));
-        wire::tune(&mut self.outgoing, frame_max, heartbeat_s);
+        wire::write_tune(&mut self.outgoing, frame_max, heartbeat_s);
         self.flush().await?;
         let open = Request::Open { vhost: &address.vhost };
         let opened = self.request(open, |input| Some(wire::parse_node(input))).await?;
@@ -171,7 +171,7 @@ impl Link {
     }
 
     /// Sends a request of the login sequence. A refusal becomes a connection error.
-    async fn begin(&mut self, request: Request<'_>) -> Result<()> {
+    async fn log_in_step(&mut self, request: Request<'_>) -> Result<()> {
         self.request(request, |_| Some(())).await?.map_err(error::connect_error)
     }
 
@@ -184,34 +184,34 @@ impl Link {
         request: Request<'_>,
         read: impl FnOnce(&mut Input<'_>) -> Option<T>,
     ) -> Result<Result<T, Code>> {
-        self.number = self.number.wrapping_add(1);
-        let asked = self.number;
-        request.write(asked, &mut self.outgoing);
+        self.correlation_id = self.correlation_id.wrapping_add(1);
+        let own_id = self.correlation_id;
+        request.write(own_id, &mut self.outgoing);
         self.flush().await?;
-        self.wait_anew();
+        self.reset_deadline();
         loop {
             match self.read_frame().await? {
-                Frame::Response { number, code, mut rest } if number == asked => {
+                Frame::Response { correlation_id, code, mut rest } if correlation_id == own_id => {
                     return match code {
                         OK => read(&mut rest).map(Ok).ok_or_else(protocol_error),
                         code => Ok(Err(code)),
                     };
                 }
                 Frame::Close { reason } => return Err(error::closed_error(&reason)),
-                Frame::StreamChanged => return Err(error::stream_changed_error()),
+                Frame::MetadataUpdate => return Err(error::stream_changed_error()),
                 _ => {}
             }
         }
     }
 
     /// Declares this connection's publisher for a reference and a stream.
-    pub(crate) async fn declare(
+    pub(crate) async fn declare_publisher(
         &mut self,
         reference: &str,
         stream: &str,
     ) -> Result<(), RequestError> {
-        let request = Request::DeclarePublisher { publisher: PUBLISHER, reference, stream };
-        self.request(request, |_| Some(())).await?.map_err(RequestError::Answer)
+        let request = Request::DeclarePublisher { publisher: PUBLISHER_ID, reference, stream };
+        self.request(request, |_| Some(())).await?.map_err(RequestError::Refused)
     }
 
     /// Returns the last publishing id that was stored under a reference; 0 if none was.
@@ -221,7 +221,7 @@ impl Link {
         stream: &str,
     ) -> Result<u64, RequestError> {
         let request = Request::QuerySequence { reference, stream };
-        self.request(request, |input| input.u64()).await?.map_err(RequestError::Answer)
+        self.request(request, |input| input.u64()).await?.map_err(RequestError::Refused)
     }
 
     /// Returns the streams of a super stream, in its order.
@@ -230,17 +230,17 @@ impl Link {
         super_stream: &str,
     ) -> Result<Vec<String>, RequestError> {
         let request = Request::Partitions { super_stream };
-        self.request(request, |input| input.texts()).await?.map_err(RequestError::Answer)
+        self.request(request, |input| input.texts()).await?.map_err(RequestError::Refused)
     }
 
     /// Returns the node that leads a stream.
     pub(crate) async fn query_leader(&mut self, stream: &str) -> Result<Node, RequestError> {
-        let asked = self.request(Request::Metadata { stream }, wire::parse_leader).await?;
-        asked.and_then(|leader| leader).map_err(RequestError::Answer)
+        let response = self.request(Request::Metadata { stream }, wire::parse_leader).await?;
+        response.and_then(|leader| leader).map_err(RequestError::Refused)
     }
 
     /// Returns whether it is connected to this node, or to a node that did not identify itself.
-    pub(crate) fn is_to(&self, node: &Node) -> bool {
+    pub(crate) fn is_connected_to(&self, node: &Node) -> bool {
         self.node.as_ref().is_none_or(|own| own == node)
     }
 
@@ -253,28 +253,28 @@ impl Link {
         &mut self,
         messages: impl ExactSizeIterator<Item = (u64, &'a [u8])> + Clone,
     ) -> Result<(), RequestError> {
-        let mut open: HashSet<u64> = messages.clone().map(|(id, _)| id).collect();
-        wire::publish(&mut self.outgoing, PUBLISHER, messages);
+        let mut unconfirmed: HashSet<u64> = messages.clone().map(|(id, _)| id).collect();
+        wire::write_publish(&mut self.outgoing, PUBLISHER_ID, messages);
         self.flush().await?;
-        self.wait_anew();
-        while !open.is_empty() {
+        self.reset_deadline();
+        while !unconfirmed.is_empty() {
             match self.read_frame().await? {
-                Frame::Confirmed(ids) => {
-                    let before = open.len();
+                Frame::PublishConfirm(ids) => {
+                    let before = unconfirmed.len();
                     for id in ids {
-                        open.remove(&id);
+                        unconfirmed.remove(&id);
                     }
                     // A repeated confirmation must not extend the wait.
-                    if open.len() < before {
-                        self.wait_anew();
+                    if unconfirmed.len() < before {
+                        self.reset_deadline();
                     }
                 }
-                Frame::Refused(ids) => {
+                Frame::PublishError(ids) => {
                     let first = ids.first().ok_or_else(protocol_error)?;
-                    return Err(RequestError::Answer(first.1));
+                    return Err(RequestError::Refused(first.1));
                 }
                 Frame::Close { reason } => return Err(error::closed_error(&reason).into()),
-                Frame::StreamChanged => return Err(error::stream_changed_error().into()),
+                Frame::MetadataUpdate => return Err(error::stream_changed_error().into()),
                 _ => {}
             }
         }
@@ -292,13 +292,13 @@ impl Link {
             match self.incoming.advance() {
                 Err(_) => return false,
                 Ok(true) => match self.incoming.frame() {
-                    Some(Frame::Close { .. } | Frame::StreamChanged) | None => return false,
+                    Some(Frame::Close { .. } | Frame::MetadataUpdate) | None => return false,
                     Some(_) => {}
                 },
                 Ok(false) => match self.stream.read_buf(self.incoming.reserve()).now_or_never() {
-                    None => return !self.ended.is_cancelled(),
+                    None => return !self.end_token.is_cancelled(),
                     Some(Ok(0) | Err(_)) => return false,
-                    Some(Ok(_)) => self.heard = Instant::now(),
+                    Some(Ok(_)) => self.last_received = Instant::now(),
                 },
             }
         }
@@ -310,7 +310,7 @@ impl Link {
         if !self.is_up() || self.is_dead() {
             return false;
         }
-        if self.sent.elapsed() < self.heartbeat / 2 {
+        if self.last_sent.elapsed() < self.heartbeat / 2 {
             return true;
         }
         wire::write_heartbeat(&mut self.outgoing);
@@ -329,7 +329,7 @@ impl Link {
     ) -> Result<T> {
         let mut wait = std::pin::pin!(wait);
         loop {
-            match timeout(BEAT, &mut wait).await {
+            match timeout(HEARTBEAT_POLL, &mut wait).await {
                 Ok(done) => return Ok(done),
                 Err(_) if self.keep_alive() => {}
                 Err(_) => return Err(connection_lost_error(io::ErrorKind::TimedOut.into())),
@@ -339,7 +339,7 @@ impl Link {
 
     /// Returns whether the server has been silent for too long.
     fn is_dead(&self) -> bool {
-        self.heard.elapsed() >= self.heartbeat * 2
+        self.last_received.elapsed() >= self.heartbeat * 2
     }
 
     /// Closes the connection gracefully, ignoring errors.
@@ -353,30 +353,30 @@ impl Link {
             self.stream.write_all_buf(&mut self.outgoing).await?;
             self.stream.flush().await
         };
-        timeout(self.patience, write)
+        timeout(self.timeout, write)
             .await
-            .map_err(|_| timeout_error(self.patience))?
+            .map_err(|_| timeout_error(self.timeout))?
             .map_err(connection_lost_error)?;
-        self.sent = Instant::now();
+        self.last_sent = Instant::now();
         Ok(())
     }
 
     /// Restarts the timeout for the next answer.
-    fn wait_anew(&mut self) {
-        self.until = Instant::now() + self.patience;
+    fn reset_deadline(&mut self) {
+        self.deadline = Instant::now() + self.timeout;
     }
 
     /// Returns the next frame, if it comes in time.
     async fn read_frame(&mut self) -> Result<Frame<'_>> {
         while !self.incoming.advance()? {
-            if self.incoming.is_passing() {
-                self.wait_anew();
+            if self.incoming.is_skipping() {
+                self.reset_deadline();
             }
             self.fill().await?;
         }
         let frame = self.incoming.frame().ok_or_else(protocol_error)?;
-        if let Frame::Delivered { subscription, .. } = frame {
-            self.has_delivery |= subscription == self.subscriptions;
+        if let Frame::Deliver { subscription, .. } = frame {
+            self.has_delivery |= subscription == self.subscription_id;
         }
         Ok(frame)
     }
@@ -384,26 +384,28 @@ impl Link {
     /// Reads more bytes, and sends heartbeats while waiting.
     async fn fill(&mut self) -> Result<()> {
         loop {
-            let beat = Instant::now() + BEAT;
+            let next_poll = Instant::now() + HEARTBEAT_POLL;
             let read = self.stream.read_buf(self.incoming.reserve());
-            match timeout_at(self.until.min(beat), read).await {
+            match timeout_at(self.deadline.min(next_poll), read).await {
                 Ok(Ok(0)) => {
                     return Err(connection_lost_error(io::ErrorKind::UnexpectedEof.into()));
                 }
                 Ok(Ok(_)) => break,
                 Ok(Err(error)) => return Err(connection_lost_error(error)),
-                Err(_) if Instant::now() >= self.until => return Err(timeout_error(self.patience)),
+                Err(_) if Instant::now() >= self.deadline => {
+                    return Err(timeout_error(self.timeout));
+                }
                 Err(_) if self.is_dead() => {
                     return Err(connection_lost_error(io::ErrorKind::TimedOut.into()));
                 }
-                Err(_) if self.sent.elapsed() < self.heartbeat / 2 => {}
+                Err(_) if self.last_sent.elapsed() < self.heartbeat / 2 => {}
                 Err(_) => {
                     wire::write_heartbeat(&mut self.outgoing);
                     self.flush().await?;
                 }
             }
         }
-        self.heard = Instant::now();
+        self.last_received = Instant::now();
         Ok(())
     }
 }
@@ -412,7 +414,7 @@ impl Link {
 mod tests {
     use super::super::chunk::Chunk;
     use super::super::chunk::tests::chunk;
-    use super::super::message_id::ID_WITHIN;
+    use super::super::message_id::MAX_BYTES_TO_ID;
     use super::super::read_buffer::{MAX_FRAME_BYTES, MAX_HELD_BYTES, SIZE_BYTES};
     use super::*;
     use postrider_transport::Socket;
@@ -420,13 +422,16 @@ mod tests {
     use uuid::Uuid;
 
     /// A connection, and its other end.
-    async fn connect_pair(patience: Duration) -> (Link, TcpStream) {
+    async fn connect_pair(timeout: Duration) -> (Connection, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound");
         let (ours, theirs) = tokio::join!(TcpStream::connect(address), listener.accept());
         let (line, cutter) = Socket::new(ours.expect("connected"));
         let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().expect("one");
-        (Link::from_stream(Box::new(line), cutter, patience, permit), theirs.expect("accepted").0)
+        (
+            Connection::from_stream(Box::new(line), cutter, timeout, permit),
+            theirs.expect("accepted").0,
+        )
     }
 
     /// A delivery up to its chunk's entries, which have so many bytes.
@@ -444,18 +449,18 @@ mod tests {
     /// The sink would wait for the message's end, and keep everything that arrives meanwhile.
     #[tokio::test]
     async fn a_message_that_is_longer_than_its_chunk_is_refused() {
-        let (mut link, mut theirs) = connect_pair(Duration::from_secs(20)).await;
+        let (mut connection, mut theirs) = connect_pair(Duration::from_secs(20)).await;
         let mut entry = message(&Uuid::nil(), 1 << 30);
-        entry.resize(2 * ID_WITHIN, 0);
+        entry.resize(2 * MAX_BYTES_TO_ID, 0);
         theirs.write_all(&[delivery(1, entry.len()), entry].concat()).await.unwrap();
-        link.read_frame().await.unwrap();
-        assert_eq!(link.read_entry_id().await.unwrap_err().chain(), protocol_error().chain());
+        connection.read_frame().await.unwrap();
+        assert_eq!(connection.read_entry_id().await.unwrap_err().chain(), protocol_error().chain());
     }
 
     /// Whatever the size of a chunk and of the messages in it, no more is held than the bound.
     #[tokio::test]
     async fn a_chunk_above_256_mib_is_read_in_bounded_memory() {
-        let (mut link, mut theirs) = connect_pair(Duration::from_secs(20)).await;
+        let (mut connection, mut theirs) = connect_pair(Duration::from_secs(20)).await;
         let [first, last] = [Uuid::from_u128(1), Uuid::from_u128(2)];
         tokio::join!(
             async {
@@ -467,8 +472,8 @@ mod tests {
                 let bytes = first.len() + rest + packed.len() + (32 << 20) + last.len();
                 theirs.write_all(&delivery(3, bytes)).await.expect("sent");
                 let zeros = vec![0; 4 << 20];
-                for (head, rest) in [(&first[..], rest), (packed, 32 << 20), (&last, 0)] {
-                    theirs.write_all(head).await.expect("sent");
+                for (header, rest) in [(&first[..], rest), (packed, 32 << 20), (&last, 0)] {
+                    theirs.write_all(header).await.expect("sent");
                     let mut rest = rest;
                     while rest > 0 {
                         let now = rest.min(zeros.len());
@@ -478,9 +483,13 @@ mod tests {
                 }
             },
             async {
-                let read = link.read_chunk().await.expect("a chunk");
-                assert_eq!(read, Chunk { end: 16, ids: vec![first, last] });
-                assert!(link.incoming.held() <= MAX_HELD_BYTES, "{}", link.incoming.held());
+                let read = connection.read_chunk().await.expect("a chunk");
+                assert_eq!(read, Chunk { end_offset: 16, ids: vec![first, last] });
+                assert!(
+                    connection.incoming.held() <= MAX_HELD_BYTES,
+                    "{}",
+                    connection.incoming.held()
+                );
             }
         );
     }
@@ -488,8 +497,8 @@ mod tests {
     /// What nobody reads any more is passed, and so is what nobody can: both without being held.
     #[tokio::test]
     async fn other_chunks_are_passed_and_lies_of_a_chunk_are_no_messages() {
-        let (mut link, mut theirs) = connect_pair(Duration::from_secs(20)).await;
-        link.subscriptions = 1;
+        let (mut connection, mut theirs) = connect_pair(Duration::from_secs(20)).await;
+        connection.subscription_id = 1;
         let late = [delivery(1, 8 << 20), vec![0; 8 << 20]].concat();
         let mut lie = delivery(1, 23);
         lie.extend(message(&Uuid::nil(), 24));
@@ -504,17 +513,17 @@ mod tests {
             std::future::pending::<()>().await;
         };
         let read = tokio::select! {
-            read = link.read_chunk() => read,
+            read = connection.read_chunk() => read,
             () = sending => unreachable!("it is read"),
         };
         assert!(matches!(read, Err(RequestError::Lost(_))), "{read:?}");
-        assert!(link.incoming.held() <= MAX_HELD_BYTES, "{}", link.incoming.held());
+        assert!(connection.incoming.held() <= MAX_HELD_BYTES, "{}", connection.incoming.held());
     }
 
     /// Else a slow server would make a new producer store its first event again.
     #[tokio::test]
     async fn a_chunk_that_comes_late_still_shows_that_the_stream_has_messages() {
-        let (mut link, mut theirs) = connect_pair(Duration::from_secs(20)).await;
+        let (mut connection, mut theirs) = connect_pair(Duration::from_secs(20)).await;
         let mut late = delivery(0, 0);
         // Its subscription.
         late[8] = 1;
@@ -526,14 +535,14 @@ mod tests {
                 theirs.write_all(bytes).await.unwrap();
             }
         };
-        assert!(tokio::join!(link.has_messages("a"), answer).0.unwrap());
+        assert!(tokio::join!(connection.has_messages("a"), answer).0.unwrap());
     }
 
     /// An answer is held whole, and there is a limit to it.
     #[tokio::test]
     async fn an_answer_that_is_too_large_is_named_with_the_limit() {
         for (size, taken) in [(MAX_FRAME_BYTES, true), (MAX_FRAME_BYTES + 1, false)] {
-            let (mut link, mut theirs) = connect_pair(Duration::from_secs(20)).await;
+            let (mut connection, mut theirs) = connect_pair(Duration::from_secs(20)).await;
             let size = u32::try_from(size).expect("small").to_be_bytes();
             let mut frame = [&size[..], &[0, 0x17, 0, 1]].concat();
             frame.resize(SIZE_BYTES + MAX_FRAME_BYTES, 0);
@@ -542,8 +551,8 @@ mod tests {
                 let _ = theirs.write_all(&frame).await;
             };
             let read = async {
-                let read = link.read_frame().await.map(|frame| frame == Frame::Other);
-                (read, link.incoming.held())
+                let read = connection.read_frame().await.map(|frame| frame == Frame::Other);
+                (read, connection.incoming.held())
             };
             let ((read, held), ()) = tokio::join!(read, send);
             assert!(held <= MAX_HELD_BYTES, "{held}");
@@ -557,18 +566,18 @@ mod tests {
     /// Events that were given up must not reach the server behind those of a later connection.
     #[tokio::test]
     async fn what_was_not_sent_when_a_connection_is_dropped_is_never_sent() {
-        let (mut link, mut theirs) = connect_pair(Duration::from_millis(500)).await;
+        let (mut connection, mut theirs) = connect_pair(Duration::from_millis(500)).await;
         // Nobody reads at the other end: in the end the buffers of both are full.
         let message = vec![7; 1 << 20];
         let mut sent = 0;
-        while link.publish(std::iter::once((1, &message[..]))).await.is_err() && sent < 64 {
+        while connection.publish(std::iter::once((1, &message[..]))).await.is_err() && sent < 64 {
             sent += 1;
-            if !link.outgoing.is_empty() {
+            if !connection.outgoing.is_empty() {
                 break;
             }
         }
-        assert!(!link.outgoing.is_empty(), "the buffers are not full");
-        drop(link);
+        assert!(!connection.outgoing.is_empty(), "the buffers are not full");
+        drop(connection);
         let mut buffer = vec![0; 1 << 16];
         let end = loop {
             match theirs.read(&mut buffer).await {

@@ -31,13 +31,14 @@ use crate::codes;
 pub(crate) const MAX_CONNECTIONS: usize = 256;
 
 /// The remedy for too many connections.
-pub(crate) const FEWER: &str = "run more relays, or use fewer partitions or fewer streams";
+pub(crate) const CONNECTIONS_REMEDY: &str =
+    "run more relays, or use fewer partitions or fewer streams";
 
 /// Why a request failed.
 #[derive(Debug)]
 pub(crate) enum RequestError {
     /// The server's answer. The connection goes on.
-    Answer(Code),
+    Refused(Code),
     /// The connection is of no use any more.
     Lost(Error),
 }
@@ -84,20 +85,20 @@ pub(crate) fn connect_error(code: Code) -> Error {
 
 /// Converts a failed request into the error for the stream's events.
 pub(crate) fn request_error(
-    refusal: RequestError,
+    failure: RequestError,
     stream: &str,
-    what: Operation,
-    how: Unroutable,
+    operation: Operation,
+    unroutable: Unroutable,
 ) -> Error {
-    let code = match refusal {
-        RequestError::Answer(code) => code,
+    let code = match failure {
+        RequestError::Refused(code) => code,
         RequestError::Lost(error) => return error,
     };
-    let permission = match what {
+    let permission = match operation {
         Operation::Publish => "write",
         Operation::Read => "read",
     };
-    let error = match (code, how) {
+    let error = match (code, unroutable) {
         (NO_STREAM, Unroutable::Park) => {
             Error::permanent(format!("the stream {stream:?} does not exist"))
                 .with_code(codes::SINK_DESTINATION)
@@ -141,10 +142,10 @@ pub(crate) fn stream_changed_error() -> Error {
 }
 
 /// Returns the error for an answer that did not arrive in time.
-pub(crate) fn timeout_error(patience: Duration) -> Error {
+pub(crate) fn timeout_error(timeout: Duration) -> Error {
     Error::throttled(format!(
         "the server did not answer within {} ms; the event may or may not be stored",
-        patience.as_millis()
+        timeout.as_millis()
     ))
 }
 
@@ -154,22 +155,24 @@ pub(crate) fn protocol_error() -> Error {
 }
 
 /// Returns the error for a frame that is larger than the sink reads.
-pub(crate) fn frame_too_large_error(bytes: usize, most: usize) -> Error {
+pub(crate) fn frame_too_large_error(bytes: usize, limit: usize) -> Error {
     Error::throttled(format!(
-        "the server sent a frame of {bytes} bytes, but the sink reads at most {most}"
+        "the server sent a frame of {bytes} bytes, but the sink reads at most {limit}"
     ))
 }
 
 /// Returns the error for a sink whose connections are all in use.
 pub(crate) fn no_connection_error() -> Error {
-    Error::throttled(format!("all {MAX_CONNECTIONS} connections of the sink are in use; {FEWER}"))
+    Error::throttled(format!(
+        "all {MAX_CONNECTIONS} connections of the sink are in use; {CONNECTIONS_REMEDY}"
+    ))
 }
 
 /// Returns the error for a super stream that needs more connections than a sink has.
 pub(crate) fn too_many_streams_error(stream: &str, streams: usize) -> Error {
     Error::throttled(format!(
         "the super stream {stream:?} has {streams} streams; each partition needs one connection \
-         per stream, but the limit is {MAX_CONNECTIONS} per sink; {FEWER}"
+         per stream, but the limit is {MAX_CONNECTIONS} per sink; {CONNECTIONS_REMEDY}"
     ))
 }
 
@@ -182,9 +185,9 @@ pub(crate) fn leader_unreachable_error(stream: &str, (host, port): &Node) -> Err
 }
 
 /// Returns the error for a message that does not fit in a frame.
-pub(crate) fn too_large_error(bytes: usize, most: usize) -> Error {
+pub(crate) fn too_large_error(bytes: usize, limit: usize) -> Error {
     Error::permanent(format!(
-        "the event's message has {bytes} bytes, but the server allows at most {most} \
+        "the event's message has {bytes} bytes, but the server allows at most {limit} \
          (stream.frame_max)"
     ))
     .with_code(codes::RABBITMQ_SIZE)
@@ -213,8 +216,8 @@ mod tests {
 
     #[test]
     fn a_response_code_is_evidence() {
-        let refusal = RequestError::Answer(NO_STREAM);
-        let error = request_error(refusal, "s", Operation::Publish, Unroutable::Park);
+        let failure = RequestError::Refused(NO_STREAM);
+        let error = request_error(failure, "s", Operation::Publish, Unroutable::Park);
         assert_eq!(error.evidence(), Some(&Evidence::new(2, "stream does not exist")));
     }
 
@@ -223,7 +226,7 @@ mod tests {
         let retry = Unroutable::Retry;
         let park = Unroutable::Park;
         let throttled = ErrorKind::Throttled { retry_after: None };
-        for (code, how, kind, part) in [
+        for (code, unroutable, kind, part) in [
             (NO_STREAM, retry, throttled, "does not exist"),
             (NO_STREAM, park, ErrorKind::Permanent, "does not exist"),
             (ACCESS_REFUSED, park, throttled, "permission: write"),
@@ -231,7 +234,8 @@ mod tests {
             (NO_PUBLISHER, park, throttled, "publisher does not exist"),
             (0x99, park, throttled, "code 153"),
         ] {
-            let error = request_error(RequestError::Answer(code), "s", Operation::Publish, how);
+            let error =
+                request_error(RequestError::Refused(code), "s", Operation::Publish, unroutable);
             assert_eq!(error.kind(), kind, "{code}");
             assert!(error.chain().contains(part), "{}", error.chain());
         }

@@ -27,11 +27,11 @@ impl FrameRules for FloodRules {
         else {
             return Err("a frame that is shorter than its header");
         };
-        let chunk_head = delivery_header_bytes(key, version);
-        if chunk_head.is_some() && !self.has_subscribed.load(Ordering::Relaxed) {
+        let chunk_header = delivery_header_bytes(key, version);
+        if chunk_header.is_some() && !self.has_subscribed.load(Ordering::Relaxed) {
             return Err("messages without a subscription");
         }
-        self.allowance.spend(chunk_head.unwrap_or(size as usize))?;
+        self.allowance.spend(chunk_header.unwrap_or(size as usize))?;
         Ok(FrameBody::Skip(size as usize - 4))
     }
 

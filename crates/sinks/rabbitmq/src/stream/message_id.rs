@@ -9,7 +9,7 @@ use super::wire::Input;
 
 /// A message's id lies within this many first bytes. Only a header and annotations may precede it,
 /// and RabbitMQ's own annotations are names of at most 255 bytes.
-pub(crate) const ID_WITHIN: usize = 4 << 10;
+pub(crate) const MAX_BYTES_TO_ID: usize = 4 << 10;
 
 /// The section that starts with the id.
 pub(crate) const PROPERTIES: u8 = 0x73;

@@ -27,7 +27,7 @@ use postrider_transport::Reloading;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
-use super::connect::Link;
+use super::connect::Connection;
 use super::error::{self, Operation, RequestError};
 use super::publishing_ids::PublishingIds;
 use super::stored::StoredIds;
@@ -37,7 +37,7 @@ use crate::reach;
 
 /// How many times a producer searches for the first event that it stored before a new producer
 /// starts. The stream's retention may have removed that event.
-const MOST_MISSED: u32 = 3;
+const MAX_FENCE_READS: u32 = 3;
 
 /// How many times to reconnect through one address to find the leader. With three nodes, all tries
 /// miss it once in 25 calls.
@@ -58,29 +58,29 @@ pub(crate) struct ProducerContext {
 }
 
 impl ProducerContext {
-    pub(crate) async fn connect(&self) -> Result<Link> {
+    pub(crate) async fn connect(&self) -> Result<Connection> {
         let login = self.login.get();
-        let to = |address| Link::to(address, &login, self.timeout, &self.connections);
-        reach::try_each_server(&login, &self.next_server, self.connect_timeout, to).await
+        let open = |address| Connection::open(address, &login, self.timeout, &self.connections);
+        reach::try_each_server(&login, &self.next_server, self.connect_timeout, open).await
     }
 
     /// Connects to the leader of a stream, because only the leader knows all that is stored. It
     /// tries the configured servers, which may be load balancers, and once the leader's advertised
     /// address.
-    pub(crate) async fn connect_to_leader(&self, stream: &str) -> Result<Link, RequestError> {
+    pub(crate) async fn connect_to_leader(&self, stream: &str) -> Result<Connection, RequestError> {
         let mut tries = 0;
         loop {
-            let mut link = self.connect().await?;
-            let leader = link.query_leader(stream).await?;
-            if link.is_to(&leader) {
-                return Ok(link);
+            let mut connection = self.connect().await?;
+            let leader = connection.query_leader(stream).await?;
+            if connection.is_connected_to(&leader) {
+                return Ok(connection);
             }
-            link.close().await;
+            connection.close().await;
             if tries == 0
-                && let Ok(link) = self.connect_to(&leader).await
-                && link.is_to(&leader)
+                && let Ok(connection) = self.connect_to(&leader).await
+                && connection.is_connected_to(&leader)
             {
-                return Ok(link);
+                return Ok(connection);
             }
             tries += 1;
             if tries >= LEADER_TRIES.max(self.login.get_recent().addresses.len()) {
@@ -89,7 +89,7 @@ impl ProducerContext {
         }
     }
 
-    async fn connect_to(&self, (host, port): &Node) -> Result<Link> {
+    async fn connect_to(&self, (host, port): &Node) -> Result<Connection> {
         let none = || {
             Error::transient(
                 "connect to RabbitMQ: the address that the node advertises cannot be used",
@@ -99,8 +99,8 @@ impl ProducerContext {
         let login = self.login.get();
         let address = login.node_address(host, port).ok_or_else(none)?;
 
-        let link = Link::to(&address, &login, self.timeout, &self.connections);
-        reach::with_connect_timeout(self.connect_timeout, link).await
+        let connection = Connection::open(&address, &login, self.timeout, &self.connections);
+        reach::with_connect_timeout(self.connect_timeout, connection).await
     }
 }
 
@@ -124,17 +124,17 @@ pub(crate) struct Producer {
     stream: String,
     reference: String,
     /// None until it has begun.
-    numbers: Option<PublishingIds>,
+    ids: Option<PublishingIds>,
     /// Nothing of an earlier producer is stored any more, and what was is known.
     has_fenced: bool,
     /// The event that was sent first.
-    first: Option<Uuid>,
+    first_event: Option<Uuid>,
     /// How often it was not found in the stream.
-    missed: u32,
+    failed_reads: u32,
     /// What was sent and is not known to be stored, with its ids, in order.
-    unknown: Vec<(u64, EncodedMessage)>,
+    unconfirmed: Vec<(u64, EncodedMessage)>,
     /// None while it is used, so that a call that is given up leaves none behind.
-    link: Option<Link>,
+    connection: Option<Connection>,
 }
 
 impl Producer {
@@ -146,76 +146,87 @@ impl Producer {
     ///
     /// # Errors
     /// Why there is none; nothing new was sent.
-    pub(crate) async fn prepare_link(&mut self, shared: &ProducerContext) -> Result<Link> {
-        let kept = self.link.take();
-        if let Some(mut link) = kept
-            && self.unknown.is_empty()
+    pub(crate) async fn prepare_connection(
+        &mut self,
+        context: &ProducerContext,
+    ) -> Result<Connection> {
+        let kept = self.connection.take();
+        if let Some(mut connection) = kept
+            && self.unconfirmed.is_empty()
             // Whoever sent nothing yet is not the last one to have begun, for all it knows.
             && self.has_fenced
-            && self.numbers.is_some_and(|numbers| !numbers.is_running_low())
-            && link.is_up()
+            && self.ids.is_some_and(|ids| !ids.is_running_low())
+            && connection.is_up()
         {
-            return Ok(link);
+            return Ok(connection);
         }
-        let connected = shared.connect_to_leader(&self.stream).await;
-        let mut link =
-            connected.map_err(|refusal| self.to_error(shared, refusal, Operation::Publish))?;
-        let declared = link.declare(&self.reference, &self.stream).await;
-        declared.map_err(|refusal| self.to_error(shared, refusal, Operation::Publish))?;
-        let mut unknown = self.unknown.iter();
-        if unknown.any(|(_, encoded)| self.check_size(&link, encoded).is_err()) {
+        let connected = context.connect_to_leader(&self.stream).await;
+        let mut connection =
+            connected.map_err(|failure| self.to_error(context, failure, Operation::Publish))?;
+        let declared = connection.declare_publisher(&self.reference, &self.stream).await;
+        declared.map_err(|failure| self.to_error(context, failure, Operation::Publish))?;
+        let mut unconfirmed = self.unconfirmed.iter();
+        if unconfirmed.any(|(_, encoded)| self.check_size(&connection, encoded).is_err()) {
             // This server takes less than the one before; what it has of them is looked up.
             self.reset();
         }
-        self.recover(&mut link, shared).await?;
-        if !self.unknown.is_empty() {
-            self.deliver(&mut link, shared).await?;
+        self.recover(&mut connection, context).await?;
+        if !self.unconfirmed.is_empty() {
+            self.deliver(&mut connection, context).await?;
         }
-        self.fence(&mut link, shared).await?;
-        Ok(link)
+        self.fence(&mut connection, context).await?;
+        Ok(connection)
     }
 
     /// Continues as the same producer if nobody outranked it. Otherwise starts a new producer that
     /// knows what is stored.
-    async fn recover(&mut self, link: &mut Link, shared: &ProducerContext) -> Result<()> {
-        let last = self.query_last_id(link, shared).await?;
-        let mut was_written = last > 0;
-        if let Some(numbers) = self.numbers {
-            if last == 0 && numbers.has_issued_any() {
+    async fn recover(
+        &mut self,
+        connection: &mut Connection,
+        context: &ProducerContext,
+    ) -> Result<()> {
+        let last_id = self.query_last_id(connection, context).await?;
+        let mut was_written = last_id > 0;
+        if let Some(ids) = self.ids {
+            if last_id == 0 && ids.has_issued_any() {
                 // The stream was made anew, or the server forgot the reference.
                 was_written = true;
-                shared.stored_ids.forget(&self.stream);
+                context.stored_ids.forget(&self.stream);
                 self.reset();
-            } else if !numbers.has_issued_any() || numbers.is_outranked_by(last) {
+            } else if !ids.has_issued_any() || ids.is_outranked_by(last_id) {
                 // Another one may have stored something since this one read.
                 self.reset();
-            } else if self.unknown.is_empty() && numbers.is_running_low() {
+            } else if self.unconfirmed.is_empty() && ids.is_running_low() {
                 self.reset();
             }
         }
-        if self.numbers.is_none() {
+        if self.ids.is_none() {
             // The last id outlives the messages that retention removes.
-            let failed = |refusal| self.to_error(shared, refusal, Operation::Read);
-            if was_written && link.has_messages(&self.stream).await.map_err(failed)? {
-                self.read_back(link, shared, None).await?;
+            let failed = |failure| self.to_error(context, failure, Operation::Read);
+            if was_written && connection.has_messages(&self.stream).await.map_err(failed)? {
+                self.read_back(connection, context, None).await?;
             }
-            self.numbers = Some(PublishingIds::start_after(last, shared.clock.now())?);
-            (self.has_fenced, self.first, self.missed) = (false, None, 0);
+            self.ids = Some(PublishingIds::start_after(last_id, context.clock.now())?);
+            (self.has_fenced, self.first_event, self.failed_reads) = (false, None, 0);
         }
         Ok(())
     }
 
     /// Reads what an earlier producer stored before this one's first write, after which it can
     /// store no more.
-    async fn fence(&mut self, link: &mut Link, shared: &ProducerContext) -> Result<()> {
-        if self.has_fenced || !self.numbers.is_some_and(|numbers| numbers.has_issued_any()) {
+    async fn fence(
+        &mut self,
+        connection: &mut Connection,
+        context: &ProducerContext,
+    ) -> Result<()> {
+        if self.has_fenced || !self.ids.is_some_and(|ids| ids.has_issued_any()) {
             return Ok(());
         }
-        let read = self.read_back(link, shared, self.first).await;
+        let read = self.read_back(connection, context, self.first_event).await;
         self.has_fenced = read.is_ok();
         if read.is_err() {
-            self.missed += 1;
-            if self.missed >= MOST_MISSED {
+            self.failed_reads += 1;
+            if self.failed_reads >= MAX_FENCE_READS {
                 self.reset();
             }
         }
@@ -223,31 +234,31 @@ impl Producer {
     }
 
     /// Keeps a connection for the next call.
-    pub(crate) fn store_link(&mut self, link: Link) {
-        self.link = Some(link);
+    pub(crate) fn keep_connection(&mut self, connection: Connection) {
+        self.connection = Some(connection);
     }
 
     /// Returns whether it has a connection.
     pub(crate) fn is_connected(&self) -> bool {
-        self.link.is_some()
+        self.connection.is_some()
     }
 
     /// Keeps the connection alive between calls.
     pub(crate) fn keep_alive(&mut self) {
-        if self.link.as_mut().is_some_and(|link| !link.keep_alive()) {
-            self.link = None;
+        if self.connection.as_mut().is_some_and(|connection| !connection.keep_alive()) {
+            self.connection = None;
         }
     }
 
     /// Ends the producer, and returns its connection for closing.
-    pub(crate) fn end(&mut self) -> Option<Link> {
-        self.link.take()
+    pub(crate) fn end(&mut self) -> Option<Connection> {
+        self.connection.take()
     }
 
     /// Returns how many of the first events may be sent together now; at least one.
     pub(crate) fn count_sendable<'p>(
         &self,
-        link: &Link,
+        connection: &Connection,
         messages: impl Iterator<Item = &'p EncodedMessage>,
     ) -> usize {
         if !self.has_fenced {
@@ -256,7 +267,7 @@ impl Producer {
         let mut bytes = PUBLISH_OVERHEAD;
         let fit = messages.take_while(|encoded| {
             bytes += encoded.frame_bytes();
-            bytes <= link.frame_max()
+            bytes <= connection.frame_max()
         });
         fit.count().max(1)
     }
@@ -265,8 +276,12 @@ impl Producer {
     ///
     /// # Errors
     /// `Permanent` with the limit if it does not.
-    pub(crate) fn check_size(&self, link: &Link, encoded: &EncodedMessage) -> Result<()> {
-        let most = link.frame_max().saturating_sub(PUBLISH_OVERHEAD + MESSAGE_OVERHEAD);
+    pub(crate) fn check_size(
+        &self,
+        connection: &Connection,
+        encoded: &EncodedMessage,
+    ) -> Result<()> {
+        let most = connection.frame_max().saturating_sub(PUBLISH_OVERHEAD + MESSAGE_OVERHEAD);
         match encoded.message.len() {
             bytes if bytes > most => Err(error::too_large_error(bytes, most)),
             _ => Ok(()),
@@ -277,32 +292,36 @@ impl Producer {
     /// [`count_sendable`](Self::count_sendable).
     ///
     /// # Errors
-    /// Some events may be stored; the next [`prepare_link`](Self::prepare_link) finds out.
+    /// Some events may be stored; the next [`prepare_connection`](Self::prepare_connection) finds out.
     pub(crate) async fn send(
         &mut self,
-        link: &mut Link,
-        shared: &ProducerContext,
+        connection: &mut Connection,
+        context: &ProducerContext,
         messages: impl Iterator<Item = &EncodedMessage>,
     ) -> Result<()> {
         for encoded in messages {
-            if self.numbers.is_some_and(|numbers| !numbers.has_issued_any()) {
-                self.first = Some(encoded.id);
+            if self.ids.is_some_and(|ids| !ids.has_issued_any()) {
+                self.first_event = Some(encoded.id);
             }
-            let Some(id) = self.numbers.as_mut().and_then(PublishingIds::next) else {
+            let Some(id) = self.ids.as_mut().and_then(PublishingIds::next) else {
                 // What was given an id in vain was not sent.
                 self.reset();
                 return Err(error::ids_exhausted_error());
             };
-            self.unknown.push((id, encoded.clone()));
+            self.unconfirmed.push((id, encoded.clone()));
         }
-        self.deliver(link, shared).await?;
-        self.fence(link, shared).await
+        self.deliver(connection, context).await?;
+        self.fence(connection, context).await
     }
 
     /// Sends the events with unknown outcomes under their ids, until all are stored.
-    async fn deliver(&mut self, link: &mut Link, shared: &ProducerContext) -> Result<()> {
-        let most = link.frame_max();
-        let mut rest = &self.unknown[..];
+    async fn deliver(
+        &mut self,
+        connection: &mut Connection,
+        context: &ProducerContext,
+    ) -> Result<()> {
+        let most = connection.frame_max();
+        let mut rest = &self.unconfirmed[..];
         let mut refused = None;
         while !rest.is_empty() {
             let mut bytes = PUBLISH_OVERHEAD;
@@ -312,29 +331,29 @@ impl Producer {
             });
             let (now, later) = rest.split_at(fit.count().max(1));
             let messages = now.iter().map(|(id, encoded)| (*id, &encoded.message[..]));
-            match link.publish(messages).await {
+            match connection.publish(messages).await {
                 Ok(()) => rest = later,
-                Err(RequestError::Answer(code)) => {
-                    refused = Some(RequestError::Answer(code));
+                Err(RequestError::Refused(code)) => {
+                    refused = Some(RequestError::Refused(code));
                     break;
                 }
                 Err(RequestError::Lost(error)) => return Err(error),
             }
         }
-        if let Some(refusal) = refused {
+        if let Some(failure) = refused {
             // Later ids may be stored: those that were refused can't be used again.
             self.reset();
-            return Err(self.to_error(shared, refusal, Operation::Publish));
+            return Err(self.to_error(context, failure, Operation::Publish));
         }
-        let last = self.query_last_id(link, shared).await?;
-        if self.numbers.map(|numbers| numbers.last()) != Some(last) {
+        let last_id = self.query_last_id(connection, context).await?;
+        if self.ids.map(|ids| ids.last()) != Some(last_id) {
             self.reset();
             return Err(error::fenced_error(&self.reference));
         }
-        for (_, encoded) in self.unknown.drain(..) {
+        for (_, encoded) in self.unconfirmed.drain(..) {
             // The first one is known when it was read: two may have drawn the same number.
             if self.has_fenced {
-                shared.stored_ids.add(&self.stream, &encoded.id);
+                context.stored_ids.add(&self.stream, &encoded.id);
             }
         }
         Ok(())
@@ -342,57 +361,66 @@ impl Producer {
 
     /// Ends this producer. The next one finds out what is stored.
     fn reset(&mut self) {
-        self.numbers = None;
-        self.unknown.clear();
+        self.ids = None;
+        self.unconfirmed.clear();
     }
 
-    async fn query_last_id(&self, link: &mut Link, shared: &ProducerContext) -> Result<u64> {
+    async fn query_last_id(
+        &self,
+        connection: &mut Connection,
+        context: &ProducerContext,
+    ) -> Result<u64> {
         // The server wants the permission to read for it.
-        let last = link.query_sequence(&self.reference, &self.stream).await;
-        last.map_err(|refusal| self.to_error(shared, refusal, Operation::Read))
+        let last_id = connection.query_sequence(&self.reference, &self.stream).await;
+        last_id.map_err(|failure| self.to_error(context, failure, Operation::Read))
     }
 
     /// Reads the stream from the last position to its end, and on until `sought` is found, because
     /// this node may lag behind the one that stored it. The stream must not be empty.
     async fn read_back(
         &self,
-        link: &mut Link,
-        shared: &ProducerContext,
-        sought: Option<Uuid>,
+        connection: &mut Connection,
+        context: &ProducerContext,
+        wanted: Option<Uuid>,
     ) -> Result<()> {
         // Where one partition read, another does not read again.
-        let reader = shared.stored_ids.read_lock_for(&self.stream);
-        let _reading = link.keep_alive_during(reader.lock()).await?;
-        let read = self.read_to_the_end(link, &shared.stored_ids, sought).await;
-        read.map_err(|refusal| self.to_error(shared, refusal, Operation::Read))
+        let reader = context.stored_ids.read_lock_for(&self.stream);
+        let _reading = connection.keep_alive_during(reader.lock()).await?;
+        let read = self.read_to_the_end(connection, &context.stored_ids, wanted).await;
+        read.map_err(|failure| self.to_error(context, failure, Operation::Read))
     }
 
     async fn read_to_the_end(
         &self,
-        link: &mut Link,
+        connection: &mut Connection,
         stored_ids: &StoredIds,
-        sought: Option<Uuid>,
+        wanted: Option<Uuid>,
     ) -> Result<(), RequestError> {
-        let is_open = || sought.is_some_and(|id| !stored_ids.has_read(&self.stream, &id));
-        let before = stored_ids.read_to(&self.stream);
-        link.subscribe(&self.stream, StartOffset::Last).await?;
-        let end = link.read_chunk().await?.end;
-        link.unsubscribe().await?;
-        let begin = stored_ids.begin(&self.stream, before, end);
+        let is_open = || wanted.is_some_and(|id| !stored_ids.has_read(&self.stream, &id));
+        let before = stored_ids.read_offset(&self.stream);
+        connection.subscribe(&self.stream, StartOffset::Last).await?;
+        let end = connection.read_chunk().await?.end_offset;
+        connection.unsubscribe().await?;
+        let begin = stored_ids.choose_start_offset(&self.stream, before, end);
         if begin >= end && !is_open() {
             return Ok(());
         }
-        link.subscribe(&self.stream, StartOffset::Offset(begin)).await?;
+        connection.subscribe(&self.stream, StartOffset::Offset(begin)).await?;
         let mut reached = begin;
         while reached < end || is_open() {
-            let chunk = link.read_chunk().await?;
-            stored_ids.record_read(&self.stream, chunk.end, chunk.ids.iter().copied());
-            reached = chunk.end;
+            let chunk = connection.read_chunk().await?;
+            stored_ids.record_read(&self.stream, chunk.end_offset, chunk.ids.iter().copied());
+            reached = chunk.end_offset;
         }
-        link.unsubscribe().await
+        connection.unsubscribe().await
     }
 
-    fn to_error(&self, shared: &ProducerContext, refusal: RequestError, what: Operation) -> Error {
-        error::request_error(refusal, &self.stream, what, shared.unroutable)
+    fn to_error(
+        &self,
+        context: &ProducerContext,
+        failure: RequestError,
+        operation: Operation,
+    ) -> Error {
+        error::request_error(failure, &self.stream, operation, context.unroutable)
     }
 }

@@ -9,7 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant as Time};
+use std::time::{Duration, Instant as StdInstant};
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
@@ -25,9 +25,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::config::{MAX_REFERENCE_BYTES, RabbitMqStreamConfig};
-use super::connect::{BEAT, Link};
+use super::connect::{Connection, HEARTBEAT_POLL};
 use super::encode;
-use super::error::{self, FEWER, MAX_CONNECTIONS, Operation};
+use super::error::{self, CONNECTIONS_REMEDY, MAX_CONNECTIONS, Operation};
 use super::murmur::murmur3;
 use super::producer::{EncodedMessage, Producer, ProducerContext};
 use super::stored::StoredIds;
@@ -46,7 +46,7 @@ const MAX_REFERENCES: usize = 255;
 const SEED: u32 = 104_729;
 /// A producer that is idle for this long is dropped when another is created: its partition may
 /// belong to another relay now.
-const IDLE: Duration = Duration::from_secs(300);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Publishes each event to a stream of RabbitMQ over the stream protocol, under a publishing id.
 ///
@@ -60,7 +60,7 @@ const IDLE: Duration = Duration::from_secs(300);
 /// A dropped `publish`, like a time-out, leaves it unknown whether the stream has the events. They
 /// are sent again under the same publishing ids, before anything else, so that none comes twice.
 pub struct RabbitMqStream {
-    shared: ProducerContext,
+    context: ProducerContext,
     encoder: Encoder,
     attribute_prefix: &'static str,
     stream: String,
@@ -71,22 +71,22 @@ pub struct RabbitMqStream {
     /// And when each was used last.
     producers: Arc<ProducerMap>,
     /// Looks after the connections that no call uses.
-    keeper: Mutex<JoinSet<()>>,
+    heartbeat_task: Mutex<JoinSet<()>>,
     closed: AtomicBool,
     /// Whether the warning about too many producers was logged.
-    warned: AtomicBool,
+    has_warned_of_producers: AtomicBool,
     /// Whether the warning about too few connections was logged.
-    warned_of_connections: AtomicBool,
+    has_warned_of_connections: AtomicBool,
 }
 
 type ProducerKey = (PartitionId, String);
 type SharedProducer = Arc<tokio::sync::Mutex<Producer>>;
-type ProducerMap = Mutex<HashMap<ProducerKey, (SharedProducer, Time)>>;
+type ProducerMap = Mutex<HashMap<ProducerKey, (SharedProducer, StdInstant)>>;
 
 /// Sends heartbeats on idle connections, and drops dead ones.
 async fn keep_producers_alive(producers: Arc<ProducerMap>) {
     loop {
-        tokio::time::sleep(BEAT).await;
+        tokio::time::sleep(HEARTBEAT_POLL).await;
         let all: Vec<SharedProducer> =
             lock(&producers).values().map(|(producer, _)| Arc::clone(producer)).collect();
         for producer in all {
@@ -107,7 +107,7 @@ impl RabbitMqStream {
     /// naming the key.
     pub fn new(config: &RabbitMqStreamConfig, clock: Arc<dyn Clock>) -> Result<Self> {
         config.check()?;
-        let shared = ProducerContext {
+        let context = ProducerContext {
             login: Reloading::new(config.to_access(), &config.tls)?,
             next_server: AtomicUsize::new(0),
             stored_ids: StoredIds::default(),
@@ -118,7 +118,7 @@ impl RabbitMqStream {
             connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
         };
         Ok(Self {
-            shared,
+            context,
             encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             attribute_prefix: choose_attribute_prefix(config.cloudevents_underscore),
             stream: config.stream.clone(),
@@ -126,10 +126,10 @@ impl RabbitMqStream {
             producer: config.producer.clone(),
             streams: Mutex::default(),
             producers: Arc::default(),
-            keeper: Mutex::default(),
+            heartbeat_task: Mutex::default(),
             closed: AtomicBool::new(false),
-            warned: AtomicBool::new(false),
-            warned_of_connections: AtomicBool::new(false),
+            has_warned_of_producers: AtomicBool::new(false),
+            has_warned_of_connections: AtomicBool::new(false),
         })
     }
 
@@ -143,29 +143,29 @@ impl RabbitMqStream {
         } else {
             [self.stream.clone()].into()
         };
-        self.shared.stored_ids.set_streams(&streams);
+        self.context.stored_ids.set_streams(&streams);
         *lock(&self.streams) = Some(Arc::clone(&streams));
         Ok(streams)
     }
 
     /// Closes the least recently used connection if the limit is reached.
-    fn make_room(&self) {
-        if self.shared.connections.available_permits() > 0 {
+    fn free_connection(&self) {
+        if self.context.connections.available_permits() > 0 {
             return;
         }
-        if !self.warned_of_connections.swap(true, Ordering::Relaxed) {
+        if !self.has_warned_of_connections.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 event = "rabbitmq_connection_limit",
                 stream = self.stream,
                 "the sink needs more connections than its limit of {MAX_CONNECTIONS}, so \
-                 partitions wait for each other; {FEWER}"
+                 partitions wait for each other; {CONNECTIONS_REMEDY}"
             );
         }
-        let mut producers: Vec<(Time, SharedProducer)> = lock(&self.producers)
+        let mut producers: Vec<(StdInstant, SharedProducer)> = lock(&self.producers)
             .values()
-            .map(|(producer, used)| (*used, Arc::clone(producer)))
+            .map(|(producer, last_used)| (*last_used, Arc::clone(producer)))
             .collect();
-        producers.sort_by_key(|(used, _)| *used);
+        producers.sort_by_key(|(last_used, _)| *last_used);
         for (_, producer) in producers {
             if let Ok(mut producer) = producer.try_lock()
                 && producer.end().is_some()
@@ -176,14 +176,14 @@ impl RabbitMqStream {
     }
 
     async fn query_streams(&self) -> Result<Vec<String>> {
-        self.make_room();
-        let mut link = self.shared.connect().await?;
-        let streams = link.query_partitions(&self.stream).await;
-        let how = self.shared.unroutable;
-        let streams = streams.map_err(|refusal| {
-            error::request_error(refusal, &self.stream, Operation::Publish, how)
+        self.free_connection();
+        let mut connection = self.context.connect().await?;
+        let streams = connection.query_partitions(&self.stream).await;
+        let unroutable = self.context.unroutable;
+        let streams = streams.map_err(|failure| {
+            error::request_error(failure, &self.stream, Operation::Publish, unroutable)
         })?;
-        link.close().await;
+        connection.close().await;
         if streams.is_empty() {
             let text = format!("the super stream {:?} has no streams", self.stream);
             return Err(Error::throttled(text));
@@ -203,26 +203,28 @@ impl RabbitMqStream {
                 reference.len()
             )));
         }
-        let mut keeper = lock(&self.keeper);
-        if keeper.is_empty() && !self.closed.load(Ordering::Acquire) {
-            keeper.spawn(keep_producers_alive(Arc::clone(&self.producers)));
+        let mut heartbeat_task = lock(&self.heartbeat_task);
+        if heartbeat_task.is_empty() && !self.closed.load(Ordering::Acquire) {
+            heartbeat_task.spawn(keep_producers_alive(Arc::clone(&self.producers)));
         }
-        drop(keeper);
+        drop(heartbeat_task);
         let mut producers = lock(&self.producers);
-        let place = (partition.clone(), stream.to_owned());
-        if !producers.contains_key(&place) {
-            producers.retain(|_, (producer, used)| {
-                used.elapsed() < IDLE || Arc::strong_count(producer) > 1
+        let key = (partition.clone(), stream.to_owned());
+        if !producers.contains_key(&key) {
+            producers.retain(|_, (producer, last_used)| {
+                last_used.elapsed() < IDLE_TIMEOUT || Arc::strong_count(producer) > 1
             });
         }
-        let (producer, used) = producers.entry(place).or_insert_with(|| {
+        let (producer, last_used) = producers.entry(key).or_insert_with(|| {
             let producer = Producer::new(stream.to_owned(), reference);
-            (Arc::new(tokio::sync::Mutex::new(producer)), Time::now())
+            (Arc::new(tokio::sync::Mutex::new(producer)), StdInstant::now())
         });
-        *used = Time::now();
+        *last_used = StdInstant::now();
         let producer = Arc::clone(producer);
         let references = producers.keys().filter(|(_, of)| of == stream).count();
-        if references > MAX_REFERENCES && !self.warned.swap(true, Ordering::Relaxed) {
+        if references > MAX_REFERENCES
+            && !self.has_warned_of_producers.swap(true, Ordering::Relaxed)
+        {
             tracing::warn!(
                 event = "rabbitmq_producer_limit",
                 stream,
@@ -235,79 +237,79 @@ impl RabbitMqStream {
     }
 
     /// Publishes one stream's events of a call, in order, for as long as the call may send.
-    async fn to_stream(
+    async fn publish_to_stream(
         &self,
         partition: &PartitionId,
         stream: &str,
-        mut call: Call<'_>,
+        mut events: StreamEvents<'_>,
         until: Instant,
     ) -> Vec<Settled> {
         match self.producer_for(partition, stream) {
             Ok(producer) => {
                 let mut producer = producer.lock().await;
                 if let Err(error) =
-                    self.send_to_stream(&mut producer, stream, &mut call, until).await
+                    self.send_to_stream(&mut producer, stream, &mut events, until).await
                 {
                     if self.is_super && error.kind() != ErrorKind::Transient {
                         // The super stream may have other streams by now.
                         *lock(&self.streams) = None;
                     }
-                    call.fail_open(&error);
+                    events.fail_unsettled(&error);
                 }
             }
-            Err(error) => call.fail_open(&error),
+            Err(error) => events.fail_unsettled(&error),
         }
-        call.settle_on_deadline(&Error::throttled(
+        events.settle_on_deadline(&Error::throttled(
             "the batch ran out of time before the event was sent",
         ));
-        call.into_settled()
+        events.into_settled()
     }
 
     async fn send_to_stream(
         &self,
         producer: &mut Producer,
         stream: &str,
-        call: &mut Call<'_>,
+        events: &mut StreamEvents<'_>,
         until: Instant,
     ) -> Result<()> {
         if self.closed.load(Ordering::Acquire) {
             return Err(Error::transient("the RabbitMQ sink is closed"));
         }
         if !producer.is_connected() {
-            self.make_room();
+            self.free_connection();
         }
-        let mut link = producer.prepare_link(&self.shared).await?;
+        let mut connection = producer.prepare_connection(&self.context).await?;
         loop {
-            call.mark_duplicates(|id| self.shared.stored_ids.has(stream, id));
-            call.refuse(|encoded| producer.check_size(&link, encoded));
-            let mut round = call.select_sendable();
-            if round.is_empty() || Instant::now() >= until {
+            events.mark_duplicates(|id| self.context.stored_ids.has(stream, id));
+            events.fail_invalid(|encoded| producer.check_size(&connection, encoded));
+            let mut frame = events.select_sendable();
+            if frame.is_empty() || Instant::now() >= until {
                 break;
             }
-            let messages = round.iter().map(|place| &call.messages[*place]);
-            round.truncate(producer.count_sendable(&link, messages));
-            let messages = round.iter().map(|place| &call.messages[*place]);
-            producer.send(&mut link, &self.shared, messages).await?;
-            for place in round {
-                call.outcomes[place] = Some(Outcome::Confirmed);
+            let messages = frame.iter().map(|index| &events.messages[*index]);
+            frame.truncate(producer.count_sendable(&connection, messages));
+            let messages = frame.iter().map(|index| &events.messages[*index]);
+            producer.send(&mut connection, &self.context, messages).await?;
+            for index in frame {
+                events.outcomes[index] = Some(Outcome::Confirmed);
             }
         }
-        producer.store_link(link);
+        producer.keep_connection(connection);
         Ok(())
     }
 }
 
 /// One stream's events of a call.
-struct Call<'a> {
+struct StreamEvents<'a> {
     /// Their places in the call.
-    places: Vec<usize>,
+    indexes: Vec<usize>,
     keys: Vec<&'a str>,
     messages: Vec<EncodedMessage>,
     /// None while it is open.
     outcomes: Vec<Option<Outcome>>,
 }
 
-impl Call<'_> {
+impl StreamEvents<'_> {
     /// Marks the events that are already stored as duplicates.
     fn mark_duplicates(&mut self, has: impl Fn(&uuid::Uuid) -> bool) {
         for (encoded, outcome) in self.messages.iter().zip(&mut self.outcomes) {
@@ -318,10 +320,10 @@ impl Call<'_> {
     }
 
     /// Fails the events that cannot be sent.
-    fn refuse(&mut self, check: impl Fn(&EncodedMessage) -> Result<()>) {
-        for place in self.select_sendable() {
-            if let Err(error) = check(&self.messages[place]) {
-                self.outcomes[place] = Some(Outcome::Failed(error));
+    fn fail_invalid(&mut self, check: impl Fn(&EncodedMessage) -> Result<()>) {
+        for index in self.select_sendable() {
+            if let Err(error) = check(&self.messages[index]) {
+                self.outcomes[index] = Some(Outcome::Failed(error));
             }
         }
     }
@@ -329,19 +331,19 @@ impl Call<'_> {
     /// Returns the indexes of the open events that are not behind a failed event of their key.
     fn select_sendable(&self) -> Vec<usize> {
         let mut failed = HashSet::new();
-        let mut places = Vec::new();
-        for (place, (key, outcome)) in self.keys.iter().zip(&self.outcomes).enumerate() {
+        let mut indexes = Vec::new();
+        for (index, (key, outcome)) in self.keys.iter().zip(&self.outcomes).enumerate() {
             match outcome {
-                None if !failed.contains(key) => places.push(place),
+                None if !failed.contains(key) => indexes.push(index),
                 Some(Outcome::Failed(_)) => drop(failed.insert(*key)),
                 _ => {}
             }
         }
-        places
+        indexes
     }
 
     /// Fails the first open event of each key with this error; the others are held back.
-    fn fail_open(&mut self, error: &Error) {
+    fn fail_unsettled(&mut self, error: &Error) {
         let mut failed = HashSet::new();
         for (key, outcome) in self.keys.iter().zip(&mut self.outcomes) {
             match outcome {
@@ -364,13 +366,13 @@ impl Call<'_> {
                 _ => {}
             }
         }
-        self.fail_open(error);
+        self.fail_unsettled(error);
     }
 
     fn into_settled(self) -> Vec<Settled> {
         let outcomes =
             self.outcomes.into_iter().map(|outcome| outcome.unwrap_or(Outcome::HeldBack));
-        self.places.into_iter().zip(outcomes).collect()
+        self.indexes.into_iter().zip(outcomes).collect()
     }
 }
 
@@ -402,13 +404,13 @@ impl Sink for RabbitMqStream {
             Err(error) => return fail_call(records, &error),
         };
         let mut by_stream: Vec<Vec<usize>> = streams.iter().map(|_| Vec::new()).collect();
-        for (place, record) in records.iter().enumerate() {
-            by_stream[choose(record.event.key().as_str(), streams.len())].push(place);
+        for (index, record) in records.iter().enumerate() {
+            by_stream[choose_stream(record.event.key().as_str(), streams.len())].push(index);
         }
-        let to_each = streams.iter().zip(by_stream).filter(|(_, places)| !places.is_empty());
-        let to_each = to_each.map(|(stream, places)| {
-            let call = self.call(records, places);
-            self.to_stream(batch.partition(), stream, call, until)
+        let to_each = streams.iter().zip(by_stream).filter(|(_, indexes)| !indexes.is_empty());
+        let to_each = to_each.map(|(stream, indexes)| {
+            let events = self.encode_events(records, indexes);
+            self.publish_to_stream(batch.partition(), stream, events, until)
         });
         sort_outcomes(join_all(to_each).await.into_iter().flatten().collect())
     }
@@ -417,17 +419,19 @@ impl Sink for RabbitMqStream {
     async fn check(&self) -> Result<()> {
         *lock(&self.streams) = None;
         let streams = self.resolve_streams().await?;
-        let how = self.shared.unroutable;
+        let unroutable = self.context.unroutable;
         for stream in streams.iter() {
-            self.make_room();
-            let link = self.shared.connect_to_leader(stream).await;
-            let mut link = link.map_err(|refusal| {
-                error::request_error(refusal, stream, Operation::Publish, how)
+            self.free_connection();
+            let connection = self.context.connect_to_leader(stream).await;
+            let mut connection = connection.map_err(|failure| {
+                error::request_error(failure, stream, Operation::Publish, unroutable)
             })?;
             // It asks for a reference that nobody has, and takes over from nobody.
-            let asked = link.query_sequence(CHECK, stream).await;
-            asked.map_err(|refusal| error::request_error(refusal, stream, Operation::Read, how))?;
-            link.close().await;
+            let last_id = connection.query_sequence(CHECK_REFERENCE, stream).await;
+            last_id.map_err(|failure| {
+                error::request_error(failure, stream, Operation::Read, unroutable)
+            })?;
+            connection.close().await;
         }
         Ok(())
     }
@@ -435,22 +439,22 @@ impl Sink for RabbitMqStream {
     /// Sends nothing more. There is nothing to flush: each call waited for all that it sent.
     async fn close(&self) -> Result<()> {
         self.closed.store(true, Ordering::Release);
-        lock(&self.keeper).abort_all();
+        lock(&self.heartbeat_task).abort_all();
         let producers: Vec<SharedProducer> =
             lock(&self.producers).drain().map(|(_, (producer, _))| producer).collect();
-        let links =
+        let connections =
             join_all(producers.iter().map(|producer| async { producer.lock().await.end() })).await;
-        join_all(links.into_iter().flatten().map(Link::close)).await;
+        join_all(connections.into_iter().flatten().map(Connection::close)).await;
         Ok(())
     }
 }
 
 /// A producer of this name is never declared.
-const CHECK: &str = "postrider check";
+const CHECK_REFERENCE: &str = "postrider check";
 
 impl RabbitMqStream {
-    fn call<'a>(&self, records: &'a [Record], places: Vec<usize>) -> Call<'a> {
-        let chosen = || places.iter().filter_map(|place| records.get(*place));
+    fn encode_events<'a>(&self, records: &'a [Record], indexes: Vec<usize>) -> StreamEvents<'a> {
+        let chosen = || indexes.iter().filter_map(|index| records.get(*index));
         let keys: Vec<&str> = chosen().map(|record| record.event.key().as_str()).collect();
         let messages: Vec<EncodedMessage> = chosen()
             .map(|record| EncodedMessage {
@@ -462,13 +466,13 @@ impl RabbitMqStream {
                 ),
             })
             .collect();
-        let outcomes = places.iter().map(|_| None).collect();
-        Call { places, keys, messages, outcomes }
+        let outcomes = indexes.iter().map(|_| None).collect();
+        StreamEvents { indexes, keys, messages, outcomes }
     }
 }
 
 /// Chooses the stream for a key with the same hash as RabbitMQ's own clients.
-fn choose(key: &str, streams: usize) -> usize {
+fn choose_stream(key: &str, streams: usize) -> usize {
     match streams {
         1 => 0,
         streams => murmur3(key.as_bytes(), SEED) as usize % streams,
@@ -488,10 +492,11 @@ mod tests {
         let keys = vec!["a", "b", "c", "a", "b", "c", "d"];
         let encoded = EncodedMessage { id: Uuid::nil(), message: bytes::Bytes::new() };
         let messages = vec![encoded; keys.len()];
-        let mut call = Call { places: (0..keys.len()).collect(), keys, messages, outcomes };
-        call.settle_on_deadline(&Error::throttled("late"));
+        let mut events =
+            StreamEvents { indexes: (0..keys.len()).collect(), keys, messages, outcomes };
+        events.settle_on_deadline(&Error::throttled("late"));
         let outcomes: Vec<Outcome> =
-            call.into_settled().into_iter().map(|(_, outcome)| outcome).collect();
+            events.into_settled().into_iter().map(|(_, outcome)| outcome).collect();
         assert!(
             outcomes[3..6].iter().all(|outcome| matches!(outcome, Outcome::HeldBack)),
             "{outcomes:?}"

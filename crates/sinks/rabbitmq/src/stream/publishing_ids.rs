@@ -14,24 +14,24 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use postrider_core::{Error, Result, Timestamp};
 
 const COUNTER_BITS: u32 = 24;
-const COUNTER_END: u64 = (1 << COUNTER_BITS) - 1;
+const MAX_COUNTER: u64 = (1 << COUNTER_BITS) - 1;
 /// A producer begins to count in the lower half, so that it has 8,388,608 ids or more.
-const DRAWN: u64 = (1 << (COUNTER_BITS - 1)) - 1;
+const MAX_COUNTER_START: u64 = (1 << (COUNTER_BITS - 1)) - 1;
 /// The highest bit stays free: other clients read ids as signed numbers.
 const MAX_TICK: u64 = (1 << (63 - COUNTER_BITS)) - 1;
 /// Tick 0: the beginning of 2026, in milliseconds. The last one is in 2094.
-const BEGINNING_MS: u64 = 1_767_225_600_000;
+const TICK_ZERO_MS: u64 = 1_767_225_600_000;
 /// Ticks per second.
-const TICKS: u64 = 256;
+const TICKS_PER_SECOND: u64 = 256;
 /// A producer is replaced when this few ids are left, at a moment when nothing is in flight.
-const SPARE: u64 = 1 << 16;
+const SPARE_IDS: u64 = 1 << 16;
 
 /// The publishing ids of one producer. They never overlap with those of an earlier or later
 /// producer of the same reference, so an id shows who stored a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PublishingIds {
     /// Below the first one.
-    begin: u64,
+    start: u64,
     /// What was given last; `begin` before that.
     last: u64,
 }
@@ -46,9 +46,9 @@ impl PublishingIds {
     /// # Errors
     /// When there are no higher ones.
     pub(crate) fn start_after(last: u64, now: Timestamp) -> Result<Self> {
-        let drawn = RandomState::new().build_hasher().finish() & DRAWN;
-        let now = now.as_millis().saturating_sub(BEGINNING_MS);
-        let now = now / 1_000 * TICKS + now % 1_000 * TICKS / 1_000;
+        let counter = RandomState::new().build_hasher().finish() & MAX_COUNTER_START;
+        let now = now.as_millis().saturating_sub(TICK_ZERO_MS);
+        let now = now / 1_000 * TICKS_PER_SECOND + now % 1_000 * TICKS_PER_SECOND / 1_000;
         let tick = now.max((last >> COUNTER_BITS) + 1);
         if tick > MAX_TICK {
             return Err(Error::throttled(
@@ -56,13 +56,13 @@ impl PublishingIds {
                  `producer`, and check the system clock",
             ));
         }
-        let begin = tick << COUNTER_BITS | drawn;
-        Ok(Self { begin, last: begin })
+        let start = tick << COUNTER_BITS | counter;
+        Ok(Self { start, last: start })
     }
 
     /// Issues the next id, or `None` if all are used; a new producer must start then.
     pub(crate) fn next(&mut self) -> Option<u64> {
-        if self.last & COUNTER_END == COUNTER_END {
+        if self.last & MAX_COUNTER == MAX_COUNTER {
             return None;
         }
         self.last += 1;
@@ -76,12 +76,12 @@ impl PublishingIds {
 
     /// Returns whether any id was issued.
     pub(crate) fn has_issued_any(&self) -> bool {
-        self.last > self.begin
+        self.last > self.start
     }
 
     /// Returns whether so few ids are left that a new producer should start.
     pub(crate) fn is_running_low(&self) -> bool {
-        COUNTER_END - (self.last & COUNTER_END) < SPARE
+        MAX_COUNTER - (self.last & MAX_COUNTER) < SPARE_IDS
     }
 
     /// Returns whether this id belongs to a producer that outranks this one.
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     fn at(tick: u64) -> Timestamp {
-        Timestamp::from_millis(BEGINNING_MS + (tick * 1_000).div_ceil(TICKS))
+        Timestamp::from_millis(TICK_ZERO_MS + (tick * 1_000).div_ceil(TICKS_PER_SECOND))
     }
 
     #[test]
@@ -103,7 +103,7 @@ mod tests {
         let mut first = PublishingIds::start_after(0, at(50)).expect("ids");
         let one = first.next().expect("an id");
         assert_eq!(first.next(), Some(one + 1));
-        first.last = (first.last | COUNTER_END) - 1;
+        first.last = (first.last | MAX_COUNTER) - 1;
         let most = first.next().expect("the last one");
         assert_eq!(first.next(), None);
         // Also where the clock is behind.
@@ -121,7 +121,7 @@ mod tests {
         for stored_ids in [0, 7 << COUNTER_BITS | 12] {
             for tick in 50..100 {
                 let mut dead = PublishingIds::start_after(stored_ids, at(tick)).expect("ids");
-                dead.last = (dead.last | COUNTER_END) - 1;
+                dead.last = (dead.last | MAX_COUNTER) - 1;
                 let late = dead.next().expect("its last one");
                 let mut successor =
                     PublishingIds::start_after(stored_ids, at(tick + 1)).expect("ids");
@@ -134,9 +134,9 @@ mod tests {
     fn two_that_begin_at_once_differ_and_know_each_other() {
         let all: Vec<PublishingIds> =
             (0..20).map(|_| PublishingIds::start_after(7, at(9)).expect("ids")).collect();
-        let begins: std::collections::HashSet<u64> = all.iter().map(|one| one.begin).collect();
-        assert_eq!(begins.len(), 20, "one in 44,000 times two of twenty are equal");
-        let highest = all.iter().max_by_key(|one| one.begin).expect("twenty");
+        let starts: std::collections::HashSet<u64> = all.iter().map(|one| one.start).collect();
+        assert_eq!(starts.len(), 20, "one in 44,000 times two of twenty are equal");
+        let highest = all.iter().max_by_key(|one| one.start).expect("twenty");
         let lower = all.iter().filter(|one| one.is_outranked_by(highest.last + 1)).count();
         assert_eq!(lower, 20);
         assert!(all.iter().all(|one| one == highest || !highest.is_outranked_by(one.last + 1)));
@@ -145,8 +145,8 @@ mod tests {
     #[test]
     fn ids_stay_positive_and_end() {
         let last = MAX_TICK << COUNTER_BITS;
-        let numbers = PublishingIds::start_after(last - 1, at(0)).expect("ids");
-        assert!(i64::try_from(numbers.last()).is_ok());
+        let ids = PublishingIds::start_after(last - 1, at(0)).expect("ids");
+        assert!(i64::try_from(ids.last()).is_ok());
         assert!(
             PublishingIds::start_after(last, at(0)).is_err()
                 && PublishingIds::start_after(u64::MAX, at(0)).is_err()
@@ -154,16 +154,16 @@ mod tests {
         assert!(PublishingIds::start_after(0, at(MAX_TICK + 1)).is_err());
         // A clock from before 2026 is one that is behind.
         let early = PublishingIds::start_after(0, Timestamp::from_millis(0)).expect("ids");
-        assert_eq!(early.begin >> COUNTER_BITS, 1);
+        assert_eq!(early.start >> COUNTER_BITS, 1);
     }
 
     #[test]
     fn a_producer_ends_before_its_ids_do() {
-        let mut numbers = PublishingIds::start_after(0, at(1)).expect("ids");
-        assert!(!numbers.is_running_low() && !numbers.has_issued_any());
-        numbers.next().expect("an id");
-        assert!(numbers.has_issued_any());
-        numbers.last = (numbers.last | COUNTER_END) - SPARE + 1;
-        assert!(numbers.is_running_low() && numbers.next().is_some());
+        let mut ids = PublishingIds::start_after(0, at(1)).expect("ids");
+        assert!(!ids.is_running_low() && !ids.has_issued_any());
+        ids.next().expect("an id");
+        assert!(ids.has_issued_any());
+        ids.last = (ids.last | MAX_COUNTER) - SPARE_IDS + 1;
+        assert!(ids.is_running_low() && ids.next().is_some());
     }
 }

@@ -26,19 +26,19 @@ pub(crate) const MAX_HELD_BYTES: usize = SIZE_BYTES + MAX_FRAME_BYTES + READ_BYT
 pub(crate) struct ReadBuffer {
     bytes: Vec<u8>,
     /// Where the current frame or piece starts in them.
-    begin: usize,
+    start: usize,
     /// Where it ends.
     end: usize,
     /// Bytes of the same frame that are still to come behind it.
-    rest: usize,
+    unread: usize,
 }
 
 impl ReadBuffer {
     /// Returns the buffer to read into, with spare capacity.
     pub(crate) fn reserve(&mut self) -> &mut Vec<u8> {
         if self.bytes.capacity() - self.bytes.len() < READ_BYTES {
-            self.bytes.drain(..self.begin);
-            (self.begin, self.end) = (0, self.end - self.begin);
+            self.bytes.drain(..self.start);
+            (self.start, self.end) = (0, self.end - self.start);
             if self.bytes.capacity() - self.bytes.len() < READ_BYTES {
                 self.bytes.reserve_exact(READ_BYTES);
             }
@@ -53,11 +53,11 @@ impl ReadBuffer {
     /// # Errors
     /// If the frame is larger than any that is read.
     pub(crate) fn advance(&mut self) -> Result<bool> {
-        self.begin = self.end;
-        if !self.skip(&mut { self.rest })? {
+        self.start = self.end;
+        if !self.skip(&mut { self.unread })? {
             return Ok(false);
         }
-        let mut input = Input(&self.bytes[self.begin..]);
+        let mut input = Input(&self.bytes[self.start..]);
         let (Some(size), key, version) = (input.u32(), input.u16(), input.u16()) else {
             return Ok(false);
         };
@@ -65,7 +65,7 @@ impl ReadBuffer {
         let frame_bytes = match (key, version) {
             _ if size < 4 => size,
             (Some(key), Some(version)) => match wire::delivery_header_bytes(key, version) {
-                Some(head) => size.min(head),
+                Some(header) => size.min(header),
                 None if size > MAX_FRAME_BYTES => {
                     return Err(frame_too_large_error(size, MAX_FRAME_BYTES));
                 }
@@ -73,18 +73,18 @@ impl ReadBuffer {
             },
             _ => return Ok(false),
         };
-        if self.bytes.len() - self.begin < SIZE_BYTES + frame_bytes {
+        if self.bytes.len() - self.start < SIZE_BYTES + frame_bytes {
             return Ok(false);
         }
-        self.begin += SIZE_BYTES;
-        self.end = self.begin + frame_bytes;
-        self.rest = size - frame_bytes;
+        self.start += SIZE_BYTES;
+        self.end = self.start + frame_bytes;
+        self.unread = size - frame_bytes;
         Ok(true)
     }
 
     /// Returns whether it is skipping the rest of an unwanted delivery.
-    pub(crate) fn is_passing(&self) -> bool {
-        self.rest > 0
+    pub(crate) fn is_skipping(&self) -> bool {
+        self.unread > 0
     }
 
     /// Parses the current frame.
@@ -94,7 +94,7 @@ impl ReadBuffer {
 
     /// Returns the bytes of the current frame or piece.
     pub(crate) fn current(&self) -> &[u8] {
-        &self.bytes[self.begin..self.end]
+        &self.bytes[self.start..self.end]
     }
 
     /// Moves to the next piece of the delivery; see [`current`](Self::current). Returns whether
@@ -103,15 +103,15 @@ impl ReadBuffer {
     /// # Errors
     /// If the frame ends before.
     pub(crate) fn advance_piece(&mut self, bytes: usize) -> Result<bool> {
-        self.begin = self.end;
-        if self.rest < bytes {
+        self.start = self.end;
+        if self.unread < bytes {
             return Err(protocol_error());
         }
-        if self.bytes.len() - self.begin < bytes {
+        if self.bytes.len() - self.start < bytes {
             return Ok(false);
         }
-        self.end = self.begin + bytes;
-        self.rest -= bytes;
+        self.end = self.start + bytes;
+        self.unread -= bytes;
         Ok(true)
     }
 
@@ -121,14 +121,14 @@ impl ReadBuffer {
     /// # Errors
     /// If the frame ends before.
     pub(crate) fn skip(&mut self, bytes: &mut usize) -> Result<bool> {
-        if self.rest < *bytes {
+        if self.unread < *bytes {
             return Err(protocol_error());
         }
-        let now = (*bytes).min(self.bytes.len() - self.end);
-        self.end += now;
-        self.begin = self.end;
-        self.rest -= now;
-        *bytes -= now;
+        let count = (*bytes).min(self.bytes.len() - self.end);
+        self.end += count;
+        self.start = self.end;
+        self.unread -= count;
+        *bytes -= count;
         Ok(*bytes == 0)
     }
 

@@ -13,22 +13,22 @@ use uuid::Uuid;
 
 /// Ids that are remembered of a stream: eight times what a partition may have confirmed beyond its
 /// checkpoint. There is room for so many that were read, and so many that this process stored.
-pub(crate) const REMEMBERED: usize = 8 << 16;
+pub(crate) const IDS_PER_STREAM: usize = 8 << 16;
 /// Ids that are remembered of all streams of a sink together: of more than eight each has less.
-pub(crate) const MOST_REMEMBERED: usize = 8 * REMEMBERED;
+pub(crate) const IDS_PER_SINK: usize = 8 * IDS_PER_STREAM;
 /// What an id takes, in bytes, in a set that has twice the places, of 17 bytes, and in a queue.
 const ID_BYTES: usize = 2 * 17 + 16;
 /// Most memory for what is known of a sink's streams, in bytes: ids that were read, and as many
 /// that
 /// were stored.
-pub(crate) const MAX_KNOWN_BYTES: usize = 2 * MOST_REMEMBERED * ID_BYTES;
-const _: () = assert!(MAX_KNOWN_BYTES == 400 << 20, "as the documents say");
+pub(crate) const MAX_MEMORY_BYTES: usize = 2 * IDS_PER_SINK * ID_BYTES;
+const _: () = assert!(MAX_MEMORY_BYTES == 400 << 20, "as the documents say");
 
 /// Returns how far back a stream is read: half of the remembered ids. That is four times what a
 /// partition may have confirmed beyond its checkpoint, because other partitions' messages lie
 /// between.
-fn read_back(remembered: usize) -> u64 {
-    u64::try_from(remembered / 2).unwrap_or(u64::MAX)
+fn count_read_back(capacity: usize) -> u64 {
+    u64::try_from(capacity / 2).unwrap_or(u64::MAX)
 }
 
 /// A bounded set of the most recent ids.
@@ -40,19 +40,19 @@ struct RecentIds {
 
 impl RecentIds {
     /// Adds an id, and forgets the oldest if there are more than `most`.
-    fn add(&mut self, id: u128, most: usize) {
+    fn add(&mut self, id: u128, capacity: usize) {
         if self.all.contains(&id) {
             return;
         }
         // Before there is one more: neither grows beyond its bound.
-        self.forget(most.saturating_sub(1));
+        self.forget(capacity.saturating_sub(1));
         self.all.insert(id);
         self.order.push_back(id);
     }
 
     /// Forgets the oldest ids until `most` are left.
-    fn forget(&mut self, most: usize) {
-        while self.order.len() > most
+    fn forget(&mut self, capacity: usize) {
+        while self.order.len() > capacity
             && let Some(oldest) = self.order.pop_front()
         {
             self.all.remove(&oldest);
@@ -60,10 +60,10 @@ impl RecentIds {
     }
 
     /// Keeps `most` ids and frees the memory of the others.
-    fn shrink(&mut self, most: usize) {
-        self.forget(most);
-        self.order.shrink_to(most);
-        self.all.shrink_to(most);
+    fn shrink(&mut self, capacity: usize) {
+        self.forget(capacity);
+        self.order.shrink_to(capacity);
+        self.all.shrink_to(capacity);
     }
 }
 
@@ -74,24 +74,24 @@ struct StreamIds {
     own: RecentIds,
     read: RecentIds,
     /// Offset behind what was read.
-    read_to: u64,
+    read_offset: u64,
 }
 
 /// Ids of the events that are in the sink's streams.
 pub(crate) struct StoredIds {
     /// How many ids of each stream are remembered.
-    remembered: AtomicUsize,
-    known: Mutex<HashMap<String, StreamIds>>,
+    capacity: AtomicUsize,
+    streams: Mutex<HashMap<String, StreamIds>>,
     /// Held by whoever reads a stream.
-    readers: Mutex<HashMap<String, ReadLock>>,
+    read_locks: Mutex<HashMap<String, ReadLock>>,
 }
 
 type ReadLock = Arc<tokio::sync::Mutex<()>>;
 
 impl Default for StoredIds {
     fn default() -> Self {
-        let remembered = AtomicUsize::new(REMEMBERED);
-        Self { remembered, known: Mutex::default(), readers: Mutex::default() }
+        let capacity = AtomicUsize::new(IDS_PER_STREAM);
+        Self { capacity, streams: Mutex::default(), read_locks: Mutex::default() }
     }
 }
 
@@ -99,11 +99,11 @@ impl StoredIds {
     /// Sets the streams, which share the capacity, and forgets all other streams.
     pub(crate) fn set_streams(&self, streams: &[String]) {
         // Collections grow by doubling.
-        let share = (MOST_REMEMBERED / streams.len().max(1)).clamp(1, REMEMBERED);
+        let share = (IDS_PER_SINK / streams.len().max(1)).clamp(1, IDS_PER_STREAM);
         let each = 1 << share.ilog2();
         let mut known = self.lock_streams();
         known.retain(|stream, _| streams.contains(stream));
-        if self.remembered.swap(each, Ordering::Relaxed) > each {
+        if self.capacity.swap(each, Ordering::Relaxed) > each {
             for known in known.values_mut() {
                 known.own.shrink(each);
                 known.read.shrink(each);
@@ -112,67 +112,69 @@ impl StoredIds {
     }
 
     fn capacity(&self) -> usize {
-        self.remembered.load(Ordering::Relaxed)
+        self.capacity.load(Ordering::Relaxed)
     }
 
     fn lock_streams(&self) -> MutexGuard<'_, HashMap<String, StreamIds>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn with<T>(&self, stream: &str, with: impl FnOnce(&mut StreamIds) -> T) -> T {
+    fn with_stream<T>(&self, stream: &str, action: impl FnOnce(&mut StreamIds) -> T) -> T {
         let mut known = self.lock_streams();
         if let Some(known) = known.get_mut(stream) {
-            return with(known);
+            return action(known);
         }
-        with(known.entry(stream.to_owned()).or_default())
+        action(known.entry(stream.to_owned()).or_default())
     }
 
     /// Returns whether the stream has the event.
     pub(crate) fn has(&self, stream: &str, id: &Uuid) -> bool {
         let id = id.as_u128();
-        self.with(stream, |known| known.own.all.contains(&id) || known.read.all.contains(&id))
+        self.with_stream(stream, |known| {
+            known.own.all.contains(&id) || known.read.all.contains(&id)
+        })
     }
 
     /// Returns whether the event was read, whoever stored it.
     pub(crate) fn has_read(&self, stream: &str, id: &Uuid) -> bool {
-        self.with(stream, |known| known.read.all.contains(&id.as_u128()))
+        self.with_stream(stream, |known| known.read.all.contains(&id.as_u128()))
     }
 
     /// Returns the lock to hold while reading a stream.
     pub(crate) fn read_lock_for(&self, stream: &str) -> ReadLock {
-        let mut readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(readers.entry(stream.to_owned()).or_default())
+        let mut read_locks = self.read_locks.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(read_locks.entry(stream.to_owned()).or_default())
     }
 
     /// Records that this process stored the event.
     pub(crate) fn add(&self, stream: &str, id: &Uuid) {
-        let most = self.capacity();
-        self.with(stream, |known| known.own.add(id.as_u128(), most));
+        let capacity = self.capacity();
+        self.with_stream(stream, |known| known.own.add(id.as_u128(), capacity));
     }
 
     /// Returns how far a stream has been read. Call it before querying the stream's end.
-    pub(crate) fn read_to(&self, stream: &str) -> u64 {
-        self.with(stream, |known| known.read_to)
+    pub(crate) fn read_offset(&self, stream: &str) -> u64 {
+        self.with_stream(stream, |known| known.read_offset)
     }
 
     /// Returns where to continue reading a stream. `before` is how far it had been read when its
     /// end was queried; other tasks may have read beyond that end since.
-    pub(crate) fn begin(&self, stream: &str, before: u64, end: u64) -> u64 {
-        self.with(stream, |known| {
-            if before > end {
+    pub(crate) fn choose_start_offset(&self, stream: &str, earlier_offset: u64, end: u64) -> u64 {
+        self.with_stream(stream, |known| {
+            if earlier_offset > end {
                 // It is shorter than what was read of it: it was deleted and made anew.
                 *known = StreamIds::default();
             }
-            known.read_to.max(end.saturating_sub(read_back(self.capacity())))
+            known.read_offset.max(end.saturating_sub(count_read_back(self.capacity())))
         })
     }
 
     /// Records the ids that were read, up to an offset.
     pub(crate) fn record_read(&self, stream: &str, end: u64, ids: impl Iterator<Item = Uuid>) {
-        let most = self.capacity();
-        self.with(stream, |known| {
-            ids.for_each(|id| known.read.add(id.as_u128(), most));
-            known.read_to = known.read_to.max(end);
+        let capacity = self.capacity();
+        self.with_stream(stream, |known| {
+            ids.for_each(|id| known.read.add(id.as_u128(), capacity));
+            known.read_offset = known.read_offset.max(end);
         });
     }
 
@@ -202,12 +204,12 @@ mod tests {
         for count in [8, 9, 200] {
             let streams: Vec<String> = (0..count).map(|n| format!("s-{n}")).collect();
             stored_ids.set_streams(&streams);
-            let most = (MOST_REMEMBERED / count) as u128 + 10;
+            let most = (IDS_PER_SINK / count) as u128 + 10;
             let ids = (0..most).map(Uuid::from_u128);
             ids.clone().for_each(|id| stored_ids.add("s-0", &id));
             stored_ids.record_read("s-0", 9, ids);
             assert!(
-                bytes(&stored_ids) * count <= MAX_KNOWN_BYTES,
+                bytes(&stored_ids) * count <= MAX_MEMORY_BYTES,
                 "{} for {count}",
                 bytes(&stored_ids)
             );
@@ -215,7 +217,7 @@ mod tests {
             assert!(!stored_ids.has("s-0", &first) && stored_ids.has("s-0", &last));
         }
         // So no stream is read from further back than it is remembered.
-        assert_eq!(stored_ids.begin("s-0", 0, 1 << 40), (1 << 40) - (16_384 / 2));
+        assert_eq!(stored_ids.choose_start_offset("s-0", 0, 1 << 40), (1 << 40) - (16_384 / 2));
         stored_ids.set_streams(&["t".to_owned()]);
         assert_eq!(bytes(&stored_ids), 0, "nothing is known of streams that are none any more");
     }
@@ -223,7 +225,7 @@ mod tests {
     #[test]
     fn the_oldest_is_forgotten_and_nothing_else() {
         let stored_ids = StoredIds::default();
-        let all = REMEMBERED as u128;
+        let all = IDS_PER_STREAM as u128;
         let id = Uuid::from_u128;
         (0..all).for_each(|n| stored_ids.add("s", &id(n)));
         stored_ids.add("s", &id(5));
@@ -237,24 +239,31 @@ mod tests {
         );
         assert!(stored_ids.has("s", &id(all + 7)));
         assert!(!stored_ids.has("t", &id(1)), "each stream by itself");
-        let sizes = stored_ids.with("s", |known| (known.own.all.len(), known.own.order.len()));
-        assert_eq!(sizes, (REMEMBERED, REMEMBERED));
+        let sizes =
+            stored_ids.with_stream("s", |known| (known.own.all.len(), known.own.order.len()));
+        assert_eq!(sizes, (IDS_PER_STREAM, IDS_PER_STREAM));
     }
 
     #[test]
     fn a_stream_is_read_on_where_reading_ended_but_never_from_too_far_back() {
         let stored_ids = StoredIds::default();
-        assert_eq!(stored_ids.begin("s", 0, 100), 0);
+        assert_eq!(stored_ids.choose_start_offset("s", 0, 100), 0);
         stored_ids.record_read("s", 80, std::iter::empty());
         stored_ids.record_read("s", 60, std::iter::empty());
-        assert_eq!((stored_ids.begin("s", 80, 100), stored_ids.begin("t", 0, 100)), (80, 0));
-        assert_eq!(stored_ids.begin("s", 80, 80 + READ_BACK + 3), 83);
+        assert_eq!(
+            (
+                stored_ids.choose_start_offset("s", 80, 100),
+                stored_ids.choose_start_offset("t", 0, 100)
+            ),
+            (80, 0)
+        );
+        assert_eq!(stored_ids.choose_start_offset("s", 80, 80 + READ_BACK + 3), 83);
         stored_ids.add("s", &Uuid::nil());
         // Another read on after this one's end was asked for: nothing is wrong with the stream.
-        assert_eq!(stored_ids.begin("s", 60, 70), 80);
+        assert_eq!(stored_ids.choose_start_offset("s", 60, 70), 80);
         assert!(stored_ids.has("s", &Uuid::nil()));
         assert_eq!(
-            stored_ids.begin("s", stored_ids.read_to("s"), 70),
+            stored_ids.choose_start_offset("s", stored_ids.read_offset("s"), 70),
             0,
             "it was deleted and made anew"
         );

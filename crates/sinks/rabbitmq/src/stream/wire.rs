@@ -12,7 +12,7 @@
 use bytes::{BufMut, BytesMut};
 
 /// Bytes of a chunk's head.
-pub(crate) const HEAD_BYTES: usize = 48;
+pub(crate) const CHUNK_HEADER_BYTES: usize = 48;
 
 /// Version of every command that is sent.
 const VERSION: u16 = 1;
@@ -83,9 +83,9 @@ pub(crate) enum StartOffset {
 
 impl Request<'_> {
     /// Writes the frame.
-    pub(crate) fn write(self, number: u32, into: &mut BytesMut) {
-        let begin = begin(into, self.key());
-        into.put_u32(number);
+    pub(crate) fn write(self, correlation_id: u32, into: &mut BytesMut) {
+        let start = begin_frame(into, self.key());
+        into.put_u32(correlation_id);
         match self {
             Self::PeerProperties { name } => {
                 let properties = [("product", "Postrider"), ("connection_name", name)];
@@ -134,7 +134,7 @@ impl Request<'_> {
                 write_text(into, "OK");
             }
         }
-        end(into, begin);
+        end_frame(into, start);
     }
 
     fn key(self) -> u16 {
@@ -155,12 +155,12 @@ impl Request<'_> {
 }
 
 /// Writes a frame with messages under their publishing ids.
-pub(crate) fn publish<'a>(
+pub(crate) fn write_publish<'a>(
     into: &mut BytesMut,
     publisher: u8,
     messages: impl ExactSizeIterator<Item = (u64, &'a [u8])>,
 ) {
-    let begin = begin(into, PUBLISH);
+    let start = begin_frame(into, PUBLISH);
     into.put_u8(publisher);
     into.put_u32(to_length(messages.len()));
     for (id, message) in messages {
@@ -168,42 +168,42 @@ pub(crate) fn publish<'a>(
         into.put_u32(to_length(message.len()));
         into.put_slice(message);
     }
-    end(into, begin);
+    end_frame(into, start);
 }
 
 /// Writes a request for more chunks.
 pub(crate) fn write_credit(into: &mut BytesMut, subscription: u8, credit: u16) {
-    let begin = begin(into, CREDIT);
+    let start = begin_frame(into, CREDIT);
     into.put_u8(subscription);
     into.put_u16(credit);
-    end(into, begin);
+    end_frame(into, start);
 }
 
 /// Writes a heartbeat.
 pub(crate) fn write_heartbeat(into: &mut BytesMut) {
-    let begin = begin(into, HEARTBEAT);
-    end(into, begin);
+    let start = begin_frame(into, HEARTBEAT);
+    end_frame(into, start);
 }
 
 /// Answers what the server proposed for the connection.
-pub(crate) fn tune(into: &mut BytesMut, frame_max: u32, heartbeat_s: u32) {
-    let begin = begin(into, TUNE);
+pub(crate) fn write_tune(into: &mut BytesMut, frame_max: u32, heartbeat_s: u32) {
+    let start = begin_frame(into, TUNE);
     into.put_u32(frame_max);
     into.put_u32(heartbeat_s);
-    end(into, begin);
+    end_frame(into, start);
 }
 
-fn begin(into: &mut BytesMut, key: u16) -> usize {
-    let begin = into.len();
+fn begin_frame(into: &mut BytesMut, key: u16) -> usize {
+    let start = into.len();
     into.put_u32(0);
     into.put_u16(key);
     into.put_u16(VERSION);
-    begin
+    start
 }
 
-fn end(into: &mut BytesMut, begin: usize) {
-    let size = to_length(into.len() - begin - 4).to_be_bytes();
-    into[begin..begin + 4].copy_from_slice(&size);
+fn end_frame(into: &mut BytesMut, start: usize) {
+    let size = to_length(into.len() - start - 4).to_be_bytes();
+    into[start..start + 4].copy_from_slice(&size);
 }
 
 /// Converts a length, which fits because a frame's size is bounded.
@@ -222,7 +222,7 @@ fn write_text(into: &mut BytesMut, text: &str) {
 pub(crate) enum Frame<'a> {
     /// To the request of that number; what follows the code is left to be read.
     Response {
-        number: u32,
+        correlation_id: u32,
         code: Code,
         rest: Input<'a>,
     },
@@ -230,15 +230,15 @@ pub(crate) enum Frame<'a> {
         frame_max: u32,
         heartbeat_s: u32,
     },
-    Confirmed(Vec<u64>),
-    Refused(Vec<(u64, Code)>),
+    PublishConfirm(Vec<u64>),
+    PublishError(Vec<(u64, Code)>),
     /// A chunk, of which the rest follows its head.
-    Delivered {
+    Deliver {
         subscription: u8,
-        head: &'a [u8],
+        header: &'a [u8],
     },
     /// A stream is not to be had any more as it was.
-    StreamChanged,
+    MetadataUpdate,
     Close {
         reason: String,
     },
@@ -249,7 +249,7 @@ pub(crate) enum Frame<'a> {
 /// Returns the bytes up to the end of the chunk header, if this frame is a delivery.
 pub(crate) fn delivery_header_bytes(key: u16, version: u16) -> Option<usize> {
     let before = if version > 1 { 2 + 2 + 1 + 8 } else { 2 + 2 + 1 };
-    (key == DELIVER).then_some(before + HEAD_BYTES)
+    (key == DELIVER).then_some(before + CHUNK_HEADER_BYTES)
 }
 
 /// Parses a frame without its size prefix. Returns `None` if it is malformed.
@@ -262,13 +262,13 @@ pub(crate) fn read(frame: &[u8]) -> Option<Frame<'_>> {
         PUBLISH_CONFIRM => {
             let _publisher = input.u8()?;
             let count = input.u32()?;
-            Frame::Confirmed((0..count).map(|_| input.u64()).collect::<Option<_>>()?)
+            Frame::PublishConfirm((0..count).map(|_| input.u64()).collect::<Option<_>>()?)
         }
         PUBLISH_ERROR => {
             let _publisher = input.u8()?;
             let count = input.u32()?;
             let refused = (0..count).map(|_| Some((input.u64()?, input.u16()?)));
-            Frame::Refused(refused.collect::<Option<_>>()?)
+            Frame::PublishError(refused.collect::<Option<_>>()?)
         }
         DELIVER => {
             let subscription = input.u8()?;
@@ -276,9 +276,9 @@ pub(crate) fn read(frame: &[u8]) -> Option<Frame<'_>> {
             if version > 1 {
                 input.u64()?;
             }
-            Frame::Delivered { subscription, head: input.0 }
+            Frame::Deliver { subscription, header: input.0 }
         }
-        METADATA_UPDATE => Frame::StreamChanged,
+        METADATA_UPDATE => Frame::MetadataUpdate,
         CLOSE => {
             let _correlation_id = input.u32()?;
             let _code = input.u16()?;
@@ -287,11 +287,11 @@ pub(crate) fn read(frame: &[u8]) -> Option<Frame<'_>> {
         key if key == RESPONSE | CREDIT => Frame::Other,
         // It has a code for each stream instead.
         key if key == RESPONSE | METADATA => {
-            Frame::Response { number: input.u32()?, code: OK, rest: input }
+            Frame::Response { correlation_id: input.u32()?, code: OK, rest: input }
         }
         // Version 3.10 answers this one without the bit of a response.
         key if key == PARTITIONS || key & RESPONSE != 0 => {
-            Frame::Response { number: input.u32()?, code: input.u16()?, rest: input }
+            Frame::Response { correlation_id: input.u32()?, code: input.u16()?, rest: input }
         }
         _ => Frame::Other,
     })
@@ -317,8 +317,8 @@ pub(crate) fn parse_node(input: &mut Input<'_>) -> Option<Node> {
 /// Parses the stream's leader, or the error code, from the metadata of one stream.
 pub(crate) fn parse_leader(input: &mut Input<'_>) -> Option<Result<Node, Code>> {
     let nodes = (0..input.u32()?).map(|_| {
-        let number = input.u16()?;
-        Some((number, (input.text()?.to_owned(), input.u32()?)))
+        let node_id = input.u16()?;
+        Some((node_id, (input.text()?.to_owned(), input.u32()?)))
     });
     let nodes: Vec<(u16, Node)> = nodes.collect::<Option<_>>()?;
     if input.u32()? == 0 {
@@ -330,7 +330,7 @@ pub(crate) fn parse_leader(input: &mut Input<'_>) -> Option<Result<Node, Code>> 
     if code != OK {
         return Some(Err(code));
     }
-    let leader = nodes.into_iter().find(|(number, _)| *number == leader);
+    let leader = nodes.into_iter().find(|(node_id, _)| *node_id == leader);
     Some(leader.map(|(_, node)| node).ok_or(NOT_AVAILABLE))
 }
 
@@ -380,7 +380,7 @@ mod tests {
         assert_eq!(&bytes[..], expected);
         bytes.clear();
         let messages = [(258, &b"xy"[..])];
-        publish(&mut bytes, 1, messages.into_iter());
+        write_publish(&mut bytes, 1, messages.into_iter());
         assert_eq!(bytes.len(), PUBLISH_OVERHEAD + MESSAGE_OVERHEAD + 2);
         let expected = b"\0\0\0\x17\0\x02\0\x01\x01\0\0\0\x01\0\0\0\0\0\0\x01\x02\0\0\0\x02xy";
         assert_eq!(&bytes[..], expected);
@@ -405,9 +405,9 @@ mod tests {
     #[test]
     fn frames_that_end_early_are_none() {
         let confirm = b"\0\x03\0\x01\x01\0\0\0\x02\0\0\0\0\0\0\0\x05\0\0\0\0\0\0\0\x06";
-        assert_eq!(read(confirm), Some(Frame::Confirmed(vec![5, 6])));
+        assert_eq!(read(confirm), Some(Frame::PublishConfirm(vec![5, 6])));
         let refused = b"\0\x04\0\x01\x01\0\0\0\x01\0\0\0\0\0\0\0\x05\0\x12";
-        assert_eq!(read(refused), Some(Frame::Refused(vec![(5, NO_PUBLISHER)])));
+        assert_eq!(read(refused), Some(Frame::PublishError(vec![(5, NO_PUBLISHER)])));
         for frame in [&confirm[..], &refused[..]] {
             for end in 0..frame.len() {
                 assert_eq!(read(&frame[..end]), None, "{end}");

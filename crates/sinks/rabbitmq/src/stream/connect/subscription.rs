@@ -11,18 +11,18 @@ use postrider_core::Result;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::Link;
+use super::Connection;
 use crate::stream::chunk::{Chunk, ChunkHeader, Entry};
 use crate::stream::error::{self, RequestError, protocol_error};
-use crate::stream::message_id::{ID_WITHIN, parse_message_id};
+use crate::stream::message_id::{MAX_BYTES_TO_ID, parse_message_id};
 use crate::stream::wire::{self, Frame, Request, StartOffset};
 
 /// Chunks that the server may send ahead of being read.
 const CREDIT: u16 = 4;
 /// A stream that sends nothing for this long counts as empty; the protocol has no other signal.
-const QUIET: Duration = Duration::from_secs(1);
+const EMPTY_STREAM_WAIT: Duration = Duration::from_secs(1);
 
-impl Link {
+impl Connection {
     /// Begins to read a stream; the chunks come by [`read_chunk`](Self::read_chunk).
     pub(crate) async fn subscribe(
         &mut self,
@@ -31,50 +31,50 @@ impl Link {
     ) -> Result<(), RequestError> {
         self.has_subscribed.store(true, Ordering::Relaxed);
         // Under a number that no other has: what still comes of an earlier one is passed.
-        self.subscriptions = self.subscriptions.wrapping_add(1);
+        self.subscription_id = self.subscription_id.wrapping_add(1);
         self.has_delivery = false;
-        let subscription = self.subscriptions;
+        let subscription = self.subscription_id;
         let request = Request::Subscribe { subscription, stream, from, credit: CREDIT };
-        self.request(request, |_| Some(())).await?.map_err(RequestError::Answer)
+        self.request(request, |_| Some(())).await?.map_err(RequestError::Refused)
     }
 
     /// Reads the next chunk. It may have any size, because it is never held in memory.
     pub(crate) async fn read_chunk(&mut self) -> Result<Chunk, RequestError> {
-        let current = self.subscriptions;
-        self.wait_anew();
-        let head = loop {
+        let current = self.subscription_id;
+        self.reset_deadline();
+        let header = loop {
             match self.read_frame().await? {
-                Frame::Delivered { subscription, head } if subscription == current => {
-                    break ChunkHeader::read(head).ok_or_else(protocol_error)?;
+                Frame::Deliver { subscription, header } if subscription == current => {
+                    break ChunkHeader::read(header).ok_or_else(protocol_error)?;
                 }
                 Frame::Close { reason } => return Err(error::closed_error(&reason).into()),
-                Frame::StreamChanged => return Err(error::stream_changed_error().into()),
+                Frame::MetadataUpdate => return Err(error::stream_changed_error().into()),
                 _ => {}
             }
         };
         let mut ids = Vec::new();
-        for _ in 0..head.entries {
+        for _ in 0..header.entries {
             ids.extend(self.read_entry_id().await?);
         }
         wire::write_credit(&mut self.outgoing, current, 1);
         self.flush().await?;
-        Ok(Chunk { end: head.end, ids })
+        Ok(Chunk { end_offset: header.end_offset, ids })
     }
 
     /// Reads the next entry of a chunk, and returns its message id if it has one.
     pub(super) async fn read_entry_id(&mut self) -> Result<Option<Uuid>> {
-        let mut head = [0; Entry::MAX_HEAD_BYTES];
+        let mut header = [0; Entry::MAX_HEADER_BYTES];
         let first = *self.read_piece(1).await?.first().ok_or_else(protocol_error)?;
-        let head = &mut head[..Entry::header_bytes(first)];
-        head[0] = first;
-        let rest = head.len() - 1;
-        head[1..].copy_from_slice(self.read_piece(rest).await?);
-        let (id, mut rest) = match Entry::read(head).ok_or_else(protocol_error)? {
+        let header = &mut header[..Entry::header_bytes(first)];
+        header[0] = first;
+        let rest = header.len() - 1;
+        header[1..].copy_from_slice(self.read_piece(rest).await?);
+        let (id, mut rest) = match Entry::read(header).ok_or_else(protocol_error)? {
             Entry::Message(bytes) => {
-                let begin = bytes.min(ID_WITHIN);
-                (parse_message_id(self.read_piece(begin).await?), bytes - begin)
+                let prefix_bytes = bytes.min(MAX_BYTES_TO_ID);
+                (parse_message_id(self.read_piece(prefix_bytes).await?), bytes - prefix_bytes)
             }
-            Entry::Packed(bytes) => (None, bytes),
+            Entry::SubBatch(bytes) => (None, bytes),
         };
         while !self.incoming.skip(&mut rest)? {
             self.fill_chunk().await?;
@@ -92,7 +92,7 @@ impl Link {
 
     /// Reads more of a chunk. The timeout applies to each piece, not to the whole chunk.
     async fn fill_chunk(&mut self) -> Result<()> {
-        self.wait_anew();
+        self.reset_deadline();
         self.fill().await
     }
 
@@ -100,7 +100,8 @@ impl Link {
     /// the chunk before it answers the next request.
     pub(crate) async fn has_messages(&mut self, stream: &str) -> Result<bool, RequestError> {
         self.subscribe(stream, StartOffset::Last).await?;
-        if let Ok(read) = timeout(QUIET.min(self.patience / 3), self.read_chunk()).await {
+        if let Ok(read) = timeout(EMPTY_STREAM_WAIT.min(self.timeout / 3), self.read_chunk()).await
+        {
             read?;
         }
         self.unsubscribe().await?;
@@ -109,7 +110,7 @@ impl Link {
 
     /// Ends reading.
     pub(crate) async fn unsubscribe(&mut self) -> Result<(), RequestError> {
-        let request = Request::Unsubscribe { subscription: self.subscriptions };
-        self.request(request, |_| Some(())).await?.map_err(RequestError::Answer)
+        let request = Request::Unsubscribe { subscription: self.subscription_id };
+        self.request(request, |_| Some(())).await?.map_err(RequestError::Refused)
     }
 }
