@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 
 /// The life that the library is given for every token. It only decides when the library asks
 /// again, which is the one way to hand it a new token.
-const ASK_AGAIN: Duration = Duration::from_secs(2);
+const TOKEN_LIFETIME: Duration = Duration::from_secs(2);
 
 /// Keeps the sink's token current. Clients log in again even while no event is sent.
 pub(crate) struct TokenKeeper {
@@ -27,8 +27,8 @@ impl TokenKeeper {
     }
 
     /// Waits for a valid token, and starts the renewals.
-    pub(crate) async fn ensure_token(&self, patience: Duration) -> Result<()> {
-        let mut token = self.credential.token_within(patience).await?;
+    pub(crate) async fn ensure_token(&self, timeout: Duration) -> Result<()> {
+        let mut token = self.credential.token_within(timeout).await?;
         let mut task = self.task.lock().unwrap_or_else(PoisonError::into_inner);
         if task.is_empty() {
             let credential = self.credential.clone();
@@ -47,14 +47,14 @@ impl TokenKeeper {
     }
 
     pub(crate) fn create_bearer(&self) -> Bearer {
-        Bearer { credential: self.credential.clone(), given: Mutex::default() }
+        Bearer { credential: self.credential.clone(), current: Mutex::default() }
     }
 }
 
 /// The token of one client.
 pub(crate) struct Bearer {
     credential: Credential,
-    given: Mutex<Option<AccessToken>>,
+    current: Mutex<Option<AccessToken>>,
 }
 
 impl Bearer {
@@ -62,20 +62,21 @@ impl Bearer {
     pub(crate) fn hand_over(&self) -> Option<OAuthToken> {
         let newest = self.credential.last_token()?;
         let token = newest.secret().expose().to_owned();
-        *self.given.lock().unwrap_or_else(PoisonError::into_inner) = Some(newest);
+        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(newest);
         // The library compares it with the wall clock.
-        let lifetime_ms = (UNIX_EPOCH.elapsed().ok()? + ASK_AGAIN).as_millis().try_into().ok()?;
+        let lifetime_ms =
+            (UNIX_EPOCH.elapsed().ok()? + TOKEN_LIFETIME).as_millis().try_into().ok()?;
         Some(OAuthToken { token, principal_name: "postrider".to_owned(), lifetime_ms })
     }
 
     /// Returns the token that the library has.
-    pub(crate) fn given(&self) -> Option<AccessToken> {
-        self.given.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(crate) fn current(&self) -> Option<AccessToken> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Records that a broker refused the login.
     pub(crate) fn reject(&self) {
-        if let Some(token) = self.given() {
+        if let Some(token) = self.current() {
             self.credential.reject(&token);
         }
     }

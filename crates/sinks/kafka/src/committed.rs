@@ -28,18 +28,18 @@ use crate::login::Login;
 /// Ids that are remembered: eight times what a partition may have confirmed beyond its checkpoint.
 /// It has room for so many that were read, and so many that this process committed; about 30 MiB
 /// for each when all are taken.
-pub(crate) const REMEMBERED: usize = 8 << 16;
+pub(crate) const MAX_IDS: usize = 8 << 16;
 /// Places of the topic that may hold so many: one id in each, and the end of a transaction.
-const PLACES: i64 = 2 * REMEMBERED as i64;
+const MAX_OFFSETS_BACK: i64 = 2 * MAX_IDS as i64;
 /// Notes stand in this partition of their topic.
 pub(crate) const NOTES_PARTITION: i32 = 0;
-const POLL: Duration = Duration::from_millis(50);
+const POLL_TIMEOUT: Duration = Duration::from_millis(50);
 /// How often a thread that waits for the reader checks again.
-const TURN: Duration = Duration::from_millis(5);
+const LOCK_POLL: Duration = Duration::from_millis(5);
 /// A reader that receives nothing for this long, while someone waits for it, is replaced.
-const STALE: Duration = Duration::from_secs(60);
-const IDS: u8 = 1;
-const MARK: u8 = 2;
+const MAX_SILENCE: Duration = Duration::from_secs(60);
+const IDS_NOTE: u8 = 1;
+const MARKER_NOTE: u8 = 2;
 
 /// A unique note that a relay writes and then reads back, to know that it has caught up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -57,13 +57,13 @@ impl Marker {
 
     /// Encodes the marker as a note.
     fn to_note(self) -> Vec<u8> {
-        [&[MARK], &self.0[..]].concat()
+        [&[MARKER_NOTE], &self.0[..]].concat()
     }
 }
 
 /// Encodes the ids of a transaction's events as a note.
 pub(crate) fn encode_note(ids: impl Iterator<Item = EventId>) -> Vec<u8> {
-    let mut note = vec![IDS];
+    let mut note = vec![IDS_NOTE];
     ids.for_each(|id| note.extend(id.as_uuid().as_bytes()));
     note
 }
@@ -82,7 +82,7 @@ impl RecentIds {
             return;
         }
         self.order.push_back(id);
-        if self.order.len() > REMEMBERED
+        if self.order.len() > MAX_IDS
             && let Some(oldest) = self.order.pop_front()
         {
             self.all.remove(&oldest);
@@ -90,9 +90,9 @@ impl RecentIds {
     }
 
     /// Inserts older ids before the current ones, as far as there is room.
-    fn put_before(&mut self, earlier: &Self) {
+    fn prepend(&mut self, earlier: &Self) {
         for id in earlier.order.iter().rev() {
-            if self.order.len() >= REMEMBERED {
+            if self.order.len() >= MAX_IDS {
                 break;
             }
             if self.all.insert(*id) {
@@ -105,15 +105,15 @@ impl RecentIds {
 /// The cached ids. Ids that this process committed are kept apart from ids that it read, because it
 /// reads its own ids long after committing them.
 #[derive(Default)]
-struct CacheState {
+struct State {
     own: RecentIds,
     read: RecentIds,
     /// Marks that are not found yet.
-    marks: HashSet<Marker>,
+    markers: HashSet<Marker>,
     /// When the reader got on last.
-    moved: Option<Instant>,
+    last_progress: Option<Instant>,
     /// Whether a mark was made since the reader last went back to check its offset.
-    is_check_due: bool,
+    must_verify: bool,
     /// The last record of a reader that was closed after it had found all marks.
     resume_at: Option<(i64, u64)>,
 }
@@ -121,22 +121,22 @@ struct CacheState {
 struct NoteReader {
     consumer: BaseConsumer<ClientListener>,
     /// What it read until it found a mark first: till then it knows less than others may have read.
-    first: Option<RecentIds>,
+    initial_ids: Option<RecentIds>,
     /// What the brokers refused last.
-    refusal: Option<KafkaError>,
+    last_error: Option<KafkaError>,
     /// When it got something last.
-    heard: Instant,
+    last_received: Instant,
     /// The offset of the last record that it read, and a hash of its time and content.
-    last: Option<(i64, u64)>,
+    last_record: Option<(i64, u64)>,
     /// Whether the next record must be that one.
-    is_checking: bool,
+    is_verifying: bool,
 }
 
 /// The ids of events that were committed last.
 #[derive(Default)]
 pub(crate) struct CommittedIds {
     /// Held for a moment.
-    known: Mutex<CacheState>,
+    state: Mutex<State>,
     /// Held while it is asked once.
     reader: Mutex<Option<NoteReader>>,
     hasher: RandomState,
@@ -145,32 +145,32 @@ pub(crate) struct CommittedIds {
 /// A marker that the reader is looking for.
 pub(crate) struct PendingMarker<'a> {
     committed: &'a CommittedIds,
-    mark: Marker,
+    marker: Marker,
 }
 
 impl PendingMarker<'_> {
     /// Encodes the marker as a note.
     pub(crate) fn to_note(&self) -> Vec<u8> {
-        self.mark.to_note()
+        self.marker.to_note()
     }
 }
 
 impl Drop for PendingMarker<'_> {
     fn drop(&mut self) {
-        self.committed.lock_state().marks.remove(&self.mark);
+        self.committed.lock_state().markers.remove(&self.marker);
     }
 }
 
 impl CommittedIds {
-    fn lock_state(&self) -> MutexGuard<'_, CacheState> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns whether the event was committed.
     pub(crate) fn has(&self, id: EventId) -> bool {
         let id = id.as_uuid().as_u128();
-        let known = self.lock_state();
-        known.own.all.contains(&id) || known.read.all.contains(&id)
+        let state = self.lock_state();
+        state.own.all.contains(&id) || state.read.all.contains(&id)
     }
 
     /// Records that this process committed the event.
@@ -179,12 +179,12 @@ impl CommittedIds {
     }
 
     /// Creates a marker and registers it at once, because another task's reading may find it first.
-    pub(crate) fn expect(&self) -> PendingMarker<'_> {
-        let mark = Marker::new();
-        let mut known = self.lock_state();
-        known.marks.insert(mark);
-        known.is_check_due = true;
-        PendingMarker { committed: self, mark }
+    pub(crate) fn register_marker(&self) -> PendingMarker<'_> {
+        let marker = Marker::new();
+        let mut state = self.lock_state();
+        state.markers.insert(marker);
+        state.must_verify = true;
+        PendingMarker { committed: self, marker }
     }
 
     /// Reads the notes of `scope` up to a committed marker. Blocks; concurrent callers share the
@@ -198,56 +198,57 @@ impl CommittedIds {
         expected: &PendingMarker<'_>,
         (topic, scope): (&str, &str),
         login: &Login,
-        patience: Duration,
+        timeout: Duration,
         is_over: impl Fn() -> bool,
     ) -> Result<()> {
-        let begun = Instant::now();
+        let start = Instant::now();
         loop {
-            let moved = {
-                let known = self.lock_state();
-                if !known.marks.contains(&expected.mark) {
+            let last_progress = {
+                let state = self.lock_state();
+                if !state.markers.contains(&expected.marker) {
                     return Ok(());
                 }
-                known.moved.map_or(begun, |moved| moved.max(begun))
+                state.last_progress.map_or(start, |last_progress| last_progress.max(start))
             };
             if is_over() {
                 return Err(Error::throttled(format!(
                     "the sink is still reading the ids of sent events from the topic {topic}"
                 )));
             }
-            let Some(mut place) = self.try_lock_reader() else {
-                if moved.elapsed() > patience * 2 {
+            let Some(mut slot) = self.try_lock_reader() else {
+                if last_progress.elapsed() > timeout * 2 {
                     return Err(stalled_error(topic, None));
                 }
-                thread::sleep(TURN);
+                thread::sleep(LOCK_POLL);
                 continue;
             };
-            if place.is_none() {
-                self.lock_state().is_check_due = false;
-                let last = self.lock_state().resume_at.take();
-                *place = Some(NoteReader::open(login, topic, last, patience)?);
-                self.lock_state().moved = Some(Instant::now());
+            if slot.is_none() {
+                self.lock_state().must_verify = false;
+                let last_record = self.lock_state().resume_at.take();
+                *slot = Some(NoteReader::open(login, topic, last_record, timeout)?);
+                self.lock_state().last_progress = Some(Instant::now());
                 continue;
             }
-            let Some(reader) = place.as_mut() else { continue };
-            if moved.elapsed() > patience {
+            let Some(reader) = slot.as_mut() else { continue };
+            if last_progress.elapsed() > timeout {
                 let error = stalled_error(topic, Some(reader));
-                if reader.heard.elapsed() > STALE {
-                    *place = None;
+                if reader.last_received.elapsed() > MAX_SILENCE {
+                    *slot = None;
                 }
                 return Err(error);
             }
-            if let Err(error) = self.poll_note(reader, (topic, scope), patience) {
+            if let Err(error) = self.poll_note(reader, (topic, scope), timeout) {
                 // It is not to go on behind what it does not know.
-                *place = None;
+                *slot = None;
                 return Err(error);
             }
             // A consumer gets new tokens only while it is polled. An idle one would keep trying to
             // log in with an expired token.
-            let has_caught_up = reader.first.is_none() && self.lock_state().marks.is_empty();
+            let has_caught_up =
+                reader.initial_ids.is_none() && self.lock_state().markers.is_empty();
             if login.tokens.is_some() && has_caught_up {
-                self.lock_state().resume_at = reader.last;
-                *place = None;
+                self.lock_state().resume_at = reader.last_record;
+                *slot = None;
             }
         }
     }
@@ -266,13 +267,18 @@ impl CommittedIds {
         &self,
         reader: &mut NoteReader,
         notes: (&str, &str),
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<()> {
         let (topic, scope) = notes;
-        let polled = reader.consumer.poll(POLL);
-        if std::mem::take(&mut self.lock_state().is_check_due) {
-            reader.is_checking = reader.last.is_some();
-            return assign(&reader.consumer, topic, reader.last.map(|last| last.0), patience);
+        let polled = reader.consumer.poll(POLL_TIMEOUT);
+        if std::mem::take(&mut self.lock_state().must_verify) {
+            reader.is_verifying = reader.last_record.is_some();
+            return assign(
+                &reader.consumer,
+                topic,
+                reader.last_record.map(|last_record| last_record.0),
+                timeout,
+            );
         }
         let record = match polled {
             Some(Ok(record)) => record,
@@ -285,23 +291,23 @@ impl CommittedIds {
             }
             // The client tries again by itself.
             Some(Err(error)) => {
-                reader.refusal = Some(error);
+                reader.last_error = Some(error);
                 return Ok(());
             }
             None => return Ok(()),
         };
         let content = (record.timestamp().to_millis(), record.payload());
-        let this = Some((record.offset(), self.hasher.hash_one(content)));
-        if std::mem::take(&mut reader.is_checking) && this != reader.last {
-            (reader.last, reader.first) = (None, Some(RecentIds::default()));
-            return assign(&reader.consumer, topic, None, patience);
+        let fingerprint = Some((record.offset(), self.hasher.hash_one(content)));
+        if std::mem::take(&mut reader.is_verifying) && fingerprint != reader.last_record {
+            (reader.last_record, reader.initial_ids) = (None, Some(RecentIds::default()));
+            return assign(&reader.consumer, topic, None, timeout);
         }
-        reader.last = this;
-        reader.refusal = None;
-        reader.consumer.context().is_well();
-        reader.heard = Instant::now();
-        let mut known = self.lock_state();
-        known.moved = Some(reader.heard);
+        reader.last_record = fingerprint;
+        reader.last_error = None;
+        reader.consumer.context().clear_errors();
+        reader.last_received = Instant::now();
+        let mut state = self.lock_state();
+        state.last_progress = Some(reader.last_received);
         if record.key() != Some(scope.as_bytes()) {
             return Ok(());
         }
@@ -311,12 +317,12 @@ impl CommittedIds {
             return Ok(());
         }
         match record.payload().unwrap_or_default().split_first() {
-            Some((&IDS, ids)) => {
-                let read = reader.first.as_mut().unwrap_or(&mut known.read);
+            Some((&IDS_NOTE, ids)) => {
+                let read = reader.initial_ids.as_mut().unwrap_or(&mut state.read);
                 let (ids, _) = ids.as_chunks();
                 ids.iter().for_each(|id| read.add(u128::from_be_bytes(*id)));
             }
-            Some((&MARK, found)) => known.handle_marker(found, &mut reader.first),
+            Some((&MARKER_NOTE, found)) => state.handle_marker(found, &mut reader.initial_ids),
             _ => {
                 return Err(Error::throttled(format!(
                     "the topic {topic} has a record from a newer version of Postrider; upgrade \
@@ -328,18 +334,18 @@ impl CommittedIds {
     }
 }
 
-impl CacheState {
+impl State {
     /// Handles a marker that was read. If it was expected, all notes before it are now known.
-    fn handle_marker(&mut self, mark: &[u8], first: &mut Option<RecentIds>) {
-        let Ok(mark) = mark.try_into().map(Marker) else { return };
-        if !self.marks.contains(&mark) {
+    fn handle_marker(&mut self, marker: &[u8], initial_ids: &mut Option<RecentIds>) {
+        let Ok(marker) = marker.try_into().map(Marker) else { return };
+        if !self.markers.contains(&marker) {
             return;
         }
-        if let Some(mut ids) = first.take() {
-            ids.put_before(&self.read);
+        if let Some(mut ids) = initial_ids.take() {
+            ids.prepend(&self.read);
             self.read = ids;
         }
-        self.marks.remove(&mark);
+        self.markers.remove(&marker);
     }
 }
 
@@ -349,12 +355,12 @@ fn is_denied(error: &KafkaError) -> bool {
 
 /// Returns the error for a reader that has received nothing for too long.
 fn stalled_error(topic: &str, reader: Option<&NoteReader>) -> Error {
-    let (all_down, complaint) =
+    let (all_down, client_error) =
         reader.map_or((false, None), |one| one.consumer.context().read_health());
-    let refusal = reader.and_then(|one| one.refusal.as_ref());
+    let last_error = reader.and_then(|one| one.last_error.as_ref());
     let text = format!("timed out reading the ids of sent events from the topic {topic}");
     let error = if all_down { Error::transient(text) } else { Error::throttled(text) };
-    match refusal.map(ToString::to_string).or(complaint) {
+    match last_error.map(ToString::to_string).or(client_error) {
         Some(why) => error.with_source(why),
         None => error,
     }
@@ -365,18 +371,25 @@ impl NoteReader {
     fn open(
         login: &Login,
         topic: &str,
-        last: Option<(i64, u64)>,
-        patience: Duration,
+        last_record: Option<(i64, u64)>,
+        timeout: Duration,
     ) -> Result<Self> {
         let consumer = create_consumer(login)?;
-        let begun = Instant::now();
-        while consumer.context().is_waiting_for_token() && begun.elapsed() < patience {
-            let _ = consumer.poll(TURN);
+        let start = Instant::now();
+        while consumer.context().is_waiting_for_token() && start.elapsed() < timeout {
+            let _ = consumer.poll(LOCK_POLL);
         }
-        assign(&consumer, topic, last.map(|last| last.0), patience)?;
-        let first = last.is_none().then(RecentIds::default);
-        let heard = Instant::now();
-        Ok(Self { consumer, first, refusal: None, heard, last, is_checking: last.is_some() })
+        assign(&consumer, topic, last_record.map(|last_record| last_record.0), timeout)?;
+        let initial_ids = last_record.is_none().then(RecentIds::default);
+        let last_received = Instant::now();
+        Ok(Self {
+            consumer,
+            initial_ids,
+            last_error: None,
+            last_received,
+            last_record,
+            is_verifying: last_record.is_some(),
+        })
     }
 }
 
@@ -398,8 +411,8 @@ fn create_consumer(login: &Login) -> Result<BaseConsumer<ClientListener>> {
     ] {
         client.set(name, value);
     }
-    let made = BaseConsumer::from_config_and_context(&client, ClientListener::new(login));
-    made.map_err(|error| metadata_error(&error, (false, None)))
+    let consumer = BaseConsumer::from_config_and_context(&client, ClientListener::new(login));
+    consumer.map_err(|error| metadata_error(&error, (false, None)))
 }
 
 /// Lets the consumer read from an offset, or else from as far back as the memory reaches.
@@ -407,17 +420,17 @@ fn assign(
     consumer: &BaseConsumer<ClientListener>,
     topic: &str,
     offset: Option<i64>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<()> {
     let failed = |error| metadata_error(&error, (false, None));
     let find_start = || {
-        let range = consumer.fetch_watermarks(topic, NOTES_PARTITION, patience);
-        range.map(|(first, end)| first.max(end - PLACES))
+        let range = consumer.fetch_watermarks(topic, NOTES_PARTITION, timeout);
+        range.map(|(low, high)| low.max(high - MAX_OFFSETS_BACK))
     };
     let from = Offset::Offset(offset.map_or_else(find_start, Ok).map_err(failed)?);
-    let mut places = TopicPartitionList::new();
-    places.add_partition_offset(topic, NOTES_PARTITION, from).map_err(failed)?;
-    consumer.assign(&places).map_err(failed)
+    let mut partitions = TopicPartitionList::new();
+    partitions.add_partition_offset(topic, NOTES_PARTITION, from).map_err(failed)?;
+    consumer.assign(&partitions).map_err(failed)
 }
 
 impl ConsumerContext for ClientListener {}
@@ -434,42 +447,42 @@ mod tests {
     #[test]
     fn the_oldest_is_forgotten_and_nothing_else() {
         let committed = CommittedIds::default();
-        let all = REMEMBERED as u128;
+        let all = MAX_IDS as u128;
         (0..all).for_each(|n| committed.add(id(n)));
         committed.add(id(5));
-        assert!(committed.has(id(0)) && committed.lock_state().own.all.len() == REMEMBERED);
+        assert!(committed.has(id(0)) && committed.lock_state().own.all.len() == MAX_IDS);
         committed.add(id(all));
         assert!(!committed.has(id(0)) && committed.has(id(1)) && committed.has(id(all)));
         let lens = |ids: &RecentIds| (ids.all.len(), ids.order.len());
-        assert_eq!(lens(&committed.lock_state().own), (REMEMBERED, REMEMBERED));
+        assert_eq!(lens(&committed.lock_state().own), (MAX_IDS, MAX_IDS));
     }
 
     #[test]
     fn a_reader_that_begins_anew_takes_nothing_from_what_is_known() {
         let committed = CommittedIds::default();
-        let all = REMEMBERED as u128;
-        let mark = committed.expect();
-        let mut known = committed.lock_state();
-        (0..all).for_each(|n| known.read.add(n));
+        let all = MAX_IDS as u128;
+        let marker = committed.register_marker();
+        let mut state = committed.lock_state();
+        (0..all).for_each(|n| state.read.add(n));
         // It reads what had been forgotten, and does not get to what others know.
-        let mut first = Some(RecentIds::default());
-        (all..all + 9).for_each(|n| first.as_mut().expect("begun").add(n));
-        known.handle_marker(&[0; 16], &mut first);
-        assert!(first.is_some() && known.read.all.contains(&0));
-        known.handle_marker(&mark.mark.0, &mut first);
-        assert!(first.is_none() && known.marks.is_empty());
-        assert_eq!(known.read.order.front(), Some(&9));
-        assert_eq!(known.read.order.back(), Some(&(all + 8)));
-        assert_eq!((known.read.all.len(), known.read.order.len()), (REMEMBERED, REMEMBERED));
+        let mut initial_ids = Some(RecentIds::default());
+        (all..all + 9).for_each(|n| initial_ids.as_mut().expect("begun").add(n));
+        state.handle_marker(&[0; 16], &mut initial_ids);
+        assert!(initial_ids.is_some() && state.read.all.contains(&0));
+        state.handle_marker(&marker.marker.0, &mut initial_ids);
+        assert!(initial_ids.is_none() && state.markers.is_empty());
+        assert_eq!(state.read.order.front(), Some(&9));
+        assert_eq!(state.read.order.back(), Some(&(all + 8)));
+        assert_eq!((state.read.all.len(), state.read.order.len()), (MAX_IDS, MAX_IDS));
     }
 
     #[test]
     fn nobody_looks_for_a_mark_that_was_given_up() {
         let committed = CommittedIds::default();
-        let kept = committed.expect();
-        let given_up = committed.expect();
+        let kept = committed.register_marker();
+        let given_up = committed.register_marker();
         drop(given_up);
-        assert_eq!(committed.lock_state().marks, HashSet::from([kept.mark]));
+        assert_eq!(committed.lock_state().markers, HashSet::from([kept.marker]));
     }
 
     #[test]

@@ -16,20 +16,22 @@ use rdkafka::client::{ClientContext, OAuthToken};
 use rdkafka::config::{FromClientConfigAndContext, RDKafkaLogLevel};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{DeliveryResult, Message, OwnedHeaders};
-use rdkafka::producer::{BaseRecord, Producer, ProducerContext, PurgeConfig, ThreadedProducer};
+use rdkafka::producer::{
+    BaseRecord, Producer as _, ProducerContext, PurgeConfig, ThreadedProducer,
+};
 use tokio::sync::oneshot;
 
 use crate::bearer::{Bearer, TokenKeeper};
 use crate::error::create_error;
-use crate::reports::{Answer, SendResult, Ticket};
 use crate::login::{BatchMode, Credentials, Login};
 use crate::overrides::RETRY_BACKOFF_MS;
+use crate::reports::{DeliveryReport, SendResult, Ticket};
 
 /// How long a retired producer's requests may wait for their answers. The client retries none of
 /// them in this time: see `overrides::RETRY_BACKOFF_MS`, less a fifth for jitter.
-const ANSWERED_WITHIN: Duration = Duration::from_millis(100);
+const PURGE_DELAY: Duration = Duration::from_millis(100);
 const _: () = assert!(
-    ANSWERED_WITHIN.as_millis() * 5 < RETRY_BACKOFF_MS as u128 * 4,
+    PURGE_DELAY.as_millis() * 5 < RETRY_BACKOFF_MS as u128 * 4,
     "nothing is sent again by then"
 );
 /// So much of a token identifies it in a text, and also the earlier tokens of its issuer.
@@ -40,26 +42,27 @@ const MAX_KNOWN_TOPICS: usize = 4_096;
 const NO_OFFSET: i64 = -1001;
 
 /// Where a record's result is sent.
-pub(crate) enum ReplySender {
-    Alone(oneshot::Sender<SendResult>),
-    OfMany(Ticket),
+pub(crate) enum ReportTarget {
+    Oneshot(oneshot::Sender<SendResult>),
+    Queue(Ticket),
 }
 
-impl ReplySender {
+impl ReportTarget {
     fn reply(self, result: SendResult, partition: Option<i32>) {
         match self {
             // Nobody may wait any more.
-            Self::Alone(waiter) => drop(waiter.send(result)),
-            Self::OfMany(mut ticket) => {
-                ticket.answer = ticket.answer.map(|own| Answer { result, partition, ..own });
+            Self::Oneshot(target) => drop(target.send(result)),
+            Self::Queue(mut ticket) => {
+                ticket.report =
+                    ticket.report.map(|own| DeliveryReport { result, partition, ..own });
             }
         }
     }
 
     /// Drops the sender without sending a result.
-    fn forget(&mut self) {
-        if let Self::OfMany(ticket) = self {
-            ticket.answer = None;
+    fn disarm(&mut self) {
+        if let Self::Queue(ticket) = self {
+            ticket.report = None;
         }
     }
 }
@@ -82,7 +85,7 @@ pub(crate) struct OutgoingRecord<'a> {
 pub(crate) struct ClientListener {
     health: Mutex<ClientHealth>,
     /// Whether `health` may hold something. It saves each confirmation the lock.
-    has_complained: AtomicBool,
+    has_error: AtomicBool,
     bearer: Option<Bearer>,
 }
 
@@ -101,12 +104,12 @@ impl ClientListener {
 
     /// Returns whether the client cannot connect because it has not asked for its token yet.
     pub(crate) fn is_waiting_for_token(&self) -> bool {
-        self.bearer.as_ref().is_some_and(|bearer| bearer.given().is_none())
+        self.bearer.as_ref().is_some_and(|bearer| bearer.current().is_none())
     }
 
     /// A broker's refusal may repeat the token, and the library may have cut it short.
     fn hide_token(&self, text: &str) -> String {
-        let Some(token) = self.bearer.as_ref().and_then(Bearer::given) else {
+        let Some(token) = self.bearer.as_ref().and_then(Bearer::current) else {
             return text.to_owned();
         };
         let start = String::from_iter(token.secret().expose().chars().take(TOKEN_START_CHARS));
@@ -125,10 +128,10 @@ impl ClientListener {
     }
 
     /// Records that the brokers have answered.
-    pub(crate) fn is_well(&self) {
-        if self.has_complained.load(Ordering::Acquire) {
+    pub(crate) fn clear_errors(&self) {
+        if self.has_error.load(Ordering::Acquire) {
             let mut health = self.lock_health();
-            self.has_complained.store(false, Ordering::Release);
+            self.has_error.store(false, Ordering::Release);
             *health = ClientHealth::default();
         }
     }
@@ -156,7 +159,7 @@ impl ClientContext for ClientListener {
             bearer.reject();
         }
         let mut health = self.lock_health();
-        self.has_complained.store(true, Ordering::Release);
+        self.has_error.store(true, Ordering::Release);
         if code == Some(RDKafkaErrorCode::AllBrokersDown) {
             health.all_down = true;
             // What was said before tells why.
@@ -169,21 +172,21 @@ impl ClientContext for ClientListener {
 }
 
 impl ProducerContext for ClientListener {
-    type DeliveryOpaque = Box<ReplySender>;
+    type DeliveryOpaque = Box<ReportTarget>;
 
-    fn delivery(&self, result: &DeliveryResult<'_>, waiter: Self::DeliveryOpaque) {
+    fn delivery(&self, result: &DeliveryResult<'_>, target: Self::DeliveryOpaque) {
         let answer = match result {
             // The client confirms a failed request if the next one succeeds. That is wrong if the
             // broker had no state for this producer, and so accepted any sequence number.
             Ok(record) if record.offset() == NO_OFFSET => Err(RDKafkaErrorCode::Inconsistent),
             Ok(_) => {
-                self.is_well();
+                self.clear_errors();
                 Ok(())
             }
             Err((error, _)) => Err(error.rdkafka_error_code().unwrap_or(RDKafkaErrorCode::Unknown)),
         };
         let (Ok(record) | Err((_, record))) = result;
-        waiter.reply(answer, Some(record.partition()).filter(|partition| *partition >= 0));
+        target.reply(answer, Some(record.partition()).filter(|partition| *partition >= 0));
     }
 }
 
@@ -196,9 +199,9 @@ struct KnownTopic {
 }
 
 /// A producer.
-pub(crate) struct Link {
+pub(crate) struct Producer {
     /// Only its end takes it.
-    producer: Option<Arc<ThreadedProducer<ClientListener>>>,
+    inner: Option<Arc<ThreadedProducer<ClientListener>>>,
     is_retired: AtomicBool,
     /// Held while a run is enqueued, so that no purge takes only its first events.
     enqueuing: Mutex<()>,
@@ -210,16 +213,16 @@ pub(crate) struct Link {
     credentials: Option<Arc<Credentials>>,
 }
 
-impl Link {
+impl Producer {
     /// Creates a producer, which connects by itself. Blocks while it reads certificate files.
     ///
     /// # Errors
     /// `Transient`, as a file may be replaced at this very moment.
     pub(crate) fn open(config: &ClientConfig, login: &Login) -> Result<Self> {
         let made = ThreadedProducer::from_config_and_context(config, ClientListener::new(login));
-        let producer = Some(Arc::new(made.map_err(|error| create_error(&error))?));
+        let inner = Some(Arc::new(made.map_err(|error| create_error(&error))?));
         Ok(Self {
-            producer,
+            inner,
             is_retired: AtomicBool::new(false),
             enqueuing: Mutex::default(),
             mode: BatchMode::Full,
@@ -235,10 +238,10 @@ impl Link {
         let opened = tokio::task::spawn_blocking(move || {
             login.read_files()?;
             let credentials = login.load_credentials();
-            let mut link = Self::open(&login.producer_config(mode), &login)?;
-            link.mode = mode;
-            link.credentials = Some(credentials);
-            Ok(link)
+            let mut producer = Self::open(&login.producer_config(mode), &login)?;
+            producer.mode = mode;
+            producer.credentials = Some(credentials);
+            Ok(producer)
         });
         opened.await.map_err(|error| Error::transient("connect to Kafka").with_source(error))?
     }
@@ -247,13 +250,13 @@ impl Link {
     /// reconnects by itself, but always with the password and certificates of its start.
     pub(crate) fn needs_new_credentials(&self, login: &Login) -> bool {
         let Some(own) = &self.credentials else { return false };
-        let (_, complaint) = self.health();
-        complaint.is_some() && !Arc::ptr_eq(own, &login.load_credentials())
+        let (_, last_error) = self.health();
+        last_error.is_some() && !Arc::ptr_eq(own, &login.load_credentials())
     }
 
     /// Returns the producer, for metadata requests.
-    pub(crate) fn producer(&self) -> &ThreadedProducer<ClientListener> {
-        self.producer.as_ref().expect("only its end takes it")
+    pub(crate) fn inner(&self) -> &ThreadedProducer<ClientListener> {
+        self.inner.as_ref().expect("only its end takes it")
     }
 
     /// Returns whether events can be sent. This also detects a producer with a fatal error.
@@ -270,13 +273,13 @@ impl Link {
 
     /// Returns the description of the producer's fatal error, if it had one.
     pub(crate) fn fatal_reason(&self) -> Option<String> {
-        let (code, text) = self.producer().client().fatal_error()?;
+        let (code, text) = self.inner().client().fatal_error()?;
         Some(format!("{code:?}: {text}"))
     }
 
     /// Returns the code of the producer's fatal error, if it had one.
     pub(crate) fn fatal_code(&self) -> Option<RDKafkaErrorCode> {
-        self.producer().client().fatal_error().map(|(code, _)| code)
+        self.inner().client().fatal_error().map(|(code, _)| code)
     }
 
     /// Stops accepting events and drops those not yet sent. Sent events are answered soon, or else
@@ -293,13 +296,13 @@ impl Link {
             return;
         }
         let all = || PurgeConfig::default().queue().inflight().non_blocking();
-        let Some(producer) = self.producer.clone() else { return };
+        let Some(inner) = self.inner.clone() else { return };
         let later = thread::Builder::new().name("kafka end".to_owned()).spawn(move || {
-            thread::sleep(ANSWERED_WITHIN);
-            producer.purge(all());
+            thread::sleep(PURGE_DELAY);
+            inner.purge(all());
         });
         if later.is_err() {
-            self.producer().purge(all());
+            self.inner().purge(all());
         }
     }
 
@@ -317,13 +320,13 @@ impl Link {
 
     /// Fails the records that wait to be sent.
     pub(crate) fn purge_queue(&self) {
-        self.producer().purge(PurgeConfig::default().queue().non_blocking());
+        self.inner().purge(PurgeConfig::default().queue().non_blocking());
     }
 
     /// Like [`Self::retire`], but returns only when nothing more is sent. Blocks briefly.
     pub(crate) fn end(&self) {
         self.mark_retired();
-        self.producer().purge(PurgeConfig::default().queue().inflight());
+        self.inner().purge(PurgeConfig::default().queue().inflight());
     }
 
     /// Hands a record to the client; its answer comes later.
@@ -334,8 +337,8 @@ impl Link {
         &self,
         outgoing: OutgoingRecord<'_>,
     ) -> std::result::Result<oneshot::Receiver<SendResult>, RDKafkaErrorCode> {
-        let (waiter, answer) = oneshot::channel();
-        self.enqueue(outgoing, ReplySender::Alone(waiter)).map(|()| answer)
+        let (target, answer) = oneshot::channel();
+        self.enqueue(outgoing, ReportTarget::Oneshot(target)).map(|()| answer)
     }
 
     /// Like [`Self::send`], for a record of a batch whose results arrive in one inbox.
@@ -343,30 +346,30 @@ impl Link {
     /// # Errors
     /// The client's own refusal; then no answer comes.
     pub(crate) fn send_for(&self, outgoing: OutgoingRecord<'_>, ticket: Ticket) -> SendResult {
-        self.enqueue(outgoing, ReplySender::OfMany(ticket))
+        self.enqueue(outgoing, ReportTarget::Queue(ticket))
     }
 
-    fn enqueue(&self, outgoing: OutgoingRecord<'_>, waiter: ReplySender) -> SendResult {
-        let mut record = BaseRecord::with_opaque_to(outgoing.topic, Box::new(waiter))
+    fn enqueue(&self, outgoing: OutgoingRecord<'_>, target: ReportTarget) -> SendResult {
+        let mut record = BaseRecord::with_opaque_to(outgoing.topic, Box::new(target))
             .key(outgoing.key.as_bytes())
             .headers(outgoing.headers);
         record.payload = outgoing.value;
         record.timestamp = outgoing.time_ms;
         record.partition = outgoing.partition;
-        self.producer().send(record).map_err(|(error, mut back)| {
-            back.delivery_opaque.forget();
+        self.inner().send(record).map_err(|(error, mut back)| {
+            back.delivery_opaque.disarm();
             error.rdkafka_error_code().unwrap_or(RDKafkaErrorCode::Unknown)
         })
     }
 
     /// Returns whether all brokers are down, and the client's last error.
     pub(crate) fn health(&self) -> (bool, Option<String>) {
-        self.producer().client().context().read_health()
+        self.inner().client().context().read_health()
     }
 
     /// Notes that a broker answered. Returns whether it is the first time.
     pub(crate) fn mark_reachable(&self) -> bool {
-        let client = self.producer().client();
+        let client = self.inner().client();
         client.context().lock_health().all_down = false;
         let id = client.fetch_cluster_id(Duration::ZERO).unwrap_or_default();
         self.is_apache_kafka.set(is_apache_kafkas_id(&id)).is_ok()
@@ -396,7 +399,7 @@ impl Link {
     }
 
     /// Makes the next call check the topic again.
-    pub(crate) fn forget(&self, topic: &str) {
+    pub(crate) fn forget_topic(&self, topic: &str) {
         if let Some(known) = self.lock_topics().get_mut(topic) {
             known.is_current = false;
         }
@@ -412,20 +415,20 @@ fn is_apache_kafkas_id(id: &str) -> bool {
     id.len() == 22 && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
-impl Drop for Link {
+impl Drop for Producer {
     /// Drops the producer in the background, because that waits for its threads.
     fn drop(&mut self) {
         self.retire();
-        let producer = self.producer.take();
+        let inner = self.inner.take();
         // If no thread can be started, it ends here.
-        let _ = thread::Builder::new().name("kafka end".to_owned()).spawn(move || drop(producer));
+        let _ = thread::Builder::new().name("kafka end".to_owned()).spawn(move || drop(inner));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::reports::Inbox;
+    use crate::reports::ReportQueue;
     use crate::wait::wait_for;
 
     #[test]
@@ -433,8 +436,8 @@ mod tests {
         let mut config = ClientConfig::new();
         config.set("bootstrap.servers", "127.0.0.1:1").set("queue.buffering.max.messages", "1");
         let login = Login::new(&crate::config::KafkaConfig::new("127.0.0.1:1")).expect("valid");
-        let link = Link::open(&config, &login).expect("it connects later");
-        let inbox = Arc::new(Inbox::default());
+        let producer = Producer::open(&config, &login).expect("it connects later");
+        let reports = Arc::new(ReportQueue::default());
         let outgoing = || OutgoingRecord {
             topic: "orders",
             partition: None,
@@ -443,12 +446,12 @@ mod tests {
             headers: OwnedHeaders::new(),
             time_ms: None,
         };
-        link.send_for(outgoing(), inbox.issue_ticket(0)).expect("there is a place");
-        let refused = link.send_for(outgoing(), inbox.issue_ticket(1));
+        producer.send_for(outgoing(), reports.issue_ticket(0)).expect("there is a place");
+        let refused = producer.send_for(outgoing(), reports.issue_ticket(1));
         assert_eq!(refused, Err(RDKafkaErrorCode::QueueFull));
-        assert!(inbox.take_answers().is_empty(), "who was refused may try again");
-        drop(link);
-        wait_for(Duration::from_secs(60), inbox.wait()).expect("a result");
-        assert!(matches!(inbox.take_answers()[..], [Answer { result: Err(_), .. }]));
+        assert!(reports.take_all().is_empty(), "who was refused may try again");
+        drop(producer);
+        wait_for(Duration::from_secs(60), reports.wait()).expect("a result");
+        assert!(matches!(reports.take_all()[..], [DeliveryReport { result: Err(_), .. }]));
     }
 }

@@ -87,7 +87,7 @@ pub(crate) fn delivery_error(code: Code, topic: &str, health: (bool, Option<Stri
 }
 
 fn classify_delivery(code: Code, topic: &str, health: (bool, Option<String>)) -> Error {
-    let (all_down, complaint) = health;
+    let (all_down, last_error) = health;
     let error = match code {
         // The next look tells whether it stays missing.
         _ if is_missing(code) => return unroutable_error(Unroutable::Retry, topic),
@@ -130,7 +130,7 @@ fn classify_delivery(code: Code, topic: &str, health: (bool, Option<String>)) ->
         }
         Code::MessageTimedOut | Code::RequestTimedOut | Code::OperationTimedOut if all_down => {
             Error::transient(format!("no broker can be reached; {UNKNOWN}"))
-                .with_code(complaint.as_deref().and_then(classify_complaint))
+                .with_code(last_error.as_deref().and_then(classify_client_error))
         }
         // One partition alone may be silent.
         Code::MessageTimedOut | Code::RequestTimedOut | Code::OperationTimedOut => {
@@ -149,7 +149,7 @@ fn classify_delivery(code: Code, topic: &str, health: (bool, Option<String>)) ->
         _ => Error::transient(format!("the topic {topic} did not confirm the event; {UNKNOWN}"))
             .with_source(code.to_string()),
     };
-    match complaint.filter(|_| !matches!(error.kind(), ErrorKind::Permanent)) {
+    match last_error.filter(|_| !matches!(error.kind(), ErrorKind::Permanent)) {
         Some(text) => change_kind(&error, error.kind()).with_source(text),
         None => error,
     }
@@ -166,7 +166,7 @@ pub(crate) fn metadata_error(error: &KafkaError, health: (bool, Option<String>))
     let code = error.rdkafka_error_code().map_or_else(String::new, |code| code.to_string());
     let asked = Error::transient("connect to Kafka: no broker answered in time");
     asked
-        .with_code(health.1.as_deref().and_then(classify_complaint))
+        .with_code(health.1.as_deref().and_then(classify_client_error))
         .with_source(health.1.unwrap_or(code))
 }
 
@@ -200,7 +200,7 @@ pub(crate) fn start_error(error: &Error) -> Error {
 }
 
 /// Names the cause of the client's last error, which librdkafka gives only as text.
-fn classify_complaint(text: &str) -> Option<&'static postrider_core::Code> {
+fn classify_client_error(text: &str) -> Option<&'static postrider_core::Code> {
     let causes = [
         ("SASL authentication error", codes::NET_LOGIN),
         ("Failed to resolve", codes::NET_NAME),

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
 
-use crate::connect::Link;
+use crate::connect::Producer;
 use crate::inspect::{TopicStatus, fetch_topic_status};
 use crate::login::{BatchMode, Login};
 
 /// The least time between two producers, because brokers remember each one for a day.
-const PAUSE: Duration = Duration::from_secs(1);
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// For how long batches stay small after a refusal. Then the topic's limit may have been raised.
-const SMALL_FOR: Duration = Duration::from_secs(300);
+const SMALL_BATCH_TIME: Duration = Duration::from_secs(300);
 /// A refusal divides the batches' size by this. Few logins may read the topic's real limit.
 const SHRINK_BY: usize = 4;
 
@@ -26,16 +26,16 @@ pub(crate) struct Gapless {
 
 #[derive(Default)]
 struct State {
-    producer: Producer,
+    slot: Slot,
     /// At most one task.
-    preparing: JoinSet<Producer>,
+    preparing: JoinSet<Slot>,
     /// The size of batches after a refusal, in bytes, and until when it holds.
-    small: Option<(usize, Instant)>,
+    small_batches: Option<(usize, Instant)>,
 }
 
 #[derive(Default, Clone)]
-struct Producer {
-    link: Option<Arc<Link>>,
+struct Slot {
+    producer: Option<Arc<Producer>>,
     opened_at: Option<Instant>,
     failed_at: Option<Instant>,
 }
@@ -47,27 +47,29 @@ impl Gapless {
     }
 
     /// Returns the producer if it is ready for this topic. Otherwise starts to prepare it.
-    pub(crate) fn find_link(&self, topic: &Arc<str>, now: Instant) -> Option<Arc<Link>> {
+    pub(crate) fn find_producer(&self, topic: &Arc<str>, now: Instant) -> Option<Arc<Producer>> {
         let mut state = self.lock_state();
-        let State { producer, preparing, small } = state.as_mut()?;
+        let State { slot, preparing, small_batches } = state.as_mut()?;
         if let Some(Ok(prepared)) = preparing.try_join_next() {
-            *producer = prepared;
+            *slot = prepared;
         }
-        small.take_if(|(_, until)| now >= *until);
-        let bytes = small.map_or_else(|| self.login.batch_bytes(), |(bytes, _)| bytes);
+        small_batches.take_if(|(_, until)| now >= *until);
+        let bytes = small_batches.map_or_else(|| self.login.batch_bytes(), |(bytes, _)| bytes);
         let mode = BatchMode::Gapless { bytes };
         // Runs that are under way keep the old producer until they end.
-        producer.link.take_if(|link| {
-            link.mode != mode || !link.is_up() || link.needs_new_credentials(&self.login)
+        slot.producer.take_if(|producer| {
+            producer.mode != mode
+                || !producer.is_up()
+                || producer.needs_new_credentials(&self.login)
         });
-        let paused_at = match &producer.link {
-            Some(link) if link.is_known_topic(topic) => return Some(Arc::clone(link)),
-            Some(_) => producer.failed_at,
-            None => producer.opened_at,
+        let paused_at = match &slot.producer {
+            Some(producer) if producer.is_known_topic(topic) => return Some(Arc::clone(producer)),
+            Some(_) => slot.failed_at,
+            None => slot.opened_at,
         };
-        if preparing.is_empty() && paused_at.is_none_or(|at| now >= at + PAUSE) {
+        if preparing.is_empty() && paused_at.is_none_or(|at| now >= at + RESTART_PAUSE) {
             let login = Arc::clone(&self.login);
-            preparing.spawn(producer.clone().prepare(login, mode, Arc::clone(topic)));
+            preparing.spawn(slot.clone().prepare(login, mode, Arc::clone(topic)));
         }
         None
     }
@@ -75,13 +77,13 @@ impl Gapless {
     /// Makes the next producer's batches smaller than these, which a topic has refused.
     pub(crate) fn shrink_batches(&self, refused_bytes: usize, now: Instant) {
         if let Some(state) = self.lock_state().as_mut() {
-            state.small = Some((refused_bytes.div_ceil(SHRINK_BY), now + SMALL_FOR));
+            state.small_batches = Some((refused_bytes.div_ceil(SHRINK_BY), now + SMALL_BATCH_TIME));
         }
     }
 
     /// Hands out no producer any more, and returns the last one.
-    pub(crate) fn close(&self) -> Option<Arc<Link>> {
-        self.lock_state().take()?.producer.link
+    pub(crate) fn close(&self) -> Option<Arc<Producer>> {
+        self.lock_state().take()?.slot.producer
     }
 
     fn lock_state(&self) -> MutexGuard<'_, Option<State>> {
@@ -89,16 +91,16 @@ impl Gapless {
     }
 }
 
-impl Producer {
+impl Slot {
     /// Reports no error: the usual producer meets the same brokers with the same login.
     async fn prepare(mut self, login: Arc<Login>, mode: BatchMode, topic: Arc<str>) -> Self {
-        if self.link.is_none() {
+        if self.producer.is_none() {
             self.opened_at = Some(Instant::now());
-            self.link = Link::start(&login, mode).await.ok().map(Arc::new);
+            self.producer = Producer::start(&login, mode).await.ok().map(Arc::new);
         }
-        if let Some(link) = &self.link {
-            let status = fetch_topic_status(link, &login, Some(&topic)).await;
-            self.failed_at = (!matches!(status, Ok(TopicStatus::There))).then(Instant::now);
+        if let Some(producer) = &self.producer {
+            let status = fetch_topic_status(producer, &login, Some(&topic)).await;
+            self.failed_at = (!matches!(status, Ok(TopicStatus::Exists))).then(Instant::now);
         }
         self
     }
@@ -112,13 +114,14 @@ mod tests {
     #[tokio::test]
     async fn a_producer_with_small_batches_is_replaced_after_a_while() {
         let login = Arc::new(Login::new(&KafkaConfig::new("127.0.0.1:1")).expect("valid"));
-        let link = Link::start(&login, BatchMode::Gapless { bytes: 1_000 }).await.expect("valid");
-        link.remember_topic("orders", true);
+        let producer =
+            Producer::start(&login, BatchMode::Gapless { bytes: 1_000 }).await.expect("valid");
+        producer.remember_topic("orders", true);
         let gapless = Gapless::new(&login);
-        gapless.lock_state().as_mut().expect("allowed").producer.link = Some(Arc::new(link));
+        gapless.lock_state().as_mut().expect("allowed").slot.producer = Some(Arc::new(producer));
         let now = Instant::now();
         gapless.shrink_batches(4_000, now);
-        assert!(gapless.find_link(&"orders".into(), now + SMALL_FOR / 2).is_some());
-        assert!(gapless.find_link(&"orders".into(), now + SMALL_FOR).is_none());
+        assert!(gapless.find_producer(&"orders".into(), now + SMALL_BATCH_TIME / 2).is_some());
+        assert!(gapless.find_producer(&"orders".into(), now + SMALL_BATCH_TIME).is_none());
     }
 }

@@ -11,10 +11,10 @@ use rdkafka::admin::{AdminClient, AdminOptions, ResourceSpecifier};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::config::FromClientConfig;
 use rdkafka::error::RDKafkaErrorCode as Code;
-use rdkafka::producer::Producer;
+use rdkafka::producer::Producer as _;
 
 use crate::codes;
-use crate::connect::Link;
+use crate::connect::Producer;
 use crate::error::{is_missing, metadata_error};
 use crate::login::Login;
 
@@ -30,7 +30,7 @@ const MIN_IN_SYNC: &str = "min.insync.replicas";
 #[derive(Debug)]
 pub(crate) enum TopicStatus {
     /// It does.
-    There,
+    Exists,
     /// The brokers know of none.
     Missing,
     /// They know of it, and say this.
@@ -42,39 +42,37 @@ pub(crate) enum TopicStatus {
 /// # Errors
 /// `Transient` if no broker answers, or one is elsewhere and would be spoken to in the clear.
 pub(crate) async fn fetch_topic_status(
-    link: &Arc<Link>,
+    producer: &Arc<Producer>,
     login: &Arc<Login>,
     topic: Option<&str>,
 ) -> Result<TopicStatus> {
-    let link = Arc::clone(link);
+    let producer = Arc::clone(producer);
     let login = Arc::clone(login);
     let topic = topic.map(str::to_owned);
-    let looked = tokio::task::spawn_blocking(move || {
-        fetch_topic_status_blocking(&link, &login, topic.as_deref())
+    let task = tokio::task::spawn_blocking(move || {
+        fetch_topic_status_blocking(&producer, &login, topic.as_deref())
     });
-    looked
-        .await
-        .map_err(|error| Error::transient("fetch metadata from Kafka").with_source(error))?
+    task.await.map_err(|error| Error::transient("fetch metadata from Kafka").with_source(error))?
 }
 
 fn fetch_topic_status_blocking(
-    link: &Link,
+    producer: &Producer,
     login: &Login,
     topic: Option<&str>,
 ) -> Result<TopicStatus> {
     let until = Instant::now() + login.connect_timeout();
     loop {
         let left = until.saturating_duration_since(Instant::now()).max(POLL);
-        let answer = link.producer().client().fetch_metadata(topic, left);
-        let metadata = answer.map_err(|error| metadata_error(&error, link.health()))?;
-        let is_first = link.mark_reachable();
+        let answer = producer.inner().client().fetch_metadata(topic, left);
+        let metadata = answer.map_err(|error| metadata_error(&error, producer.health()))?;
+        let is_first = producer.mark_reachable();
         metadata.brokers().iter().try_for_each(|broker| login.check_broker(broker.host()))?;
         // The client drops its first connection now, and with it the request for a producer id. It
         // asks again after the next metadata, or else only after `ID_RETRY`.
         if is_first {
-            let _ = link.producer().client().fetch_metadata(topic, left.min(ID_RETRY));
+            let _ = producer.inner().client().fetch_metadata(topic, left.min(ID_RETRY));
         }
-        let Some(topic) = topic else { return Ok(TopicStatus::There) };
+        let Some(topic) = topic else { return Ok(TopicStatus::Exists) };
         let found = metadata.topics().iter().find(|one| one.name() == topic);
         let code = match found {
             None => Some(Code::UnknownTopicOrPartition),
@@ -85,8 +83,8 @@ fn fetch_topic_status_blocking(
                 let mut partitions = found.into_iter().flat_map(|one| one.partitions());
                 let is_healthy = partitions
                     .all(|one| one.leader() >= 0 && one.isr().len() >= one.replicas().len());
-                link.remember_topic(topic, is_healthy);
-                return Ok(TopicStatus::There);
+                producer.remember_topic(topic, is_healthy);
+                return Ok(TopicStatus::Exists);
             }
             // It is being made.
             Some(Code::LeaderNotAvailable) if Instant::now() < until => std::thread::sleep(POLL),
@@ -98,20 +96,20 @@ fn fetch_topic_status_blocking(
 
 /// Returns a warning if the loss of one broker can lose confirmed events of a topic.
 pub(crate) async fn examine_replicas(
-    link: &Arc<Link>,
+    producer: &Arc<Producer>,
     login: &Login,
     topic: &str,
 ) -> Option<Notice> {
-    let link = Arc::clone(link);
+    let producer = Arc::clone(producer);
     let name = topic.to_owned();
-    let patience = login.connect_timeout();
-    let counted = tokio::task::spawn_blocking(move || {
-        let metadata = link.producer().client().fetch_metadata(Some(&name), patience).ok()?;
+    let timeout = login.connect_timeout();
+    let task = tokio::task::spawn_blocking(move || {
+        let metadata = producer.inner().client().fetch_metadata(Some(&name), timeout).ok()?;
         let partitions = metadata.topics().first()?.partitions();
         Some((metadata.brokers().len(), partitions.iter().map(|one| one.replicas().len()).min()?))
     });
     // A single broker can't do better.
-    let Ok(Some((2.., replicas))) = counted.await else { return None };
+    let Ok(Some((2.., replicas))) = task.await else { return None };
     let min_in_sync = fetch_topic_setting(login, topic, MIN_IN_SYNC).await;
     let notice = advise_on_replicas(replicas, min_in_sync.as_deref())?;
     Some(notice.prefixed(&format!("Kafka: topic {topic}: ")))
@@ -158,10 +156,10 @@ async fn fetch_topic_setting(login: &Login, topic: &str, name: &str) -> Option<S
         return None;
     }
     let config = login.admin_config();
-    let made = tokio::task::spawn_blocking(move || {
+    let task = tokio::task::spawn_blocking(move || {
         AdminClient::<DefaultClientContext>::from_config(&config)
     });
-    let admin = made.await.ok()?.ok()?;
+    let admin = task.await.ok()?.ok()?;
     let options = AdminOptions::new().request_timeout(Some(login.connect_timeout()));
     let asked = [ResourceSpecifier::Topic(topic)];
     let answer = admin.describe_configs(&asked, &options).await;

@@ -45,7 +45,7 @@ impl SinkAdapter for KafkaKind {
     ) -> Result<Arc<dyn Sink>> {
         let config = KafkaConfig::read(section);
         let mut sink = Kafka::with_login(&config, |login| parts.share("login", login))?;
-        parts.share("producer", &mut sink.full);
+        parts.share("producer", &mut sink.main);
         Ok(Arc::new(sink))
     }
 

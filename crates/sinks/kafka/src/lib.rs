@@ -17,7 +17,6 @@ mod connect;
 mod encode;
 mod error;
 mod gapless;
-mod reports;
 mod inspect;
 #[cfg(feature = "kind")]
 pub mod kind;
@@ -25,6 +24,7 @@ mod login;
 mod missing;
 mod overrides;
 mod publish;
+mod reports;
 mod results;
 mod run;
 mod sink;

@@ -258,7 +258,7 @@ impl Login {
         overrides::apply(&self.load_credentials().0.librdkafka, &mut client);
         let own: &[_] = match batches {
             BatchMode::Full => return client,
-            BatchMode::Alone => &[("batch.num.messages", "1")],
+            BatchMode::Single => &[("batch.num.messages", "1")],
             BatchMode::Gapless { bytes } => {
                 client.set("batch.size", bytes.to_string());
                 &GAPLESS
@@ -291,7 +291,7 @@ pub(crate) enum BatchMode {
     /// As many as there are. This is the usual producer.
     Full,
     /// One.
-    Alone,
+    Single,
     /// Runs of one key (`run.rs`), in batches of so many bytes. It stops at the first refusal.
     Gapless { bytes: usize },
 }
@@ -452,7 +452,7 @@ mod tests {
             assert_eq!(producer.get(name), Some(value), "{name}");
         }
         assert_eq!(producer.get("batch.num.messages"), None);
-        assert_eq!(login.producer_config(BatchMode::Alone).get("batch.num.messages"), Some("1"));
+        assert_eq!(login.producer_config(BatchMode::Single).get("batch.num.messages"), Some("1"));
         producer.create_native_config().expect("names and values that the library has");
     }
 

@@ -11,11 +11,11 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long a topic must be missing, in at least two checks.
-const SETTLED: Duration = Duration::from_secs(5);
+const MIN_MISSING_TIME: Duration = Duration::from_secs(5);
 /// A topic that was not checked for this long may have existed in between.
-const STALE: Duration = Duration::from_secs(60);
+const MAX_CHECK_GAP: Duration = Duration::from_secs(60);
 /// Topics remembered. Beyond them those that nobody looks for any more are forgotten, or all.
-const MOST: usize = 10_000;
+const MAX_TOPICS: usize = 10_000;
 
 /// When each topic was first and last found missing.
 #[derive(Debug, Default)]
@@ -24,24 +24,24 @@ pub(crate) struct MissingTopics(Mutex<HashMap<String, (Instant, Instant)>>);
 impl MissingTopics {
     /// Records that a topic was missing at `now`. Returns whether it has been missing for long
     /// enough.
-    pub(crate) fn is_settled(&self, topic: &str, now: Instant) -> bool {
+    pub(crate) fn record_missing(&self, topic: &str, now: Instant) -> bool {
         let mut topics = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if topics.len() >= MOST && !topics.contains_key(topic) {
-            topics.retain(|_, (_, last)| now.duration_since(*last) < STALE);
-            if topics.len() >= MOST {
+        if topics.len() >= MAX_TOPICS && !topics.contains_key(topic) {
+            topics.retain(|_, (_, last)| now.duration_since(*last) < MAX_CHECK_GAP);
+            if topics.len() >= MAX_TOPICS {
                 topics.clear();
             }
         }
         let (first, last) = topics.entry(topic.to_owned()).or_insert((now, now));
-        if now.duration_since(*last) >= STALE {
+        if now.duration_since(*last) >= MAX_CHECK_GAP {
             *first = now;
         }
         *last = now;
-        now.duration_since(*first) >= SETTLED
+        now.duration_since(*first) >= MIN_MISSING_TIME
     }
 
     /// Records that the topic exists.
-    pub(crate) fn is_there(&self, topic: &str) {
+    pub(crate) fn record_exists(&self, topic: &str) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(topic);
     }
 }
@@ -55,22 +55,22 @@ mod tests {
         let missing = MissingTopics::default();
         let begun = Instant::now();
         let after = |seconds| begun + Duration::from_secs(seconds);
-        assert!(!missing.is_settled("a", after(0)));
-        assert!(!missing.is_settled("a", after(4)));
-        assert!(missing.is_settled("a", after(5)));
-        assert!(!missing.is_settled("b", after(5)), "each by itself");
-        missing.is_there("a");
-        assert!(!missing.is_settled("a", after(6)), "it was there");
-        assert!(!missing.is_settled("b", after(100)), "nobody has looked in between");
+        assert!(!missing.record_missing("a", after(0)));
+        assert!(!missing.record_missing("a", after(4)));
+        assert!(missing.record_missing("a", after(5)));
+        assert!(!missing.record_missing("b", after(5)), "each by itself");
+        missing.record_exists("a");
+        assert!(!missing.record_missing("a", after(6)), "it was there");
+        assert!(!missing.record_missing("b", after(100)), "nobody has looked in between");
     }
 
     #[test]
     fn memory_is_bounded() {
         let missing = MissingTopics::default();
         let begun = Instant::now();
-        for number in 0..=MOST {
-            assert!(!missing.is_settled(&number.to_string(), begun));
+        for number in 0..=MAX_TOPICS {
+            assert!(!missing.record_missing(&number.to_string(), begun));
         }
-        assert!(missing.0.lock().expect("not poisoned").len() <= MOST);
+        assert!(missing.0.lock().expect("not poisoned").len() <= MAX_TOPICS);
     }
 }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::call;
 use crate::codes;
-use crate::connect::Link;
+use crate::connect::Producer;
 use crate::encode::{RenderedTopic, render_topics};
 use crate::error::start_error;
 use crate::inspect;
@@ -52,12 +52,12 @@ impl Sink for Kafka {
             return Vec::new();
         }
         let until = Instant::now() + batch.sending_time();
-        let link = match self.ensure_link(BatchMode::Full).await {
-            Ok(link) => link,
+        let producer = match self.ensure_producer(BatchMode::Full).await {
+            Ok(producer) => producer,
             Err(error) => return fail_call(records, &error),
         };
         let topics = render_topics(&self.topic, records, &self.notes_topic);
-        let topic_errors = match self.check_all_topics(&link, &topics).await {
+        let topic_errors = match self.check_all_topics(&producer, &topics).await {
             Ok(topic_errors) => topic_errors,
             Err(error) => return fail_call(records, &error),
         };
@@ -66,13 +66,13 @@ impl Sink for Kafka {
             let events =
                 events.map(|(record, topic)| self.prepare_event(record, topic, &topic_errors));
             let sent = transactions.publish(batch.partition(), events.collect(), until).await;
-            forget_failed(&link, &transactions.topic, &topics, &sent);
+            forget_failed(&producer, &transactions.topic, &topics, &sent);
             return sent;
         }
         // A caller that keeps no state cannot stop a run later, so its runs end with the call.
         let own = OpenRuns::default();
         let open_runs = batch.state().unwrap_or(&own);
-        let call = Call { link, records, topics, topic_errors, until, open_runs };
+        let call = Call { producer, records, topics, topic_errors, until, open_runs };
         call::send(self, &call).await
     }
 
@@ -87,30 +87,30 @@ impl Sink for Kafka {
     }
 
     async fn examine(&self) -> Result<Vec<Notice>> {
-        let link = self.ensure_link(BatchMode::Full).await?;
+        let producer = self.ensure_producer(BatchMode::Full).await?;
         if let Some(transactions) = &self.transactions {
             let name = &transactions.topic;
             let found =
-                inspect::fetch_topic_status(&link, &self.login, Some(name.as_str())).await?;
-            if let Some(error) = self.topic_error(&link, name, &found) {
+                inspect::fetch_topic_status(&producer, &self.login, Some(name.as_str())).await?;
+            if let Some(error) = self.topic_error(&producer, name, &found) {
                 return Err(start_error(&error));
             }
             inspect::check_not_compacted(&self.login, name).await?;
         }
         let topic = self.topic.constant();
-        let found = inspect::fetch_topic_status(&link, &self.login, topic).await?;
-        if let Some(error) = self.topic_error(&link, topic.unwrap_or_default(), &found) {
+        let found = inspect::fetch_topic_status(&producer, &self.login, topic).await?;
+        if let Some(error) = self.topic_error(&producer, topic.unwrap_or_default(), &found) {
             return Err(start_error(&error));
         }
         let mut notices = Vec::new();
-        if self.transactions.is_none() && self.login.allows_runs() && !link.is_apache_kafka() {
+        if self.transactions.is_none() && self.login.allows_runs() && !producer.is_apache_kafka() {
             notices.push(codes::KAFKA_PIPELINING.notice(
                 "Kafka: by their cluster id the brokers are not Apache Kafka, so a busy key sends \
                  one event at a time",
             ));
         }
         if let Some(topic) = topic {
-            notices.extend(inspect::examine_replicas(&link, &self.login, topic).await);
+            notices.extend(inspect::examine_replicas(&producer, &self.login, topic).await);
         }
         Ok(notices)
     }
@@ -123,9 +123,9 @@ impl Sink for Kafka {
         if let Some(tokens) = &self.login.tokens {
             tokens.close();
         }
-        let usual = join_all([self.full.close(), self.alone.close()]).await;
-        for link in usual.into_iter().chain([self.gapless.close()]).flatten() {
-            let ended = tokio::task::spawn_blocking(move || link.end()).await;
+        let producers = join_all([self.main.close(), self.single.close()]).await;
+        for producer in producers.into_iter().chain([self.gapless.close()]).flatten() {
+            let ended = tokio::task::spawn_blocking(move || producer.end()).await;
             ended.map_err(|error| Error::transient("close Kafka").with_source(error))?;
         }
         Ok(())
@@ -133,11 +133,11 @@ impl Sink for Kafka {
 }
 
 /// Makes the next call check the topics of failed events, and the transactions topic, again.
-fn forget_failed(link: &Link, notes: &str, topics: &[RenderedTopic], outcomes: &[Outcome]) {
+fn forget_failed(producer: &Producer, notes: &str, topics: &[RenderedTopic], outcomes: &[Outcome]) {
     for (topic, outcome) in topics.iter().zip(outcomes) {
         if let (Ok(topic), Outcome::Failed(_)) = (topic, outcome) {
-            link.forget(topic);
-            link.forget(notes);
+            producer.forget_topic(topic);
+            producer.forget_topic(notes);
         }
     }
 }

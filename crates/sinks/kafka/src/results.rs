@@ -18,18 +18,18 @@ pub(crate) type RecordResult = (Option<usize>, SendResult);
 pub(crate) type RecordFailure = (Option<usize>, Code);
 pub(crate) type PendingResults<F> = FuturesUnordered<F>;
 
-pub(crate) async fn await_result(place: Option<usize>, answer: ResultReceiver) -> RecordResult {
+pub(crate) async fn await_result(index: Option<usize>, answer: ResultReceiver) -> RecordResult {
     // Without an answer the producer has ended.
-    (place, answer.await.unwrap_or(Err(Code::PurgeInflight)))
+    (index, answer.await.unwrap_or(Err(Code::PurgeInflight)))
 }
 
 /// Returns the next record that fails, or `None` when all are answered.
 pub(crate) async fn next_failure(
     waiting: &mut PendingResults<impl Future<Output = RecordResult>>,
 ) -> Option<RecordFailure> {
-    while let Some((place, answer)) = waiting.next().await {
+    while let Some((index, answer)) = waiting.next().await {
         if let Err(code) = answer {
-            return Some((place, code));
+            return Some((index, code));
         }
     }
     None

@@ -11,17 +11,17 @@ use postrider_core::{EventId, Key};
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::{Instant, timeout};
 
-use crate::connect::Link;
+use crate::connect::Producer;
 use crate::error::is_size;
-use crate::reports::{Inbox, SendResult};
 use crate::login::BatchMode;
+use crate::reports::{ReportQueue, SendResult};
 use crate::sink::{Call, InFlightGuard, Kafka, estimate_bytes};
 
 /// A run takes three round trips, with one request at a time in place of five. Shorter runs of
 /// many keys would be slower than sending in turn.
 pub(crate) const MIN_RUN: usize = 16;
 /// How often a run without answers looks at its producer and its deadline.
-const CHECK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The runs that have outlasted their call, by key. Dropping them stops their producers.
 #[derive(Default)]
@@ -35,13 +35,13 @@ impl OpenRuns {
 
 pub(crate) struct Run {
     pub(crate) guard: InFlightGuard,
-    inbox: Arc<Inbox>,
+    reports: Arc<ReportQueue>,
     /// The events that the client has taken, with the answers so far.
     sent: Vec<(EventId, Option<SendResult>)>,
     /// How many of the first events were reported as confirmed.
-    reported: usize,
+    settled: usize,
     /// Why the client did not take the next event.
-    pub(crate) not_taken: Option<Code>,
+    pub(crate) enqueue_error: Option<Code>,
     largest_bytes: usize,
 }
 
@@ -50,26 +50,26 @@ impl Run {
     pub(crate) async fn send(
         sink: &Kafka,
         call: &Call<'_>,
-        link: Arc<Link>,
+        producer: Arc<Producer>,
         (topic, partition): (&str, Option<i32>),
-        places: &[usize],
+        indexes: &[usize],
     ) -> Self {
         let mut run = Self {
-            guard: InFlightGuard { link, answered: true },
-            inbox: Arc::default(),
-            sent: Vec::with_capacity(places.len()),
-            reported: 0,
-            not_taken: None,
+            guard: InFlightGuard { producer, is_reported: true },
+            reports: Arc::default(),
+            sent: Vec::with_capacity(indexes.len()),
+            settled: 0,
+            enqueue_error: None,
             largest_bytes: 0,
         };
         // A broker checks a producer's sequence numbers only after it has stored one of them.
         let mut end = 1;
-        while run.enqueue(sink, call, (topic, partition), &places[run.sent.len()..end]) {
+        while run.enqueue(sink, call, (topic, partition), &indexes[run.sent.len()..end]) {
             run = run.wait(sink).await;
             if run.is_open() || run.find_failure().is_some() || Instant::now() >= call.until {
                 break;
             }
-            end = places.len();
+            end = indexes.len();
         }
         run
     }
@@ -80,51 +80,51 @@ impl Run {
         sink: &Kafka,
         call: &Call<'_>,
         (topic, partition): (&str, Option<i32>),
-        places: &[usize],
+        indexes: &[usize],
     ) -> bool {
-        let link = &self.guard.link;
-        let Some(_no_purge) = link.delay_retirement() else { return false };
-        for record in places.iter().map(|place| &call.records[*place]) {
+        let producer = &self.guard.producer;
+        let Some(_no_purge) = producer.delay_retirement() else { return false };
+        for record in indexes.iter().map(|index| &call.records[*index]) {
             let message = sink.encoder.encode(record);
             let mut outgoing = sink.build_record(record, topic, &message);
             outgoing.partition = partition;
-            self.not_taken =
-                link.send_for(outgoing, self.inbox.issue_ticket(self.sent.len())).err();
-            if self.not_taken.is_some() {
+            self.enqueue_error =
+                producer.send_for(outgoing, self.reports.issue_ticket(self.sent.len())).err();
+            if self.enqueue_error.is_some() {
                 break;
             }
             self.sent.push((record.event.id(), None));
             self.largest_bytes = self.largest_bytes.max(estimate_bytes(record, &message));
-            self.guard.answered = false;
+            self.guard.is_reported = false;
         }
-        if self.not_taken == Some(Code::UnknownPartition) {
+        if self.enqueue_error == Some(Code::UnknownPartition) {
             // The topic has grown, and this producer must learn of that.
-            link.forget(topic);
+            producer.forget_topic(topic);
         }
-        !self.guard.answered
+        !self.guard.is_reported
     }
 
     /// Waits for all answers, but only for the sink's timeout. The producer itself has none.
     pub(crate) async fn wait(mut self, sink: &Kafka) -> Self {
-        let link = Arc::clone(&self.guard.link);
+        let producer = Arc::clone(&self.guard.producer);
         let deadline = Instant::now() + sink.timeout;
         while self.is_open() && Instant::now() < deadline {
-            if timeout(CHECK_EVERY, self.inbox.wait()).await.is_err() {
-                if link.needs_new_credentials(&sink.login) {
-                    link.retire();
+            if timeout(CHECK_INTERVAL, self.reports.wait()).await.is_err() {
+                if producer.needs_new_credentials(&sink.login) {
+                    producer.retire();
                 }
-                if !link.is_up() {
+                if !producer.is_up() {
                     // After a fatal error, the client keeps for ever what it would have sent again.
-                    link.purge_queue();
+                    producer.purge_queue();
                 }
             }
-            for answer in self.inbox.take_answers() {
-                self.sent[answer.place].1 = Some(answer.result);
+            for report in self.reports.take_all() {
+                self.sent[report.index].1 = Some(report.result);
             }
-            self.guard.answered = self.sent.iter().rev().all(|(_, result)| result.is_some());
+            self.guard.is_reported = self.sent.iter().rev().all(|(_, result)| result.is_some());
         }
-        if let (BatchMode::Gapless { bytes }, Some(code)) = (link.mode, self.find_failure()) {
-            link.retire();
+        if let (BatchMode::Gapless { bytes }, Some(code)) = (producer.mode, self.find_failure()) {
+            producer.retire();
             // A record that is larger than a batch went alone, so smaller batches would not help.
             if is_size(code) && self.largest_bytes < bytes {
                 sink.gapless.shrink_batches(bytes, Instant::now().into_std());
@@ -135,7 +135,7 @@ impl Run {
 
     /// Returns whether the client still holds events, which it goes on sending.
     pub(crate) fn is_open(&self) -> bool {
-        !self.guard.answered
+        !self.guard.is_reported
     }
 
     pub(crate) fn find_failure(&self) -> Option<Code> {
@@ -144,18 +144,18 @@ impl Run {
 
     /// Returns whether the next event that was not reported yet is confirmed.
     pub(crate) fn has_confirmation(&self) -> bool {
-        matches!(self.sent.get(self.reported), Some((_, Some(Ok(())))))
+        matches!(self.sent.get(self.settled), Some((_, Some(Ok(())))))
     }
 
     /// Returns whether that confirmation is for this event. If so, it counts as reported.
     pub(crate) fn take_confirmation(&mut self, id: EventId) -> bool {
-        let is_own = self.has_confirmation() && self.sent[self.reported].0 == id;
-        self.reported += usize::from(is_own);
+        let is_own = self.has_confirmation() && self.sent[self.settled].0 == id;
+        self.settled += usize::from(is_own);
         is_own
     }
 
     /// Counts the events that were sent, and not reported as confirmed.
-    pub(crate) fn count_unreported(&self) -> usize {
-        self.sent.len() - self.reported
+    pub(crate) fn count_unsettled(&self) -> usize {
+        self.sent.len() - self.settled
     }
 }

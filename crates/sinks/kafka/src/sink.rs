@@ -18,7 +18,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::config::{KafkaConfig, RecordTime};
-use crate::connect::{Link, OutgoingRecord};
+use crate::connect::{OutgoingRecord, Producer};
 use crate::encode::{RenderedTopic, build_headers, find_topic_problem, is_tombstone, list_topics};
 use crate::error::{
     add_evidence, client_limit_error, delivery_error, fatal_error, is_batch_wide, is_missing,
@@ -32,11 +32,11 @@ use crate::run::{OpenRuns, Run};
 use crate::transact::{PreparedEvent, Transactions};
 
 /// Topics looked for at a time.
-const LOOKS: usize = 16;
+const CONCURRENT_CHECKS: usize = 16;
 /// How soon a full queue is tried again.
 pub(crate) const QUEUE_POLL: Duration = Duration::from_millis(5);
 /// The client checks once a second for expired events. After this much longer it will not answer.
-pub(crate) const GRACE: Duration = Duration::from_secs(5);
+pub(crate) const REPORT_GRACE: Duration = Duration::from_secs(5);
 
 /// Publishes each event to a Kafka topic and waits until every in-sync replica has it.
 ///
@@ -57,13 +57,13 @@ pub struct Kafka {
     unroutable: Unroutable,
     missing: MissingTopics,
     pub(crate) timeout: Duration,
-    pub(crate) full: Arc<SharedConnection<Link>>,
+    pub(crate) main: Arc<SharedConnection<Producer>>,
     /// For events that were refused together with others.
-    pub(crate) alone: SharedConnection<Link>,
+    pub(crate) single: SharedConnection<Producer>,
     /// For a backlog of one key.
     pub(crate) gapless: Gapless,
     /// Held while a limit is asked for.
-    asking: Mutex<()>,
+    size_limit_lock: Mutex<()>,
     pub(crate) transactions: Option<Arc<Transactions>>,
 }
 
@@ -107,25 +107,25 @@ impl Kafka {
             unroutable: config.unroutable,
             missing: MissingTopics::default(),
             timeout,
-            full: Arc::new(SharedConnection::new("Kafka", Link::is_up)),
-            alone: SharedConnection::new("Kafka", Link::is_up),
-            asking: Mutex::new(()),
+            main: Arc::new(SharedConnection::new("Kafka", Producer::is_up)),
+            single: SharedConnection::new("Kafka", Producer::is_up),
+            size_limit_lock: Mutex::new(()),
         })
     }
 
     /// Returns the producer, and creates a new one if none is up.
-    pub(crate) async fn ensure_link(&self, batches: BatchMode) -> Result<Arc<Link>> {
+    pub(crate) async fn ensure_producer(&self, batches: BatchMode) -> Result<Arc<Producer>> {
         if let Some(tokens) = &self.login.tokens {
             tokens.ensure_token(self.login.connect_timeout()).await?;
         }
-        let place = if batches == BatchMode::Alone { &self.alone } else { &self.full };
-        let open = || Link::start(&self.login, batches);
-        let link = place.get(open).await?;
-        if !link.needs_new_credentials(&self.login) {
-            return Ok(link);
+        let shared = if batches == BatchMode::Single { &self.single } else { &self.main };
+        let open = || Producer::start(&self.login, batches);
+        let producer = shared.get(open).await?;
+        if !producer.needs_new_credentials(&self.login) {
+            return Ok(producer);
         }
-        link.retire();
-        place.get(open).await
+        producer.retire();
+        shared.get(open).await
     }
 
     /// Checks the topics that are not yet known to accept events, and returns their errors.
@@ -134,17 +134,18 @@ impl Kafka {
     /// `Transient` if no broker answers.
     async fn check_topics(
         &self,
-        link: &Arc<Link>,
+        producer: &Arc<Producer>,
         topics: &[RenderedTopic],
     ) -> Result<TopicErrors> {
         let mut names = list_topics(topics);
-        names.retain(|name| !link.is_known_topic(name));
+        names.retain(|name| !producer.is_known_topic(name));
         let mut topic_errors = HashMap::new();
-        for names in names.chunks(LOOKS) {
-            let looks =
-                names.iter().map(|name| inspect::fetch_topic_status(link, &self.login, Some(name)));
-            for (name, found) in names.iter().zip(join_all(looks).await) {
-                if let Some(error) = self.topic_error(link, name, &found?) {
+        for names in names.chunks(CONCURRENT_CHECKS) {
+            let checks = names
+                .iter()
+                .map(|name| inspect::fetch_topic_status(producer, &self.login, Some(name)));
+            for (name, found) in names.iter().zip(join_all(checks).await) {
+                if let Some(error) = self.topic_error(producer, name, &found?) {
                     topic_errors.insert((*name).clone(), error);
                 }
             }
@@ -155,82 +156,84 @@ impl Kafka {
     /// Like [`Self::check_topics`], but includes the transactions topic.
     pub(crate) async fn check_all_topics(
         &self,
-        link: &Arc<Link>,
+        producer: &Arc<Producer>,
         topics: &[RenderedTopic],
     ) -> Result<TopicErrors> {
         if let Some(transactions) = &self.transactions {
             let own = [Ok(transactions.topic.as_str().into())];
-            if let Some(error) = self.check_topics(link, &own).await?.remove(&*transactions.topic) {
+            if let Some(error) =
+                self.check_topics(producer, &own).await?.remove(&*transactions.topic)
+            {
                 return Err(throttle_error(&error));
             }
         }
-        self.check_topics(link, topics).await
+        self.check_topics(producer, topics).await
     }
 
     /// Returns the error that a topic's status means for its events, if any.
     pub(crate) fn topic_error(
         &self,
-        link: &Link,
+        producer: &Producer,
         topic: &str,
         found: &TopicStatus,
     ) -> Option<Error> {
         match found {
-            TopicStatus::There => {
-                self.missing.is_there(topic);
+            TopicStatus::Exists => {
+                self.missing.record_exists(topic);
                 None
             }
             TopicStatus::Missing => {
-                let is_settled = self.missing.is_settled(topic, Instant::now().into_std());
+                let is_settled = self.missing.record_missing(topic, Instant::now().into_std());
                 let how = if is_settled { self.unroutable } else { Unroutable::Retry };
                 Some(unroutable_error(how, topic))
             }
-            TopicStatus::Refused(code) => Some(delivery_error(*code, topic, link.health())),
+            TopicStatus::Refused(code) => Some(delivery_error(*code, topic, producer.health())),
         }
     }
 
     /// Handles an event that was not confirmed. If another event may be to blame, it is sent again
     /// alone.
-    pub(crate) async fn handle_refusal(
+    pub(crate) async fn handle_failure(
         &self,
         call: &Call<'_>,
-        refused: RefusedEvent,
+        failed: FailedEvent,
     ) -> (usize, Result<()>) {
-        (refused.place, self.resend_alone(call, refused).await)
+        (failed.index, self.resend_alone(call, failed).await)
     }
 
-    async fn resend_alone(&self, call: &Call<'_>, refused: RefusedEvent) -> Result<()> {
-        let RefusedEvent { place, link, code, partition } = refused;
-        let (Some(record), Some(topic)) = (call.records.get(place), call.topics.get(place)) else {
+    async fn resend_alone(&self, call: &Call<'_>, failed: FailedEvent) -> Result<()> {
+        let FailedEvent { index, producer, code, partition } = failed;
+        let (Some(record), Some(topic)) = (call.records.get(index), call.topics.get(index)) else {
             return Err(Error::transient("internal error: the event is not in this batch"));
         };
         let topic = topic.as_deref().map_err(Error::clone)?;
         if !is_batch_wide(code) {
-            return Err(explain_failure(call, &link, topic, code));
+            return Err(explain_failure(call, &producer, topic, code));
         }
-        let link = self.ensure_link(BatchMode::Alone).await?;
+        let producer = self.ensure_producer(BatchMode::Single).await?;
         // This producer has no time-out, so it gets no event for a topic that it does not know.
         if let Some(error) =
-            self.check_topics(&link, &call.topics[place..=place]).await?.remove(topic)
+            self.check_topics(&producer, &call.topics[index..=index]).await?.remove(topic)
         {
             return Err(error);
         }
-        let run = Run::send(self, call, Arc::clone(&link), (topic, partition), &[place]).await;
+        let run = Run::send(self, call, Arc::clone(&producer), (topic, partition), &[index]).await;
         if run.has_confirmation() {
             return Ok(());
         }
-        let mut code = run.find_failure().or(run.not_taken).unwrap_or(Code::PurgeQueue);
+        let mut code = run.find_failure().or(run.enqueue_error).unwrap_or(Code::PurgeQueue);
         if run.is_open() {
             call.open_runs.lock().insert(record.event.key().clone(), run);
             code = Code::MessageTimedOut;
         }
         if !is_size(code) {
-            return Err(explain_failure(call, &link, topic, code));
+            return Err(explain_failure(call, &producer, topic, code));
         }
         let bytes = estimate_bytes(record, &self.encoder.encode(record));
         if let Some(limit) = self.login.find_record_limit().filter(|limit| bytes > *limit) {
             return Err(client_limit_error(bytes, limit));
         }
-        let _one_at_a_time = self.asking.lock().await;
+        let _one_at_a_time = self.size_limit_lock.lock().await;
         let limit = inspect::fetch_size_limit(&self.login, topic).await;
         Err(add_evidence(too_large_error(topic, bytes, limit.as_deref()), code))
     }
@@ -264,11 +267,11 @@ impl Kafka {
         &self,
         record: &Record,
         topic: &RenderedTopic,
-        call: &TopicErrors,
+        errors: &TopicErrors,
     ) -> PreparedEvent {
         let message = self.encoder.encode(record);
         let topic = match topic {
-            Ok(topic) => call.get(topic).map_or_else(|| Ok(topic.clone()), |no| Err(no.clone())),
+            Ok(topic) => errors.get(topic).map_or_else(|| Ok(topic.clone()), |no| Err(no.clone())),
             Err(error) => Err(error.clone()),
         };
         PreparedEvent {
@@ -284,26 +287,26 @@ impl Kafka {
 }
 
 /// Converts a failure code into the event's error.
-fn explain_failure(call: &Call<'_>, link: &Link, topic: &str, code: Code) -> Error {
+fn explain_failure(call: &Call<'_>, producer: &Producer, topic: &str, code: Code) -> Error {
     if is_missing(code) || code == Code::MessageTimedOut {
         // The next call looks with the usual producer what is wrong, whichever has failed.
-        call.link.forget(topic);
-        link.forget(topic);
+        call.producer.forget_topic(topic);
+        producer.forget_topic(topic);
     }
     // Brokers enforce a quota by delays, and the client does not report them.
-    let is_slow = code == Code::MessageTimedOut && call.link.is_healthy_topic(topic);
-    match link.fatal_code() {
-        None => delivery_error(code, topic, link.health()).over_quota(is_slow),
+    let is_slow = code == Code::MessageTimedOut && call.producer.is_healthy_topic(topic);
+    match producer.fatal_code() {
+        None => delivery_error(code, topic, producer.health()).over_quota(is_slow),
         Some(denied @ Code::ClusterAuthorizationFailed) => {
             delivery_error(denied, topic, (false, None))
         }
-        Some(_) => fatal_error(link.fatal_reason().unwrap_or_default()),
+        Some(_) => fatal_error(producer.fatal_reason().unwrap_or_default()),
     }
 }
 
 /// What the events of one call have in common.
 pub(crate) struct Call<'a> {
-    pub(crate) link: Arc<Link>,
+    pub(crate) producer: Arc<Producer>,
     pub(crate) records: &'a [Record],
     /// The topic of each.
     pub(crate) topics: Vec<RenderedTopic>,
@@ -315,9 +318,9 @@ pub(crate) struct Call<'a> {
 }
 
 /// An event that was not confirmed, by which producer, and why.
-pub(crate) struct RefusedEvent {
-    pub(crate) place: usize,
-    pub(crate) link: Arc<Link>,
+pub(crate) struct FailedEvent {
+    pub(crate) index: usize,
+    pub(crate) producer: Arc<Producer>,
     pub(crate) code: Code,
     /// The partition that the usual producer chose for it.
     pub(crate) partition: Option<i32>,
@@ -326,14 +329,14 @@ pub(crate) struct RefusedEvent {
 /// Guards an event that was handed to the client. If the caller stops waiting for the answer, the
 /// event must not be sent later.
 pub(crate) struct InFlightGuard {
-    pub(crate) link: Arc<Link>,
-    pub(crate) answered: bool,
+    pub(crate) producer: Arc<Producer>,
+    pub(crate) is_reported: bool,
 }
 
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
-        if !self.answered {
-            self.link.retire();
+        if !self.is_reported {
+            self.producer.retire();
         }
     }
 }

@@ -8,23 +8,26 @@ use std::time::Duration;
 
 use postrider_core::{Error, Result};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
-use rdkafka::producer::Producer;
+use rdkafka::producer::Producer as _;
 
 use crate::codes;
-use crate::connect::Link;
+use crate::connect::Producer;
 use crate::error::add_evidence;
 
 /// Ends the transaction that an earlier producer with this id left open, and fences that producer.
-pub(crate) fn init(link: &Link, patience: Duration) -> Result<()> {
-    link.producer().init_transactions(patience).map_err(|error| transaction_error(&error, link))
+pub(crate) fn init(producer: &Producer, timeout: Duration) -> Result<()> {
+    producer.inner().init_transactions(timeout).map_err(|error| transaction_error(&error, producer))
 }
 
-pub(crate) fn begin(link: &Link) -> Result<()> {
-    link.producer().begin_transaction().map_err(|error| transaction_error(&error, link))
+pub(crate) fn begin(producer: &Producer) -> Result<()> {
+    producer.inner().begin_transaction().map_err(|error| transaction_error(&error, producer))
 }
 
-pub(crate) fn commit(link: &Link, patience: Duration) -> Result<()> {
-    link.producer().commit_transaction(patience).map_err(|error| transaction_error(&error, link))
+pub(crate) fn commit(producer: &Producer, timeout: Duration) -> Result<()> {
+    producer
+        .inner()
+        .commit_transaction(timeout)
+        .map_err(|error| transaction_error(&error, producer))
 }
 
 /// How a transaction has ended.
@@ -38,8 +41,8 @@ pub(crate) enum TransactionEnd {
 }
 
 /// Aborts a transaction in which a record failed with `code`.
-pub(crate) fn abort(link: &Link, code: Code, patience: Duration) -> Result<TransactionEnd> {
-    match link.fatal_code() {
+pub(crate) fn abort(producer: &Producer, code: Code, timeout: Duration) -> Result<TransactionEnd> {
+    match producer.fatal_code() {
         fatal if is_fenced(code) || fatal.is_some_and(is_fenced) => return Err(fenced_error()),
         Some(_) => {
             return Err(Error::transient("the producer had a fatal error and will be replaced"));
@@ -47,12 +50,12 @@ pub(crate) fn abort(link: &Link, code: Code, patience: Duration) -> Result<Trans
         None => {}
     }
     // No transaction begins inside another, but the refusal names what has failed the open one.
-    let cause = link.producer().begin_transaction().err().and_then(|it| it.rdkafka_error_code());
-    match link.producer().abort_transaction(patience) {
+    let cause = producer.inner().begin_transaction().err().and_then(|it| it.rdkafka_error_code());
+    match producer.inner().abort_transaction(timeout) {
         // The brokers refuse to abort a transaction that they have not let begin.
         _ if cause == Some(Code::TopicAuthorizationFailed) => Ok(TransactionEnd::Denied),
         Ok(()) => Ok(TransactionEnd::Clean),
-        Err(error) => Err(transaction_error(&error, link)),
+        Err(error) => Err(transaction_error(&error, producer)),
     }
 }
 
@@ -71,8 +74,8 @@ pub(crate) fn fenced_error() -> Error {
 }
 
 /// Converts the failure of a transaction step into an error.
-fn transaction_error(error: &KafkaError, link: &Link) -> Error {
-    let codes = [error.rdkafka_error_code(), link.fatal_code()];
+fn transaction_error(error: &KafkaError, producer: &Producer) -> Error {
+    let codes = [error.rdkafka_error_code(), producer.fatal_code()];
     if codes.into_iter().flatten().any(is_fenced) {
         return fenced_error();
     }
@@ -84,10 +87,10 @@ fn transaction_error(error: &KafkaError, link: &Link) -> Error {
         .with_code(codes::SINK_RIGHTS);
         return add_evidence(denied, Code::TransactionalIdAuthorizationFailed);
     }
-    let (_, complaint) = link.health();
+    let (_, last_error) = producer.health();
     let text = "the transaction's outcome is unknown; the sink checks it before the next \
          transaction";
     let unknown =
-        Error::transient(text).with_source(complaint.unwrap_or_else(|| error.to_string()));
+        Error::transient(text).with_source(last_error.unwrap_or_else(|| error.to_string()));
     codes.into_iter().flatten().fold(unknown, add_evidence)
 }

@@ -17,7 +17,7 @@ use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant as Time};
+use std::time::{Duration, Instant as StdInstant};
 
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
@@ -27,7 +27,7 @@ use rdkafka::message::OwnedHeaders;
 use tokio::time::Instant;
 
 use crate::committed::{CommittedIds, NOTES_PARTITION, encode_note};
-use crate::connect::{Link, OutgoingRecord};
+use crate::connect::{OutgoingRecord, Producer};
 use crate::error::{
     add_evidence, delivery_error, is_batch_wide, is_size, throttle_error, too_large_error,
 };
@@ -45,12 +45,12 @@ use crate::wait::wait_for;
 /// How soon a full queue is tried again.
 const QUEUE_POLL: Duration = Duration::from_millis(5);
 /// The client checks once a second for expired events. After this much longer it will not answer.
-const GRACE: Duration = Duration::from_secs(5);
+const REPORT_GRACE: Duration = Duration::from_secs(5);
 /// How many times in a row to retry a transaction that the client dropped without a cause.
-const PURGED_AGAIN: u32 = 3;
+const MAX_PURGE_RETRIES: u32 = 3;
 /// A producer that is idle for this long is dropped when another is created: its partition may
 /// belong to another relay now.
-const IDLE: Duration = Duration::from_secs(300);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// An event that is encoded and ready to be sent.
 pub(crate) struct PreparedEvent {
@@ -75,17 +75,17 @@ pub(crate) struct Transactions {
     pub(crate) timeout: Duration,
     committed: CommittedIds,
     /// And when each was used last.
-    producers: Mutex<HashMap<PartitionId, (SharedProducer, Time)>>,
+    producers: Mutex<HashMap<PartitionId, (SharedProducer, StdInstant)>>,
 }
 
 /// A partition's producer, if it is open.
-type ProducerSlot = Option<Link>;
+type ProducerSlot = Option<Producer>;
 
 type SharedProducer = Arc<Mutex<ProducerSlot>>;
 
 /// What became of an event so far.
 enum EventState {
-    Open,
+    Pending,
     /// It may have been refused for others' sake, and is sent in a transaction of its own.
     Alone,
     Done(Outcome),
@@ -118,36 +118,45 @@ impl Transactions {
         events: Vec<PreparedEvent>,
         until: Instant,
     ) -> Vec<Outcome> {
-        let own = Arc::clone(self);
+        let shared = Arc::clone(self);
         let slot = self.producer_for(partition);
         let count = events.len();
         let partition = partition.clone();
-        let dropped = Arc::new(AtomicBool::new(false));
-        let _guard = CancelGuard(Arc::clone(&dropped));
-        let worked = tokio::task::spawn_blocking(move || {
-            let own = &*own;
+        let is_cancelled = Arc::new(AtomicBool::new(false));
+        let _guard = CancelGuard(Arc::clone(&is_cancelled));
+        let task = tokio::task::spawn_blocking(move || {
+            let shared = &*shared;
             let partition = &partition;
             let events = &events[..];
-            let dropped = &*dropped;
-            let purged = Cell::new(0);
+            let is_cancelled = &*is_cancelled;
+            let unexplained_aborts = Cell::new(0);
             let is_by_topic = Cell::new(false);
-            let call =
-                TransactionCall { own, partition, events, until, dropped, purged, is_by_topic };
+            let call = TransactionCall {
+                shared,
+                partition,
+                events,
+                until,
+                is_cancelled,
+                unexplained_aborts,
+                is_by_topic,
+            };
             let states = call.run(&mut lock(&slot));
             states.into_iter().map(to_outcome).collect()
         });
-        worked.await.unwrap_or_else(|_| (0..count).map(|_| Outcome::HeldBack).collect())
+        task.await.unwrap_or_else(|_| (0..count).map(|_| Outcome::HeldBack).collect())
     }
 
     fn producer_for(&self, partition: &PartitionId) -> SharedProducer {
         let mut producers = lock(&self.producers);
         if !producers.contains_key(partition) {
-            producers
-                .retain(|_, (slot, used)| used.elapsed() < IDLE || Arc::strong_count(slot) > 1);
+            producers.retain(|_, (slot, used)| {
+                used.elapsed() < IDLE_TIMEOUT || Arc::strong_count(slot) > 1
+            });
         }
-        let (slot, used) =
-            producers.entry(partition.clone()).or_insert_with(|| (Arc::default(), Time::now()));
-        *used = Time::now();
+        let (slot, used) = producers
+            .entry(partition.clone())
+            .or_insert_with(|| (Arc::default(), StdInstant::now()));
+        *used = StdInstant::now();
         Arc::clone(slot)
     }
 
@@ -172,20 +181,20 @@ fn out_of_time_error() -> Error {
 fn to_outcome(state: EventState) -> Outcome {
     match state {
         EventState::Done(outcome) => outcome,
-        EventState::Open | EventState::Alone => Outcome::HeldBack,
+        EventState::Pending | EventState::Alone => Outcome::HeldBack,
     }
 }
 
 /// The events of one call.
 struct TransactionCall<'a> {
-    own: &'a Transactions,
+    shared: &'a Transactions,
     partition: &'a PartitionId,
     events: &'a [PreparedEvent],
     until: Instant,
     /// Whether nobody waits for the outcomes any more.
-    dropped: &'a AtomicBool,
+    is_cancelled: &'a AtomicBool,
     /// How many of its transactions failed since the last that did not, without a cause.
-    purged: Cell<u32>,
+    unexplained_aborts: Cell<u32>,
     /// Whether each topic gets a transaction of its own, to find the one that is denied.
     is_by_topic: Cell<bool>,
 }
@@ -193,7 +202,7 @@ struct TransactionCall<'a> {
 impl TransactionCall<'_> {
     /// Returns whether the call was dropped or has run out of time.
     fn is_over(&self) -> bool {
-        self.dropped.load(Ordering::Acquire) || Instant::now() >= self.until
+        self.is_cancelled.load(Ordering::Acquire) || Instant::now() >= self.until
     }
 
     fn check_time(&self) -> Result<()> {
@@ -202,7 +211,7 @@ impl TransactionCall<'_> {
 
     fn run(&self, slot: &mut ProducerSlot) -> Vec<EventState> {
         let start = |event: &PreparedEvent| match &event.topic {
-            Ok(_) => EventState::Open,
+            Ok(_) => EventState::Pending,
             Err(error) => EventState::Done(Outcome::Failed(error.clone())),
         };
         let mut states: Vec<_> = self.events.iter().map(start).collect();
@@ -212,20 +221,20 @@ impl TransactionCall<'_> {
             // Its fate is found out by the next one.
             *slot = None;
             if is_last || error.kind() != ErrorKind::Fenced {
-                self.fail_open(&mut states, &error);
+                self.fail_unsettled(&mut states, &error);
                 return states;
             }
         }
-        self.fail_open(&mut states, &out_of_time_error());
+        self.fail_unsettled(&mut states, &out_of_time_error());
         states
     }
 
     fn attempt(&self, slot: &mut ProducerSlot, states: &mut [EventState]) -> Result<()> {
-        let mut link = self.open(slot)?;
+        let mut producer = self.open(slot)?;
         loop {
             for (event, state) in self.events.iter().zip(states.iter_mut()) {
-                if matches!(state, EventState::Open | EventState::Alone)
-                    && self.own.committed.has(event.id)
+                if matches!(state, EventState::Pending | EventState::Alone)
+                    && self.shared.committed.has(event.id)
                 {
                     *state = EventState::Done(Outcome::Duplicate);
                 }
@@ -234,69 +243,70 @@ impl TransactionCall<'_> {
             if round.is_empty() || self.is_over() {
                 return Ok(());
             }
-            if self.run_transaction(link, &round, states)? == TransactionEnd::Denied {
+            if self.run_transaction(producer, &round, states)? == TransactionEnd::Denied {
                 *slot = None;
                 self.check_time()?;
-                link = self.open(slot)?;
-                self.blame_topic(link, &round, states);
+                producer = self.open(slot)?;
+                self.blame_topic(producer, &round, states);
             }
         }
     }
 
     /// Returns the producer, and creates a new one if none is up.
-    fn open<'l>(&self, slot: &'l mut ProducerSlot) -> Result<&'l Link> {
-        let own = self.own;
-        if !slot.as_ref().is_some_and(Link::is_up) {
+    fn open<'l>(&self, slot: &'l mut ProducerSlot) -> Result<&'l Producer> {
+        let shared = self.shared;
+        if !slot.as_ref().is_some_and(Producer::is_up) {
             *slot = None;
-            own.login.read_files()?;
-            let id = format!("{} {}", own.name, self.partition);
-            let link = Link::open(&own.login.transactional_config(&id), &own.login)?;
-            init(&link, own.timeout)?;
-            self.catch_up(&link)?;
-            *slot = Some(link);
+            shared.login.read_files()?;
+            let id = format!("{} {}", shared.name, self.partition);
+            let producer = Producer::open(&shared.login.transactional_config(&id), &shared.login)?;
+            init(&producer, shared.timeout)?;
+            self.catch_up(&producer)?;
+            *slot = Some(producer);
         }
         slot.as_ref().ok_or_else(|| Error::transient("the Kafka producer is not open"))
     }
 
     /// Commits a marker and reads the notes up to it, to learn all that other relays committed.
-    fn catch_up(&self, link: &Link) -> Result<()> {
-        let own = self.own;
-        let mark = self.own.committed.expect();
-        for tries_left in (0..=PURGED_AGAIN).rev() {
-            begin(link)?;
-            let sent = link.send(self.build_note_record(&mark.to_note()));
-            let Err(code) = sent.and_then(|answer| wait_for_result(own.timeout + GRACE, answer))
+    fn catch_up(&self, producer: &Producer) -> Result<()> {
+        let shared = self.shared;
+        let marker = self.shared.committed.register_marker();
+        for tries_left in (0..=MAX_PURGE_RETRIES).rev() {
+            begin(producer)?;
+            let sent = producer.send(self.build_note_record(&marker.to_note()));
+            let Err(code) =
+                sent.and_then(|answer| wait_for_result(shared.timeout + REPORT_GRACE, answer))
             else {
                 break;
             };
             if !is_purged(code) || tries_left == 0 || self.is_over() {
-                return Err(self.note_error(code, link));
+                return Err(self.note_error(code, producer));
             }
-            if abort(link, code, own.timeout)? == TransactionEnd::Denied {
-                return Err(self.note_error(Code::TopicAuthorizationFailed, link));
+            if abort(producer, code, shared.timeout)? == TransactionEnd::Denied {
+                return Err(self.note_error(Code::TopicAuthorizationFailed, producer));
             }
         }
-        commit(link, own.timeout)?;
-        let notes = (&*own.topic, &*own.scope);
-        own.committed.read_to(&mark, notes, &own.login, own.timeout, || self.is_over())
+        commit(producer, shared.timeout)?;
+        let notes = (&*shared.topic, &*shared.scope);
+        shared.committed.read_to(&marker, notes, &shared.login, shared.timeout, || self.is_over())
     }
 
     fn build_note_record<'n>(&'n self, note: &'n [u8]) -> OutgoingRecord<'n> {
         OutgoingRecord {
-            topic: &self.own.topic,
+            topic: &self.shared.topic,
             partition: Some(NOTES_PARTITION),
-            key: &self.own.scope,
+            key: &self.shared.scope,
             value: Some(note),
             headers: OwnedHeaders::new(),
             time_ms: None,
         }
     }
 
-    fn note_error(&self, code: Code, link: &Link) -> Error {
+    fn note_error(&self, code: Code, producer: &Producer) -> Error {
         if is_fenced(code) {
             return fenced_error();
         }
-        let error = delivery_error(code, &self.own.topic, link.health());
+        let error = delivery_error(code, &self.shared.topic, producer.health());
         match error.kind() {
             // It is no event's fault.
             ErrorKind::Permanent => throttle_error(&error),
@@ -311,23 +321,23 @@ impl TransactionCall<'_> {
         let mut blocked: HashSet<&str> = HashSet::new();
         let mut together = Vec::new();
         let mut alone = None;
-        for (place, (event, state)) in self.events.iter().zip(states).enumerate() {
+        for (index, (event, state)) in self.events.iter().zip(states).enumerate() {
             let is_free = !blocked.contains(event.key.as_str());
             let is_apart =
-                |first: &usize| self.is_by_topic.get() && !self.has_same_topic(*first, place);
+                |first: &usize| self.is_by_topic.get() && !self.has_same_topic(*first, index);
             match state {
-                EventState::Open if together.first().is_some_and(is_apart) => {
+                EventState::Pending if together.first().is_some_and(is_apart) => {
                     blocked.insert(&event.key);
                 }
-                EventState::Open if is_free => together.push(place),
+                EventState::Pending if is_free => together.push(index),
                 EventState::Alone if is_free => {
-                    alone = alone.or(Some(place));
+                    alone = alone.or(Some(index));
                     blocked.insert(&event.key);
                 }
                 EventState::Done(Outcome::Failed(_)) => {
                     blocked.insert(&event.key);
                 }
-                EventState::Open | EventState::Alone | EventState::Done(_) => {}
+                EventState::Pending | EventState::Alone | EventState::Done(_) => {}
             }
         }
         if together.is_empty() { alone.into_iter().collect() } else { together }
@@ -343,42 +353,49 @@ impl TransactionCall<'_> {
     /// When the producer is of no use any more; what it had not committed is found out by the next.
     fn run_transaction(
         &self,
-        link: &Link,
+        producer: &Producer,
         round: &[usize],
         states: &mut [EventState],
     ) -> Result<TransactionEnd> {
-        begin(link)?;
+        begin(producer)?;
         let mut waiting = FuturesUnordered::new();
-        for place in round {
-            match self.send(link, *place) {
-                Ok(answer) => waiting.push(await_result(Some(*place), answer)),
+        for index in round {
+            match self.send(producer, *index) {
+                Ok(answer) => waiting.push(await_result(Some(*index), answer)),
                 Err(code) => {
-                    return self.undo(link, round, ((Some(*place), code), waiting), states);
+                    return self.roll_back(
+                        producer,
+                        round,
+                        ((Some(*index), code), waiting),
+                        states,
+                    );
                 }
             }
         }
-        let note = encode_note(round.iter().map(|place| self.events[*place].id));
-        match link.send(self.build_note_record(&note)) {
+        let note = encode_note(round.iter().map(|index| self.events[*index].id));
+        match producer.send(self.build_note_record(&note)) {
             Ok(answer) => waiting.push(await_result(None, answer)),
-            Err(code) => return self.undo(link, round, ((None, code), waiting), states),
+            Err(code) => return self.roll_back(producer, round, ((None, code), waiting), states),
         }
-        let limit = self.own.timeout + GRACE;
+        let limit = self.shared.timeout + REPORT_GRACE;
         match wait_for(limit, next_failure(&mut waiting)) {
             Some(None) => {}
-            Some(Some(failure)) => return self.undo(link, round, (failure, waiting), states),
+            Some(Some(failure)) => {
+                return self.roll_back(producer, round, (failure, waiting), states);
+            }
             None => return Err(Error::transient("the brokers did not answer in time")),
         }
-        commit(link, self.own.timeout)?;
-        self.purged.set(0);
-        for place in round {
-            self.own.committed.add(self.events[*place].id);
-            states[*place] = EventState::Done(Outcome::Confirmed);
+        commit(producer, self.shared.timeout)?;
+        self.unexplained_aborts.set(0);
+        for index in round {
+            self.shared.committed.add(self.events[*index].id);
+            states[*index] = EventState::Done(Outcome::Confirmed);
         }
         Ok(TransactionEnd::Clean)
     }
 
-    fn send(&self, link: &Link, place: usize) -> Result<ResultReceiver, Code> {
-        let event = &self.events[place];
+    fn send(&self, producer: &Producer, index: usize) -> Result<ResultReceiver, Code> {
+        let event = &self.events[index];
         let Ok(topic) = &event.topic else { return Err(Code::InvalidTopic) };
         loop {
             let outgoing = OutgoingRecord {
@@ -389,7 +406,7 @@ impl TransactionCall<'_> {
                 headers: event.headers.clone(),
                 time_ms: event.time_ms,
             };
-            match link.send(outgoing) {
+            match producer.send(outgoing) {
                 Err(Code::QueueFull) if !self.is_over() => {
                     std::thread::sleep(QUEUE_POLL);
                 }
@@ -400,14 +417,14 @@ impl TransactionCall<'_> {
 
     /// Aborts the transaction and records which events caused that. Events that failed only because
     /// of the abort stay open.
-    fn undo(
+    fn roll_back(
         &self,
-        link: &Link,
+        producer: &Producer,
         round: &[usize],
         (first, mut waiting): (RecordFailure, PendingResults<impl Future<Output = RecordResult>>),
         states: &mut [EventState],
     ) -> Result<TransactionEnd> {
-        if abort(link, first.1, self.own.timeout)? == TransactionEnd::Denied {
+        if abort(producer, first.1, self.shared.timeout)? == TransactionEnd::Denied {
             return Ok(TransactionEnd::Denied);
         }
         let mut failures = vec![first];
@@ -416,79 +433,87 @@ impl TransactionCall<'_> {
                 failures.push(failure);
             }
         };
-        if wait_for(GRACE, rest).is_none() {
+        if wait_for(REPORT_GRACE, rest).is_none() {
             return Err(Error::transient(
                 "the Kafka client did not discard the records of the aborted transaction in time",
             ));
         }
         failures.retain(|(_, code)| !is_purged(*code));
         if failures.is_empty() {
-            self.handle_unexplained_abort(link, round, states);
+            self.handle_unexplained_abort(producer, round, states);
         }
-        for (place, code) in failures {
-            let Some(place) = place else { return Err(self.note_error(code, link)) };
-            states[place] = if is_batch_wide(code) && round.len() > 1 {
+        for (index, code) in failures {
+            let Some(index) = index else { return Err(self.note_error(code, producer)) };
+            states[index] = if is_batch_wide(code) && round.len() > 1 {
                 EventState::Alone
             } else {
-                EventState::Done(Outcome::Failed(self.refusal_error(link, place, code)))
+                EventState::Done(Outcome::Failed(self.refusal_error(producer, index, code)))
             };
         }
         // The client may renew its producer id in an abort. If the transactional id has expired,
         // the brokers allow that even to a producer that another one had fenced.
         self.check_time()?;
-        self.catch_up(link).map(|()| TransactionEnd::Clean)
+        self.catch_up(producer).map(|()| TransactionEnd::Clean)
     }
 
     /// Finds the topic that the login may not write to, and fails its events. A new marker has
     /// already shown that the transactions topic is writable.
-    fn blame_topic(&self, link: &Link, round: &[usize], states: &mut [EventState]) {
+    fn blame_topic(&self, producer: &Producer, round: &[usize], states: &mut [EventState]) {
         if !round.windows(2).all(|pair| self.has_same_topic(pair[0], pair[1])) {
             return self.is_by_topic.set(true);
         }
         let mut keys = HashSet::new();
-        for place in round.iter().filter(|place| keys.insert(&self.events[**place].key)) {
-            let error = self.refusal_error(link, *place, Code::TopicAuthorizationFailed);
-            states[*place] = EventState::Done(Outcome::Failed(error));
+        for index in round.iter().filter(|index| keys.insert(&self.events[**index].key)) {
+            let error = self.refusal_error(producer, *index, Code::TopicAuthorizationFailed);
+            states[*index] = EventState::Done(Outcome::Failed(error));
         }
     }
 
     /// Handles an abort with no reported cause. The client may drop records right after an abort,
     /// so the transaction is retried a limited number of times.
-    fn handle_unexplained_abort(&self, link: &Link, round: &[usize], states: &mut [EventState]) {
-        let times = self.purged.get();
-        self.purged.set(times + 1);
-        if times < PURGED_AGAIN {
+    fn handle_unexplained_abort(
+        &self,
+        producer: &Producer,
+        round: &[usize],
+        states: &mut [EventState],
+    ) {
+        let times = self.unexplained_aborts.get();
+        self.unexplained_aborts.set(times + 1);
+        if times < MAX_PURGE_RETRIES {
             return;
         }
-        if let [place] = round {
+        if let [index] = round {
             let error = Error::throttled("the transaction with this event failed");
-            let why =
-                link.health().1.unwrap_or_else(|| "the Kafka client reported no cause".to_owned());
-            states[*place] = EventState::Done(Outcome::Failed(error.with_source(why)));
+            let why = producer
+                .health()
+                .1
+                .unwrap_or_else(|| "the Kafka client reported no cause".to_owned());
+            states[*index] = EventState::Done(Outcome::Failed(error.with_source(why)));
             return;
         }
-        round.iter().for_each(|place| states[*place] = EventState::Alone);
+        round.iter().for_each(|index| states[*index] = EventState::Alone);
     }
 
-    fn refusal_error(&self, link: &Link, place: usize, code: Code) -> Error {
-        let own = self.own;
-        let event = &self.events[place];
+    fn refusal_error(&self, producer: &Producer, index: usize, code: Code) -> Error {
+        let shared = self.shared;
+        let event = &self.events[index];
         let topic = event.topic.as_deref().unwrap_or_default();
         if !is_size(code) {
-            return delivery_error(code, topic, link.health());
+            return delivery_error(code, topic, producer.health());
         }
-        let patience = own.login.connect_timeout();
+        let timeout = shared.login.connect_timeout();
         let limit =
-            wait_for(patience + GRACE, inspect::fetch_size_limit(&own.login, topic)).flatten();
+            wait_for(timeout + REPORT_GRACE, inspect::fetch_size_limit(&shared.login, topic))
+                .flatten();
         add_evidence(too_large_error(topic, event.bytes, limit.as_deref()), code)
     }
 
     /// Fails the first event of each key with this error, if that event is still open.
-    fn fail_open(&self, states: &mut [EventState], error: &Error) {
+    fn fail_unsettled(&self, states: &mut [EventState], error: &Error) {
         let mut keys: HashSet<&str> = HashSet::new();
         for (event, state) in self.events.iter().zip(states) {
             let is_first = keys.insert(&event.key);
-            if is_first && matches!(state, EventState::Open | EventState::Alone) {
+            if is_first && matches!(state, EventState::Pending | EventState::Alone) {
                 *state = EventState::Done(Outcome::Failed(error.clone()));
             }
         }
