@@ -41,7 +41,8 @@ impl NatsConfig {
             (None, _) | (_, None) => false,
         };
         let others = parse_endpoints(&other.servers);
-        !streams_differ && parse_endpoints(&self.servers).iter().any(|place| others.contains(place))
+        !streams_differ
+            && parse_endpoints(&self.servers).iter().any(|server| others.contains(server))
     }
 }
 

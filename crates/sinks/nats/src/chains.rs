@@ -14,7 +14,7 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
-use crate::connect::Link;
+use crate::connect::Connection;
 use crate::encode::{EncodedEvent, add_batch_headers, add_previous_ids, read_message_id};
 use crate::error::RequestError;
 use crate::guard::{Guard, MIN_RUN_EVENTS, Pipelining};
@@ -33,7 +33,7 @@ const GUARD_BYTES: usize = 128;
 /// What the keys of one call share.
 pub(crate) struct Call<'a> {
     pub(crate) sink: &'a Nats,
-    pub(crate) link: &'a Link,
+    pub(crate) connection: &'a Connection,
     pub(crate) permits: &'a Permits<'a>,
     pub(crate) records: &'a [Record],
     /// How many keys have several events.
@@ -60,11 +60,11 @@ impl Call<'_> {
     }
 
     async fn send_alone(&self, index: usize, first: bool) -> Outcome {
-        self.sink.send(self.link, self.permits, &self.records[index], self.until, first).await
+        self.sink.send(self.connection, self.permits, &self.records[index], self.until, first).await
     }
 
     async fn send_in_runs(&self, pipelining: &Pipelining, indexes: Vec<usize>) -> Vec<Settled> {
-        let mut guard = pipelining.find_guard(self.sink, self.link).await.ok();
+        let mut guard = pipelining.find_guard(self.sink, self.connection).await.ok();
         let mut outcomes = Vec::with_capacity(indexes.len());
         while outcomes.len() < indexes.len()
             && outcomes.last().is_none_or(|last| is_delivered(last) && Instant::now() < self.until)
@@ -95,12 +95,12 @@ impl Call<'_> {
         for record in indexes.iter().map(|&index| &self.records[index]) {
             let Some(permit) = self.permits.try_acquire() else { break };
             let mut headers = String::new();
-            let built = self.sink.build_message(self.link, record, &mut headers);
+            let built = self.sink.build_message(self.connection, record, &mut headers);
             let Ok((subject, payload)) = built.map(|(to, message)| (to, message.payload)) else {
                 break;
             };
             let guard_bytes = GUARD_BYTES + read_message_id(&headers).len();
-            let fits = headers.len() + payload.len() + guard_bytes <= self.link.max_payload();
+            let fits = headers.len() + payload.len() + guard_bytes <= self.connection.max_payload();
             // A repeated id would let the event behind it pass for the successor of its first use.
             if !fits || !ids.insert(record.event.id()) {
                 break;
@@ -120,13 +120,16 @@ impl Call<'_> {
 
     /// Returns the outcomes of the run's first events. The others are to be sent again.
     async fn send_run(&self, run: &Run<'_>) -> Vec<Outcome> {
-        let answer = timeout_at(self.answer_by(), self.link.publish_together(&run.events)).await;
+        let answer =
+            timeout_at(self.ack_deadline(), self.connection.publish_together(&run.events)).await;
         let error = match (answer.unwrap_or(Err(RequestError::TimedOut)), run.guard) {
             (Ok(pending), Guard::PreviousId) => return self.receive_each(run, pending).await,
             (Ok(mut pending), Guard::AtomicBatch) => {
-                match timeout_at(self.answer_by(), self.link.receive_commit(&mut pending)).await {
+                match timeout_at(self.ack_deadline(), self.connection.receive_commit(&mut pending))
+                    .await
+                {
                     Ok(Ok(())) => {
-                        self.link.liveness().record_answer();
+                        self.connection.liveness().record_answer();
                         return run.events.iter().map(|_| Outcome::Confirmed).collect();
                     }
                     Ok(Err(RequestError::Lost)) => RequestError::Lost,
@@ -137,14 +140,14 @@ impl Call<'_> {
             (Err(error), _) => error,
         };
         let subject = &run.events[0].subject;
-        vec![Outcome::Failed(self.sink.explain_failure(self.link, error, subject).await)]
+        vec![Outcome::Failed(self.sink.explain_failure(self.connection, error, subject).await)]
     }
 
     async fn receive_each(&self, run: &Run<'_>, pending: Vec<PendingRequest<'_>>) -> Vec<Outcome> {
         let mut outcomes = Vec::with_capacity(pending.len());
         for (event, mut pending) in run.events.iter().zip(pending) {
-            let deadline = self.answer_by();
-            let answer = finish_by(deadline, self.link.receive_ack(&mut pending)).await;
+            let deadline = self.ack_deadline();
+            let answer = finish_by(deadline, self.connection.receive_ack(&mut pending)).await;
             let goes_again = match &answer {
                 Ok(answer) => matches!(answer, Err(RequestError::Refused(_))),
                 // The stream is slow, and the call has run out of time.
@@ -153,9 +156,9 @@ impl Call<'_> {
             if goes_again && !outcomes.is_empty() {
                 break;
             }
-            let judged = self.sink.interpret_ack(self.link, answer, &event.subject).await;
-            let has_failed = judged.is_err();
-            outcomes.push(to_outcome(judged));
+            let result = self.sink.interpret_ack(self.connection, answer, &event.subject).await;
+            let has_failed = result.is_err();
+            outcomes.push(to_outcome(result));
             if has_failed {
                 break;
             }
@@ -164,7 +167,7 @@ impl Call<'_> {
     }
 
     /// Each answer gets the whole timeout, because a stream may sync each message in turn.
-    fn answer_by(&self) -> Instant {
+    fn ack_deadline(&self) -> Instant {
         Instant::now().min(self.until) + self.sink.timeout
     }
 }

@@ -21,38 +21,38 @@ use tokio::time::{Instant, timeout};
 use crate::announced::AnnouncedServers;
 use crate::config::is_stream_name;
 use crate::encode::EncodedEvent;
-use crate::error::{RequestError, add_complaint};
-use crate::handshake::{Connection, connect, try_server};
+use crate::error::{RequestError, attach_server_error};
+use crate::handshake::{Handshake, connect, try_server};
 use crate::jetstream::{ApiError, StreamInfo};
 use crate::login::{Address, Login};
 use crate::session::{PendingRequest, Request, Session};
 use crate::wire::MAX_MESSAGE_BYTES;
 
 /// How long the limits that a server announced at connecting count as current.
-const LIMIT_HOLDS: Duration = Duration::from_secs(5);
+const LIMIT_TTL: Duration = Duration::from_secs(5);
 /// Largest acknowledgement, in bytes. It has a stream's name, a number and perhaps an error's text.
 const MAX_ACK_BYTES: usize = 4 << 10;
 /// Questions in flight. Their answers take at most 16 MiB together.
-const MAX_QUESTIONS: usize = 32;
+const MAX_API_CALLS: usize = 32;
 
 /// A connection.
-pub(crate) struct Link {
+pub(crate) struct Connection {
     session: Session,
     /// The JetStream domain of the settings, and that of the server.
     pub(crate) domain: Option<String>,
-    pub(crate) servers_domain: Option<String>,
-    pub(crate) servers_name: String,
-    pub(crate) servers_version: String,
+    pub(crate) server_domain: Option<String>,
+    pub(crate) server_name: String,
+    pub(crate) server_version: String,
     /// The only stream whose acknowledgements count, if the settings name one.
     stream: Option<String>,
     timeout: Duration,
-    questions: Semaphore,
-    opened: Instant,
+    api_permits: Semaphore,
+    opened_at: Instant,
     /// Whether a duplicate at sequence 0 may be one that was never stored. NATS 2.10 answers so for
     /// an id that it only proposed to the replicas; 2.9 for an event that no consumer wanted.
-    notes_ids_early: bool,
+    records_ids_early: bool,
     /// Whether a question for a stream had an answer so far: a login may not be permitted to ask.
-    tells: AtomicBool,
+    can_inspect: AtomicBool,
 }
 
 /// An event, encoded for NATS.
@@ -86,7 +86,7 @@ fn parse_answer(payload: &[u8]) -> Result<PublishAck, RequestError> {
     }
 }
 
-impl Link {
+impl Connection {
     /// Connects and logs in.
     ///
     /// # Errors
@@ -104,20 +104,20 @@ impl Link {
         Ok(Self::start(try_server(address, login).await??, login, announced))
     }
 
-    fn start(connection: Connection, login: &Login, announced: &Arc<AnnouncedServers>) -> Self {
+    fn start(handshake: Handshake, login: &Login, announced: &Arc<AnnouncedServers>) -> Self {
         let timeout = login.config.timeout;
         Self {
             stream: login.config.stream.clone(),
-            servers_name: connection.info.server_name.clone(),
+            server_name: handshake.info.server_name.clone(),
             domain: login.config.domain.clone(),
-            servers_domain: connection.info.domain.clone().filter(|name| is_stream_name(name)),
-            servers_version: connection.info.version.clone(),
-            notes_ids_early: !connection.info.version.starts_with("2.9."),
-            session: Session::start(connection, Arc::clone(announced), timeout),
+            server_domain: handshake.info.domain.clone().filter(|name| is_stream_name(name)),
+            server_version: handshake.info.version.clone(),
+            records_ids_early: !handshake.info.version.starts_with("2.9."),
+            session: Session::start(handshake, Arc::clone(announced), timeout),
             timeout,
-            questions: Semaphore::new(MAX_QUESTIONS),
-            opened: Instant::now(),
-            tells: AtomicBool::new(true),
+            api_permits: Semaphore::new(MAX_API_CALLS),
+            opened_at: Instant::now(),
+            can_inspect: AtomicBool::new(true),
         }
     }
 
@@ -156,7 +156,7 @@ impl Link {
         pending: &mut PendingRequest<'_>,
     ) -> Result<bool, RequestError> {
         match self.parse_ack(&pending.receive().await?)? {
-            PublishAck { seq: Some(0), duplicate: true, .. } if self.notes_ids_early => {
+            PublishAck { seq: Some(0), duplicate: true, .. } if self.records_ids_early => {
                 Err(RequestError::NotStored)
             }
             PublishAck { stream: Some(_), seq: Some(_), duplicate, .. } => Ok(duplicate),
@@ -198,7 +198,7 @@ impl Link {
         };
         let max_answer_bytes = MAX_MESSAGE_BYTES;
         let answer = timeout(self.timeout, async {
-            let _permit = self.questions.acquire().await;
+            let _permit = self.api_permits.acquire().await;
             let request = Request { subject, headers: "", payload, max_answer_bytes };
             self.session.send(request).await?.receive().await
         });
@@ -229,7 +229,7 @@ impl Link {
 
     /// Returns whether the server's limit was learned just now.
     pub(crate) fn is_fresh(&self) -> bool {
-        self.opened.elapsed() < LIMIT_HOLDS
+        self.opened_at.elapsed() < LIMIT_TTL
     }
 
     /// Fetches the size limit of the stream that refused an event, in bytes, if the server reports
@@ -239,7 +239,7 @@ impl Link {
         stream: Option<&str>,
         to: &str,
     ) -> Option<i32> {
-        if !self.tells.load(Ordering::Relaxed) {
+        if !self.can_inspect.load(Ordering::Relaxed) {
             return None;
         }
         let limit = async {
@@ -250,7 +250,7 @@ impl Link {
             Some(self.describe_stream(&name).await.ok()?.config.max_msg_size)
         };
         let limit = limit.await.filter(|bytes| *bytes > 0);
-        self.tells.store(limit.is_some(), Ordering::Relaxed);
+        self.can_inspect.store(limit.is_some(), Ordering::Relaxed);
         limit
     }
 
@@ -278,8 +278,8 @@ impl Link {
     /// Adds the server's latest error message, if any, to the error of an event with an unknown
     /// outcome.
     pub(crate) fn add_server_error(&self, error: Error) -> Error {
-        match self.session.take_complaint() {
-            Some(text) => add_complaint(error, text),
+        match self.session.take_last_error() {
+            Some(text) => attach_server_error(error, text),
             None => error,
         }
     }

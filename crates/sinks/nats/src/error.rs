@@ -70,7 +70,7 @@ pub(crate) enum RequestError {
 }
 
 /// Returns whether a stream refused an event as too large.
-pub(crate) fn is_beyond_the_stream(answer: &ApiError) -> bool {
+pub(crate) fn is_over_stream_limit(answer: &ApiError) -> bool {
     answer.code == STREAM_MESSAGE_EXCEEDS_MAXIMUM
 }
 
@@ -149,7 +149,7 @@ fn classify_answer(answer: &ApiError, how: Unroutable) -> Error {
 }
 
 /// Adds the text of the server's `-ERR`, which has no number, as the cause.
-pub(crate) fn add_complaint(error: Error, text: String) -> Error {
+pub(crate) fn attach_server_error(error: Error, text: String) -> Error {
     let causes =
         [(PUBLISH_DENIED, codes::NATS_PUBLISH_RIGHT), (SUBSCRIPTION_DENIED, codes::SINK_RIGHTS)];
     let code = causes.into_iter().find_map(|(part, code)| text.contains(part).then_some(code));
@@ -198,7 +198,7 @@ pub(crate) fn no_jetstream_error(domain: Option<&str>) -> Error {
 pub(crate) fn login_error(text: &str) -> Option<Error> {
     let error = Error::transient("connect to NATS: the login is refused");
     text.eq_ignore_ascii_case("authorization violation")
-        .then(|| add_complaint(error.with_code(codes::NET_LOGIN), text.to_owned()))
+        .then(|| attach_server_error(error.with_code(codes::NET_LOGIN), text.to_owned()))
 }
 
 #[cfg(test)]

@@ -14,16 +14,16 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::config::NatsConfig;
-use crate::connect::Link;
+use crate::connect::Connection;
 use crate::error::RequestError;
 use crate::jetstream::StreamInfo;
 use crate::replicas::Replicas;
 use crate::sink::Nats;
 
 /// How long a stream's settings count as current.
-pub(crate) const SETTINGS_HOLD: Duration = Duration::from_secs(5);
+pub(crate) const SETTINGS_TTL: Duration = Duration::from_secs(5);
 /// The longest that events wait for those settings.
-pub(crate) const INSPECT_WITHIN: Duration = Duration::from_secs(2);
+pub(crate) const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// When to ask again after silence, which delays events, or a denial, which the server logs.
 pub(crate) const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);
 /// The API level of NATS 2.12, whose mirrors and sources all drop `Nats-Expected-*` headers.
@@ -96,7 +96,7 @@ impl Pipelining {
         Some(Self { stream, state: Mutex::default(), run_events: MAX_RUN_EVENTS.into() })
     }
 
-    pub(crate) async fn find_guard(&self, sink: &Nats, link: &Link) -> Choice {
+    pub(crate) async fn find_guard(&self, sink: &Nats, connection: &Connection) -> Choice {
         let State { choice, replicas } = &mut *self.state.lock().await;
         if let Some((choice, until)) = choice
             && Instant::now() < *until
@@ -105,14 +105,14 @@ impl Pipelining {
             return choice.clone();
         }
         let unknown = || Err("the stream cannot be inspected".into());
-        let answer = timeout(INSPECT_WITHIN, link.describe_stream(&self.stream)).await;
-        let (found, holds) = match answer.unwrap_or(Err(RequestError::TimedOut)) {
-            Ok(info) => (choose_safe_guard(sink, link, &info, replicas).await, SETTINGS_HOLD),
+        let answer = timeout(INSPECT_TIMEOUT, connection.describe_stream(&self.stream)).await;
+        let (found, ttl) = match answer.unwrap_or(Err(RequestError::TimedOut)) {
+            Ok(info) => (choose_safe_guard(sink, connection, &info, replicas).await, SETTINGS_TTL),
             Err(RequestError::Lost) => return unknown(),
             Err(RequestError::Denied(_) | RequestError::TimedOut) => (unknown(), ASK_AGAIN_AFTER),
-            Err(_) => (unknown(), SETTINGS_HOLD),
+            Err(_) => (unknown(), SETTINGS_TTL),
         };
-        *choice = Some((found.clone(), Instant::now() + holds));
+        *choice = Some((found.clone(), Instant::now() + ttl));
         found
     }
 
@@ -143,22 +143,23 @@ impl Pipelining {
 /// Chooses the guard for a stream's settings, if all servers that may have to honour it do so.
 async fn choose_safe_guard(
     sink: &Nats,
-    link: &Link,
+    connection: &Connection,
     info: &StreamInfo,
     replicas: &mut Replicas,
 ) -> Choice {
-    let guard = choose_guard(info, [link.domain.as_deref(), link.servers_domain.as_deref()]);
+    let guard =
+        choose_guard(info, [connection.domain.as_deref(), connection.server_domain.as_deref()]);
     let (Ok(Guard::AtomicBatch), Some(cluster)) = (&guard, &info.cluster) else {
         *replicas = Replicas::default();
         // Before 2.11 a leader does not name its version. Such a stream gets a guard only outside
         // clusters and domains, where the connected server is its leader.
         let leader = Some(&info.config.metadata.server_version).filter(|it| !it.is_empty());
-        return check_versions(guard?, leader.into_iter().chain([&link.servers_version]));
+        return check_versions(guard?, leader.into_iter().chain([&connection.server_version]));
     };
     let versions = replicas.list_versions(sink, cluster).await.map_err(|name| {
         format!("the stream's server {name:?} cannot be reached to ask for its version")
     })?;
-    check_versions(Guard::AtomicBatch, versions.iter().chain([&link.servers_version]))
+    check_versions(Guard::AtomicBatch, versions.iter().chain([&connection.server_version]))
 }
 
 fn check_versions<'a>(guard: Guard, mut versions: impl Iterator<Item = &'a String>) -> Choice {
@@ -168,7 +169,7 @@ fn check_versions<'a>(guard: Guard, mut versions: impl Iterator<Item = &'a Strin
     }
 }
 
-fn choose_guard(info: &StreamInfo, [domain, servers_domain]: [Option<&str>; 2]) -> Choice {
+fn choose_guard(info: &StreamInfo, [domain, server_domain]: [Option<&str>; 2]) -> Choice {
     let StreamInfo { config, cluster, .. } = info;
     // A stream is replicated while it moves to another server.
     let is_moving = cluster.as_ref().is_some_and(|cluster| !cluster.replicas.is_empty());
@@ -177,7 +178,7 @@ fn choose_guard(info: &StreamInfo, [domain, servers_domain]: [Option<&str>; 2]) 
     let is_recent = config.metadata.api_level.parse().is_ok_and(|level: u32| level >= LEVEL_2_12);
     Err(Cow::Borrowed(match config.num_replicas {
         // The events may go to a stream of the same name in another domain.
-        _ if domain.is_none() && servers_domain.is_some() => "`domain` is not set",
+        _ if domain.is_none() && server_domain.is_some() => "`domain` is not set",
         _ if config.republish.is_some() => "another stream would refuse the republished copies",
         2.. if config.allow_atomic => return Ok(Guard::AtomicBatch),
         2.. => "the stream has replicas, and allow_atomic is off",

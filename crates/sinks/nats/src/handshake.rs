@@ -32,7 +32,7 @@ const GREETING_WAIT: Duration = Duration::from_millis(500);
 const ANNOUNCED_TRIES: usize = 8;
 
 /// A connection whose server has greeted.
-pub(crate) struct Connection {
+pub(crate) struct Handshake {
     pub(crate) cutter: CutOnDrop,
     pub(crate) stream: Stream,
     /// What arrived after the last frame that was read.
@@ -68,7 +68,7 @@ pub(crate) struct ServerInfo {
 ///
 /// # Errors
 /// `Transient`: that of the first server that refuses the login, or else of a configured one.
-pub(crate) async fn connect(login: &Login, mut announced: Vec<Address>) -> Result<Connection> {
+pub(crate) async fn connect(login: &Login, mut announced: Vec<Address>) -> Result<Handshake> {
     let configured = &login.addresses;
     announced.retain(|address| !configured.contains(address));
     let mut attempts = Vec::new();
@@ -90,9 +90,9 @@ fn rotate(addresses: &[Address]) -> impl Iterator<Item = &Address> {
 }
 
 /// Connects to one server. The inner error is a refused login, after which no other is tried.
-pub(crate) async fn try_server(address: &Address, login: &Login) -> Result<Result<Connection>> {
+pub(crate) async fn try_server(address: &Address, login: &Login) -> Result<Result<Handshake>> {
     match timeout(login.config.connect_timeout, log_in(address, login)).await {
-        Ok(Ok(connection)) => Ok(Ok(connection)),
+        Ok(Ok(handshake)) => Ok(Ok(handshake)),
         // An announced address may belong to another cluster by now.
         Ok(Err(HandshakeError::Login(error))) if login.addresses.contains(address) => {
             Ok(Err(error))
@@ -119,25 +119,24 @@ fn connect_error(cause: io::Error) -> Error {
     network_error("connect to NATS", cause)
 }
 
-async fn log_in(address: &Address, login: &Login) -> Result<Connection, HandshakeError> {
-    let mut connection = open(address, login).await.map_err(HandshakeError::Server)?;
-    let mut options =
-        login.build_options(&connection.info.nonce).map_err(HandshakeError::Server)?;
-    options["tls_required"] = connection.address.needs_tls.into();
+async fn log_in(address: &Address, login: &Login) -> Result<Handshake, HandshakeError> {
+    let mut handshake = open(address, login).await.map_err(HandshakeError::Server)?;
+    let mut options = login.build_options(&handshake.info.nonce).map_err(HandshakeError::Server)?;
+    options["tls_required"] = handshake.address.needs_tls.into();
     let request = format!("CONNECT {options}\r\nPING\r\nPING\r\n");
-    connection.stream.write_all(request.as_bytes()).await?;
-    connection.stream.flush().await?;
+    handshake.stream.write_all(request.as_bytes()).await?;
+    handshake.stream.flush().await?;
     // The first PONG confirms the login. The limits of its account come before the second.
-    read_pong(&mut connection).await?;
-    read_pong(&mut connection).await?;
-    if connection.info.lame_duck_mode {
+    read_pong(&mut handshake).await?;
+    read_pong(&mut handshake).await?;
+    if handshake.info.lame_duck_mode {
         return Err(io::Error::other("the server is shutting down").into());
     }
-    Ok(connection)
+    Ok(handshake)
 }
 
 /// Reads the greeting and starts TLS, in the order that the server expects.
-async fn open(address: &Address, login: &Login) -> Result<Connection> {
+async fn open(address: &Address, login: &Login) -> Result<Handshake> {
     if login.config.tls_first {
         return open_tls_first(address, login).await;
     }
@@ -167,16 +166,16 @@ async fn open(address: &Address, login: &Login) -> Result<Connection> {
     } else {
         (Box::new(socket), Phase::Established)
     };
-    Ok(Connection { cutter, stream, unread, address, info, phase })
+    Ok(Handshake { cutter, stream, unread, address, info, phase })
 }
 
-async fn open_tls_first(address: &Address, login: &Login) -> Result<Connection> {
+async fn open_tls_first(address: &Address, login: &Login) -> Result<Handshake> {
     let (socket, cutter) = open_socket(address).await?;
     let mut stream = start_tls(socket, address, login).await?;
     let mut unread = Vec::new();
     let info = read_info(&mut stream, &mut unread).await.map_err(connect_error)?;
     let address = address.clone();
-    Ok(Connection { cutter, stream, unread, address, info, phase: Phase::Established })
+    Ok(Handshake { cutter, stream, unread, address, info, phase: Phase::Established })
 }
 
 async fn open_socket(address: &Address) -> Result<(Socket, CutOnDrop)> {
@@ -207,8 +206,8 @@ async fn read_info(
 }
 
 /// Waits for the answer to a `PING`, and keeps the last `INFO` before it.
-async fn read_pong(connection: &mut Connection) -> Result<(), HandshakeError> {
-    let Connection { stream, unread, info, phase, .. } = connection;
+async fn read_pong(handshake: &mut Handshake) -> Result<(), HandshakeError> {
+    let Handshake { stream, unread, info, phase, .. } = handshake;
     let mut start = 0;
     while unread.len() <= MAX_LOGIN_BYTES {
         match parse_frame(&unread[start..]).map_err(describe_violation)? {

@@ -11,7 +11,7 @@ use postrider_core::{Error, Notice, Result, RetryPolicy};
 use serde::de::IgnoredAny;
 
 use crate::codes;
-use crate::connect::Link;
+use crate::connect::Connection;
 use crate::error::{RequestError, api_error, no_jetstream_error};
 use crate::jetstream::{StreamConfig, StreamInfo};
 
@@ -21,11 +21,11 @@ use crate::jetstream::{StreamConfig, StreamInfo};
 /// # Errors
 /// Transient, with the remedy.
 pub(crate) async fn fetch_stream_info(
-    link: &Link,
+    connection: &Connection,
     name: Option<&str>,
     subject: Option<&str>,
 ) -> Result<Option<StreamInfo>> {
-    let hint = describe_domain(link);
+    let hint = describe_domain(connection);
     let name = match (name, subject) {
         (Some(name), _) => name.to_owned(),
         (None, Some(subject)) => {
@@ -35,12 +35,12 @@ pub(crate) async fn fetch_stream_info(
                 ))
                 .with_code(codes::SINK_DESTINATION)
             };
-            let found = link.find_stream(subject).await;
+            let found = connection.find_stream(subject).await;
             found.map_err(|cause| api_error(missing(), cause))?.ok_or_else(missing)?
         }
-        (None, None) => return check_jetstream(link).await.map(|()| None),
+        (None, None) => return check_jetstream(connection).await.map(|()| None),
     };
-    let info = link.describe_stream(&name).await.map_err(|cause| {
+    let info = connection.describe_stream(&name).await.map_err(|cause| {
         let text = format!("stream: {name} cannot be inspected{hint}; does it exist?");
         api_error(Error::transient(text).with_code(codes::SINK_DESTINATION), cause)
     })?;
@@ -48,8 +48,8 @@ pub(crate) async fn fetch_stream_info(
 }
 
 /// Returns the words that say which domain was asked, or none if there are no domains.
-fn describe_domain(link: &Link) -> String {
-    match (&link.domain, &link.servers_domain) {
+fn describe_domain(connection: &Connection) -> String {
+    match (&connection.domain, &connection.server_domain) {
         (Some(domain), _) => format!(" in the JetStream domain {domain}"),
         (None, Some(own)) => format!(" in the JetStream domain {own} (set `domain` for another)"),
         (None, None) => String::new(),
@@ -57,8 +57,8 @@ fn describe_domain(link: &Link) -> String {
 }
 
 /// Returns the warning for a sink that parks events on the word of a domain that nobody chose.
-pub(crate) fn warn_of_domain(link: &Link) -> Option<Notice> {
-    let own = link.servers_domain.as_ref().filter(|_| link.domain.is_none())?;
+pub(crate) fn warn_of_domain(connection: &Connection) -> Option<Notice> {
+    let own = connection.server_domain.as_ref().filter(|_| connection.domain.is_none())?;
     Some(codes::NATS_DOMAIN.notice(format!(
         "NATS: unroutable = \"park\" asks only the JetStream domain {own}, so an outage of another \
          domain parks events; set `domain` to that of the streams"
@@ -66,10 +66,10 @@ pub(crate) fn warn_of_domain(link: &Link) -> Option<Notice> {
 }
 
 /// Checks that JetStream answers.
-async fn check_jetstream(link: &Link) -> Result<()> {
+async fn check_jetstream(connection: &Connection) -> Result<()> {
     // Servers of different versions tell different things; that one answers is enough.
-    let answer = match link.call_api("INFO", Bytes::new()).await {
-        Err(RequestError::Denied(_)) => link.call_api("STREAM.NAMES", Bytes::new()).await,
+    let answer = match connection.call_api("INFO", Bytes::new()).await {
+        Err(RequestError::Denied(_)) => connection.call_api("STREAM.NAMES", Bytes::new()).await,
         answer => answer,
     };
     match answer {
@@ -78,7 +78,7 @@ async fn check_jetstream(link: &Link) -> Result<()> {
             Err(Error::transient(format!("JetStream refuses: {error}"))
                 .with_code(codes::NATS_JETSTREAM))
         }
-        Err(cause) => Err(api_error(no_jetstream_error(link.domain.as_deref()), cause)),
+        Err(cause) => Err(api_error(no_jetstream_error(connection.domain.as_deref()), cause)),
     }
 }
 
@@ -103,7 +103,7 @@ pub(crate) fn check_acks_enabled(config: &StreamConfig) -> Result<()> {
 pub(crate) fn advise_on_stream(
     config: &StreamConfig,
     consumers: usize,
-    retries_take: Duration,
+    retry_time: Duration,
 ) -> Vec<Notice> {
     let mut advice = Vec::new();
     if config.retention == "interest" && consumers == 0 {
@@ -143,12 +143,12 @@ pub(crate) fn advise_on_stream(
         ));
     }
     let window = Duration::from_nanos(config.duplicate_window_ns);
-    if window < retries_take {
+    if window < retry_time {
         advice.push(codes::NATS_DUPLICATE_WINDOW.notice(format!(
             "duplicate_window is {} s, but retries of an event can take {} s, so an event may be \
              stored twice; make the window longer than the retries and the longest outage",
             window.as_secs(),
-            retries_take.as_secs()
+            retry_time.as_secs()
         )));
     }
     advice
@@ -168,8 +168,8 @@ pub(crate) fn max_retry_duration(retry: &RetryPolicy, attempt: Duration) -> Dura
 }
 
 /// Returns all warnings about a stream, each with its name.
-pub(crate) fn list_warnings(info: &StreamInfo, retries_take: Duration) -> Vec<Notice> {
-    let mut advice = advise_on_stream(&info.config, info.state.consumer_count, retries_take);
+pub(crate) fn list_warnings(info: &StreamInfo, retry_time: Duration) -> Vec<Notice> {
+    let mut advice = advise_on_stream(&info.config, info.state.consumer_count, retry_time);
     let is_clustered = info.cluster.as_ref().is_some_and(|cluster| cluster.name.is_some());
     if is_clustered && info.config.num_replicas == 1 {
         advice.push(
@@ -177,8 +177,8 @@ pub(crate) fn list_warnings(info: &StreamInfo, retries_take: Duration) -> Vec<No
                 .notice("num_replicas is 1, so one server holds all events; set num_replicas 3"),
         );
     }
-    let place = format!("NATS: stream {}: ", info.config.name);
-    advice.into_iter().map(|notice| notice.prefixed(&place)).collect()
+    let prefix = format!("NATS: stream {}: ", info.config.name);
+    advice.into_iter().map(|notice| notice.prefixed(&prefix)).collect()
 }
 
 #[cfg(test)]

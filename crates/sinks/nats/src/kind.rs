@@ -15,7 +15,7 @@ use serde_json::json;
 
 use crate::codes;
 use crate::config::NatsConfig;
-use crate::connect::{Link, StreamNames};
+use crate::connect::{Connection, StreamNames};
 use crate::error::RequestError;
 use crate::sink::Nats;
 
@@ -46,7 +46,7 @@ impl SinkAdapter for NatsKind {
     ) -> Result<Arc<dyn Sink>> {
         let mut sink = Nats::new(&NatsConfig::read(section).retry(context.retry))?;
         sink.member = section.member().map(str::to_owned);
-        parts.share("link", &mut sink.link);
+        parts.share("connection", &mut sink.connection);
         parts.share("announced", &mut sink.announced);
         Ok(Arc::new(sink))
     }
@@ -88,17 +88,17 @@ impl SinkAdapter for NatsKind {
         section: &Section,
         real: &[Section],
     ) -> Result<Option<String>> {
-        let link = connect(section).await?;
+        let connection = connect(section).await?;
         let mut streams = Vec::new();
         for config in real.iter().map(NatsConfig::read) {
             match (config.stream, to_filter(&config.subject)) {
                 (Some(stream), _) => streams.push(stream),
-                (None, Some(filter)) => streams.extend(list_streams(&link, &filter).await?),
+                (None, Some(filter)) => streams.extend(list_streams(&connection, &filter).await?),
                 (None, None) => {}
             }
         }
-        let takers = list_streams(&link, &NatsConfig::read(section).subject).await?;
-        Ok(takers.into_iter().find(|name| streams.contains(name)))
+        let matches = list_streams(&connection, &NatsConfig::read(section).subject).await?;
+        Ok(matches.into_iter().find(|name| streams.contains(name)))
     }
 
     async fn create_destination(&self, section: &Section, name: &str) -> Result<()> {
@@ -118,8 +118,8 @@ impl SinkAdapter for NatsKind {
     }
 }
 
-async fn connect(section: &Section) -> Result<Arc<Link>> {
-    Nats::new(&NatsConfig::read(section))?.ensure_link().await
+async fn connect(section: &Section) -> Result<Arc<Connection>> {
+    Nats::new(&NatsConfig::read(section))?.ensure_connection().await
 }
 
 /// Returns `None` if the subject's first token is a placeholder, which would match every stream.
@@ -131,9 +131,9 @@ fn to_filter(subject: &str) -> Option<String> {
 }
 
 /// Returns the streams whose subjects overlap `filter`.
-async fn list_streams(link: &Link, filter: &str) -> Result<Vec<String>> {
+async fn list_streams(connection: &Connection, filter: &str) -> Result<Vec<String>> {
     let request = json!({ "subject": filter }).to_string();
-    let answer = link.call_api::<StreamNames>("STREAM.NAMES", request.into()).await;
+    let answer = connection.call_api::<StreamNames>("STREAM.NAMES", request.into()).await;
     let names = answer.map_err(|cause| Error::transient("list streams").with_source(cause))?;
     Ok(names.streams.unwrap_or_default())
 }

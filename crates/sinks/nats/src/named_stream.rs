@@ -12,9 +12,9 @@ use postrider_encoding::{Escape, Template};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::connect::Link;
+use crate::connect::Connection;
 use crate::error::RequestError;
-use crate::guard::{ASK_AGAIN_AFTER, INSPECT_WITHIN, SETTINGS_HOLD};
+use crate::guard::{ASK_AGAIN_AFTER, INSPECT_TIMEOUT, SETTINGS_TTL};
 
 /// Some logins meet silence in place of a denial. So many failures in a row count as one.
 const MAX_FAILURES: u32 = 3;
@@ -67,7 +67,7 @@ impl NamedStream {
     /// Transient, if the stream does not answer now, and the events would get the header for that.
     pub(crate) async fn learn(
         &self,
-        link: &Link,
+        connection: &Connection,
         template: &Template,
         records: &[Record],
     ) -> Result<()> {
@@ -75,10 +75,10 @@ impl NamedStream {
         let is_within = |time| inspection.asked_at.is_some_and(|at| at.elapsed() < time);
         let is_known = self.takes_all(template, records);
         let is_denied = inspection.failures >= MAX_FAILURES;
-        if (is_known && is_within(SETTINGS_HOLD)) || (is_denied && is_within(ASK_AGAIN_AFTER)) {
+        if (is_known && is_within(SETTINGS_TTL)) || (is_denied && is_within(ASK_AGAIN_AFTER)) {
             return Ok(());
         }
-        let answer = timeout(INSPECT_WITHIN, link.describe_stream(&self.name)).await;
+        let answer = timeout(INSPECT_TIMEOUT, connection.describe_stream(&self.name)).await;
         inspection.asked_at = Some(Instant::now());
         let subjects = match answer.unwrap_or(Err(RequestError::TimedOut)) {
             Ok(info) => info.config.subjects,
@@ -89,7 +89,7 @@ impl NamedStream {
             }
             Err(_) if is_known => return Ok(()),
             Err(error) => {
-                inspection.failures += u32::from(!inspection.has_answered && link.is_up());
+                inspection.failures += u32::from(!inspection.has_answered && connection.is_up());
                 let text = format!("ask the stream {} for its subjects", self.name);
                 return Err(Error::transient(text).with_source(error));
             }

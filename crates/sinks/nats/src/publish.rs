@@ -45,22 +45,29 @@ impl Sink for Nats {
         if records.is_empty() {
             return Vec::new();
         }
-        let link = match self.ensure_link().await {
-            Ok(link) => link,
+        let connection = match self.ensure_connection().await {
+            Ok(connection) => connection,
             Err(error) => return fail_call(records, &error),
         };
         if let Some(stream) = &self.stream
-            && let Err(error) = stream.learn(&link, &self.subject, records).await
+            && let Err(error) = stream.learn(&connection, &self.subject, records).await
         {
             return fail_call(records, &error);
         }
         let until = Instant::now() + batch.sending_time();
         let (singles, chains) = split_singles(records);
-        let permits = &Permits::new(&self.under_way);
-        let call = &Call { sink: self, link: &link, permits, records, keys: chains.len(), until };
+        let permits = &Permits::new(&self.shared_permits);
+        let call = &Call {
+            sink: self,
+            connection: &connection,
+            permits,
+            records,
+            keys: chains.len(),
+            until,
+        };
         let chains = chains.into_iter().map(|indexes| call.send_chain(indexes));
         let (mut settled, chains) = tokio::join!(
-            self.publish_singles(&link, permits, records, singles, until),
+            self.publish_singles(&connection, permits, records, singles, until),
             join_all(chains)
         );
         settled.extend(chains.into_iter().flatten());
@@ -79,11 +86,12 @@ impl Sink for Nats {
     }
 
     async fn examine(&self) -> Result<Vec<Notice>> {
-        let link = self.ensure_link().await?;
-        let looked = timeout(self.timeout, self.check_stream(&link)).await;
-        match looked.unwrap_or_else(|_| Err(no_jetstream_error(link.domain.as_deref()))) {
-            Err(_) if !link.is_up() => {
-                Err(link.add_server_error(Error::transient("the connection to NATS was lost")))
+        let connection = self.ensure_connection().await?;
+        let result = timeout(self.timeout, self.check_stream(&connection)).await;
+        match result.unwrap_or_else(|_| Err(no_jetstream_error(connection.domain.as_deref()))) {
+            Err(_) if !connection.is_up() => {
+                Err(connection
+                    .add_server_error(Error::transient("the connection to NATS was lost")))
             }
             result => result,
         }
@@ -94,8 +102,8 @@ impl Sink for Nats {
         if let Some(pipelining) = &self.pipelining {
             pipelining.forget_guard();
         }
-        if let Some(link) = self.link.close().await {
-            link.liveness().retire();
+        if let Some(connection) = self.connection.close().await {
+            connection.liveness().retire();
         }
         Ok(())
     }

@@ -8,21 +8,21 @@
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
-use crate::connect::Link;
-use crate::guard::{ASK_AGAIN_AFTER, INSPECT_WITHIN};
+use crate::connect::Connection;
+use crate::guard::{ASK_AGAIN_AFTER, INSPECT_TIMEOUT};
 use crate::jetstream::Cluster;
 use crate::sink::Nats;
 
 #[derive(Default)]
 pub(crate) struct Replicas {
-    links: Vec<Link>,
+    connections: Vec<Connection>,
     /// When to connect again after a server could not be reached.
     connect_from: Option<Instant>,
 }
 
 impl Replicas {
     pub(crate) fn are_all_up(&self) -> bool {
-        self.links.iter().all(Link::is_up)
+        self.connections.iter().all(Connection::is_up)
     }
 
     /// Returns the version of each of a stream's servers, or the name of one that is out of reach.
@@ -33,30 +33,36 @@ impl Replicas {
     ) -> Result<Vec<String>, String> {
         let replicas = cluster.replicas.iter().map(|replica| &replica.name);
         let names = Vec::from_iter(replicas.chain([&cluster.leader]));
-        self.links.retain(|link| link.is_up() && names.contains(&&link.servers_name));
-        if self.links.len() < names.len() && self.connect_from.is_none_or(|at| at <= Instant::now())
+        self.connections
+            .retain(|connection| connection.is_up() && names.contains(&&connection.server_name));
+        if self.connections.len() < names.len()
+            && self.connect_from.is_none_or(|at| at <= Instant::now())
         {
             let login = sink.login.get();
             let mut addresses = sink.announced.list();
             addresses.retain(|address| !login.addresses.contains(address));
             let attempts = login.addresses.iter().chain(&addresses).map(|address| {
-                timeout(INSPECT_WITHIN, Link::open_at(address, &login, &sink.announced))
+                timeout(INSPECT_TIMEOUT, Connection::open_at(address, &login, &sink.announced))
             });
-            for link in join_all(attempts).await.into_iter().flatten().flatten() {
-                if names.contains(&&link.servers_name) && self.find(&link.servers_name).is_none() {
-                    self.links.push(link);
+            for connection in join_all(attempts).await.into_iter().flatten().flatten() {
+                if names.contains(&&connection.server_name)
+                    && self.find(&connection.server_name).is_none()
+                {
+                    self.connections.push(connection);
                 }
             }
-            let has_failed = self.links.len() < names.len();
+            let has_failed = self.connections.len() < names.len();
             self.connect_from = has_failed.then(|| Instant::now() + ASK_AGAIN_AFTER);
         }
         let find_version = |name: &String| {
-            self.find(name).map(|link| link.servers_version.clone()).ok_or_else(|| name.clone())
+            self.find(name)
+                .map(|connection| connection.server_version.clone())
+                .ok_or_else(|| name.clone())
         };
         names.into_iter().map(find_version).collect()
     }
 
-    fn find(&self, name: &str) -> Option<&Link> {
-        self.links.iter().find(|link| link.servers_name == name)
+    fn find(&self, name: &str) -> Option<&Connection> {
+        self.connections.iter().find(|connection| connection.server_name == name)
     }
 }

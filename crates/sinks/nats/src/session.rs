@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use crate::announced::{AnnouncedServers, Phase};
 use crate::error::{RequestError, SUBSCRIPTION_DENIED, parse_denied_subject};
-use crate::handshake::{Connection, ServerInfo, parse_info, read_more};
+use crate::handshake::{Handshake, ServerInfo, parse_info, read_more};
 use crate::login::Address;
 use crate::wire::{Frame, LINE_END, parse_frame};
 
@@ -60,7 +60,7 @@ struct Shared {
     liveness: Liveness,
     state: Mutex<State>,
     /// Room for requests that are not written yet. It is closed when the connection ends.
-    room: Semaphore,
+    queue_permits: Semaphore,
     send_ping: Notify,
     send_pong: Notify,
     send_requests: Notify,
@@ -121,7 +121,7 @@ struct State {
     /// For frames that nobody waits for.
     allowance: Allowance,
     /// The server's last error, which names no request, or why the connection ended.
-    complaint: Option<String>,
+    last_error: Option<String>,
 }
 
 struct Waiter {
@@ -166,11 +166,11 @@ impl Drop for PendingRequest<'_> {
 impl Session {
     /// Starts the task. It ends the connection after three times `ping_interval` of silence.
     pub(crate) fn start(
-        connection: Connection,
+        handshake: Handshake,
         announced: Arc<AnnouncedServers>,
         ping_interval: Duration,
     ) -> Self {
-        let Connection { cutter, stream, unread, address, info, phase } = connection;
+        let Handshake { cutter, stream, unread, address, info, phase } = handshake;
         let inbox = format!("_INBOX.{}.", Uuid::new_v4().simple());
         let shared = Arc::new(Shared {
             inbox,
@@ -179,7 +179,7 @@ impl Session {
             max_payload: AtomicUsize::new(DEFAULT_MAX_PAYLOAD_BYTES),
             liveness: Liveness::default(),
             state: Mutex::default(),
-            room: Semaphore::new(QUEUED_REQUESTS),
+            queue_permits: Semaphore::new(QUEUED_REQUESTS),
             send_ping: Notify::new(),
             send_pong: Notify::new(),
             send_requests: Notify::new(),
@@ -198,10 +198,10 @@ impl Session {
             let mut state = session.lock();
             session.liveness.mark_down();
             // Under the lock, so that a later request fails instead of waiting.
-            session.room.close();
+            session.queue_permits.close();
             state.unsent = WriteQueue::default();
-            let earlier = state.complaint.take().map(|text| text + "; ").unwrap_or_default();
-            state.complaint = Some(format!("{earlier}{cause}"));
+            let earlier = state.last_error.take().map(|text| text + "; ").unwrap_or_default();
+            state.last_error = Some(format!("{earlier}{cause}"));
             state.waiting.clear();
         });
         Self { _cutter: cutter, _task: task, shared }
@@ -234,9 +234,9 @@ impl Session {
         push: impl FnOnce(&mut State) -> T,
     ) -> Result<T, RequestError> {
         let shared = &*self.shared;
-        shared.room.acquire_many(count).await.map_err(|_| RequestError::Lost)?.forget();
+        shared.queue_permits.acquire_many(count).await.map_err(|_| RequestError::Lost)?.forget();
         let mut state = shared.lock();
-        if shared.room.is_closed() {
+        if shared.queue_permits.is_closed() {
             return Err(RequestError::Lost);
         }
         let is_first = state.unsent.count == 0;
@@ -258,8 +258,8 @@ impl Session {
     }
 
     /// Returns the server's last error or why the connection ended, once.
-    pub(crate) fn take_complaint(&self) -> Option<String> {
-        self.shared.lock().complaint.take()
+    pub(crate) fn take_last_error(&self) -> Option<String> {
+        self.shared.lock().last_error.take()
     }
 }
 
@@ -292,7 +292,7 @@ impl Shared {
                 () = self.send_requests.notified() => {}
             }
             std::mem::swap(&mut batch, &mut self.lock().unsent);
-            self.room.add_permits(batch.count);
+            self.queue_permits.add_permits(batch.count);
             batch.write_to(writer).await?;
         }
     }
@@ -367,7 +367,7 @@ impl Shared {
         let mut state = self.lock();
         let denied = parse_denied_subject(text).filter(|subject| subject.starts_with(API_START));
         if denied.is_none() {
-            state.complaint = Some(text.to_owned());
+            state.last_error = Some(text.to_owned());
             return;
         }
         for (_, waiter) in state.waiting.extract_if(|_, one| one.api_subject.as_deref() == denied) {

@@ -15,16 +15,16 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::connect::Link;
+use crate::connect::Connection;
 use crate::permits::Permits;
 use crate::session::PendingRequest;
 use crate::sink::{AckResult, Nats, no_permit_error, to_outcome};
 
 /// An event that was sent and awaits its acknowledgement.
 struct InFlightEvent<'a> {
-    place: usize,
+    index: usize,
     subject: String,
-    in_time: Instant,
+    deadline: Instant,
     answer: PendingRequest<'a>,
     _permit: SemaphorePermit<'a>,
 }
@@ -34,17 +34,17 @@ impl Nats {
     /// they are pipelined and their answers are awaited in order.
     pub(crate) async fn publish_singles(
         &self,
-        link: &Link,
+        connection: &Connection,
         permits: &Permits<'_>,
         records: &[Record],
-        places: Vec<usize>,
+        indexes: Vec<usize>,
         until: Instant,
     ) -> Vec<Settled> {
-        let mut settled = Vec::with_capacity(places.len());
-        let mut sent: VecDeque<InFlightEvent<'_>> = VecDeque::with_capacity(places.len());
+        let mut settled = Vec::with_capacity(indexes.len());
+        let mut sent: VecDeque<InFlightEvent<'_>> = VecDeque::with_capacity(indexes.len());
         let mut headers = String::new();
-        for place in places {
-            let Some(record) = records.get(place) else { continue };
+        for index in indexes {
+            let Some(record) = records.get(index) else { continue };
             let permit = loop {
                 if let Some(permit) = permits.try_acquire() {
                     break Some(permit);
@@ -54,32 +54,32 @@ impl Nats {
                 let Some(first) = sent.front_mut() else {
                     break timeout_at(until, permits.acquire()).await.ok().flatten();
                 };
-                let answer = timeout_at(first.in_time, link.receive_ack(&mut first.answer));
+                let answer = timeout_at(first.deadline, connection.receive_ack(&mut first.answer));
                 tokio::select! {
                     biased;
                     () = sleep_until(until) => break None,
                     permit = permits.acquire() => break permit,
                     answer = answer => {
                         if let Some(first) = sent.pop_front() {
-                            settled.push(self.settle_single(link, first, answer).await);
+                            settled.push(self.settle_single(connection, first, answer).await);
                         }
                     }
                 }
             };
-            let leaves = match permit {
+            let result = match permit {
                 Some(permit) => {
-                    self.send_single(link, (place, record), permit, &mut headers, until).await
+                    self.send_single(connection, (index, record), permit, &mut headers, until).await
                 }
                 None => Err(no_permit_error()),
             };
-            match leaves {
+            match result {
                 Ok(one) => sent.push_back(one),
-                Err(error) => settled.push((place, Outcome::Failed(error))),
+                Err(error) => settled.push((index, Outcome::Failed(error))),
             }
         }
         for mut one in sent {
-            let answer = finish_by(one.in_time, link.receive_ack(&mut one.answer)).await;
-            settled.push(self.settle_single(link, one, answer).await);
+            let answer = finish_by(one.deadline, connection.receive_ack(&mut one.answer)).await;
+            settled.push(self.settle_single(connection, one, answer).await);
         }
         settled
     }
@@ -87,34 +87,35 @@ impl Nats {
     /// Hands one event to the connection.
     async fn send_single<'a>(
         &self,
-        link: &'a Link,
-        (place, record): (usize, &Record),
+        connection: &'a Connection,
+        (index, record): (usize, &Record),
         permit: SemaphorePermit<'a>,
         headers: &mut String,
         until: Instant,
     ) -> Result<InFlightEvent<'a>> {
-        let (subject, publish) = self.build_message(link, record, headers)?;
-        let in_time = Instant::now() + self.timeout;
-        let Ok(queued) = finish_by(in_time.min(until), link.publish(&subject, publish)).await
+        let (subject, publish) = self.build_message(connection, record, headers)?;
+        let deadline = Instant::now() + self.timeout;
+        let Ok(queued) =
+            finish_by(deadline.min(until), connection.publish(&subject, publish)).await
         else {
-            link.liveness().retire_if_silent_for(self.timeout);
+            connection.liveness().retire_if_silent_for(self.timeout);
             return Err(no_permit_error());
         };
         match queued {
-            Ok(answer) => Ok(InFlightEvent { place, subject, in_time, answer, _permit: permit }),
-            Err(error) => Err(self.explain_failure(link, error, &subject).await),
+            Ok(answer) => Ok(InFlightEvent { index, subject, deadline, answer, _permit: permit }),
+            Err(error) => Err(self.explain_failure(connection, error, &subject).await),
         }
     }
 
     /// Converts the answer for one event into its outcome.
     async fn settle_single(
         &self,
-        link: &Link,
+        connection: &Connection,
         sent: InFlightEvent<'_>,
         answer: AckResult,
     ) -> Settled {
-        let judged = self.interpret_ack(link, answer, &sent.subject).await;
-        (sent.place, to_outcome(judged))
+        let result = self.interpret_ack(connection, answer, &sent.subject).await;
+        (sent.index, to_outcome(result))
     }
 }
 

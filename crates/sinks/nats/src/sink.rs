@@ -20,10 +20,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::announced::AnnouncedServers;
 use crate::codes;
 use crate::config::NatsConfig;
-use crate::connect::{Link, OutgoingMessage};
+use crate::connect::{Connection, OutgoingMessage};
 use crate::encode::{check_subject, write_headers};
 use crate::error::{
-    RequestError, STREAM_NOT_MATCH, add_complaint, answer_error, is_beyond_the_stream,
+    RequestError, STREAM_NOT_MATCH, answer_error, attach_server_error, is_over_stream_limit,
     no_stream_error, server_limit_error, stream_limit_error,
 };
 use crate::guard::Pipelining;
@@ -53,14 +53,14 @@ pub struct Nats {
     encoder: Encoder,
     unroutable: Unroutable,
     pub(crate) timeout: Duration,
-    pub(crate) link: Arc<SharedConnection<Link>>,
+    pub(crate) connection: Arc<SharedConnection<Connection>>,
     /// The fleet's member whose events these are.
     pub(crate) member: Option<String>,
-    pub(crate) under_way: Semaphore,
+    pub(crate) shared_permits: Semaphore,
     /// The stream's duplicate window in milliseconds, once it is known; 0 before.
     pub(crate) duplicate_window_ms: AtomicU64,
     /// How long an event may be tried.
-    retries_take: Duration,
+    retry_time: Duration,
 }
 
 impl Nats {
@@ -80,11 +80,11 @@ impl Nats {
             encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             unroutable: config.unroutable,
             timeout,
-            link: Arc::new(SharedConnection::new("NATS", Link::is_up)),
+            connection: Arc::new(SharedConnection::new("NATS", Connection::is_up)),
             member: None,
-            under_way: Semaphore::new(SHARED_PERMITS),
+            shared_permits: Semaphore::new(SHARED_PERMITS),
             duplicate_window_ms: AtomicU64::new(0),
-            retries_take: inspect::max_retry_duration(&config.retry, timeout),
+            retry_time: inspect::max_retry_duration(&config.retry, timeout),
         })
     }
 
@@ -93,21 +93,21 @@ impl Nats {
     }
 
     /// Returns the connection, and opens a new one if it is not up.
-    pub(crate) async fn ensure_link(&self) -> Result<Arc<Link>> {
-        self.link.get(|| self.open_link()).await
+    pub(crate) async fn ensure_connection(&self) -> Result<Arc<Connection>> {
+        self.connection.get(|| self.open_connection()).await
     }
 
-    async fn open_link(&self) -> Result<Link> {
+    async fn open_connection(&self) -> Result<Connection> {
         if let Some(pipelining) = &self.pipelining {
             pipelining.forget_guard();
         }
-        Link::open(&self.login.get(), &self.announced).await
+        Connection::open(&self.login.get(), &self.announced).await
     }
 
     /// Sends one event once there is room for it; `first` is its key's first in the call.
     pub(crate) async fn send(
         &self,
-        link: &Link,
+        connection: &Connection,
         permits: &Permits<'_>,
         record: &Record,
         until: Instant,
@@ -115,7 +115,7 @@ impl Nats {
     ) -> Outcome {
         // The deadline ends this wait too: the relay abandons a call that takes too long.
         match timeout_at(until, permits.acquire()).await {
-            Ok(_permit) => to_outcome(self.publish_one(link, record).await),
+            Ok(_permit) => to_outcome(self.publish_one(connection, record).await),
             Err(_) if first => Outcome::Failed(no_permit_error()),
             Err(_) => Outcome::HeldBack,
         }
@@ -125,7 +125,7 @@ impl Nats {
     /// `headers`.
     pub(crate) fn build_message<'h>(
         &self,
-        link: &Link,
+        connection: &Connection,
         record: &Record,
         headers: &'h mut String,
     ) -> Result<(String, OutgoingMessage<'h>)> {
@@ -150,76 +150,78 @@ impl Nats {
         if let Some(member) = &self.member {
             crate::encode::add_member_to_id(headers, member);
         }
-        if !link.is_up() {
+        if !connection.is_up() {
             let error =
                 Error::transient("the connection to NATS was lost before the event was sent");
-            return Err(link.add_server_error(error));
+            return Err(connection.add_server_error(error));
         }
         Ok((subject, OutgoingMessage { headers, payload: message.body }))
     }
 
     /// Sends one event and waits for its acknowledgement; `true` if the stream had it already.
-    async fn publish_one(&self, link: &Link, record: &Record) -> Result<bool> {
+    async fn publish_one(&self, connection: &Connection, record: &Record) -> Result<bool> {
         let mut headers = String::new();
-        let (subject, publish) = self.build_message(link, record, &mut headers)?;
-        let ack = async { link.receive_ack(&mut link.publish(&subject, publish).await?).await };
-        self.interpret_ack(link, timeout(self.timeout, ack).await, &subject).await
+        let (subject, publish) = self.build_message(connection, record, &mut headers)?;
+        let ack = async {
+            connection.receive_ack(&mut connection.publish(&subject, publish).await?).await
+        };
+        self.interpret_ack(connection, timeout(self.timeout, ack).await, &subject).await
     }
 
     /// Interprets an answer or a timeout. Returns `true` if the stream already had the event.
     pub(crate) async fn interpret_ack(
         &self,
-        link: &Link,
+        connection: &Connection,
         answer: AckResult,
         subject: &str,
     ) -> Result<bool> {
         match answer.unwrap_or(Err(RequestError::TimedOut)) {
             Ok(is_duplicate) => {
-                link.liveness().record_answer();
+                connection.liveness().record_answer();
                 Ok(is_duplicate)
             }
-            Err(error) => Err(self.explain_failure(link, error, subject).await),
+            Err(error) => Err(self.explain_failure(connection, error, subject).await),
         }
     }
 
     /// Returns the error of an event that was not acknowledged.
     pub(crate) async fn explain_failure(
         &self,
-        link: &Link,
+        connection: &Connection,
         error: RequestError,
         subject: &str,
     ) -> Error {
         match &error {
-            RequestError::Lost => connection_lost_error(link),
+            RequestError::Lost => connection_lost_error(connection),
             RequestError::TimedOut => {
-                link.liveness().retire_if_silent_for(self.timeout);
+                connection.liveness().retire_if_silent_for(self.timeout);
                 let silent = format!(
                     "no acknowledgement for the subject {subject} within {} ms; the event may or \
                      may not be stored",
                     self.timeout.as_millis()
                 );
                 // One stream alone may be silent.
-                link.add_server_error(Error::throttled(silent))
+                connection.add_server_error(Error::throttled(silent))
             }
             // A stream without a leader does not answer either; it must not park anything.
             RequestError::NoResponders => {
-                link.liveness().record_answer();
+                connection.liveness().record_answer();
                 let parks = self.unroutable == Unroutable::Park
-                    && link.is_unroutable(subject, self.stream_name()).await;
+                    && connection.is_unroutable(subject, self.stream_name()).await;
                 let how = if parks { Unroutable::Park } else { Unroutable::Retry };
                 no_stream_error(subject, how)
             }
             RequestError::Denied(text) => {
-                add_complaint(Error::throttled("send an event to NATS"), text.clone())
+                attach_server_error(Error::throttled("send an event to NATS"), text.clone())
             }
-            RequestError::TooLarge { .. } => self.handle_too_large(link, error).await,
-            RequestError::Refused(answer) if is_beyond_the_stream(answer) => {
-                link.liveness().record_answer();
-                let limit = link.fetch_max_message_bytes(self.stream_name(), subject).await;
+            RequestError::TooLarge { .. } => self.handle_too_large(connection, error).await,
+            RequestError::Refused(answer) if is_over_stream_limit(answer) => {
+                connection.liveness().record_answer();
+                let limit = connection.fetch_max_message_bytes(self.stream_name(), subject).await;
                 stream_limit_error(error, limit)
             }
             RequestError::Refused(answer) => {
-                link.liveness().record_answer();
+                connection.liveness().record_answer();
                 if let Some(stream) = &self.stream
                     && answer.code == STREAM_NOT_MATCH
                     && stream.takes(subject)
@@ -230,13 +232,13 @@ impl Nats {
                 answer_error(answer, self.unroutable)
             }
             RequestError::NotStored => {
-                link.liveness().record_answer();
+                connection.liveness().record_answer();
                 let text = "the event waits until its earlier attempt is stored, or the stream's \
                             duplicate_window has passed";
                 Error::throttled(text).with_source(error)
             }
             RequestError::Malformed => {
-                link.liveness().retire();
+                connection.liveness().retire();
                 Error::transient("send an event to NATS").with_source(error)
             }
         }
@@ -244,12 +246,12 @@ impl Nats {
 
     /// Handles an event above the server's limit. The limit may have been raised since connecting,
     /// so only a freshly learned limit fails the event permanently.
-    async fn handle_too_large(&self, link: &Link, error: RequestError) -> Error {
-        if link.is_fresh() {
+    async fn handle_too_large(&self, connection: &Connection, error: RequestError) -> Error {
+        if connection.is_fresh() {
             return server_limit_error(error);
         }
-        let before = link.max_payload();
-        match self.link.get_if(Link::is_fresh, || self.open_link()).await {
+        let before = connection.max_payload();
+        match self.connection.get_if(Connection::is_fresh, || self.open_connection()).await {
             Ok(fresh) if fresh.max_payload() > before => Error::throttled(format!(
                 "the server's max_payload changed from {before} to {}; the event will be sent \
                  again",
@@ -262,19 +264,19 @@ impl Nats {
 
     /// Inspects the configured stream, or the stream of a constant subject. Returns settings that
     /// can lose or repeat events.
-    pub(crate) async fn check_stream(&self, link: &Link) -> Result<Vec<Notice>> {
+    pub(crate) async fn check_stream(&self, connection: &Connection) -> Result<Vec<Notice>> {
         let named = self.stream_name();
-        let found = inspect::fetch_stream_info(link, named, self.subject.constant()).await?;
+        let found = inspect::fetch_stream_info(connection, named, self.subject.constant()).await?;
         let Some(info) = found else {
             let parks = self.unroutable == Unroutable::Park;
-            return Ok(Vec::from_iter(inspect::warn_of_domain(link).filter(|_| parks)));
+            return Ok(Vec::from_iter(inspect::warn_of_domain(connection).filter(|_| parks)));
         };
         let window = info.config.duplicate_window_ns / 1_000_000;
         self.duplicate_window_ms.store(window, Ordering::Relaxed);
         inspect::check_acks_enabled(&info.config)?;
-        let mut notices = inspect::list_warnings(&info, self.retries_take);
+        let mut notices = inspect::list_warnings(&info, self.retry_time);
         if let Some(pipelining) = &self.pipelining
-            && let Err(reason) = pipelining.find_guard(self, link).await
+            && let Err(reason) = pipelining.find_guard(self, connection).await
         {
             let name = &info.config.name;
             notices.push(codes::NATS_PIPELINING.notice(format!(
@@ -318,8 +320,8 @@ fn parse_subject(text: &str) -> Result<Template> {
     Ok(template)
 }
 
-pub(crate) fn to_outcome(judged: Result<bool>) -> Outcome {
-    match judged {
+pub(crate) fn to_outcome(result: Result<bool>) -> Outcome {
+    match result {
         Ok(false) => Outcome::Confirmed,
         Ok(true) => Outcome::Duplicate,
         Err(error) => Outcome::Failed(error),
@@ -327,9 +329,9 @@ pub(crate) fn to_outcome(judged: Result<bool>) -> Outcome {
 }
 
 /// Returns the error for an event whose connection ended before its answer came.
-fn connection_lost_error(link: &Link) -> Error {
+fn connection_lost_error(connection: &Connection) -> Error {
     let lost = "the connection to NATS was lost; the event may or may not be stored";
-    link.add_server_error(Error::transient(lost))
+    connection.add_server_error(Error::transient(lost))
 }
 
 /// Returns the error for an event that got no in-flight permit in time.
