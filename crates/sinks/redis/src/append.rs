@@ -49,12 +49,12 @@ impl From<Vec<u8>> for AppendResult {
 pub(crate) struct AppendScript {
     script: Script,
     seen_for_ms: u64,
-    creates: bool,
+    creates_streams: bool,
 }
 
 impl AppendScript {
-    pub(crate) fn new(seen_for_ms: u64, creates: bool) -> Self {
-        Self { script: Script::new(SCRIPT), seen_for_ms, creates }
+    pub(crate) fn new(seen_for_ms: u64, creates_streams: bool) -> Self {
+        Self { script: Script::new(SCRIPT), seen_for_ms, creates_streams }
     }
 
     /// Loads the script into the server, which forgets it on restart.
@@ -65,7 +65,7 @@ impl AppendScript {
     /// Finds shards behind what looks like a single server, before any seen key gets its name.
     pub(crate) async fn has_shards(&self, connection: MultiplexedConnection) -> bool {
         let call = self.call_without_events(&CHECK_KEYS);
-        call.remembers && call.send(connection).await.is_err_and(|error| is_from_shard(&error))
+        call.has_seen_keys && call.send(connection).await.is_err_and(|error| is_from_shard(&error))
     }
 
     /// Returns a call that names these keys and does nothing.
@@ -78,8 +78,14 @@ impl AppendScript {
     /// Starts an empty call.
     pub(crate) fn call(&self, keyspace: Keyspace) -> ScriptCall<'_> {
         let mut invocation = self.script.prepare_invoke();
-        invocation.arg(self.seen_for_ms).arg(u8::from(self.creates));
-        ScriptCall { invocation, keyspace, remembers: self.seen_for_ms > 0, bytes: 0, member: None }
+        invocation.arg(self.seen_for_ms).arg(u8::from(self.creates_streams));
+        ScriptCall {
+            invocation,
+            keyspace,
+            has_seen_keys: self.seen_for_ms > 0,
+            bytes: 0,
+            member: None,
+        }
     }
 }
 
@@ -87,7 +93,7 @@ impl AppendScript {
 pub(crate) struct ScriptCall<'a> {
     invocation: ScriptInvocation<'a>,
     keyspace: Keyspace,
-    remembers: bool,
+    has_seen_keys: bool,
     bytes: usize,
     /// Ends each seen key, because two members of a fleet may have the same event id.
     pub(crate) member: Option<&'a str>,
@@ -97,13 +103,13 @@ impl ScriptCall<'_> {
     /// Adds an event with the fields of its entry; `first` is its key's first in this call.
     pub(crate) fn add(&mut self, stream: &str, id: EventId, fields: &[Bytes], first: bool) {
         self.invocation.key(stream);
-        if self.remembers {
+        if self.has_seen_keys {
             let mut seen = format_seen_key(self.keyspace, stream, id);
             seen.extend(self.member.into_iter().flat_map(|member| ["/", member]));
             self.invocation.key(seen);
         }
-        let mark = if first { FIRST } else { "" };
-        self.invocation.arg(format!("{mark}{}", fields.len()));
+        let prefix = if first { FIRST } else { "" };
+        self.invocation.arg(format!("{prefix}{}", fields.len()));
         self.bytes += stream.len();
         for field in fields {
             self.bytes += field.len();

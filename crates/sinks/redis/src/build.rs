@@ -32,10 +32,10 @@ impl RedisConfig {
     /// server, database and `stream`, and both detect duplicates. It misses servers with two names,
     /// and different templates that give the same stream.
     fn has_same_seen_keys(&self, other: &Self) -> bool {
-        let remembers = !self.seen_for.is_zero() && !other.seen_for.is_zero();
+        let has_seen_keys = !self.seen_for.is_zero() && !other.seen_for.is_zero();
         let own = parse_location(self.url.expose());
         let others = parse_location(other.url.expose());
         let is_same = own == others && self.sentinel_master == other.sentinel_master;
-        remembers && self.stream == other.stream && own.is_some() && is_same
+        has_seen_keys && self.stream == other.stream && own.is_some() && is_same
     }
 }

@@ -27,7 +27,7 @@ pub(crate) fn group_by_slot(
     let mut shared: HashMap<Slot, Vec<Vec<usize>>> = HashMap::new();
     let mut groups = Vec::new();
     for chain in chains {
-        let mut slots = chain.iter().map(|place| find_slot(*place));
+        let mut slots = chain.iter().map(|index| find_slot(*index));
         match slots.next().flatten().filter(|first| slots.all(|slot| slot == Some(*first))) {
             Some(slot) => shared.entry(slot).or_default().push(chain),
             None => groups.push(vec![chain]),
@@ -66,11 +66,11 @@ pub(crate) fn split_outcomes(outcomes: Vec<Outcome>, chains: &[Vec<&Record>]) ->
 }
 
 /// Returns how many of the first events fit in one call of the script.
-pub(crate) fn count_fitting(records: &[&Record], most: usize) -> usize {
+pub(crate) fn count_fitting(records: &[&Record], limit: usize) -> usize {
     let mut bytes = 0;
     let fits = |record: &&&Record| {
         bytes += record.event.cost_bytes();
         bytes <= BATCH_BYTES
     };
-    records.iter().take(most).take_while(fits).count().max(1)
+    records.iter().take(limit).take_while(fits).count().max(1)
 }

@@ -43,14 +43,14 @@ async fn list_keys(
     config: &RedisConfig,
     stream: Option<&str>,
 ) -> Result<Vec<Option<String>>> {
-    let mut connection = nodes.ensure_entry().await?.connection();
+    let mut handle = nodes.ensure_entry().await?.handle();
     if nodes.keyspace() == Keyspace::Whole {
         return Ok(vec![None]);
     }
     if let Some(stream) = stream {
         return Ok(vec![Some(stream.to_owned())]);
     }
-    let all = timeout(config.timeout, inspect::fetch_nodes(&mut connection)).await;
+    let all = timeout(config.timeout, inspect::fetch_nodes(&mut handle)).await;
     let slots = all.map_err(|_| silence_error())?.into_iter().filter_map(|node| node.first_slot);
     let mut keys = Vec::from_iter(slots.map(|slot| Some(format_slot_key(slot))));
     if keys.is_empty() {
@@ -69,19 +69,19 @@ async fn check_owner(
     let entry = nodes.ensure_entry().await?;
     let until = tokio::time::Instant::now() + config.timeout + config.connect_timeout;
     let reply = nodes.route(&entry, key.unwrap_or_default(), 0, until, |node| call.send(node));
-    let (link, called) = reply.await?;
-    let info = timeout(config.timeout, ServerInfo::fetch(&mut link.connection())).await;
+    let (connection, answer) = reply.await?;
+    let info = timeout(config.timeout, ServerInfo::fetch(&mut connection.handle())).await;
     let info = info.map_err(|_| silence_error())?;
-    info.check_writable().inspect_err(|_| link.liveness.retire())?;
-    match called {
-        Ok(_) => link.wait_for_replicas(config.min_replicas, config.timeout).await?,
+    info.check_writable().inspect_err(|_| connection.liveness.retire())?;
+    match answer {
+        Ok(_) => connection.wait_for_replicas(config.min_replicas, config.timeout).await?,
         // The login may be limited to the keys of real events.
         Err(error) if is_forbidden_key(&error) => {}
         Err(error) => return Err(redis_error("call the append script", &error)),
     }
-    let role = timeout(config.timeout, RoleCommand::find(&mut link.connection())).await;
+    let role = timeout(config.timeout, RoleCommand::find(&mut connection.handle())).await;
     let role = role.map_err(|_| silence_error())?.map(|(_, role)| role);
-    let required = link.replicas.count_required();
+    let required = connection.replicas.count_required();
     let mut notices = info.advise(!config.seen_for.is_zero());
     notices.extend(inspect::advise_on_replicas(role, required, config.min_replicas));
     Ok(notices)

@@ -31,28 +31,28 @@ use crate::seen::Keyspace;
 
 /// Calls under way at a time. The client library queues as many, so that a call waits nowhere
 /// that its time is not reckoned for.
-pub(crate) const UNDER_WAY: usize = 256;
+pub(crate) const MAX_CALLS_IN_FLIGHT: usize = 256;
 /// The slowest supported link to the server, in bytes per second.
 const SLOWEST_BYTES_PER_S: u64 = 256 << 10;
 
 /// A connection.
-pub(crate) struct Link {
+pub(crate) struct Connection {
     _cutter: CutOnDrop,
     /// The task that writes calls and reads replies, and those that were attached.
     tasks: JoinSet<()>,
     pub(crate) address: NodeAddress,
     pub(crate) keyspace: Keyspace,
     filter: FilterHandle,
-    connection: MultiplexedConnection,
+    handle: MultiplexedConnection,
     pub(crate) liveness: Arc<Liveness>,
     /// Bytes of the calls that were not answered yet.
-    bytes_under_way: AtomicU64,
+    bytes_in_flight: AtomicU64,
     /// Largest text that the server takes, in bytes; 0 if it does not tell.
-    max_text_bytes: AtomicUsize,
+    max_bulk_bytes: AtomicUsize,
     pub(crate) replicas: Replicas,
 }
 
-impl Link {
+impl Connection {
     /// Connects and logs in.
     pub(crate) async fn connect(
         login: &Login,
@@ -60,20 +60,20 @@ impl Link {
         settings: &RedisConnectionInfo,
     ) -> Result<Self> {
         let liveness = Arc::new(Liveness::default());
-        let heard = Arc::clone(&liveness);
+        let on_push = Arc::clone(&liveness);
         let config = AsyncConnectionConfig::new()
             // The callers have their own timeouts.
             .set_response_timeout(None)
-            .set_pipeline_buffer_size(UNDER_WAY)
+            .set_pipeline_buffer_size(MAX_CALLS_IN_FLIGHT)
             .set_push_sender(move |push: PushInfo| {
                 if push.kind == PushKind::Disconnection {
-                    heard.mark_down();
+                    on_push.mark_down();
                 }
                 Ok::<(), redis::aio::SendError>(())
             });
         let (stream, cutter) = login.open_stream(address).await?;
         let (stream, filter) = Filter::new(stream, ReplyScanner::default());
-        let (connection, drive) = MultiplexedConnection::new_with_config(settings, stream, config)
+        let (handle, drive) = MultiplexedConnection::new_with_config(settings, stream, config)
             .await
             .map_err(|error| filter.explain(connect_error(error)))?;
         filter.finish_login();
@@ -85,10 +85,10 @@ impl Link {
             address: address.clone(),
             keyspace: Keyspace::Whole,
             filter,
-            connection,
+            handle,
             liveness,
-            bytes_under_way: AtomicU64::new(0),
-            max_text_bytes: AtomicUsize::new(0),
+            bytes_in_flight: AtomicU64::new(0),
+            max_bulk_bytes: AtomicUsize::new(0),
             replicas: Replicas::default(),
         })
     }
@@ -100,34 +100,30 @@ impl Link {
         append: &AppendScript,
         replicas: Option<Replicas>,
     ) -> Result<Self> {
-        let mut connection = self.connection();
-        let is_cluster = match inspect::fetch_mode(&mut connection).await.as_deref() {
+        let mut handle = self.handle();
+        let is_cluster = match inspect::fetch_mode(&mut handle).await.as_deref() {
             Some("sentinel") => return Err(sentinel_error()),
             mode => mode == Some("cluster"),
         };
-        let role = RoleCommand::find(&mut connection).await;
+        let role = RoleCommand::find(&mut handle).await;
         // One that can be written to would confirm what its primary never gets. A cluster's replica
         // redirects instead.
         if !is_cluster && role.as_ref().is_some_and(|(_, role)| role.is_replica) {
             return Err(inspect::replica_error());
         }
         if let (Some(replicas), Some((command, role))) = (replicas, role) {
-            replicas.update(&mut connection, &role).await?;
-            self.attach(replicas.clone().watch(
-                self.connection(),
-                command,
-                Arc::clone(&self.liveness),
-            ));
+            replicas.update(&mut handle, &role).await?;
+            self.attach(replicas.clone().watch(self.handle(), command, Arc::clone(&self.liveness)));
             self.replicas = replicas;
         }
-        append.load(&mut connection).await.map_err(|error| {
+        append.load(&mut handle).await.map_err(|error| {
             self.explain(redis_error("connect to Redis: cannot load the append script", &error))
         })?;
-        if is_cluster || append.has_shards(self.connection()).await {
+        if is_cluster || append.has_shards(self.handle()).await {
             self.keyspace = Keyspace::Sharded;
         }
-        let max_text_bytes = inspect::fetch_max_text_bytes(&mut connection).await;
-        self.max_text_bytes = AtomicUsize::new(max_text_bytes.unwrap_or(0));
+        let max_bulk_bytes = inspect::fetch_max_bulk_bytes(&mut handle).await;
+        self.max_bulk_bytes = AtomicUsize::new(max_bulk_bytes.unwrap_or(0));
         Ok(self)
     }
 
@@ -149,11 +145,11 @@ impl Link {
         let lost = || {
             Error::transient("the connection to Redis was lost; an event in flight may be stored")
         };
-        let under_way = self.track_call(bytes);
-        let patience = within.saturating_add(under_way.on_the_way);
+        let in_flight = self.track_call(bytes);
+        let time_limit = within.saturating_add(in_flight.transfer_time);
         let answer = tokio::select! {
             biased;
-            answer = timeout(patience, call) => answer,
+            answer = timeout(time_limit, call) => answer,
             () = self.liveness.wait_until_down() => return Err(self.explain(lost())),
         };
         match answer {
@@ -171,10 +167,10 @@ impl Link {
                 Ok(answer)
             }
             Err(_) => {
-                self.liveness.retire_if_silent_for(patience);
+                self.liveness.retire_if_silent_for(time_limit);
                 Err(Error::transient(format!(
                     "there was no answer within {} ms; an event in flight may be stored",
-                    patience.as_millis()
+                    time_limit.as_millis()
                 )))
             }
         }
@@ -188,11 +184,11 @@ impl Link {
         if wanted == 0 {
             return Ok(());
         }
-        let mut connection = self.connection();
+        let mut handle = self.handle();
         let mut wait = redis::cmd("WAIT");
         // Half, so that the server's count arrives before our own time-out. Zero means forever.
         wait.arg(wanted).arg(to_millis(within / 2).max(1));
-        let answer = self.wait_for_answer(0, within, wait.query_async(&mut connection)).await?;
+        let answer = self.wait_for_answer(0, within, wait.query_async(&mut handle)).await?;
         if answer.as_ref().is_err_and(is_forbidden) {
             self.replicas.forget();
         }
@@ -217,23 +213,23 @@ impl Link {
         self.filter.explain(error)
     }
 
-    pub(crate) fn connection(&self) -> MultiplexedConnection {
-        self.connection.clone()
+    pub(crate) fn handle(&self) -> MultiplexedConnection {
+        self.handle.clone()
     }
 
     /// Returns the server's largest string in bytes, if the server reported it.
-    pub(crate) fn max_text_bytes(&self) -> Option<usize> {
-        Some(self.max_text_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
+    pub(crate) fn max_bulk_bytes(&self) -> Option<usize> {
+        Some(self.max_bulk_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
     }
 
     /// Fetches the limit again. The old value stays if there is no answer in time.
-    pub(crate) async fn refresh_max_text_bytes(&self, within: Duration) -> Option<usize> {
-        let mut connection = self.connection();
-        let asked = timeout(within, inspect::fetch_max_text_bytes(&mut connection)).await;
+    pub(crate) async fn refresh_max_bulk_bytes(&self, within: Duration) -> Option<usize> {
+        let mut handle = self.handle();
+        let asked = timeout(within, inspect::fetch_max_bulk_bytes(&mut handle)).await;
         if let Ok(Some(bytes)) = asked {
-            self.max_text_bytes.store(bytes, Ordering::Relaxed);
+            self.max_bulk_bytes.store(bytes, Ordering::Relaxed);
         }
-        self.max_text_bytes()
+        self.max_bulk_bytes()
     }
 
     /// Returns false while a replica is missing too, because the address may lead elsewhere now.
@@ -244,22 +240,22 @@ impl Link {
     /// Records that a call of this size is sent behind the calls in flight.
     fn track_call(&self, bytes: usize) -> InFlightCall<'_> {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
-        let ahead = self.bytes_under_way.fetch_add(bytes, Ordering::Relaxed);
-        let on_the_way = Duration::from_secs(ahead.saturating_add(bytes) / SLOWEST_BYTES_PER_S);
-        InFlightCall { link: self, bytes, on_the_way }
+        let ahead = self.bytes_in_flight.fetch_add(bytes, Ordering::Relaxed);
+        let transfer_time = Duration::from_secs(ahead.saturating_add(bytes) / SLOWEST_BYTES_PER_S);
+        InFlightCall { connection: self, bytes, transfer_time }
     }
 }
 
 /// A call that was not answered yet.
 struct InFlightCall<'a> {
-    link: &'a Link,
+    connection: &'a Connection,
     bytes: u64,
     /// How long this call and all before it may need to reach the server, in whole seconds.
-    on_the_way: Duration,
+    transfer_time: Duration,
 }
 
 impl Drop for InFlightCall<'_> {
     fn drop(&mut self) {
-        self.link.bytes_under_way.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.connection.bytes_in_flight.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::append::AppendScript;
 use crate::codes;
 use crate::config::RedisConfig;
-use crate::connect::Link;
+use crate::connect::Connection;
 use crate::error::{connect_timeout_error, redis_error};
 use crate::inspect::MAX_NODES;
 use crate::login::Login;
@@ -52,16 +52,16 @@ impl Connector {
         &self,
         address: &NodeAddress,
         append: &AppendScript,
-    ) -> Result<Link> {
+    ) -> Result<Connection> {
         let login = self.login.get();
         let deadline = Instant::now() + login.connect_timeout();
         let open = |settings| {
             let login = &login;
-            let link = async move {
-                let link = Link::connect(login, address, &settings).await?;
-                link.prepare(append, self.find_replicas(address)).await
+            let connection = async move {
+                let connection = Connection::connect(login, address, &settings).await?;
+                connection.prepare(append, self.find_replicas(address)).await
             };
-            async move { timeout_at(deadline, link).await.map_err(|_| connect_timeout_error())? }
+            async move { timeout_at(deadline, connection).await.map_err(|_| connect_timeout_error())? }
         };
         let settings = login.settings().clone();
         let Some(credential) = &self.credential else { return open(settings).await };
@@ -72,9 +72,14 @@ impl Connector {
         let identity = token.object_id().filter(|_| self.method == AuthMethod::Entra);
         let user = settings.username().or(identity.as_deref()).unwrap_or("default").to_owned();
         match open(settings.set_username(&user).set_password(token.secret().expose())).await {
-            Ok(mut link) => {
-                link.attach(renew_login(link.connection(), credential.clone(), user, token));
-                Ok(link)
+            Ok(mut connection) => {
+                connection.attach(renew_login(
+                    connection.handle(),
+                    credential.clone(),
+                    user,
+                    token,
+                ));
+                Ok(connection)
             }
             Err(error) if error.code_id() == Some(codes::NET_LOGIN.id) => {
                 credential.reject(&token);
@@ -89,11 +94,12 @@ impl Connector {
     }
 
     /// Opens a connection to a Sentinel, which never gets the primary's login.
-    pub(crate) async fn open_sentinel(&self, address: &NodeAddress) -> Result<Link> {
+    pub(crate) async fn open_sentinel(&self, address: &NodeAddress) -> Result<Connection> {
         let login = self.login.get();
         let settings = login.sentinel_settings();
-        let link = timeout(login.connect_timeout(), Link::connect(&login, address, &settings));
-        link.await.map_err(|_| connect_timeout_error())?
+        let connection =
+            timeout(login.connect_timeout(), Connection::connect(&login, address, &settings));
+        connection.await.map_err(|_| connect_timeout_error())?
     }
 }
 

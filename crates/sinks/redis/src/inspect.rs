@@ -54,7 +54,7 @@ pub(crate) async fn fetch_mode(connection: &mut MultiplexedConnection) -> Option
 }
 
 /// Fetches the server's largest string in bytes, if the server reports it.
-pub(crate) async fn fetch_max_text_bytes(connection: &mut MultiplexedConnection) -> Option<usize> {
+pub(crate) async fn fetch_max_bulk_bytes(connection: &mut MultiplexedConnection) -> Option<usize> {
     fetch_setting(connection, "proto-max-bulk-len").await?.parse().ok()
 }
 
@@ -204,7 +204,7 @@ impl ServerInfo {
     }
 
     /// Returns warnings about server settings that can lose or repeat events.
-    pub(crate) fn advise(&self, remembers: bool) -> Vec<Notice> {
+    pub(crate) fn advise(&self, has_seen_keys: bool) -> Vec<Notice> {
         let mut advice = Vec::new();
         let policy = self.info.get("maxmemory_policy").map(String::as_str).unwrap_or_default();
         let is_bounded = self.info.get("maxmemory").is_some_and(|bytes| bytes != "0");
@@ -213,7 +213,7 @@ impl ServerInfo {
                 "maxmemory-policy is {policy}: when memory is low, the server drops whole \
                  streams, including unread events; set maxmemory-policy noeviction"
             )));
-        } else if is_bounded && policy.starts_with("volatile-") && remembers {
+        } else if is_bounded && policy.starts_with("volatile-") && has_seen_keys {
             advice.push(codes::REDIS_EVICTION.notice(format!(
                 "maxmemory-policy is {policy}: when memory is low, the server forgets event ids, \
                  so an event may be appended twice; set maxmemory-policy noeviction"
@@ -286,7 +286,8 @@ mod tests {
 
     #[test]
     fn what_may_be_lost_or_doubled_is_reported() {
-        let advice = |info: &str, fsync, remembers| server_info(info, fsync).advise(remembers);
+        let advice =
+            |info: &str, fsync, has_seen_keys| server_info(info, fsync).advise(has_seen_keys);
         assert!(advice(DURABLE, Some("always"), true).is_empty());
         assert!(advice("", None, true).is_empty(), "a server that does not tell");
         let reported = advice(DURABLE, Some("everysec"), true);
@@ -294,7 +295,7 @@ mod tests {
         let off = DURABLE.replace("aof_enabled:1", "aof_enabled:0");
         let reported = advice(&off, Some("always"), true);
         assert!(reported.len() == 1 && reported[0].contains("appendonly"), "{reported:?}");
-        for (policy, remembers, part) in [
+        for (policy, has_seen_keys, part) in [
             ("allkeys-lru", true, Some("whole streams")),
             ("allkeys-lru", false, Some("whole streams")),
             ("volatile-ttl", true, Some("twice")),
@@ -302,7 +303,7 @@ mod tests {
         ] {
             let bounded = DURABLE.replace("maxmemory:0", "maxmemory:1048576");
             let reported =
-                advice(&bounded.replace("noeviction", policy), Some("always"), remembers);
+                advice(&bounded.replace("noeviction", policy), Some("always"), has_seen_keys);
             assert_eq!(reported.first().is_some_and(|text| text.contains(policy)), part.is_some());
             assert!(part.is_none_or(|part| reported[0].contains(part)), "{reported:?}");
             let boundless = DURABLE.replace("noeviction", policy);

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::append::AppendScript;
 use crate::config::RedisConfig;
-use crate::connect::Link;
+use crate::connect::Connection;
 use crate::connector::Connector;
 use crate::error::{cluster_error, is_from_shard};
 use crate::inspect::{self, MAX_NODES};
@@ -33,7 +33,7 @@ const MAX_HOPS: usize = 5;
 const MAX_CANDIDATES: usize = 3;
 
 /// An answer, and the connection that gave it.
-pub(crate) type Reply<T> = (Arc<Link>, RedisResult<T>);
+pub(crate) type Reply<T> = (Arc<Connection>, RedisResult<T>);
 
 /// All connections of a sink.
 pub(crate) struct Nodes {
@@ -42,7 +42,7 @@ pub(crate) struct Nodes {
     sentinels: Option<Arc<Sentinels>>,
     timeout: Duration,
     /// Gets every command whose slot has no known owner.
-    entry: SharedConnection<Link>,
+    entry: SharedConnection<Connection>,
     /// Never reset, because it decides the names of the seen keys.
     is_sharded: AtomicBool,
     cluster: Mutex<Cluster>,
@@ -52,7 +52,7 @@ pub(crate) struct Nodes {
 struct Cluster {
     /// Learnt from `MOVED`.
     owners: HashMap<Slot, NodeAddress>,
-    links: HashMap<NodeAddress, Arc<SharedConnection<Link>>>,
+    connections: HashMap<NodeAddress, Arc<SharedConnection<Connection>>>,
     /// The nodes that the last entry announced.
     announced: Vec<NodeAddress>,
     /// Each entry is looked for at the next node: one that is cut off still takes connections.
@@ -68,7 +68,7 @@ impl Nodes {
             sentinels: config.sentinel_master.clone().map(watch),
             connector,
             timeout: config.timeout,
-            entry: SharedConnection::new("Redis", Link::is_up),
+            entry: SharedConnection::new("Redis", Connection::is_up),
             is_sharded: AtomicBool::new(false),
             cluster: Mutex::default(),
         })
@@ -83,51 +83,51 @@ impl Nodes {
     }
 
     /// Returns the entry, and opens a new one if it is not up.
-    pub(crate) async fn ensure_entry(&self) -> Result<Arc<Link>> {
+    pub(crate) async fn ensure_entry(&self) -> Result<Arc<Connection>> {
         self.entry.get(|| self.open_entry()).await
     }
 
-    async fn open_entry(&self) -> Result<Link> {
-        let link = match &self.sentinels {
+    async fn open_entry(&self) -> Result<Connection> {
+        let connection = match &self.sentinels {
             Some(sentinels) => sentinels.open_primary(&self.append).await?,
             None => self.open_any().await?,
         };
-        if link.keyspace == Keyspace::Sharded {
+        if connection.keyspace == Keyspace::Sharded {
             self.is_sharded.store(true, Ordering::Relaxed);
-            let mut connection = link.connection();
-            if let Ok(nodes) = timeout(self.timeout, inspect::fetch_nodes(&mut connection)).await {
+            let mut handle = connection.handle();
+            if let Ok(nodes) = timeout(self.timeout, inspect::fetch_nodes(&mut handle)).await {
                 self.lock().announced = nodes.into_iter().map(|node| node.address).collect();
             }
         }
-        Ok(link)
+        Ok(connection)
     }
 
-    async fn open_any(&self) -> Result<Link> {
+    async fn open_any(&self) -> Result<Connection> {
         let candidates = self.pick_candidates();
         let own = candidates.iter().position(|one| Some(one) == self.connector.seeds.first());
         let has_choice = candidates.len() > 1;
         let open = |address: NodeAddress| async move {
-            let link = self.connector.open_server(&address, &self.append).await?;
+            let connection = self.connector.open_server(&address, &self.append).await?;
             // Unrelated servers would each get a part of a stream.
             let is_only_seed = self.connector.seeds == [address];
-            if has_choice && !is_only_seed && link.keyspace == Keyspace::Whole {
+            if has_choice && !is_only_seed && connection.keyspace == Keyspace::Whole {
                 return Err(cluster_error(
                     "servers: the server is not part of a cluster; remove `servers`, or list \
                      Sentinels and set sentinel_master",
                 ));
             }
-            Ok(link)
+            Ok(connection)
         };
         let attempts = candidates.into_iter().map(open).collect();
-        let link = race_attempts(attempts, SERVER_HEAD_START).await;
-        link.map_err(|mut errors| errors.swap_remove(own.expect("`url` is always tried")))
+        let connection = race_attempts(attempts, SERVER_HEAD_START).await;
+        connection.map_err(|mut errors| errors.swap_remove(own.expect("`url` is always tried")))
     }
 
     fn pick_candidates(&self) -> Vec<NodeAddress> {
         let mut cluster = self.lock();
         let seeds = &self.connector.seeds;
         let mut listed = HashSet::new();
-        let all = seeds.iter().chain(&cluster.announced).chain(cluster.links.keys());
+        let all = seeds.iter().chain(&cluster.announced).chain(cluster.connections.keys());
         let mut candidates = Vec::from_iter(all.filter(|one| listed.insert(*one)).cloned());
         let first = cluster.turn % candidates.len();
         cluster.turn = first + 1;
@@ -137,7 +137,7 @@ impl Nodes {
         candidates
     }
 
-    async fn ensure_node(&self, address: &NodeAddress) -> Result<Arc<Link>> {
+    async fn ensure_node(&self, address: &NodeAddress) -> Result<Arc<Connection>> {
         let shared = self.lock().find_or_add(address)?;
         shared.get(|| self.connector.open_server(address, &self.append)).await.map_err(|error| {
             self.forget_owner(address);
@@ -158,7 +158,7 @@ impl Nodes {
     /// If there is no answer; the command may have run.
     pub(crate) async fn route<T, F: Future<Output = RedisResult<T>>>(
         &self,
-        entry: &Arc<Link>,
+        entry: &Arc<Connection>,
         key: &str,
         bytes: usize,
         until: Instant,
@@ -168,25 +168,25 @@ impl Nodes {
         let mut target = self.lock().owners.get(&slot).cloned();
         let mut is_asking = false;
         for hop in 0..MAX_HOPS {
-            let link = match &target {
+            let connection = match &target {
                 Some(address) => self.ensure_node(address).await?,
                 None => Arc::clone(entry),
             };
             if hop > 0 && Instant::now() >= until {
                 break;
             }
-            let sent = send(NodeConnection { inner: link.connection(), is_asking });
-            let answer = link.wait_for_answer(bytes, self.timeout, sent).await;
-            if !link.is_up() {
-                self.forget_owner(&link.address);
+            let sent = send(NodeConnection { inner: connection.handle(), is_asking });
+            let answer = connection.wait_for_answer(bytes, self.timeout, sent).await;
+            if !connection.is_up() {
+                self.forget_owner(&connection.address);
             }
             let error = match answer? {
                 Err(error) if is_from_shard(&error) => error,
-                answer => return Ok((link, answer)),
+                answer => return Ok((connection, answer)),
             };
             self.is_sharded.store(true, Ordering::Relaxed);
-            let Some(next) = parse_redirect(&error, &link.address) else {
-                return Ok((link, Err(error)));
+            let Some(next) = parse_redirect(&error, &connection.address) else {
+                return Ok((connection, Err(error)));
             };
             is_asking = error.code() == Some("ASK");
             if !is_asking {
@@ -210,26 +210,27 @@ impl Nodes {
 
     /// Refuses all later commands.
     pub(crate) async fn close(&self) {
-        if let Some(link) = self.entry.close().await {
-            link.liveness.retire();
+        if let Some(connection) = self.entry.close().await {
+            connection.liveness.retire();
         }
         *self.lock() = Cluster::default();
     }
 }
 
 impl Cluster {
-    fn find_or_add(&mut self, address: &NodeAddress) -> Result<Arc<SharedConnection<Link>>> {
-        if let Some(shared) = self.links.get(address) {
+    fn find_or_add(&mut self, address: &NodeAddress) -> Result<Arc<SharedConnection<Connection>>> {
+        if let Some(shared) = self.connections.get(address) {
             return Ok(Arc::clone(shared));
         }
         let owners: HashSet<_> = self.owners.values().collect();
-        self.links.retain(|node, shared| owners.contains(node) || Arc::strong_count(shared) > 1);
-        if self.links.len() >= MAX_NODES {
+        self.connections
+            .retain(|node, shared| owners.contains(node) || Arc::strong_count(shared) > 1);
+        if self.connections.len() >= MAX_NODES {
             self.owners.clear();
             return Err(cluster_error("the Redis Cluster announces more than 1,000 nodes"));
         }
-        let shared = Arc::new(SharedConnection::new("Redis", Link::is_up));
-        self.links.insert(address.clone(), Arc::clone(&shared));
+        let shared = Arc::new(SharedConnection::new("Redis", Connection::is_up));
+        self.connections.insert(address.clone(), Arc::clone(&shared));
         Ok(shared)
     }
 }

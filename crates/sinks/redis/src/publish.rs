@@ -28,7 +28,7 @@ use crate::bundle::{
 use crate::check::check_servers;
 use crate::codes;
 use crate::config::RedisConfig;
-use crate::connect::{Link, UNDER_WAY};
+use crate::connect::{Connection, MAX_CALLS_IN_FLIGHT};
 use crate::encode::encode_fields;
 use crate::error::{
     answer_needs_reconnect, call_error, is_forbidden, is_too_large, no_permit_error, script_error,
@@ -57,9 +57,9 @@ pub struct Redis {
     pub(crate) member: Option<String>,
     stream: Template,
     encoder: Encoder,
-    under_way: Semaphore,
+    permits: Semaphore,
     /// The server's limit of one text, once it was connected to; 0 before, or if it does not tell.
-    max_text_bytes: AtomicUsize,
+    max_bulk_bytes: AtomicUsize,
 }
 
 impl Redis {
@@ -78,16 +78,16 @@ impl Redis {
             member: None,
             stream,
             encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
-            under_way: Semaphore::new(UNDER_WAY),
-            max_text_bytes: AtomicUsize::new(0),
+            permits: Semaphore::new(MAX_CALLS_IN_FLIGHT),
+            max_bulk_bytes: AtomicUsize::new(0),
         })
     }
 
     /// Returns the connection, and opens a new one if it is not up.
-    async fn ensure_link(&self) -> Result<Arc<Link>> {
-        let link = self.nodes.ensure_entry().await?;
-        self.max_text_bytes.store(link.max_text_bytes().unwrap_or(0), Ordering::Relaxed);
-        Ok(link)
+    async fn ensure_connection(&self) -> Result<Arc<Connection>> {
+        let connection = self.nodes.ensure_entry().await?;
+        self.max_bulk_bytes.store(connection.max_bulk_bytes().unwrap_or(0), Ordering::Relaxed);
+        Ok(connection)
     }
 
     fn find_slot(&self, record: &Record) -> Option<Slot> {
@@ -107,35 +107,35 @@ impl Redis {
     /// call may send.
     async fn send_chain(
         &self,
-        mut link: Arc<Link>,
+        mut connection: Arc<Connection>,
         records: Vec<&Record>,
         until: Instant,
     ) -> Vec<Outcome> {
         let mut outcomes = Vec::with_capacity(records.len());
-        let mut most = BATCH_RECORDS;
+        let mut max_events = BATCH_RECORDS;
         while let Some(rest) = records.get(outcomes.len()..).filter(|rest| !rest.is_empty()) {
             if !outcomes.is_empty() && Instant::now() >= until {
                 break;
             }
-            let Some(_place) = self.acquire_permit(until).await else {
+            let Some(_permit) = self.acquire_permit(until).await else {
                 if outcomes.is_empty() {
                     outcomes.push(Outcome::Failed(no_permit_error()));
                 }
                 break;
             };
-            if !link.is_up() {
-                match self.ensure_link().await {
-                    Ok(other) => link = other,
+            if !connection.is_up() {
+                match self.ensure_connection().await {
+                    Ok(other) => connection = other,
                     Err(error) => {
                         outcomes.push(Outcome::Failed(error));
                         break;
                     }
                 }
             }
-            let fitting = count_fitting(rest, most.min(self.count_in_slot(rest)));
+            let fitting = count_fitting(rest, max_events.min(self.count_in_slot(rest)));
             let piece = rest.get(..fitting).unwrap_or(rest);
-            self.refresh_limit(&link, piece).await;
-            match self.send_step(&link, piece, until).await {
+            self.refresh_limit(&connection, piece).await;
+            match self.send_step(&connection, piece, until).await {
                 StepResult::Settled(settled) => {
                     let failed = settled.iter().any(is_failure);
                     outcomes.extend(settled);
@@ -144,7 +144,7 @@ impl Redis {
                     }
                 }
                 // It is for one of them; the server does not say which.
-                StepResult::Refused(_) if piece.len() > 1 => most = 1,
+                StepResult::Refused(_) if piece.len() > 1 => max_events = 1,
                 StepResult::Refused(error) => {
                     outcomes.push(Outcome::Failed(error));
                     break;
@@ -156,11 +156,11 @@ impl Redis {
     }
 
     /// Asks for the server's limit again before an event is refused by it: it may have been raised.
-    async fn refresh_limit(&self, link: &Link, records: &[&Record]) {
+    async fn refresh_limit(&self, connection: &Connection, records: &[&Record]) {
         let is_beyond = |limit: usize| records.iter().any(|one| one.event.payload().len() > limit);
-        if link.max_text_bytes().is_some_and(is_beyond) {
-            let limit = link.refresh_max_text_bytes(self.config.timeout).await;
-            self.max_text_bytes.store(limit.unwrap_or(0), Ordering::Relaxed);
+        if connection.max_bulk_bytes().is_some_and(is_beyond) {
+            let limit = connection.refresh_max_bulk_bytes(self.config.timeout).await;
+            self.max_bulk_bytes.store(limit.unwrap_or(0), Ordering::Relaxed);
         }
     }
 
@@ -168,16 +168,16 @@ impl Redis {
     /// that as a whole.
     async fn send_bundle(
         &self,
-        link: Arc<Link>,
+        connection: Arc<Connection>,
         chains: Vec<Vec<&Record>>,
         until: Instant,
     ) -> Vec<Vec<Outcome>> {
         if chains.len() > 1
-            && let Some(place) = self.acquire_permit(until).await
+            && let Some(permit) = self.acquire_permit(until).await
         {
-            let (call, streams, unfit) = self.call(&link, &chains);
-            if unfit.is_none() && link.is_up() {
-                match self.run_script(&link, &call, &streams, until).await {
+            let (call, streams, invalid) = self.call(&connection, &chains);
+            if invalid.is_none() && connection.is_up() {
+                match self.run_script(&connection, &call, &streams, until).await {
                     Ok(outcomes) => return split_outcomes(outcomes, &chains),
                     Err(StepResult::Settled(mut failed)) => {
                         if let Some(Outcome::Failed(error)) = failed.pop() {
@@ -187,33 +187,40 @@ impl Redis {
                     Err(StepResult::Refused(_)) => {}
                 }
             }
-            drop(place);
+            drop(permit);
         }
-        join_all(chains.into_iter().map(|chain| self.send_chain(Arc::clone(&link), chain, until)))
-            .await
+        join_all(
+            chains.into_iter().map(|chain| self.send_chain(Arc::clone(&connection), chain, until)),
+        )
+        .await
     }
 
     /// Acquires an in-flight permit, or returns `None` if none is free in time.
     async fn acquire_permit(&self, until: Instant) -> Option<SemaphorePermit<'_>> {
         // A time that is over leaves none to a waiting that begins.
-        if let Ok(place) = self.under_way.try_acquire() {
-            return Some(place);
+        if let Ok(permit) = self.permits.try_acquire() {
+            return Some(permit);
         }
-        let place = timeout_at(until, self.under_way.acquire()).await.ok()?;
-        Some(place.expect("the semaphore is never closed"))
+        let permit = timeout_at(until, self.permits.acquire()).await.ok()?;
+        Some(permit.expect("the semaphore is never closed"))
     }
 
     /// Sends some of a key's events in one call of the script.
-    async fn send_step(&self, link: &Arc<Link>, records: &[&Record], until: Instant) -> StepResult {
-        let (call, streams, unfit) = self.call(link, &[records]);
+    async fn send_step(
+        &self,
+        connection: &Arc<Connection>,
+        records: &[&Record],
+        until: Instant,
+    ) -> StepResult {
+        let (call, streams, invalid) = self.call(connection, &[records]);
         let mut settled = Vec::with_capacity(records.len());
         if !streams.is_empty() {
-            match self.run_script(link, &call, &streams, until).await {
+            match self.run_script(connection, &call, &streams, until).await {
                 Ok(outcomes) => settled = outcomes,
                 Err(step) => return step,
             }
         }
-        if let Some(error) = unfit.filter(|_| !settled.iter().any(is_failure)) {
+        if let Some(error) = invalid.filter(|_| !settled.iter().any(is_failure)) {
             settled.push(Outcome::Failed(error));
         }
         StepResult::Settled(settled)
@@ -223,7 +230,7 @@ impl Redis {
     /// sink itself refuses.
     fn call<'a>(
         &self,
-        link: &Link,
+        connection: &Connection,
         chains: &[impl AsRef<[&'a Record]>],
     ) -> (ScriptCall<'_>, Vec<String>, Option<Error>) {
         let mut call = self.nodes.append.call(self.nodes.keyspace());
@@ -238,7 +245,7 @@ impl Redis {
             };
             let fields = encode_fields(record, self.encoder.encode(record));
             let longest = fields.iter().map(bytes::Bytes::len).max().unwrap_or(0);
-            if let Some(limit) = link.max_text_bytes().filter(|limit| longest > *limit) {
+            if let Some(limit) = connection.max_bulk_bytes().filter(|limit| longest > *limit) {
                 return (call, streams, Some(too_large_error(longest, limit)));
             }
             call.add(&stream, record.event.id(), &fields, at == 0);
@@ -250,14 +257,14 @@ impl Redis {
     /// Sends a call to the server that has its streams, and waits for it and its replicas.
     async fn run_script(
         &self,
-        entry: &Arc<Link>,
+        entry: &Arc<Connection>,
         call: &ScriptCall<'_>,
         streams: &[String],
         until: Instant,
     ) -> Result<Vec<Outcome>, StepResult> {
         let first = streams.first().map_or("", String::as_str);
         let reply = self.nodes.route(entry, first, call.bytes(), until, |node| call.send(node));
-        let (link, answer) = reply.await.map_err(StepResult::failed)?;
+        let (connection, answer) = reply.await.map_err(StepResult::failed)?;
         let answers = answer.map_err(|error| {
             if is_too_large(&error) {
                 return StepResult::Refused(
@@ -272,9 +279,10 @@ impl Redis {
                 StepResult::failed(failure)
             }
         })?;
-        let outcomes = self.to_outcomes(&link, answers, streams);
+        let outcomes = self.to_outcomes(&connection, answers, streams);
         if outcomes.iter().any(|one| matches!(one, Outcome::Confirmed | Outcome::Duplicate)) {
-            let replicated = link.wait_for_replicas(self.config.min_replicas, self.config.timeout);
+            let replicated =
+                connection.wait_for_replicas(self.config.min_replicas, self.config.timeout);
             replicated.await.map_err(StepResult::failed)?;
         }
         Ok(outcomes)
@@ -283,7 +291,7 @@ impl Redis {
     /// Converts the answers into one outcome per event.
     fn to_outcomes(
         &self,
-        link: &Link,
+        connection: &Connection,
         answers: Vec<AppendResult>,
         streams: &[String],
     ) -> Vec<Outcome> {
@@ -298,7 +306,7 @@ impl Redis {
                 }
                 AppendResult::Refused(text) => {
                     if answer_needs_reconnect(&text) {
-                        link.liveness.retire();
+                        connection.liveness.retire();
                     }
                     Outcome::Failed(script_error(&text, stream))
                 }
@@ -313,7 +321,7 @@ impl Redis {
 
     /// Runs the start check. `warn` gets the server's weak settings even if the stream is missing.
     async fn run_check(&self, warn: impl FnMut(Notice)) -> Result<()> {
-        self.ensure_link().await?;
+        self.ensure_connection().await?;
         check_servers(&self.nodes, &self.config, self.stream.constant(), warn).await
     }
 }
@@ -353,7 +361,7 @@ impl fmt::Debug for Redis {
 #[async_trait]
 impl Sink for Redis {
     fn capabilities(&self) -> Capabilities {
-        let limit = self.max_text_bytes.load(Ordering::Relaxed);
+        let limit = self.max_bulk_bytes.load(Ordering::Relaxed);
         Capabilities {
             max_event_bytes: (limit > 0).then_some(limit),
             max_batch_records: BATCH_RECORDS,
@@ -375,8 +383,8 @@ impl Sink for Redis {
         }
         let until = Instant::now() + batch.sending_time();
         // Once for all keys: a server that can't be reached is waited for only so long.
-        let link = match self.ensure_link().await {
-            Ok(link) => link,
+        let connection = match self.ensure_connection().await {
+            Ok(connection) => connection,
             Err(error) => return fail_call(records, &error),
         };
         let chains = by_key(records);
@@ -388,11 +396,11 @@ impl Sink for Redis {
         for chains in &groups {
             let list = |own: &Vec<usize>| own.iter().filter_map(|at| records.get(*at)).collect();
             let bundles = group_into_bundles(chains.iter().map(list)).into_iter();
-            sent.extend(bundles.map(|own| self.send_bundle(Arc::clone(&link), own, until)));
+            sent.extend(bundles.map(|own| self.send_bundle(Arc::clone(&connection), own, until)));
         }
         let settled = join_all(sent).await.into_iter().flatten().flatten();
-        let places = groups.into_iter().flatten().flatten();
-        let mut outcomes = sort_outcomes(places.zip(settled).collect());
+        let indexes = groups.into_iter().flatten().flatten();
+        let mut outcomes = sort_outcomes(indexes.zip(settled).collect());
         if self.nodes.keyspace() == Keyspace::Sharded {
             for outcome in &mut outcomes {
                 if let Outcome::Failed(error) = outcome {

@@ -134,9 +134,9 @@ impl Replicas {
         self,
         mut connection: MultiplexedConnection,
         command: RoleCommand,
-        link: Arc<Liveness>,
+        liveness: Arc<Liveness>,
     ) {
-        while link.is_up() {
+        while liveness.is_up() {
             sleep(POLL_EVERY).await;
             // A busy server refuses for a while. The next call reports a missing replica.
             if let Some(role) = command.ask(&mut connection).await {

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::append::AppendScript;
 use crate::codes;
-use crate::connect::Link;
+use crate::connect::Connection;
 use crate::connector::Connector;
 use crate::error::redis_error;
 
@@ -46,40 +46,44 @@ impl Sentinels {
     }
 
     /// Opens a connection to the primary, which is retired when a Sentinel names another.
-    pub(crate) async fn open_primary(self: &Arc<Self>, append: &AppendScript) -> Result<Link> {
+    pub(crate) async fn open_primary(
+        self: &Arc<Self>,
+        append: &AppendScript,
+    ) -> Result<Connection> {
         let primary = self.find_primary().await?;
         let address = &primary.address;
-        let mut link = self.connector.open_server(address, append).await.map_err(|error| {
-            Error::transient(format!("use {address}, which Sentinel names as the primary"))
-                .with_source(error)
-        })?;
+        let mut connection =
+            self.connector.open_server(address, append).await.map_err(|error| {
+                Error::transient(format!("use {address}, which Sentinel names as the primary"))
+                    .with_source(error)
+            })?;
         // The new connection has counted the replicas. That count lacks one that was just promoted.
         let again = self.find_primary().await?;
         if again.is_being_replaced || again.address != primary.address {
             let text = format!("Sentinel is replacing the primary {address}; events wait for that");
             return Err(Error::transient(text).with_code(codes::REDIS_SENTINEL));
         }
-        link.attach(Arc::clone(self).watch(primary, Arc::clone(&link.liveness)));
-        Ok(link)
+        connection.attach(Arc::clone(self).watch(primary, Arc::clone(&connection.liveness)));
+        Ok(connection)
     }
 
     /// A replaced primary takes writes for several more seconds, and then discards them.
-    async fn watch(self: Arc<Self>, own: Primary, link: Arc<Liveness>) {
+    async fn watch(self: Arc<Self>, own: Primary, liveness: Arc<Liveness>) {
         let mut watches = Vec::new();
         for address in &self.connector.seeds {
-            watches.push(self.watch_at(address, &own, &link));
+            watches.push(self.watch_at(address, &own, &liveness));
         }
         join_all(watches).await;
     }
 
-    async fn watch_at(&self, address: &NodeAddress, own: &Primary, link: &Liveness) {
+    async fn watch_at(&self, address: &NodeAddress, own: &Primary, liveness: &Liveness) {
         // Errors are dropped: the primary works without its Sentinels.
-        while link.is_up() {
+        while liveness.is_up() {
             tokio::time::sleep(WATCH_INTERVAL).await;
             let Ok(sentinel) = self.connector.open_sentinel(address).await else { continue };
             while let Ok(named) = self.ask(&sentinel).await {
                 if named.epoch >= own.epoch && named.address != own.address {
-                    link.retire();
+                    liveness.retire();
                     return;
                 }
                 tokio::time::sleep(WATCH_INTERVAL).await;
@@ -121,23 +125,23 @@ impl Sentinels {
         self.ask(&sentinel).await
     }
 
-    async fn fetch_state(&self, sentinel: &Link) -> Option<HashMap<String, String>> {
-        let mut connection = sentinel.connection();
+    async fn fetch_state(&self, sentinel: &Connection) -> Option<HashMap<String, String>> {
+        let mut handle = sentinel.handle();
         let mut command = redis::cmd("SENTINEL");
         command.arg("MASTER").arg(&self.name);
-        let asked = command.query_async::<HashMap<String, String>>(&mut connection);
+        let asked = command.query_async::<HashMap<String, String>>(&mut handle);
         timeout(self.timeout, asked).await.ok()?.ok()
     }
 
-    async fn ask(&self, sentinel: &Link) -> Result<Primary> {
+    async fn ask(&self, sentinel: &Connection) -> Result<Primary> {
         // First, so that an old address never gets a new epoch.
         let state = self.fetch_state(sentinel).await.unwrap_or_default();
         let field = |name| state.get(name).map_or("", String::as_str);
         let epoch = field("config-epoch").parse().unwrap_or(0);
-        let mut connection = sentinel.connection();
+        let mut handle = sentinel.handle();
         let mut command = redis::cmd("SENTINEL");
         command.arg("GET-MASTER-ADDR-BY-NAME").arg(&self.name);
-        let asked = command.query_async::<Option<(String, u16)>>(&mut connection);
+        let asked = command.query_async::<Option<(String, u16)>>(&mut handle);
         let text = match timeout(self.timeout, asked).await {
             Ok(Ok(Some((host, port)))) => {
                 // The flag stays while the other replicas move, but then the address is new.
