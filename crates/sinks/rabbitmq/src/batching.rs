@@ -1,10 +1,8 @@
-//! Which events may share a channel.
+//! Decides which events may share a channel. This affects only speed and the number of duplicates.
 //!
-//! What lives here: what the broker has accepted so far, and the pause after a refusal. What does
-//! not: sending (`publish.rs`).
-//! Invariant: only speed and repetitions depend on it. The broker closes a channel when it refuses
-//! an event, and the confirmations of the other events on that channel are lost. So events share a
-//! channel only if the broker has accepted one like them, and has refused none for a while.
+//! The broker closes a channel when it refuses an event, and the confirmations of the other events
+//! on that channel are lost. So an event shares a channel only if the broker has accepted one at
+//! least as large for the same exchange, and has refused none for a while.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,12 +11,12 @@ use tokio::time::Instant;
 
 /// For this long after a refused or returned event, each event has a channel of its own.
 const PAUSE: Duration = Duration::from_secs(60);
-/// A larger body gains little from a shared channel.
+/// The largest body that shares a channel, in bytes. A larger one gains little from sharing.
 const MAX_BODY_BYTES: usize = 16 << 10;
-/// Exchanges that are remembered. Events for further ones share no channel.
+/// How many exchanges are remembered. Events for any further exchange share no channel.
 const MAX_EXCHANGES: usize = 1_024;
 
-/// What a sink has learned of its broker.
+/// What the broker has accepted and refused so far.
 #[derive(Default)]
 pub(crate) struct Batching {
     /// The largest confirmed body for each exchange, in bytes.
@@ -27,7 +25,7 @@ pub(crate) struct Batching {
 }
 
 impl Batching {
-    /// Returns whether a body of so many bytes for this exchange may share a channel.
+    /// Returns whether a body of this size for this exchange may share a channel.
     pub(crate) fn can_batch(&self, exchange: &str, bytes: usize) -> bool {
         self.accepted.get(exchange).is_some_and(|largest| bytes <= MAX_BODY_BYTES.min(*largest))
     }

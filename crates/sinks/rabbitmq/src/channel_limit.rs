@@ -7,7 +7,7 @@
 use crate::error::parse_channel_limit;
 use crate::frames::CloseReason;
 
-/// What a sink keeps from one connection to the next.
+/// The channel limit that a sink has learned, which it keeps from one connection to the next.
 #[derive(Default)]
 pub(crate) struct ChannelLimit {
     channels: Option<usize>,

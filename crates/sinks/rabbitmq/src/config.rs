@@ -1,7 +1,5 @@
 //! The settings of `kind = "rabbitmq"` in a `[[sink]]` table.
 //!
-//! What lives here: the keys, their defaults and limits. What does not: fetching secrets; `env:`
-//! and `file:` texts are replaced before they come here.
 //! Invariant: every text that may be secret becomes a `Secret` while it is read.
 
 use std::time::Duration;
@@ -12,24 +10,24 @@ use postrider_settings::units::{MIB, TIMEOUTS};
 use postrider_settings::{Settings, choices};
 use postrider_transport::TlsConfig;
 
-/// Most servers in the list: more nodes than any cluster has.
+/// The longest `servers` list: more nodes than any cluster has.
 const MAX_SERVERS: usize = 64;
 /// The most events in flight: under a third of the 2,047 channels that a server allows per
 /// connection, because each refused event closes a channel and channel numbers are not reused.
 pub(crate) const MAX_IN_FLIGHT: usize = 640;
 
-/// Type of an exchange that is declared.
+/// The type of the exchange that `declare` creates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ExchangeType {
-    /// By the words of the routing key.
+    /// Routes by the words of the routing key.
     #[default]
     Topic,
-    /// By the whole routing key.
+    /// Routes by the whole routing key.
     Direct,
-    /// To every queue that is bound.
+    /// Routes to every queue that is bound.
     Fanout,
-    /// By the message's headers.
+    /// Routes by the message's headers.
     Headers,
 }
 
@@ -40,14 +38,14 @@ choices!(ExchangeType {
     Headers = "headers",
 });
 
-/// Type of a queue that is declared.
+/// The type of the queue that `declare` creates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum QueueType {
-    /// Replicated over the nodes of a cluster.
+    /// The queue is replicated over the nodes of a cluster.
     #[default]
     Quorum,
-    /// On one node.
+    /// The queue is stored on one node.
     Classic,
 }
 
@@ -126,7 +124,9 @@ impl RabbitMqConfig {
         let names = [("binding_key", Some(&self.binding_key)), ("queue", self.queue.as_ref())];
         for (key, name) in names {
             if name.is_some_and(|name| name.len() > 255 || name.is_empty() && key == "queue") {
-                return Err(Error::permanent(format!("{key}: must have 1 to 255 bytes")));
+                return Err(
+                    Error::permanent(format!("{key}: must have 1 to 255 bytes")).with_key(key)
+                );
             }
         }
         Ok(())
@@ -164,29 +164,30 @@ pub(crate) enum Scheme {
 }
 
 impl AccessConfig {
-    /// Refuses what does not fit together, naming the key.
+    /// Refuses settings that contradict each other, naming the key.
     pub(crate) fn check(&self) -> Result<()> {
         if !(1..=MAX_SERVERS).contains(&self.servers.len()) {
             let count = self.servers.len();
-            return Err(Error::permanent(format!(
-                "servers has {count} entries; list 1 to {MAX_SERVERS} servers"
-            )));
+            return Err(Error::permanent(format!("servers has {count} entries"))
+                .with_remedy(format!("list 1 to {MAX_SERVERS} servers"))
+                .with_key("servers"));
         }
         if self.user.is_some() != self.password.is_some() {
-            return Err(Error::permanent(
-                "user and password must be set together; set both or neither",
-            ));
+            return Err(Error::permanent("user and password must be set together")
+                .with_remedy("set both or neither")
+                .with_key("user"));
         }
         self.tls.check()?;
         if self.external && self.tls.client_certificate_file.is_none() {
             return Err(Error::permanent(
                 "external: needs client_certificate_file and client_key_file",
-            ));
+            )
+            .with_key("external"));
         }
         if self.external && self.user.is_some() {
-            return Err(Error::permanent(
-                "external: user is also set; remove either `external` or `user`",
-            ));
+            return Err(Error::permanent("external: user is also set")
+                .with_remedy("remove either `external` or `user`")
+                .with_key("external"));
         }
         Ok(())
     }

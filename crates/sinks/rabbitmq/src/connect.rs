@@ -1,11 +1,8 @@
-//! One connection to the broker, its channels, and its end.
+//! One AMQP 0-9-1 connection to the broker: opening it and its channels, and ending it.
 //!
-//! What lives here: making it, its channels, noticing that it is gone or blocked. What does not:
-//! the login (`login.rs`), what is under way (`in_flight.rs`) and what is sent (`publish.rs`).
-//! Invariant: a channel has at most one batch under way, so that a returned message, or an error
-//! that closes the channel, belongs to that batch. Nor does a channel's number come twice on one
-//! connection: the client library keeps the error that closed a channel, and would tell it to the
-//! next one of its number.
+//! Invariant: a channel has at most one batch in flight, so a returned message, or an error that
+//! closes the channel, belongs to that batch. A connection never reuses a channel number, because
+//! the client library would report the error that closed the old channel on the new one.
 
 use std::io;
 use std::pin::Pin;
@@ -30,22 +27,24 @@ use crate::login::{Address, Login};
 use crate::reach;
 use crate::runtime::{TokioRuntime, silence_this_thread};
 
-/// In seconds. A connection that is silent while events are under way is left far earlier.
+/// The heartbeat interval in seconds. With events in flight, the sink's `timeout` detects a silent
+/// connection much earlier.
 const HEARTBEAT_S: u16 = 10;
 /// The reason to show if the broker blocked the connection without giving one.
 const NO_REASON: &str = "connection.blocked";
 
-/// A connection.
+/// A connection to one server, with its channels.
 pub(crate) struct Connection {
     inner: lapin::Connection,
     cutter: CutOnDrop,
     filter: FilterHandle,
     pub(crate) close_reason: CloseReason,
-    /// Takes no new events; who sent what is under way may wait for its answer.
+    /// Whether the connection takes no new events. Those in flight may still be answered.
     is_retired: AtomicBool,
-    /// Somebody did not wait for the answer of what is under way.
+    /// Whether a caller has stopped waiting for the answer to an event in flight.
     is_abandoned: AtomicBool,
-    /// Channels that were opened so far, and how many there may be.
+    /// How many channels were opened so far. Beyond `retire_after` the connection is retired, and
+    /// beyond `channel_max` no channel can be opened.
     channel_count: AtomicUsize,
     retire_after: usize,
     channel_max: usize,
@@ -53,7 +52,7 @@ pub(crate) struct Connection {
     notices: Mutex<ConnectionEvents>,
 }
 
-/// What the broker says of the connection as a whole.
+/// The broker's notifications about the connection, and its latest reason for blocking it.
 struct ConnectionEvents {
     events: Pin<Box<dyn FuturesStream<Item = Event> + Send>>,
     reason: String,
@@ -83,7 +82,7 @@ impl Connection {
             .with_connection_name("postrider".into())
             .with_auth_provider(address.auth.clone());
         let socket = Mutex::new(Some(stream.compat()));
-        // It is called on the library's own thread, and once: nothing is made again by itself.
+        // The library calls this on its own thread, and only once, since it never reconnects.
         let connect = async move |_: AMQPUri, _: Runtime<TokioRuntime>| {
             silence_this_thread();
             let stream = lock(&socket).take();
@@ -96,7 +95,8 @@ impl Connection {
         filter.finish_login();
         let notices = Box::pin(inner.events_listener());
         let channel_max = usize::from(inner.configuration().channel_max()).max(1);
-        // One number for each, and twice as many for channels that the broker closes.
+        // Each event in flight may need a channel number. Twice as many are kept in reserve for
+        // channels that the broker closes.
         let events = max_events.min(channel_max / 3).max(1);
         let in_flight = InFlight::new(events, channels, returns, cutter.end_token().clone());
         Ok(Self {
@@ -107,7 +107,7 @@ impl Connection {
             is_retired: AtomicBool::new(false),
             is_abandoned: AtomicBool::new(false),
             channel_count: AtomicUsize::new(0),
-            // Whoever has room for an event by then may open one more.
+            // Each event that has a permit at the retirement may still open one more channel.
             retire_after: (channel_max - events).max(1),
             channel_max,
             in_flight,
@@ -126,7 +126,7 @@ impl Connection {
     /// Returns an idle channel in confirm mode.
     ///
     /// # Errors
-    /// Why none could be opened. It says nothing of any event.
+    /// If no channel can be opened. No event is to blame for that.
     pub(crate) async fn acquire_channel(&self) -> lapin::Result<Channel> {
         if let Some(channel) = self.in_flight.take_idle_channel() {
             return Ok(channel);
@@ -137,9 +137,6 @@ impl Connection {
     }
 
     /// Opens a new channel, with a number that no earlier channel had.
-    ///
-    /// # Errors
-    /// Why none could be opened.
     pub(crate) async fn open_channel(&self) -> lapin::Result<Channel> {
         let count = self.channel_count.fetch_add(1, Ordering::Relaxed) + 1;
         if count > self.retire_after {
@@ -151,12 +148,12 @@ impl Connection {
         self.inner.create_channel().await
     }
 
-    /// Largest frame, in bytes.
+    /// Returns the negotiated size of the largest frame, in bytes.
     pub(crate) fn frame_max(&self) -> usize {
         usize::try_from(self.inner.configuration().frame_max()).unwrap_or(usize::MAX)
     }
 
-    /// Returns whether new events may be sent on it.
+    /// Returns whether new events may be sent on this connection.
     pub(crate) fn is_up(&self) -> bool {
         !self.is_retired.load(Ordering::SeqCst) && self.is_connected()
     }
@@ -178,8 +175,9 @@ impl Connection {
         self.inner.status().blocked().then(|| notices.reason.clone())
     }
 
-    /// Stops accepting events; they go to a new connection. Callers may keep waiting for answers,
-    /// but an abandoned event must not arrive after events of the new connection.
+    /// Stops accepting events, which then go to a new connection. Callers may keep waiting for
+    /// answers. But if an event was abandoned, the connection is cut, so that this event cannot
+    /// arrive after events of the new connection.
     fn retire(&self) {
         self.is_retired.store(true, Ordering::SeqCst);
         if self.is_abandoned.load(Ordering::SeqCst) {
@@ -209,7 +207,7 @@ impl Connection {
     /// Closes the connection gracefully, or cuts it if that fails.
     pub(crate) async fn close(&self, within: Duration) {
         self.is_retired.store(true, Ordering::SeqCst);
-        // Whoever can't hear it will see the connection end.
+        // If this fails, the broker still sees the connection end.
         let _ = timeout(within, self.inner.close(200, "OK".into())).await;
         self.cut();
     }

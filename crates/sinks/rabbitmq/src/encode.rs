@@ -1,9 +1,7 @@
-//! From an event to a message of AMQP 0-9-1: its properties and headers.
+//! Encodes an event as the properties and headers of an AMQP 0-9-1 message.
 //!
-//! What lives here: which field carries what of the event, and whether all of them fit. What does
-//! not: the body (`postrider-encoding`) and sending.
-//! Invariant: every text arrives as it was appended; nothing of an event can stand for one of the
-//! sink's own headers, nor route its message.
+//! Invariant: every text arrives as it was appended. An event's headers can neither replace the
+//! sink's own headers nor route the message.
 
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
@@ -14,7 +12,7 @@ use postrider_encoding::{
 
 pub(crate) const TOPIC: &str = "postrider-topic";
 pub(crate) const KEY: &str = "postrider-key";
-/// The property `timestamp` has only whole seconds.
+/// The header with the exact time of appending. The property `timestamp` has only whole seconds.
 pub(crate) const TIME: &str = "postrider-time";
 /// The broker would treat these headers as extra routing keys, and refuse text values.
 const ROUTING_HEADERS: [&str; 2] = ["CC", "BCC"];
@@ -28,22 +26,22 @@ pub(crate) const BROKER_HEADERS: &[&str] = &[
     "x-received-from",
     "x-stream-offset",
 ];
-/// Survives a restart of the broker, on queues that are durable.
+/// The delivery mode with which a message in a durable queue survives a restart of the broker.
 const PERSISTENT: u8 = 2;
-/// What a header of the frame takes beside the table: class, sizes, flags, the mode, the time, and
-/// three texts of at most 255 bytes each.
+/// An upper bound for a header frame without its table of headers, in bytes: class, sizes, flags,
+/// delivery mode, timestamp, and three texts of at most 255 bytes each.
 const FIXED_BYTES: usize = 1_024;
 
-/// Returns the prefix of CloudEvents attributes, as in the binding of AMQP 1.0 (3.1.3.1), whose
-/// readers get headers as application properties. It forbids both forms in one message.
+/// Returns the prefix of CloudEvents attributes from the AMQP 1.0 binding (3.1.3.1), because AMQP
+/// 1.0 readers get the headers as application properties. One message may use only one prefix.
 pub(crate) fn choose_attribute_prefix(has_underscore: bool) -> &'static str {
     if has_underscore { "cloudEvents_" } else { "cloudEvents:" }
 }
 
-/// Builds the properties of an event's message, which must fit in one frame.
+/// Builds the properties of an event's message.
 ///
 /// # Errors
-/// `Permanent` if it does not, which tells the limit.
+/// `Permanent` if they do not fit in one frame, or a name or property has more than 255 bytes.
 pub(crate) fn build_properties(
     record: &Record,
     message: &Message,
@@ -86,13 +84,13 @@ pub(crate) fn build_properties(
 
 struct HeaderTable {
     table: FieldTable,
-    /// What it takes in its frame, at most.
+    /// An upper bound for the size of the header frame so far.
     bytes: usize,
 }
 
 impl HeaderTable {
     fn insert(&mut self, name: &str, value: &str) -> Result<()> {
-        // Length and text of the name, kind, length and text of the value.
+        // The name's length and text, then the value's type, length and text.
         self.bytes += 1 + name.len() + 1 + 4 + value.len();
         self.table
             .insert(to_short_string("header's name", name)?, AMQPValue::LongString(value.into()));
@@ -100,10 +98,10 @@ impl HeaderTable {
     }
 }
 
-/// Converts a text to an AMQP short string of at most 255 bytes.
+/// Converts a text to an AMQP short string.
 ///
 /// # Errors
-/// `Permanent` if it has more.
+/// `Permanent` if the text has more than 255 bytes.
 pub(crate) fn to_short_string(what: &str, text: &str) -> Result<ShortString> {
     ShortString::try_new(text).map_err(|_| {
         Error::permanent(format!(

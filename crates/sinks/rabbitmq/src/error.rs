@@ -1,15 +1,13 @@
-//! From the broker's answers and the client's failures to error kinds.
+//! Converts the broker's replies and the client's failures into errors of the right kind.
 //!
-//! What lives here: the mappings. What does not: what follows, which the relay decides.
-//! Invariant: what is wrong with *this event* is permanent. What is wrong with an exchange or a
-//! queue is throttled: others may go on, and who is only transient is given up while others go on.
-//! What is wrong with the connection is transient, since then nothing goes on. So an outage parks
-//! nothing.
+//! Invariant: an outage parks nothing. A fault of the event is permanent. A fault of one exchange
+//! or queue is throttled, because the relay would park an event with a transient error while other
+//! queues go on. A fault of the connection is transient, because then no event is confirmed.
 //!
 //! | the broker says | kind |
 //! |---|---|
 //! | 406, 311 for a message: larger than `max_message_size` | permanent |
-//! | returned as unroutable (312); no such exchange (404) | throttled; by `unroutable` |
+//! | returned as unroutable (312); no such exchange (404) | as `unroutable` says |
 //! | nack (a queue is full or lost its leader); `connection.blocked` | throttled |
 //! | 403 for a message; no confirmation in time | throttled |
 //! | anything else: a login refused, no channel, shut down, connection lost | transient |
@@ -25,16 +23,12 @@ fn to_evidence(reply: &AMQPError) -> Evidence {
     Evidence::new(reply.get_id(), reply.get_message().as_str())
 }
 
-/// Returns the error for an event that the broker returned. Its text is the broker's own:
-/// `NO_ROUTE`.
+/// Returns the error for an event that the broker returned as unroutable (`NO_ROUTE`).
 pub(crate) fn returned_error(message: &BasicReturnMessage, how: Unroutable) -> Error {
-    let text = format!(
-        "no queue matches the routing key {:?} on the exchange {:?}; bind a queue, or configure \
-         an alternate exchange",
-        message.routing_key.as_str(),
-        message.exchange.as_str()
-    );
-    how.to_error(text)
+    let key = message.routing_key.as_str();
+    let exchange = message.exchange.as_str();
+    how.to_error(format!("no queue matches the routing key {key:?} on the exchange {exchange:?}"))
+        .with_remedy("bind a queue, or configure an alternate exchange")
         .with_code(codes::RABBITMQ_BINDING)
         .with_evidence(Evidence::new(message.reply_code, message.reply_text.as_str()))
         .with_source(message.reply_text.to_string())
@@ -50,9 +44,10 @@ pub(crate) fn nack_error() -> Error {
     .with_evidence(Evidence::new("basic.nack", ""))
 }
 
-/// Returns the error for an event that was not sent, since the broker takes none now.
+/// Returns the error for an event while the broker blocks the connection because of an alarm.
 pub(crate) fn blocked_error(reason: &str) -> Error {
-    Error::throttled("the broker is blocking publishers; check its memory and disk alarms")
+    Error::throttled("the broker is blocking publishers")
+        .with_remedy("check its memory and disk alarms")
         .with_code(codes::RABBITMQ_ALARM)
         .with_evidence(Evidence::new("connection.blocked", reason))
         .with_source(reason.to_owned())
@@ -82,26 +77,24 @@ pub(crate) fn no_channel_error(failure: &lapin::Error) -> Error {
         .with_source(failure.to_string())
 }
 
-/// Returns the limit if the broker closed a connection for too many channels. Only the text says
-/// so, and ends with the number unless it was cut off.
+/// Returns the limit if the broker closed a connection for too many channels. Only the broker's
+/// text shows that. It ends with the limit; if that was cut off, the result is `usize::MAX`.
 pub(crate) fn parse_channel_limit(reason: &str) -> Option<usize> {
     let last = reason.split_once("number of channels opened")?.1.rsplit(' ').next()?;
     Some(last.trim_matches(['(', ')']).parse().unwrap_or(usize::MAX))
 }
 
-/// Returns the error for all that failed with a connection that had too many channels.
+/// Returns the error for the events of a connection that was closed for too many channels.
 pub(crate) fn channel_limit_error(reason: &str) -> Error {
-    Error::transient(
-        "the broker closed the connection at its limit for channels; lower `in_flight`, or raise \
-         that limit",
-    )
-    .with_code(codes::RABBITMQ_CHANNELS)
-    .with_evidence(Evidence::new("connection.close", reason))
-    .with_source(reason.to_owned())
+    Error::transient("the broker closed the connection at its limit for channels")
+        .with_remedy("lower `in_flight`, or raise that limit")
+        .with_code(codes::RABBITMQ_CHANNELS)
+        .with_evidence(Evidence::new("connection.close", reason))
+        .with_source(reason.to_owned())
 }
 
-/// Returns the error for one event's channel, while its connection lives. The broker's own text
-/// follows: it holds names and limits, and nothing of the event.
+/// Returns the error for an event whose channel failed while the connection stayed up. The broker's
+/// text becomes the cause: it holds names and limits, and nothing of the event.
 pub(crate) fn publish_error(failure: &lapin::Error, exchange: &str, how: Unroutable) -> Error {
     let Failure::ProtocolError(reply) = failure.kind() else {
         return connection_lost_error().with_source(failure.to_string());
@@ -168,7 +161,8 @@ pub(crate) fn topology_error(failure: &lapin::Error, what: &str) -> Error {
         .with_source(reply.get_message().to_string())
 }
 
-/// Returns whether a declaration failed because what exists has another type, or is not durable.
+/// Returns whether a declaration failed because the existing exchange or queue has another type, or
+/// is not durable.
 pub(crate) fn is_other_type(failure: &lapin::Error) -> bool {
     let Failure::ProtocolError(reply) = failure.kind() else { return false };
     let differs =

@@ -1,9 +1,7 @@
-//! Limits on the broker's AMQP 0-9-1 frames, checked before the client library decodes them.
+//! Checks the broker's AMQP 0-9-1 frames against limits, before the client library decodes them.
 //!
-//! What lives here: which frames a publisher accepts, their size, the depth of their tables, and
-//! the memory of returned messages. What does not: what a frame means.
-//! Invariant: the library gets no unchecked table. It decodes them by recursion, and a stack
-//! overflow would end the process.
+//! Invariant: the library gets no unchecked field table. It decodes tables by recursion, and a
+//! stack overflow would end the process.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -11,8 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use postrider_transport::fields::{take, take_number, take_sized};
 use postrider_transport::{Allowance, FrameBody, FrameRules, Violation};
 
-/// Largest frame, in bytes: RabbitMQ's default. The client library makes buffers for many of them,
-/// and would believe a server that names more, or no limit at all.
+/// The largest frame, in bytes: RabbitMQ's default. The client library allocates buffers for many
+/// frames, and would accept a larger or unlimited size from the server.
 pub(crate) const FRAME_MAX: u32 = 131_072;
 /// The protocol's lowest `frame_max`, in bytes. Less would split an event into millions of frames.
 const MIN_FRAME_MAX: usize = 4_096;
@@ -20,28 +18,29 @@ const MIN_FRAME_MAX: usize = 4_096;
 const MAX_DEPTH: usize = 8;
 /// Most values in one frame's tables. An event has at most 64 headers of its own.
 const MAX_VALUES: usize = 1_024;
-/// The most that a decoded value takes beside its text, in bytes.
+/// The most memory that a decoded value needs in addition to its text, in bytes.
 const VALUE_BYTES: usize = 768;
 /// Most memory for returned messages, in bytes. The largest event as base64 has 22 MiB.
 const MAX_RETURNED_BYTES: usize = 32 << 20;
-/// The most that a returned message takes beside its body, in bytes.
+/// The most memory that a returned message needs in addition to its body, in bytes.
 const MAX_HEADER_BYTES: usize = FRAME_MAX as usize + MAX_VALUES * VALUE_BYTES;
-/// What a notice counts as, in bytes. The library queues it, or replies and so allows more.
+/// What an unrequested method such as `connection.blocked` counts as against the flood limit, in
+/// bytes. The library queues such a method, or replies to it, and a reply raises the limit again.
 const NOTICE_BYTES: usize = 512;
 
-/// Types of frames.
+/// The frame types of AMQP 0-9-1.
 const METHOD: u8 = 1;
 const HEADER: u8 = 2;
 const BODY: u8 = 3;
 const HEARTBEAT: u8 = 8;
-/// Classes of methods.
+/// The class ids of methods.
 const CONNECTION: usize = 10;
 const CHANNEL: usize = 20;
 const EXCHANGE: usize = 40;
 const QUEUE: usize = 50;
 const BASIC: usize = 60;
 const CONFIRM: usize = 85;
-/// Flags of a message's first properties, in their order.
+/// The flags of a message's first three properties, in the order of the properties.
 const CONTENT_TYPE: usize = 1 << 15;
 const CONTENT_ENCODING: usize = 1 << 14;
 const HEADERS: usize = 1 << 13;
@@ -61,9 +60,9 @@ struct ReturnedBytes {
 
 #[derive(Default)]
 struct ChannelReturns {
-    /// The events in flight.
+    /// How many events the channel's latest batch has.
     sent: usize,
-    /// The bytes of each message, oldest first.
+    /// The size of each returned message that the library still holds, oldest first.
     held: VecDeque<usize>,
 }
 
@@ -72,14 +71,14 @@ impl ReturnTracker {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that events with bodies up to `bytes` are about to be sent, and so may come back.
+    /// Records that events with bodies up to `bytes` are about to be sent, and so may be returned.
     pub(crate) fn allow(&self, channel: u16, events: usize, bytes: usize) {
         let mut held = self.lock();
         held.by_channel.entry(channel).or_default().sent = events;
         held.largest_body_sent = held.largest_body_sent.max(bytes);
     }
 
-    /// Each event in flight has at most one returned message.
+    /// Records the start of a returned message. Each event in flight may be returned only once.
     fn begin(&self, channel: u16) -> Result<(), Violation> {
         let mut all = self.lock();
         let ChannelReturns { sent, held } = all.by_channel.entry(channel).or_default();
@@ -123,7 +122,7 @@ impl ReturnTracker {
 /// The broker's text when it closed the connection. The library may report only the socket's end.
 pub(crate) type CloseReason = Arc<OnceLock<String>>;
 
-/// The rules for one connection.
+/// Checks each frame that arrives on one connection.
 #[derive(Default)]
 pub(crate) struct FrameLimits {
     pub(crate) returns: ReturnTracker,
@@ -132,7 +131,7 @@ pub(crate) struct FrameLimits {
 }
 
 impl FrameRules for FrameLimits {
-    /// Type, channel and size.
+    /// A frame starts with its type, channel and size.
     const HEAD_BYTES: usize = 1 + 2 + 4;
 
     fn check_head(&mut self, head: &[u8]) -> Result<FrameBody, Violation> {
@@ -160,28 +159,28 @@ impl FrameRules for FrameLimits {
             return self.returns.add(read_channel(head), count_headers(input)? * VALUE_BYTES);
         }
         match (take_number(input, 2)?, take_number(input, 2)?) {
-            // start: the version, then the server's properties
+            // `connection.start` has the version, and then the server's properties.
             (CONNECTION, 10) => {
                 take(input, 2)?;
                 count_values(input, b'F', 0).map(drop)
             }
-            // tune: channel_max, then frame_max
+            // `connection.tune` has channel_max, and then frame_max.
             (CONNECTION, 30) => match (take(input, 2)?, take_number(input, 4)?) {
                 (_, 1..MIN_FRAME_MAX) => Err("a frame_max of less than 4096 bytes"),
                 _ => Ok(()),
             },
-            // return
+            // `basic.return` starts a returned message.
             (BASIC, 50) => self.returns.begin(read_channel(head)),
-            // close: a code, then the text
+            // `connection.close` has a reply code, and then the reason.
             (CONNECTION, 50) => {
                 if let Ok(text) = take(input, 2).and_then(|_| take_sized(input, 1)) {
                     self.close_reason.get_or_init(|| String::from_utf8_lossy(text).into_owned());
                 }
                 self.allowance.spend(NOTICE_BYTES)
             }
-            // secure, blocked, unblocked; flow, close
+            // `connection.secure`, `.blocked` and `.unblocked`; `channel.flow` and `.close`.
             (CONNECTION, 20 | 60 | 61) | (CHANNEL, 20 | 40) => self.allowance.spend(NOTICE_BYTES),
-            // ack, nack, and the answers to open, close, declare, bind and select
+            // `basic.ack`, `basic.nack`, and the replies to open, close, declare, bind and select.
             (BASIC, 80 | 120)
             | (CONNECTION, 41 | 51)
             | (CHANNEL, 11 | 41)
@@ -202,7 +201,7 @@ fn read_channel(head: &[u8]) -> u16 {
 
 /// Checks the table in a message's header frame, and returns the number of its values.
 fn count_headers(input: &mut &[u8]) -> Result<usize, Violation> {
-    // Class, weight and the body's size.
+    // Skip the class id, the weight and the body's size.
     take(input, 2 + 2 + 8)?;
     let flags = take_number(input, 2)?;
     for flag in [CONTENT_TYPE, CONTENT_ENCODING] {
@@ -213,7 +212,8 @@ fn count_headers(input: &mut &[u8]) -> Result<usize, Violation> {
     if flags & HEADERS == 0 { Ok(0) } else { count_values(input, b'F', 0) }
 }
 
-/// Passes one value of a type, and counts it with those inside it. The types are RabbitMQ's.
+/// Skips one field value of the type `kind`, and returns how many values that was, including nested
+/// ones. The type letters are those that RabbitMQ uses.
 fn count_values(input: &mut &[u8], kind: u8, depth: usize) -> Result<usize, Violation> {
     let mut content = match kind {
         b'V' => take(input, 0),

@@ -1,11 +1,8 @@
-//! The in-flight state of a connection: channels, permits for events, and pending confirmations.
+//! Tracks what is in flight on a connection: channels, permits for events, and confirmations.
 //!
-//! What lives here: the channels that are free, how much may be under way, and one task for each
-//! batch that ends with its answers or with the connection. What does not: making channels
-//! (`connect.rs`) and what an answer means (`publish.rs`).
-//! Invariant: a channel with an event under way is closed by nobody on this side. The client
-//! library writes the close before messages that have not left, and the broker ends the whole
-//! connection for a message on a channel that is closed.
+//! Invariant: the sink never closes a channel that has an event in flight. The client library would
+//! write the close before messages that are still queued, and the broker ends the whole connection
+//! when a message arrives on a closed channel.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -28,11 +25,11 @@ use tracing::instrument::WithSubscriber;
 
 use crate::frames::ReturnTracker;
 
-/// The most payload in flight. A 2 MB/s link carries this much within one confirmation timeout;
-/// more events would only wait in the client library until they time out.
+/// The most payload in flight, in KiB. A 2 MB/s network carries this much within one confirmation
+/// timeout; more events would only wait in the client library until they time out.
 const MAX_KIB_IN_FLIGHT: usize = 8 << 10;
-/// A channel that is unused for so long is closed while batches are sent. The client library looks
-/// at every open channel for each frame: with 512 of them, that doubles its processor time.
+/// A channel that is idle for this long is closed when another channel finishes a batch. The client
+/// library visits every open channel for each frame: 512 channels double its CPU time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A message and where it goes.
@@ -47,8 +44,8 @@ pub(crate) struct OutgoingMessage {
 /// The answers to a batch so far.
 #[derive(Default)]
 pub(crate) struct BatchConfirmations {
-    /// By the batch's order. The library adds a returned message to whichever confirmation comes
-    /// next, so in a batch only the message's id says whose it is.
+    /// One answer for each message, in the batch's order. The library attaches a returned message
+    /// to whichever confirmation comes next, so only its message id shows which event was returned.
     pub(crate) each: Vec<Option<lapin::Result<Confirmation>>>,
     /// Whether the broker returned a message that is not in `each`.
     pub(crate) lacks_a_return: bool,
@@ -66,15 +63,15 @@ impl BatchConfirmations {
             Some(Ok(Confirmation::Ack(back) | Confirmation::Nack(back))) => back.as_ref(),
             _ => None,
         });
-        let known: Option<_> = returned.map(read_id).collect();
-        known.filter(|_| !self.lacks_a_return).unwrap_or_else(|| ids.iter().copied().collect())
+        let known = if self.lacks_a_return { None } else { returned.map(read_id).collect() };
+        known.unwrap_or_else(|| ids.iter().copied().collect())
     }
 }
 
 /// A batch that was sent.
 pub(crate) struct PendingBatch {
     answers: Arc<Mutex<BatchConfirmations>>,
-    /// Ends when all answers are there, or the connection has ended.
+    /// Completes when all answers have arrived, or the connection has ended.
     pub(crate) done: oneshot::Receiver<()>,
 }
 
@@ -90,13 +87,14 @@ pub(crate) struct SendPermit {
     _kib: OwnedSemaphorePermit,
 }
 
-/// A connection's channels and events.
+/// The limits on a connection's events and channels, and the tasks that await confirmations.
 pub(crate) struct InFlight {
     /// The most events on one channel.
     pub(crate) batch_events: usize,
     slots: Arc<Semaphore>,
     kib: Arc<Semaphore>,
-    /// Channels in use. A new one is opened only if none is idle, so this bounds the open ones too.
+    /// Limits the channels in use. A new one is opened only if none is idle, so this limits the
+    /// open channels too.
     channels: Arc<Semaphore>,
     shared: Arc<Shared>,
     tasks: Mutex<JoinSet<()>>,
@@ -105,9 +103,9 @@ pub(crate) struct InFlight {
 
 struct Shared {
     returns: ReturnTracker,
-    /// Each with the time of its last use, oldest first.
+    /// The idle channels, each with the time of its last use, oldest first.
     idle: Mutex<Vec<(Channel, Instant)>>,
-    /// When an event was answered last.
+    /// When the broker last answered for any event.
     last_answer: Mutex<Instant>,
 }
 
@@ -116,8 +114,8 @@ pub(crate) fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl InFlight {
-    /// Creates the state for a limited number of in-flight events. `ended` signals the connection's
-    /// end.
+    /// Creates the state for at most `events` events in flight. `end_token` is cancelled when the
+    /// connection ends.
     pub(crate) fn new(
         events: usize,
         channels: Option<usize>,
@@ -127,7 +125,7 @@ impl InFlight {
         let shared =
             Shared { returns, idle: Mutex::default(), last_answer: Mutex::new(Instant::now()) };
         Self {
-            // Several batches are under way, so that the broker never waits for the next one.
+            // With four batches in flight, the broker never waits for the next one.
             batch_events: events.div_ceil(4),
             slots: Arc::new(Semaphore::new(events)),
             kib: Arc::new(Semaphore::new(MAX_KIB_IN_FLIGHT)),
@@ -145,7 +143,7 @@ impl InFlight {
         until: Instant,
     ) -> Option<Vec<SendPermit>> {
         let kib = |record: &&Record| record.event.payload().len().div_ceil(1_024).max(1);
-        // What is larger than all of it goes alone.
+        // Events that exceed the whole limit take all permits, and so are sent alone.
         let total = events.iter().map(kib).sum::<usize>().min(MAX_KIB_IN_FLIGHT);
         let take = async |from: &Arc<Semaphore>, count: usize| {
             Arc::clone(from).acquire_many_owned(u32::try_from(count).ok()?).await.ok()
@@ -216,14 +214,15 @@ impl InFlight {
         self.shared.record_answer();
     }
 
-    /// Returns whether nothing was answered for so long.
+    /// Returns whether the broker has answered nothing for this long.
     pub(crate) fn is_silent_for(&self, time: Duration) -> bool {
         lock(&self.shared.last_answer).elapsed() >= time
     }
 }
 
 impl Shared {
-    /// Records each answer as it comes, and then gives the channel back if it is still open.
+    /// Publishes the messages and records each answer as it comes. Then it adds the channel to the
+    /// idle ones, unless the broker has closed it.
     async fn publish_all(
         &self,
         channel: Channel,
@@ -251,7 +250,8 @@ impl Shared {
             if let Some(slot) = answers.each.get_mut(index) {
                 *slot = Some(answer);
             }
-            // Before the last room is free, so that its next user opens no further channel.
+            // Return the channel before the last permit is released, so that the permit's next user
+            // does not open another channel.
             if is_open && pending.is_empty() {
                 let mut idle = lock(&self.idle);
                 let unused =

@@ -35,7 +35,8 @@ impl Declare for ExchangeKind {
 
 #[async_trait]
 impl SinkAdapter for ExchangeKind {
-    /// Only with the same destination: a silent queue takes up all room on its connection.
+    /// Sinks share a connection only if all their settings are equal, because one queue that does
+    /// not answer uses up all in-flight permits of its connection.
     fn list_unshared_keys(&self, _: &Section) -> Option<&'static [&'static str]> {
         Some(&[])
     }

@@ -1,9 +1,7 @@
-//! Events into RabbitMQ: to exchanges over AMQP 0-9-1, and to streams over the stream protocol.
+//! Publishes events to RabbitMQ: to exchanges over AMQP 0-9-1, and to streams over their protocol.
 //!
-//! What lives here: the two sinks, their settings, and how an event becomes a message. What does
-//! not: policies, clusters and users of the broker; retries, which are the relay's.
 //! Invariant: an event counts as confirmed only after the broker confirmed it *and* did not return
-//! it as unroutable; in a stream, only after it is known that it was not dropped as a repetition.
+//! it as unroutable. In a stream, it must also be known that deduplication did not drop the event.
 
 mod batching;
 mod build;

@@ -1,8 +1,7 @@
-//! The servers' addresses, the login, and certificates.
+//! Turns the settings into the servers' addresses, credentials and certificates.
 //!
-//! What lives here: turning settings into what a connection needs. What does not: the connection
-//! (`connect.rs`).
-//! Invariant: a certificate is always verified; a distant server without TLS has to be allowed.
+//! Invariant: a certificate is always verified, and a remote server without TLS needs
+//! `allow_plain`.
 
 use std::sync::Arc;
 
@@ -19,7 +18,7 @@ use crate::config::{AccessConfig, Scheme};
 /// The validated addresses and credentials.
 pub(crate) struct Login {
     pub(crate) addresses: Vec<Address>,
-    /// For the addresses that want it.
+    /// The TLS settings, if any of the addresses uses TLS.
     tls: Option<Arc<ClientConfig>>,
     allow_plain: bool,
 }
@@ -41,7 +40,7 @@ pub(crate) enum AuthMethod {
         user: String,
         password: String,
     },
-    /// As whom the client certificate names.
+    /// SASL EXTERNAL: the sink logs in as the user that the client certificate names.
     External,
 }
 
@@ -109,7 +108,8 @@ impl Login {
 
 /// Parses one entry of `servers`.
 fn parse_server(text: &str, number: usize, config: &AccessConfig) -> Result<Address> {
-    let refused = |why: &str| Error::permanent(format!("servers: entry {number} {why}"));
+    let refused =
+        |why: &str| Error::permanent(format!("servers: entry {number} {why}")).with_key("servers");
     let (invalid, tls_scheme) = match config.scheme {
         Scheme::Amqp => (
             "is not a valid address; use amqps://host:5671/vhost or amqp://host:5672/vhost",
@@ -122,16 +122,15 @@ fn parse_server(text: &str, number: usize, config: &AccessConfig) -> Result<Addr
         ),
     };
     if text.contains('?') {
-        return Err(refused(
-            "has query parameters, which are not supported; use the sink's settings instead",
-        ));
+        return Err(refused("has query parameters, which are not supported")
+            .with_remedy("use the sink's settings instead"));
     }
     let url = match config.scheme {
         Scheme::Amqp => text.parse().ok(),
         Scheme::Stream => parse_stream_url(text),
     };
     let url: AMQPUri = url.ok_or_else(|| refused(invalid))?;
-    // The library that reads the URL takes IPv6 hosts for localhost.
+    // The library's URL parser turns every IPv6 host into localhost.
     let host = parse_ipv6_host(text).map_or(url.authority.host, str::to_owned);
     let encrypted = url.scheme == AMQPScheme::AMQPS;
     if !encrypted {
@@ -139,15 +138,13 @@ fn parse_server(text: &str, number: usize, config: &AccessConfig) -> Result<Addr
         check_plain_text(&subject, &host, config.tls.allow_plain, &format!("use {tls_scheme}"))?;
     }
     if config.external && !encrypted {
-        return Err(refused(&format!(
-            "does not use TLS, but `external = true` requires it; use {tls_scheme}"
-        )));
+        return Err(refused("does not use TLS, but `external = true` requires it")
+            .with_remedy(format!("use {tls_scheme}")));
     }
     if url.vhost.is_empty() {
-        return Err(refused(
-            "has an empty virtual host; remove the final / to use the default virtual host",
-        )
-        .with_code(codes::CONFIG_DIFFERENCE));
+        return Err(refused("has an empty virtual host")
+            .with_remedy("remove the final / to use the default virtual host")
+            .with_code(codes::CONFIG_DIFFERENCE));
     }
     if url.vhost.len() > 255 {
         return Err(refused("has a virtual host of more than 255 bytes"));
@@ -178,7 +175,7 @@ pub(crate) fn parse_stream_location(text: &str) -> Option<ServerLocation> {
     Some((normalize_host(&host), url.authority.port, url.vhost))
 }
 
-/// Returns the host of a URL if it is an address of IP version 6.
+/// Returns the host of a URL if it is an IPv6 address.
 fn parse_ipv6_host(text: &str) -> Option<&str> {
     let (_, rest) = text.split_once("://")?;
     let authority = rest.split('/').next()?;
@@ -238,7 +235,7 @@ mod tests {
         }
     }
 
-    /// Where a server sends a client, its password goes by the same rules.
+    /// The rule against plain-text passwords also holds for a node that a server advertises.
     #[test]
     fn nodes_that_a_server_names_need_tls_as_well() {
         let distant = |server: &str| login(server).expect("valid").node_address("b.example", 5_552);

@@ -1,10 +1,8 @@
-//! The sink itself.
+//! The AMQP 0-9-1 sink: it sends a call's events in batches, and interprets the confirmations.
 //!
-//! What lives here: `RabbitMq`, its connection from call to call, and the life of one event. What
-//! does not: the mapping of answers to kinds (`error.rs`).
-//! Invariant: of one key at most one event is under way at a time, so that no later one is queued
-//! before an earlier one that failed. An event fails as refused or returned only when it was alone
-//! on its channel; in a batch, every event whose fate is unclear is sent again alone.
+//! Invariant: a key has at most one event in flight, so no event is queued before an earlier one
+//! that failed. An event fails as refused or returned only when it was alone on its channel. In a
+//! batch, every event whose outcome is unclear is sent again alone.
 
 use std::fmt;
 use std::pin::pin;
@@ -43,11 +41,11 @@ use crate::reach::try_each_server;
 use crate::topology::Topology;
 use crate::wait::{AnswerGuard, check_usable, wait_while_connected};
 
-/// Events in one call: enough to hide a round trip at full rate.
+/// The most events in one `publish` call: enough to hide a round trip at full rate.
 const BATCH_RECORDS: usize = 512;
-/// Bytes in one call. The client library holds a call's messages once more.
+/// The most bytes in one `publish` call. The client library holds a second copy of its messages.
 const BATCH_BYTES: usize = 4 << 20;
-/// Calls at a time from one partition.
+/// How many `publish` calls one partition may have in flight.
 const IN_FLIGHT: usize = 4;
 /// If a new sink's call has this many keys, it sends the largest event first, so that the others
 /// can share channels.
@@ -56,16 +54,16 @@ const PROBE_WAIT: Duration = Duration::from_millis(250);
 
 /// Publishes each event to an exchange and waits for the broker's confirmation.
 ///
-/// Every message is persistent and `mandatory`: one that no queue takes comes back and does not
-/// count as sent. On queues that are durable, a confirmation means that it survives a restart.
+/// Every message is persistent and `mandatory`: the broker returns a message that no queue takes,
+/// and it does not count as sent. A confirmed message in a durable queue survives a restart.
 ///
 /// # Ordering
-/// It takes any number of a key's events in a call ([`Chain::InTurn`]) and sends them one after the
-/// other, each after the confirmation of the one before.
+/// The sink takes any number of a key's events in a call ([`Chain::InTurn`]), and sends each after
+/// the confirmation of the one before.
 /// # Cancellation
-/// A dropped `publish`, like a time-out, leaves it unknown whether a queue has the event: it is
-/// sent again under the same message id. RabbitMQ drops no repetitions. What was under way stays so
-/// until it is answered or the connection ends, and takes room that long.
+/// After a dropped `publish` or a timeout, it is unknown whether a queue has the event. The event
+/// is sent again with the same message id, and RabbitMQ drops no duplicates. An abandoned event
+/// counts towards `in_flight` until it is answered or the connection ends.
 pub struct RabbitMq {
     login: Reloading<Login>,
     /// None for the default exchange.
@@ -80,18 +78,18 @@ pub struct RabbitMq {
     timeout: Duration,
     connect_timeout: Duration,
     connection: SharedConnection<Connection>,
-    /// The server of the list that is tried next.
+    /// The index of the server at which the next attempt to connect starts.
     next_server: AtomicUsize,
     batching: Mutex<Batching>,
     channel_limit: Mutex<ChannelLimit>,
 }
 
-/// One call of the relay.
+/// What the events of one `publish` call share.
 #[derive(Clone, Copy)]
 struct Call<'a> {
     connection: &'a Connection,
     records: &'a [Record],
-    /// No event begins to leave after this time.
+    /// The end of the call's sending time. No event is sent after it.
     until: Instant,
 }
 
@@ -108,8 +106,9 @@ impl RabbitMq {
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) for impossible settings,
     /// naming the key.
     pub fn new(config: &RabbitMqConfig) -> Result<Self> {
-        let template = |key: &str, text: &str| {
-            Template::parse(text).map_err(|error| Error::permanent(format!("{key}: {error}")))
+        let template = |key: &'static str, text: &str| {
+            Template::parse(text)
+                .map_err(|error| Error::permanent(format!("{key}: {error}")).with_key(key))
         };
         let exchange = match config.exchange.as_str() {
             "" => None,
@@ -156,7 +155,7 @@ impl RabbitMq {
         Ok(connection)
     }
 
-    /// Bounds the time for work on the topology.
+    /// Runs a check or declaration of the exchange and the queue within the sink's `timeout`.
     async fn finish_in_time<T>(
         &self,
         connection: &Connection,
@@ -183,7 +182,7 @@ impl RabbitMq {
         }
         let probe = largest.as_ref().map(|index| self.send_alone(call, index, first));
         let mut probe = pin!(maybe_done(OptionFuture::from(probe)));
-        // Its queue may be silent, so the others wait only for a moment.
+        // The largest event's queue may not answer, so the other events wait only briefly.
         let _ = timeout(PROBE_WAIT, probe.as_mut()).await;
         let batches = indexes.chunks(call.connection.in_flight.batch_events);
         let batches = join_all(batches.map(|indexes| self.send_batch(call, indexes, first)));
@@ -202,7 +201,7 @@ impl RabbitMq {
             return fail_all(error);
         }
         let events: Vec<_> = indexes.iter().map(|index| &records[*index]).collect();
-        // The time ends this wait as well: the caller forgets a call that lasts.
+        // The deadline limits this wait too, because the relay cancels a call that takes too long.
         let permits = match connection.in_flight.acquire_permits(&events, until).await {
             Some(permits) => permits,
             None if first => return fail_all(no_permit_error()),
@@ -267,7 +266,7 @@ impl RabbitMq {
         Ok(())
     }
 
-    /// Sends messages on one channel. Returns None for each that is to be sent again alone.
+    /// Sends messages on one channel. Returns `None` for each event that must be sent again alone.
     async fn send_on_shared_channel(
         &self,
         call: Call<'_>,
@@ -328,7 +327,7 @@ impl RabbitMq {
             match wait_while_connected(connection, deadline, connection.acquire_channel()).await? {
                 Some(Ok(channel)) => channel,
                 Some(Err(failure)) => {
-                    // Where no channel can be opened, no other will be either.
+                    // If this channel cannot be opened, no later one can on this connection.
                     connection.cut();
                     return Err(no_channel_error(&failure));
                 }
@@ -383,15 +382,15 @@ impl RabbitMq {
     /// Returns the error for an event that got no answer in time.
     fn timeout_error(&self, connection: &Connection) -> Error {
         if let Some(reason) = connection.blocked_reason() {
-            // What is under way is taken once the broker reads again, before whatever is sent then:
-            // it stands first in the client library too.
+            // The connection is kept. When the broker unblocks it, the events in flight arrive
+            // before any newer ones, because the client library keeps their order.
             return blocked_error(&reason);
         }
-        // A connection on which nothing at all was answered is not trusted again.
+        // Replace a connection on which the broker has answered nothing at all.
         if connection.in_flight.is_silent_for(self.timeout) {
             connection.cut();
         }
-        // One queue alone may be silent.
+        // The error is throttled, because the silence may affect only one queue.
         Error::throttled(format!(
             "the event was not confirmed within {} ms; it may or may not be stored",
             self.timeout.as_millis()

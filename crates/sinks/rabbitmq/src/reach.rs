@@ -1,9 +1,6 @@
-//! Reaching a server of the list: which comes next, its socket, TLS over it.
+//! Connects to one of the configured servers, with TLS if needed. Both protocols use this.
 //!
-//! What lives here: what both protocols do before the first byte of theirs. What does not: the
-//! login's settings (`login.rs`), AMQP 0-9-1 (`connect.rs`), streams (`stream/connect.rs`).
-//! Invariant: no connection is without its cutter, and none that should be encrypted is without
-//! TLS.
+//! Invariant: every socket has a guard that can cut it, and an address that asks for TLS gets TLS.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -18,11 +15,11 @@ use crate::codes;
 use crate::login::{Address, Login};
 
 /// Returns the result of the first reachable server, starting at index `next`. Every call advances
-/// `next`, even a cancelled one, so a retry does not wait for the same dead server. Each server has
-/// `within`, and a head start of one second before the next is tried.
+/// `next`, even a cancelled one, so a retry does not wait for the same dead server. Each server
+/// gets the time `within`, and a head start of one second before the next is tried.
 ///
 /// # Errors
-/// `Transient`, the last server's.
+/// The last server's error, if no server can be reached.
 pub(crate) async fn try_each_server<'a, T, F: Future<Output = Result<T>>>(
     login: &'a Login,
     next: &AtomicUsize,
@@ -45,7 +42,7 @@ pub(crate) async fn try_each_server<'a, T, F: Future<Output = Result<T>>>(
 /// Limits the time for connecting to one server.
 ///
 /// # Errors
-/// Its own, or `Transient` when the time is over.
+/// The error of `connect`, or `Transient` when the time is over.
 pub(crate) async fn with_connect_timeout<T>(
     within: Duration,
     connect: impl Future<Output = Result<T>>,
@@ -61,7 +58,7 @@ pub(crate) async fn with_connect_timeout<T>(
 /// connection.
 ///
 /// # Errors
-/// `Transient`.
+/// `Transient` if the host cannot be reached or the TLS handshake fails.
 pub(crate) async fn open_stream(address: &Address, login: &Login) -> Result<(Stream, CutOnDrop)> {
     let unreachable = |cause| network_error("connect to RabbitMQ: cannot reach the host", cause);
     let stream = connect_tcp(&address.host, address.port).await.map_err(unreachable)?;

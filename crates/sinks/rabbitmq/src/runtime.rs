@@ -1,10 +1,7 @@
-//! What the client library runs on: this process's Tokio, with a stream of our own.
+//! Runs the AMQP client library on this process's Tokio, and keeps its log lines out of our log.
 //!
-//! What lives here: the kit that makes the library use our stream type, and that
-//! keeps what the library logs of events and logins away from the log.
-//! What does not: making connections (`connect.rs`).
-//! Invariant: the library never opens a socket itself, so that none is without its cutter and none
-//! is unencrypted that should be encrypted.
+//! Invariant: the library never opens a socket itself, so every socket can be cut by the sink, and
+//! has TLS if the settings ask for it.
 
 use std::cell::OnceCell;
 use std::future::{Future, ready};

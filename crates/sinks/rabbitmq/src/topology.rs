@@ -1,8 +1,6 @@
-//! The exchange and the queue that the settings name.
+//! Checks that the configured exchange and queue exist, and creates them if `declare` is set.
 //!
-//! What lives here: looking whether they exist, and making them where the settings say so. What
-//! does not: anything that only whoever runs the broker decides: policies, users, limits.
-//! Invariant: without `declare` nothing is ever made, and what exists is never changed.
+//! Invariant: without `declare` nothing is created, and what exists is never changed.
 
 use lapin::options::{ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
@@ -18,7 +16,7 @@ use crate::error::{is_other_type, topology_error};
 
 /// The exchange and the queue that must exist.
 pub(crate) struct Topology {
-    /// None for the default exchange, and for one that each event names.
+    /// `None` for the default exchange, and for a name with placeholders.
     exchange: Option<ShortString>,
     exchange_kind: ExchangeKind,
     queue: Option<ShortString>,
@@ -27,7 +25,7 @@ pub(crate) struct Topology {
     pub(crate) declare: bool,
 }
 
-/// One part of the topology.
+/// The exchange or the queue, by its name.
 #[derive(Clone, Copy)]
 enum Part<'a> {
     Exchange(&'a ShortString),
@@ -45,9 +43,9 @@ impl Part<'_> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
-    /// Asks whether it exists, whatever its arguments are.
+    /// Asks whether the exchange or queue exists, whatever its arguments are.
     Passive,
-    /// Creates it, and fails if it exists with other arguments.
+    /// Creates the exchange or queue, and fails if it exists with other arguments.
     Active,
 }
 
@@ -55,14 +53,15 @@ impl Topology {
     /// Reads the topology from the settings. `exchange` is `None` for the default exchange.
     ///
     /// # Errors
-    /// `Permanent` if something is to be declared that has no name of its own.
+    /// `Permanent` if `declare` is set and the exchange's name has placeholders.
     pub(crate) fn new(config: &RabbitMqConfig, exchange: Option<&Template>) -> Result<Self> {
         let constant = exchange.and_then(Template::constant);
         if config.declare && exchange.is_some() && constant.is_none() {
             return Err(Error::permanent(
-                "declare: cannot create an exchange whose name has placeholders; create the \
-                 exchanges yourself",
-            ));
+                "declare: cannot create an exchange whose name has placeholders",
+            )
+            .with_remedy("create the exchanges yourself")
+            .with_key("declare"));
         }
         Ok(Self {
             exchange: constant.map(|name| to_short_string("exchange", name)).transpose()?,
@@ -84,7 +83,7 @@ impl Topology {
     }
 
     /// Checks that the exchange and the queue exist; with `declare`, creates what is missing.
-    /// Returns a notice for each that the user may not look at.
+    /// Returns a notice for each of the two that the user may not inspect.
     ///
     /// # Errors
     /// `Transient`, naming the key.
@@ -97,7 +96,8 @@ impl Topology {
                 Err(error) if self.declare && error.code() == Some(codes::SINK_DESTINATION) => {
                     self.declare_part(connection, part, Mode::Active).await.map_err(failed)?;
                 }
-                // From RabbitMQ 4.2.6 on, looking needs a permission that publishing does not.
+                // From RabbitMQ 4.2.6 on, a passive declaration needs a permission that publishing
+                // does not.
                 Err(error) if !self.declare && error.code() == Some(codes::SINK_RIGHTS) => {
                     notices.push(codes::RABBITMQ_UNCHECKED.notice(format!(
                         "{name} was not checked, because the user may not look at it; grant any \
@@ -135,7 +135,8 @@ impl Topology {
         self.exchange.iter().map(Part::Exchange).chain(self.queue.iter().map(Part::Queue)).collect()
     }
 
-    /// Uses a channel of its own, because a refusal closes the channel.
+    /// Declares the exchange or queue on a channel of its own, because a refusal closes the
+    /// channel.
     async fn declare_part(
         &self,
         connection: &Connection,

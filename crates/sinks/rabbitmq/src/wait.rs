@@ -1,7 +1,5 @@
-//! Waiting on a connection that may end.
+//! Waits for the broker's answers on a connection that may end during the wait.
 //!
-//! What lives here: whether it takes events, and waits that end with it. What does not: what is
-//! waited for (`publish.rs`).
 //! Invariant: a connection learns of every wait that ends without its answer.
 
 use postrider_core::{Error, Result};
@@ -28,10 +26,10 @@ pub(crate) fn check_usable(connection: &Connection) -> Result<()> {
     }
 }
 
-/// Waits for a future, or returns `None` if it is not ready in time.
+/// Waits for a future, or returns `None` if it is not ready by the deadline.
 ///
 /// # Errors
-/// The connection ended.
+/// If the connection ends first.
 pub(crate) async fn wait_while_connected<T>(
     connection: &Connection,
     deadline: Instant,

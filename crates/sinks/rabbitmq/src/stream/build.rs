@@ -10,7 +10,7 @@ use super::config::RabbitMqStreamConfig;
 use super::publish::RabbitMqStream;
 use crate::login::{ServerLocation, parse_stream_location};
 
-/// How many producers the server remembers for one stream.
+/// How many producer names the server remembers for one stream.
 const MAX_PRODUCERS: u64 = 255;
 
 impl SinkSettings for RabbitMqStreamConfig {
@@ -22,10 +22,9 @@ impl SinkSettings for RabbitMqStreamConfig {
         if !self.has_same_producer(other) {
             return Ok(());
         }
-        Err(Error::permanent(format!(
-            "producer: {other_name} also uses the name {:?} for this stream; choose another name",
-            self.producer
-        )))
+        let name = &self.producer;
+        let text = format!("producer: {other_name} also uses the name {name:?} for this stream");
+        Err(Error::permanent(text).with_remedy("choose another name").with_key("producer"))
     }
 
     fn check_partitions(count: u64) -> Result<()> {
@@ -33,18 +32,19 @@ impl SinkSettings for RabbitMqStreamConfig {
             return Ok(());
         }
         Err(Error::permanent(format!(
-            "producer: the source's {count} partitions need one producer each, but RabbitMQ \
-             remembers only {MAX_PRODUCERS} per stream; use fewer partitions, or kind = \
-             \"rabbitmq\""
-        )))
+            "producer: the source's {count} partitions need one producer each, but \
+             RabbitMQ remembers only {MAX_PRODUCERS} per stream"
+        ))
+        .with_remedy("use fewer partitions, or kind = \"rabbitmq\"")
+        .with_key("producer"))
     }
 }
 
 impl RabbitMqStreamConfig {
     /// Returns whether two sinks would be the same producer of a stream, and so fence each other.
-    /// That needs a common server, the same `producer`, and the same `stream` (or a super stream
-    /// and one of its `NAME-…` streams). It misses streams bound under other names, and servers
-    /// with two names.
+    /// Such sinks have a server in common, the same `producer`, and the same `stream` (or a super
+    /// stream and one of its `NAME-…` streams). The check misses streams that are bound under other
+    /// names, and servers with two names.
     fn has_same_producer(&self, other: &Self) -> bool {
         let is_part = |part: &Self, whole: &Self| {
             whole.super_stream

@@ -1,29 +1,25 @@
-//! A chunk of a stream, as the server delivers it: many messages at once.
+//! Parses the headers in a chunk, the unit in which the server stores and delivers messages.
 //!
-//! What lives here: its head, and the heads of its entries. What does not: reading it piece by
-//! piece
-//! (`connect.rs`), what stands in a message (`message_id.rs`).
-//! Invariant: a head that is malformed is none. A chunk may have 4 GiB: nothing here wants to have
-//! more of it at once than a head.
+//! Invariant: a chunk may have 4 GiB, so nothing here needs more of it at once than one header.
 
 use uuid::Uuid;
 
 use super::wire::{CHUNK_HEADER_BYTES, Input};
 
-/// Bytes of an entry's head, of which the first says how many it is.
+/// The size of an entry's header for a single message, and for a sub-entry batch.
 const MESSAGE_HEADER_BYTES: usize = 4;
 const SUB_BATCH_HEADER_BYTES: usize = 1 + 2 + 4 + 4;
-/// First half of the first byte.
+/// The upper four bits of a chunk's first byte.
 const MAGIC: u8 = 0x5;
-/// Messages of users; other chunks hold what the server keeps for itself.
+/// The type of a chunk that holds messages. Other types hold the server's own data.
 const USER_CHUNK: u8 = 0;
 
 /// The header of a chunk: a group of messages that were stored together.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ChunkHeader {
-    /// Offset behind its last message.
+    /// The offset after the chunk's last message.
     pub(crate) end_offset: u64,
-    /// Messages, and packs of them, that follow.
+    /// How many entries follow the header. It is 0 for a chunk of the server's own data.
     pub(crate) entries: u16,
 }
 
@@ -48,24 +44,24 @@ impl ChunkHeader {
 /// The end offset and the message ids of a chunk that was read.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Chunk {
-    /// Offset behind its last message.
+    /// The offset after the chunk's last message.
     pub(crate) end_offset: u64,
-    /// Ids of those that stand in it one by one: 65,535 at most. Messages that somebody packed
-    /// together, and may have compressed, are not among them: this sink packs none.
+    /// The ids of the chunk's messages, at most 65,535. Messages in a sub-entry batch, which may be
+    /// compressed, are left out: this sink writes no such batches.
     pub(crate) ids: Vec<Uuid>,
 }
 
-/// One entry: a message, or several that are packed together.
+/// One entry of a chunk.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Entry {
-    /// A message of so many bytes.
+    /// A single message, with its size in bytes.
     Message(usize),
-    /// So many bytes of them.
+    /// A sub-entry batch of several messages, with its size in bytes.
     SubBatch(usize),
 }
 
 impl Entry {
-    /// The longer of its two heads.
+    /// The size of the longer of the two kinds of header.
     pub(crate) const MAX_HEADER_BYTES: usize = SUB_BATCH_HEADER_BYTES;
 
     /// Returns the length of an entry's header, given its first byte.
@@ -89,7 +85,7 @@ impl Entry {
 pub(crate) mod tests {
     use super::*;
 
-    /// A chunk with its head.
+    /// Builds a chunk whose first message has the offset 7.
     pub(crate) fn chunk(kind: u8, entries: u16, records: u32, data: &[u8]) -> Vec<u8> {
         let mut chunk = vec![0x50, kind];
         chunk.extend(entries.to_be_bytes());

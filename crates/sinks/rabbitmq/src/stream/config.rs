@@ -1,7 +1,5 @@
 //! The settings of `kind = "rabbitmq-stream"`, in a `[[sink]]` table.
 //!
-//! What lives here: the keys, their defaults and limits. What does not: those of the way over AMQP
-//! 0-9-1 (`../config.rs`), fetching secrets.
 //! Invariant: every text that may be secret becomes a `Secret` while it is read.
 
 use std::time::Duration;
@@ -14,9 +12,10 @@ use postrider_transport::TlsConfig;
 
 use crate::config::{AccessConfig, Scheme};
 
-/// Longest reference of a producer, in bytes, as the server takes it.
+/// The longest publisher reference that the server accepts, in bytes.
 pub(crate) const MAX_REFERENCE_BYTES: usize = 255;
-/// Longest name of a producer, so that a partition's name fits behind it.
+/// The longest `producer` setting, in bytes. It leaves room for a partition's name in the
+/// reference.
 const MAX_PRODUCER_BYTES: usize = 128;
 
 /// Settings of the sink that stores each event once in a RabbitMQ stream, over the stream protocol.
@@ -75,7 +74,9 @@ impl RabbitMqStreamConfig {
             ("producer", &self.producer, MAX_PRODUCER_BYTES),
         ] {
             if !(1..=limit).contains(&text.len()) {
-                return Err(Error::permanent(format!("{key}: must have 1 to {limit} bytes")));
+                return Err(
+                    Error::permanent(format!("{key}: must have 1 to {limit} bytes")).with_key(key)
+                );
             }
         }
         Ok(())
@@ -87,7 +88,7 @@ impl RabbitMqStreamConfig {
             servers: self.servers.clone(),
             user: self.user.clone(),
             password: self.password.clone(),
-            // The plugin of 3.10 ends the connection of who logs in so.
+            // The stream plugin of RabbitMQ 3.10 closes a connection that uses SASL EXTERNAL.
             external: false,
             tls: self.tls.clone(),
         }

@@ -1,10 +1,7 @@
-//! One connection that speaks the stream protocol.
+//! One connection of the stream protocol: the login, requests, heartbeats and publishing.
 //!
-//! What lives here: making it, requests and their answers, and sending messages until each is
-//! answered. What does not: the login (`../login.rs`), frames (`wire.rs`), holding what comes
-//! (`read_buffer.rs`), which messages get which ids (`producer.rs`).
-//! Invariant: it belongs to one task at a time and has one frame of messages under way. A call that
-//! fails, or is given up halfway, leaves it useless: whoever has it drops it, which cuts it.
+//! Invariant: one task uses a connection at a time, with at most one `Publish` frame in flight.
+//! After a call that failed or was cancelled, the owner must drop the connection, which resets it.
 
 mod subscription;
 
@@ -31,11 +28,11 @@ use super::wire::{self, Code, Frame, Input, Node, OK, Request};
 use crate::login::{Address, Login};
 use crate::reach;
 
-/// The only producer of a connection.
+/// The id of the only publisher that a connection declares.
 const PUBLISHER_ID: u8 = 1;
-/// Largest frame to send, in bytes, where the server names no limit: its default.
+/// The largest frame to send if the server proposes no limit, in bytes: RabbitMQ's default.
 const DEFAULT_FRAME_MAX: u32 = 1 << 20;
-/// The server's own proposals stay below: an event has at most 16 MiB.
+/// The largest `frame_max` that the sink agrees to, in bytes. An event has at most 16 MiB.
 const FRAME_MAX_LIMIT: u32 = 32 << 20;
 /// The longest heartbeat interval in seconds, as over AMQP. Each side sends two heartbeats per
 /// interval, and treats the other as dead after two silent intervals.
@@ -45,10 +42,10 @@ const HEARTBEAT_S: u32 = 10;
 /// for.
 pub(crate) const HEARTBEAT_POLL: Duration = Duration::from_millis(500);
 
-/// A connection.
+/// A connection to one node.
 pub(crate) struct Connection {
-    /// Cuts the connection when it is dropped; so before the stream, which would end it in order,
-    /// with what is still on its way.
+    /// Resets the socket when it is dropped. It is declared before `stream`, whose drop would close
+    /// the socket gracefully and still send the buffered bytes.
     _cutter: CutOnDrop,
     stream: Stream,
     end_token: CancellationToken,
@@ -61,16 +58,17 @@ pub(crate) struct Connection {
     has_subscribed: Arc<AtomicBool>,
     frame_max: usize,
     timeout: Duration,
-    /// What is waited for has to come by then.
+    /// When the wait for the next frame or piece of a chunk times out.
     deadline: Instant,
-    /// What was agreed on. Long before that, so that logging in has but its own time.
+    /// The negotiated heartbeat interval. Until the server's `Tune` frame it is very long, so that
+    /// only the timeouts limit the login.
     heartbeat: Duration,
-    /// When something was sent last, and came last.
+    /// When the sink last sent bytes, and when it last received some.
     last_sent: Instant,
     last_received: Instant,
-    /// Which node it leads to, if that says so.
+    /// The address that the node advertised at login, if it advertised one.
     node: Option<Node>,
-    /// Its place among the connections that a sink may have.
+    /// Counts this connection towards the sink's limit of connections.
     _permit: OwnedSemaphorePermit,
 }
 
@@ -78,7 +76,7 @@ impl Connection {
     /// Connects and logs in to one server.
     ///
     /// # Errors
-    /// `Transient`.
+    /// `Throttled` if all of the sink's connections are in use, and otherwise `Transient`.
     pub(crate) async fn open(
         address: &Address,
         login: &Login,
@@ -96,11 +94,11 @@ impl Connection {
         match connection.log_in(address).await.map(|()| filter.finish_login()) {
             Ok(()) => Ok(connection),
             Err(error) if error.kind() == ErrorKind::Transient => Err(error),
-            // Whatever it means elsewhere, here it is said of the way to the server.
+            // During the login, a timeout or an oversized frame is a failure to connect.
             Err(error) => {
-                let text = "connect to RabbitMQ: the server does not answer in the stream \
-                     protocol; check the port and the stream plugin";
-                Err(Error::transient(text).with_source(error.chain()))
+                let text = "connect to RabbitMQ: the server does not answer in the stream protocol";
+                let remedy = "check the port and the stream plugin";
+                Err(Error::transient(text).with_remedy(remedy).with_source(error.chain()))
             }
         }
     }
@@ -156,7 +154,7 @@ impl Connection {
             proposed => proposed.min(FRAME_MAX_LIMIT),
         };
         self.frame_max = usize::try_from(frame_max).unwrap_or(usize::MAX);
-        // A server that wants none gets them all the same: it has to be noticed when it is dead.
+        // Use heartbeats even if the server wants none, so that a dead server is noticed.
         let heartbeat_s = match heartbeat_s {
             0 => HEARTBEAT_S,
             proposed => proposed.min(HEARTBEAT_S),
@@ -175,10 +173,11 @@ impl Connection {
         self.request(request, |_| Some(())).await?.map_err(error::connect_error)
     }
 
-    /// Sends a request and waits for its answer, skipping other frames.
+    /// Sends a request and waits for its response, skipping other frames. The inner error is the
+    /// response code with which the server refused the request.
     ///
     /// # Errors
-    /// The connection is of no use any more. A refusal is no error here.
+    /// After the outer error, the connection can no longer be used.
     async fn request<T>(
         &mut self,
         request: Request<'_>,
@@ -224,7 +223,7 @@ impl Connection {
         self.request(request, |input| input.u64()).await?.map_err(RequestError::Refused)
     }
 
-    /// Returns the streams of a super stream, in its order.
+    /// Returns the streams of a super stream, in the server's order.
     pub(crate) async fn query_partitions(
         &mut self,
         super_stream: &str,
@@ -239,16 +238,16 @@ impl Connection {
         response.and_then(|leader| leader).map_err(RequestError::Refused)
     }
 
-    /// Returns whether it is connected to this node, or to a node that did not identify itself.
+    /// Returns whether the connection leads to this node, or to a node that advertised no address.
     pub(crate) fn is_connected_to(&self, node: &Node) -> bool {
         self.node.as_ref().is_none_or(|own| own == node)
     }
 
-    /// Sends messages under their ids, in one frame, and waits until all are confirmed.
+    /// Sends messages with their publishing ids in one frame, and waits until all are confirmed.
     ///
     /// # Errors
-    /// Which of them are stored is unknown then; a [`RequestError::Answer`] is the first that was
-    /// refused.
+    /// After an error, it is unknown which messages are stored. [`RequestError::Refused`] has the
+    /// code of the first message that the server refused.
     pub(crate) async fn publish<'a>(
         &mut self,
         messages: impl ExactSizeIterator<Item = (u64, &'a [u8])> + Clone,
@@ -281,7 +280,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Largest frame that the server takes, in bytes.
+    /// Returns the largest frame that the server accepts, in bytes.
     pub(crate) fn frame_max(&self) -> usize {
         self.frame_max
     }
@@ -314,7 +313,7 @@ impl Connection {
             return true;
         }
         wire::write_heartbeat(&mut self.outgoing);
-        // Outside of Tokio's budget, which would let it seem that there is no room.
+        // Tokio's cooperative budget could otherwise make a writable socket look blocked.
         let sent = tokio::task::unconstrained(self.flush()).now_or_never();
         sent.is_some_and(|sent| sent.is_ok())
     }
@@ -322,7 +321,7 @@ impl Connection {
     /// Keeps the connection alive while waiting for a future.
     ///
     /// # Errors
-    /// The connection is of no use any more.
+    /// If the connection dies during the wait.
     pub(crate) async fn keep_alive_during<T>(
         &mut self,
         wait: impl Future<Output = T>,
@@ -366,7 +365,7 @@ impl Connection {
         self.deadline = Instant::now() + self.timeout;
     }
 
-    /// Returns the next frame, if it comes in time.
+    /// Returns the next frame, or an error at the deadline.
     async fn read_frame(&mut self) -> Result<Frame<'_>> {
         while !self.incoming.advance()? {
             if self.incoming.is_skipping() {
@@ -421,7 +420,7 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
     use uuid::Uuid;
 
-    /// A connection, and its other end.
+    /// Returns a connection, and the server's end of it.
     async fn connect_pair(timeout: Duration) -> (Connection, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("bound");
@@ -434,19 +433,19 @@ mod tests {
         )
     }
 
-    /// A delivery up to its chunk's entries, which have so many bytes.
+    /// Builds a `Deliver` frame up to the chunk's entries, and declares `bytes` bytes of entries.
     fn delivery(entries: u16, bytes: usize) -> Vec<u8> {
         let chunk = chunk(0, entries, 9, b"");
         let size = u32::try_from(5 + chunk.len() + bytes).expect("less than 4 GiB");
         [&size.to_be_bytes()[..], &[0, 8, 0, 1, 0], &chunk].concat()
     }
 
-    /// The head of an entry, and of a message with an id.
+    /// Builds an entry's header, and the start of a message with this id.
     fn message(id: &Uuid, bytes: u32) -> Vec<u8> {
         [&bytes.to_be_bytes()[..], b"\0\x53\x73\xc0\x12\x01\x98", id.as_bytes()].concat()
     }
 
-    /// The sink would wait for the message's end, and keep everything that arrives meanwhile.
+    /// Otherwise the sink would wait for the message's end, and buffer everything until then.
     #[tokio::test]
     async fn a_message_that_is_longer_than_its_chunk_is_refused() {
         let (mut connection, mut theirs) = connect_pair(Duration::from_secs(20)).await;
@@ -457,7 +456,7 @@ mod tests {
         assert_eq!(connection.read_entry_id().await.unwrap_err().chain(), protocol_error().chain());
     }
 
-    /// Whatever the size of a chunk and of the messages in it, no more is held than the bound.
+    /// The read buffer stays within its limit, whatever the size of a chunk and of its messages.
     #[tokio::test]
     async fn a_chunk_above_256_mib_is_read_in_bounded_memory() {
         let (mut connection, mut theirs) = connect_pair(Duration::from_secs(20)).await;
@@ -494,7 +493,7 @@ mod tests {
         );
     }
 
-    /// What nobody reads any more is passed, and so is what nobody can: both without being held.
+    /// Neither a chunk of an earlier subscription nor a chunk with a false length is buffered.
     #[tokio::test]
     async fn other_chunks_are_passed_and_lies_of_a_chunk_are_no_messages() {
         let (mut connection, mut theirs) = connect_pair(Duration::from_secs(20)).await;
@@ -502,7 +501,7 @@ mod tests {
         let late = [delivery(1, 8 << 20), vec![0; 8 << 20]].concat();
         let mut lie = delivery(1, 23);
         lie.extend(message(&Uuid::nil(), 24));
-        // Its subscription.
+        // Byte 8 is the subscription id.
         lie[8] = 1;
         let sending = async {
             theirs.write_all(&late).await.expect("sent");
@@ -520,12 +519,12 @@ mod tests {
         assert!(connection.incoming.held() <= MAX_HELD_BYTES, "{}", connection.incoming.held());
     }
 
-    /// Else a slow server would make a new producer store its first event again.
+    /// Otherwise a slow server would make a new producer store its first event again.
     #[tokio::test]
     async fn a_chunk_that_comes_late_still_shows_that_the_stream_has_messages() {
         let (mut connection, mut theirs) = connect_pair(Duration::from_secs(20)).await;
         let mut late = delivery(0, 0);
-        // Its subscription.
+        // Byte 8 is the subscription id.
         late[8] = 1;
         late.extend(b"\0\0\0\x0a\x80\x0c\0\x01\0\0\0\x02\0\x01");
         let answer = async {
@@ -538,7 +537,7 @@ mod tests {
         assert!(tokio::join!(connection.has_messages("a"), answer).0.unwrap());
     }
 
-    /// An answer is held whole, and there is a limit to it.
+    /// A response is buffered whole, so its size has a limit.
     #[tokio::test]
     async fn an_answer_that_is_too_large_is_named_with_the_limit() {
         for (size, taken) in [(MAX_FRAME_BYTES, true), (MAX_FRAME_BYTES + 1, false)] {
@@ -547,7 +546,7 @@ mod tests {
             let mut frame = [&size[..], &[0, 0x17, 0, 1]].concat();
             frame.resize(SIZE_BYTES + MAX_FRAME_BYTES, 0);
             let send = async {
-                // What is not read any more can't be sent.
+                // The write may fail, because the sink stops reading an oversized frame.
                 let _ = theirs.write_all(&frame).await;
             };
             let read = async {
@@ -563,11 +562,11 @@ mod tests {
         }
     }
 
-    /// Events that were given up must not reach the server behind those of a later connection.
+    /// Abandoned events must not reach the server after the events of a later connection.
     #[tokio::test]
     async fn what_was_not_sent_when_a_connection_is_dropped_is_never_sent() {
         let (mut connection, mut theirs) = connect_pair(Duration::from_millis(500)).await;
-        // Nobody reads at the other end: in the end the buffers of both are full.
+        // The server's end reads nothing, so the buffers of both sockets fill up.
         let message = vec![7; 1 << 20];
         let mut sent = 0;
         while connection.publish(std::iter::once((1, &message[..]))).await.is_err() && sent < 64 {

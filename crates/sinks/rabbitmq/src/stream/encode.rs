@@ -1,9 +1,6 @@
-//! From an event to a message of a stream: AMQP 1.0, as every client of streams writes it.
+//! Encodes an event as an AMQP 1.0 message, the format that all stream clients use.
 //!
-//! What lives here: which field of the message carries what of the event. What does not: the body
-//! (`postrider-encoding`), frames (`wire.rs`), finding the id again (`message_id.rs`).
-//! Invariant: `id_of` finds in every message of ours the event's id, and reads others' messages
-//! without going wrong on them.
+//! Invariant: `parse_message_id` finds the event's id in every message that is encoded here.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use postrider_core::Record;
@@ -14,14 +11,14 @@ use postrider_encoding::{
 use super::message_id::{DESCRIBED, LIST, PROPERTIES, SMALL_ULONG, STRING};
 use crate::encode::{BROKER_HEADERS, KEY, TIME, TOPIC};
 
-/// Application property with the event's type, which is the message's subject as well: readers over
-/// AMQP 0-9-1 don't get a subject.
+/// The application property with the event's type. The message's subject has the type too, but
+/// readers over AMQP 0-9-1 don't get the subject.
 const TYPE: &str = "postrider-type";
 
-/// Sections of a message.
+/// The descriptors of a message's sections in AMQP 1.0.
 const APPLICATION_PROPERTIES: u8 = 0x74;
 const DATA: u8 = 0x75;
-/// Codes of types.
+/// Type codes of AMQP 1.0.
 const NULL: u8 = 0x40;
 const TIMESTAMP: u8 = 0x83;
 const BINARY: u8 = 0xb0;
@@ -62,7 +59,7 @@ pub(crate) fn encode_message(record: &Record, message: &Message, attribute_prefi
     out.freeze()
 }
 
-/// Names and values of the application properties; no name comes twice.
+/// Returns the application properties. A later value replaces an earlier one of the same name.
 fn collect_properties(record: &Record, message: &Message, prefix: &str) -> Vec<(String, String)> {
     let event = &record.event;
     let mut all: Vec<(String, String)> = Vec::new();
@@ -134,7 +131,7 @@ mod tests {
         for end in 0..50 {
             assert_eq!(parse_message_id(&bytes[..end]), None, "{end}");
         }
-        // A header, and annotations with a text of the short and of the long form.
+        // A header section, and annotations with one short and one long string.
         let before =
             b"\0\x53\x70\xc0\x02\x01\x41\0\x53\x72\xd1\0\0\0\x0c\0\0\0\x02\xa1\x01k\xb1\0\0\0\0";
         assert_eq!(

@@ -1,17 +1,14 @@
-//! From the answers of the stream protocol to error kinds.
+//! Converts the failures of the stream protocol into errors of the right kind.
 //!
-//! What lives here: the mappings. What does not: what follows, which the relay decides; the answers
-//! of AMQP 0-9-1 (`../error.rs`).
-//! Invariant: what is wrong with *this event* is permanent. What is wrong with a stream, or leaves
-//! its producer's events unknown, is throttled: other streams may go on, and who is only transient
-//! is given up while others go on. What is wrong with the way to the server is transient. So an
-//! outage parks nothing.
+//! Invariant: an outage parks nothing. A fault of the event is permanent. A fault of one stream, or
+//! an unknown outcome for its events, is throttled, because the relay would park an event with a
+//! transient error while other streams go on. A fault of the connection is transient.
 //!
 //! | the broker says | kind |
 //! |---|---|
-//! | a message that no frame takes (found before it is sent) | permanent |
-//! | the stream does not exist | throttled; by `unroutable` |
-//! | access refused, not available, no answer in time; the producer was overtaken | throttled |
+//! | a message that fits no frame (found before it is sent) | permanent |
+//! | the stream does not exist | throttled, or permanent with `unroutable = "park"` |
+//! | access refused, not available, no answer in time, producer fenced | throttled |
 //! | a login refused, the connection lost or closed | transient |
 
 use std::io;
@@ -25,21 +22,19 @@ use super::wire::{
 };
 use crate::codes;
 
-/// Most connections that a sink has at a time: a partition has one for each stream that it
-/// publishes
-/// to. Each is a process and a file at the server, and up to 3 MiB here.
+/// The most connections that a sink has at a time. A partition needs one for each stream that it
+/// publishes to. Each costs the server a process and a file descriptor, and the sink up to 3 MiB.
 pub(crate) const MAX_CONNECTIONS: usize = 256;
 
 /// The remedy for too many connections.
-pub(crate) const CONNECTIONS_REMEDY: &str =
-    "run more relays, or use fewer partitions or fewer streams";
+pub(crate) const LIMIT_REMEDY: &str = "run more relays, or use fewer partitions or fewer streams";
 
 /// Why a request failed.
 #[derive(Debug)]
 pub(crate) enum RequestError {
-    /// The server's answer. The connection goes on.
+    /// The server refused the request with this response code. The connection is still usable.
     Refused(Code),
-    /// The connection is of no use any more.
+    /// The connection can no longer be used.
     Lost(Error),
 }
 
@@ -49,7 +44,7 @@ impl From<Error> for RequestError {
     }
 }
 
-/// Returns the meaning of a code.
+/// Returns the meaning of a response code.
 fn describe_code(code: Code) -> String {
     let name = match code {
         NO_STREAM => "stream does not exist",
@@ -104,7 +99,8 @@ pub(crate) fn request_error(
                 .with_code(codes::SINK_DESTINATION)
         }
         (NO_STREAM, Unroutable::Retry) => {
-            Error::throttled(format!("the stream {stream:?} does not exist; create it"))
+            Error::throttled(format!("the stream {stream:?} does not exist"))
+                .with_remedy("create it")
                 .with_code(codes::SINK_DESTINATION)
         }
         (ACCESS_REFUSED, _) => Error::throttled(format!(
@@ -163,25 +159,27 @@ pub(crate) fn frame_too_large_error(bytes: usize, limit: usize) -> Error {
 
 /// Returns the error for a sink whose connections are all in use.
 pub(crate) fn no_connection_error() -> Error {
-    Error::throttled(format!(
-        "all {MAX_CONNECTIONS} connections of the sink are in use; {CONNECTIONS_REMEDY}"
-    ))
+    Error::throttled(format!("all {MAX_CONNECTIONS} connections of the sink are in use"))
+        .with_remedy(LIMIT_REMEDY)
 }
 
 /// Returns the error for a super stream that needs more connections than a sink has.
 pub(crate) fn too_many_streams_error(stream: &str, streams: usize) -> Error {
-    Error::throttled(format!(
-        "the super stream {stream:?} has {streams} streams; each partition needs one connection \
-         per stream, but the limit is {MAX_CONNECTIONS} per sink; {CONNECTIONS_REMEDY}"
-    ))
+    Error::throttled(format!("the super stream {stream:?} has {streams} streams")).with_remedy(
+        format!(
+            "each partition needs one connection per stream, but the limit is \
+             {MAX_CONNECTIONS} per sink; {LIMIT_REMEDY}"
+        ),
+    )
 }
 
 /// Returns the error for a stream whose leader cannot be reached.
 pub(crate) fn leader_unreachable_error(stream: &str, (host, port): &Node) -> Error {
-    Error::throttled(format!(
-        "cannot reach the leader of the stream {stream:?} at {host}:{port}; add that node to \
-         `servers`, or make it advertise a reachable host (stream.advertised_host)"
-    ))
+    Error::throttled(format!("cannot reach the leader of the stream {stream:?} at {host}:{port}"))
+        .with_remedy(
+            "add that node to `servers`, or make it advertise a reachable host \
+             (stream.advertised_host)",
+        )
 }
 
 /// Returns the error for a message that does not fit in a frame.

@@ -1,6 +1,5 @@
-//! Ends a stream connection on which the server sends what nobody asked for.
+//! Ends a stream connection on which the server sends much more than the sink asked for.
 //!
-//! What lives here: counting frames against requests. What does not: buffers (`read_buffer.rs`).
 //! Invariant: only a connection that has subscribed accepts chunks, which may have 4 GiB each.
 
 use std::sync::Arc;
@@ -10,7 +9,7 @@ use postrider_transport::{Allowance, FrameBody, FrameRules, Violation};
 
 use super::wire::{Input, delivery_header_bytes};
 
-/// The rules for one connection.
+/// Checks the header of each frame that arrives on one connection.
 #[derive(Default)]
 pub(crate) struct FloodRules {
     pub(crate) has_subscribed: Arc<AtomicBool>,
@@ -18,7 +17,7 @@ pub(crate) struct FloodRules {
 }
 
 impl FrameRules for FloodRules {
-    /// Size, key and version. The size includes the other two.
+    /// A frame starts with its size, key and version. The size counts the key and the version too.
     const HEAD_BYTES: usize = 4 + 2 + 2;
 
     fn check_head(&mut self, head: &[u8]) -> Result<FrameBody, Violation> {

@@ -1,19 +1,18 @@
-//! Finds the id in a stream's message, which any producer may have written.
+//! Finds the message id in an AMQP 1.0 message, which any publisher may have written.
 //!
-//! What lives here: reading AMQP 1.0 up to the id. What does not: writing it (`encode.rs`).
-//! Invariant: it neither allocates nor recurses, whatever the message declares.
+//! Invariant: the parser neither allocates nor recurses, whatever the message declares.
 
 use uuid::Uuid;
 
 use super::wire::Input;
 
-/// A message's id lies within this many first bytes. Only a header and annotations may precede it,
-/// and RabbitMQ's own annotations are names of at most 255 bytes.
+/// A message's id lies within this many bytes from its start. Only a header and annotations may
+/// precede the id, and RabbitMQ's own annotations are names of at most 255 bytes.
 pub(crate) const MAX_BYTES_TO_ID: usize = 4 << 10;
 
-/// The section that starts with the id.
+/// The descriptor of the properties section, whose first field is the message id.
 pub(crate) const PROPERTIES: u8 = 0x73;
-/// Codes of types.
+/// Type codes of AMQP 1.0.
 pub(crate) const DESCRIBED: u8 = 0x00;
 pub(crate) const SMALL_ULONG: u8 = 0x53;
 const UUID: u8 = 0x98;
@@ -26,11 +25,11 @@ pub(crate) const LIST: u8 = 0xd0;
 pub(crate) fn parse_message_id(message: &[u8]) -> Option<Uuid> {
     let mut input = Input(message);
     loop {
-        // No client of streams writes the long form of a code, or a symbol.
+        // Stream clients write a section's descriptor as a small ulong, never in a longer form.
         let &[DESCRIBED, SMALL_ULONG, code] = input.take(3)? else { return None };
         match code {
             PROPERTIES => return parse_first_list_item(&mut input),
-            // What stands before the properties is passed; a body stands behind them.
+            // Skip the header and the annotations. All other sections come after the properties.
             0x70..=0x72 => skip(&mut input)?,
             _ => return None,
         }
@@ -61,7 +60,7 @@ fn parse_first_list_item(input: &mut Input<'_>) -> Option<Uuid> {
     Uuid::try_parse_ascii(text).ok()
 }
 
-/// Skips one value. The high half of its type code gives its length.
+/// Skips one value. The upper four bits of its type code say how its length is found.
 fn skip(input: &mut Input<'_>) -> Option<()> {
     let code = input.u8()?;
     let length = match code >> 4 {

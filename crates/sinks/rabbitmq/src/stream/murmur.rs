@@ -1,10 +1,8 @@
-//! MurmurHash3, 32 bits: the hash by which RabbitMQ's clients spread keys over a super stream.
+//! The 32-bit MurmurHash3 (by Austin Appleby, public domain), which maps keys to a super stream.
 //!
-//! What lives here: the function (Austin Appleby's, public domain). What does not: what is hashed.
-//! Invariant: it gives what other clients' functions give, so that a key's messages stay together
-//! whoever writes them.
+//! Invariant: the hash equals that of RabbitMQ's own clients, so that a key's messages go to one
+//! stream, whichever client publishes them.
 
-/// The hash of some bytes.
 pub(crate) fn murmur3(bytes: &[u8], seed: u32) -> u32 {
     let mixed =
         |block: u32| block.wrapping_mul(0xcc9e_2d51).rotate_left(15).wrapping_mul(0x1b87_3593);
@@ -29,7 +27,7 @@ pub(crate) fn murmur3(bytes: &[u8], seed: u32) -> u32 {
 mod tests {
     use super::*;
 
-    /// Values of the reference implementation.
+    /// The expected hashes come from the reference implementation.
     #[test]
     fn it_gives_what_others_give() {
         for (text, seed, hash) in [

@@ -1,9 +1,7 @@
-//! The sink of streams itself.
+//! The stream sink: it splits a call's events by stream, and hands them to the producers.
 //!
-//! What lives here: `RabbitMqStream`, which stream an event goes to, and the way of a call's events
-//! through their producers. What does not: a producer (`producer.rs`), answers (`error.rs`).
-//! Invariant: a key's events go to one stream, and of a call's events of one stream none is sent
-//! before those in front of it are stored, unless it is in the same frame, behind them.
+//! Invariant: all events of a key go to one stream. An event is sent only after the earlier events
+//! of its call and stream are stored, or behind them in the same frame.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -27,20 +25,20 @@ use tokio::time::Instant;
 use super::config::{MAX_REFERENCE_BYTES, RabbitMqStreamConfig};
 use super::connect::{Connection, HEARTBEAT_POLL};
 use super::encode;
-use super::error::{self, CONNECTIONS_REMEDY, MAX_CONNECTIONS, Operation};
+use super::error::{self, LIMIT_REMEDY, MAX_CONNECTIONS, Operation};
 use super::murmur::murmur3;
 use super::producer::{EncodedMessage, Producer, ProducerContext};
 use super::stored::StoredIds;
 use crate::encode::choose_attribute_prefix;
 use crate::in_flight::lock;
 
-/// Events in one call: enough to hide two round trips at full rate.
+/// The most events in one `publish` call: enough to hide two round trips at full rate.
 const BATCH_RECORDS: usize = 1_024;
-/// Bytes in one call: about what one frame takes.
+/// The most bytes in one `publish` call: about the size of one frame.
 const BATCH_BYTES: usize = 1 << 20;
-/// Calls at a time from one partition: its producer has one frame under way.
+/// A partition makes one `publish` call at a time, because a producer has one frame in flight.
 const IN_FLIGHT: usize = 1;
-/// References whose last publishing id the server keeps, for each stream.
+/// For each stream, the server keeps the last publishing id of this many references.
 const MAX_REFERENCES: usize = 255;
 /// The hash seed of RabbitMQ's own clients.
 const SEED: u32 = 104_729;
@@ -48,17 +46,18 @@ const SEED: u32 = 104_729;
 /// belong to another relay now.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Publishes each event to a stream of RabbitMQ over the stream protocol, under a publishing id.
+/// Publishes each event to a RabbitMQ stream over the stream protocol, with a publishing id.
 ///
-/// A stream has each event once, also after crashes and take-overs, as far as
-/// `docs/design/brokers.md` says.
+/// A stream stores each event once, also after crashes and takeovers. `docs/design/brokers.md`
+/// lists the exceptions.
 ///
 /// # Ordering
-/// It takes any number of a key's events in a call ([`Chain::Many`]) and sends a call's events in
-/// order, by one producer for each partition and stream.
+/// The sink takes any number of a key's events in a call ([`Chain::Many`]). It sends a call's
+/// events in order, through one producer for each partition and stream.
 /// # Cancellation
-/// A dropped `publish`, like a time-out, leaves it unknown whether the stream has the events. They
-/// are sent again under the same publishing ids, before anything else, so that none comes twice.
+/// After a dropped `publish` or a timeout, it is unknown whether the stream has the events. The
+/// sink sends them again with the same publishing ids before anything else, so none is stored
+/// twice.
 pub struct RabbitMqStream {
     context: ProducerContext,
     encoder: Encoder,
@@ -66,11 +65,11 @@ pub struct RabbitMqStream {
     stream: String,
     is_super: bool,
     producer: String,
-    /// The streams of the super stream, once they are known.
+    /// The streams that events go to, once they are known. Only a super stream has several.
     streams: Mutex<Option<Arc<[String]>>>,
-    /// And when each was used last.
+    /// The producer of each partition and stream, with the time of its last use.
     producers: Arc<ProducerMap>,
-    /// Looks after the connections that no call uses.
+    /// The task that sends heartbeats on idle connections. It starts with the first producer.
     heartbeat_task: Mutex<JoinSet<()>>,
     closed: AtomicBool,
     /// Whether the warning about too many producers was logged.
@@ -90,7 +89,7 @@ async fn keep_producers_alive(producers: Arc<ProducerMap>) {
         let all: Vec<SharedProducer> =
             lock(&producers).values().map(|(producer, _)| Arc::clone(producer)).collect();
         for producer in all {
-            // A call that has it gives them itself.
+            // A locked producer is in a `publish` call, which sends the heartbeats itself.
             if let Ok(mut producer) = producer.try_lock() {
                 producer.keep_alive();
             }
@@ -158,7 +157,7 @@ impl RabbitMqStream {
                 event = "rabbitmq_connection_limit",
                 stream = self.stream,
                 "the sink needs more connections than its limit of {MAX_CONNECTIONS}, so \
-                 partitions wait for each other; {CONNECTIONS_REMEDY}"
+                 partitions wait for each other; {LIMIT_REMEDY}"
             );
         }
         let mut producers: Vec<(StdInstant, SharedProducer)> = lock(&self.producers)
@@ -236,7 +235,7 @@ impl RabbitMqStream {
         Ok(producer)
     }
 
-    /// Publishes one stream's events of a call, in order, for as long as the call may send.
+    /// Publishes a call's events for one stream, in order. Starts no frame after `until`.
     async fn publish_to_stream(
         &self,
         partition: &PartitionId,
@@ -251,7 +250,7 @@ impl RabbitMqStream {
                     self.send_to_stream(&mut producer, stream, &mut events, until).await
                 {
                     if self.is_super && error.kind() != ErrorKind::Transient {
-                        // The super stream may have other streams by now.
+                        // The super stream's list of streams may have changed, so query it again.
                         *lock(&self.streams) = None;
                     }
                     events.fail_unsettled(&error);
@@ -299,13 +298,13 @@ impl RabbitMqStream {
     }
 }
 
-/// One stream's events of a call.
+/// The events of one `publish` call that go to the same stream. All lists have the same order.
 struct StreamEvents<'a> {
-    /// Their places in the call.
+    /// The index of each event among the call's records.
     indexes: Vec<usize>,
     keys: Vec<&'a str>,
     messages: Vec<EncodedMessage>,
-    /// None while it is open.
+    /// `None` while an event has no outcome yet.
     outcomes: Vec<Option<Outcome>>,
 }
 
@@ -319,7 +318,7 @@ impl StreamEvents<'_> {
         }
     }
 
-    /// Fails the events that cannot be sent.
+    /// Fails each sendable event that `check` refuses.
     fn fail_invalid(&mut self, check: impl Fn(&EncodedMessage) -> Result<()>) {
         for index in self.select_sendable() {
             if let Err(error) = check(&self.messages[index]) {
@@ -328,7 +327,7 @@ impl StreamEvents<'_> {
         }
     }
 
-    /// Returns the indexes of the open events that are not behind a failed event of their key.
+    /// Returns the indexes of the events that have no outcome, and follow no failure of their key.
     fn select_sendable(&self) -> Vec<usize> {
         let mut failed = HashSet::new();
         let mut indexes = Vec::new();
@@ -342,7 +341,8 @@ impl StreamEvents<'_> {
         indexes
     }
 
-    /// Fails the first open event of each key with this error; the others are held back.
+    /// Gives an outcome to each event that has none: a key's first such event fails with `error`,
+    /// and the events after a failure of their key are held back.
     fn fail_unsettled(&mut self, error: &Error) {
         let mut failed = HashSet::new();
         for (key, outcome) in self.keys.iter().zip(&mut self.outcomes) {
@@ -355,8 +355,8 @@ impl StreamEvents<'_> {
         }
     }
 
-    /// Settles the open events when time is up. An event behind a stored event of its key is held
-    /// back, not failed.
+    /// Gives an outcome to the events that were not sent in time. An event that follows a stored
+    /// event of its key is held back instead of failed.
     fn settle_on_deadline(&mut self, error: &Error) {
         let mut stored = HashSet::new();
         for (key, outcome) in self.keys.iter().zip(&mut self.outcomes) {
@@ -386,7 +386,7 @@ impl fmt::Debug for RabbitMqStream {
 impl Sink for RabbitMqStream {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
-            // The server tells its limit to each connection, and an event's headers count as well.
+            // Each connection negotiates its own frame size, and an event's headers count too.
             max_event_bytes: None,
             max_batch_records: BATCH_RECORDS,
             max_batch_bytes: BATCH_BYTES,
@@ -426,7 +426,7 @@ impl Sink for RabbitMqStream {
             let mut connection = connection.map_err(|failure| {
                 error::request_error(failure, stream, Operation::Publish, unroutable)
             })?;
-            // It asks for a reference that nobody has, and takes over from nobody.
+            // Querying a reference fences no producer, but it proves the read permission.
             let last_id = connection.query_sequence(CHECK_REFERENCE, stream).await;
             last_id.map_err(|failure| {
                 error::request_error(failure, stream, Operation::Read, unroutable)
@@ -449,7 +449,7 @@ impl Sink for RabbitMqStream {
     }
 }
 
-/// A producer of this name is never declared.
+/// The reference that `check` queries. No publisher is declared under it.
 const CHECK_REFERENCE: &str = "postrider check";
 
 impl RabbitMqStream {

@@ -1,12 +1,11 @@
-//! Publishing ids: which one a producer gives next, and whose an id is.
+//! Issues a producer's publishing ids.
 //!
-//! What lives here: the parts of an id. What does not: giving one to an event (`producer.rs`).
-//! Invariant: ids of one producer rise by one. Every id of a producer is above the id that the
-//! server reported at its start, and above all ids of producers that began earlier, as far as their
-//! clocks agree. No two that begin at the same moment count the same numbers.
+//! Invariant: a producer's ids rise by one. They are above the last id that the server had when the
+//! producer started, and above all ids of earlier producers, as far as the clocks agree. A random
+//! start of the counter separates producers that start in the same tick.
 //!
 //! ```text
-//! 0 | the tick in which the producer began: 39 bits | a number that counts on from a drawn one: 24
+//! | 1 bit: 0 | 39 bits: the tick in which the producer started | 24 bits: the counter |
 //! ```
 
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -15,46 +14,43 @@ use postrider_core::{Error, Result, Timestamp};
 
 const COUNTER_BITS: u32 = 24;
 const MAX_COUNTER: u64 = (1 << COUNTER_BITS) - 1;
-/// A producer begins to count in the lower half, so that it has 8,388,608 ids or more.
+/// The counter starts in the lower half of its range, so a producer has at least 8,388,608 ids.
 const MAX_COUNTER_START: u64 = (1 << (COUNTER_BITS - 1)) - 1;
-/// The highest bit stays free: other clients read ids as signed numbers.
+/// The highest bit of an id stays 0, because other clients read ids as signed numbers.
 const MAX_TICK: u64 = (1 << (63 - COUNTER_BITS)) - 1;
-/// Tick 0: the beginning of 2026, in milliseconds. The last one is in 2094.
+/// The time of tick 0, in Unix milliseconds: the start of 2026. The last tick is in 2094.
 const TICK_ZERO_MS: u64 = 1_767_225_600_000;
-/// Ticks per second.
 const TICKS_PER_SECOND: u64 = 256;
-/// A producer is replaced when this few ids are left, at a moment when nothing is in flight.
+/// With fewer ids left than this, a producer starts anew as soon as nothing is in flight.
 const SPARE_IDS: u64 = 1 << 16;
 
 /// The publishing ids of one producer. They never overlap with those of an earlier or later
-/// producer of the same reference, so an id shows who stored a message.
+/// producer of the same reference, so an id shows which producer stored a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PublishingIds {
-    /// Below the first one.
+    /// One less than the first id.
     start: u64,
-    /// What was given last; `begin` before that.
+    /// The id that was issued last, or `start` if none was issued.
     last: u64,
 }
 
 impl PublishingIds {
-    /// Starts the ids of a new producer, given the last id that the server has for its reference.
+    /// Starts the ids of a new producer above `last`, the server's last id for the reference.
     ///
-    /// The tick ranks producers that began one after another and of which the earlier stored
-    /// nothing: what comes late of it is dropped. Where a clock is behind, or was, ids are above
-    /// `last` all the same, and the drawn number ranks them.
+    /// The clock also ranks the new producer above an earlier one that has stored nothing yet, so
+    /// that the server drops the earlier one's late messages. If the clock is behind `last`, the
+    /// tick after that of `last` is used, and only the random counter ranks the two producers.
     ///
     /// # Errors
-    /// When there are no higher ones.
+    /// `Throttled` if the tick would exceed the last one.
     pub(crate) fn start_after(last: u64, now: Timestamp) -> Result<Self> {
         let counter = RandomState::new().build_hasher().finish() & MAX_COUNTER_START;
         let now = now.as_millis().saturating_sub(TICK_ZERO_MS);
         let now = now / 1_000 * TICKS_PER_SECOND + now % 1_000 * TICKS_PER_SECOND / 1_000;
         let tick = now.max((last >> COUNTER_BITS) + 1);
         if tick > MAX_TICK {
-            return Err(Error::throttled(
-                "all publishing ids for this producer name are used up; set another name in \
-                 `producer`, and check the system clock",
-            ));
+            return Err(Error::throttled("all publishing ids for this producer name are used up")
+                .with_remedy("set another name in `producer`, and check the system clock"));
         }
         let start = tick << COUNTER_BITS | counter;
         Ok(Self { start, last: start })
@@ -69,7 +65,7 @@ impl PublishingIds {
         Some(self.last)
     }
 
-    /// Returns the id that was given last.
+    /// Returns the id that was issued last.
     pub(crate) fn last(&self) -> u64 {
         self.last
     }
@@ -106,7 +102,7 @@ mod tests {
         first.last = (first.last | MAX_COUNTER) - 1;
         let most = first.next().expect("the last one");
         assert_eq!(first.next(), None);
-        // Also where the clock is behind.
+        // The second producer's ids are higher even if its clock is behind.
         for (stored_ids, now) in [(one, 50), (most, 50), (most, 0), (most, 90)] {
             let mut second = PublishingIds::start_after(stored_ids, at(now)).expect("ids");
             let next = second.next().expect("an id");
@@ -115,7 +111,7 @@ mod tests {
         assert!(!first.is_outranked_by(most) && !first.is_outranked_by(0));
     }
 
-    /// What an earlier one sent, and the server has not stored yet, is dropped when it comes.
+    /// The server then drops a late message of the earlier producer.
     #[test]
     fn a_later_producer_outranks_one_that_stored_nothing() {
         for stored_ids in [0, 7 << COUNTER_BITS | 12] {
@@ -152,7 +148,7 @@ mod tests {
                 && PublishingIds::start_after(u64::MAX, at(0)).is_err()
         );
         assert!(PublishingIds::start_after(0, at(MAX_TICK + 1)).is_err());
-        // A clock from before 2026 is one that is behind.
+        // A time before 2026 counts as a clock that is behind.
         let early = PublishingIds::start_after(0, Timestamp::from_millis(0)).expect("ids");
         assert_eq!(early.start >> COUNTER_BITS, 1);
     }

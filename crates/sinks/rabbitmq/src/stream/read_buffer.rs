@@ -1,20 +1,18 @@
-//! Buffers the frames that arrive on a connection, in bounded memory.
+//! Cuts the bytes that arrive on a connection into frames, in bounded memory.
 //!
-//! What lives here: cutting frames out of the bytes that came, and passing what nobody wants. What
-//! does not: reading from the socket (`connect.rs`), what a frame says (`wire.rs`), what is in a
-//! chunk (`chunk.rs`).
-//! Invariant: no more than [`MAX_HELD_BYTES`] are held, whatever the server sends. A frame is held
-//! whole; but of a delivery, which has a whole chunk, only its head, and then piece by piece.
+//! Invariant: at most [`MAX_HELD_BYTES`] are held, whatever the server sends. A `Deliver` frame,
+//! which holds a whole chunk, is read up to the chunk's header and then piece by piece. Every other
+//! frame is held whole.
 
 use postrider_core::Result;
 
 use super::error::{frame_too_large_error, protocol_error};
 use super::wire::{self, Frame, Input};
 
-/// Largest frame that is held whole, in bytes: answers, of which the longest are the streams of a
-/// super stream, and confirmations. Chunks come in frames of any size, whatever was agreed on.
+/// The largest frame that is held whole, in bytes. The longest ones list a super stream's streams,
+/// or confirmations. `Deliver` frames are exempt: they can exceed the negotiated `frame_max`.
 pub(crate) const MAX_FRAME_BYTES: usize = 1 << 20;
-/// What is read at a time, at least.
+/// The least free space for one read from the socket, in bytes.
 const READ_BYTES: usize = 64 << 10;
 /// The length of the size prefix of a frame.
 pub(crate) const SIZE_BYTES: usize = 4;
@@ -25,11 +23,11 @@ pub(crate) const MAX_HELD_BYTES: usize = SIZE_BYTES + MAX_FRAME_BYTES + READ_BYT
 #[derive(Default)]
 pub(crate) struct ReadBuffer {
     bytes: Vec<u8>,
-    /// Where the current frame or piece starts in them.
+    /// Where the current frame or piece starts in `bytes`.
     start: usize,
-    /// Where it ends.
+    /// Where the current frame or piece ends in `bytes`.
     end: usize,
-    /// Bytes of the same frame that are still to come behind it.
+    /// How many bytes of the current `Deliver` frame follow `end`. They may not have arrived yet.
     unread: usize,
 }
 
@@ -47,11 +45,11 @@ impl ReadBuffer {
         &mut self.bytes
     }
 
-    /// Moves past the current frame. Returns whether another frame, or a delivery's header, is
-    /// complete.
+    /// Moves past the current frame. Returns whether the next frame has arrived; for a `Deliver`
+    /// frame, the part up to the end of the chunk's header is enough.
     ///
     /// # Errors
-    /// If the frame is larger than any that is read.
+    /// If the next frame is larger than [`MAX_FRAME_BYTES`].
     pub(crate) fn advance(&mut self) -> Result<bool> {
         self.start = self.end;
         if !self.skip(&mut { self.unread })? {
@@ -82,7 +80,7 @@ impl ReadBuffer {
         Ok(true)
     }
 
-    /// Returns whether it is skipping the rest of an unwanted delivery.
+    /// Returns whether the rest of an unwanted `Deliver` frame is still being skipped.
     pub(crate) fn is_skipping(&self) -> bool {
         self.unread > 0
     }
@@ -97,11 +95,11 @@ impl ReadBuffer {
         &self.bytes[self.start..self.end]
     }
 
-    /// Moves to the next piece of the delivery; see [`current`](Self::current). Returns whether
-    /// that piece has arrived.
+    /// Makes the next `bytes` bytes of the `Deliver` frame the [`current`](Self::current) piece.
+    /// Returns `false` if they have not all arrived yet.
     ///
     /// # Errors
-    /// If the frame ends before.
+    /// If the frame has fewer bytes left.
     pub(crate) fn advance_piece(&mut self, bytes: usize) -> Result<bool> {
         self.start = self.end;
         if self.unread < bytes {
@@ -115,11 +113,11 @@ impl ReadBuffer {
         Ok(true)
     }
 
-    /// Skips up to `bytes` bytes of the delivery, and subtracts them from `bytes`. Returns whether
-    /// all were skipped.
+    /// Skips as many of the next `bytes` bytes of the `Deliver` frame as have arrived, and
+    /// subtracts their number from `bytes`. Returns whether all were skipped.
     ///
     /// # Errors
-    /// If the frame ends before.
+    /// If the frame has fewer bytes left.
     pub(crate) fn skip(&mut self, bytes: &mut usize) -> Result<bool> {
         if self.unread < *bytes {
             return Err(protocol_error());
@@ -132,7 +130,7 @@ impl ReadBuffer {
         Ok(*bytes == 0)
     }
 
-    /// Returns its memory use in bytes.
+    /// Returns the buffer's memory use in bytes.
     #[cfg(test)]
     pub(crate) fn held(&self) -> usize {
         self.bytes.capacity()

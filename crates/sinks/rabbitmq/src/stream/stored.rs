@@ -1,9 +1,7 @@
-//! Which events a stream has already, as far as they are remembered.
+//! Remembers the ids of the latest events in each stream, so that they are not published again.
 //!
-//! What lives here: the ids of what this process stored and of what it read back, and how far it
-//! read. What does not: reading itself (`producer.rs`).
-//! Invariant: an id is known only once its message is stored. What was read of a stream is known
-//! without a gap from where reading began, so that a later reader goes on where that ended.
+//! Invariant: an id is remembered only after its message is stored. Each read of a stream continues
+//! at the offset where the previous read ended, unless that is too far back to remember.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,22 +9,22 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use uuid::Uuid;
 
-/// Ids that are remembered of a stream: eight times what a partition may have confirmed beyond its
-/// checkpoint. There is room for so many that were read, and so many that this process stored.
+/// How many ids are remembered for one stream: eight times what a partition may have confirmed
+/// beyond its checkpoint. The limit applies separately to ids that were read and that were
+/// published.
 pub(crate) const IDS_PER_STREAM: usize = 8 << 16;
-/// Ids that are remembered of all streams of a sink together: of more than eight each has less.
+/// How many ids are remembered for all streams of a sink. More than eight streams get less each.
 pub(crate) const IDS_PER_SINK: usize = 8 * IDS_PER_STREAM;
-/// What an id takes, in bytes, in a set that has twice the places, of 17 bytes, and in a queue.
+/// The memory for one id, in bytes: two 17-byte slots of a hash set, and 16 bytes in a queue.
 const ID_BYTES: usize = 2 * 17 + 16;
-/// Most memory for what is known of a sink's streams, in bytes: ids that were read, and as many
-/// that
-/// were stored.
+/// The most memory for a sink's ids, in bytes: those that were read, and as many that were
+/// published.
 pub(crate) const MAX_MEMORY_BYTES: usize = 2 * IDS_PER_SINK * ID_BYTES;
 const _: () = assert!(MAX_MEMORY_BYTES == 400 << 20, "as the documents say");
 
-/// Returns how far back a stream is read: half of the remembered ids. That is four times what a
-/// partition may have confirmed beyond its checkpoint, because other partitions' messages lie
-/// between.
+/// Returns how many messages before a stream's end a read starts at most: half of the remembered
+/// ids. At full capacity that is four times what a partition may have confirmed beyond its
+/// checkpoint, because other partitions' messages lie between.
 fn count_read_back(capacity: usize) -> u64 {
     u64::try_from(capacity / 2).unwrap_or(u64::MAX)
 }
@@ -39,18 +37,18 @@ struct RecentIds {
 }
 
 impl RecentIds {
-    /// Adds an id, and forgets the oldest if there are more than `most`.
+    /// Adds an id, and forgets the oldest if there would be more than `capacity`.
     fn add(&mut self, id: u128, capacity: usize) {
         if self.all.contains(&id) {
             return;
         }
-        // Before there is one more: neither grows beyond its bound.
+        // Forget before inserting, so that neither collection grows beyond the capacity.
         self.forget(capacity.saturating_sub(1));
         self.all.insert(id);
         self.order.push_back(id);
     }
 
-    /// Forgets the oldest ids until `most` are left.
+    /// Forgets the oldest ids until at most `capacity` are left.
     fn forget(&mut self, capacity: usize) {
         while self.order.len() > capacity
             && let Some(oldest) = self.order.pop_front()
@@ -59,7 +57,7 @@ impl RecentIds {
         }
     }
 
-    /// Keeps `most` ids and frees the memory of the others.
+    /// Keeps the newest `capacity` ids, and frees the memory of the others.
     fn shrink(&mut self, capacity: usize) {
         self.forget(capacity);
         self.order.shrink_to(capacity);
@@ -67,13 +65,13 @@ impl RecentIds {
     }
 }
 
-/// The known ids of one stream. Ids that this process stored are kept apart from ids that it read,
-/// because it reads its own ids long after storing them.
+/// The known ids of one stream. Ids that this process published are kept apart from ids that it
+/// read, because it reads its own ids long after publishing them.
 #[derive(Default)]
 struct StreamIds {
     own: RecentIds,
     read: RecentIds,
-    /// Offset behind what was read.
+    /// The offset after the last chunk that was read.
     read_offset: u64,
 }
 
@@ -82,7 +80,7 @@ pub(crate) struct StoredIds {
     /// How many ids of each stream are remembered.
     capacity: AtomicUsize,
     streams: Mutex<HashMap<String, StreamIds>>,
-    /// Held by whoever reads a stream.
+    /// One lock for each stream, which a producer holds while it reads that stream.
     read_locks: Mutex<HashMap<String, ReadLock>>,
 }
 
@@ -98,7 +96,7 @@ impl Default for StoredIds {
 impl StoredIds {
     /// Sets the streams, which share the capacity, and forgets all other streams.
     pub(crate) fn set_streams(&self, streams: &[String]) {
-        // Collections grow by doubling.
+        // Round down to a power of two, because the collections grow by doubling.
         let share = (IDS_PER_SINK / streams.len().max(1)).clamp(1, IDS_PER_STREAM);
         let each = 1 << share.ilog2();
         let mut known = self.lock_streams();
@@ -127,7 +125,7 @@ impl StoredIds {
         action(known.entry(stream.to_owned()).or_default())
     }
 
-    /// Returns whether the stream has the event.
+    /// Returns whether the event is known to be in the stream.
     pub(crate) fn has(&self, stream: &str, id: &Uuid) -> bool {
         let id = id.as_u128();
         self.with_stream(stream, |known| {
@@ -135,7 +133,7 @@ impl StoredIds {
         })
     }
 
-    /// Returns whether the event was read, whoever stored it.
+    /// Returns whether the event was seen while reading the stream, whoever published it.
     pub(crate) fn has_read(&self, stream: &str, id: &Uuid) -> bool {
         self.with_stream(stream, |known| known.read.all.contains(&id.as_u128()))
     }
@@ -152,24 +150,26 @@ impl StoredIds {
         self.with_stream(stream, |known| known.own.add(id.as_u128(), capacity));
     }
 
-    /// Returns how far a stream has been read. Call it before querying the stream's end.
+    /// Returns the offset up to which a stream has been read. Call it before querying the stream's
+    /// end.
     pub(crate) fn read_offset(&self, stream: &str) -> u64 {
         self.with_stream(stream, |known| known.read_offset)
     }
 
-    /// Returns where to continue reading a stream. `before` is how far it had been read when its
-    /// end was queried; other tasks may have read beyond that end since.
+    /// Returns the offset at which to continue reading a stream that ends at `end`.
+    /// `earlier_offset` is the read offset from before `end` was queried; other tasks may have read
+    /// beyond `end` since.
     pub(crate) fn choose_start_offset(&self, stream: &str, earlier_offset: u64, end: u64) -> u64 {
         self.with_stream(stream, |known| {
             if earlier_offset > end {
-                // It is shorter than what was read of it: it was deleted and made anew.
+                // The stream is shorter than what was read of it, so it was deleted and recreated.
                 *known = StreamIds::default();
             }
             known.read_offset.max(end.saturating_sub(count_read_back(self.capacity())))
         })
     }
 
-    /// Records the ids that were read, up to an offset.
+    /// Records the ids of a chunk that was read, and `end`, the offset after that chunk.
     pub(crate) fn record_read(&self, stream: &str, end: u64, ids: impl Iterator<Item = Uuid>) {
         let capacity = self.capacity();
         self.with_stream(stream, |known| {
@@ -190,13 +190,13 @@ mod tests {
 
     const READ_BACK: u64 = 4 << 16;
 
-    /// What ids take, by what the collections say of themselves.
+    /// Returns the memory of all remembered ids, from the capacities of the collections.
     fn bytes(stored_ids: &StoredIds) -> usize {
         let of = |ids: &RecentIds| ids.order.capacity() * 16 + ids.all.capacity() * 8 / 7 * 17;
         stored_ids.lock_streams().values().map(|known| of(&known.own) + of(&known.read)).sum()
     }
 
-    /// However many streams a super stream has, and however full: the bound is of all together.
+    /// The limit holds for all streams together, however many a super stream has.
     #[test]
     #[ignore = "slow"]
     fn all_streams_together_stay_below_the_bound() {
@@ -216,7 +216,7 @@ mod tests {
             let [first, last] = [0, most - 1].map(Uuid::from_u128);
             assert!(!stored_ids.has("s-0", &first) && stored_ids.has("s-0", &last));
         }
-        // So no stream is read from further back than it is remembered.
+        // A stream is not read from further back than its share of ids can be remembered.
         assert_eq!(stored_ids.choose_start_offset("s-0", 0, 1 << 40), (1 << 40) - (16_384 / 2));
         stored_ids.set_streams(&["t".to_owned()]);
         assert_eq!(bytes(&stored_ids), 0, "nothing is known of streams that are none any more");
@@ -259,7 +259,7 @@ mod tests {
         );
         assert_eq!(stored_ids.choose_start_offset("s", 80, 80 + READ_BACK + 3), 83);
         stored_ids.add("s", &Uuid::nil());
-        // Another read on after this one's end was asked for: nothing is wrong with the stream.
+        // Another task read on after this task had queried the end. The stream is unchanged.
         assert_eq!(stored_ids.choose_start_offset("s", 60, 70), 80);
         assert!(stored_ids.has("s", &Uuid::nil()));
         assert_eq!(

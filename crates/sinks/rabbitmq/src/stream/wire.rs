@@ -1,9 +1,7 @@
-//! RabbitMQ's stream protocol, version 1: the frames that a producer needs.
+//! Writes and parses the frames of RabbitMQ's stream protocol (version 1) that a producer needs.
 //!
-//! What lives here: writing requests and reading frames. What does not: sockets (`connect.rs`), and
-//! what stands in a message (`encode.rs`) or a chunk (`chunk.rs`).
-//! Invariant: bytes from outside are read by `Input` alone, which never reads past their end and
-//! takes no room for what is not there.
+//! Invariant: only `Input` reads the server's bytes. It never reads past their end, and allocates
+//! nothing for items that a frame declares but does not contain.
 //!
 //! The official `rabbitmq-stream-client` 0.11.0 does not fit. It counts ids itself, panics on an
 //! unknown confirmation, and always waits one second for one. It owns its sockets, so the sink
@@ -11,12 +9,11 @@
 
 use bytes::{BufMut, BytesMut};
 
-/// Bytes of a chunk's head.
 pub(crate) const CHUNK_HEADER_BYTES: usize = 48;
 
-/// Version of every command that is sent.
+/// The version of every command that the sink sends.
 const VERSION: u16 = 1;
-/// A response has its request's key with this bit.
+/// The key of a response is the key of its request with this bit set.
 const RESPONSE: u16 = 0x8000;
 const DECLARE_PUBLISHER: u16 = 0x01;
 const PUBLISH: u16 = 0x02;
@@ -38,12 +35,12 @@ const OPEN: u16 = 0x15;
 const CLOSE: u16 = 0x16;
 const PARTITIONS: u16 = 0x19;
 
-/// What a frame with one message has beside it: size, key, version, publisher, count, id, length.
+/// The bytes of a `Publish` frame before its messages: size, key, version, publisher id and count.
 pub(crate) const PUBLISH_OVERHEAD: usize = 4 + 2 + 2 + 1 + 4;
-/// What each message has beside its bytes: its publishing id and its length.
+/// The bytes before each message in a `Publish` frame: its publishing id and its length.
 pub(crate) const MESSAGE_OVERHEAD: usize = 8 + 4;
 
-/// The server's answer to a request: [`OK`] or what is wrong.
+/// The response code of a request: [`OK`], or the reason for a refusal.
 pub(crate) type Code = u16;
 pub(crate) const OK: Code = 0x01;
 pub(crate) const NO_STREAM: Code = 0x02;
@@ -56,7 +53,7 @@ pub(crate) const FRAME_TOO_LARGE: Code = 0x0e;
 pub(crate) const ACCESS_REFUSED: Code = 0x10;
 pub(crate) const NO_PUBLISHER: Code = 0x12;
 
-/// What a client asks for. The server's response repeats its number.
+/// A command that the server answers with a response of the same correlation id.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Request<'a> {
     PeerProperties { name: &'a str },
@@ -77,12 +74,12 @@ pub(crate) enum Request<'a> {
 pub(crate) enum StartOffset {
     /// At the last chunk. RabbitMQ 3.10 has no other way to find a stream's end.
     Last,
-    /// At the chunk with this offset, or the first that is left behind it.
+    /// At the chunk that contains this offset, or at the oldest chunk if retention has removed it.
     Offset(u64),
 }
 
 impl Request<'_> {
-    /// Writes the frame.
+    /// Writes the request as a frame.
     pub(crate) fn write(self, correlation_id: u32, into: &mut BytesMut) {
         let start = begin_frame(into, self.key());
         into.put_u32(correlation_id);
@@ -185,7 +182,7 @@ pub(crate) fn write_heartbeat(into: &mut BytesMut) {
     end_frame(into, start);
 }
 
-/// Answers what the server proposed for the connection.
+/// Writes the reply to the server's `Tune` frame, with the values that the sink has chosen.
 pub(crate) fn write_tune(into: &mut BytesMut, frame_max: u32, heartbeat_s: u32) {
     let start = begin_frame(into, TUNE);
     into.put_u32(frame_max);
@@ -217,10 +214,10 @@ fn write_text(into: &mut BytesMut, text: &str) {
     into.put_slice(text.as_bytes());
 }
 
-/// What the server sends.
+/// A frame that the server sends.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Frame<'a> {
-    /// To the request of that number; what follows the code is left to be read.
+    /// The response to a request. `rest` is what follows the response code.
     Response {
         correlation_id: u32,
         code: Code,
@@ -232,21 +229,22 @@ pub(crate) enum Frame<'a> {
     },
     PublishConfirm(Vec<u64>),
     PublishError(Vec<(u64, Code)>),
-    /// A chunk, of which the rest follows its head.
+    /// The start of a chunk. The entries after its header are read separately.
     Deliver {
         subscription: u8,
         header: &'a [u8],
     },
-    /// A stream is not to be had any more as it was.
+    /// A stream that this connection uses was deleted or has a new leader.
     MetadataUpdate,
     Close {
         reason: String,
     },
-    /// Something that is no concern of a producer.
+    /// A frame that a producer can ignore, such as a heartbeat.
     Other,
 }
 
-/// Returns the bytes up to the end of the chunk header, if this frame is a delivery.
+/// Returns the size of a `Deliver` frame from its key to the end of its chunk's header, or `None`
+/// for any other frame.
 pub(crate) fn delivery_header_bytes(key: u16, version: u16) -> Option<usize> {
     let before = if version > 1 { 2 + 2 + 1 + 8 } else { 2 + 2 + 1 };
     (key == DELIVER).then_some(before + CHUNK_HEADER_BYTES)
@@ -272,7 +270,7 @@ pub(crate) fn read(frame: &[u8]) -> Option<Frame<'_>> {
         }
         DELIVER => {
             let subscription = input.u8()?;
-            // The second version says first which chunk is committed.
+            // Version 2 of `Deliver` has the id of the committed chunk before the header.
             if version > 1 {
                 input.u64()?;
             }
@@ -285,11 +283,11 @@ pub(crate) fn read(frame: &[u8]) -> Option<Frame<'_>> {
             Frame::Close { reason: input.text()?.to_owned() }
         }
         key if key == RESPONSE | CREDIT => Frame::Other,
-        // It has a code for each stream instead.
+        // A `Metadata` response has no code of its own, but one for each stream.
         key if key == RESPONSE | METADATA => {
             Frame::Response { correlation_id: input.u32()?, code: OK, rest: input }
         }
-        // Version 3.10 answers this one without the bit of a response.
+        // RabbitMQ 3.10 answers `Partitions` without the response bit in the key.
         key if key == PARTITIONS || key & RESPONSE != 0 => {
             Frame::Response { correlation_id: input.u32()?, code: input.u16()?, rest: input }
         }
@@ -297,7 +295,7 @@ pub(crate) fn read(frame: &[u8]) -> Option<Frame<'_>> {
     })
 }
 
-/// A node of a cluster, by the host and port that it tells clients.
+/// The host and the port that a node of a cluster advertises to clients.
 pub(crate) type Node = (String, u32);
 
 /// Parses the node's own address from its answer to `Open`.
@@ -334,7 +332,7 @@ pub(crate) fn parse_leader(input: &mut Input<'_>) -> Option<Result<Node, Code>> 
     Some(leader.map(|(_, node)| node).ok_or(NOT_AVAILABLE))
 }
 
-/// Bytes from outside that are still to be read.
+/// A cursor over bytes from the server. Each method returns `None` if too few are left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Input<'a>(pub(crate) &'a [u8]);
 
@@ -413,7 +411,7 @@ mod tests {
                 assert_eq!(read(&frame[..end]), None, "{end}");
             }
         }
-        // One that claims to have more than there can be takes no room for it.
+        // A frame that declares more ids than it has must not cause an allocation for them.
         assert_eq!(read(b"\0\x03\0\x01\x01\xff\xff\xff\xff"), None);
         assert_eq!(read(b"\0\x17\0\x01"), Some(Frame::Other), "a heartbeat");
         assert_eq!(read(b"\x7f\0\0\x01"), Some(Frame::Other));

@@ -1,9 +1,6 @@
-//! What the sink makes of refusals, limits, logins and silence, on the server that tests share.
+//! Full queues, limits, logins and silent connections, on the server that tests share.
 //!
-//! What lives here: full queues, limits, logins, a connection on which nothing comes back. What
-//! does not: what disturbs the server itself (`trouble.rs`), and breaks in the middle of an event,
-//! which the suite has.
-//! Invariant: nothing counts as sent that is not in the queue.
+//! Invariant: an event is confirmed only if it is in the queue.
 
 use std::io::Write;
 use std::sync::{Arc, Mutex};

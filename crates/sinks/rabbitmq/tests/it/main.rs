@@ -1,7 +1,5 @@
 //! The RabbitMQ sink against a real server.
 //!
-//! What lives here: what the tests share. What does not: tables of one file, which are tested
-//! beside it.
 //! Invariant: every test has an exchange and a queue of its own, and reads what arrived from the
 //! queue. Only a test that disturbs the server has a server of its own.
 

@@ -1,8 +1,6 @@
-//! What becomes of events that the broker takes to no queue, and of exchanges and queues.
+//! Returned messages, missing exchanges, and declaring exchanges and queues.
 //!
-//! What lives here: returned messages, missing exchanges, declarations. What does not: what queues
-//! and connections do in trouble.
-//! Invariant: nothing counts as sent that is in no queue.
+//! Invariant: an event is confirmed only if it is in a queue.
 
 use postrider_conformance::samples::{key, record};
 use postrider_core::{ErrorKind, EventType, NewEvent, Outcome, Record, Sink, Topic};

@@ -1,6 +1,5 @@
 //! The shared sink suite, against a real server.
 //!
-//! What lives here: the harness. What does not: behaviours.
 //! Invariant: what was delivered is read from the server's queue.
 
 use std::sync::Arc;

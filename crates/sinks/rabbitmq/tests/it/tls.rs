@@ -1,8 +1,6 @@
-//! Certificates on both sides, and logging in by one.
+//! TLS with certificates on both sides, and logging in with the client certificate.
 //!
-//! What lives here: TLS against a server that wants a client's certificate. What does not: plain
-//! logins (`failures.rs`).
-//! Invariant: no connection is made to a server whose certificate is not by a known authority.
+//! Invariant: the sink does not connect to a server whose certificate has an unknown authority.
 
 use postrider_core::{ErrorKind, Secret};
 use postrider_servers::rabbitmq::Tls;

@@ -1,8 +1,6 @@
-//! What becomes of events while the server itself is in trouble; each test has one of its own.
+//! Restarts, alarms, and the server's own limits and permissions; each test has its own server.
 //!
-//! What lives here: restarts, alarms, the server's own limits and permissions. What does not: what
-//! leaves a server as it was (`failures.rs`).
-//! Invariant: nothing counts as sent that is not in the queue.
+//! Invariant: an event is confirmed only if it is in the queue.
 
 use std::time::Duration;
 

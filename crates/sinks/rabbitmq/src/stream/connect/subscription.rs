@@ -1,7 +1,5 @@
-//! Reads a stream over a connection.
+//! Subscribes to a stream, and reads the message ids of its chunks.
 //!
-//! What lives here: subscribing, and reading the message ids of each chunk. What does not: the
-//! connection itself (`../connect.rs`), and the layout of a chunk (`../chunk.rs`).
 //! Invariant: a chunk is read in pieces and is never held in memory as a whole.
 
 use std::sync::atomic::Ordering;
@@ -17,7 +15,7 @@ use crate::stream::error::{self, RequestError, protocol_error};
 use crate::stream::message_id::{MAX_BYTES_TO_ID, parse_message_id};
 use crate::stream::wire::{self, Frame, Request, StartOffset};
 
-/// Chunks that the server may send ahead of being read.
+/// How many chunks the server may send before the sink has read them.
 const CREDIT: u16 = 4;
 /// A stream that sends nothing for this long counts as empty; the protocol has no other signal.
 const EMPTY_STREAM_WAIT: Duration = Duration::from_secs(1);
@@ -30,7 +28,7 @@ impl Connection {
         from: StartOffset,
     ) -> Result<(), RequestError> {
         self.has_subscribed.store(true, Ordering::Relaxed);
-        // Under a number that no other has: what still comes of an earlier one is passed.
+        // A new subscription id lets late chunks of an earlier subscription be skipped.
         self.subscription_id = self.subscription_id.wrapping_add(1);
         self.has_delivery = false;
         let subscription = self.subscription_id;
@@ -96,8 +94,8 @@ impl Connection {
         self.fill().await
     }
 
-    /// Returns whether a stream has messages. A slow server does not make it look empty: it sends
-    /// the chunk before it answers the next request.
+    /// Returns whether a stream has messages. A slow server does not make the stream look empty,
+    /// because the server sends the chunk before it responds to `Unsubscribe`.
     pub(crate) async fn has_messages(&mut self, stream: &str) -> Result<bool, RequestError> {
         self.subscribe(stream, StartOffset::Last).await?;
         if let Ok(read) = timeout(EMPTY_STREAM_WAIT.min(self.timeout / 3), self.read_chunk()).await
@@ -108,7 +106,7 @@ impl Connection {
         Ok(self.has_delivery)
     }
 
-    /// Ends reading.
+    /// Ends the current subscription.
     pub(crate) async fn unsubscribe(&mut self) -> Result<(), RequestError> {
         let request = Request::Unsubscribe { subscription: self.subscription_id };
         self.request(request, |_| Some(())).await?.map_err(RequestError::Refused)

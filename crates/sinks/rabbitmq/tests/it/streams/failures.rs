@@ -1,8 +1,6 @@
-//! What the sink makes of refusals and limits, on the server that tests share.
+//! Logins, missing streams, oversized events and super streams, on the server that tests share.
 //!
-//! What lives here: logins, missing streams, events that are too large, super streams. What does
-//! not: what disturbs the server itself (`trouble.rs`).
-//! Invariant: nothing counts as stored that is not in the stream.
+//! Invariant: an event is confirmed only if it is in the stream.
 
 use std::time::Duration;
 

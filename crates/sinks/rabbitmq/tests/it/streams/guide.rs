@@ -1,8 +1,6 @@
-//! The reader of the guide, run as it is printed there.
+//! Runs the guide's Python consumer, as it is printed there, against the real sink and server.
 //!
-//! What lives here: docs/sinks/rabbitmq.md's program for streams against the real sink and server.
-//! What does not: its consumer of queues.
-//! Invariant: the program uses the client that people use, unchanged.
+//! Invariant: the consumer uses the usual client library, unchanged.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};

@@ -1,9 +1,7 @@
-//! Connections that nobody uses, that fell silent, and how many there are.
+//! Heartbeats on idle and silent connections, and the limit on connections.
 //!
-//! What lives here: heartbeats, and the bound of connections. What does not: what becomes of events
-//! that were under way (`once.rs`).
-//! Invariant: a connection that lives is kept, one that is dead is noticed in bounded time, and
-//! there are never more than the sink may have.
+//! Invariant: a live connection is kept, a dead one is noticed in bounded time, and the sink never
+//! exceeds its limit.
 
 use std::time::Duration;
 

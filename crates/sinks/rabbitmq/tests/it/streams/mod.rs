@@ -1,8 +1,7 @@
-//! The sink of streams against a real server.
+//! The stream sink against a real server.
 //!
-//! What lives here: what its tests share. What does not: queues, whose tests stand beside it.
-//! Invariant: every test has a stream of its own and reads it over AMQP 0-9-1, by another client
-//! than the one that is tested.
+//! Invariant: every test has a stream of its own, and reads it over AMQP 0-9-1 with an independent
+//! client.
 
 mod bounds;
 mod failures;

@@ -1,9 +1,7 @@
-//! That a stream has each event once, and all of them: what publishing ids are for.
+//! A stream stores each event once, despite requeues, crashes, lost confirmations and takeovers.
 //!
-//! What lives here: late rows, requeues, recoveries, crashes, lost answers, late bytes, take-overs.
-//! What does not: refusals (`failures.rs`), servers in trouble (`trouble.rs`).
-//! Invariant: a second sink of the same settings is another process's, which knows nothing but what
-//! the server tells it.
+//! Invariant: a second sink with the same settings stands for another process, which knows only
+//! what the server reports.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;

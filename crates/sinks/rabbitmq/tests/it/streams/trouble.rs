@@ -1,8 +1,7 @@
-//! What becomes of events while the server itself is in trouble; each test has one of its own.
+//! Restarts, crashes, alarms, and the server's limits and permissions; each test has its own
+//! server.
 //!
-//! What lives here: restarts, crashes, alarms, the server's own limits and permissions. What does
-//! not: what leaves a server as it was (`failures.rs`).
-//! Invariant: nothing counts as stored that is not in the stream, and nothing is stored twice.
+//! Invariant: an event is confirmed only if it is in the stream, and no event is stored twice.
 
 use std::time::Duration;
 
