@@ -1,7 +1,7 @@
-//! Tokens for SASL/OAUTHBEARER.
+//! Supplies librdkafka with tokens for SASL/OAUTHBEARER.
 //!
-//! Invariant: librdkafka's request for a token never waits. The thread that asks also reports
-//! confirmations, and after a failure the library would not ask again for ten seconds.
+//! Invariant: librdkafka's request for a token never waits. The thread that asks also delivers the
+//! delivery reports, and after a failure the library would not ask again for ten seconds.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
@@ -11,8 +11,8 @@ use postrider_transport::{AccessToken, Credential};
 use rdkafka::client::OAuthToken;
 use tokio::task::JoinSet;
 
-/// The life that the library is given for every token. It only decides when the library asks
-/// again, which is the one way to hand it a new token.
+/// The lifetime that librdkafka is given for every token. It only decides when the library asks for
+/// a token again, which is the one way to hand it a new token.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(2);
 
 /// Keeps the sink's token current. Clients log in again even while no event is sent.
@@ -63,7 +63,7 @@ impl Bearer {
         let newest = self.credential.last_token()?;
         let token = newest.secret().expose().to_owned();
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(newest);
-        // The library compares it with the wall clock.
+        // The library compares the expiry with the wall clock.
         let lifetime_ms =
             (UNIX_EPOCH.elapsed().ok()? + TOKEN_LIFETIME).as_millis().try_into().ok()?;
         Some(OAuthToken { token, principal_name: "postrider".to_owned(), lifetime_ms })

@@ -1,8 +1,5 @@
 //! The settings of `kind = "kafka"` in a `[[sink]]` table.
 //!
-//! What lives here: the keys, their defaults and limits. What does not: fetching secrets, as `env:`
-//! and `file:` texts are replaced before they come here; what may be set of the client library
-//! (`overrides.rs`).
 //! Invariant: every text that may be secret becomes a `Secret` while it is read.
 
 use std::collections::BTreeMap;
@@ -20,15 +17,15 @@ use crate::overrides;
 /// The longest `transactions` name. With a partition's name it stays far below Kafka's limit.
 const MAX_TRANSACTIONS_BYTES: usize = 200;
 
-/// Which time a record carries.
+/// Which timestamp a record carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RecordTime {
-    /// When it is sent. A broker deletes records by their time: an event that is older than the
-    /// topic's retention would be deleted as soon as it arrives.
+    /// The time of sending. A broker deletes records by their timestamp, so with the time of
+    /// appending, an event older than the topic's retention would be deleted as soon as it arrives.
     #[default]
     Sent,
-    /// When the event was appended.
+    /// The time at which the event was appended.
     Appended,
 }
 
@@ -38,12 +35,12 @@ choices!(RecordTime { Sent = "sent", Appended = "appended" });
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Sasl {
-    /// The password as it is.
+    /// PLAIN, which sends the password itself.
     Plain,
-    /// A proof of the password.
+    /// SCRAM with SHA-256, which sends only a proof of the password.
     #[serde(rename = "scram-sha-256")]
     ScramSha256,
-    /// A proof of the password, by the longer hash.
+    /// SCRAM with SHA-512, which sends only a proof of the password.
     #[serde(rename = "scram-sha-512")]
     ScramSha512,
 }
@@ -123,14 +120,14 @@ impl KafkaConfig {
         let login = [self.sasl.is_some(), self.user.is_some(), self.password.is_some()];
         self.login.check()?;
         if self.login.has_token() && login.contains(&true) {
-            return Err(Error::permanent(
-                "auth: a token logs in with OAUTHBEARER; remove sasl, user and password",
-            ));
+            return Err(Error::permanent("auth: a token logs in with OAUTHBEARER")
+                .with_remedy("remove sasl, user and password")
+                .with_key("auth"));
         }
         if login.contains(&true) && login.contains(&false) {
-            return Err(Error::permanent(
-                "sasl, user and password must be set together; set all three or none",
-            ));
+            return Err(Error::permanent("sasl, user and password must be set together")
+                .with_remedy("set all three or none")
+                .with_key("sasl"));
         }
         self.tls.check()?;
         if let Some(name) = &self.transactions {
@@ -139,11 +136,13 @@ impl KafkaConfig {
                 return Err(Error::permanent(format!(
                     "transactions: use a name of 1 to {MAX_TRANSACTIONS_BYTES} bytes that no \
                      other sink on these brokers uses"
-                )));
+                ))
+                .with_key("transactions"));
             }
         }
         if let Some(why) = find_topic_name_problem(&self.transactions_topic) {
-            return Err(Error::permanent(format!("transactions_topic: {why}")));
+            return Err(Error::permanent(format!("transactions_topic: {why}"))
+                .with_key("transactions_topic"));
         }
         overrides::check(&self.librdkafka, to_millis(self.timeout))
     }

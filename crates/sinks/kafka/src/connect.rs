@@ -1,8 +1,8 @@
-//! One producer, and its end.
+//! Wraps one librdkafka producer: its callbacks, the topics that it knows, and its retirement.
 //!
-//! Invariant: a link that is retired takes no new event, and nothing of what it holds is sent
-//! later, when its events may have been sent by others. What is on its way already has as long for
-//! its answer as the client waits before it would send it again (`ANSWERED_WITHIN`).
+//! Invariant: a retired producer takes no new event, and sends none of its queued records later,
+//! because another producer may have sent newer events by then. Requests that are already in flight
+//! get `PURGE_DELAY` for their responses, which is less than the client's retry backoff.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,21 +27,21 @@ use crate::login::{BatchMode, Credentials, Login};
 use crate::overrides::RETRY_BACKOFF_MS;
 use crate::reports::{DeliveryReport, SendResult, Ticket};
 
-/// How long a retired producer's requests may wait for their answers. The client retries none of
-/// them in this time: see `overrides::RETRY_BACKOFF_MS`, less a fifth for jitter.
+/// How long a retired producer's requests may wait for their responses before they are purged. The
+/// client retries none of them in this time: see `RETRY_BACKOFF_MS`, less a fifth for jitter.
 const PURGE_DELAY: Duration = Duration::from_millis(100);
 const _: () = assert!(
     PURGE_DELAY.as_millis() * 5 < RETRY_BACKOFF_MS as u128 * 4,
     "nothing is sent again by then"
 );
-/// So much of a token identifies it in a text, and also the earlier tokens of its issuer.
+/// This many first characters identify a token in a log text, and also its issuer's earlier tokens.
 const TOKEN_START_CHARS: usize = 10;
-/// Most topics that a link remembers to exist.
+/// The most topics that a producer remembers as existing.
 const MAX_KNOWN_TOPICS: usize = 4_096;
-/// The offset of a record that no answer has named (`RD_KAFKA_OFFSET_INVALID`).
+/// The offset in a delivery report if no broker has named one (`RD_KAFKA_OFFSET_INVALID`).
 const NO_OFFSET: i64 = -1001;
 
-/// Where a record's result is sent.
+/// Where a record's delivery report goes: to one waiting caller, or to the queue of a call or run.
 pub(crate) enum ReportTarget {
     Oneshot(oneshot::Sender<SendResult>),
     Queue(Ticket),
@@ -50,7 +50,7 @@ pub(crate) enum ReportTarget {
 impl ReportTarget {
     fn reply(self, result: SendResult, partition: Option<i32>) {
         match self {
-            // Nobody may wait any more.
+            // The caller may have stopped waiting.
             Self::Oneshot(target) => drop(target.send(result)),
             Self::Queue(mut ticket) => {
                 ticket.report =
@@ -59,7 +59,7 @@ impl ReportTarget {
         }
     }
 
-    /// Drops the sender without sending a result.
+    /// Prevents the delivery report for a record that the client did not enqueue.
     fn disarm(&mut self) {
         if let Self::Queue(ticket) = self {
             ticket.report = None;
@@ -70,13 +70,13 @@ impl ReportTarget {
 /// A record to hand to the client.
 pub(crate) struct OutgoingRecord<'a> {
     pub(crate) topic: &'a str,
-    /// The one that the key says if not given.
+    /// `None` lets the client's partitioner choose by the key.
     pub(crate) partition: Option<i32>,
     pub(crate) key: &'a str,
     /// `None` is a tombstone.
     pub(crate) value: Option<&'a [u8]>,
     pub(crate) headers: OwnedHeaders,
-    /// In milliseconds; the time of sending if not given.
+    /// The record's timestamp in Unix milliseconds. `None` means the time of sending.
     pub(crate) time_ms: Option<i64>,
 }
 
@@ -84,7 +84,7 @@ pub(crate) struct OutgoingRecord<'a> {
 #[derive(Default)]
 pub(crate) struct ClientListener {
     health: Mutex<ClientHealth>,
-    /// Whether `health` may hold something. It saves each confirmation the lock.
+    /// Whether `health` may hold an error. It saves each successful delivery report the lock.
     has_error: AtomicBool,
     bearer: Option<Bearer>,
 }
@@ -93,7 +93,7 @@ pub(crate) struct ClientListener {
 struct ClientHealth {
     /// Whether no broker can be reached now.
     all_down: bool,
-    /// The client's last complaint since something was confirmed.
+    /// The client's last error since a record was confirmed.
     text: Option<String>,
 }
 
@@ -107,7 +107,8 @@ impl ClientListener {
         self.bearer.as_ref().is_some_and(|bearer| bearer.current().is_none())
     }
 
-    /// A broker's refusal may repeat the token, and the library may have cut it short.
+    /// Removes the token from a text of the client. A broker's refusal may repeat the token, and
+    /// the library may have cut it short.
     fn hide_token(&self, text: &str) -> String {
         let Some(token) = self.bearer.as_ref().and_then(Bearer::current) else {
             return text.to_owned();
@@ -162,7 +163,7 @@ impl ClientContext for ClientListener {
         self.has_error.store(true, Ordering::Release);
         if code == Some(RDKafkaErrorCode::AllBrokersDown) {
             health.all_down = true;
-            // What was said before tells why.
+            // Keep the earlier error, because it says why the brokers are down.
             if health.text.is_some() {
                 return;
             }
@@ -176,8 +177,9 @@ impl ProducerContext for ClientListener {
 
     fn delivery(&self, result: &DeliveryResult<'_>, target: Self::DeliveryOpaque) {
         let answer = match result {
-            // The client confirms a failed request if the next one succeeds. That is wrong if the
-            // broker had no state for this producer, and so accepted any sequence number.
+            // The client confirms a failed request, without an offset, if the next one succeeds.
+            // That is wrong if the broker had no state for this producer, and so accepted any
+            // sequence number.
             Ok(record) if record.offset() == NO_OFFSET => Err(RDKafkaErrorCode::Inconsistent),
             Ok(_) => {
                 self.clear_errors();
@@ -192,24 +194,25 @@ impl ProducerContext for ClientListener {
 
 /// What the last check of a topic found.
 struct KnownTopic {
-    /// Whether no event has failed since.
+    /// Whether no event for the topic has failed since that check.
     is_current: bool,
     /// Whether each partition had a leader, and all its replicas in sync.
     is_healthy: bool,
 }
 
-/// A producer.
+/// One librdkafka producer, with what the sink has learned through it.
 pub(crate) struct Producer {
-    /// Only its end takes it.
+    /// `None` only during `drop`.
     inner: Option<Arc<ThreadedProducer<ClientListener>>>,
     is_retired: AtomicBool,
-    /// Held while a run is enqueued, so that no purge takes only its first events.
+    /// Held while a run is enqueued, so that a purge cannot remove only the run's first events.
     enqueuing: Mutex<()>,
     pub(crate) mode: BatchMode,
     /// Whether the brokers are Apache Kafka, once one has answered.
     is_apache_kafka: OnceLock<bool>,
     topics: Mutex<HashMap<String, KnownTopic>>,
-    /// What it logs in with. `None` if its owner replaces it after every failure anyway.
+    /// The credentials that the producer was created with. `None` for a transactional producer,
+    /// which is replaced after every failure anyway.
     credentials: Option<Arc<Credentials>>,
 }
 
@@ -217,7 +220,7 @@ impl Producer {
     /// Creates a producer, which connects by itself. Blocks while it reads certificate files.
     ///
     /// # Errors
-    /// `Transient`, as a file may be replaced at this very moment.
+    /// `Transient`, because a certificate file may be being replaced.
     pub(crate) fn open(config: &ClientConfig, login: &Login) -> Result<Self> {
         let made = ThreadedProducer::from_config_and_context(config, ClientListener::new(login));
         let inner = Some(Arc::new(made.map_err(|error| create_error(&error))?));
@@ -246,15 +249,15 @@ impl Producer {
         opened.await.map_err(|error| Error::transient("connect to Kafka").with_source(error))?
     }
 
-    /// Returns whether it reports connection errors and newer credentials exist. A producer
-    /// reconnects by itself, but always with the password and certificates of its start.
+    /// Returns whether the producer reports connection errors and newer credentials exist. A
+    /// producer reconnects by itself, but always with the password and certificates of its start.
     pub(crate) fn needs_new_credentials(&self, login: &Login) -> bool {
         let Some(own) = &self.credentials else { return false };
         let (_, last_error) = self.health();
         last_error.is_some() && !Arc::ptr_eq(own, &login.load_credentials())
     }
 
-    /// Returns the producer, for metadata requests.
+    /// Returns librdkafka's producer, for metadata requests and transactions.
     pub(crate) fn inner(&self) -> &ThreadedProducer<ClientListener> {
         self.inner.as_ref().expect("only its end takes it")
     }
@@ -282,9 +285,9 @@ impl Producer {
         self.inner().client().fatal_error().map(|(code, _)| code)
     }
 
-    /// Stops accepting events and drops those not yet sent. Sent events are answered soon, or else
-    /// dropped with an unknown outcome. So other users of the producer still get nearly all
-    /// confirmations.
+    /// Stops accepting events, and purges those not yet sent. Events in flight get `PURGE_DELAY`
+    /// for their delivery reports, and are then purged with an unknown outcome. So other calls that
+    /// use this producer still get nearly all confirmations.
     pub(crate) fn retire(&self) {
         if self.mark_retired() {
             return;
@@ -306,13 +309,14 @@ impl Producer {
         }
     }
 
-    /// Returns whether it was retired before.
+    /// Marks the producer as retired, and returns whether it was retired already.
     fn mark_retired(&self) -> bool {
         let _no_run = self.delay_retirement();
         self.is_retired.swap(true, Ordering::AcqRel)
     }
 
-    /// Keeps it from being retired while the guard lives. Returns `None` if it is too late.
+    /// Keeps the producer from being retired while the guard lives. Returns `None` if it is retired
+    /// already.
     pub(crate) fn delay_retirement(&self) -> Option<MutexGuard<'_, ()>> {
         let guard = self.enqueuing.lock().unwrap_or_else(PoisonError::into_inner);
         (!self.is_retired.load(Ordering::Acquire)).then_some(guard)
@@ -329,10 +333,10 @@ impl Producer {
         self.inner().purge(PurgeConfig::default().queue().inflight());
     }
 
-    /// Hands a record to the client; its answer comes later.
+    /// Enqueues a record, and returns the receiver of its delivery report.
     ///
     /// # Errors
-    /// The client's own refusal.
+    /// The code with which the client refused to enqueue the record.
     pub(crate) fn send(
         &self,
         outgoing: OutgoingRecord<'_>,
@@ -341,10 +345,10 @@ impl Producer {
         self.enqueue(outgoing, ReportTarget::Oneshot(target)).map(|()| answer)
     }
 
-    /// Like [`Self::send`], for a record of a batch whose results arrive in one inbox.
+    /// Enqueues a record whose delivery report goes to the ticket's queue.
     ///
     /// # Errors
-    /// The client's own refusal; then no answer comes.
+    /// The code with which the client refused to enqueue the record. No report follows then.
     pub(crate) fn send_for(&self, outgoing: OutgoingRecord<'_>, ticket: Ticket) -> SendResult {
         self.enqueue(outgoing, ReportTarget::Queue(ticket))
     }
@@ -375,7 +379,8 @@ impl Producer {
         self.is_apache_kafka.set(is_apache_kafkas_id(&id)).is_ok()
     }
 
-    /// Returns whether the brokers are known to check sequence numbers as runs need it.
+    /// Returns whether the brokers are known to be Apache Kafka. Runs rely on how it checks
+    /// sequence numbers.
     pub(crate) fn is_apache_kafka(&self) -> bool {
         self.is_apache_kafka.get() == Some(&true)
     }
@@ -389,7 +394,7 @@ impl Producer {
         self.lock_topics().get(topic).is_some_and(|known| known.is_healthy)
     }
 
-    /// Remembers that the topic is there.
+    /// Remembers that the topic exists.
     pub(crate) fn remember_topic(&self, topic: &str, is_healthy: bool) {
         let mut topics = self.lock_topics();
         if topics.len() >= MAX_KNOWN_TOPICS {
@@ -420,7 +425,7 @@ impl Drop for Producer {
     fn drop(&mut self) {
         self.retire();
         let inner = self.inner.take();
-        // If no thread can be started, it ends here.
+        // If no thread can be started, the producer is dropped on this thread.
         let _ = thread::Builder::new().name("kafka end".to_owned()).spawn(move || drop(inner));
     }
 }

@@ -1,9 +1,7 @@
-//! From an event to a Kafka record: its headers and its topic.
+//! Builds the headers of an event's Kafka record, and renders its topic.
 //!
-//! What lives here: names. What does not: the value (`postrider-encoding`), the key, which is the
-//! event's, and sending.
-//! Invariant: texts stand as they were appended, unescaped; nothing of an event can stand for one
-//! of the sink's own headers; a topic is one that a broker could have.
+//! Invariant: texts arrive as they were appended, unescaped. An event's headers cannot replace the
+//! sink's own headers. A rendered topic is a valid Kafka topic name.
 
 use std::sync::Arc;
 
@@ -53,11 +51,12 @@ pub(crate) fn is_tombstone(message: &Message) -> bool {
     message.body.is_empty() && message.content_type == "application/x-tombstone"
 }
 
-/// The topic of an event's record. The error is `Permanent`: no broker could have a topic of that
-/// name, or it is the topic of the notes.
+/// The topic of an event's record, or a `Permanent` error if the name is invalid or is that of the
+/// transactions topic.
 pub(crate) type RenderedTopic = Result<Arc<str>>;
 
-/// Returns the topic of each record. Neighbours with the same topic share its text and its check.
+/// Returns the topic of each record. Consecutive records with the same topic share one string and
+/// one check. `notes` is the transactions topic.
 pub(crate) fn render_topics(
     template: &Template,
     records: &[Record],

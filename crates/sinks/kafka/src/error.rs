@@ -1,15 +1,13 @@
-//! From the brokers' answers and the client's failures to error kinds.
+//! Converts the brokers' error codes and the client's failures into errors of the right kind.
 //!
-//! What lives here: the mappings. What does not: what follows, which the relay decides.
-//! Invariant: what is wrong with *this event* is permanent. What is wrong with one topic or one
-//! partition is throttled: others may go on, and who is only transient is given up while others go
-//! on. What is wrong with all brokers is transient, since then nothing goes on. So an outage parks
-//! nothing.
+//! Invariant: an outage parks nothing. A fault of the event is permanent. A fault of one topic or
+//! partition is throttled, because the relay would park an event with a transient error while other
+//! topics go on. A fault of all brokers is transient, because then no event is confirmed.
 //!
 //! | what happened | kind |
 //! |---|---|
 //! | larger than the topic's `max.message.bytes`, refused by the topic's rules | permanent |
-//! | no such topic | throttled; permanent once it was long missing, by `unroutable` |
+//! | no such topic | throttled; as `unroutable` says once it has been missing for 5 s |
 //! | not permitted to write to the topic | throttled |
 //! | too few in-sync replicas, no leader, no confirmation while brokers answer | throttled |
 //! | the client's queue is full | throttled |
@@ -25,12 +23,16 @@ const UNKNOWN: &str = "the event may or may not be stored";
 
 /// Returns the error for an event whose topic does not exist.
 pub(crate) fn unroutable_error(how: Unroutable, topic: &str) -> Error {
-    let text = format!("the topic {topic} does not exist; create it, or set create_topics = true");
-    add_evidence(how.to_error(text), Code::UnknownTopicOrPartition)
-        .with_code(codes::SINK_DESTINATION)
+    add_evidence(
+        how.to_error(format!("the topic {topic} does not exist")),
+        Code::UnknownTopicOrPartition,
+    )
+    .with_remedy("create it, or set create_topics = true")
+    .with_code(codes::SINK_DESTINATION)
 }
 
-/// Attaches a broker's code. Those below -1 are the client's own, so no broker has answered.
+/// Attaches a broker's error code as evidence. Codes below -1 are the client's own, and are left
+/// out.
 pub(crate) fn add_evidence(error: Error, code: Code) -> Error {
     match code as i32 {
         ..-1 => error,
@@ -48,7 +50,7 @@ pub(crate) fn too_large_error(topic: &str, bytes: usize, limit: Option<&str>) ->
     .with_code(codes::KAFKA_SIZE)
 }
 
-/// Returns the error for an event that is too large for the user's own limit.
+/// Returns the error for an event that exceeds the `message.max.bytes` set in `librdkafka`.
 pub(crate) fn client_limit_error(bytes: usize, limit: usize) -> Error {
     Error::permanent(format!(
         "the event's record has about {bytes} bytes, but the sink allows {limit} \
@@ -89,7 +91,7 @@ pub(crate) fn delivery_error(code: Code, topic: &str, health: (bool, Option<Stri
 fn classify_delivery(code: Code, topic: &str, health: (bool, Option<String>)) -> Error {
     let (all_down, last_error) = health;
     let error = match code {
-        // The next look tells whether it stays missing.
+        // The next call's check of the topic shows whether it stays missing.
         _ if is_missing(code) => return unroutable_error(Unroutable::Retry, topic),
         Code::InvalidTopic => Error::permanent(format!("{topic} is not a valid topic name")),
         Code::TopicAuthorizationFailed => Error::throttled(format!(
@@ -132,7 +134,7 @@ fn classify_delivery(code: Code, topic: &str, health: (bool, Option<String>)) ->
             Error::transient(format!("no broker can be reached; {UNKNOWN}"))
                 .with_code(last_error.as_deref().and_then(classify_client_error))
         }
-        // One partition alone may be silent.
+        // Throttled, because the silence may affect only one partition.
         Code::MessageTimedOut | Code::RequestTimedOut | Code::OperationTimedOut => {
             Error::throttled(format!(
                 "the topic {topic} did not confirm the event in time: a partition may lack its \
@@ -149,9 +151,9 @@ fn classify_delivery(code: Code, topic: &str, health: (bool, Option<String>)) ->
         _ => Error::transient(format!("the topic {topic} did not confirm the event; {UNKNOWN}"))
             .with_source(code.to_string()),
     };
-    match last_error.filter(|_| !matches!(error.kind(), ErrorKind::Permanent)) {
-        Some(text) => change_kind(&error, error.kind()).with_source(text),
-        None => error,
+    match (error.kind(), last_error) {
+        (ErrorKind::Permanent, _) | (_, None) => error,
+        (kind, Some(text)) => change_kind(&error, kind).with_source(text),
     }
 }
 
@@ -188,12 +190,13 @@ fn change_kind(error: &Error, kind: ErrorKind) -> Error {
     error.evidence().cloned().into_iter().fold(changed, Error::with_evidence)
 }
 
-/// Returns the same error as one that parks no event.
+/// Returns the same error as `Throttled`, so that it parks no event.
 pub(crate) fn throttle_error(error: &Error) -> Error {
     change_kind(error, ErrorKind::Throttled { retry_after: None })
 }
 
-/// Returns a topic's error as one of the start check, which writes nothing.
+/// Converts a topic's error for the start check. That check writes nothing, so a refusal gets the
+/// general code for missing rights.
 pub(crate) fn start_error(error: &Error) -> Error {
     let is_denied = error.code() == Some(codes::KAFKA_WRITE_RIGHT);
     change_kind(error, ErrorKind::Transient).with_code(is_denied.then_some(codes::SINK_RIGHTS))

@@ -1,6 +1,6 @@
-//! The producer for runs, which connects in the background.
+//! Keeps the gapless producer, which sends runs, and connects it in the background.
 //!
-//! Invariant: no event waits for it. Until it is ready, events take the usual producer.
+//! Invariant: no event waits for this producer. Until it is ready, events take the main producer.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -11,25 +11,26 @@ use crate::connect::Producer;
 use crate::inspect::{TopicStatus, fetch_topic_status};
 use crate::login::{BatchMode, Login};
 
-/// The least time between two producers, because brokers remember each one for a day.
+/// The least time between the starts of two producers, because brokers remember each for a day.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
-/// For how long batches stay small after a refusal. Then the topic's limit may have been raised.
+/// How long batches stay small after a topic refused one for its size. After that time, the topic's
+/// limit may have been raised.
 const SMALL_BATCH_TIME: Duration = Duration::from_secs(300);
-/// A refusal divides the batches' size by this. Few logins may read the topic's real limit.
+/// A refusal for size divides the batch size by this. Few logins may read the topic's real limit.
 const SHRINK_BY: usize = 4;
 
 pub(crate) struct Gapless {
     login: Arc<Login>,
-    /// `None` if the settings rule it out, or once it is closed.
+    /// `None` if the settings allow no runs, or after `close`.
     state: Mutex<Option<State>>,
 }
 
 #[derive(Default)]
 struct State {
     slot: Slot,
-    /// At most one task.
+    /// The task, at most one, that starts the producer or checks a topic for it.
     preparing: JoinSet<Slot>,
-    /// The size of batches after a refusal, in bytes, and until when it holds.
+    /// The reduced batch size in bytes after a refusal, and when the reduction ends.
     small_batches: Option<(usize, Instant)>,
 }
 
@@ -56,7 +57,7 @@ impl Gapless {
         small_batches.take_if(|(_, until)| now >= *until);
         let bytes = small_batches.map_or_else(|| self.login.batch_bytes(), |(bytes, _)| bytes);
         let mode = BatchMode::Gapless { bytes };
-        // Runs that are under way keep the old producer until they end.
+        // Runs in flight keep the old producer until they end.
         slot.producer.take_if(|producer| {
             producer.mode != mode
                 || !producer.is_up()
@@ -74,14 +75,14 @@ impl Gapless {
         None
     }
 
-    /// Makes the next producer's batches smaller than these, which a topic has refused.
+    /// Makes the next producer's batches smaller than `refused_bytes`, a size that a topic refused.
     pub(crate) fn shrink_batches(&self, refused_bytes: usize, now: Instant) {
         if let Some(state) = self.lock_state().as_mut() {
             state.small_batches = Some((refused_bytes.div_ceil(SHRINK_BY), now + SMALL_BATCH_TIME));
         }
     }
 
-    /// Hands out no producer any more, and returns the last one.
+    /// Stops handing out producers, and returns the current one.
     pub(crate) fn close(&self) -> Option<Arc<Producer>> {
         self.lock_state().take()?.slot.producer
     }
@@ -92,7 +93,8 @@ impl Gapless {
 }
 
 impl Slot {
-    /// Reports no error: the usual producer meets the same brokers with the same login.
+    /// Starts the producer if there is none, and checks the topic with it. Errors are dropped,
+    /// because the main producer reports the same ones: it has the same brokers and login.
     async fn prepare(mut self, login: Arc<Login>, mode: BatchMode, topic: Arc<str>) -> Self {
         if self.producer.is_none() {
             self.opened_at = Some(Instant::now());

@@ -1,7 +1,7 @@
 //! Inspects the brokers and their topics.
 //!
-//! Invariant: a look waits only so long, off the runtime's threads, and makes a topic only where
-//! the settings let the brokers do so.
+//! Invariant: each request has a timeout, and blocks no thread of the runtime. It creates a topic
+//! only if `create_topics` is set.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,21 +26,19 @@ const LIMIT: &str = "max.message.bytes";
 const POLICY: &str = "cleanup.policy";
 const MIN_IN_SYNC: &str = "min.insync.replicas";
 
-/// Whether a topic takes events.
+/// What the brokers' metadata says about a topic.
 #[derive(Debug)]
 pub(crate) enum TopicStatus {
-    /// It does.
     Exists,
-    /// The brokers know of none.
     Missing,
-    /// They know of it, and say this.
+    /// The metadata has this error for the topic.
     Refused(Code),
 }
 
 /// Fetches the status of a topic. Without a topic, it only checks the brokers.
 ///
 /// # Errors
-/// `Transient` if no broker answers, or one is elsewhere and would be spoken to in the clear.
+/// `Transient` if no broker answers, or if the cluster advertises a remote broker while TLS is off.
 pub(crate) async fn fetch_topic_status(
     producer: &Arc<Producer>,
     login: &Arc<Login>,
@@ -67,8 +65,8 @@ fn fetch_topic_status_blocking(
         let metadata = answer.map_err(|error| metadata_error(&error, producer.health()))?;
         let is_first = producer.mark_reachable();
         metadata.brokers().iter().try_for_each(|broker| login.check_broker(broker.host()))?;
-        // The client drops its first connection now, and with it the request for a producer id. It
-        // asks again after the next metadata, or else only after `ID_RETRY`.
+        // After the first metadata, the client drops its first connection, and with it the request
+        // for a producer id. It asks again after the next metadata, or else only after `ID_RETRY`.
         if is_first {
             let _ = producer.inner().client().fetch_metadata(topic, left.min(ID_RETRY));
         }
@@ -86,7 +84,7 @@ fn fetch_topic_status_blocking(
                 producer.remember_topic(topic, is_healthy);
                 return Ok(TopicStatus::Exists);
             }
-            // It is being made.
+            // The topic is being created.
             Some(Code::LeaderNotAvailable) if Instant::now() < until => std::thread::sleep(POLL),
             Some(code) if is_missing(code) => return Ok(TopicStatus::Missing),
             Some(code) => return Ok(TopicStatus::Refused(code)),
@@ -108,7 +106,7 @@ pub(crate) async fn examine_replicas(
         let partitions = metadata.topics().first()?.partitions();
         Some((metadata.brokers().len(), partitions.iter().map(|one| one.replicas().len()).min()?))
     });
-    // A single broker can't do better.
+    // A cluster of one broker gets no advice, because it cannot have more replicas.
     let Ok(Some((2.., replicas))) = task.await else { return None };
     let min_in_sync = fetch_topic_setting(login, topic, MIN_IN_SYNC).await;
     let notice = advise_on_replicas(replicas, min_in_sync.as_deref())?;
@@ -142,8 +140,11 @@ pub(crate) async fn fetch_size_limit(login: &Login, topic: &str) -> Option<Strin
 pub(crate) async fn check_not_compacted(login: &Login, topic: &str) -> Result<()> {
     match fetch_topic_setting(login, topic, POLICY).await {
         Some(policy) if policy.contains("compact") => Err(Error::transient(format!(
-            "transactions_topic: {topic} is compacted ({POLICY}={policy}); compaction deletes the \
-             ids of sent events, so events may be sent twice; set {POLICY}=delete"
+            "transactions_topic: {topic} is compacted ({POLICY}={policy})"
+        ))
+        .with_remedy(format!(
+            "compaction deletes the ids of sent events, so events may be sent twice; set \
+             {POLICY}=delete"
         ))),
         Some(_) | None => Ok(()),
     }
@@ -163,7 +164,7 @@ async fn fetch_topic_setting(login: &Login, topic: &str, name: &str) -> Option<S
     let options = AdminOptions::new().request_timeout(Some(login.connect_timeout()));
     let asked = [ResourceSpecifier::Topic(topic)];
     let answer = admin.describe_configs(&asked, &options).await;
-    // Its end waits for a thread.
+    // Dropping the admin client blocks until its thread has ended.
     tokio::task::spawn_blocking(move || drop(admin));
     let resource = answer.ok()?.into_iter().next()?.ok()?;
     resource.get(name)?.value.clone()

@@ -31,12 +31,13 @@ impl SinkAdapter for KafkaKind {
         add_route(KafkaConfig::read(section), section.route()).build(context)
     }
 
-    /// A transactional producer belongs to one partition of one outbox.
+    /// Sinks with `transactions` share nothing: such a producer serves one partition of one outbox.
     fn list_unshared_keys(&self, section: &Section) -> Option<&'static [&'static str]> {
         KafkaConfig::read(section).transactions.is_none().then_some(&["topic", "source"])
     }
 
-    /// The producer for refused events is not shared, so that they delay no other member.
+    /// Shares the login and the main producer. The single-record producer is not shared, so that
+    /// one member's refused events delay no other member of the fleet.
     fn build_shared(
         &self,
         section: &Section,

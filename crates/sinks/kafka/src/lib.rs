@@ -1,11 +1,7 @@
 //! A sink that publishes events to Apache Kafka, or a broker that speaks its protocol.
 //!
-//! What lives here: the settings (`config.rs`, `overrides.rs`, `login.rs`), the producer
-//! (`connect.rs`), the record (`encode.rs`), topic checks (`inspect.rs`), sending (`sink.rs`,
-//! `call.rs`, `run.rs`), transactions (`transact.rs`, `committed.rs`), and what an answer means
-//! (`error.rs`). What does not: creating topics.
-//! Invariant: an event counts as confirmed only once every in-sync replica has it, and of one key
-//! at most one event, one run or one transaction is under way.
+//! Invariant: an event counts as confirmed only once every in-sync replica has it. A key has at
+//! most one event, one run or one transaction in flight.
 
 mod bearer;
 mod build;

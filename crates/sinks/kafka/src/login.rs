@@ -20,8 +20,8 @@ use crate::bearer::TokenKeeper;
 use crate::config::{KafkaConfig, RecordTime, Sasl};
 use crate::overrides::{self, RETRY_BACKOFF_MS};
 
-/// The client's own limit of a record, in bytes: above the largest payload as base64 with the
-/// largest headers, so that the broker's limit is the one that counts.
+/// The client's own limit for a record, in bytes. It is above the largest payload as base64 with
+/// the largest headers, so that the broker's limit is the one that counts.
 const MAX_RECORD_BYTES: usize = 32 << 20;
 /// Largest response, in bytes: the metadata of about 150,000 partitions. The client library
 /// allocates the declared size, and by default accepts 100 MB on each connection.
@@ -30,25 +30,26 @@ const MAX_RESPONSE_BYTES: usize = 8 << 20;
 const QUEUE_KIB: usize = 64 << 10;
 /// The client's default of `batch.size`.
 const BATCH_BYTES: usize = 1_000_000;
-/// Keeps the client from giving an event up. Each setting has all its names, so that no override
-/// is left.
+/// Settings that keep the client from giving up on a record. Both names of `retries` are set, so
+/// that no override of the user remains.
 const UNTIL_ANSWERED: [(&str, &str); 3] =
     [("message.timeout.ms", "0"), ("retries", MAX_INT), ("message.send.max.retries", MAX_INT)];
 const MAX_INT: &str = "2147483647";
-/// A request behind one that must be sent again would make the client renumber its records.
+/// The settings of the gapless producer. It has one request in flight, because a request behind one
+/// that must be retried would make the client renumber its records.
 const GAPLESS: [(&str, &str); 3] = [
     ("enable.gapless.guarantee", "true"),
     ("max.in.flight", "1"),
     ("max.in.flight.requests.per.connection", "1"),
 ];
-/// The transaction timeout is two confirmation timeouts (events and commit) plus this margin, in
-/// milliseconds: twice the time in which a call sends.
+/// The transaction timeout is twice the sink's `timeout` (for the events and for the commit) plus
+/// this margin, in milliseconds. The margin is twice the default sending time of a call.
 const TRANSACTION_BEYOND_MS: u64 = 20_000;
-/// The longest that brokers permit unless they are set otherwise (`transaction.max.timeout.ms`).
+/// The longest transaction timeout that brokers permit by default (`transaction.max.timeout.ms`).
 const MAX_TRANSACTION_MS: u64 = 900_000;
-/// The backoff for reconnecting to a broker, in milliseconds: up to a second.
+/// The first and the longest backoff for reconnecting to a broker, in milliseconds.
 const RECONNECT_MS: (&str, &str) = ("50", "1000");
-/// As the client library takes its times, in milliseconds.
+/// The range that librdkafka accepts for `socket.timeout.ms`.
 const SOCKET_TIMEOUT_MS: (u64, u64) = (10, 300_000);
 const SETUP_TIMEOUT_MS: u64 = 1_000;
 
@@ -97,10 +98,9 @@ impl Login {
         let mut is_local = true;
         for (index, broker) in config.brokers.split(',').enumerate() {
             let host = parse_host(broker.trim()).ok_or_else(|| {
-                Error::permanent(format!(
-                    "brokers: entry {} is not a valid address; use the form host:9092",
-                    index + 1
-                ))
+                Error::permanent(format!("brokers: entry {} is not a valid address", index + 1))
+                    .with_remedy("use the form host:9092")
+                    .with_key("brokers")
             })?;
             if config.encrypt == Some(false) {
                 check_plain_text("brokers", host, config.tls.allow_plain, "set tls = true")?;
@@ -140,7 +140,7 @@ impl Login {
         self.config.connect_timeout
     }
 
-    /// Returns the limit of a record's bytes, if the user has given the library one.
+    /// Returns `message.max.bytes`, if the user has set it in `librdkafka`.
     pub(crate) fn find_record_limit(&self) -> Option<usize> {
         self.config.librdkafka.get("message.max.bytes")?.expose().parse().ok()
     }
@@ -208,7 +208,8 @@ impl Login {
         set_pem_file(&mut client, "ssl.ca", config.tls.ca_file.as_deref());
         set_pem_file(&mut client, "ssl.certificate", config.tls.client_certificate_file.as_deref());
         set_pem_file(&mut client, "ssl.key", config.tls.client_key_file.as_deref());
-        // The library adds these to `ssl.ca.location`, and reports itself if that is unusable.
+        // The library adds these roots to `ssl.ca.location`, and itself reports an unusable
+        // `ca_file`.
         if config.tls.system_roots
             && let Ok(roots) = tls::load_roots_pem(&config.tls)
         {
@@ -234,7 +235,7 @@ impl Login {
         client
     }
 
-    /// Returns the settings of a producer. `Alone` sends each event in its own request.
+    /// Returns the settings of a producer that batches its records in this way.
     pub(crate) fn producer_config(&self, batches: BatchMode) -> ClientConfig {
         let config = &self.config;
         let mut client = self.client_config();
@@ -246,7 +247,7 @@ impl Login {
             ("partitioner", "murmur2_random"),
             ("message.timeout.ms", timeout.as_str()),
             ("request.timeout.ms", timeout.as_str()),
-            // About the time that it takes to enqueue a run.
+            // The gapless producer lingers for about the time that it takes to enqueue a run.
             ("linger.ms", if matches!(batches, BatchMode::Gapless { .. }) { "1" } else { "0" }),
             ("retry.backoff.ms", &RETRY_BACKOFF_MS.to_string()),
             ("message.max.bytes", &MAX_RECORD_BYTES.to_string()),
@@ -276,8 +277,9 @@ impl Login {
         own.and_then(|bytes| bytes.expose().trim().parse().ok()).unwrap_or(BATCH_BYTES)
     }
 
-    /// Returns whether the settings allow runs. Brokers forget a producer by its records' time, and
-    /// how Event Hubs checks sequence numbers is unknown.
+    /// Returns whether the settings allow runs. `record_time = "appended"` rules them out, because
+    /// brokers expire a producer's state by its records' timestamps. So does Event Hubs, because it
+    /// is unknown how it checks sequence numbers.
     pub(crate) fn allows_runs(&self) -> bool {
         self.config.pipelining
             && self.config.record_time == RecordTime::Sent
@@ -288,15 +290,16 @@ impl Login {
 /// Which events a producer sends in one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BatchMode {
-    /// As many as there are. This is the usual producer.
+    /// As many events as are queued. This is the main producer.
     Full,
-    /// One.
+    /// One event in each request, to find the event for which a batch was refused.
     Single,
-    /// Runs of one key (`run.rs`), in batches of so many bytes. It stops at the first refusal.
+    /// Runs of one key (`run.rs`), in batches of up to `bytes`. It stops at the first refusal.
     Gapless { bytes: usize },
 }
 
-/// Names the file, or passes its text if OpenSSL could not read it as it was saved.
+/// Gives the client the path of a PEM file, or its cleaned text if OpenSSL could not read the file
+/// as it was saved.
 fn set_pem_file(client: &mut ClientConfig, setting: &str, file: Option<&Path>) {
     let Some(file) = file else { return };
     let saved = std::fs::read(file).unwrap_or_default();
@@ -388,7 +391,7 @@ mod tests {
         assert_eq!(login(&user).client_config().get("sasl.mechanism"), Some("SCRAM-SHA-512"));
     }
 
-    /// Brokers tell clients where to connect; on this machine they may tell of others.
+    /// Brokers advertise where clients should connect, and a local broker may name a remote one.
     #[test]
     fn a_broker_elsewhere_is_not_spoken_to_in_the_clear() {
         let local = login(&KafkaConfig::new("127.0.0.1:9092"));

@@ -1,10 +1,7 @@
-//! Tracks which topics the brokers report as missing, and since when.
+//! Decides when a topic has been missing for so long that `unroutable` applies to its events.
 //!
-//! What lives here: whether a topic has been missing for so long that it is believed. What does
-//! not: asking (`inspect.rs`), and what becomes of its events (`error.rs`).
-//! Invariant: no single answer parks an event. Brokers that make a topic say at first that there is
-//! none (Kafka: the creation is handed to the controller, and the request answered before), and so
-//! does one that was just started and has not heard of its topics yet.
+//! Invariant: no single answer parks an event. A broker also reports a topic as missing while the
+//! controller is creating it, and just after the broker's own start.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -14,7 +11,8 @@ use std::time::{Duration, Instant};
 const MIN_MISSING_TIME: Duration = Duration::from_secs(5);
 /// A topic that was not checked for this long may have existed in between.
 const MAX_CHECK_GAP: Duration = Duration::from_secs(60);
-/// Topics remembered. Beyond them those that nobody looks for any more are forgotten, or all.
+/// How many topics are remembered. At this limit, those that were not checked lately are forgotten,
+/// or all topics if that frees nothing.
 const MAX_TOPICS: usize = 10_000;
 
 /// When each topic was first and last found missing.

@@ -1,9 +1,7 @@
-//! Which settings of the client library a user may give, and which would be unsafe.
+//! Checks the librdkafka settings that the user adds, and refuses the unsafe ones.
 //!
-//! What lives here: the rules, each with its reason. What does not: the settings that the sink
-//! makes by itself (`login.rs`).
-//! Invariant: nothing that could lose events, put them out of order, or call something confirmed
-//! that is not, gets past `check`.
+//! Invariant: `check` refuses every setting that could lose or reorder events, or report an
+//! unconfirmed event as confirmed.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +11,9 @@ use rdkafka::ClientConfig;
 /// The client's first retry backoff in milliseconds, give or take a fifth. Later ones are longer.
 pub(crate) const RETRY_BACKOFF_MS: u64 = 200;
 
-/// The key of the table, for errors.
+/// The name of the sink's setting that holds the overrides, for errors.
 const KEY: &str = "librdkafka";
-/// Requests under way on one connection that an idempotent producer keeps in order.
+/// The most requests in flight on one connection that an idempotent producer keeps in order.
 const MAX_IN_FLIGHT: i64 = 5;
 
 /// The safe values of a setting, and the reason for them.
@@ -101,7 +99,7 @@ const OWN: &[(&str, &str)] = &[
     ("transaction.timeout.ms", "timeout"),
 ];
 
-/// Why nothing is loaded from a library that is named in the settings.
+/// The reason for refusing a setting that names a library to load.
 const FOREIGN_CODE: &str = "it would load external code into the relay";
 
 /// Prefixes of forbidden settings, each with the reason.
@@ -128,7 +126,8 @@ pub(crate) fn check(overrides: &BTreeMap<String, Secret>, timeout_ms: u64) -> Re
         rdkafka::error::KafkaError::ClientConfig(_, _, name, _) => {
             override_error(&name, "is not a librdkafka setting, or its value is invalid")
         }
-        _ => Error::permanent(format!("{KEY}: a name or a value contains a NUL character")),
+        _ => Error::permanent(format!("{KEY}: a name or a value contains a NUL character"))
+            .with_key(KEY),
     })
 }
 
@@ -141,10 +140,8 @@ fn check_one(name: &str, value: &str, timeout_ms: u64) -> Result<()> {
         return Err(override_error(name, &format!("has an unsafe value: {}", rule.why)));
     }
     if let Some((_, own)) = OWN.iter().find(|(foreign, _)| *foreign == plain) {
-        return Err(override_error(
-            name,
-            &format!("cannot be overridden; set {own} on the sink instead"),
-        ));
+        let remedy = format!("set {own} on the sink instead");
+        return Err(override_error(name, "cannot be overridden").with_remedy(remedy));
     }
     if let Some((_, why)) = FOREIGN.iter().find(|(begin, _)| name.starts_with(begin)) {
         return Err(override_error(name, &format!("is not allowed: {why}")));
@@ -171,7 +168,7 @@ fn parse_number(text: &str) -> Option<i64> {
 }
 
 fn override_error(name: &str, why: &str) -> Error {
-    Error::permanent(format!("{KEY}: {name} {why}"))
+    Error::permanent(format!("{KEY}: {name} {why}")).with_key(KEY)
 }
 
 #[cfg(test)]

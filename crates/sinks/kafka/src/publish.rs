@@ -1,4 +1,4 @@
-//! The relay's calls to the sink.
+//! Implements `Sink` for Kafka.
 //!
 //! Invariant: a call returns one outcome for each record, in the records' order.
 
@@ -18,20 +18,20 @@ use crate::login::BatchMode;
 use crate::run::OpenRuns;
 use crate::sink::{Call, Kafka};
 
-/// Events in one call of the relay: enough to hide a round trip and the linger at full rate.
+/// The most events in one `publish` call: enough to hide a round trip and the linger at full rate.
 const BATCH_RECORDS: usize = 1_024;
-/// Events in one transaction, all of which a refusal aborts.
+/// The most events in one transaction. One refused event aborts them all.
 const TRANSACTION_RECORDS: usize = 512;
-/// Bytes in one call of the relay: a few requests of the client's size.
+/// The most bytes in one `publish` call: a few batches of the client's default size.
 const BATCH_BYTES: usize = 4 << 20;
-/// Calls of the relay at a time from one partition.
+/// How many `publish` calls one partition may have in flight without transactions.
 const IN_FLIGHT: usize = 4;
 
 #[async_trait]
 impl Sink for Kafka {
     fn capabilities(&self) -> Capabilities {
         Capabilities {
-            // Each topic has its own.
+            // Each topic has its own size limit.
             max_event_bytes: None,
             max_batch_records: if self.transactions.is_some() {
                 TRANSACTION_RECORDS
@@ -39,7 +39,7 @@ impl Sink for Kafka {
                 BATCH_RECORDS
             },
             max_batch_bytes: BATCH_BYTES,
-            // Of one partition one transaction is under way.
+            // A partition has at most one open transaction.
             max_in_flight: if self.transactions.is_some() { 1 } else { IN_FLIGHT },
             chain: if self.transactions.is_some() { Chain::Many } else { Chain::InTurn },
             dedup_window: None,

@@ -1,7 +1,7 @@
-//! Carries the results of many records from the client's thread to the task that sent them.
+//! Carries delivery reports from the client's thread to the task that sent the records.
 //!
-//! Invariant: each record that the client took has exactly one result. The task is woken only when
-//! it can act: for a failure, for a result that another event waits for, and for the last one.
+//! Invariant: each record that the client enqueued gets exactly one report. The task is woken only
+//! when it can act: for a failure, for a report that another event waits for, and for the last one.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,20 +12,20 @@ use tokio::sync::Notify;
 /// The result of sending one record: `Ok` if the broker confirmed it.
 pub(crate) type SendResult = Result<(), Code>;
 
-/// What became of one record.
+/// The client's report of whether one record was delivered.
 #[derive(Clone, Copy)]
 pub(crate) struct DeliveryReport {
-    /// The index that its ticket was issued for.
+    /// The index that the record's ticket was issued for.
     pub(crate) index: usize,
     pub(crate) result: SendResult,
-    /// The partition that the client chose, if it came so far.
+    /// The partition that the client chose, if it got as far as choosing one.
     pub(crate) partition: Option<i32>,
 }
 
 #[derive(Default)]
 pub(crate) struct ReportQueue {
     results: Mutex<Vec<DeliveryReport>>,
-    /// Tickets that still exist.
+    /// How many tickets have not been dropped yet.
     tickets: AtomicUsize,
     notify: Notify,
 }
@@ -39,7 +39,7 @@ impl ReportQueue {
         Ticket { reports: Arc::clone(self), is_urgent: false, report }
     }
 
-    /// Waits until there may be results to act on. Cancelling it loses nothing.
+    /// Waits until there may be reports to act on. Cancelling the wait loses nothing.
     pub(crate) async fn wait(&self) {
         self.notify.notified().await;
     }
@@ -49,12 +49,13 @@ impl ReportQueue {
     }
 }
 
-/// Travels with a record, and reports its result when it is dropped.
+/// Travels through the client with a record. Dropping it adds the record's report to the queue.
 pub(crate) struct Ticket {
     reports: Arc<ReportQueue>,
     /// Whether another event waits for this one's confirmation.
     pub(crate) is_urgent: bool,
-    /// A failure until the client answers. `None` if the client did not take the record.
+    /// The report, which is a failure until the client fills it in. `None` if the client did not
+    /// enqueue the record.
     pub(crate) report: Option<DeliveryReport>,
 }
 
@@ -63,7 +64,7 @@ impl Drop for Ticket {
         let ReportQueue { results, tickets, notify } = &*self.reports;
         let was_last = || tickets.fetch_sub(1, Ordering::AcqRel) == 1;
         let Some(report) = self.report else {
-            // Waking without a result would make the sender spin on a full queue.
+            // Waking without a report would make the sender spin while the client's queue is full.
             if was_last() && !results.lock().unwrap_or_else(PoisonError::into_inner).is_empty() {
                 notify.notify_one();
             }

@@ -1,7 +1,6 @@
-//! Waits for the results of a transaction's records.
+//! Waits for the delivery reports of a transaction's records.
 //!
-//! What lives here: collecting the results. What does not: acting on them (`transact.rs`).
-//! Invariant: a record whose producer ends without an answer counts as failed.
+//! Invariant: a record whose producer ends without a report counts as failed.
 
 use std::time::Duration;
 
@@ -13,17 +12,17 @@ use crate::reports::SendResult;
 use crate::wait::wait_for;
 
 pub(crate) type ResultReceiver = tokio::sync::oneshot::Receiver<SendResult>;
-/// The event's index (`None` for a note) and the broker's answer.
+/// The event's index (`None` for a note) and the result in its delivery report.
 pub(crate) type RecordResult = (Option<usize>, SendResult);
 pub(crate) type RecordFailure = (Option<usize>, Code);
 pub(crate) type PendingResults<F> = FuturesUnordered<F>;
 
 pub(crate) async fn await_result(index: Option<usize>, answer: ResultReceiver) -> RecordResult {
-    // Without an answer the producer has ended.
+    // The sender is dropped without a report when the producer ends.
     (index, answer.await.unwrap_or(Err(Code::PurgeInflight)))
 }
 
-/// Returns the next record that fails, or `None` when all are answered.
+/// Returns the next record that fails, or `None` when all have their reports.
 pub(crate) async fn next_failure(
     waiting: &mut PendingResults<impl Future<Output = RecordResult>>,
 ) -> Option<RecordFailure> {

@@ -1,7 +1,7 @@
-//! Sends a run: consecutive events of one key, through a producer other than the usual one.
+//! Sends a run: consecutive events of one key, through the gapless or single-record producer.
 //!
-//! Invariant: the broker stores a prefix of a run, and the key sends nothing else until each of its
-//! events has an answer (proof: `docs/design/kafka-pipelining.md`).
+//! Invariant: the broker stores a prefix of a run, and the key sends nothing else until each of the
+//! run's events has its delivery report (proof: `docs/design/kafka-pipelining.md`).
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,10 +17,10 @@ use crate::login::BatchMode;
 use crate::reports::{ReportQueue, SendResult};
 use crate::sink::{Call, InFlightGuard, Kafka, estimate_bytes};
 
-/// A run takes three round trips, with one request at a time in place of five. Shorter runs of
-/// many keys would be slower than sending in turn.
+/// The fewest events that are sent as a run. A run takes three round trips, with one request in
+/// flight instead of five. Shorter runs of many keys would be slower than sending in turn.
 pub(crate) const MIN_RUN: usize = 16;
-/// How often a run without answers looks at its producer and its deadline.
+/// How often a run that gets no delivery reports checks its producer and its deadline.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The runs that have outlasted their call, by key. Dropping them stops their producers.
@@ -36,11 +36,11 @@ impl OpenRuns {
 pub(crate) struct Run {
     pub(crate) guard: InFlightGuard,
     reports: Arc<ReportQueue>,
-    /// The events that the client has taken, with the answers so far.
+    /// The events that the client has enqueued, each with its result once it is reported.
     sent: Vec<(EventId, Option<SendResult>)>,
-    /// How many of the first events were reported as confirmed.
+    /// How many of the first events in `sent` were handed to the relay as confirmed.
     settled: usize,
-    /// Why the client did not take the next event.
+    /// Why the client refused to enqueue the event after the last one in `sent`.
     pub(crate) enqueue_error: Option<Code>,
     largest_bytes: usize,
 }
@@ -74,7 +74,8 @@ impl Run {
         run
     }
 
-    /// Returns whether the client took any of the events. None follows one that it did not take.
+    /// Enqueues the events up to the first that the client refuses. Returns whether it enqueued
+    /// any.
     fn enqueue(
         &mut self,
         sink: &Kafka,
@@ -98,13 +99,14 @@ impl Run {
             self.guard.is_reported = false;
         }
         if self.enqueue_error == Some(Code::UnknownPartition) {
-            // The topic has grown, and this producer must learn of that.
+            // The topic has more partitions now, so this producer must fetch its metadata again.
             producer.forget_topic(topic);
         }
         !self.guard.is_reported
     }
 
-    /// Waits for all answers, but only for the sink's timeout. The producer itself has none.
+    /// Waits for all delivery reports, for at most the sink's `timeout`. The producer itself has no
+    /// timeout, so the run may still be open afterwards.
     pub(crate) async fn wait(mut self, sink: &Kafka) -> Self {
         let producer = Arc::clone(&self.guard.producer);
         let deadline = Instant::now() + sink.timeout;
@@ -114,7 +116,7 @@ impl Run {
                     producer.retire();
                 }
                 if !producer.is_up() {
-                    // After a fatal error, the client keeps for ever what it would have sent again.
+                    // After a fatal error, the client would keep the records to retry for ever.
                     producer.purge_queue();
                 }
             }
@@ -142,19 +144,20 @@ impl Run {
         self.sent.iter().find_map(|(_, result)| (*result)?.err())
     }
 
-    /// Returns whether the next event that was not reported yet is confirmed.
+    /// Returns whether the broker has confirmed the first event that is not settled yet.
     pub(crate) fn has_confirmation(&self) -> bool {
         matches!(self.sent.get(self.settled), Some((_, Some(Ok(())))))
     }
 
-    /// Returns whether that confirmation is for this event. If so, it counts as reported.
+    /// Settles the first unsettled event if it is confirmed and has this id. Returns whether it
+    /// did.
     pub(crate) fn take_confirmation(&mut self, id: EventId) -> bool {
         let is_own = self.has_confirmation() && self.sent[self.settled].0 == id;
         self.settled += usize::from(is_own);
         is_own
     }
 
-    /// Counts the events that were sent, and not reported as confirmed.
+    /// Counts the events that were enqueued, and not handed to the relay as confirmed.
     pub(crate) fn count_unsettled(&self) -> usize {
         self.sent.len() - self.settled
     }

@@ -1,8 +1,4 @@
-//! The sink itself.
-//!
-//! Invariant: of one key at most one event or one run (`run.rs`) is under way, so that none
-//! overtakes one that fails. Different keys don't wait for each other. With transactions
-//! (`transact.rs`) that is so for each partition's transactions instead.
+//! The sink's state: its producers, its checks of topics, and the records that it builds.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -31,26 +27,28 @@ use crate::missing::MissingTopics;
 use crate::run::{OpenRuns, Run};
 use crate::transact::{PreparedEvent, Transactions};
 
-/// Topics looked for at a time.
+/// How many topics are checked at the same time.
 const CONCURRENT_CHECKS: usize = 16;
-/// How soon a full queue is tried again.
+/// How long to wait before enqueuing again when the client's queue is full.
 pub(crate) const QUEUE_POLL: Duration = Duration::from_millis(5);
-/// The client checks once a second for expired events. After this much longer it will not answer.
+/// How much longer than its `timeout` the sink waits for a delivery report. The client checks only
+/// once a second for expired records.
 pub(crate) const REPORT_GRACE: Duration = Duration::from_secs(5);
 
 /// Publishes each event to a Kafka topic and waits until every in-sync replica has it.
 ///
 /// # Ordering
-/// It takes any number of a key's events in a call (`Chain::InTurn`) and sends them one after the
-/// other, or many together where the broker's sequence numbers keep their order; with transactions
-/// all together (`Chain::Many`).
+/// The sink takes any number of a key's events in a call (`Chain::InTurn`). It sends them one after
+/// the other, or many together where the broker's sequence numbers keep their order. With
+/// transactions it sends all together (`Chain::Many`).
 /// # Cancellation
-/// A dropped `publish`, like a time-out, leaves it unknown whether the topic has the event: it is
-/// sent again under the same `postrider-id`. What the client had not sent by then is dropped.
+/// After a dropped `publish` or a timeout, it is unknown whether the topic has the event. The event
+/// is sent again with the same `postrider-id`. Records that the client has not sent are purged.
 pub struct Kafka {
     pub(crate) login: Arc<Login>,
     pub(crate) topic: Template,
-    /// Takes no events, even without transactions: another sink may keep its notes there.
+    /// The transactions topic. No event may go there, even if this sink has no transactions,
+    /// because another sink may keep its notes there.
     pub(crate) notes_topic: String,
     pub(crate) encoder: Encoder,
     record_time: RecordTime,
@@ -58,11 +56,11 @@ pub struct Kafka {
     missing: MissingTopics,
     pub(crate) timeout: Duration,
     pub(crate) main: Arc<SharedConnection<Producer>>,
-    /// For events that were refused together with others.
+    /// The single-record producer, which resends events that were refused in a batch with others.
     pub(crate) single: SharedConnection<Producer>,
-    /// For a backlog of one key.
+    /// The producer that sends the backlog of one key as a run.
     pub(crate) gapless: Gapless,
-    /// Held while a limit is asked for.
+    /// Held while a topic's size limit is fetched, so that one such request runs at a time.
     size_limit_lock: Mutex<()>,
     pub(crate) transactions: Option<Arc<Transactions>>,
 }
@@ -82,7 +80,7 @@ impl Kafka {
         config: &KafkaConfig,
         replace: impl FnOnce(&mut Arc<Login>),
     ) -> Result<Self> {
-        let refused = |error: String| Error::permanent(format!("topic: {error}"));
+        let refused = |error: String| Error::permanent(format!("topic: {error}")).with_key("topic");
         let topic = Template::parse(&config.topic).map_err(|error| refused(error.to_string()))?;
         let notes_topic = config.transactions_topic.clone();
         if let Some(why) = topic.constant().and_then(|it| find_topic_problem(it, &notes_topic)) {
@@ -326,8 +324,8 @@ pub(crate) struct FailedEvent {
     pub(crate) partition: Option<i32>,
 }
 
-/// Guards an event that was handed to the client. If the caller stops waiting for the answer, the
-/// event must not be sent later.
+/// Guards an event that was handed to the client. If it is dropped before the delivery report, it
+/// retires the producer, so that the event is not sent later.
 pub(crate) struct InFlightGuard {
     pub(crate) producer: Arc<Producer>,
     pub(crate) is_reported: bool,
@@ -341,7 +339,7 @@ impl Drop for InFlightGuard {
     }
 }
 
-/// What is wrong with some topics.
+/// The error of each topic that does not accept events.
 pub(crate) type TopicErrors = HashMap<Arc<str>, Error>;
 
 /// Estimates the size of an event's record in bytes.

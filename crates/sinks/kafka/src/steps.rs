@@ -1,7 +1,5 @@
-//! The steps of a transaction, and what their failures mean.
+//! Runs init, begin, commit and abort for a transactional producer, and converts their failures.
 //!
-//! What lives here: init, begin, commit and abort. What does not: what is sent between them
-//! (`transact.rs`).
 //! Invariant: after a step has failed, the producer is not used again.
 
 use std::time::Duration;
@@ -35,8 +33,8 @@ pub(crate) fn commit(producer: &Producer, timeout: Duration) -> Result<()> {
 pub(crate) enum TransactionEnd {
     /// It was committed or aborted, and the producer can begin another.
     Clean,
-    /// The login may not write to one of its topics. The client drops all records without a cause
-    /// then, and does not say which topic it was. The producer is of no use any more.
+    /// The login may not write to one of the transaction's topics. The client then purges all
+    /// records without naming that topic, and the producer can no longer be used.
     Denied,
 }
 
@@ -49,10 +47,11 @@ pub(crate) fn abort(producer: &Producer, code: Code, timeout: Duration) -> Resul
         }
         None => {}
     }
-    // No transaction begins inside another, but the refusal names what has failed the open one.
+    // Beginning a transaction inside another always fails, but its error shows why the open
+    // transaction has failed.
     let cause = producer.inner().begin_transaction().err().and_then(|it| it.rdkafka_error_code());
     match producer.inner().abort_transaction(timeout) {
-        // The brokers refuse to abort a transaction that they have not let begin.
+        // The brokers refuse to abort a transaction that they did not allow to begin.
         _ if cause == Some(Code::TopicAuthorizationFailed) => Ok(TransactionEnd::Denied),
         Ok(()) => Ok(TransactionEnd::Clean),
         Err(error) => Err(transaction_error(&error, producer)),
@@ -61,7 +60,7 @@ pub(crate) fn abort(producer: &Producer, code: Code, timeout: Duration) -> Resul
 
 /// Returns whether the client dropped a record because its transaction failed.
 pub(crate) fn is_purged(code: Code) -> bool {
-    // `State`: it takes nothing more once something of the transaction has failed.
+    // `State` means that the client enqueues nothing more, because the transaction has failed.
     matches!(code, Code::PurgeQueue | Code::PurgeInflight | Code::State)
 }
 
@@ -80,11 +79,12 @@ fn transaction_error(error: &KafkaError, producer: &Producer) -> Error {
         return fenced_error();
     }
     if codes.contains(&Some(Code::TransactionalIdAuthorizationFailed)) {
-        let denied = Error::throttled(
-            "the user may not use the transactional id; grant it Write and Describe on all ids \
-             that start with the value of `transactions`",
-        )
-        .with_code(codes::SINK_RIGHTS);
+        let denied = Error::throttled("the user may not use the transactional id")
+            .with_remedy(
+                "grant it Write and Describe on all ids that start with the value of \
+             `transactions`",
+            )
+            .with_code(codes::SINK_RIGHTS);
         return add_evidence(denied, Code::TransactionalIdAuthorizationFailed);
     }
     let (_, last_error) = producer.health();

@@ -1,16 +1,15 @@
 //! Publishes events in transactions, so that `read_committed` consumers see each event once.
 //!
-//! What lives here: a partition's transactional producer, and a call's events through it. What does
-//! not: which events were committed before (`committed.rs`), and sending without transactions
-//! (`sink.rs`).
-//! Invariant: an event and the note of its id are committed together or not at all. Who begins on a
-//! partition first ends its predecessor's transaction and keeps it from beginning another, and then
-//! reads every note before it sends anything. So nothing that was committed is sent again, whoever
-//! held the lease and whatever anybody heard; no answer, and no position, has to be trusted.
+//! Invariant: events and the note with their ids (`committed.rs`) are committed together or not at
+//! all. A partition's new producer first raises the producer epoch, which ends its predecessor's
+//! transaction and fences the predecessor. It then reads the notes before it sends an event. So a
+//! committed event is not sent again, whichever relay held the lease, and even if the result of the
+//! commit was lost.
 //!
 //! ```text
-//! init (fences) ─ mark committed ─ notes read to the mark ─▶ [begin ─ events, note ─ commit] …
-//!                 └───────────────────── one fails: abort, again without ─┘
+//! init ─▶ commit a marker ─▶ read the notes up to it ─▶ [begin ─ events, note ─ commit] …
+//!         ▲                                                        │ a record fails
+//!         └─────── abort, and go on without the failed event ◀─────┘
 //! ```
 
 use std::cell::Cell;
@@ -42,11 +41,11 @@ use crate::steps::{
 };
 use crate::wait::wait_for;
 
-/// How soon a full queue is tried again.
+/// How long to wait before enqueuing again when the client's queue is full.
 const QUEUE_POLL: Duration = Duration::from_millis(5);
 /// The client checks once a second for expired events. After this much longer it will not answer.
 const REPORT_GRACE: Duration = Duration::from_secs(5);
-/// How many times in a row to retry a transaction that the client dropped without a cause.
+/// How many times in a row to retry a transaction whose records the client purged without a cause.
 const MAX_PURGE_RETRIES: u32 = 3;
 /// A producer that is idle for this long is dropped when another is created: its partition may
 /// belong to another relay now.
@@ -61,7 +60,7 @@ pub(crate) struct PreparedEvent {
     pub(crate) body: Option<Bytes>,
     pub(crate) headers: OwnedHeaders,
     pub(crate) time_ms: Option<i64>,
-    /// What its record has, about.
+    /// The estimated size of the event's record.
     pub(crate) bytes: usize,
 }
 
@@ -70,11 +69,12 @@ pub(crate) struct Transactions {
     pub(crate) login: Arc<Login>,
     pub(crate) name: String,
     pub(crate) topic: String,
-    /// Whose notes count: another sink's, or those of another topic, don't.
+    /// The key of this sink's notes: `transactions` and the `topic` template. Other notes are
+    /// ignored.
     pub(crate) scope: String,
     pub(crate) timeout: Duration,
     committed: CommittedIds,
-    /// And when each was used last.
+    /// The producer of each of the relay's partitions, with the time of its last use.
     producers: Mutex<HashMap<PartitionId, (SharedProducer, StdInstant)>>,
 }
 
@@ -83,10 +83,10 @@ type ProducerSlot = Option<Producer>;
 
 type SharedProducer = Arc<Mutex<ProducerSlot>>;
 
-/// What became of an event so far.
+/// The state of one event during a `publish` call.
 enum EventState {
     Pending,
-    /// It may have been refused for others' sake, and is sent in a transaction of its own.
+    /// The event may have been refused because of another one, so it gets its own transaction.
     Alone,
     Done(Outcome),
 }
@@ -185,15 +185,15 @@ fn to_outcome(state: EventState) -> Outcome {
     }
 }
 
-/// The events of one call.
+/// Sends the events of one `publish` call in transactions.
 struct TransactionCall<'a> {
     shared: &'a Transactions,
     partition: &'a PartitionId,
     events: &'a [PreparedEvent],
     until: Instant,
-    /// Whether nobody waits for the outcomes any more.
+    /// Whether the `publish` future was dropped, so that nobody waits for the outcomes.
     is_cancelled: &'a AtomicBool,
-    /// How many of its transactions failed since the last that did not, without a cause.
+    /// How many transactions since the call's last commit were aborted without a reported cause.
     unexplained_aborts: Cell<u32>,
     /// Whether each topic gets a transaction of its own, to find the one that is denied.
     is_by_topic: Cell<bool>,
@@ -215,10 +215,11 @@ impl TransactionCall<'_> {
             Err(error) => EventState::Done(Outcome::Failed(error.clone())),
         };
         let mut states: Vec<_> = self.events.iter().map(start).collect();
-        // One that was fenced may have been so long ago, while another had the partition.
+        // A fenced producer gets a second attempt with a new one, because it may have been fenced
+        // long ago, while another relay had the partition.
         for is_last in [false, true].into_iter().take_while(|_| !self.is_over()) {
             let Err(error) = self.attempt(slot, &mut states) else { break };
-            // Its fate is found out by the next one.
+            // The next producer learns from the notes whether the transaction was committed.
             *slot = None;
             if is_last || error.kind() != ErrorKind::Fenced {
                 self.fail_unsettled(&mut states, &error);
@@ -308,15 +309,15 @@ impl TransactionCall<'_> {
         }
         let error = delivery_error(code, &self.shared.topic, producer.health());
         match error.kind() {
-            // It is no event's fault.
+            // No event is to blame for a refused note, so none may be parked.
             ErrorKind::Permanent => throttle_error(&error),
             _ => error,
         }
     }
 
-    /// Returns the indexes of the events that may be sent together now: those not behind a waiting
-    /// or failed event of their key. If there are none, returns the first event that must be sent
-    /// alone.
+    /// Returns the indexes of the events that may be sent together now: those that follow no
+    /// waiting or failed event of their key. If there are none, returns the first event that must
+    /// be sent alone.
     fn select_sendable(&self, states: &[EventState]) -> Vec<usize> {
         let mut blocked: HashSet<&str> = HashSet::new();
         let mut together = Vec::new();
@@ -347,10 +348,11 @@ impl TransactionCall<'_> {
         self.events[one].topic.as_ref().ok() == self.events[other].topic.as_ref().ok()
     }
 
-    /// Commits all of these events, or aborts and records which ones failed.
+    /// Commits the events in `round`, or aborts and records which ones failed.
     ///
     /// # Errors
-    /// When the producer is of no use any more; what it had not committed is found out by the next.
+    /// If the producer can no longer be used. The next producer learns from the notes whether the
+    /// events were committed.
     fn run_transaction(
         &self,
         producer: &Producer,
@@ -416,7 +418,7 @@ impl TransactionCall<'_> {
     }
 
     /// Aborts the transaction and records which events caused that. Events that failed only because
-    /// of the abort stay open.
+    /// of the abort stay pending.
     fn roll_back(
         &self,
         producer: &Producer,
@@ -508,7 +510,7 @@ impl TransactionCall<'_> {
         add_evidence(too_large_error(topic, event.bytes, limit.as_deref()), code)
     }
 
-    /// Fails the first event of each key with this error, if that event is still open.
+    /// Fails the first event of each key with this error, if that event has no outcome yet.
     fn fail_unsettled(&self, states: &mut [EventState], error: &Error) {
         let mut keys: HashSet<&str> = HashSet::new();
         for (event, state) in self.events.iter().zip(states) {

@@ -1,8 +1,7 @@
 //! Waits for a future on a thread that may block.
 //!
-//! What lives here: the wait. What does not: what is waited for (`transact.rs`).
-//! Invariant: it needs no runtime. One that ends while a thread of its own still waits has no clock
-//! any more, and whoever asks that clock panics.
+//! Invariant: the wait needs no Tokio runtime. A runtime can shut down while one of its blocking
+//! threads still waits, and using its timers would then panic.
 
 use std::future::Future;
 use std::pin::pin;

@@ -1,9 +1,7 @@
 //! Logins, certificates and ACLs.
 //!
-//! What lives here: who gets to the broker, and the errors of those who do not. What does not: the
-//! rules for TLS that all adapters share, which the binary's tests have.
-//! Invariant: no password is part of an error, and nothing is sent to whom the certificate does not
-//! name.
+//! Invariant: no error contains a password, and nothing is sent to a broker that its certificate
+//! does not name.
 
 use std::net::SocketAddr;
 

@@ -1,6 +1,5 @@
 //! A hostile server meets the limit of the Kafka sink.
 //!
-//! What lives here: the size of a response. What does not: the attacks that all adapters share.
 //! Invariant: the declared size is one that the client library accepts by default.
 
 use std::time::Duration;

@@ -1,7 +1,5 @@
-//! What an operator changes at the broker while the sink runs.
+//! Topics that are replaced or grow, quotas and other changes at the broker while the sink runs.
 //!
-//! What lives here: topics that are replaced or grow, limits of time, quotas, a gap in the
-//! producer's sequence. What does not: rights (`access.rs`) and sizes (`limits.rs`).
 //! Invariant: the same sink goes on afterwards, and no event is parked or lost.
 
 use postrider_conformance::samples::{record, sized_event};

@@ -1,9 +1,7 @@
-//! What a broker in trouble makes of events.
+//! Missing topics, refused records, lost responses and cancelled calls.
 //!
-//! What lives here: topics that are missing, refusals, lost answers, calls that are given up. What
-//! does not: sizes and times (`limits.rs`), logins (`access.rs`), brokers that stop
-//! (`restarts.rs`), breaks in the middle of an event, which the suite has.
-//! Invariant: nothing counts as sent that is not in the topic, and nothing of a key overtakes.
+//! Invariant: an event is confirmed only if it is in the topic, and no event overtakes an earlier
+//! one of its key.
 
 use std::time::Duration;
 

@@ -1,7 +1,5 @@
 //! The Kafka sink against Apache Kafka.
 //!
-//! What lives here: what the tests share. What does not: tables of one file, which are tested
-//! beside it.
 //! Invariant: every test has topics of its own, and reads what arrived from them. Only slow tests
 //! start brokers; all others share one.
 

@@ -1,7 +1,5 @@
-//! Which partition a key goes to.
+//! Compares the partition that a key goes to with the choice of Kafka's Java client.
 //!
-//! What lives here: the sink against the partitioner of Kafka's own Java client, over a broker.
-//! What does not: empty keys, as no event has one.
 //! Invariant: an application that produces or looks up keys with Java's default partitioner finds
 //! each key where the sink puts it.
 

@@ -1,8 +1,7 @@
 //! Brokers that are stopped, killed or replaced as leaders, and that forget transactional ids.
 //!
-//! What lives here: the tests that need brokers of their own. What does not: those that can share.
-//! Invariant: a consumer that reads what is committed judges. It sees every event in its key's
-//! order, and with transactions sees each once.
+//! Invariant: a `read_committed` consumer sees every event in its key's order, and with
+//! transactions sees each once.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;

@@ -1,9 +1,7 @@
-//! Events in transactions, as a reader of what is committed sees them.
+//! Transactions under crashes, concurrent relays, lost responses and a restored database.
 //!
-//! What lives here: crashes, relays beside each other, answers that nobody heard, a database of an
-//! earlier day. What does not: sizes of the memory (`committed.rs`).
-//! Invariant: whoever sends whatever how often, each event stands once among what is committed, in
-//! its key's order, and none that is new is left out.
+//! Invariant: however often an event is sent, it is committed once and in its key's order. No new
+//! event is left out.
 
 use std::sync::Arc;
 use std::time::Duration;
