@@ -1,7 +1,8 @@
-//! The servers that a cluster announces, and under which rules the sink may use them.
+//! Keeps the servers that a cluster announces, as far as the sink may use them.
 //!
 //! Invariant: an announcement never weakens the settings. It cannot turn TLS off or get round the
-//! rule for plain text, and one that TLS did not protect cannot choose a certificate's name.
+//! rule for plain text. If it arrived before TLS, it cannot choose the name that a certificate
+//! needs.
 
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
@@ -12,7 +13,7 @@ use url::Url;
 use crate::config::{MAX_SERVERS, NatsConfig};
 use crate::login::Address;
 
-/// The latest announcement. It outlives the connection that brought it.
+/// The servers in the latest announcement. The list outlives the connection that brought it.
 pub(crate) struct AnnouncedServers {
     is_ignored: bool,
     allow_plain: bool,
@@ -22,9 +23,9 @@ pub(crate) struct AnnouncedServers {
 /// When an announcement arrived.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Anybody on the network may have written it.
+    /// Before the TLS handshake, so anybody on the network may have written the announcement.
     BeforeTls,
-    /// It is as safe as the rest of the connection.
+    /// After the TLS handshake or without TLS, so it is as trustworthy as the connection itself.
     Established,
 }
 
@@ -60,7 +61,7 @@ impl AnnouncedServers {
             address.tls_name.clone_from(&sender.tls_name);
         }
         let is_local = is_loopback(&address.host);
-        // Another host's loopback is not ours.
+        // A remote server's loopback address would lead to this machine instead.
         let is_misleading = is_local && !is_loopback(&sender.host);
         (!is_misleading && (address.needs_tls || is_local || self.allow_plain)).then_some(address)
     }

@@ -21,20 +21,21 @@ impl SinkSettings for NatsConfig {
         let stream =
             self.stream.as_ref().map_or("the same stream".to_owned(), |name| format!("{name:?}"));
         Err(Error::permanent(format!(
-            "stream: this sink and {other_name} may both write to {stream}, which would drop one \
-             sink's events as duplicates; set `stream` in both, with a different stream for \
-             each sink"
-        )))
+            "stream: this sink and {other_name} may both write to {stream}, which would \
+             drop one sink's events as duplicates"
+        ))
+        .with_remedy("set `stream` in both, with a different stream for each sink")
+        .with_key("stream"))
     }
 }
 
 impl NatsConfig {
-    /// Returns whether both sinks may write to one stream: they share a server, and name the same
-    /// stream or leave the stream open.
+    /// Returns whether both sinks may write to one stream: they share a server, and either name the
+    /// same stream or do not both name one.
     ///
-    /// A stream takes an event's id once, whatever the subject: of two sinks with one stream, the
-    /// events of the second would be on no subject of its own, and count as repetitions. Logins
-    /// make no difference, since they don't tell whose streams they see.
+    /// A stream stores an event id once, whatever the subject, so it would drop the second sink's
+    /// copy as a duplicate. Logins are ignored, because they do not show which account's streams
+    /// they see.
     fn can_share_stream(&self, other: &Self) -> bool {
         let streams_differ = match (&self.stream, &other.stream) {
             (Some(own), Some(others)) => own != others,

@@ -1,10 +1,9 @@
-//! Sends a key's events in runs: together, under a guard that the stream checks.
+//! Sends a key's events in runs: several in flight together, with headers (a *guard*) that make the
+//! stream keep their order.
 //!
-//! What lives here: runs, and what follows a broken one. What does not: the choice of the guard
-//! (`guard.rs`).
 //! Invariant: a run starts only when all earlier events of its key are confirmed, and the stream
-//! stores no event of a run without those before it. A refusal fails an event only if it had no
-//! guard's headers, which count towards the size limits.
+//! stores no event of a run without those before it. A refusal fails an event only if the event had
+//! no guard headers, because these count towards the size limits.
 
 use std::collections::HashSet;
 
@@ -23,14 +22,16 @@ use crate::session::PendingRequest;
 use crate::singles::finish_by;
 use crate::sink::{Nats, to_outcome};
 
-/// A shorter chain saves too few round trips to pay for the headers.
+/// The fewest events of a key that are sent in runs. Fewer save too few round trips to pay for the
+/// guard's headers.
 const MIN_CHAIN_EVENTS: usize = 4;
-/// With more keys in a call, one event of each keeps the connection busy.
+/// Runs are used only if at most this many keys of a call have several events. With more, one event
+/// of each key keeps the connection busy.
 const MAX_KEYS: usize = 64;
-/// More than the headers of either guard take beside a message's id, in bytes.
+/// An upper bound for the size of either guard's headers, without the message id in them.
 const GUARD_BYTES: usize = 128;
 
-/// What the keys of one call share.
+/// What the keys of one `publish` call share.
 pub(crate) struct Call<'a> {
     pub(crate) sink: &'a Nats,
     pub(crate) connection: &'a Connection,
@@ -80,14 +81,15 @@ impl Call<'_> {
             let delivered = answers.iter().filter(|outcome| is_delivered(outcome)).count();
             pipelining.record_run(run.events.len(), delivered);
             // A refused batch does not name the event at fault, so the rest goes one at a time.
-            guard = guard.filter(|_| !answers.is_empty());
+            guard = if answers.is_empty() { None } else { guard };
             outcomes.extend(answers);
         }
         outcomes.resize_with(indexes.len(), || Outcome::HeldBack);
         indexes.into_iter().zip(outcomes).collect()
     }
 
-    /// Encodes events up to the first that gets no permit, or that has to go alone.
+    /// Encodes events as a run, up to the first that gets no permit or has to go alone. Returns
+    /// `None` if that leaves too few.
     fn build_run(&self, guard: Guard, indexes: &[usize]) -> Option<Run<'_>> {
         let mut events = Vec::with_capacity(indexes.len());
         let mut permits = Vec::with_capacity(indexes.len());
@@ -101,7 +103,7 @@ impl Call<'_> {
             };
             let guard_bytes = GUARD_BYTES + read_message_id(&headers).len();
             let fits = headers.len() + payload.len() + guard_bytes <= self.connection.max_payload();
-            // A repeated id would let the event behind it pass for the successor of its first use.
+            // If an id came twice, `Nats-Expected-Last-Msg-Id` could match the wrong copy.
             if !fits || !ids.insert(record.event.id()) {
                 break;
             }
@@ -118,7 +120,7 @@ impl Call<'_> {
         Some(Run { guard, events, _permits: permits })
     }
 
-    /// Returns the outcomes of the run's first events. The others are to be sent again.
+    /// Sends a run, and returns the outcomes of its first events. The others must be sent again.
     async fn send_run(&self, run: &Run<'_>) -> Vec<Outcome> {
         let answer =
             timeout_at(self.ack_deadline(), self.connection.publish_together(&run.events)).await;
@@ -133,7 +135,7 @@ impl Call<'_> {
                         return run.events.iter().map(|_| Outcome::Confirmed).collect();
                     }
                     Ok(Err(RequestError::Lost)) => RequestError::Lost,
-                    // Silence too may be the fault of one event: its subject may be forbidden.
+                    // A timeout too may be the fault of one event, whose subject is forbidden.
                     Ok(Err(_)) | Err(_) => return Vec::new(),
                 }
             }
@@ -166,7 +168,8 @@ impl Call<'_> {
         outcomes
     }
 
-    /// Each answer gets the whole timeout, because a stream may sync each message in turn.
+    /// Returns the deadline for the next acknowledgement. Each gets the whole timeout, because a
+    /// stream may sync each message to disk in turn.
     fn ack_deadline(&self) -> Instant {
         Instant::now().min(self.until) + self.sink.timeout
     }

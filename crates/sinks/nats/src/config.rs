@@ -1,7 +1,5 @@
 //! The settings of `kind = "nats"` in a `[[sink]]` table.
 //!
-//! What lives here: the keys, their defaults and limits. What does not: fetching secrets; `env:`
-//! and `file:` texts are replaced before they come here.
 //! Invariant: every text that may be secret becomes a `Secret` while it is read.
 
 use std::time::Duration;
@@ -78,14 +76,14 @@ impl NatsConfig {
         self.check_ranges()?;
         if self.servers.is_empty() || self.servers.len() > MAX_SERVERS {
             let count = self.servers.len();
-            return Err(Error::permanent(format!(
-                "servers has {count} entries; list 1 to {MAX_SERVERS} servers"
-            )));
+            return Err(Error::permanent(format!("servers has {count} entries"))
+                .with_remedy(format!("list 1 to {MAX_SERVERS} servers"))
+                .with_key("servers"));
         }
         if self.user.is_some() != self.password.is_some() {
-            return Err(Error::permanent(
-                "user and password must be set together; set both or neither",
-            ));
+            return Err(Error::permanent("user and password must be set together")
+                .with_remedy("set both or neither")
+                .with_key("user"));
         }
         self.tls.check()?;
         let ways = [
@@ -96,16 +94,15 @@ impl NatsConfig {
         ];
         let given: Vec<&str> = ways.iter().filter(|auth| auth.1).map(|auth| auth.0).collect();
         if let [first, second, ..] = given.as_slice() {
-            return Err(Error::permanent(format!(
-                "{second}: {first} is also set; keep only one of them"
-            )));
+            return Err(Error::permanent(format!("{second}: {first} is also set"))
+                .with_remedy("keep only one of them")
+                .with_key(second));
         }
         for (key, name) in [("stream", &self.stream), ("domain", &self.domain)] {
             if !name.as_deref().is_none_or(is_stream_name) {
-                return Err(Error::permanent(format!(
-                    "{key} is not a valid {key} name; it must not contain spaces or any of \
-                     . * > / \\"
-                )));
+                return Err(Error::permanent(format!("{key} is not a valid {key} name"))
+                    .with_remedy("it must not contain spaces or any of . * > / \\")
+                    .with_key(key));
             }
         }
         Ok(())

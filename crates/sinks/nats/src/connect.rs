@@ -1,9 +1,7 @@
-//! One connection to JetStream: publishing, and questions about streams.
+//! One connection to JetStream: publishes events, and calls its API about streams.
 //!
-//! What lives here: JetStream's requests and decoding its answers. What does not: the protocol
-//! below it (`session.rs`) and what is sent (`sink.rs`).
-//! Invariant: a link that is no longer up never is again, and no new event is sent on it; another
-//! one is made for the next call.
+//! Invariant: a connection that is down stays down, and no new event is sent on it. The next call
+//! opens another.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,13 +30,13 @@ use crate::wire::MAX_MESSAGE_BYTES;
 const LIMIT_TTL: Duration = Duration::from_secs(5);
 /// Largest acknowledgement, in bytes. It has a stream's name, a number and perhaps an error's text.
 const MAX_ACK_BYTES: usize = 4 << 10;
-/// Questions in flight. Their answers take at most 16 MiB together.
+/// The most API calls in flight. Their answers take at most 16 MiB together.
 const MAX_API_CALLS: usize = 32;
 
-/// A connection.
+/// A connection to one server.
 pub(crate) struct Connection {
     session: Session,
-    /// The JetStream domain of the settings, and that of the server.
+    /// The JetStream domain in the settings, and the one that the server belongs to.
     pub(crate) domain: Option<String>,
     pub(crate) server_domain: Option<String>,
     pub(crate) server_name: String,
@@ -48,10 +46,12 @@ pub(crate) struct Connection {
     timeout: Duration,
     api_permits: Semaphore,
     opened_at: Instant,
-    /// Whether a duplicate at sequence 0 may be one that was never stored. NATS 2.10 answers so for
-    /// an id that it only proposed to the replicas; 2.9 for an event that no consumer wanted.
+    /// Whether a duplicate at sequence 0 may mean that the event was never stored. NATS 2.10 sends
+    /// that for an id that it has only proposed to the replicas. In 2.9 it means an event that no
+    /// consumer wanted.
     records_ids_early: bool,
-    /// Whether a question for a stream had an answer so far: a login may not be permitted to ask.
+    /// Whether to ask for a stream's size limit. It is `false` after a request that brought no
+    /// limit, because the login may not be permitted to ask.
     can_inspect: AtomicBool,
 }
 
@@ -67,7 +67,7 @@ struct PublishAck {
     error: Option<ApiError>,
     stream: Option<String>,
     seq: Option<u64>,
-    /// The messages of an atomic batch.
+    /// How many messages an atomic batch had.
     count: Option<usize>,
     #[serde(default)]
     duplicate: bool,
@@ -87,15 +87,15 @@ fn parse_answer(payload: &[u8]) -> Result<PublishAck, RequestError> {
 }
 
 impl Connection {
-    /// Connects and logs in.
+    /// Connects and logs in to a configured or an announced server.
     ///
     /// # Errors
-    /// `Transient`; nothing was sent.
+    /// `Transient` if no server can be reached, or the login is refused.
     pub(crate) async fn open(login: &Login, announced: &Arc<AnnouncedServers>) -> Result<Self> {
         Ok(Self::start(connect(login, announced.list()).await?, login, announced))
     }
 
-    /// Like [`Self::open`], at one server.
+    /// Connects and logs in to the server at this address only.
     pub(crate) async fn open_at(
         address: &Address,
         login: &Login,
@@ -164,7 +164,7 @@ impl Connection {
         }
     }
 
-    /// Waits until a whole atomic batch is stored, which the answer to its last message says.
+    /// Waits until a whole atomic batch is stored. The acknowledgement of its last message says so.
     pub(crate) async fn receive_commit(
         &self,
         batch: &mut [PendingRequest<'_>],
@@ -227,7 +227,7 @@ impl Connection {
         self.session.max_payload()
     }
 
-    /// Returns whether the server's limit was learned just now.
+    /// Returns whether the connection is so new that the server's `max_payload` counts as current.
     pub(crate) fn is_fresh(&self) -> bool {
         self.opened_at.elapsed() < LIMIT_TTL
     }
@@ -264,8 +264,8 @@ impl Connection {
 
     /// Returns whether JetStream confirms that no stream has the subject.
     ///
-    /// A JetStream that does not know the expected stream may be the wrong one to ask: a leaf node
-    /// says nothing of its hub's streams.
+    /// Returns `false` if JetStream does not know the `expected` stream, because it may then be the
+    /// wrong JetStream to ask: a leaf node does not know its hub's streams.
     pub(crate) async fn is_unroutable(&self, subject: &str, expected: Option<&str>) -> bool {
         if let Some(name) = expected
             && self.describe_stream(name).await.is_err()

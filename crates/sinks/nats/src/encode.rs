@@ -1,7 +1,5 @@
-//! From an event to a NATS message: its subject and headers.
+//! Builds the headers of an event's NATS message, and checks its subject.
 //!
-//! What lives here: names, and how texts are made fit for them. What does not: the body
-//! (`postrider-encoding`) and sending.
 //! Invariant: every text from an event is percent-encoded, so that it arrives as it was appended,
 //! can neither end a header nor start another, and adds no wildcard or level to a subject.
 
@@ -10,17 +8,17 @@ use postrider_core::{Error, Record, Result};
 use postrider_encoding::{Message, encode_header_value, format_rfc3339, write_http_headers};
 use uuid::Uuid;
 
-/// Room for the headers of a usual event, in bytes.
+/// The capacity to reserve for the headers of a typical event, in bytes.
 const USUAL_HEADER_BYTES: usize = 320;
 /// The header that the stream uses to detect duplicates.
 const MESSAGE_ID: &str = "Nats-Msg-Id";
 /// The header that names the stream that must store the message.
 const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
-/// Starts the headers. Those for the server come next: NATS 2.9 overlooks a header whose name
-/// occurs in an earlier value.
+/// The first line of the headers. The server's own headers must follow it directly, because NATS
+/// 2.9 overlooks a header whose name occurs in an earlier value.
 const VERSION_LINE: &str = "NATS/1.0\r\n";
 
-/// A message that waits for the others of its run.
+/// An encoded event that is sent together with the other events of its run.
 pub(crate) struct EncodedEvent {
     pub(crate) subject: String,
     pub(crate) headers: String,
@@ -33,7 +31,8 @@ pub(crate) fn read_message_id(headers: &str) -> &str {
     first.and_then(|rest| rest.strip_prefix(": ")).expect("the id is the first header")
 }
 
-/// Makes the stream refuse each later message unless the one before is the last that it stored.
+/// Makes the stream refuse each message after the first, unless the message before it is the last
+/// one that the stream stored.
 pub(crate) fn add_previous_ids(events: &mut [EncodedEvent]) {
     for at in (1..events.len()).rev() {
         let previous = read_message_id(&events[at - 1].headers);
@@ -63,8 +62,8 @@ pub(crate) fn check_subject(subject: &str) -> Result<()> {
     Ok(())
 }
 
-/// Makes the id `ID/MEMBER`. A stream takes an id once, and two members may have the same one.
-/// `postrider-id` gets the plain id.
+/// Changes the message id to `ID/MEMBER`, because a stream stores an id once, and two members of a
+/// fleet may have the same event id. The header `postrider-id` gets the plain id.
 pub(crate) fn add_member_to_id(headers: &mut String, member: &str) {
     let start = headers.find(MESSAGE_ID).expect("every message has an id");
     let start = start + MESSAGE_ID.len() + ": ".len();
@@ -76,7 +75,8 @@ pub(crate) fn add_member_to_id(headers: &mut String, member: &str) {
 /// Replaces `text` with the headers of an event's message.
 ///
 /// # Errors
-/// `Permanent` if a text cannot stand in a header, which no event's can after its encoding.
+/// `Permanent` if a name or value has a character that a header cannot hold. An event's own texts
+/// never do, because they are percent-encoded.
 pub(crate) fn write_headers(
     text: &mut String,
     record: &Record,
@@ -104,7 +104,8 @@ pub(crate) fn write_headers(
     }
     write_http_headers(&record.event, message, &mut insert)?;
     insert("postrider-time", &format_rfc3339(record.appended_at))?;
-    // Unlike the binding for HTTP, the one for NATS (3.1.3.1) treats it as any other attribute.
+    // The CloudEvents binding for NATS (3.1.3.1), unlike that for HTTP, sends `datacontenttype`
+    // like any other attribute.
     if !message.attributes.is_empty() {
         insert("ce-datacontenttype", &encode_header_value(&message.content_type))?;
     }

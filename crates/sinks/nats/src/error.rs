@@ -1,14 +1,13 @@
-//! From the broker's answers and the client's failures to error kinds.
+//! Converts the broker's answers and the client's failures into errors of the right kind.
 //!
-//! What lives here: the mappings. What does not: what follows, which the relay decides.
-//! Invariant: what is wrong with *this event* is permanent. What is wrong with one stream is
-//! throttled: others may go on, and who is only transient is given up while others go on. What is
-//! wrong with the connection is transient, since then nothing goes on. So an outage parks nothing.
+//! Invariant: an outage parks nothing. A fault of the event is permanent. A fault of one stream is
+//! throttled, because the relay would park an event with a transient error while other streams go
+//! on. A fault of the connection is transient, because then no event is confirmed.
 //!
 //! | the broker says | kind |
 //! |---|---|
 //! | larger than `max_payload` or the stream's `max_msg_size`; headers too large | permanent |
-//! | no stream has the subject, or another one, or one of counters | throttled; by `unroutable` |
+//! | the subject has no stream, the wrong stream, or a counter stream | as `unroutable` says |
 //! | stream full, storage or account resources used up; sealed, busy | throttled |
 //! | any other answer with the status 500 and above: no leader, offline | throttled |
 //! | no acknowledgement, no permission | throttled |
@@ -54,7 +53,7 @@ pub(crate) enum RequestError {
     TooLarge { bytes: usize, limit: usize },
     #[error("no responders")]
     NoResponders,
-    /// The login may not call this part of the API. It holds the server's text.
+    /// The login may not call this part of the API. The string is the server's `-ERR` text.
     #[error("{0}")]
     Denied(String),
     #[error("{0}")]
@@ -74,8 +73,8 @@ pub(crate) fn is_over_stream_limit(answer: &ApiError) -> bool {
     answer.code == STREAM_MESSAGE_EXCEEDS_MAXIMUM
 }
 
-/// Returns the error for an event that is larger than its stream takes: the limit in bytes, if it
-/// is known.
+/// Returns the error for an event that exceeds its stream's `max_msg_size`. `limit` is that size in
+/// bytes, if it is known.
 pub(crate) fn stream_limit_error(error: RequestError, limit: Option<i32>) -> Error {
     let text = "the event is larger than the stream's max_msg_size";
     let text: Cow<'static, str> = match limit {
@@ -94,17 +93,14 @@ pub(crate) fn server_limit_error(error: RequestError) -> Error {
 
 /// Returns the error for an event for which no stream answers.
 pub(crate) fn no_stream_error(subject: &str, how: Unroutable) -> Error {
-    let text = format!(
-        "no stream matches the subject {subject}, or its stream has no leader; if there is no \
-         such stream, create it"
-    );
-    how.to_error(text)
+    how.to_error(format!("no stream matches the subject {subject}, or its stream has no leader"))
+        .with_remedy("if there is no such stream, create it")
         .with_code(codes::SINK_DESTINATION)
         .with_evidence(Evidence::new(503, "no responders"))
 }
 
-/// Returns the error for an answer in which a stream refuses an event. The broker's own text
-/// follows: it holds names and limits, and nothing of the event.
+/// Returns the error for an event that a stream refused. The broker's text becomes the cause: it
+/// holds names and limits, and nothing of the event.
 pub(crate) fn answer_error(answer: &ApiError, how: Unroutable) -> Error {
     classify_answer(answer, how).with_evidence(answer.to_evidence()).with_source(answer.to_string())
 }
@@ -140,8 +136,8 @@ fn classify_answer(answer: &ApiError, how: Unroutable) -> Error {
             (throttled, "the stream is still storing an earlier attempt of this event")
         }
         STREAM_TOO_MANY_REQUESTS => (throttled, "the stream has too many requests"),
-        // By the broker's list of answers from here on it is a stream's, an account's or a
-        // cluster's trouble, and not the event's: no leader, offline, JetStream turned off.
+        // In the server's list of errors, these statuses are faults of a stream, an account or a
+        // cluster, and never of the event: no leader, offline, JetStream turned off.
         _ if answer.status >= SERVERS_FAULT => (throttled, "the stream does not accept events now"),
         _ => (ErrorKind::Transient, "the stream did not accept the event"),
     };
@@ -161,7 +157,7 @@ pub(crate) fn parse_denied_subject(text: &str) -> Option<&str> {
     text.strip_prefix(PUBLISH_DENIED)?.split('"').nth(1)
 }
 
-/// Returns the error for a failed call of the API: `usual`, unless a permission is missing.
+/// Returns the error for a failed API call: `usual`, unless the cause is a missing permission.
 pub(crate) fn api_error(usual: Error, cause: RequestError) -> Error {
     let error = match cause {
         RequestError::Denied(_) => {
@@ -172,7 +168,7 @@ pub(crate) fn api_error(usual: Error, cause: RequestError) -> Error {
     add_cause(error, cause)
 }
 
-/// Adds the cause, and what the server said in it as evidence.
+/// Adds the cause to an error, and the server's answer in that cause as evidence.
 fn add_cause(error: Error, cause: RequestError) -> Error {
     match &cause {
         RequestError::Refused(answer) => error.with_evidence(answer.to_evidence()),
@@ -182,14 +178,13 @@ fn add_cause(error: Error, cause: RequestError) -> Error {
     .with_source(cause)
 }
 
-/// Returns the error for a JetStream API that is silent.
+/// Returns the error for a JetStream API that does not answer.
 pub(crate) fn no_jetstream_error(domain: Option<&str>) -> Error {
     match domain {
-        Some(domain) => Error::transient(format!(
-            "domain: JetStream does not answer in {domain}; check the name, and the leaf node's \
-             connection"
-        )),
-        None => Error::transient("JetStream does not answer; is it turned on?")
+        Some(domain) => Error::transient(format!("domain: JetStream does not answer in {domain}"))
+            .with_remedy("check the name, and the leaf node's connection"),
+        None => Error::transient("JetStream does not answer")
+            .with_remedy("is it turned on?")
             .with_code(codes::NATS_JETSTREAM),
     }
 }
@@ -238,7 +233,7 @@ mod tests {
             assert_eq!(error.kind(), throttled, "{code}: {}", error.chain());
             assert!(error.chain().contains("why"), "{}", error.chain());
         }
-        // Another stream, and streams that only count.
+        // The wrong stream, and counter streams.
         for code in [10060, 10169, 10170, 10171, 10172] {
             assert_eq!(
                 error_for(400, code, Unroutable::Park).kind(),

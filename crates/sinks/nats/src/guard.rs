@@ -1,9 +1,7 @@
 //! Chooses how a stream keeps a key's order while several of its events are in flight.
 //!
-//! What lives here: which streams can do that, and how many events go together. What does not:
-//! sending (`chains.rs`).
-//! Invariant: a stream that cannot be inspected gets one event of a key at a time, and so does one
-//! with any server that is not known to honour the guard.
+//! Invariant: a key sends one event at a time if the stream cannot be inspected, or if any of its
+//! servers is not known to honour the guard.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -22,15 +20,16 @@ use crate::sink::Nats;
 
 /// How long a stream's settings count as current.
 pub(crate) const SETTINGS_TTL: Duration = Duration::from_secs(5);
-/// The longest that events wait for those settings.
+/// The longest that events wait for an inspection of the stream, or of one of its servers.
 pub(crate) const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// When to ask again after silence, which delays events, or a denial, which the server logs.
+/// How long to wait before inspecting again after a timeout, which delays events, or after a
+/// denial, which the server logs.
 pub(crate) const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);
 /// The API level of NATS 2.12, whose mirrors and sources all drop `Nats-Expected-*` headers.
 const LEVEL_2_12: u32 = 2;
-/// The fewest events that can go together.
+/// The fewest events in a run.
 pub(crate) const MIN_RUN_EVENTS: usize = 2;
-/// The most: a whole call. By default the server allows atomic batches of 1,000.
+/// The most events in a run: a whole call. By default the server allows atomic batches of 1,000.
 const MAX_RUN_EVENTS: usize = 512;
 
 /// What keeps a stream from storing an event after it has refused the one before.
@@ -49,7 +48,7 @@ pub(crate) enum Guard {
 }
 
 impl Guard {
-    /// Returns the versions of NATS that are known to honour it.
+    /// Returns the versions of NATS that are known to honour this guard.
     fn list_safe_versions(self) -> &'static [Range<[u32; 3]>] {
         match self {
             // From 2.10 on, earlier versions note an event's id before they check the account's
@@ -64,7 +63,8 @@ impl Guard {
         }
     }
 
-    /// A version that is not three numbers, such as a release candidate, is not safe.
+    /// Returns whether this version of NATS honours the guard. A version that is not three numbers,
+    /// such as a release candidate, is not safe.
     fn is_safe_on(self, version: &str) -> bool {
         let numbers: Option<Vec<u32>> = version.split('.').map(|part| part.parse().ok()).collect();
         let Some(&[major, minor, patch]) = numbers.as_deref() else { return false };
@@ -84,7 +84,7 @@ pub(crate) struct Pipelining {
 
 #[derive(Default)]
 struct State {
-    /// The last choice, and until when it holds.
+    /// The last choice, and when it expires.
     choice: Option<(Choice, Instant)>,
     replicas: Replicas,
 }
@@ -92,7 +92,7 @@ struct State {
 impl Pipelining {
     /// Returns `None` without `stream`, because only one stream's settings are inspected.
     pub(crate) fn new(config: &NatsConfig) -> Option<Self> {
-        let stream = config.stream.clone().filter(|_| config.pipelining)?;
+        let stream = if config.pipelining { config.stream.clone()? } else { return None };
         Some(Self { stream, state: Mutex::default(), run_events: MAX_RUN_EVENTS.into() })
     }
 
@@ -116,20 +116,20 @@ impl Pipelining {
         found
     }
 
-    /// Forgets the choice, which may rest on the silence of a connection that is gone.
+    /// Forgets the chosen guard, because a timeout on the previous connection may have decided it.
     pub(crate) fn forget_guard(&self) {
         if let Ok(mut state) = self.state.try_lock() {
             *state = State::default();
         }
     }
 
-    /// Returns how many events may go together now.
+    /// Returns the current limit for the number of events in a run.
     pub(crate) fn run_events(&self) -> usize {
         self.run_events.load(Ordering::Relaxed)
     }
 
-    /// Halves the runs after a broken one, and lengthens them slowly. So little is sent in vain
-    /// beside another writer, whose messages break runs.
+    /// Halves the length of runs after one that was not fully stored, and otherwise raises it by a
+    /// quarter. Another writer's messages break runs, and short runs then waste little.
     pub(crate) fn record_run(&self, sent: usize, delivered: usize) {
         if delivered < sent {
             self.run_events.store((sent / 2).max(MIN_RUN_EVENTS), Ordering::Relaxed);
@@ -140,7 +140,7 @@ impl Pipelining {
     }
 }
 
-/// Chooses the guard for a stream's settings, if all servers that may have to honour it do so.
+/// Chooses the guard for a stream's settings, and checks that every server involved honours it.
 async fn choose_safe_guard(
     sink: &Nats,
     connection: &Connection,
@@ -173,7 +173,7 @@ fn choose_guard(info: &StreamInfo, [domain, server_domain]: [Option<&str>; 2]) -
     let StreamInfo { config, cluster, .. } = info;
     // A stream is replicated while it moves to another server.
     let is_moving = cluster.as_ref().is_some_and(|cluster| !cluster.replicas.is_empty());
-    // An older mirror with replicas checks the expected id.
+    // In a cluster or domain, a replicated mirror before NATS 2.12 would check the expected id too.
     let is_alone = domain.is_none() && cluster.as_ref().is_none_or(|one| one.name.is_none());
     let is_recent = config.metadata.api_level.parse().is_ok_and(|level: u32| level >= LEVEL_2_12);
     Err(Cow::Borrowed(match config.num_replicas {

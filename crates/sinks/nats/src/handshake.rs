@@ -1,7 +1,5 @@
-//! From an address to a connection that is logged in.
+//! Opens a socket, reads the server's greeting, starts TLS and logs in.
 //!
-//! What lives here: the server's greeting, TLS, and the login. What does not: the settings
-//! (`login.rs`), and everything after the login (`session.rs`).
 //! Invariant: no byte that arrived before TLS is read as if TLS had protected it.
 
 use std::io;
@@ -24,22 +22,24 @@ use crate::error::login_error;
 use crate::login::{Address, Login};
 use crate::wire::{Frame, MALFORMED, parse_frame};
 
-/// Room for one read, in bytes.
+/// The free space for one read from the socket, in bytes.
 const READ_BYTES: usize = 32 << 10;
-/// A `tls://` server that is silent for so long may expect TLS first. It waits 2 s for that.
+/// If a `tls://` server sends no greeting for this long, it may expect TLS first. Such a server
+/// waits 2 s for the handshake.
 const GREETING_WAIT: Duration = Duration::from_millis(500);
-/// Announced servers in one attempt. Each unreachable one adds its head start to an outage.
+/// How many announced servers one attempt to connect tries. Each unreachable one makes a failing
+/// attempt longer by its head start.
 const ANNOUNCED_TRIES: usize = 8;
 
-/// A connection whose server has greeted.
+/// An open socket, and what the server has said on it so far.
 pub(crate) struct Handshake {
     pub(crate) cutter: CutOnDrop,
     pub(crate) stream: Stream,
     /// What arrived after the last frame that was read.
     pub(crate) unread: Vec<u8>,
-    /// The server. `needs_tls` says whether this connection has TLS.
+    /// The server's address. Its `needs_tls` says whether this connection has TLS.
     pub(crate) address: Address,
-    /// The latest `INFO`, and when it arrived.
+    /// The latest `INFO`. `phase` says whether it arrived before TLS.
     pub(crate) info: ServerInfo,
     pub(crate) phase: Phase,
 }
@@ -67,7 +67,8 @@ pub(crate) struct ServerInfo {
 /// Logs in to one of the configured servers, or else to an announced one.
 ///
 /// # Errors
-/// `Transient`: that of the first server that refuses the login, or else of a configured one.
+/// `Transient`: the error of the first configured server that refuses the login, or else that of a
+/// configured server that cannot be reached.
 pub(crate) async fn connect(login: &Login, mut announced: Vec<Address>) -> Result<Handshake> {
     let configured = &login.addresses;
     announced.retain(|address| !configured.contains(address));
@@ -83,7 +84,7 @@ pub(crate) async fn connect(login: &Login, mut announced: Vec<Address>) -> Resul
     })?
 }
 
-/// Starts at a random server, so that relays spread over a cluster.
+/// Lists the addresses from a random one on, so that relays spread over a cluster.
 fn rotate(addresses: &[Address]) -> impl Iterator<Item = &Address> {
     let start = usize::from(Uuid::new_v4().as_bytes()[0]);
     addresses.iter().cycle().skip(start).take(addresses.len())
@@ -93,7 +94,8 @@ fn rotate(addresses: &[Address]) -> impl Iterator<Item = &Address> {
 pub(crate) async fn try_server(address: &Address, login: &Login) -> Result<Result<Handshake>> {
     match timeout(login.config.connect_timeout, log_in(address, login)).await {
         Ok(Ok(handshake)) => Ok(Ok(handshake)),
-        // An announced address may belong to another cluster by now.
+        // Only a configured server's refusal ends the search: an announced address may belong to
+        // another cluster by now.
         Ok(Err(HandshakeError::Login(error))) if login.addresses.contains(address) => {
             Ok(Err(error))
         }
@@ -104,7 +106,7 @@ pub(crate) async fn try_server(address: &Address, login: &Login) -> Result<Resul
 }
 
 enum HandshakeError {
-    /// The other servers would refuse the login too.
+    /// The server refused the login, as the other servers would too.
     Login(Error),
     Server(Error),
 }
@@ -147,7 +149,7 @@ async fn open(address: &Address, login: &Login) -> Result<Handshake> {
         match timeout(GREETING_WAIT, &mut greeting).await {
             Ok(greeted) => greeted,
             Err(_) if !address.needs_tls => greeting.await,
-            // On a second connection, because the server may only be slow.
+            // Try TLS first on a second connection, because the server may only be slow.
             Err(_) => match open_tls_first(address, login).await {
                 Err(error) if error.code().is_none() => Ok(greeting.await.map_err(|_| error)?),
                 opened => return opened,
@@ -155,9 +157,11 @@ async fn open(address: &Address, login: &Login) -> Result<Handshake> {
         }
     };
     let info = greeted.map_err(|cause| {
-        let silent = "connect to NATS: the server sent no greeting; if it has handshake_first, \
-                      write tls:// and set tls_first = true";
-        if unread.is_empty() { network_error(silent, cause) } else { connect_error(cause) }
+        if !unread.is_empty() {
+            return connect_error(cause);
+        }
+        network_error("connect to NATS: the server sent no greeting", cause)
+            .with_remedy("if it has handshake_first, write tls:// and set tls_first = true")
     })?;
     let address = Address { needs_tls: address.needs_tls || info.tls_required, ..address.clone() };
     let (stream, phase): (Stream, _) = if address.needs_tls {

@@ -1,8 +1,6 @@
 //! Inspects a stream's settings, and warns of those that can lose or repeat events.
 //!
-//! What lives here: finding the stream, and advice about its settings. What does not:
-//! making or changing streams.
-//! Invariant: a stream that can't be looked at is taken as it is: nothing here keeps events back.
+//! Invariant: nothing here holds events back, even if the stream cannot be inspected.
 
 use std::time::Duration;
 
@@ -30,10 +28,9 @@ pub(crate) async fn fetch_stream_info(
         (Some(name), _) => name.to_owned(),
         (None, Some(subject)) => {
             let missing = || {
-                Error::transient(format!(
-                    "subject: no stream matches {subject}; create a stream for this subject{hint}"
-                ))
-                .with_code(codes::SINK_DESTINATION)
+                Error::transient(format!("subject: no stream matches {subject}"))
+                    .with_remedy(format!("create a stream for this subject{hint}"))
+                    .with_code(codes::SINK_DESTINATION)
             };
             let found = connection.find_stream(subject).await;
             found.map_err(|cause| api_error(missing(), cause))?.ok_or_else(missing)?
@@ -41,13 +38,14 @@ pub(crate) async fn fetch_stream_info(
         (None, None) => return check_jetstream(connection).await.map(|()| None),
     };
     let info = connection.describe_stream(&name).await.map_err(|cause| {
-        let text = format!("stream: {name} cannot be inspected{hint}; does it exist?");
-        api_error(Error::transient(text).with_code(codes::SINK_DESTINATION), cause)
+        let error = Error::transient(format!("stream: {name} cannot be inspected{hint}"));
+        api_error(error.with_remedy("does it exist?").with_code(codes::SINK_DESTINATION), cause)
     })?;
     Ok(Some(info))
 }
 
-/// Returns the words that say which domain was asked, or none if there are no domains.
+/// Returns a phrase for error messages that names the JetStream domain that was asked. It is empty
+/// if there are no domains.
 fn describe_domain(connection: &Connection) -> String {
     match (&connection.domain, &connection.server_domain) {
         (Some(domain), _) => format!(" in the JetStream domain {domain}"),
@@ -56,9 +54,10 @@ fn describe_domain(connection: &Connection) -> String {
     }
 }
 
-/// Returns the warning for a sink that parks events on the word of a domain that nobody chose.
+/// Returns the warning for `unroutable = "park"` if the server has a JetStream domain and `domain`
+/// is not set. The sink then parks events although only that domain lacks their stream.
 pub(crate) fn warn_of_domain(connection: &Connection) -> Option<Notice> {
-    let own = connection.server_domain.as_ref().filter(|_| connection.domain.is_none())?;
+    let (None, Some(own)) = (&connection.domain, &connection.server_domain) else { return None };
     Some(codes::NATS_DOMAIN.notice(format!(
         "NATS: unroutable = \"park\" asks only the JetStream domain {own}, so an outage of another \
          domain parks events; set `domain` to that of the streams"
@@ -67,7 +66,7 @@ pub(crate) fn warn_of_domain(connection: &Connection) -> Option<Notice> {
 
 /// Checks that JetStream answers.
 async fn check_jetstream(connection: &Connection) -> Result<()> {
-    // Servers of different versions tell different things; that one answers is enough.
+    // The content of the answer differs between versions. Any answer shows that JetStream is on.
     let answer = match connection.call_api("INFO", Bytes::new()).await {
         Err(RequestError::Denied(_)) => connection.call_api("STREAM.NAMES", Bytes::new()).await,
         answer => answer,
@@ -82,21 +81,17 @@ async fn check_jetstream(connection: &Connection) -> Result<()> {
     }
 }
 
-/// Refuses a stream that confirms nothing.
+/// Refuses a stream with `no_ack`, which confirms nothing.
 ///
 /// # Errors
 /// Transient, with the remedy.
 pub(crate) fn check_acks_enabled(config: &StreamConfig) -> Result<()> {
-    if config.no_ack {
-        Err(Error::transient(format!(
-            "stream: {} has no_ack set, so events are never confirmed and are sent again forever; \
-             turn no_ack off",
-            config.name
-        ))
-        .with_code(codes::NATS_NO_ACK))
-    } else {
-        Ok(())
+    if !config.no_ack {
+        return Ok(());
     }
+    let text = "has no_ack set, so events are never confirmed and are sent again forever";
+    let error = Error::transient(format!("stream: {} {text}", config.name));
+    Err(error.with_remedy("turn no_ack off").with_code(codes::NATS_NO_ACK))
 }
 
 /// Returns warnings about stream settings that can lose or repeat events.
@@ -156,7 +151,7 @@ pub(crate) fn advise_on_stream(
 
 /// Returns the longest time from an event's first attempt to the end of its last, without outages.
 pub(crate) fn max_retry_duration(retry: &RetryPolicy, attempt: Duration) -> Duration {
-    // After so many doublings every wait is the longest one.
+    // After this many doublings, every wait has reached `max_delay`.
     const GROWING: u32 = 31;
     let waits = retry.max_attempts.saturating_sub(1);
     let growing = (0..waits.min(GROWING))
@@ -167,7 +162,7 @@ pub(crate) fn max_retry_duration(retry: &RetryPolicy, attempt: Duration) -> Dura
         .saturating_add(attempt.saturating_mul(retry.max_attempts))
 }
 
-/// Returns all warnings about a stream, each with its name.
+/// Returns all warnings about a stream, each prefixed with the stream's name.
 pub(crate) fn list_warnings(info: &StreamInfo, retry_time: Duration) -> Vec<Notice> {
     let mut advice = advise_on_stream(&info.config, info.state.consumer_count, retry_time);
     let is_clustered = info.cluster.as_ref().is_some_and(|cluster| cluster.name.is_some());
@@ -189,7 +184,7 @@ mod tests {
 
     use super::*;
 
-    /// Goes through the JSON of NATS's own client, which checks our names of the fields.
+    /// Converts through the JSON of NATS's own client, which checks our names of the fields.
     fn convert(config: &Config) -> StreamConfig {
         let json = serde_json::to_value(config).expect("it can be encoded");
         serde_json::from_value(json).expect("it can be decoded")

@@ -1,7 +1,5 @@
-//! The parts of JetStream's JSON answers that the sink reads.
+//! The parts of JetStream's JSON answers that the sink reads, named as in NATS's API reference.
 //!
-//! What lives here: their fields, named as in NATS's "JetStream wire API reference". What does
-//! not: requests (`connect.rs`) and what an error means (`error.rs`).
 //! Invariant: unknown fields and values are accepted, because newer servers add them.
 
 use std::fmt;
@@ -15,7 +13,7 @@ use crate::error::STREAM_NOT_MATCH;
 /// Why JetStream refused a request.
 #[derive(Debug, Deserialize)]
 pub(crate) struct ApiError {
-    /// As in HTTP: from 500 on, the server is at fault.
+    /// A status as in HTTP: from 500 on, the server is at fault.
     #[serde(rename = "code")]
     pub(crate) status: u64,
     /// The number in the server's list of errors.
@@ -25,7 +23,8 @@ pub(crate) struct ApiError {
 }
 
 impl ApiError {
-    /// Returns what the server would have answered to `Nats-Expected-Stream`.
+    /// Returns the error for an acknowledgement from the wrong stream: the one that the server
+    /// would have sent for `Nats-Expected-Stream`.
     pub(crate) fn from_other_stream() -> Self {
         let description = Some("expected stream does not match".to_owned());
         Self { status: 400, code: STREAM_NOT_MATCH, description }
@@ -54,9 +53,9 @@ pub(crate) struct StreamInfo {
 
 #[derive(Deserialize)]
 pub(crate) struct Cluster {
-    /// Missing for a server that is in no cluster.
+    /// The cluster's name. It is missing for a server that is in no cluster.
     pub(crate) name: Option<String>,
-    /// The stream's servers beside its leader.
+    /// The stream's servers other than its leader.
     #[serde(default)]
     pub(crate) replicas: Vec<Replica>,
     /// The leader's name; empty during an election.
@@ -95,7 +94,7 @@ pub(crate) struct StreamConfig {
     pub(crate) max_msgs: i64,
     pub(crate) max_msgs_per_subject: i64,
     pub(crate) max_bytes: i64,
-    /// In bytes.
+    /// The largest message that the stream accepts, in bytes.
     pub(crate) max_msg_size: i32,
     #[serde(rename = "duplicate_window")]
     pub(crate) duplicate_window_ns: u64,
@@ -108,10 +107,10 @@ pub(crate) struct StreamConfig {
 #[derive(Clone, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct StreamMetadata {
-    /// That of the stream's leader; empty before NATS 2.11.
+    /// The API level of the stream's leader; empty before NATS 2.11.
     #[serde(rename = "_nats.level")]
     pub(crate) api_level: String,
-    /// Likewise.
+    /// The version of the stream's leader; empty before NATS 2.11.
     #[serde(rename = "_nats.ver")]
     pub(crate) server_version: String,
 }

@@ -122,7 +122,8 @@ async fn connect(section: &Section) -> Result<Arc<Connection>> {
     Nats::new(&NatsConfig::read(section))?.ensure_connection().await
 }
 
-/// Returns `None` if the subject's first token is a placeholder, which would match every stream.
+/// Converts a subject template into a filter that matches all its subjects. Returns `None` if the
+/// first token has a placeholder, because that filter would match every stream.
 fn to_filter(subject: &str) -> Option<String> {
     match subject.split_once('{') {
         Some((fixed, _)) => fixed.rsplit_once('.').map(|(tokens, _)| format!("{tokens}.>")),

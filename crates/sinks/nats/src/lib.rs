@@ -1,9 +1,7 @@
-//! Events into NATS JetStream, confirmed by the stream's own acknowledgement.
+//! A sink that publishes events to NATS JetStream.
 //!
-//! What lives here: the sink, its settings, and how an event becomes a message. What does not:
-//! making streams, which belongs to whoever owns the broker; retries, which are the relay's.
-//! Invariant: an event counts as confirmed only after a stream said that it has stored it, or that
-//! it had it already.
+//! Invariant: an event counts as confirmed only after a stream has acknowledged that it stored the
+//! event, or had it already.
 
 mod announced;
 mod build;

@@ -1,7 +1,5 @@
-//! The servers' addresses, the login, and certificates.
+//! Checks the servers' addresses and the credentials, and builds the options of `CONNECT`.
 //!
-//! What lives here: checking these settings, and the options of `CONNECT`. What does not: the
-//! connection (`handshake.rs`).
 //! Invariant: no address or error contains a password, a token or a seed.
 
 use std::borrow::Cow;
@@ -24,11 +22,11 @@ const DEFAULT_PORT: u16 = 4222;
 /// One server, without the login that its URL may have.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Address {
-    /// An IPv6 address has no brackets.
+    /// The host name or IP address. An IPv6 address has no brackets.
     pub(crate) host: String,
     pub(crate) port: u16,
     pub(crate) needs_tls: bool,
-    /// The name that its certificate must have.
+    /// The name that the server's certificate must have.
     pub(crate) tls_name: String,
 }
 
@@ -73,15 +71,15 @@ impl Reload for Login {
         config.check()?;
         let mut found: Option<AuthMethod> = None;
         let mut addresses = Vec::new();
-        for (index, server) in config.servers.iter().enumerate() {
-            let (address, method) = parse_server(server.expose(), index + 1, config)?;
+        for (server, number) in config.servers.iter().zip(1..) {
+            let (address, method) = parse_server(server.expose(), number, config)?;
             addresses.push(address);
             if found.is_some() && method.is_some() && found != method {
-                return Err(Error::permanent(format!(
-                    "servers: entry {} has a different login than an earlier entry; use the same \
-                     login in all URLs, or remove the logins and set user and password",
-                    index + 1
-                )));
+                let error = server_error(number, "has a different login than an earlier entry");
+                return Err(error.with_remedy(
+                    "use the same login in all URLs, or remove the logins and set user and \
+                     password",
+                ));
             }
             found = found.or(method);
         }
@@ -148,15 +146,19 @@ fn parse_url(text: &str) -> Option<Url> {
     Url::parse(&format!("{scheme}{text}")).ok()
 }
 
+fn server_error(number: usize, why: &str) -> Error {
+    Error::permanent(format!("servers: entry {number} {why}")).with_key("servers")
+}
+
 /// Parses one entry of `servers`, with the login in its URL.
 fn parse_server(
     text: &str,
     number: usize,
     config: &NatsConfig,
 ) -> Result<(Address, Option<AuthMethod>)> {
-    let refused = |why: &str| Error::permanent(format!("servers: entry {number} {why}"));
+    let refused = |why: &str| server_error(number, why);
     let url = parse_url(text).ok_or_else(|| {
-        refused("is not a valid address; use nats://host:4222 or tls://host:4222")
+        refused("is not a valid address").with_remedy("use nats://host:4222 or tls://host:4222")
     })?;
     if !matches!(url.scheme(), "nats" | "tls") {
         return Err(refused("must start with nats:// or tls://"));
@@ -197,7 +199,9 @@ fn read_auth_method(config: &NatsConfig) -> Result<Option<AuthMethod>> {
     if let Some(seed) = &config.nkey {
         let seed = seed.expose().trim().to_owned();
         let pair = KeyPair::from_seed(&seed).map_err(|_| {
-            Error::permanent("nkey is not a valid NKEY seed; a user's seed starts with SU")
+            Error::permanent("nkey is not a valid NKEY seed")
+                .with_remedy("a user's seed starts with SU")
+                .with_key("nkey")
         })?;
         return Ok(Some(AuthMethod::Nkey { public: pair.public_key(), seed }));
     }
@@ -211,12 +215,12 @@ fn parse_credentials(text: &str) -> Result<AuthMethod> {
         let inside = text.lines().skip(begin + 1).map(str::trim);
         inside.take_while(|line| !line.contains("END ")).find(|line| !line.is_empty())
     };
-    let missing =
-        |what: &str| Error::permanent(format!("credentials: the file has no {what} block"));
-    let jwt = block("NATS USER JWT").ok_or_else(|| missing("NATS USER JWT"))?;
-    let seed = block("USER NKEY SEED").ok_or_else(|| missing("USER NKEY SEED"))?;
-    KeyPair::from_seed(seed)
-        .map_err(|_| Error::permanent("credentials: the file has an invalid NKEY seed"))?;
+    let refused = |why: &str| {
+        Error::permanent(format!("credentials: the file has {why}")).with_key("credentials")
+    };
+    let jwt = block("NATS USER JWT").ok_or_else(|| refused("no NATS USER JWT block"))?;
+    let seed = block("USER NKEY SEED").ok_or_else(|| refused("no USER NKEY SEED block"))?;
+    KeyPair::from_seed(seed).map_err(|_| refused("an invalid NKEY seed"))?;
     Ok(AuthMethod::Jwt { jwt: jwt.to_owned(), seed: seed.to_owned() })
 }
 
@@ -265,7 +269,7 @@ mod tests {
         );
     }
 
-    /// What has a meaning in a URL stands in it percent-encoded.
+    /// Characters that have a meaning in a URL are percent-encoded in its login.
     #[test]
     fn a_login_in_an_address_is_decoded() {
         let method = |servers: &[&str]| {

@@ -16,7 +16,8 @@ use crate::connect::Connection;
 use crate::error::RequestError;
 use crate::guard::{ASK_AGAIN_AFTER, INSPECT_TIMEOUT, SETTINGS_TTL};
 
-/// Some logins meet silence in place of a denial. So many failures in a row count as one.
+/// This many failed inspections in a row count as a denial, because for some logins the server
+/// stays silent instead of refusing.
 const MAX_FAILURES: u32 = 3;
 /// JetStream's code for a stream that does not exist.
 const STREAM_NOT_FOUND: u64 = 10_059;
@@ -61,10 +62,11 @@ impl NamedStream {
         self.has_subject(covers) || records.iter().all(is_taken)
     }
 
-    /// Inspects the stream, unless it was known to take all these events a moment ago.
+    /// Fetches the stream's subjects, unless a recent answer shows that it takes all these events.
     ///
     /// # Errors
-    /// Transient, if the stream does not answer now, and the events would get the header for that.
+    /// Transient, if the stream does not answer now. The events then wait, instead of being sent
+    /// with `Nats-Expected-Stream`.
     pub(crate) async fn learn(
         &self,
         connection: &Connection,
@@ -105,7 +107,7 @@ impl NamedStream {
     }
 }
 
-/// `*` stands for one token, and `>` for the rest.
+/// Returns whether a subject matches a pattern, in which `*` is one token and `>` all the rest.
 fn is_match(pattern: &str, subject: &str) -> bool {
     let mut tokens = subject.split('.');
     for wanted in pattern.split('.') {

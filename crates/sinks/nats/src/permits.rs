@@ -1,14 +1,14 @@
-//! How many events may wait for their acknowledgement.
+//! Limits how many events may wait for their acknowledgement.
 //!
-//! What lives here: the permits that all calls share, and the few that each call has for itself.
-//! What does not: sending.
-//! Invariant: events that get no answer never take the last permit of another call.
+//! Invariant: each call has a few permits of its own, so another call's unanswered events cannot
+//! block it.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Permits that all partitions share. The server buffers 10,000 messages for a stream by default.
 pub(crate) const SHARED_PERMITS: usize = 2_000;
-/// Permits of one call: 256 partitions with four calls each stay near the server's buffer.
+/// The permits that each call has for itself. With these, 256 partitions of four calls each stay
+/// near the server's buffer of 10,000 messages.
 const OWN_PERMITS: usize = 8;
 
 /// The permits that one call may take.

@@ -1,7 +1,5 @@
-//! The relay's calls to the sink.
+//! Implements `Sink` for NATS.
 //!
-//! What lives here: the limits of a call, and which way its events take. What does not: the sink's
-//! state and the life of one event (`sink.rs`).
 //! Invariant: a call returns one outcome for each record, in the records' order.
 
 use std::sync::atomic::Ordering;
@@ -18,11 +16,11 @@ use crate::error::no_jetstream_error;
 use crate::permits::Permits;
 use crate::sink::Nats;
 
-/// Events in one call: enough to hide a round trip at full rate.
+/// The most events in one `publish` call: enough to hide a round trip at full rate.
 const BATCH_RECORDS: usize = 512;
-/// Bytes in one call. The connection holds a call's messages once more.
+/// The most bytes in one `publish` call. The connection holds a second copy of its messages.
 const BATCH_BYTES: usize = 4 << 20;
-/// Calls at a time from one partition.
+/// How many `publish` calls one partition may have in flight.
 const IN_FLIGHT: usize = 4;
 
 #[async_trait]
@@ -30,7 +28,8 @@ impl Sink for Nats {
     fn capabilities(&self) -> Capabilities {
         let window = self.duplicate_window_ms.load(Ordering::Relaxed);
         Capabilities {
-            // Only the sink can ask for the limit again before an event is parked by it.
+            // The sink checks the size itself, so that it can fetch the server's limit again before
+            // an event is parked for it.
             max_event_bytes: None,
             max_batch_records: BATCH_RECORDS,
             max_batch_bytes: BATCH_BYTES,

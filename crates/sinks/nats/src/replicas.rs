@@ -25,7 +25,7 @@ impl Replicas {
         self.connections.iter().all(Connection::is_up)
     }
 
-    /// Returns the version of each of a stream's servers, or the name of one that is out of reach.
+    /// Returns the version of each of a stream's servers, or the name of one that is unreachable.
     pub(crate) async fn list_versions(
         &mut self,
         sink: &Nats,

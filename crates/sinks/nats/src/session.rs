@@ -1,8 +1,6 @@
-//! Requests and their answers on one connection.
+//! Runs the task that writes a connection's requests, reads their answers and exchanges pings.
 //!
-//! What lives here: the task that writes requests, reads answers and exchanges pings. What does
-//! not: the login (`handshake.rs`), and what an answer means (`connect.rs`).
-//! Invariant: only an answer that somebody waits for is kept, and only up to that request's limit.
+//! Invariant: only an answer that a caller waits for is kept, and only up to that request's limit.
 //! A session never reconnects, so it cannot send an event after the relay has given it up.
 
 use std::collections::HashMap;
@@ -26,40 +24,40 @@ use crate::handshake::{Handshake, ServerInfo, parse_info, read_more};
 use crate::login::Address;
 use crate::wire::{Frame, LINE_END, parse_frame};
 
-/// Requests that may wait to be written: more than the events in flight.
+/// How many requests may wait to be written: more than the permits that calls share.
 const QUEUED_REQUESTS: usize = 2_048;
 /// A payload up to this many bytes is copied, and written together with its neighbours.
 const COPIED_BYTES: usize = 2 << 10;
-/// The write buffers keep this capacity, in bytes: what one call of usual events needs.
+/// The write buffers keep this capacity, in bytes: what one call of typical events needs.
 const KEPT_BYTES: usize = 512 << 10;
 /// The connection ends after this many unanswered pings.
 const MAX_PINGS: u32 = 2;
 /// The least time that a server gets to answer a ping.
 const MIN_PING_INTERVAL: Duration = Duration::from_secs(1);
-/// The least that an unrequested frame counts as, in bytes.
+/// The least that an unrequested frame counts as against the flood limit, in bytes.
 const MIN_NOTICE_BYTES: usize = 64;
 /// NATS's default `max_payload`, in bytes, for a server that names none.
 const DEFAULT_MAX_PAYLOAD_BYTES: usize = 1 << 20;
-/// How the subjects of JetStream's API start.
+/// The prefix of the subjects of JetStream's API.
 const API_START: &str = "$JS.";
 
 /// One connection. Dropping it cuts the connection.
 pub(crate) struct Session {
-    /// First, so that it cuts before the task closes the socket in the usual way.
+    /// Declared first, so that it resets the socket before the task closes it gracefully.
     _cutter: CutOnDrop,
     _task: JoinSet<()>,
     shared: Arc<Shared>,
 }
 
 struct Shared {
-    /// How the subjects of answers start. It is random, so no other connection's answer fits.
+    /// The prefix of the reply subjects. It is random, so no other connection's reply matches it.
     inbox: String,
     address: Address,
     announced: Arc<AnnouncedServers>,
     max_payload: AtomicUsize,
     liveness: Liveness,
     state: Mutex<State>,
-    /// Room for requests that are not written yet. It is closed when the connection ends.
+    /// One permit for each request that may wait to be written. It is closed with the connection.
     queue_permits: Semaphore,
     send_ping: Notify,
     send_pong: Notify,
@@ -97,7 +95,7 @@ impl WriteQueue {
         self.count += 1;
     }
 
-    /// Writes all requests, and is empty afterwards.
+    /// Writes all queued requests, and empties the queue.
     async fn write_to(&mut self, writer: &mut WriteHalf<Stream>) -> io::Result<()> {
         let mut written = 0;
         for (offset, payload) in self.large.drain(..) {
@@ -118,7 +116,7 @@ struct State {
     next_id: u64,
     unsent: WriteQueue,
     waiting: HashMap<u64, Waiter, ahash::RandomState>,
-    /// For frames that nobody waits for.
+    /// The flood limit for frames that answer no waiting request.
     allowance: Allowance,
     /// The server's last error, which names no request, or why the connection ended.
     last_error: Option<String>,
@@ -133,7 +131,7 @@ struct Waiter {
 
 /// A message that asks for an answer.
 pub(crate) struct Request<'a> {
-    /// Must not contain white space.
+    /// The subject, which must not contain white space.
     pub(crate) subject: &'a str,
     /// The encoded headers, or an empty text.
     pub(crate) headers: &'a str,
@@ -197,7 +195,7 @@ impl Session {
             socket.cut();
             let mut state = session.lock();
             session.liveness.mark_down();
-            // Under the lock, so that a later request fails instead of waiting.
+            // Close the queue under the lock, so that a later request fails instead of waiting.
             session.queue_permits.close();
             state.unsent = WriteQueue::default();
             let earlier = state.last_error.take().map(|text| text + "; ").unwrap_or_default();
@@ -227,7 +225,7 @@ impl Session {
         self.enqueue(count, push_all).await
     }
 
-    /// Waits for room for `count` requests, which `push` then adds.
+    /// Waits until the write queue has room for `count` requests, which `push` then adds.
     async fn enqueue<T>(
         &self,
         count: u32,
@@ -257,7 +255,7 @@ impl Session {
         &self.shared.liveness
     }
 
-    /// Returns the server's last error or why the connection ended, once.
+    /// Returns the server's last error, or why the connection ended, and then forgets it.
     pub(crate) fn take_last_error(&self) -> Option<String> {
         self.shared.lock().last_error.take()
     }
@@ -342,7 +340,8 @@ impl Shared {
                 }
             }
             Frame::Info(json) => self.apply_info(&parse_info(json)?, Phase::Established),
-            // No answer can come any more, even after the permission is granted.
+            // Without the subscription no answer can arrive, even if the permission is granted
+            // later.
             Frame::Error(text) if text.contains(SUBSCRIPTION_DENIED) => {
                 return Err(io::Error::other(text));
             }

@@ -1,9 +1,7 @@
-//! A fast path for events that are the only event of their key in a call.
+//! A fast path for events that are the only event of their key in a call. One loop sends them all
+//! and awaits their answers in turn, which costs far less than a future for each.
 //!
-//! What lives here: sending them one after the other, and waiting for their answers in turn, at a
-//! fraction of what a task for each costs. What does not: keys with several (`chains.rs`).
-//! Invariant: nobody waits behind such an event but the call itself; and no call waits for places
-//! while it holds some whose answers it could hear.
+//! Invariant: while a call waits for a permit, it keeps receiving the answers that free its own.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -49,8 +47,8 @@ impl Nats {
                 if let Some(permit) = permits.try_acquire() {
                     break Some(permit);
                 }
-                // What it has itself under way is heard meanwhile: two calls must not wait for each
-                // other's places.
+                // Receive this call's own acknowledgements during the wait. Otherwise two calls
+                // could each wait for the permits that the other holds.
                 let Some(first) = sent.front_mut() else {
                     break timeout_at(until, permits.acquire()).await.ok().flatten();
                 };
@@ -119,7 +117,7 @@ impl Nats {
     }
 }
 
-/// As `timeout_at`, but makes no timer for work that is done at once.
+/// Like `timeout_at`, but creates no timer for work that is ready at once.
 pub(crate) async fn finish_by<T>(
     deadline: Instant,
     work: impl Future<Output = T>,

@@ -1,9 +1,7 @@
-//! The sink itself.
+//! The sink's state, and how it sends one event and interprets the answer.
 //!
-//! What lives here: `Nats`, its connection from call to call, and the life of one event. What does
-//! not: the mapping of answers to kinds (`error.rs`).
-//! Invariant: no event is stored before an earlier one of its key that failed.
-//! Different keys don't wait for each other.
+//! Invariant: no event is stored before an earlier one of its key that failed. Different keys don't
+//! wait for each other.
 
 use std::fmt;
 use std::sync::Arc;
@@ -32,18 +30,19 @@ use crate::login::Login;
 use crate::named_stream::NamedStream;
 use crate::permits::{Permits, SHARED_PERMITS};
 
-/// Longest subject that every server takes together with the rest of its line, in bytes: a line
-/// may have 4,096 unless the server says otherwise (`max_control_line`).
+/// The longest subject, in bytes. The whole `HPUB` line must fit the server's `max_control_line`,
+/// which is 4,096 by default.
 const MAX_SUBJECT_BYTES: usize = 3_500;
 
 /// Publishes each event to a JetStream subject and waits for the stream's acknowledgement.
 ///
 /// # Ordering
-/// It takes any number of a key's events in a call (`Chain::InTurn`). It sends them together if
-/// the configured stream can keep their order after a refusal, and otherwise one at a time.
+/// The sink takes any number of a key's events in a call (`Chain::InTurn`). It sends them together
+/// if the configured stream can keep their order after a refusal, and otherwise one at a time.
 /// # Cancellation
-/// A dropped `publish`, like a time-out, leaves it unknown whether the stream has the event: it is
-/// sent again under the same `Nats-Msg-Id`, which the stream drops within its duplicate window.
+/// After a dropped `publish` or a timeout, it is unknown whether the stream has the event. The
+/// event is sent again with the same `Nats-Msg-Id`, so within its duplicate window the stream drops
+/// a copy.
 pub struct Nats {
     pub(crate) login: Reloading<Login>,
     pub(crate) announced: Arc<AnnouncedServers>,
@@ -59,7 +58,7 @@ pub struct Nats {
     pub(crate) shared_permits: Semaphore,
     /// The stream's duplicate window in milliseconds, once it is known; 0 before.
     pub(crate) duplicate_window_ms: AtomicU64,
-    /// How long an event may be tried.
+    /// The longest time that the relay's attempts for one event can take.
     retry_time: Duration,
 }
 
@@ -104,7 +103,7 @@ impl Nats {
         Connection::open(&self.login.get(), &self.announced).await
     }
 
-    /// Sends one event once there is room for it; `first` is its key's first in the call.
+    /// Sends one event once a permit is free. `first` says that it is its key's first in the call.
     pub(crate) async fn send(
         &self,
         connection: &Connection,
@@ -138,7 +137,7 @@ impl Nats {
                 subject.len()
             )));
         }
-        // White space is escaped, but a header's value may be empty.
+        // A placeholder for a header can render as nothing. White space is already escaped.
         if subject.is_empty() {
             return Err(Error::permanent(
                 "the event's subject is empty; add fixed text to the sink's `subject`",
@@ -200,10 +199,10 @@ impl Nats {
                      may not be stored",
                     self.timeout.as_millis()
                 );
-                // One stream alone may be silent.
+                // Throttled, because the silence may affect only one stream.
                 connection.add_server_error(Error::throttled(silent))
             }
-            // A stream without a leader does not answer either; it must not park anything.
+            // A stream without a leader has no responders either, and must not park its events.
             RequestError::NoResponders => {
                 connection.liveness().record_answer();
                 let parks = self.unroutable == Unroutable::Park
@@ -269,7 +268,9 @@ impl Nats {
         let found = inspect::fetch_stream_info(connection, named, self.subject.constant()).await?;
         let Some(info) = found else {
             let parks = self.unroutable == Unroutable::Park;
-            return Ok(Vec::from_iter(inspect::warn_of_domain(connection).filter(|_| parks)));
+            return Ok(Vec::from_iter(
+                parks.then(|| inspect::warn_of_domain(connection)).flatten(),
+            ));
         };
         let window = info.config.duplicate_window_ns / 1_000_000;
         self.duplicate_window_ms.store(window, Ordering::Relaxed);
@@ -292,10 +293,10 @@ impl Nats {
 
 /// Parses the subject template, and checks that its fixed text is valid in a subject.
 fn parse_subject(text: &str) -> Result<Template> {
-    let template =
-        Template::parse(text).map_err(|error| Error::permanent(format!("subject: {error}")))?;
+    let refused = |why: &str| Error::permanent(format!("subject: {why}")).with_key("subject");
+    let template = Template::parse(text).map_err(|error| refused(&error.to_string()))?;
     let mut inside = false;
-    // Whatever stands for a placeholder is a part of one level, or whole levels.
+    // Check the template with an `x` for each placeholder, whose value is escaped when rendered.
     let shape: String = text
         .chars()
         .filter_map(|c| match c {
@@ -313,9 +314,7 @@ fn parse_subject(text: &str) -> Result<Template> {
         .collect();
     let illegal = |c: char| c.is_whitespace() || c.is_control() || c == '*' || c == '>';
     if shape.contains(illegal) || shape.split('.').any(str::is_empty) {
-        return Err(Error::permanent(
-            "subject: must not contain a space, a wildcard or an empty token between dots",
-        ));
+        return Err(refused("must not contain a space, a wildcard or an empty token between dots"));
     }
     Ok(template)
 }

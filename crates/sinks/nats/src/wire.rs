@@ -1,7 +1,5 @@
-//! The part of the NATS protocol that a server sends to a publisher.
+//! Parses the frames that a NATS server sends to a publisher, within size limits.
 //!
-//! What lives here: cutting frames out of bytes, and their limits. What does not: sockets
-//! (`session.rs`), and the JSON inside a frame.
 //! Invariant: an incomplete frame never holds more than one line and one message at their limits.
 
 use postrider_transport::Violation;
@@ -14,7 +12,7 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = 512 << 10;
 pub(crate) const LINE_END: &[u8] = b"\r\n";
 pub(crate) const MALFORMED: Violation = "something that is not the NATS protocol";
 
-/// What a server sends.
+/// A frame that a server sends.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Frame<'a> {
     /// The server's description of itself, as JSON.
@@ -57,7 +55,8 @@ pub(crate) fn parse_frame(bytes: &[u8]) -> Result<Option<(Frame<'_>, usize)>, Vi
     Ok(Some((frame, line.len())))
 }
 
-/// Returns the arguments are `subject subscription [reply-to] [header-bytes] total-bytes`.
+/// Parses a message whose `arguments` are `subject sid [reply-to] [header-bytes] total-bytes`.
+/// Also returns how many bytes of `rest` it takes. Returns `None` if it is incomplete.
 fn parse_message<'a>(
     verb: &str,
     arguments: &'a str,

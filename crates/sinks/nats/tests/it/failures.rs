@@ -1,8 +1,6 @@
-//! What a broker in trouble makes of events, on both versions.
+//! Missing, full and wrong streams, limits, logins and restarts, on both versions of NATS.
 //!
-//! What lives here: streams that are missing, full or others, limits, logins, restarts. What does
-//! not: breaks in the middle of an event, which the suite has.
-//! Invariant: nothing counts as sent that is not in the stream.
+//! Invariant: an event is confirmed only if it is in the stream.
 
 use std::time::Duration;
 

@@ -1,7 +1,5 @@
 //! The NATS sink against real servers, of an old and a new version.
 //!
-//! What lives here: what both versions' tests share. What does not: tables of one file, which are
-//! tested beside it.
 //! Invariant: every test has a server of its own, and reads what arrived from its stream.
 
 mod bounds;

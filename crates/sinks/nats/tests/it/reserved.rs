@@ -1,6 +1,5 @@
 //! Events whose topics name subjects of the server or of its clients.
 //!
-//! What lives here: attempts to publish there. What does not: the escaping of templates.
 //! Invariant: no event reaches a reply subject or the JetStream API.
 
 use postrider_conformance::samples::{key, record};
