@@ -1,9 +1,7 @@
-//! One call of the script that appends the events of some keys.
+//! Builds one call of the Lua script that appends events, and parses its answers.
 //!
-//! What lives here: its arguments and its answers. What does not: when it is called (`publish.rs`),
-//! and what an error means (`error.rs`).
-//! Invariant: the script is one step of the server: of each key's events the first ones are
-//! appended, in order, and nothing of the others; what is wrong with one key keeps back no other.
+//! Invariant: the server runs the script atomically. It appends each key's events in order, up to
+//! the first that fails, and one key's failure holds back no other key.
 
 use bytes::Bytes;
 use postrider_core::EventId;
@@ -18,10 +16,11 @@ const NEW: &[u8] = b"new";
 const DUPLICATE: &[u8] = b"duplicate";
 const NO_STREAM: &[u8] = b"no stream";
 const HELD_BACK: &[u8] = b"held back";
-/// Marks a key's first event.
+/// Precedes the number of fields of a key's first event, so that the script sees where a key
+/// starts.
 const FIRST: &str = "+";
 
-/// What the server says of one event.
+/// The script's answer for one event.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum AppendResult {
     New,
@@ -45,7 +44,7 @@ impl From<Vec<u8>> for AppendResult {
     }
 }
 
-/// The script, and what is the same in each of its calls.
+/// The script, with the arguments that all its calls share.
 pub(crate) struct AppendScript {
     script: Script,
     seen_for_ms: u64,
@@ -62,13 +61,14 @@ impl AppendScript {
         self.script.load_async(connection).await.map(|_| ())
     }
 
-    /// Finds shards behind what looks like a single server, before any seen key gets its name.
+    /// Returns whether a server that looks like a single one has shards behind it: it then refuses
+    /// keys of two slots. The names of the seen keys depend on that.
     pub(crate) async fn has_shards(&self, connection: MultiplexedConnection) -> bool {
         let call = self.call_without_events(&CHECK_KEYS);
         call.has_seen_keys && call.send(connection).await.is_err_and(|error| is_from_shard(&error))
     }
 
-    /// Returns a call that names these keys and does nothing.
+    /// Returns a call that names these Redis keys and appends nothing.
     pub(crate) fn call_without_events(&self, keys: &[&str]) -> ScriptCall<'_> {
         let mut call = self.call(Keyspace::Whole);
         call.invocation.key(keys);
@@ -89,18 +89,20 @@ impl AppendScript {
     }
 }
 
-/// Events on their way to the server.
+/// One call of the script, with the events that were added to it.
 pub(crate) struct ScriptCall<'a> {
     invocation: ScriptInvocation<'a>,
     keyspace: Keyspace,
     has_seen_keys: bool,
     bytes: usize,
-    /// Ends each seen key, because two members of a fleet may have the same event id.
+    /// The fleet member's name. It ends each seen key, because two members may have the same event
+    /// id.
     pub(crate) member: Option<&'a str>,
 }
 
 impl ScriptCall<'_> {
-    /// Adds an event with the fields of its entry; `first` is its key's first in this call.
+    /// Adds an event with the fields of its entry. `first` says that it is its key's first in the
+    /// call.
     pub(crate) fn add(&mut self, stream: &str, id: EventId, fields: &[Bytes], first: bool) {
         self.invocation.key(stream);
         if self.has_seen_keys {
@@ -117,12 +119,12 @@ impl ScriptCall<'_> {
         }
     }
 
-    /// Returns the bytes of the field names and values of its events.
+    /// Returns the bytes of the stream names, field names and values of the call's events.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Sends it; there is an answer for each event.
+    /// Sends the call, and returns the script's answer for each event.
     pub(crate) async fn send(
         &self,
         mut connection: impl ConnectionLike,

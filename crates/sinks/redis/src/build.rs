@@ -20,10 +20,11 @@ impl SinkSettings for RedisConfig {
         }
         Err(Error::permanent(format!(
             "stream: {other_name} also writes to {:?} on this server, so the events of one sink \
-             would be dropped as duplicates; use another stream, or set seen_for = \"0s\" on \
-             one sink",
+             would be dropped as duplicates",
             self.stream
-        )))
+        ))
+        .with_remedy("use another stream, or set seen_for = \"0s\" on one sink")
+        .with_key("stream"))
     }
 }
 

@@ -1,22 +1,20 @@
-//! Which events go together in one call of the script.
+//! Decides which events go together in one call of the script.
 //!
-//! What lives here: records by key, keys by call, and a call's outcomes by key. What does not: the
-//! call (`append.rs`) and sending it (`publish.rs`).
-//! Invariant: a key's events are in one call, in their order, or in several one after the other.
+//! Invariant: a key's events go in order, in one call or in consecutive calls.
 
 use std::collections::HashMap;
 
 use postrider_core::{Outcome, Record};
 use redis::cluster_routing::Slot;
 
-/// Bytes in one call of the relay, and in one of the script unless a single event has more: while a
-/// script runs the server does nothing else.
+/// The most bytes in one `publish` call, and in one call of the script unless a single event has
+/// more. While a script runs, the server does nothing else.
 pub(crate) const BATCH_BYTES: usize = 4 << 20;
 
-/// Events of several keys in one call of the script: a call costs the server as much as an event or
-/// two, and while it runs the server does nothing else, here for less than a millisecond.
+/// The most events in a bundle: a call of the script that several keys share. A call costs the
+/// server as much as an event or two, and a full bundle blocks it for less than a millisecond.
 const BUNDLE_RECORDS: usize = 128;
-/// Bytes of them: a key with more has calls of its own.
+/// The most bytes in a bundle. A key with more gets calls of its own.
 const BUNDLE_BYTES: usize = 256 << 10;
 
 /// Groups the keys that may share a call. A key whose events go to several slots stays alone.

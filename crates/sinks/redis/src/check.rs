@@ -1,6 +1,7 @@
-//! The start check: each server that would get events, and the stream if there is only one.
+//! The start check: inspects each server that would get events, and the stream if its name is
+//! fixed.
 //!
-//! Invariant: it writes nothing.
+//! Invariant: the check writes nothing.
 
 use futures_util::future::try_join_all;
 use postrider_core::{Error, Notice, Result, Unroutable};
@@ -37,7 +38,7 @@ pub(crate) async fn check_servers(
     Ok(())
 }
 
-/// Returns a key for each shard to check. A single server needs none.
+/// Returns one Redis key for each shard to check, or `None` for a server without shards.
 async fn list_keys(
     nodes: &Nodes,
     config: &RedisConfig,

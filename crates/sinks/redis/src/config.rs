@@ -1,7 +1,5 @@
 //! The settings of `kind = "redis"` in a `[[sink]]` table.
 //!
-//! What lives here: the keys, their defaults and limits. What does not: fetching secrets; `env:`
-//! and `file:` texts are replaced before they come here.
 //! Invariant: every text that may be secret becomes a `Secret` while it is read.
 
 use std::time::Duration;
@@ -82,14 +80,16 @@ impl RedisConfig {
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent).
     pub fn check(&self) -> Result<()> {
         self.check_ranges()?;
+        let unpaired =
+            |key, text| Err(Error::permanent(text).with_remedy("set both").with_key(key));
         if self.user.is_some() && self.password.is_none() && !self.login.has_token() {
-            return Err(Error::permanent("user is set without a password; set both"));
+            return unpaired("user", "user is set without a password");
         }
         if self.sentinel_user.is_some() && self.sentinel_password.is_none() {
-            return Err(Error::permanent("sentinel_user: needs sentinel_password; set both"));
+            return unpaired("sentinel_user", "sentinel_user: needs sentinel_password");
         }
         if self.sentinel_password.is_some() && self.sentinel_master.is_none() {
-            return Err(Error::permanent("sentinel_password: needs sentinel_master; set both"));
+            return unpaired("sentinel_password", "sentinel_password: needs sentinel_master");
         }
         self.login.check()?;
         self.tls.check()

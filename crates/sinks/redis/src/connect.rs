@@ -1,9 +1,7 @@
-//! One connection to the server, and its end.
+//! One connection to a server: opening it, waiting for its answers, and noticing that it is gone.
 //!
-//! What lives here: making it, noticing that it is gone or silent. What does not: the login
-//! (`login.rs`) and what is sent (`publish.rs`).
-//! Invariant: no new event is sent on a link that is not up; another one is made for the next call.
-//! When its last user lets go of it, what it still holds is dropped.
+//! Invariant: no new event is sent on a connection that is not up; the next call opens another.
+//! Dropping a connection discards the commands that it has not sent.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -29,16 +27,16 @@ use crate::replicas::Replicas;
 use crate::replies::ReplyScanner;
 use crate::seen::Keyspace;
 
-/// Calls under way at a time. The client library queues as many, so that a call waits nowhere
-/// that its time is not reckoned for.
+/// The most calls of the script in flight. The client library's queue is as long, so a call never
+/// waits for room there, which its timeout does not allow for.
 pub(crate) const MAX_CALLS_IN_FLIGHT: usize = 256;
-/// The slowest supported link to the server, in bytes per second.
+/// The slowest supported network speed to the server, in bytes per second.
 const SLOWEST_BYTES_PER_S: u64 = 256 << 10;
 
-/// A connection.
+/// A connection to one server.
 pub(crate) struct Connection {
     _cutter: CutOnDrop,
-    /// The task that writes calls and reads replies, and those that were attached.
+    /// The task that writes commands and reads replies, and the tasks added by `attach`.
     tasks: JoinSet<()>,
     pub(crate) address: NodeAddress,
     pub(crate) keyspace: Keyspace,
@@ -47,7 +45,7 @@ pub(crate) struct Connection {
     pub(crate) liveness: Arc<Liveness>,
     /// Bytes of the calls that were not answered yet.
     bytes_in_flight: AtomicU64,
-    /// Largest text that the server takes, in bytes; 0 if it does not tell.
+    /// The server's `proto-max-bulk-len` in bytes, or 0 if the server does not report it.
     max_bulk_bytes: AtomicUsize,
     pub(crate) replicas: Replicas,
 }
@@ -94,7 +92,7 @@ impl Connection {
     }
 
     /// Refuses a Sentinel or a replica, loads the script, and asks for shards and the size limit.
-    /// With `replicas`, it follows the server's replicas from now on.
+    /// With `replicas`, it also starts the task that counts the server's replicas.
     pub(crate) async fn prepare(
         mut self,
         append: &AppendScript,
@@ -106,8 +104,8 @@ impl Connection {
             mode => mode == Some("cluster"),
         };
         let role = RoleCommand::find(&mut handle).await;
-        // One that can be written to would confirm what its primary never gets. A cluster's replica
-        // redirects instead.
+        // A writable replica would confirm events that its primary never gets. A cluster's replica
+        // redirects the sink instead.
         if !is_cluster && role.as_ref().is_some_and(|(_, role)| role.is_replica) {
             return Err(inspect::replica_error());
         }
@@ -127,7 +125,7 @@ impl Connection {
         Ok(self)
     }
 
-    /// Runs a task for as long as this link exists.
+    /// Runs a task for as long as this connection exists.
     pub(crate) fn attach(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks.spawn(task);
     }
@@ -135,7 +133,7 @@ impl Connection {
     /// Waits for the server's answer to a call of this size, for `within` plus the transfer time.
     ///
     /// # Errors
-    /// If there is none; the call may have run.
+    /// If no answer arrives. The call may still have run.
     pub(crate) async fn wait_for_answer<T>(
         &self,
         bytes: usize,
@@ -186,7 +184,8 @@ impl Connection {
         }
         let mut handle = self.handle();
         let mut wait = redis::cmd("WAIT");
-        // Half, so that the server's count arrives before our own time-out. Zero means forever.
+        // WAIT gets half the time, so that its count arrives before our timeout. 0 would wait for
+        // ever.
         wait.arg(wanted).arg(to_millis(within / 2).max(1));
         let answer = self.wait_for_answer(0, within, wait.query_async(&mut handle)).await?;
         if answer.as_ref().is_err_and(is_forbidden) {
@@ -196,16 +195,19 @@ impl Connection {
         if found >= wanted {
             return Ok(());
         }
-        // It may have been replaced. And each WAIT behind this one would block for as long again.
+        // Give up the connection: a replica may have replaced this primary, and each WAIT that is
+        // queued behind this one would block for as long again.
         self.liveness.mark_down();
         self.replicas.record_silence();
         let counts = format!("only {found} of {wanted} replicas answered in time");
-        let text = if found < least {
-            format!("min_replicas: {counts}; start the missing replicas, or lower min_replicas")
+        let error = if found < least {
+            Error::transient(format!("min_replicas: {counts}"))
+                .with_remedy("start the missing replicas, or lower min_replicas")
         } else {
-            format!("{counts}; repair the slow replicas, or set wait_for_replicas = false")
+            Error::transient(counts)
+                .with_remedy("repair the slow replicas, or set wait_for_replicas = false")
         };
-        Err(Error::transient(text).with_code(codes::REDIS_REPLICAS))
+        Err(error.with_code(codes::REDIS_REPLICAS))
     }
 
     /// Adds to an error which limit the server broke, if it broke one.
@@ -232,7 +234,8 @@ impl Connection {
         self.max_bulk_bytes()
     }
 
-    /// Returns false while a replica is missing too, because the address may lead elsewhere now.
+    /// Returns whether events may be sent. They may not while a replica is missing, because after a
+    /// failover the address may lead to another server.
     pub(crate) fn is_up(&self) -> bool {
         self.liveness.is_up() && !self.replicas.is_missing()
     }

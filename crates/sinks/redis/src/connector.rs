@@ -69,7 +69,7 @@ impl Connector {
             Error::transient("connect to Redis: no token arrived within connect_timeout")
                 .with_code(codes::TOKEN_UNAVAILABLE)
         })??;
-        let identity = token.object_id().filter(|_| self.method == AuthMethod::Entra);
+        let identity = if self.method == AuthMethod::Entra { token.object_id() } else { None };
         let user = settings.username().or(identity.as_deref()).unwrap_or("default").to_owned();
         match open(settings.set_username(&user).set_password(token.secret().expose())).await {
             Ok(mut connection) => {
@@ -83,11 +83,9 @@ impl Connector {
             }
             Err(error) if error.code_id() == Some(codes::NET_LOGIN.id) => {
                 credential.reject(&token);
-                let text = format!(
-                    "Redis refuses the token for the user {user:?}; check `user`, and give this \
-                     identity access to the server"
-                );
-                Err(Error::transient(text).with_source(error))
+                Err(Error::transient(format!("Redis refuses the token for the user {user:?}"))
+                    .with_remedy("check `user`, and give this identity access to the server")
+                    .with_source(error))
             }
             Err(error) => Err(error),
         }

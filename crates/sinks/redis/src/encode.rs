@@ -1,8 +1,6 @@
-//! From an event to a stream's entry: the names and texts of its fields.
+//! Encodes an event as the fields of a stream entry.
 //!
-//! What lives here: the fields. What does not: the payload's form (`postrider-encoding`) and
-//! sending.
-//! Invariant: texts and bytes stand as they were appended, unescaped: Redis takes them all.
+//! Invariant: texts and bytes arrive as they were appended, unescaped, because Redis accepts any.
 
 use bytes::Bytes;
 use postrider_core::Record;
@@ -37,7 +35,7 @@ pub(crate) fn encode_fields(record: &Record, message: Message) -> Vec<Bytes> {
     for (attribute, value) in message.attributes {
         field(&format!("{CLOUD_EVENTS_PREFIX}{attribute}"), value.into());
     }
-    // It comes last, so that a reader that counts fields finds the others in their places.
+    // The time comes last, so that a reader that takes fields by position finds the others unmoved.
     field("time", format_rfc3339(record.appended_at).into());
     fields
 }

@@ -1,15 +1,14 @@
-//! From the server's answers and the client's failures to error kinds.
+//! Converts the server's errors and the client's failures into errors of the right kind.
 //!
-//! What lives here: the mappings. What does not: what follows, which the relay decides.
-//! Invariant: what is wrong with *this event* is permanent. What is wrong with one stream, or with
-//! the server's memory, is throttled: others may go on, and who is only transient is given up while
-//! others go on. What is wrong with the server or the connection is transient, since then nothing
-//! goes on. So an outage parks nothing.
+//! Invariant: an outage parks nothing. A fault of the event is permanent. A fault of one stream, or
+//! full memory, is throttled, because the relay would park an event with a transient error while
+//! others go on. A fault of the server or connection is transient, because then nothing is
+//! confirmed.
 //!
 //! | the server says | kind |
 //! |---|---|
 //! | a text is longer than `proto-max-bulk-len`, an entry is too large | permanent |
-//! | no such stream, and none may be made | throttled; by `unroutable` |
+//! | no such stream, and `create_streams` is off | as `unroutable` says |
 //! | the stream's key holds something else, the login may not use it | throttled |
 //! | out of memory (`OOM`) | throttled |
 //! | anything transient at one of several shards | throttled |
@@ -22,12 +21,12 @@ use crate::codes;
 
 /// Returns the error for an event whose stream does not exist.
 pub(crate) fn unroutable_error(how: Unroutable, stream: &str) -> Error {
-    let text =
-        format!("the stream {stream} does not exist; create it, or set create_streams = true");
-    how.to_error(text).with_code(codes::SINK_DESTINATION)
+    how.to_error(format!("the stream {stream} does not exist"))
+        .with_remedy("create it, or set create_streams = true")
+        .with_code(codes::SINK_DESTINATION)
 }
 
-/// Returns the error for an event whose text is longer than the server takes.
+/// Returns the error for an event with a field that exceeds the server's `proto-max-bulk-len`.
 pub(crate) fn too_large_error(bytes: usize, limit: usize) -> Error {
     Error::permanent(format!(
         "a field of the event has {bytes} bytes, but the server's proto-max-bulk-len allows only \
@@ -49,18 +48,17 @@ pub(crate) fn connect_timeout_error() -> Error {
 
 /// Returns the error for a Sentinel that was given as the server.
 pub(crate) fn sentinel_error() -> Error {
-    Error::transient(
-        "url: the server is a Sentinel, which stores no events; set sentinel_master to the name \
-         of its primary",
-    )
-    .with_code(codes::REDIS_SENTINEL)
+    Error::transient("url: the server is a Sentinel, which stores no events")
+        .with_remedy("set sentinel_master to the name of its primary")
+        .with_code(codes::REDIS_SENTINEL)
 }
 
 pub(crate) fn cluster_error(text: &'static str) -> Error {
     Error::transient(text).with_code(codes::REDIS_CLUSTER)
 }
 
-/// Keeps the outage of one shard from parking its events while the other shards confirm theirs.
+/// Turns a transient error into a throttled one, so that the outage of one shard does not park its
+/// events while the other shards confirm theirs.
 pub(crate) fn throttle_shard_error(error: &mut Error) {
     if error.kind() == ErrorKind::Transient {
         *error = Error::throttled("wait for the stream's shard").with_source(error.clone());
@@ -81,7 +79,7 @@ pub(crate) fn is_forbidden_key(error: &RedisError) -> bool {
     is_forbidden(error) && error.detail().is_some_and(|detail| detail.contains("to access"))
 }
 
-/// Returns whether the login may not call the script with these streams; nothing of it was run.
+/// Returns whether the server refused a command for a missing permission, before it ran it.
 pub(crate) fn is_forbidden(error: &RedisError) -> bool {
     error.code() == Some("NOPERM")
 }
@@ -95,12 +93,12 @@ fn is_size_error(detail: &str) -> bool {
     detail.contains("invalid bulk length") || detail.contains("too large")
 }
 
-/// Returns whether another connection may lead to a server that takes events. Only the code
-/// decides: a text may repeat a stream's name.
+/// Returns whether a new connection may lead to a server that accepts events. Except for `ERR`,
+/// only the code decides, because an error's text may repeat a stream's name.
 fn needs_reconnect(code: &str, detail: &str) -> bool {
     match code {
-        // It is a replica now, or cut off from its replicas or its disk, which is what fail-overs
-        // begin with; or the login has changed.
+        // The server is a replica now, or has lost its replicas or its disk, which often starts a
+        // failover. With the last two codes, the login has changed.
         "READONLY" | "MASTERDOWN" | "NOREPLICAS" | "MISCONF" | "CLUSTERDOWN" | "NOAUTH"
         | "WRONGPASS" => true,
         "ERR" => is_stale_replica(detail),
@@ -172,7 +170,7 @@ pub(crate) fn connect_error(error: RedisError) -> Error {
             Error::transient("connect to Redis: the server is older than version 6.2")
         }
         _ if matches!(error.code(), Some("WRONGPASS" | "NOAUTH" | "NOPERM")) => refused(),
-        // A database in the URL fails before the server can be asked what it is.
+        // If the URL has a database, a Sentinel refuses SELECT before it can be asked for its mode.
         _ if error.detail().is_some_and(is_select_unknown) => sentinel_error(),
         _ => return redis_error("connect to Redis", &error),
     };
@@ -194,11 +192,9 @@ fn from_server(what: &str, code: &str, detail: &str, stream: Option<&str>) -> Er
         }
         "WRONGTYPE" => {
             let stream = stream.unwrap_or("named in `stream`");
-            let text = format!(
-                "the key {stream} is not a stream; rename or delete it, or set `stream` to \
-                 another key"
-            );
-            Error::throttled(text).with_code(codes::REDIS_KEY_TYPE)
+            Error::throttled(format!("the key {stream} is not a stream"))
+                .with_remedy("rename or delete it, or set `stream` to another key")
+                .with_code(codes::REDIS_KEY_TYPE)
         }
         "READONLY" => Error::transient(
             "the server is a replica now and does not accept events; waiting for the primary",
@@ -217,7 +213,7 @@ fn from_server(what: &str, code: &str, detail: &str, stream: Option<&str>) -> Er
         "NOAUTH" | "WRONGPASS" => {
             Error::transient("the login is refused").with_code(codes::NET_LOGIN)
         }
-        // Version 7.0 says so of what a script does.
+        // Redis 7.0 reports a forbidden command inside a script this way.
         "ERR" if detail.contains("The user executing the script can't") => {
             describe_missing_permission(stream)
         }
@@ -232,8 +228,8 @@ fn from_server(what: &str, code: &str, detail: &str, stream: Option<&str>) -> Er
     error.with_evidence(Evidence::new(code, detail)).with_source(format!("{code} {detail}"))
 }
 
-/// Describes a missing permission. With a stream, other streams may still work; without one,
-/// nothing does.
+/// Returns the error for a missing permission. It is throttled if it concerns one stream, because
+/// other streams may still work, and otherwise transient.
 fn describe_missing_permission(stream: Option<&str>) -> Error {
     match stream {
         Some(stream) => {
@@ -243,7 +239,7 @@ fn describe_missing_permission(stream: Option<&str>) -> Error {
             );
             Error::throttled(text)
         }
-        None => Error::transient("the user lacks a permission; check its ACL rules"),
+        None => Error::transient("the user lacks a permission").with_remedy("check its ACL rules"),
     }
     .with_code(codes::SINK_RIGHTS)
 }
@@ -263,7 +259,7 @@ mod tests {
 
     const THROTTLED: ErrorKind = ErrorKind::Throttled { retry_after: None };
 
-    /// As version 7.0.15 and 6.0 say it.
+    /// The texts are those of Redis 7.0.15 and 6.0.
     #[test]
     fn each_answer_has_its_kind() {
         for (text, kind, part) in [

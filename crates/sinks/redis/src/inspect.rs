@@ -1,8 +1,6 @@
-//! Inspects a server's settings, and warns of those that can lose or repeat events.
+//! Inspects a server's settings and role, and warns of what can lose or repeat events.
 //!
-//! What lives here: reading `INFO`, `CONFIG GET` and a stream's type; advice. What does not:
-//! changing anything at the server.
-//! Invariant: a server that does not tell is taken as it is: nothing here keeps events back.
+//! Invariant: a server that refuses to report a setting still gets events.
 
 use std::collections::HashMap;
 
@@ -15,16 +13,16 @@ use redis::{RedisResult, Value, cmd};
 use crate::codes;
 use crate::error::redis_error;
 
-/// What a replica calls itself.
+/// The role that a replica reports.
 const REPLICA: &str = "slave";
 
-/// The largest cluster that Redis is designed for.
+/// The most nodes that a Redis Cluster is designed for.
 pub(crate) const MAX_NODES: usize = 1_000;
 
 /// A node that a cluster announces.
 pub(crate) struct ClusterNode {
     pub(crate) address: NodeAddress,
-    /// Only a primary has one.
+    /// The first hash slot that the node serves. Only a primary has one.
     pub(crate) first_slot: Option<Slot>,
 }
 
@@ -65,16 +63,16 @@ async fn fetch_setting(connection: &mut MultiplexedConnection, name: &str) -> Op
     found.remove(name)
 }
 
-/// What a server says of its part in replication.
+/// A server's role in replication, and the progress of its replicas.
 pub(crate) struct Role {
     pub(crate) is_replica: bool,
-    /// How many bytes a primary has written for its replicas.
+    /// The primary's replication offset: how many bytes it has written for its replicas.
     pub(crate) offset: u64,
-    /// How many of them each replica that is online has acknowledged.
+    /// The replication offset that each online replica has acknowledged.
     pub(crate) replicas: Vec<u64>,
 }
 
-/// A login may be allowed only one of the two commands that report a role.
+/// A command that reports the server's role. A login may be allowed only one of the two.
 #[derive(Clone, Copy)]
 pub(crate) enum RoleCommand {
     Info,
@@ -104,7 +102,7 @@ impl RoleCommand {
     }
 }
 
-/// A tool that only copies the data, such as `redis-cli --replica`, has no port.
+/// The port that is listed for a tool that only copies the data, such as `redis-cli --replica`.
 const NO_PORT: &str = "0";
 
 /// Parses lines such as `slave0:ip=10.0.0.2,port=6379,state=online,offset=14,lag=0`.
@@ -136,7 +134,8 @@ fn parse_role(answer: Vec<Value>) -> Option<Role> {
     Some(Role { is_replica: name == REPLICA, offset, replicas })
 }
 
-/// Returns a notice if a failover can lose events. `required` replicas confirm each one now.
+/// Returns a notice if a failover can lose events. `required` is the number of replicas that the
+/// sink currently waits for.
 pub(crate) fn advise_on_replicas(
     role: Option<Role>,
     required: u32,
@@ -165,22 +164,21 @@ pub(crate) fn advise_on_replicas(
 
 /// Returns the error for a server that is a replica.
 pub(crate) fn replica_error() -> Error {
-    Error::transient(
-        "url: the server is a replica and does not accept events; use the address of the primary",
-    )
-    .with_code(codes::REDIS_ROLE)
+    Error::transient("url: the server is a replica and does not accept events")
+        .with_remedy("use the address of the primary")
+        .with_code(codes::REDIS_ROLE)
 }
 
 /// The server's `INFO` and persistence settings.
 pub(crate) struct ServerInfo {
     info: HashMap<String, String>,
     fsync: Option<String>,
-    /// `no-appendfsync-on-rewrite`.
+    /// The value of `no-appendfsync-on-rewrite`.
     no_fsync_on_rewrite: Option<String>,
 }
 
 impl ServerInfo {
-    /// Asks the server.
+    /// Fetches the information. What the server refuses to report stays empty.
     pub(crate) async fn fetch(connection: &mut MultiplexedConnection) -> Self {
         let info: Option<String> = cmd("INFO").query_async(connection).await.ok();
         let fsync = fetch_setting(connection, "appendfsync").await;
@@ -249,25 +247,25 @@ fn parse_info(info: &str) -> HashMap<String, String> {
     lines.map(|(name, value)| (name.to_owned(), value.trim().to_owned())).collect()
 }
 
-/// Checks the answer to a stream's `TYPE`. Returns `false` if it does not exist.
+/// Checks the answer to `TYPE` for a stream's key. Returns `false` if the key does not exist.
 ///
 /// # Errors
-/// Transient, if the key is something else.
+/// Transient, if the key holds another type.
 pub(crate) fn has_stream(answer: RedisResult<String>, stream: &str) -> Result<bool> {
     let kind = match answer {
         Ok(kind) => kind,
-        // Not permitted to ask; the first event tells.
+        // The login may not ask. The first event will show whether the stream exists.
         Err(error) if error.code() == Some("NOPERM") => return Ok(true),
         Err(error) => return Err(redis_error("inspect the stream", &error)),
     };
     match kind.as_str() {
         "stream" => Ok(true),
         "none" => Ok(false),
-        other => Err(Error::transient(format!(
-            "stream: the key {stream} holds a {other}, not a stream; rename or delete it, or use \
-             another key"
-        ))
-        .with_code(codes::REDIS_KEY_TYPE)),
+        other => {
+            Err(Error::transient(format!("stream: the key {stream} holds a {other}, not a stream"))
+                .with_remedy("rename or delete it, or use another key")
+                .with_code(codes::REDIS_KEY_TYPE))
+        }
     }
 }
 

@@ -1,9 +1,7 @@
-//! Events into Redis Streams, confirmed by the server's own reply.
+//! A sink that appends events to Redis Streams.
 //!
-//! What lives here: the sink, its settings, and how an event becomes an entry. What does not:
-//! trimming streams, which belongs to whoever knows their consumers; retries: the relay's.
-//! Invariant: an event counts as confirmed only after the server said that it has appended it, or
-//! that it did so within the duplicate window.
+//! Invariant: an event counts as confirmed only after the server has replied that it appended the
+//! event, now or within `seen_for`.
 
 mod append;
 mod build;

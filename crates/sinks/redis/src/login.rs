@@ -1,7 +1,5 @@
-//! The server's address, the login, and certificates.
+//! Turns the settings into addresses and credentials, and opens sockets with them.
 //!
-//! What lives here: turning settings into what the client library takes. What does not: the
-//! connection (`connect.rs`).
 //! Invariant: no connection without TLS leaves this machine unless the settings say so, and a
 //! certificate is always verified.
 
@@ -72,7 +70,7 @@ impl Login {
         settings.set_username(user).set_password(password.expose())
     }
 
-    /// Returns whom a token is for.
+    /// Returns the host and user that a token is requested for.
     pub(crate) fn audience(&self) -> Audience {
         let user = self.settings().username().unwrap_or_default().to_owned();
         Audience::Redis { host: self.host().to_owned(), user }
@@ -99,8 +97,8 @@ impl Login {
         self.open_stream_as(address, host).await
     }
 
-    /// Expects a certificate for `name`. It reads the certificate files each time, so a new
-    /// certificate needs no restart.
+    /// Connects to the address, and with TLS expects a certificate for `name`. It reads the
+    /// certificate files each time, so a new certificate needs no restart.
     async fn open_stream_as(
         &self,
         address: &NodeAddress,
@@ -110,7 +108,7 @@ impl Login {
         let tls = tls.transpose().map_err(certificate_error)?.map(Arc::new);
         let failed = |cause: io::Error| network_error("connect to Redis", cause);
         let stream = connect_tcp(address.host(), address.port()).await.map_err(failed)?;
-        // What was given up with a connection must not be sent later by the operating system.
+        // The operating system must not send a dropped connection's buffered commands later.
         stream.set_zero_linger().map_err(failed)?;
         #[cfg(target_os = "linux")]
         redis::io::tcp::socket2::SockRef::from(&stream)
@@ -136,12 +134,14 @@ fn parse_seeds(config: &RedisConfig, server: &ConnectionInfo) -> Result<Vec<Node
         let other = parse_url("servers", url, config)?;
         let own = other.redis_settings();
         if has_tls(&other) != has_tls(server) {
-            return Err(Error::permanent("servers: use the same scheme as in `url`"));
+            return Err(
+                Error::permanent("servers: use the same scheme as in `url`").with_key("servers")
+            );
         }
         if own.username().is_some() || own.password().is_some() || own.db() != 0 {
-            return Err(Error::permanent(
-                "servers: an address has a login or a database; give those only in `url`",
-            ));
+            return Err(Error::permanent("servers: an address has a login or a database")
+                .with_remedy("give those only in `url`")
+                .with_key("servers"));
         }
         seeds.extend(NodeAddress::try_from(other.addr()));
     }
@@ -149,19 +149,19 @@ fn parse_seeds(config: &RedisConfig, server: &ConnectionInfo) -> Result<Vec<Node
 }
 
 /// Parses an address of the setting `key`, and checks its use of TLS.
-fn parse_url(key: &str, url: &Secret, config: &RedisConfig) -> Result<ConnectionInfo> {
+fn parse_url(key: &'static str, url: &Secret, config: &RedisConfig) -> Result<ConnectionInfo> {
     let text = url.expose();
-    let refused = |why: &str| Error::permanent(format!("{key}: {why}"));
+    let refused = |why: &str| Error::permanent(format!("{key}: {why}")).with_key(key);
     let has_scheme = text.starts_with("redis://") || text.starts_with("rediss://");
-    // The library's own text repeats a part of the URL.
-    let server = text.into_connection_info().ok().filter(|_| has_scheme).ok_or_else(|| {
-        refused("is not a valid Redis address; use redis://host:6379/0 or rediss://host:6379/0")
-    })?;
+    // The library's error is dropped, because its text repeats a part of the URL.
+    let Some(Ok(server)) = has_scheme.then(|| text.into_connection_info()) else {
+        return Err(refused("is not a valid Redis address")
+            .with_remedy("use redis://host:6379/0 or rediss://host:6379/0"));
+    };
     match server.addr() {
         ConnectionAddr::TcpTls { insecure: true, .. } => {
-            return Err(refused(
-                "turns off certificate verification, which is not allowed; set ca_file instead",
-            ));
+            return Err(refused("turns off certificate verification, which is not allowed")
+                .with_remedy("set ca_file instead"));
         }
         ConnectionAddr::Tcp(host, _) => {
             check_plain_text(key, host, config.tls.allow_plain, "write rediss://")?;
@@ -174,7 +174,7 @@ fn parse_url(key: &str, url: &Secret, config: &RedisConfig) -> Result<Connection
 /// Returns the server of the URL, with the login of the settings if they have one.
 fn parse_server(config: &RedisConfig) -> Result<ConnectionInfo> {
     let server = parse_url("url", &config.url, config)?;
-    // The newer protocol tells when a connection has ended.
+    // With RESP3, the library reports when a connection has ended.
     let mut login = server.redis_settings().clone().set_protocol(ProtocolVersion::RESP3);
     if let Some(password) = &config.password {
         login = login.set_password(password.expose());
@@ -184,15 +184,16 @@ fn parse_server(config: &RedisConfig) -> Result<ConnectionInfo> {
     }
     let has_token = config.login.has_token();
     if has_token && login.password().is_some() {
-        return Err(Error::permanent(
-            "auth: a token takes the place of the password; remove `password` and the one in `url`",
-        ));
+        return Err(Error::permanent("auth: a token takes the place of the password")
+            .with_remedy("remove `password` and the one in `url`")
+            .with_key("auth"));
     }
-    // The client library would log nobody in, and events would go under the user `default`.
+    // Without a password the library would not log in, and events would go under the user
+    // `default`.
     if !has_token && login.username().is_some() && login.password().is_none() {
-        return Err(Error::permanent(
-            "url: has a user without a password; add the password to the URL, or set `password`",
-        ));
+        return Err(Error::permanent("url: has a user without a password")
+            .with_remedy("add the password to the URL, or set `password`")
+            .with_key("url"));
     }
     Ok(server.set_redis_settings(login))
 }

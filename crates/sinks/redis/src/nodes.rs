@@ -27,9 +27,10 @@ use crate::redirect::{NodeConnection, parse_redirect};
 use crate::seen::Keyspace;
 use crate::sentinel::Sentinels;
 
-/// A stale owner, a `MOVED` and an `ASK` take three. More mean that the nodes disagree.
+/// The most nodes that one command visits. A stale owner, a `MOVED` and an `ASK` take three; more
+/// mean that the nodes disagree.
 const MAX_HOPS: usize = 5;
-/// Nodes that one attempt to connect tries beside `url`. Each silent one adds a second.
+/// How many nodes one attempt to connect tries in addition to `url`. Each silent one adds a second.
 const MAX_CANDIDATES: usize = 3;
 
 /// An answer, and the connection that gave it.
@@ -41,21 +42,24 @@ pub(crate) struct Nodes {
     connector: Arc<Connector>,
     sentinels: Option<Arc<Sentinels>>,
     timeout: Duration,
-    /// Gets every command whose slot has no known owner.
+    /// The entry connection: the only one without a cluster, and otherwise the one that gets every
+    /// command whose slot has no known owner.
     entry: SharedConnection<Connection>,
-    /// Never reset, because it decides the names of the seen keys.
+    /// Whether a server was found to have shards. It is never reset, because it decides the names
+    /// of the seen keys.
     is_sharded: AtomicBool,
     cluster: Mutex<Cluster>,
 }
 
 #[derive(Default)]
 struct Cluster {
-    /// Learnt from `MOVED`.
+    /// The node that serves each slot, as learned from `MOVED`.
     owners: HashMap<Slot, NodeAddress>,
     connections: HashMap<NodeAddress, Arc<SharedConnection<Connection>>>,
-    /// The nodes that the last entry announced.
+    /// The nodes that `CLUSTER NODES` listed on the latest entry connection.
     announced: Vec<NodeAddress>,
-    /// Each entry is looked for at the next node: one that is cut off still takes connections.
+    /// The index of the node at which the next entry connection is tried first. It rotates, because
+    /// a node that is cut off from the cluster still accepts connections.
     turn: usize,
 }
 
@@ -82,7 +86,7 @@ impl Nodes {
         if self.is_sharded.load(Ordering::Relaxed) { Keyspace::Sharded } else { Keyspace::Whole }
     }
 
-    /// Returns the entry, and opens a new one if it is not up.
+    /// Returns the entry connection, and opens a new one if it is not up.
     pub(crate) async fn ensure_entry(&self) -> Result<Arc<Connection>> {
         self.entry.get(|| self.open_entry()).await
     }
@@ -108,13 +112,11 @@ impl Nodes {
         let has_choice = candidates.len() > 1;
         let open = |address: NodeAddress| async move {
             let connection = self.connector.open_server(&address, &self.append).await?;
-            // Unrelated servers would each get a part of a stream.
+            // Several servers that form no cluster would each get a part of a stream.
             let is_only_seed = self.connector.seeds == [address];
             if has_choice && !is_only_seed && connection.keyspace == Keyspace::Whole {
-                return Err(cluster_error(
-                    "servers: the server is not part of a cluster; remove `servers`, or list \
-                     Sentinels and set sentinel_master",
-                ));
+                return Err(cluster_error("servers: the server is not part of a cluster")
+                    .with_remedy("remove `servers`, or list Sentinels and set sentinel_master"));
             }
             Ok(connection)
         };
@@ -146,7 +148,7 @@ impl Nodes {
         })
     }
 
-    /// After a failover, only another node can say who has its slots.
+    /// Forgets which slots a failed node served. After a failover, another node names their owner.
     fn forget_owner(&self, address: &NodeAddress) {
         self.lock().owners.retain(|_, owner| owner != address);
     }
@@ -155,7 +157,7 @@ impl Nodes {
     /// redirection.
     ///
     /// # Errors
-    /// If there is no answer; the command may have run.
+    /// If no answer arrives. The command may still have run.
     pub(crate) async fn route<T, F: Future<Output = RedisResult<T>>>(
         &self,
         entry: &Arc<Connection>,

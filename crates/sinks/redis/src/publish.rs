@@ -1,10 +1,8 @@
-//! The sink itself.
+//! The sink itself: it sends a call's events through the append script.
 //!
-//! What lives here: `Redis`, and the way of a key's events. What does not: connections
-//! (`nodes.rs`), and the mapping of answers to kinds (`error.rs`).
-//! Invariant: of one key at most one call of the script is under way at a time, and the script
-//! stops at a key's first event that fails, so that no later one is appended before it. Different
-//! keys don't wait for each other's failures; those with few events share a call.
+//! Invariant: a key has at most one call of the script in flight, and the script stops at a key's
+//! first event that fails, so no later event is appended before it. Different keys don't wait for
+//! each other's failures. Keys with few events share a call.
 
 use std::fmt;
 use std::sync::Arc;
@@ -37,19 +35,19 @@ use crate::error::{
 use crate::nodes::Nodes;
 use crate::seen::{Keyspace, check_stream};
 
-/// Events in one call of the relay: enough to hide a round trip at full rate.
+/// The most events in one `publish` call: enough to hide a round trip at full rate.
 const BATCH_RECORDS: usize = 512;
-/// Calls of the relay at a time from one partition.
+/// How many `publish` calls one partition may have in flight.
 const IN_FLIGHT: usize = 4;
 
 /// Appends each event to a Redis stream and waits for the server's reply.
 ///
 /// # Ordering
-/// It takes any number of a key's events in a call ([`Chain::Many`]) and appends them in one step
-/// of the server, in order, up to the first that fails.
+/// The sink takes any number of a key's events in a call ([`Chain::Many`]). The server appends them
+/// atomically and in order, up to the first that fails.
 /// # Cancellation
-/// A dropped `publish`, like a time-out, leaves it unknown whether the stream has the events: they
-/// are sent again, and the server drops those that it has within the duplicate window.
+/// After a dropped `publish` or a timeout, it is unknown whether the stream has the events. They
+/// are sent again, and the server drops those that it appended within `seen_for`.
 pub struct Redis {
     config: RedisConfig,
     pub(crate) nodes: Arc<Nodes>,
@@ -58,7 +56,7 @@ pub struct Redis {
     stream: Template,
     encoder: Encoder,
     permits: Semaphore,
-    /// The server's limit of one text, once it was connected to; 0 before, or if it does not tell.
+    /// The server's `proto-max-bulk-len`. It is 0 before the first connection, or if it is unknown.
     max_bulk_bytes: AtomicUsize,
 }
 
@@ -70,7 +68,7 @@ impl Redis {
     /// naming the key.
     pub fn new(config: &RedisConfig) -> Result<Self> {
         let stream = Template::parse(&config.stream)
-            .map_err(|error| Error::permanent(format!("stream: {error}")))?;
+            .map_err(|error| Error::permanent(format!("stream: {error}")).with_key("stream"))?;
         check_stream(stream.literal_prefix())?;
         Ok(Self {
             config: config.clone(),
@@ -94,7 +92,7 @@ impl Redis {
         self.stream.render(&record.event, Escape::None).ok().map(Slot::for_key)
     }
 
-    /// Returns how many of the first events the server takes in one call, as far as slots go.
+    /// Returns how many of the first events go to the same hash slot. Without shards, all do.
     fn count_in_slot(&self, records: &[&Record]) -> usize {
         if self.nodes.keyspace() == Keyspace::Whole {
             return records.len();
@@ -103,8 +101,7 @@ impl Redis {
         slots.next().map_or(0, |first| 1 + slots.take_while(|slot| *slot == first).count())
     }
 
-    /// Sends a key's events of one call, in order, up to the first that fails, for as long as the
-    /// call may send.
+    /// Sends one key's events in order, up to the first that fails or the end of the sending time.
     async fn send_chain(
         &self,
         mut connection: Arc<Connection>,
@@ -143,7 +140,7 @@ impl Redis {
                         break;
                     }
                 }
-                // It is for one of them; the server does not say which.
+                // The server does not say which event it refused, so send them one at a time.
                 StepResult::Refused(_) if piece.len() > 1 => max_events = 1,
                 StepResult::Refused(error) => {
                     outcomes.push(Outcome::Failed(error));
@@ -155,7 +152,8 @@ impl Redis {
         outcomes
     }
 
-    /// Asks for the server's limit again before an event is refused by it: it may have been raised.
+    /// Fetches the server's size limit again if an event exceeds it, because it may have been
+    /// raised.
     async fn refresh_limit(&self, connection: &Connection, records: &[&Record]) {
         let is_beyond = |limit: usize| records.iter().any(|one| one.event.payload().len() > limit);
         if connection.max_bulk_bytes().is_some_and(is_beyond) {
@@ -164,8 +162,8 @@ impl Redis {
         }
     }
 
-    /// Sends the events of several keys in one call of the script; key by key if the server refuses
-    /// that as a whole.
+    /// Sends the events of several keys in one call of the script. If the server refuses that call
+    /// as a whole, it sends them key by key.
     async fn send_bundle(
         &self,
         connection: Arc<Connection>,
@@ -197,7 +195,7 @@ impl Redis {
 
     /// Acquires an in-flight permit, or returns `None` if none is free in time.
     async fn acquire_permit(&self, until: Instant) -> Option<SemaphorePermit<'_>> {
-        // A time that is over leaves none to a waiting that begins.
+        // Take a free permit even if `until` has already passed.
         if let Ok(permit) = self.permits.try_acquire() {
             return Some(permit);
         }
@@ -220,14 +218,14 @@ impl Redis {
                 Err(step) => return step,
             }
         }
-        if let Some(error) = invalid.filter(|_| !settled.iter().any(is_failure)) {
-            settled.push(Outcome::Failed(error));
+        if !settled.iter().any(is_failure) {
+            settled.extend(invalid.map(Outcome::Failed));
         }
         StepResult::Settled(settled)
     }
 
-    /// Builds the call for some keys' events, with their streams. It stops at an event that the
-    /// sink itself refuses.
+    /// Builds the call for some keys' events, and returns it with each event's stream. It stops at
+    /// an event that the sink itself refuses, and returns that event's error too.
     fn call<'a>(
         &self,
         connection: &Connection,
@@ -254,7 +252,7 @@ impl Redis {
         (call, streams, None)
     }
 
-    /// Sends a call to the server that has its streams, and waits for it and its replicas.
+    /// Sends a call to the server that has its streams, and waits for that server and its replicas.
     async fn run_script(
         &self,
         entry: &Arc<Connection>,
@@ -337,8 +335,8 @@ fn fail_first(chain: &[&Record], error: &Error) -> Vec<Outcome> {
 enum StepResult {
     /// One outcome for each of the first events, up to one that failed.
     Settled(Vec<Outcome>),
-    /// The server refused the whole call, for its size or for want of a permission, and ran
-    /// nothing. The error is that of an event which is refused alone.
+    /// The server refused the whole call, for its size or a missing permission, and ran nothing.
+    /// The error becomes the event's own if the call had only one event.
     Refused(Error),
 }
 
@@ -382,7 +380,7 @@ impl Sink for Redis {
             return Vec::new();
         }
         let until = Instant::now() + batch.sending_time();
-        // Once for all keys: a server that can't be reached is waited for only so long.
+        // Connect once for all keys, so that an unreachable server costs only one timeout.
         let connection = match self.ensure_connection().await {
             Ok(connection) => connection,
             Err(error) => return fail_call(records, &error),

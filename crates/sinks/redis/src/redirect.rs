@@ -20,7 +20,7 @@ pub(crate) fn parse_redirect(error: &RedisError, from: &NodeAddress) -> Option<N
 /// The connection for one attempt of a command.
 pub(crate) struct NodeConnection {
     pub(crate) inner: MultiplexedConnection,
-    /// Whether `ASK` led here.
+    /// Whether an `ASK` redirection led to this node, so that the command needs `ASKING` first.
     pub(crate) is_asking: bool,
 }
 

@@ -1,8 +1,9 @@
 //! Decides how many replicas must have an event, so that a failover loses none.
 //!
-//! A primary that loses a replica cannot tell whether that one has failed or was promoted. If it
-//! was promoted, the primary goes on taking writes for some seconds, and then discards them.
-//! Invariant: an event is confirmed only by every replica that kept up within [`GRACE`].
+//! A primary that loses a replica cannot tell whether the replica has failed or was promoted. After
+//! a promotion, the old primary goes on taking writes for some seconds, and then discards them.
+//!
+//! Invariant: an event is confirmed only when every replica that kept up within [`GRACE`] has it.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -16,30 +17,32 @@ use crate::codes;
 use crate::error::is_forbidden;
 use crate::inspect::{Role, RoleCommand};
 
-/// For how long a replica that is gone may have been promoted. Sentinels name the new primary
-/// within about four seconds.
+/// How long events wait for a missing replica, in case it was promoted. Sentinels name the new
+/// primary within about four seconds.
 const GRACE: Duration = Duration::from_secs(10);
-/// A replica that lacks what was written this long ago counts as gone. It reports every second.
+/// A replica that lacks what was written this long ago counts as missing. Replicas report their
+/// offset every second.
 const MAX_LAG: Duration = Duration::from_secs(3);
 /// How often a primary is asked for its replicas.
 const POLL_EVERY: Duration = Duration::from_secs(1);
 /// How often a login that may not use `WAIT` tries again. The server logs each refusal.
 const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// The replicas of the server at one address. It outlives connections, and clones share it.
+/// The state of the replicas of the server at one address. It outlives connections, and clones
+/// share it.
 #[derive(Clone, Default)]
 pub(crate) struct Replicas(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
     required: u32,
-    /// Since when fewer are online.
+    /// Since when fewer than `required` replicas keep up.
     missing_since: Option<Instant>,
     /// When the server last refused `WAIT`.
     refused_at: Option<Instant>,
-    /// The offset that a replica must have reached.
+    /// The replication offset that a replica must have reached to count as keeping up.
     least_offset: u64,
-    /// The next such offset, and when the primary had it.
+    /// The offset that becomes `least_offset` after `MAX_LAG`, and when the primary had it.
     next_offset: Option<(u64, Instant)>,
     /// Whether a replica has not answered a `WAIT` since the last update.
     was_silent: bool,
@@ -64,7 +67,7 @@ impl Replicas {
         if let Some((offset, _)) = state.next_offset.take_if(|(_, at)| now >= *at + MAX_LAG) {
             state.least_offset = offset;
         }
-        // A restarted primary begins at zero.
+        // The offset of a restarted primary begins at zero again.
         if std::mem::take(&mut state.was_silent) || role.offset < state.least_offset {
             state.least_offset = role.offset;
             state.next_offset = None;
@@ -74,8 +77,8 @@ impl Replicas {
         u32::try_from(current.count()).unwrap_or(u32::MAX)
     }
 
-    /// Makes the next update count only the replicas that have everything, so that events are not
-    /// appended again for one that hangs.
+    /// Records that a replica did not answer `WAIT`. The next update then counts only the replicas
+    /// that have everything, so that events are not appended again for a replica that hangs.
     pub(crate) fn record_silence(&self) {
         self.lock().was_silent = true;
     }
@@ -83,7 +86,7 @@ impl Replicas {
     /// Records how many replicas keep up.
     ///
     /// # Errors
-    /// Transient, while one is missing that may have been promoted.
+    /// Transient, while a replica is missing that may have been promoted.
     fn record(&self, online: u32, now: Instant) -> Result<()> {
         let mut state = self.lock();
         if online < state.required && now < *state.missing_since.get_or_insert(now) + GRACE {
@@ -100,7 +103,8 @@ impl Replicas {
         Ok(())
     }
 
-    /// Like [`Self::record`], but requires no replica of a login that may not wait for them.
+    /// Counts the replicas in `role` and [records](Self::record) their number. If the login may not
+    /// use `WAIT`, no replica is required.
     pub(crate) async fn update(
         &self,
         connection: &mut MultiplexedConnection,
@@ -138,7 +142,8 @@ impl Replicas {
     ) {
         while liveness.is_up() {
             sleep(POLL_EVERY).await;
-            // A busy server refuses for a while. The next call reports a missing replica.
+            // Errors are dropped: a busy server refuses only for a while, and the next `publish`
+            // call reports a missing replica.
             if let Some(role) = command.ask(&mut connection).await {
                 let _ = self.update(&mut connection, &role).await;
             }

@@ -1,30 +1,31 @@
-//! Limits on the server's replies (RESP), checked before the client library decodes them.
+//! Checks the server's replies (RESP) against limits, before the client library decodes them.
 //!
-//! What lives here: a reply's size, its number of values and its depth. What does not: its meaning.
-//! Invariant: a declared length is refused before its bytes arrive.
+//! Invariant: a declared length that is too large is refused before its bytes arrive.
 
 use postrider_transport::{Allowance, Scanner, Violation};
 
 /// Largest reply, in bytes. The largest real one has an error text for each of 512 events.
 const MAX_REPLY_BYTES: usize = 1 << 20;
-/// What a decoded value takes beside its text, in bytes. It counts towards the reply's size.
+/// The memory that a decoded value needs in addition to its text, in bytes. It counts towards the
+/// reply's size.
 const VALUE_BYTES: usize = 64;
 /// Deepest nesting. The list of modules in the reply to `HELLO` has four levels.
 const MAX_DEPTH: usize = 8;
-/// The least that a request counts as, in bytes: `INFO` is short, and its reply is long.
+/// The least that a request adds to the flood limit, in bytes: `INFO` is short, but its reply is
+/// long.
 const MIN_REQUEST_BYTES: usize = 2 << 10;
 const LINE_END: &[u8] = b"\r\n";
 const MALFORMED: Violation = "something that is not a Redis reply";
 const TOO_LARGE: Violation = "a reply of more than 1 MiB";
 
-/// Follows the replies of one connection.
+/// Tracks the size and the nesting of the replies on one connection.
 #[derive(Default)]
 pub(crate) struct ReplyScanner {
     /// The start of a line whose end has not arrived.
     line: Vec<u8>,
     /// Bytes until the end of the current string.
     skip: usize,
-    /// For each open collection, the values that it still lacks.
+    /// For each unfinished array, map or set, how many of its values are still to come.
     open: Vec<usize>,
     reply_bytes: usize,
     allowance: Allowance,

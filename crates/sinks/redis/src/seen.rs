@@ -1,4 +1,4 @@
-//! The names of the keys with which the server remembers event ids.
+//! Names the *seen keys*: the Redis keys with which the server remembers event ids.
 //!
 //! Invariant: on a sharded server a seen key is in its stream's slot. Two streams never share one.
 
@@ -17,21 +17,24 @@ static TAGS: LazyLock<HashMap<Slot, u32>> = LazyLock::new(|| {
     (0..110_000_u32).rev().map(|tag| (Slot::for_key(tag.to_string()), tag)).collect()
 });
 
-/// Whether one call may name any keys.
+/// Whether the server splits its keys into hash slots.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Keyspace {
     Whole,
-    /// A cluster, or a proxy before one: the keys of a call must share a slot.
+    /// A cluster, or a proxy in front of one: the keys of a call must share a slot.
     Sharded,
 }
 
-/// Refuses a stream among the seen keys, even if this sink keeps none: another sink may.
+/// Refuses a stream whose name has the prefix of the seen keys. That holds even if this sink keeps
+/// none, because another sink may.
 pub(crate) fn check_stream(stream: &str) -> Result<(), Error> {
     if stream.starts_with(PREFIX) {
         return Err(Error::permanent(format!(
             "stream: Redis keys that start with {PREFIX} are reserved for duplicate \
-             detection; use a name other than {stream:?}"
-        )));
+             detection"
+        ))
+        .with_remedy(format!("use a name other than {stream:?}"))
+        .with_key("stream"));
     }
     Ok(())
 }
@@ -41,14 +44,14 @@ pub(crate) fn format_seen_key(keyspace: Keyspace, stream: &str, id: EventId) -> 
     if keyspace == Keyspace::Whole || has_hash_tag(stream) {
         format!("{PREFIX}{stream}:{id}")
     } else if stream.is_empty() || stream.contains('}') {
-        // Such a name can't be a tag.
+        // An empty name, or one with `}`, can't be a hash tag.
         format!("{}.{stream}.{id}", format_slot_key(Slot::for_key(stream)))
     } else {
         format!("{PREFIX}{{{stream}}}.{id}")
     }
 }
 
-/// Returns a reserved key in this slot.
+/// Returns a Redis key in this slot that has the reserved prefix.
 pub(crate) fn format_slot_key(slot: Slot) -> String {
     format!("{PREFIX}{{{}}}", TAGS.get(&slot).expect("every slot has a tag"))
 }

@@ -27,9 +27,9 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The primary that one Sentinel names.
 struct Primary {
     address: NodeAddress,
-    /// Each failover raises it.
+    /// The primary's configuration epoch, which each failover raises.
     epoch: u64,
-    /// Whether this Sentinel is promoting one of its replicas.
+    /// Whether this Sentinel is promoting a replica in place of this primary.
     is_being_replaced: bool,
 }
 
@@ -45,7 +45,7 @@ impl Sentinels {
         Arc::new(Self { connector, name, timeout })
     }
 
-    /// Opens a connection to the primary, which is retired when a Sentinel names another.
+    /// Opens a connection to the primary. It is retired when a Sentinel names another primary.
     pub(crate) async fn open_primary(
         self: &Arc<Self>,
         append: &AppendScript,
@@ -57,7 +57,8 @@ impl Sentinels {
                 Error::transient(format!("use {address}, which Sentinel names as the primary"))
                     .with_source(error)
             })?;
-        // The new connection has counted the replicas. That count lacks one that was just promoted.
+        // Ask again, because the new connection's count of replicas would lack one that was
+        // promoted in the meantime.
         let again = self.find_primary().await?;
         if again.is_being_replaced || again.address != primary.address {
             let text = format!("Sentinel is replacing the primary {address}; events wait for that");
@@ -67,7 +68,8 @@ impl Sentinels {
         Ok(connection)
     }
 
-    /// A replaced primary takes writes for several more seconds, and then discards them.
+    /// Retires the connection when any Sentinel names another primary. A replaced primary takes
+    /// writes for several more seconds, and then discards them.
     async fn watch(self: Arc<Self>, own: Primary, liveness: Arc<Liveness>) {
         let mut watches = Vec::new();
         for address in &self.connector.seeds {
@@ -103,11 +105,11 @@ impl Sentinels {
                 Ok(Some(Ok(primary))) => named.push(primary),
                 Ok(Some(Err(error))) => errors.push(error),
                 Err(_) if named.is_empty() => {}
-                // A silent one must not hold up the others.
+                // A Sentinel that does not answer must not delay the others' result.
                 Ok(None) | Err(_) => break,
             }
         }
-        // A Sentinel that answered says more than one that is down.
+        // Prefer the error of a Sentinel that answered to that of one that is down.
         errors.sort_by_key(|error| error.code_id() == Some(codes::NET_CONNECT.id));
         let newest = named.into_iter().max_by_key(|one| (one.epoch, one.is_being_replaced));
         newest.ok_or_else(|| errors.swap_remove(0))
@@ -115,12 +117,11 @@ impl Sentinels {
 
     async fn ask_at(&self, address: &NodeAddress) -> Result<Primary> {
         let sentinel = self.connector.open_sentinel(address).await.map_err(|error| {
-            let text = if error.code_id() == Some(codes::NET_LOGIN.id) {
-                "log in to Sentinel; check sentinel_user and sentinel_password"
-            } else {
-                "ask Sentinel for the primary"
-            };
-            Error::transient(text).with_source(error)
+            if error.code_id() != Some(codes::NET_LOGIN.id) {
+                return Error::transient("ask Sentinel for the primary").with_source(error);
+            }
+            let remedy = "check sentinel_user and sentinel_password";
+            Error::transient("log in to Sentinel").with_remedy(remedy).with_source(error)
         })?;
         self.ask(&sentinel).await
     }
@@ -134,37 +135,37 @@ impl Sentinels {
     }
 
     async fn ask(&self, sentinel: &Connection) -> Result<Primary> {
-        // First, so that an old address never gets a new epoch.
+        // Read the epoch before the address, so that an old address never gets a new epoch.
         let state = self.fetch_state(sentinel).await.unwrap_or_default();
         let field = |name| state.get(name).map_or("", String::as_str);
         let epoch = field("config-epoch").parse().unwrap_or(0);
         let mut handle = sentinel.handle();
+        let name = &self.name;
         let mut command = redis::cmd("SENTINEL");
-        command.arg("GET-MASTER-ADDR-BY-NAME").arg(&self.name);
+        command.arg("GET-MASTER-ADDR-BY-NAME").arg(name);
         let asked = command.query_async::<Option<(String, u16)>>(&mut handle);
-        let text = match timeout(self.timeout, asked).await {
+        let error = match timeout(self.timeout, asked).await {
             Ok(Ok(Some((host, port)))) => {
-                // The flag stays while the other replicas move, but then the address is new.
+                // The flag stays set until the other replicas follow the new primary. But by then
+                // the Sentinel already names the new address.
                 let is_being_replaced = field("flags").contains("failover_in_progress")
                     && (field("ip"), field("port")) == (&host, &port.to_string());
                 let address = NodeAddress::new(host, port);
                 return Ok(Primary { address, epoch, is_being_replaced });
             }
-            Ok(Ok(None)) => format!(
-                "sentinel_master: Sentinel monitors no primary named {:?}; SENTINEL MASTERS lists \
-                 the names",
-                self.name
-            ),
+            Ok(Ok(None)) => {
+                let text = format!("sentinel_master: Sentinel monitors no primary named {name:?}");
+                Error::transient(text).with_remedy("SENTINEL MASTERS lists the names")
+            }
             Ok(Err(error)) if error.code() == Some("ERR") => {
-                "url: the server is not a Sentinel; use a Sentinel's port (usually 26379), or \
-                 remove sentinel_master"
-                    .to_owned()
+                let remedy = "use a Sentinel's port (usually 26379), or remove sentinel_master";
+                Error::transient("url: the server is not a Sentinel").with_remedy(remedy)
             }
             Ok(Err(error)) => {
                 return Err(sentinel.explain(redis_error("ask Sentinel for the primary", &error)));
             }
-            Err(_) => "Sentinel did not name the primary in time".to_owned(),
+            Err(_) => Error::transient("Sentinel did not name the primary in time"),
         };
-        Err(Error::transient(text).with_code(codes::REDIS_SENTINEL))
+        Err(error.with_code(codes::REDIS_SENTINEL))
     }
 }

@@ -1,6 +1,5 @@
 //! A hostile server meets the limits of the Redis sink.
 //!
-//! What lives here: a case for each limit. What does not: the attacks that all adapters share.
 //! Invariant: the error names the limit, so a timeout cannot pass for a refusal.
 
 use std::time::Duration;

@@ -1,9 +1,7 @@
-//! Which server the sink stays with.
+//! Which server the sink uses when a primary becomes a replica or stops accepting writes.
 //!
-//! What lives here: replicas, and what a server says that is none of use any more. What does not:
-//! other trouble of one server (`failures.rs`).
-//! Invariant: an address that leads to another server is followed without a restart, and a replica
-//! confirms nothing.
+//! Invariant: when an address leads to another server, the sink follows without a restart. A
+//! replica confirms nothing.
 
 use std::time::Duration;
 

@@ -1,9 +1,7 @@
-//! What a server in trouble makes of events.
+//! Full memory, wrong keys, missing streams, logins, certificates, lost replies and silence.
 //!
-//! What lives here: memory, replicas, wrong keys, missing streams, logins, certificates, lost
-//! answers, silence. What does not: sizes and times (`limits.rs`), breaks in the middle of an
-//! event, which the suite has.
-//! Invariant: nothing counts as sent that is not in the stream, and nothing of a key overtakes.
+//! Invariant: an event is confirmed only if it is in the stream, and no event overtakes an earlier
+//! one of its key.
 
 use std::time::Duration;
 

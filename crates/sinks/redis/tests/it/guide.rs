@@ -1,8 +1,6 @@
-//! The consumer of the guide, run as it is printed there, and what it promises of an entry.
+//! Runs the guide's Python consumer, as it is printed there, against the real sink and server.
 //!
-//! What lives here: the guide's Python program, and another one that prints all of an
-//! entry, against the real sink and server. What does not: other guides.
-//! Invariant: the programs use the client that people use, unchanged.
+//! Invariant: the consumer uses the usual client library, unchanged.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};

@@ -1,8 +1,6 @@
-//! Sizes and times.
+//! Oversized events, calls that are split, and the sending time of a call.
 //!
-//! What lives here: events that are larger than the server takes, calls that are split, the time
-//! that a call may send. What does not: trouble (`failures.rs`).
-//! Invariant: what is too large is refused alone, with the limit in the reason.
+//! Invariant: an oversized event fails alone, and its error names the limit.
 
 use std::time::Duration;
 

@@ -1,7 +1,5 @@
 //! The Redis sink against real servers.
 //!
-//! What lives here: what the tests share. What does not: tables of one file, which are tested
-//! beside it.
 //! Invariant: every test has a server of its own, and reads what arrived from its stream.
 
 mod bounds;

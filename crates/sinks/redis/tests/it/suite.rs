@@ -1,6 +1,5 @@
 //! The shared sink suite.
 //!
-//! What lives here: the harness. What does not: behaviours.
 //! Invariant: what was delivered is read from the server's stream.
 
 use std::sync::Arc;
