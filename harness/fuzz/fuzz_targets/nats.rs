@@ -1,6 +1,5 @@
 //! Random bytes where a NATS server's frames should be.
 //!
-//! What lives here: the calls. What does not: the decoder, which is the sink's own file.
 //! Invariant: no panic, and a frame depends on exactly its own bytes.
 
 #![no_main]

@@ -1,6 +1,5 @@
 //! Random bytes where the frames of RabbitMQ's stream protocol should be.
 //!
-//! What lives here: the calls. What does not: the decoder, which is the sink's own file.
 //! Invariant: no panic, and the same verdict however the bytes are split.
 
 #![no_main]

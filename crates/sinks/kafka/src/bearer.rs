@@ -51,7 +51,7 @@ impl TokenKeeper {
     }
 }
 
-/// The token of one client.
+/// Hands the sink's token to one librdkafka client, and remembers which token that client has.
 pub(crate) struct Bearer {
     credential: Credential,
     current: Mutex<Option<AccessToken>>,

@@ -73,7 +73,7 @@ pub(crate) struct OutgoingRecord<'a> {
     /// `None` lets the client's partitioner choose by the key.
     pub(crate) partition: Option<i32>,
     pub(crate) key: &'a str,
-    /// `None` is a tombstone.
+    /// The record's value. `None` makes the record a tombstone.
     pub(crate) value: Option<&'a [u8]>,
     pub(crate) headers: OwnedHeaders,
     /// The record's timestamp in Unix milliseconds. `None` means the time of sending.
@@ -128,7 +128,7 @@ impl ClientListener {
         (health.all_down, health.text.clone())
     }
 
-    /// Records that the brokers have answered.
+    /// Forgets the client's errors, because a broker has answered.
     pub(crate) fn clear_errors(&self) {
         if self.has_error.load(Ordering::Acquire) {
             let mut health = self.lock_health();
@@ -371,7 +371,7 @@ impl Producer {
         self.inner().client().context().read_health()
     }
 
-    /// Notes that a broker answered. Returns whether it is the first time.
+    /// Records that a broker has answered. Returns whether this is the producer's first answer.
     pub(crate) fn mark_reachable(&self) -> bool {
         let client = self.inner().client();
         client.context().lock_health().all_down = false;
@@ -415,13 +415,14 @@ impl Producer {
     }
 }
 
-/// Apache Kafka names a cluster by 16 bytes in base64. Other products have ids of their own form.
+/// Returns whether a cluster id has Apache Kafka's form: 16 bytes in base64. Other products have
+/// ids of their own form.
 fn is_apache_kafkas_id(id: &str) -> bool {
     id.len() == 22 && id.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
 impl Drop for Producer {
-    /// Drops the producer in the background, because that waits for its threads.
+    /// Drops librdkafka's producer on another thread, because dropping it waits for its threads.
     fn drop(&mut self) {
         self.retire();
         let inner = self.inner.take();

@@ -103,8 +103,8 @@ fn classify_delivery(code: Code, topic: &str, health: (bool, Option<String>)) ->
              broker's log"
         ))
         .with_code(codes::KAFKA_RECORD),
-        // A wrong clock or a backlog causes this for every event. If other events are confirmed,
-        // the relay parks this one after `max_attempts`.
+        // Not permanent, because a wrong clock or a backlog causes this for every event. If other
+        // events are confirmed, the relay parks this event after `max_attempts`.
         Code::InvalidTimestamp => Error::transient(format!(
             "the topic {topic} refuses the record's timestamp (message.timestamp.before.max.ms, \
              message.timestamp.after.max.ms); check the clocks, or set record_time = \"sent\""

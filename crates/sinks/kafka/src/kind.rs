@@ -78,7 +78,7 @@ impl SinkAdapter for KafkaKind {
     }
 
     fn plan_probe_to(&self, _: &str, to: &str) -> Result<ScratchSettings> {
-        // The relay's transactional id would fence the relay.
+        // A probe with the relay's transactional id would fence the relay.
         let unset = &["create_topics", "transactions"];
         Ok(ScratchSettings::new(&[("topic", to)], unset).remaining_in("kafka", to))
     }

@@ -122,7 +122,7 @@ pub(crate) fn check(overrides: &BTreeMap<String, Secret>, timeout_ms: u64) -> Re
     let mut config = ClientConfig::new();
     apply(overrides, &mut config);
     config.create_native_config().map(|_| ()).map_err(|error| match error {
-        // The library's text may repeat the value.
+        // The library's text is left out, because it may repeat a secret value.
         rdkafka::error::KafkaError::ClientConfig(_, _, name, _) => {
             override_error(&name, "is not a librdkafka setting, or its value is invalid")
         }

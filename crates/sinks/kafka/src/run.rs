@@ -62,7 +62,8 @@ impl Run {
             enqueue_error: None,
             largest_bytes: 0,
         };
-        // A broker checks a producer's sequence numbers only after it has stored one of them.
+        // Send the first event alone: a broker checks a producer's sequence numbers only after it
+        // has stored one of that producer's records.
         let mut end = 1;
         while run.enqueue(sink, call, (topic, partition), &indexes[run.sent.len()..end]) {
             run = run.wait(sink).await;
@@ -135,7 +136,7 @@ impl Run {
         self
     }
 
-    /// Returns whether the client still holds events, which it goes on sending.
+    /// Returns whether some of the run's events lack their report, so the client still sends them.
     pub(crate) fn is_open(&self) -> bool {
         !self.guard.is_reported
     }

@@ -31,7 +31,7 @@ pub(crate) fn commit(producer: &Producer, timeout: Duration) -> Result<()> {
 /// How a transaction has ended.
 #[derive(PartialEq, Eq)]
 pub(crate) enum TransactionEnd {
-    /// It was committed or aborted, and the producer can begin another.
+    /// The transaction was committed or aborted, and the producer can begin another.
     Clean,
     /// The login may not write to one of the transaction's topics. The client then purges all
     /// records without naming that topic, and the producer can no longer be used.

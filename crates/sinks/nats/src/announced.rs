@@ -56,7 +56,8 @@ impl AnnouncedServers {
         let url = Url::parse(&format!("nats://{text}")).ok().filter(|url| url.port().is_some())?;
         let mut address = Address { needs_tls: sender.needs_tls, ..Address::from(&url) };
         let is_ip = |host: &str| host.parse::<IpAddr>().is_ok();
-        // By default servers announce IP addresses, which certificates with names rarely list.
+        // Expect the sender's name in the certificate if the announcement is unprotected or is an
+        // IP address. Servers announce IP addresses by default, and certificates rarely list them.
         if phase == Phase::BeforeTls || is_ip(&address.host) && !is_ip(&sender.tls_name) {
             address.tls_name.clone_from(&sender.tls_name);
         }

@@ -212,7 +212,7 @@ impl Connection {
         let filter = json!({ "subject": subject }).to_string();
         let names: StreamNames = self.call_api("STREAM.NAMES", filter.into()).await?;
         match names.streams.into_iter().flatten().next() {
-            // The name becomes part of the next request's subject.
+            // Check the name, because it becomes part of the next request's subject.
             Some(name) if is_stream_name(&name) => Ok(Some(name)),
             None if names.total == 0 => Ok(None),
             _ => Err(RequestError::Malformed),

@@ -20,10 +20,10 @@ use postrider_core::{Error, ErrorKind, Evidence, Unroutable};
 use crate::codes;
 use crate::jetstream::ApiError;
 
-/// From this status up, JetStream blames the broker; below it, the request. As in HTTP.
+/// The lowest status for which JetStream blames the broker instead of the request, as in HTTP.
 const SERVERS_FAULT: u64 = 500;
 
-// From the NATS server's list of errors, `errors.json`.
+// Error codes from the NATS server's list, `errors.json`.
 const ACCOUNT_RESOURCES_EXCEEDED: u64 = 10_002;
 const INSUFFICIENT_RESOURCES: u64 = 10_023;
 const MEMORY_RESOURCES_EXCEEDED: u64 = 10_028;
@@ -41,7 +41,7 @@ const MESSAGE_INCR_PAYLOAD: u64 = 10_170;
 const MESSAGE_INCR_INVALID: u64 = 10_171;
 const MESSAGE_COUNTER_BROKEN: u64 = 10_172;
 
-// From the server's `-ERR` texts, which have no numbers.
+// Parts of the server's `-ERR` texts, which have no numbers.
 const PUBLISH_DENIED: &str = "Permissions Violation for Publish";
 pub(crate) const SUBSCRIPTION_DENIED: &str = "Permissions Violation for Subscription";
 

@@ -32,7 +32,7 @@ pub(crate) const MIN_RUN_EVENTS: usize = 2;
 /// The most events in a run: a whole call. By default the server allows atomic batches of 1,000.
 const MAX_RUN_EVENTS: usize = 512;
 
-/// What keeps a stream from storing an event after it has refused the one before.
+/// The headers that keep a stream from storing an event after it has refused the one before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Guard {
     /// Each message names the id that the stream must have stored last.
@@ -51,9 +51,9 @@ impl Guard {
     /// Returns the versions of NATS that are known to honour this guard.
     fn list_safe_versions(self) -> &'static [Range<[u32; 3]>] {
         match self {
-            // From 2.10 on, earlier versions note an event's id before they check the account's
-            // storage. An event that they refuse then lets its successor pass (nats-server#7658).
-            // The mirrors and sources of 2.9 check the header too, and refuse their copies.
+            // The versions from 2.10 up to these ranges record an event's id before they check the
+            // account's storage. A refused event then lets its successor pass (nats-server#7658).
+            // In 2.9, mirrors and sources check the header too, and refuse their copies.
             Self::PreviousId => {
                 &[[2, 11, 12]..[2, 12, 0], [2, 12, 4]..[2, 13, 0], [2, 14, 0]..[2, 16, 0]]
             }
@@ -90,7 +90,8 @@ struct State {
 }
 
 impl Pipelining {
-    /// Returns `None` without `stream`, because only one stream's settings are inspected.
+    /// Returns `None` if `pipelining` is off or `stream` is not set: only a named stream is
+    /// inspected.
     pub(crate) fn new(config: &NatsConfig) -> Option<Self> {
         let stream = if config.pipelining { config.stream.clone()? } else { return None };
         Some(Self { stream, state: Mutex::default(), run_events: MAX_RUN_EVENTS.into() })

@@ -128,7 +128,7 @@ async fn log_in(address: &Address, login: &Login) -> Result<Handshake, Handshake
     let request = format!("CONNECT {options}\r\nPING\r\nPING\r\n");
     handshake.stream.write_all(request.as_bytes()).await?;
     handshake.stream.flush().await?;
-    // The first PONG confirms the login. The limits of its account come before the second.
+    // The first PONG confirms the login. The server sends the account's limits before the second.
     read_pong(&mut handshake).await?;
     read_pong(&mut handshake).await?;
     if handshake.info.lame_duck_mode {

@@ -82,11 +82,11 @@ pub(crate) struct StreamConfig {
     pub(crate) subjects: Vec<String>,
     /// Present if the stream publishes a copy of what it stores.
     pub(crate) republish: Option<IgnoredAny>,
-    /// `limits`, `interest` or `workqueue`.
+    /// The retention policy: `limits`, `interest` or `workqueue`.
     pub(crate) retention: String,
-    /// `file` or `memory`.
+    /// Where the stream keeps its messages: `file` or `memory`.
     pub(crate) storage: String,
-    /// `default` or `async`; empty before NATS 2.12.
+    /// `default`, or `async` to acknowledge before storing. It is empty before NATS 2.12.
     pub(crate) persist_mode: String,
     /// Which messages a full stream drops: `old` or `new`.
     pub(crate) discard: String,

@@ -105,7 +105,8 @@ impl Login {
         options["name"] = "postrider".into();
         options["lang"] = "rust".into();
         options["version"] = env!("CARGO_PKG_VERSION").into();
-        // Version 1 makes the server announce the login's limit, its cluster and its shutdown.
+        // With protocol 1, the server announces the login's size limit, its cluster and its
+        // shutdown.
         options["protocol"] = 1.into();
         options["verbose"] = false.into();
         options["pedantic"] = false.into();

@@ -1,4 +1,7 @@
-//! Keeps events out of other streams than the one that `stream` names.
+//! Keeps events out of any stream other than the one that `stream` names.
+//!
+//! The header `Nats-Expected-Stream` does that, but it is stored with the message. A stream that
+//! gets a copy by `republish`, and a mirror before NATS 2.11.5, then refuse the copy.
 //!
 //! The header `Nats-Expected-Stream` does that, but it is stored. A stream that gets a copy by
 //! `republish`, and a mirror before NATS 2.11.5, then refuse the copy.

@@ -124,7 +124,8 @@ struct State {
 
 struct Waiter {
     max_bytes: usize,
-    /// Set for a call of the API, which then fails as soon as the server denies that subject.
+    /// The subject of an API call, so that the call fails as soon as the server denies that
+    /// subject.
     api_subject: Option<Box<str>>,
     sender: oneshot::Sender<Result<Vec<u8>, RequestError>>,
 }
@@ -320,7 +321,8 @@ impl Shared {
                     Err(_) => return Err(io::Error::other("the server does not answer pings")),
                 }
             }
-            // An idle connection gets pings and news of the cluster: allow 8 kB for each second.
+            // An idle connection still gets pings and cluster updates, so raise the flood limit by
+            // 8 kB for each second of waiting.
             let waited_ms = usize::try_from(since.elapsed().as_millis()).unwrap_or(usize::MAX);
             self.lock().allowance.record_sent(waited_ms);
         }

@@ -1,4 +1,4 @@
-//! How many channels a connection may use, as learned from the broker's refusals.
+//! Learns from the broker's refusals how many channels a connection may use.
 //!
 //! The limits for a user and for a node are not announced at login. The broker closes the
 //! connection that exceeds one.
@@ -24,7 +24,7 @@ impl ChannelLimit {
     pub(crate) fn update(&mut self, in_flight: usize) -> Option<usize> {
         let reason = std::mem::take(&mut self.last_connection);
         if let Some(limit) = reason.get().and_then(|text| parse_channel_limit(text)) {
-            // Other relays and consumers count towards the same limit.
+            // Use only half of the limit, because other relays and consumers count towards it too.
             let channels = (self.channels.unwrap_or(in_flight).min(limit) / 2).max(1);
             self.channels = Some(channels);
             tracing::warn!(

@@ -115,7 +115,7 @@ impl Connection {
         })
     }
 
-    /// Adds to an error which limit ended the connection, if one did.
+    /// Returns an error that names the limit which ended the connection, or else `error` itself.
     pub(crate) fn explain(&self, error: Error) -> Error {
         match self.close_reason.get().filter(|reason| parse_channel_limit(reason).is_some()) {
             Some(reason) if error.kind() == ErrorKind::Transient => channel_limit_error(reason),

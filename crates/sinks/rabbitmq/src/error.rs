@@ -208,7 +208,7 @@ mod tests {
         }
         assert_eq!(nack_error().kind(), throttled);
         assert_eq!(blocked_error("low on memory").kind(), throttled);
-        // An old channel's error, reported on a new channel with the same number.
+        // The library may report an old channel's error on a new channel with the same number.
         assert_eq!(
             no_channel_error(&failure(AMQPSoftError::PRECONDITIONFAILED)).kind(),
             ErrorKind::Transient

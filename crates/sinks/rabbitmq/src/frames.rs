@@ -119,7 +119,8 @@ impl ReturnTracker {
     }
 }
 
-/// The broker's text when it closed the connection. The library may report only the socket's end.
+/// The reason that the broker gave for closing the connection. It is kept because the library may
+/// report only that the socket ended.
 pub(crate) type CloseReason = Arc<OnceLock<String>>;
 
 /// Checks each frame that arrives on one connection.

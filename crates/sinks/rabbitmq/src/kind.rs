@@ -108,7 +108,7 @@ impl SinkAdapter for StreamKind {
     }
 
     fn plan_probe_to(&self, name: &str, to: &str) -> Result<ScratchSettings> {
-        // The relay's producer name would use up the relay's publishing ids.
+        // A probe with the relay's producer name would use up the relay's publishing ids.
         let set = [("stream", to), ("producer", name)];
         Ok(ScratchSettings::new(&set, &["super_stream"]).remaining_in("rabbitmq-stream", to))
     }

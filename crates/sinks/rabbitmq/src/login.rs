@@ -23,7 +23,7 @@ pub(crate) struct Login {
     allow_plain: bool,
 }
 
-/// One server of the list.
+/// One entry of `servers`, parsed.
 #[derive(Clone)]
 pub(crate) struct Address {
     pub(crate) host: String,

@@ -26,7 +26,7 @@ pub(crate) enum AppendResult {
     New,
     Duplicate,
     NoStream,
-    /// An earlier event of its key failed.
+    /// The event was not appended, because an earlier event of its key failed.
     HeldBack,
     /// The text of an error, with its code first.
     Refused(String),

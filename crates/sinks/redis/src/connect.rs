@@ -210,7 +210,7 @@ impl Connection {
         Err(error.with_code(codes::REDIS_REPLICAS))
     }
 
-    /// Adds to an error which limit the server broke, if it broke one.
+    /// Adds the violated limit to an error, if a reply of the server has exceeded one.
     pub(crate) fn explain(&self, error: Error) -> Error {
         self.filter.explain(error)
     }
@@ -224,7 +224,7 @@ impl Connection {
         Some(self.max_bulk_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
     }
 
-    /// Fetches the limit again. The old value stays if there is no answer in time.
+    /// Fetches `proto-max-bulk-len` again. The old value stays if there is no answer in time.
     pub(crate) async fn refresh_max_bulk_bytes(&self, within: Duration) -> Option<usize> {
         let mut handle = self.handle();
         let asked = timeout(within, inspect::fetch_max_bulk_bytes(&mut handle)).await;

@@ -65,7 +65,7 @@ pub(crate) fn throttle_shard_error(error: &mut Error) {
     }
 }
 
-/// Returns whether only a sharded server gives this error. The command did not run.
+/// Returns whether the error is one that only a sharded server gives. The command did not run.
 pub(crate) fn is_from_shard(error: &RedisError) -> bool {
     match error.code() {
         // A proxy may put its own code first.

@@ -83,7 +83,7 @@ impl SinkAdapter for RedisKind {
 }
 
 fn plan_stream(name: &str) -> ScratchSettings {
-    // The keys of duplicate detection would outlive the stream.
+    // Turn duplicate detection off, because its Redis keys would outlive the probe's stream.
     let mut scratch = ScratchSettings::new(&[("stream", name), ("seen_for", "0s")], &[]);
     scratch.set.push(("create_streams", true.into()));
     scratch

@@ -88,7 +88,8 @@ impl Login {
             check_plain_text("url", host, self.config.tls.allow_plain, "write rediss://")
                 .map_err(|error| Error::transient("connect to Redis").with_source(error))?;
         } else if host.parse::<IpAddr>().is_ok() && !self.seeds.contains(address) {
-            // Azure announces IP addresses, but its certificate has only the cache's name.
+            // Try the name in `url` first: Azure announces IP addresses, but its certificate has
+            // only the cache's name.
             match self.open_stream_as(address, self.host()).await {
                 Err(error) if error.code_id() == Some(codes::TLS_NAME.id) => {}
                 opened => return opened,

@@ -1,8 +1,10 @@
-//! Which connection a command goes to: a single server, Sentinel's primary, or a cluster's node.
+//! Routes each command to its server: a single one, Sentinel's primary, or a cluster's node.
 //!
 //! Invariant: a command is sent again only after `MOVED` or `ASK`, which prove that it did not run.
-//! The library's cluster connection would also repeat one whose outcome is unknown. It has no way
-//! to pass our TLS settings to a node's socket, and hides which connection needs the `WAIT`.
+//!
+//! The library's cluster connection is not used. It would also repeat a command whose outcome is
+//! unknown, cannot pass our TLS settings to a node's socket, and hides which connection needs the
+//! `WAIT`.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -49,7 +49,8 @@ impl ReplyScanner {
             (b'*' | b'~', _) => (0, parse_length(text)?),
             (b'%', _) => (0, 2 * parse_length(text)?),
             (b'|', _) => (0, 2 * parse_length(text)? + 1),
-            // The library would remember each subscription that a push message announces.
+            // Refuse push messages: the library would remember each subscription that one
+            // announces.
             (b'>', _) => return Err("a push message without a subscription"),
             _ => return Err(MALFORMED),
         };

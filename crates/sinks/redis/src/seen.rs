@@ -9,7 +9,8 @@ use postrider_core::{Error, EventId};
 use redis::cluster_routing::Slot;
 
 const PREFIX: &str = "postrider:seen:";
-/// Two keys in different slots, which the login may name. They are never written.
+/// Two Redis keys in different slots, for checks. They have the prefix of the seen keys, so the
+/// login may name them. They are never written.
 pub(crate) const CHECK_KEYS: [&str; 2] = ["postrider:seen:{a}", "postrider:seen:{b}"];
 
 /// For each slot, the smallest number that hashes to it. The largest of them is below 110,000.

@@ -1,6 +1,8 @@
 //! Asks Sentinels for the primary.
 //!
-//! The library's Sentinel client opens its own sockets, without our TLS settings and reply limits.
+//! The library's Sentinel client is not used, because it opens its own sockets, without our TLS
+//! settings and reply limits.
+//!
 //! Invariant: the highest epoch wins, because a Sentinel that is cut off names the old primary.
 
 use std::collections::HashMap;

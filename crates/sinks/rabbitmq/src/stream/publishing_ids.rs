@@ -80,7 +80,7 @@ impl PublishingIds {
         MAX_COUNTER - (self.last & MAX_COUNTER) < SPARE_IDS
     }
 
-    /// Returns whether this id belongs to a producer that outranks this one.
+    /// Returns whether `id` is above all ids issued here, and so belongs to a later producer.
     pub(crate) fn is_outranked_by(&self, id: u64) -> bool {
         id > self.last
     }
