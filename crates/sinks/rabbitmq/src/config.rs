@@ -124,9 +124,8 @@ impl RabbitMqConfig {
         let names = [("binding_key", Some(&self.binding_key)), ("queue", self.queue.as_ref())];
         for (key, name) in names {
             if name.is_some_and(|name| name.len() > 255 || name.is_empty() && key == "queue") {
-                return Err(
-                    Error::permanent(format!("{key}: must have 1 to 255 bytes")).with_key(key)
-                );
+                let text = format!("{key}: must have 1 to 255 bytes");
+                return Err(Error::permanent(text).with_key(key));
             }
         }
         Ok(())
@@ -179,10 +178,8 @@ impl AccessConfig {
         }
         self.tls.check()?;
         if self.external && self.tls.client_certificate_file.is_none() {
-            return Err(Error::permanent(
-                "external: needs client_certificate_file and client_key_file",
-            )
-            .with_key("external"));
+            let text = "external: needs client_certificate_file and client_key_file";
+            return Err(Error::permanent(text).with_key("external"));
         }
         if self.external && self.user.is_some() {
             return Err(Error::permanent("external: user is also set")

@@ -19,8 +19,10 @@ use postrider_core::{Error, Evidence, Unroutable};
 
 use crate::codes;
 
-fn to_evidence(reply: &AMQPError) -> Evidence {
-    Evidence::new(reply.get_id(), reply.get_message().as_str())
+/// Adds the broker's reply to an error, as its evidence and its cause.
+fn add_reply(error: Error, reply: &AMQPError) -> Error {
+    let text = reply.get_message();
+    error.with_evidence(Evidence::new(reply.get_id(), text.as_str())).with_source(text.to_string())
 }
 
 /// Returns the error for an event that the broker returned as unroutable (`NO_ROUTE`).
@@ -118,7 +120,7 @@ pub(crate) fn publish_error(failure: &lapin::Error, exchange: &str, how: Unrouta
             Error::transient("the broker closed the connection; the event may or may not be stored")
         }
     };
-    error.with_evidence(to_evidence(reply)).with_source(reply.get_message().to_string())
+    add_reply(error, reply)
 }
 
 /// Returns the error for a connection that could not be made.
@@ -138,10 +140,7 @@ pub(crate) fn connect_error(failure: &lapin::Error) -> Error {
             (None, "the server refused the connection")
         }
     };
-    Error::transient(format!("connect to RabbitMQ: {meaning}"))
-        .with_code(code)
-        .with_evidence(to_evidence(reply))
-        .with_source(reply.get_message().to_string())
+    add_reply(Error::transient(format!("connect to RabbitMQ: {meaning}")).with_code(code), reply)
 }
 
 /// Returns the error for an exchange or queue that could not be checked or declared.
@@ -155,10 +154,7 @@ pub(crate) fn topology_error(failure: &lapin::Error, what: &str) -> Error {
         AMQPErrorKind::Soft(AMQPSoftError::ACCESSREFUSED) => Some(codes::SINK_RIGHTS),
         AMQPErrorKind::Soft(_) | AMQPErrorKind::Hard(_) => None,
     };
-    error
-        .with_code(code)
-        .with_evidence(to_evidence(reply))
-        .with_source(reply.get_message().to_string())
+    add_reply(error.with_code(code), reply)
 }
 
 /// Returns whether a declaration failed because the existing exchange or queue has another type, or

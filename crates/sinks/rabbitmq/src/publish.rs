@@ -47,8 +47,8 @@ const BATCH_RECORDS: usize = 512;
 const BATCH_BYTES: usize = 4 << 20;
 /// How many `publish` calls one partition may have in flight.
 const IN_FLIGHT: usize = 4;
-/// If a new sink's call has this many keys, it sends the largest event first, so that the others
-/// can share channels.
+/// If a new sink's call has this many keys, the sink sends the largest event first. Once that is
+/// confirmed, the smaller events can share channels.
 const PROBE_FROM: usize = 64;
 const PROBE_WAIT: Duration = Duration::from_millis(250);
 
@@ -66,7 +66,7 @@ const PROBE_WAIT: Duration = Duration::from_millis(250);
 /// counts towards `in_flight` until it is answered or the connection ends.
 pub struct RabbitMq {
     login: Reloading<Login>,
-    /// None for the default exchange.
+    /// The template of the exchange's name, or `None` for the default exchange.
     exchange: Option<Template>,
     routing_key: Template,
     topology: Topology,
@@ -91,12 +91,6 @@ struct Call<'a> {
     records: &'a [Record],
     /// The end of the call's sending time. No event is sent after it.
     until: Instant,
-}
-
-/// Where an event's message goes.
-struct Route {
-    exchange: ShortString,
-    routing_key: ShortString,
 }
 
 impl RabbitMq {
@@ -162,10 +156,8 @@ impl RabbitMq {
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         let late = |_| Err(Error::transient("timed out checking the exchange and the queue"));
-        timeout(self.timeout, work)
-            .await
-            .unwrap_or_else(late)
-            .map_err(|error| connection.explain(error))
+        let result = timeout(self.timeout, work).await.unwrap_or_else(late);
+        result.map_err(|error| connection.explain(error))
     }
 
     /// Sends one event of each key. `first` says that they are the call's first events.
@@ -298,7 +290,7 @@ impl RabbitMq {
         record: &Record,
         permit: SendPermit,
     ) -> Result<OutgoingMessage> {
-        let Route { exchange, routing_key } = self.render_route(record)?;
+        let (exchange, routing_key) = self.render_route(record)?;
         let message = self.encoder.encode(record);
         if message.body.len() > self.max_message_size {
             return Err(Error::permanent(format!(
@@ -323,16 +315,16 @@ impl RabbitMq {
             connection.in_flight.acquire_channel_permit(until).await.ok_or_else(no_permit_error)?;
         check_usable(connection)?;
         let deadline = Instant::now() + self.timeout;
-        let channel =
-            match wait_while_connected(connection, deadline, connection.acquire_channel()).await? {
-                Some(Ok(channel)) => channel,
-                Some(Err(failure)) => {
-                    // If this channel cannot be opened, no later one can on this connection.
-                    connection.cut();
-                    return Err(no_channel_error(&failure));
-                }
-                None => return Err(self.timeout_error(connection)),
-            };
+        let channel = wait_while_connected(connection, deadline, connection.acquire_channel());
+        let channel = match channel.await? {
+            Some(Ok(channel)) => channel,
+            Some(Err(failure)) => {
+                // If this channel cannot be opened, no later one can on this connection.
+                connection.cut();
+                return Err(no_channel_error(&failure));
+            }
+            None => return Err(self.timeout_error(connection)),
+        };
         let mut waiting = AnswerGuard { connection, is_answered: false };
         let mut sent = connection.in_flight.send(channel, permit, messages);
         let done = wait_while_connected(connection, deadline, &mut sent.done).await;
@@ -344,9 +336,8 @@ impl RabbitMq {
             answers.each.iter_mut().for_each(|answer| _ = answer.get_or_insert_with(lost));
         }
         let is_refusal = |answer: &lapin::Result<Confirmation>| match answer {
-            Ok(confirmation) => {
-                matches!(confirmation, Confirmation::Ack(Some(_)) | Confirmation::Nack(Some(_)))
-            }
+            Ok(Confirmation::Ack(returned) | Confirmation::Nack(returned)) => returned.is_some(),
+            Ok(Confirmation::NotRequested) => false,
             Err(failure) => matches!(failure.kind(), Failure::ProtocolError(_)),
         };
         if answers.each.iter().flatten().any(is_refusal) {
@@ -397,24 +388,23 @@ impl RabbitMq {
         ))
     }
 
-    fn render_route(&self, record: &Record) -> Result<Route> {
+    /// Returns the exchange and the routing key of an event's message.
+    fn render_route(&self, record: &Record) -> Result<(ShortString, ShortString)> {
         let event = &record.event;
         let exchange = match &self.exchange {
             Some(template) => template.render(event, Escape::None)?,
             None => String::new(),
         };
         let routing_key = self.routing_key.render(event, Escape::Subject)?;
-        // No queue would keep such a message, and a malformed address can end the connection.
+        // RabbitMQ treats this key as a direct reply. No queue would keep such a message, and a
+        // malformed reply address can end the connection.
         if exchange.is_empty() && routing_key.starts_with("amq.rabbitmq.reply-to") {
             return Err(Error::permanent(format!(
                 "the routing key {routing_key} is reserved for direct replies; add a prefix to \
                  the sink's `routing_key`"
             )));
         }
-        Ok(Route {
-            exchange: to_short_string("exchange", &exchange)?,
-            routing_key: to_short_string("routing key", &routing_key)?,
-        })
+        Ok((to_short_string("exchange", &exchange)?, to_short_string("routing key", &routing_key)?))
     }
 }
 

@@ -57,12 +57,11 @@ impl Topology {
     pub(crate) fn new(config: &RabbitMqConfig, exchange: Option<&Template>) -> Result<Self> {
         let constant = exchange.and_then(Template::constant);
         if config.declare && exchange.is_some() && constant.is_none() {
-            return Err(Error::permanent(
-                "declare: cannot create an exchange whose name has placeholders",
-            )
-            .with_remedy("create the exchanges yourself")
-            .with_key("declare"));
+            let text = "declare: cannot create an exchange whose name has placeholders";
+            let error = Error::permanent(text).with_remedy("create the exchanges yourself");
+            return Err(error.with_key("declare"));
         }
+        let queue = config.queue.as_deref();
         Ok(Self {
             exchange: constant.map(|name| to_short_string("exchange", name)).transpose()?,
             exchange_kind: match config.exchange_type {
@@ -71,11 +70,7 @@ impl Topology {
                 ExchangeType::Fanout => ExchangeKind::Fanout,
                 ExchangeType::Headers => ExchangeKind::Headers,
             },
-            queue: config
-                .queue
-                .as_deref()
-                .map(|name| to_short_string("queue", name))
-                .transpose()?,
+            queue: queue.map(|name| to_short_string("queue", name)).transpose()?,
             queue_type: config.queue_type,
             binding_key: to_short_string("binding key", &config.binding_key)?,
             declare: config.declare,

@@ -20,10 +20,7 @@ pub(crate) fn check_usable(connection: &Connection) -> Result<()> {
             "the connection accepts no more events; the next attempt opens a new one",
         ));
     }
-    match connection.blocked_reason() {
-        Some(reason) => Err(blocked_error(&reason)),
-        None => Ok(()),
-    }
+    connection.blocked_reason().map_or(Ok(()), |reason| Err(blocked_error(&reason)))
 }
 
 /// Waits for a future, or returns `None` if it is not ready by the deadline.

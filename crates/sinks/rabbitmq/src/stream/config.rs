@@ -74,9 +74,8 @@ impl RabbitMqStreamConfig {
             ("producer", &self.producer, MAX_PRODUCER_BYTES),
         ] {
             if !(1..=limit).contains(&text.len()) {
-                return Err(
-                    Error::permanent(format!("{key}: must have 1 to {limit} bytes")).with_key(key)
-                );
+                let text = format!("{key}: must have 1 to {limit} bytes");
+                return Err(Error::permanent(text).with_key(key));
             }
         }
         Ok(())

@@ -19,7 +19,6 @@ use postrider_transport::{CutOnDrop, Filter, FrameScanner, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
-use tokio_util::sync::CancellationToken;
 
 use super::error::{self, RequestError, connection_lost_error, protocol_error, timeout_error};
 use super::flood::FloodRules;
@@ -46,12 +45,13 @@ pub(crate) const HEARTBEAT_POLL: Duration = Duration::from_millis(500);
 pub(crate) struct Connection {
     /// Resets the socket when it is dropped. It is declared before `stream`, whose drop would close
     /// the socket gracefully and still send the buffered bytes.
-    _cutter: CutOnDrop,
+    cutter: CutOnDrop,
     stream: Stream,
-    end_token: CancellationToken,
     incoming: ReadBuffer,
     outgoing: BytesMut,
+    /// The correlation id of the latest request.
     correlation_id: u32,
+    /// The id of the latest subscription.
     subscription_id: u8,
     /// Whether a chunk of the latest subscription has begun to arrive.
     has_delivery: bool,
@@ -110,8 +110,7 @@ impl Connection {
         permit: OwnedSemaphorePermit,
     ) -> Self {
         Self {
-            end_token: cutter.end_token().clone(),
-            _cutter: cutter,
+            cutter,
             stream,
             incoming: ReadBuffer::default(),
             outgoing: BytesMut::new(),
@@ -131,16 +130,13 @@ impl Connection {
     }
 
     async fn log_in(&mut self, address: &Address) -> Result<()> {
-        let auth = &address.auth;
-        let mechanism = auth.mechanism();
-        let data = auth.auth_starter().map_err(Error::transient)?;
+        let mechanism = address.auth.mechanism();
+        let data = address.auth.auth_starter().map_err(Error::transient)?;
         self.log_in_step(Request::PeerProperties { name: "postrider" }).await?;
         self.log_in_step(Request::SaslHandshake).await?;
-        self.log_in_step(Request::SaslAuthenticate {
-            mechanism: mechanism.as_str(),
-            data: data.as_bytes(),
-        })
-        .await?;
+        let request =
+            Request::SaslAuthenticate { mechanism: mechanism.as_str(), data: data.as_bytes() };
+        self.log_in_step(request).await?;
         self.reset_deadline();
         let (proposed, heartbeat_s) = loop {
             match self.read_frame().await? {
@@ -149,16 +145,11 @@ impl Connection {
                 _ => {}
             }
         };
-        let frame_max = match proposed {
-            0 => DEFAULT_FRAME_MAX,
-            proposed => proposed.min(FRAME_MAX_LIMIT),
-        };
+        let frame_max =
+            if proposed == 0 { DEFAULT_FRAME_MAX } else { proposed.min(FRAME_MAX_LIMIT) };
         self.frame_max = usize::try_from(frame_max).unwrap_or(usize::MAX);
         // Use heartbeats even if the server wants none, so that a dead server is noticed.
-        let heartbeat_s = match heartbeat_s {
-            0 => HEARTBEAT_S,
-            proposed => proposed.min(HEARTBEAT_S),
-        };
+        let heartbeat_s = if heartbeat_s == 0 { HEARTBEAT_S } else { heartbeat_s.min(HEARTBEAT_S) };
         self.heartbeat = Duration::from_secs(u64::from(heartbeat_s));
         wire::write_tune(&mut self.outgoing, frame_max, heartbeat_s);
         self.flush().await?;
@@ -269,8 +260,8 @@ impl Connection {
                     }
                 }
                 Frame::PublishError(ids) => {
-                    let first = ids.first().ok_or_else(protocol_error)?;
-                    return Err(RequestError::Refused(first.1));
+                    let (_, code) = ids.first().ok_or_else(protocol_error)?;
+                    return Err(RequestError::Refused(*code));
                 }
                 Frame::Close { reason } => return Err(error::closed_error(&reason).into()),
                 Frame::MetadataUpdate => return Err(error::stream_changed_error().into()),
@@ -295,7 +286,7 @@ impl Connection {
                     Some(_) => {}
                 },
                 Ok(false) => match self.stream.read_buf(self.incoming.reserve()).now_or_never() {
-                    None => return !self.end_token.is_cancelled(),
+                    None => return !self.cutter.end_token().is_cancelled(),
                     Some(Ok(0) | Err(_)) => return false,
                     Some(Ok(_)) => self.last_received = Instant::now(),
                 },
@@ -336,7 +327,7 @@ impl Connection {
         }
     }
 
-    /// Returns whether the server has been silent for too long.
+    /// Returns whether the server has sent nothing for two heartbeat intervals.
     fn is_dead(&self) -> bool {
         self.last_received.elapsed() >= self.heartbeat * 2
     }

@@ -165,21 +165,17 @@ pub(crate) fn no_connection_error() -> Error {
 
 /// Returns the error for a super stream that needs more connections than a sink has.
 pub(crate) fn too_many_streams_error(stream: &str, streams: usize) -> Error {
-    Error::throttled(format!("the super stream {stream:?} has {streams} streams")).with_remedy(
-        format!(
-            "each partition needs one connection per stream, but the limit is \
-             {MAX_CONNECTIONS} per sink; {LIMIT_REMEDY}"
-        ),
-    )
+    let limit = format!("the limit is {MAX_CONNECTIONS} per sink; {LIMIT_REMEDY}");
+    Error::throttled(format!("the super stream {stream:?} has {streams} streams"))
+        .with_remedy(format!("each partition needs one connection per stream, but {limit}"))
 }
 
 /// Returns the error for a stream whose leader cannot be reached.
 pub(crate) fn leader_unreachable_error(stream: &str, (host, port): &Node) -> Error {
+    let remedy = "add that node to `servers`, or make it advertise a reachable host \
+                  (stream.advertised_host)";
     Error::throttled(format!("cannot reach the leader of the stream {stream:?} at {host}:{port}"))
-        .with_remedy(
-            "add that node to `servers`, or make it advertise a reachable host \
-             (stream.advertised_host)",
-        )
+        .with_remedy(remedy)
 }
 
 /// Returns the error for a message that does not fit in a frame.

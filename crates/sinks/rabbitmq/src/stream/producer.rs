@@ -1,21 +1,4 @@
-//! The producer of one partition's events in one stream.
-//!
-//! What lives here: its connection, the ids that it gives to events, and what became of an event
-//! that was given one. What does not: parts of an id (`publishing_ids.rs`), which events are known
-//! to be stored (`stored.rs`), which events come here (`publish.rs`).
-//! Invariant: an id that may have left this process belongs to one event, for good: until the
-//! server has said that all of them are stored, nothing else is sent than the same events under the
-//! same ids in the same order. Only a producer with higher ids, which has read what is stored,
-//! gives an event another id. And no answer counts before the server has reported that the last id
-//! of the reference is the one that was sent last: it confirms in silence what it drops.
-//!
-//! ```text
-//! declare ─ last id ─┬─ higher than ours, or none of ours: read back, ids above the last one,
-//!                    │    one event alone (nothing of an earlier producer is stored after it),
-//!                    │    read on ─▶ ready
-//!                    └─ ours: what is unknown again, under its ids ─▶ ready
-//! ready: [frame ─ confirmed ─ last id is ours] …
-//! ```
+//! The producer of one partition's events in one stream. `mod.rs` has its invariant and its states.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -35,25 +18,25 @@ use super::wire::{MESSAGE_OVERHEAD, Node, PUBLISH_OVERHEAD, StartOffset};
 use crate::login::Login;
 use crate::reach;
 
-/// How many times a producer searches for the first event that it stored before a new producer
-/// starts. The stream's retention may have removed that event.
+/// After this many failed reads for its first event, a fencing producer stops. The stream's
+/// retention may have removed that event.
 const MAX_FENCE_READS: u32 = 3;
 
-/// How many times to reconnect through one address to find the leader. With three nodes, all tries
-/// miss it once in 25 calls.
+/// How many times to connect through the configured servers to find a stream's leader. Behind a
+/// load balancer with three nodes, all tries miss the leader in one of 25 searches.
 const LEADER_TRIES: usize = 8;
 
 /// What all producers of a sink share.
 pub(crate) struct ProducerContext {
     pub(crate) login: Reloading<Login>,
-    /// The server of the list that is tried next.
+    /// The index of the server at which the next attempt to connect starts.
     pub(crate) next_server: AtomicUsize,
     pub(crate) stored_ids: StoredIds,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) unroutable: Unroutable,
     pub(crate) timeout: Duration,
     pub(crate) connect_timeout: Duration,
-    /// The connections that it may still open.
+    /// One permit for each connection that the sink may still open.
     pub(crate) connections: Arc<Semaphore>,
 }
 
@@ -89,338 +72,281 @@ impl ProducerContext {
         }
     }
 
+    /// Connects to the address that a node advertises.
     async fn connect_to(&self, (host, port): &Node) -> Result<Connection> {
-        let none = || {
-            Error::transient(
-                "connect to RabbitMQ: the address that the node advertises cannot be used",
-            )
-        };
-        let port = u16::try_from(*port).map_err(|_| none())?;
         let login = self.login.get();
-        let address = login.node_address(host, port).ok_or_else(none)?;
-
+        let address = u16::try_from(*port).ok().and_then(|port| login.node_address(host, port));
+        let text = "connect to RabbitMQ: the address that the node advertises cannot be used";
+        let address = address.ok_or_else(|| Error::transient(text))?;
         let connection = Connection::open(&address, &login, self.timeout, &self.connections);
         reach::with_connect_timeout(self.connect_timeout, connection).await
     }
 }
 
-/// An event's message.
+/// An event's id, and the event as an AMQP 1.0 message.
 #[derive(Clone)]
 pub(crate) struct EncodedMessage {
     pub(crate) id: Uuid,
     pub(crate) message: Bytes,
 }
 
-impl EncodedMessage {
-    /// Returns the bytes that the message needs in a frame.
-    fn frame_bytes(&self) -> usize {
-        self.message.len() + MESSAGE_OVERHEAD
+/// The states in the diagram of `mod.rs`.
+#[derive(Clone, Copy)]
+enum State {
+    /// The producer has no publishing ids, and must find out what the stream has.
+    Stopped,
+    /// An earlier producer of the same reference may have stored events that this one has not read.
+    /// `first_event` is the one event that is sent in this state, once it has a publishing id.
+    Fencing { ids: PublishingIds, first_event: Option<Uuid>, failed_reads: u32 },
+    /// Earlier producers can store nothing more, and all that they stored was read.
+    Ready(PublishingIds),
+}
+
+impl State {
+    fn ids(&mut self) -> Option<&mut PublishingIds> {
+        match self {
+            Self::Stopped => None,
+            Self::Fencing { ids, .. } | Self::Ready(ids) => Some(ids),
+        }
     }
 }
 
-/// A producer. It outlives its connections.
-#[derive(Default)]
+/// Publishes one partition's events to one stream. It outlives its connections.
 pub(crate) struct Producer {
+    context: Arc<ProducerContext>,
     stream: String,
     reference: String,
-    /// None until it has begun.
-    ids: Option<PublishingIds>,
-    /// Nothing of an earlier producer is stored any more, and what was is known.
-    has_fenced: bool,
-    /// The event that was sent first.
-    first_event: Option<Uuid>,
-    /// How often it was not found in the stream.
-    failed_reads: u32,
-    /// What was sent and is not known to be stored, with its ids, in order.
+    state: State,
+    /// The messages that were sent and are not known to be stored, in order, with publishing ids.
     unconfirmed: Vec<(u64, EncodedMessage)>,
-    /// None while it is used, so that a call that is given up leaves none behind.
-    connection: Option<Connection>,
+    /// The idle connection. A call takes it out, so a call that fails or is cancelled drops it.
+    pub(crate) connection: Option<Connection>,
 }
 
 impl Producer {
-    pub(crate) fn new(stream: String, reference: String) -> Self {
-        Self { stream, reference, ..Self::default() }
+    pub(crate) fn new(context: Arc<ProducerContext>, stream: String, reference: String) -> Self {
+        let state = State::Stopped;
+        Self { context, stream, reference, state, unconfirmed: Vec::new(), connection: None }
     }
 
-    /// Returns a connection on which no outcome is unknown and new ids can be issued.
+    /// Returns a connection for new events, after all unconfirmed messages are resolved.
     ///
     /// # Errors
-    /// Why there is none; nothing new was sent.
-    pub(crate) async fn prepare_connection(
-        &mut self,
-        context: &ProducerContext,
-    ) -> Result<Connection> {
-        let kept = self.connection.take();
-        if let Some(mut connection) = kept
+    /// If the producer cannot connect, or cannot find out what is stored. No new event was sent.
+    pub(crate) async fn prepare_connection(&mut self) -> Result<Connection> {
+        if let Some(mut connection) = self.connection.take()
             && self.unconfirmed.is_empty()
-            // Whoever sent nothing yet is not the last one to have begun, for all it knows.
-            && self.has_fenced
-            && self.ids.is_some_and(|ids| !ids.is_running_low())
+            // A producer that is still fencing cannot know whether another has started since.
+            && matches!(self.state, State::Ready(ids) if !ids.is_running_low())
             && connection.is_up()
         {
             return Ok(connection);
         }
-        let connected = context.connect_to_leader(&self.stream).await;
-        let mut connection =
-            connected.map_err(|failure| self.to_error(context, failure, Operation::Publish))?;
-        let declared = connection.declare_publisher(&self.reference, &self.stream).await;
-        declared.map_err(|failure| self.to_error(context, failure, Operation::Publish))?;
-        let mut unconfirmed = self.unconfirmed.iter();
-        if unconfirmed.any(|(_, encoded)| self.check_size(&connection, encoded).is_err()) {
-            // This server takes less than the one before; what it has of them is looked up.
-            self.reset();
+        let failed = |failure| self.to_error(failure, Operation::Publish);
+        let mut connection = self.context.connect_to_leader(&self.stream).await.map_err(failed)?;
+        connection.declare_publisher(&self.reference, &self.stream).await.map_err(failed)?;
+        if self.unconfirmed.iter().any(|(_, encoded)| check_size(&connection, encoded).is_err()) {
+            // This connection's frames are too small to send the messages again. Reading the
+            // stream will show which of them are stored.
+            self.stop();
         }
-        self.recover(&mut connection, context).await?;
+        self.resume_or_start(&mut connection).await?;
         if !self.unconfirmed.is_empty() {
-            self.deliver(&mut connection, context).await?;
+            self.publish_unconfirmed(&mut connection).await?;
         }
-        self.fence(&mut connection, context).await?;
+        self.finish_fencing(&mut connection).await?;
         Ok(connection)
     }
 
-    /// Continues as the same producer if nobody outranked it. Otherwise starts a new producer that
-    /// knows what is stored.
-    async fn recover(
-        &mut self,
-        connection: &mut Connection,
-        context: &ProducerContext,
-    ) -> Result<()> {
-        let last_id = self.query_last_id(connection, context).await?;
+    /// Keeps the producer's publishing ids if the server's last id allows that. Otherwise reads the
+    /// end of the stream, and enters `Fencing` with higher ids.
+    async fn resume_or_start(&mut self, connection: &mut Connection) -> Result<()> {
+        let last_id = self.query_last_id(connection).await?;
         let mut was_written = last_id > 0;
-        if let Some(ids) = self.ids {
+        if let Some(ids) = self.state.ids() {
+            // Another producer may have stored events since this one read the stream.
+            let is_outdated = !ids.has_issued_any() || ids.is_outranked_by(last_id);
+            let needs_new_ids = self.unconfirmed.is_empty() && ids.is_running_low();
             if last_id == 0 && ids.has_issued_any() {
-                // The stream was made anew, or the server forgot the reference.
+                // The stream was deleted and recreated, or the server forgot the reference.
                 was_written = true;
-                context.stored_ids.forget(&self.stream);
-                self.reset();
-            } else if !ids.has_issued_any() || ids.is_outranked_by(last_id) {
-                // Another one may have stored something since this one read.
-                self.reset();
-            } else if self.unconfirmed.is_empty() && ids.is_running_low() {
-                self.reset();
+                self.context.stored_ids.forget(&self.stream);
+            } else if !is_outdated && !needs_new_ids {
+                return Ok(());
             }
+            self.stop();
         }
-        if self.ids.is_none() {
-            // The last id outlives the messages that retention removes.
-            let failed = |failure| self.to_error(context, failure, Operation::Read);
-            if was_written && connection.has_messages(&self.stream).await.map_err(failed)? {
-                self.read_back(connection, context, None).await?;
-            }
-            self.ids = Some(PublishingIds::start_after(last_id, context.clock.now())?);
-            (self.has_fenced, self.first_event, self.failed_reads) = (false, None, 0);
+        // The stream may be empty despite a last id, because retention removes only the messages.
+        let failed = |failure| self.to_error(failure, Operation::Read);
+        if was_written && connection.has_messages(&self.stream).await.map_err(failed)? {
+            self.read_back(connection, None).await?;
         }
+        let ids = PublishingIds::start_after(last_id, self.context.clock.now())?;
+        self.state = State::Fencing { ids, first_event: None, failed_reads: 0 };
         Ok(())
     }
 
-    /// Reads what an earlier producer stored before this one's first write, after which it can
-    /// store no more.
-    async fn fence(
-        &mut self,
-        connection: &mut Connection,
-        context: &ProducerContext,
-    ) -> Result<()> {
-        if self.has_fenced || !self.ids.is_some_and(|ids| ids.has_issued_any()) {
+    /// Enters `Ready` if the first event was published, by reading the stream up to that event. An
+    /// earlier producer can store nothing after that event, so the read finds all that it stored.
+    async fn finish_fencing(&mut self, connection: &mut Connection) -> Result<()> {
+        let State::Fencing { ids, first_event: first_event @ Some(_), failed_reads } = self.state
+        else {
             return Ok(());
-        }
-        let read = self.read_back(connection, context, self.first_event).await;
-        self.has_fenced = read.is_ok();
-        if read.is_err() {
-            self.failed_reads += 1;
-            if self.failed_reads >= MAX_FENCE_READS {
-                self.reset();
+        };
+        let result = self.read_back(connection, first_event).await;
+        match result {
+            Ok(()) => self.state = State::Ready(ids),
+            Err(_) if failed_reads + 1 >= MAX_FENCE_READS => self.stop(),
+            Err(_) => {
+                self.state = State::Fencing { ids, first_event, failed_reads: failed_reads + 1 }
             }
         }
-        read
+        result
     }
 
-    /// Keeps a connection for the next call.
-    pub(crate) fn keep_connection(&mut self, connection: Connection) {
-        self.connection = Some(connection);
-    }
-
-    /// Returns whether it has a connection.
-    pub(crate) fn is_connected(&self) -> bool {
-        self.connection.is_some()
-    }
-
-    /// Keeps the connection alive between calls.
+    /// Keeps the idle connection alive, or drops it if it is dead.
     pub(crate) fn keep_alive(&mut self) {
-        if self.connection.as_mut().is_some_and(|connection| !connection.keep_alive()) {
-            self.connection = None;
-        }
+        self.connection.take_if(|connection| !connection.keep_alive());
     }
 
-    /// Ends the producer, and returns its connection for closing.
-    pub(crate) fn end(&mut self) -> Option<Connection> {
-        self.connection.take()
-    }
-
-    /// Returns how many of the first events may be sent together now; at least one.
-    pub(crate) fn count_sendable<'p>(
+    /// Returns how many of the first messages may be sent in the next frame; at least one.
+    pub(crate) fn count_sendable<'m>(
         &self,
         connection: &Connection,
-        messages: impl Iterator<Item = &'p EncodedMessage>,
+        messages: impl Iterator<Item = &'m EncodedMessage>,
     ) -> usize {
-        if !self.has_fenced {
-            return 1;
-        }
-        let mut bytes = PUBLISH_OVERHEAD;
-        let fit = messages.take_while(|encoded| {
-            bytes += encoded.frame_bytes();
-            bytes <= connection.frame_max()
-        });
-        fit.count().max(1)
+        if matches!(self.state, State::Ready(_)) { count_fitting(connection, messages) } else { 1 }
     }
 
-    /// Checks that an event fits in a frame.
+    /// Gives each message a publishing id, and waits until all are stored. There may be at most
+    /// [`count_sendable`](Self::count_sendable) messages.
     ///
     /// # Errors
-    /// `Permanent` with the limit if it does not.
-    pub(crate) fn check_size(
-        &self,
-        connection: &Connection,
-        encoded: &EncodedMessage,
-    ) -> Result<()> {
-        let most = connection.frame_max().saturating_sub(PUBLISH_OVERHEAD + MESSAGE_OVERHEAD);
-        match encoded.message.len() {
-            bytes if bytes > most => Err(error::too_large_error(bytes, most)),
-            _ => Ok(()),
-        }
-    }
-
-    /// Assigns ids to the events and stores them. Their number comes from
-    /// [`count_sendable`](Self::count_sendable).
-    ///
-    /// # Errors
-    /// Some events may be stored; the next [`prepare_connection`](Self::prepare_connection) finds out.
+    /// Some messages may be stored. The next [`Self::prepare_connection`] finds out which.
     pub(crate) async fn send(
         &mut self,
         connection: &mut Connection,
-        context: &ProducerContext,
         messages: impl Iterator<Item = &EncodedMessage>,
     ) -> Result<()> {
         for encoded in messages {
-            if self.ids.is_some_and(|ids| !ids.has_issued_any()) {
-                self.first_event = Some(encoded.id);
+            if let State::Fencing { first_event, .. } = &mut self.state {
+                first_event.get_or_insert(encoded.id);
             }
-            let Some(id) = self.ids.as_mut().and_then(PublishingIds::next) else {
-                // What was given an id in vain was not sent.
-                self.reset();
+            let Some(id) = self.state.ids().and_then(PublishingIds::next) else {
+                // The messages that got an id in this loop were not sent, so they can be forgotten.
+                self.stop();
                 return Err(error::ids_exhausted_error());
             };
             self.unconfirmed.push((id, encoded.clone()));
         }
-        self.deliver(connection, context).await?;
-        self.fence(connection, context).await
+        self.publish_unconfirmed(connection).await?;
+        self.finish_fencing(connection).await
     }
 
-    /// Sends the events with unknown outcomes under their ids, until all are stored.
-    async fn deliver(
-        &mut self,
-        connection: &mut Connection,
-        context: &ProducerContext,
-    ) -> Result<()> {
-        let most = connection.frame_max();
+    /// Publishes the unconfirmed messages with their ids, and checks that the server stored them.
+    async fn publish_unconfirmed(&mut self, connection: &mut Connection) -> Result<()> {
         let mut rest = &self.unconfirmed[..];
-        let mut refused = None;
         while !rest.is_empty() {
-            let mut bytes = PUBLISH_OVERHEAD;
-            let fit = rest.iter().take_while(|(_, encoded)| {
-                bytes += encoded.frame_bytes();
-                bytes <= most
-            });
-            let (now, later) = rest.split_at(fit.count().max(1));
-            let messages = now.iter().map(|(id, encoded)| (*id, &encoded.message[..]));
-            match connection.publish(messages).await {
-                Ok(()) => rest = later,
-                Err(RequestError::Refused(code)) => {
-                    refused = Some(RequestError::Refused(code));
-                    break;
-                }
+            let count = count_fitting(connection, rest.iter().map(|(_, encoded)| encoded));
+            let frame = rest[..count].iter().map(|(id, encoded)| (*id, &encoded.message[..]));
+            match connection.publish(frame).await {
+                Ok(()) => rest = &rest[count..],
                 Err(RequestError::Lost(error)) => return Err(error),
+                Err(refusal @ RequestError::Refused(_)) => {
+                    // If the server stored a later id, it would drop a retry of the refused one.
+                    self.stop();
+                    return Err(self.to_error(refusal, Operation::Publish));
+                }
             }
         }
-        if let Some(failure) = refused {
-            // Later ids may be stored: those that were refused can't be used again.
-            self.reset();
-            return Err(self.to_error(context, failure, Operation::Publish));
-        }
-        let last_id = self.query_last_id(connection, context).await?;
-        if self.ids.map(|ids| ids.last()) != Some(last_id) {
-            self.reset();
+        // The server also confirms what it drops, so only its last id proves that it stored them.
+        let last_id = self.query_last_id(connection).await?;
+        if self.state.ids().map(|ids| ids.last()) != Some(last_id) {
+            self.stop();
             return Err(error::fenced_error(&self.reference));
         }
         for (_, encoded) in self.unconfirmed.drain(..) {
-            // The first one is known when it was read: two may have drawn the same number.
-            if self.has_fenced {
-                context.stored_ids.add(&self.stream, &encoded.id);
+            // While fencing, another producer may have chosen the same ids. So the first event
+            // counts as stored only when it is read from the stream.
+            if matches!(self.state, State::Ready(_)) {
+                self.context.stored_ids.add(&self.stream, &encoded.id);
             }
         }
         Ok(())
     }
 
-    /// Ends this producer. The next one finds out what is stored.
-    fn reset(&mut self) {
-        self.ids = None;
+    /// Gives up the publishing ids and the unconfirmed messages. The next start reads the stream to
+    /// find out which of these messages are stored.
+    fn stop(&mut self) {
+        self.state = State::Stopped;
         self.unconfirmed.clear();
     }
 
-    async fn query_last_id(
-        &self,
-        connection: &mut Connection,
-        context: &ProducerContext,
-    ) -> Result<u64> {
-        // The server wants the permission to read for it.
+    /// Returns the server's last publishing id for the reference. It needs the read permission.
+    async fn query_last_id(&self, connection: &mut Connection) -> Result<u64> {
         let last_id = connection.query_sequence(&self.reference, &self.stream).await;
-        last_id.map_err(|failure| self.to_error(context, failure, Operation::Read))
+        last_id.map_err(|failure| self.to_error(failure, Operation::Read))
     }
 
-    /// Reads the stream from the last position to its end, and on until `sought` is found, because
-    /// this node may lag behind the one that stored it. The stream must not be empty.
-    async fn read_back(
-        &self,
-        connection: &mut Connection,
-        context: &ProducerContext,
-        wanted: Option<Uuid>,
-    ) -> Result<()> {
-        // Where one partition read, another does not read again.
-        let reader = context.stored_ids.read_lock_for(&self.stream);
-        let _reading = connection.keep_alive_during(reader.lock()).await?;
-        let read = self.read_to_the_end(connection, &context.stored_ids, wanted).await;
-        read.map_err(|failure| self.to_error(context, failure, Operation::Read))
+    /// Reads the stream's new chunks, and remembers their message ids. It reads on until `wanted`
+    /// is found, because this node may lag behind the one that stored that event. The stream must
+    /// not be empty.
+    async fn read_back(&self, connection: &mut Connection, wanted: Option<Uuid>) -> Result<()> {
+        // The producers of a stream read in turn, so that none reads what another has read.
+        let read_lock = self.context.stored_ids.read_lock_for(&self.stream);
+        let _reading = connection.keep_alive_during(read_lock.lock()).await?;
+        let result = self.read_chunks(connection, wanted).await;
+        result.map_err(|failure| self.to_error(failure, Operation::Read))
     }
 
-    async fn read_to_the_end(
+    async fn read_chunks(
         &self,
         connection: &mut Connection,
-        stored_ids: &StoredIds,
         wanted: Option<Uuid>,
     ) -> Result<(), RequestError> {
-        let is_open = || wanted.is_some_and(|id| !stored_ids.has_read(&self.stream, &id));
-        let before = stored_ids.read_offset(&self.stream);
+        let stored_ids = &self.context.stored_ids;
+        let lacks_wanted = || wanted.is_some_and(|id| !stored_ids.has_read(&self.stream, &id));
+        let earlier_offset = stored_ids.read_offset(&self.stream);
         connection.subscribe(&self.stream, StartOffset::Last).await?;
         let end = connection.read_chunk().await?.end_offset;
         connection.unsubscribe().await?;
-        let begin = stored_ids.choose_start_offset(&self.stream, before, end);
-        if begin >= end && !is_open() {
+        let mut offset = stored_ids.choose_start_offset(&self.stream, earlier_offset, end);
+        if offset >= end && !lacks_wanted() {
             return Ok(());
         }
-        connection.subscribe(&self.stream, StartOffset::Offset(begin)).await?;
-        let mut reached = begin;
-        while reached < end || is_open() {
+        connection.subscribe(&self.stream, StartOffset::Offset(offset)).await?;
+        while offset < end || lacks_wanted() {
             let chunk = connection.read_chunk().await?;
-            stored_ids.record_read(&self.stream, chunk.end_offset, chunk.ids.iter().copied());
-            reached = chunk.end_offset;
+            offset = chunk.end_offset;
+            stored_ids.record_read(&self.stream, offset, chunk.ids.into_iter());
         }
         connection.unsubscribe().await
     }
 
-    fn to_error(
-        &self,
-        context: &ProducerContext,
-        failure: RequestError,
-        operation: Operation,
-    ) -> Error {
-        error::request_error(failure, &self.stream, operation, context.unroutable)
+    fn to_error(&self, failure: RequestError, operation: Operation) -> Error {
+        error::request_error(failure, &self.stream, operation, self.context.unroutable)
     }
+}
+
+/// Returns how many of the first messages fit in one `Publish` frame; at least one.
+fn count_fitting<'m>(
+    connection: &Connection,
+    messages: impl Iterator<Item = &'m EncodedMessage>,
+) -> usize {
+    let mut bytes = PUBLISH_OVERHEAD;
+    let fitting = messages.take_while(|encoded| {
+        bytes += MESSAGE_OVERHEAD + encoded.message.len();
+        bytes <= connection.frame_max()
+    });
+    fitting.count().max(1)
+}
+
+/// Checks that a message fits in a frame of this connection.
+///
+/// # Errors
+/// `Permanent`, with the limit, if the message is too large.
+pub(crate) fn check_size(connection: &Connection, encoded: &EncodedMessage) -> Result<()> {
+    let limit = connection.frame_max().saturating_sub(PUBLISH_OVERHEAD + MESSAGE_OVERHEAD);
+    let bytes = encoded.message.len();
+    if bytes > limit { Err(error::too_large_error(bytes, limit)) } else { Ok(()) }
 }

@@ -24,10 +24,10 @@ use tokio::time::Instant;
 
 use super::config::{MAX_REFERENCE_BYTES, RabbitMqStreamConfig};
 use super::connect::{Connection, HEARTBEAT_POLL};
-use super::encode;
-use super::error::{self, LIMIT_REMEDY, MAX_CONNECTIONS, Operation};
+use super::encode::encode_message;
+use super::error::{self, LIMIT_REMEDY, MAX_CONNECTIONS, Operation, RequestError};
 use super::murmur::murmur3;
-use super::producer::{EncodedMessage, Producer, ProducerContext};
+use super::producer::{EncodedMessage, Producer, ProducerContext, check_size};
 use super::stored::StoredIds;
 use crate::encode::choose_attribute_prefix;
 use crate::in_flight::lock;
@@ -40,6 +40,8 @@ const BATCH_BYTES: usize = 1 << 20;
 const IN_FLIGHT: usize = 1;
 /// For each stream, the server keeps the last publishing id of this many references.
 const MAX_REFERENCES: usize = 255;
+/// The reference that `check` queries. No publisher is declared under it.
+const CHECK_REFERENCE: &str = "postrider check";
 /// The hash seed of RabbitMQ's own clients.
 const SEED: u32 = 104_729;
 /// A producer that is idle for this long is dropped when another is created: its partition may
@@ -59,7 +61,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// sink sends them again with the same publishing ids before anything else, so none is stored
 /// twice.
 pub struct RabbitMqStream {
-    context: ProducerContext,
+    context: Arc<ProducerContext>,
     encoder: Encoder,
     attribute_prefix: &'static str,
     stream: String,
@@ -86,9 +88,8 @@ type ProducerMap = Mutex<HashMap<ProducerKey, (SharedProducer, StdInstant)>>;
 async fn keep_producers_alive(producers: Arc<ProducerMap>) {
     loop {
         tokio::time::sleep(HEARTBEAT_POLL).await;
-        let all: Vec<SharedProducer> =
-            lock(&producers).values().map(|(producer, _)| Arc::clone(producer)).collect();
-        for producer in all {
+        let all = Vec::from_iter(lock(&producers).values().cloned());
+        for (producer, _) in all {
             // A locked producer is in a `publish` call, which sends the heartbeats itself.
             if let Ok(mut producer) = producer.try_lock() {
                 producer.keep_alive();
@@ -117,7 +118,7 @@ impl RabbitMqStream {
             connections: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
         };
         Ok(Self {
-            context,
+            context: Arc::new(context),
             encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
             attribute_prefix: choose_attribute_prefix(config.cloudevents_underscore),
             stream: config.stream.clone(),
@@ -160,14 +161,11 @@ impl RabbitMqStream {
                  partitions wait for each other; {LIMIT_REMEDY}"
             );
         }
-        let mut producers: Vec<(StdInstant, SharedProducer)> = lock(&self.producers)
-            .values()
-            .map(|(producer, last_used)| (*last_used, Arc::clone(producer)))
-            .collect();
-        producers.sort_by_key(|(last_used, _)| *last_used);
-        for (_, producer) in producers {
+        let mut producers = Vec::from_iter(lock(&self.producers).values().cloned());
+        producers.sort_by_key(|(_, last_used)| *last_used);
+        for (producer, _) in producers {
             if let Ok(mut producer) = producer.try_lock()
-                && producer.end().is_some()
+                && producer.connection.take().is_some()
             {
                 return;
             }
@@ -177,11 +175,8 @@ impl RabbitMqStream {
     async fn query_streams(&self) -> Result<Vec<String>> {
         self.free_connection();
         let mut connection = self.context.connect().await?;
-        let streams = connection.query_partitions(&self.stream).await;
-        let unroutable = self.context.unroutable;
-        let streams = streams.map_err(|failure| {
-            error::request_error(failure, &self.stream, Operation::Publish, unroutable)
-        })?;
+        let failed = |failure| self.to_error(failure, &self.stream, Operation::Publish);
+        let streams = connection.query_partitions(&self.stream).await.map_err(failed)?;
         connection.close().await;
         if streams.is_empty() {
             let text = format!("the super stream {:?} has no streams", self.stream);
@@ -215,7 +210,7 @@ impl RabbitMqStream {
             });
         }
         let (producer, last_used) = producers.entry(key).or_insert_with(|| {
-            let producer = Producer::new(stream.to_owned(), reference);
+            let producer = Producer::new(Arc::clone(&self.context), stream.to_owned(), reference);
             (Arc::new(tokio::sync::Mutex::new(producer)), StdInstant::now())
         });
         *last_used = StdInstant::now();
@@ -235,6 +230,23 @@ impl RabbitMqStream {
         Ok(producer)
     }
 
+    fn to_error(&self, failure: RequestError, stream: &str, operation: Operation) -> Error {
+        error::request_error(failure, stream, operation, self.context.unroutable)
+    }
+
+    /// Encodes the records with these indexes, which go to one stream.
+    fn encode_events<'a>(&self, records: &'a [Record], indexes: Vec<usize>) -> StreamEvents<'a> {
+        let chosen = || indexes.iter().map(|index| &records[*index]);
+        let encode = |record: &Record| EncodedMessage {
+            id: *record.event.id().as_uuid(),
+            message: encode_message(record, &self.encoder.encode(record), self.attribute_prefix),
+        };
+        let keys = chosen().map(|record| record.event.key().as_str()).collect();
+        let messages = chosen().map(encode).collect();
+        let outcomes = indexes.iter().map(|_| None).collect();
+        StreamEvents { indexes, keys, messages, outcomes }
+    }
+
     /// Publishes a call's events for one stream, in order. Starts no frame after `until`.
     async fn publish_to_stream(
         &self,
@@ -246,9 +258,8 @@ impl RabbitMqStream {
         match self.producer_for(partition, stream) {
             Ok(producer) => {
                 let mut producer = producer.lock().await;
-                if let Err(error) =
-                    self.send_to_stream(&mut producer, stream, &mut events, until).await
-                {
+                let sent = self.send_to_stream(&mut producer, stream, &mut events, until).await;
+                if let Err(error) = sent {
                     if self.is_super && error.kind() != ErrorKind::Transient {
                         // The super stream's list of streams may have changed, so query it again.
                         *lock(&self.streams) = None;
@@ -258,9 +269,8 @@ impl RabbitMqStream {
             }
             Err(error) => events.fail_unsettled(&error),
         }
-        events.settle_on_deadline(&Error::throttled(
-            "the batch ran out of time before the event was sent",
-        ));
+        let late = Error::throttled("the batch ran out of time before the event was sent");
+        events.settle_on_deadline(&late);
         events.into_settled()
     }
 
@@ -274,13 +284,13 @@ impl RabbitMqStream {
         if self.closed.load(Ordering::Acquire) {
             return Err(Error::transient("the RabbitMQ sink is closed"));
         }
-        if !producer.is_connected() {
+        if producer.connection.is_none() {
             self.free_connection();
         }
-        let mut connection = producer.prepare_connection(&self.context).await?;
+        let mut connection = producer.prepare_connection().await?;
         loop {
             events.mark_duplicates(|id| self.context.stored_ids.has(stream, id));
-            events.fail_invalid(|encoded| producer.check_size(&connection, encoded));
+            events.fail_invalid(|encoded| check_size(&connection, encoded));
             let mut frame = events.select_sendable();
             if frame.is_empty() || Instant::now() >= until {
                 break;
@@ -288,12 +298,12 @@ impl RabbitMqStream {
             let messages = frame.iter().map(|index| &events.messages[*index]);
             frame.truncate(producer.count_sendable(&connection, messages));
             let messages = frame.iter().map(|index| &events.messages[*index]);
-            producer.send(&mut connection, &self.context, messages).await?;
+            producer.send(&mut connection, messages).await?;
             for index in frame {
                 events.outcomes[index] = Some(Outcome::Confirmed);
             }
         }
-        producer.keep_connection(connection);
+        producer.connection = Some(connection);
         Ok(())
     }
 }
@@ -419,18 +429,13 @@ impl Sink for RabbitMqStream {
     async fn check(&self) -> Result<()> {
         *lock(&self.streams) = None;
         let streams = self.resolve_streams().await?;
-        let unroutable = self.context.unroutable;
         for stream in streams.iter() {
             self.free_connection();
-            let connection = self.context.connect_to_leader(stream).await;
-            let mut connection = connection.map_err(|failure| {
-                error::request_error(failure, stream, Operation::Publish, unroutable)
-            })?;
+            let failed = |failure| self.to_error(failure, stream, Operation::Publish);
+            let mut connection = self.context.connect_to_leader(stream).await.map_err(failed)?;
             // Querying a reference fences no producer, but it proves the read permission.
             let last_id = connection.query_sequence(CHECK_REFERENCE, stream).await;
-            last_id.map_err(|failure| {
-                error::request_error(failure, stream, Operation::Read, unroutable)
-            })?;
+            last_id.map_err(|failure| self.to_error(failure, stream, Operation::Read))?;
             connection.close().await;
         }
         Ok(())
@@ -442,41 +447,15 @@ impl Sink for RabbitMqStream {
         lock(&self.heartbeat_task).abort_all();
         let producers: Vec<SharedProducer> =
             lock(&self.producers).drain().map(|(_, (producer, _))| producer).collect();
-        let connections =
-            join_all(producers.iter().map(|producer| async { producer.lock().await.end() })).await;
-        join_all(connections.into_iter().flatten().map(Connection::close)).await;
+        let taken = producers.iter().map(|one| async { one.lock().await.connection.take() });
+        join_all(join_all(taken).await.into_iter().flatten().map(Connection::close)).await;
         Ok(())
-    }
-}
-
-/// The reference that `check` queries. No publisher is declared under it.
-const CHECK_REFERENCE: &str = "postrider check";
-
-impl RabbitMqStream {
-    fn encode_events<'a>(&self, records: &'a [Record], indexes: Vec<usize>) -> StreamEvents<'a> {
-        let chosen = || indexes.iter().filter_map(|index| records.get(*index));
-        let keys: Vec<&str> = chosen().map(|record| record.event.key().as_str()).collect();
-        let messages: Vec<EncodedMessage> = chosen()
-            .map(|record| EncodedMessage {
-                id: *record.event.id().as_uuid(),
-                message: encode::encode_message(
-                    record,
-                    &self.encoder.encode(record),
-                    self.attribute_prefix,
-                ),
-            })
-            .collect();
-        let outcomes = indexes.iter().map(|_| None).collect();
-        StreamEvents { indexes, keys, messages, outcomes }
     }
 }
 
 /// Chooses the stream for a key with the same hash as RabbitMQ's own clients.
 fn choose_stream(key: &str, streams: usize) -> usize {
-    match streams {
-        1 => 0,
-        streams => murmur3(key.as_bytes(), SEED) as usize % streams,
-    }
+    if streams == 1 { 0 } else { murmur3(key.as_bytes(), SEED) as usize % streams }
 }
 
 #[cfg(test)]

@@ -5,9 +5,11 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use uuid::Uuid;
+
+use crate::in_flight::lock;
 
 /// How many ids are remembered for one stream: eight times what a partition may have confirmed
 /// beyond its checkpoint. The limit applies separately to ids that were read and that were
@@ -99,7 +101,7 @@ impl StoredIds {
         // Round down to a power of two, because the collections grow by doubling.
         let share = (IDS_PER_SINK / streams.len().max(1)).clamp(1, IDS_PER_STREAM);
         let each = 1 << share.ilog2();
-        let mut known = self.lock_streams();
+        let mut known = lock(&self.streams);
         known.retain(|stream, _| streams.contains(stream));
         if self.capacity.swap(each, Ordering::Relaxed) > each {
             for known in known.values_mut() {
@@ -113,12 +115,8 @@ impl StoredIds {
         self.capacity.load(Ordering::Relaxed)
     }
 
-    fn lock_streams(&self) -> MutexGuard<'_, HashMap<String, StreamIds>> {
-        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn with_stream<T>(&self, stream: &str, action: impl FnOnce(&mut StreamIds) -> T) -> T {
-        let mut known = self.lock_streams();
+        let mut known = lock(&self.streams);
         if let Some(known) = known.get_mut(stream) {
             return action(known);
         }
@@ -128,9 +126,7 @@ impl StoredIds {
     /// Returns whether the event is known to be in the stream.
     pub(crate) fn has(&self, stream: &str, id: &Uuid) -> bool {
         let id = id.as_u128();
-        self.with_stream(stream, |known| {
-            known.own.all.contains(&id) || known.read.all.contains(&id)
-        })
+        self.with_stream(stream, |ids| ids.own.all.contains(&id) || ids.read.all.contains(&id))
     }
 
     /// Returns whether the event was seen while reading the stream, whoever published it.
@@ -140,8 +136,7 @@ impl StoredIds {
 
     /// Returns the lock to hold while reading a stream.
     pub(crate) fn read_lock_for(&self, stream: &str) -> ReadLock {
-        let mut read_locks = self.read_locks.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(read_locks.entry(stream.to_owned()).or_default())
+        Arc::clone(lock(&self.read_locks).entry(stream.to_owned()).or_default())
     }
 
     /// Records that this process stored the event.
@@ -180,7 +175,7 @@ impl StoredIds {
 
     /// Forgets a stream that was deleted and created again.
     pub(crate) fn forget(&self, stream: &str) {
-        self.lock_streams().remove(stream);
+        lock(&self.streams).remove(stream);
     }
 }
 
@@ -193,7 +188,7 @@ mod tests {
     /// Returns the memory of all remembered ids, from the capacities of the collections.
     fn bytes(stored_ids: &StoredIds) -> usize {
         let of = |ids: &RecentIds| ids.order.capacity() * 16 + ids.all.capacity() * 8 / 7 * 17;
-        stored_ids.lock_streams().values().map(|known| of(&known.own) + of(&known.read)).sum()
+        lock(&stored_ids.streams).values().map(|known| of(&known.own) + of(&known.read)).sum()
     }
 
     /// The limit holds for all streams together, however many a super stream has.
