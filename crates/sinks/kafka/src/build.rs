@@ -16,11 +16,12 @@ impl SinkSettings for KafkaConfig {
     /// Refuses two sinks with the same `transactions` name: they would fence each other.
     fn check_beside(&self, other: &Self, other_name: &str) -> Result<()> {
         match &self.transactions {
-            Some(name) if self.transactions == other.transactions => Err(Error::permanent(
-                format!("transactions: {other_name} also uses the name {name:?}"),
-            )
-            .with_remedy("choose another name")
-            .with_key("transactions")),
+            Some(name) if self.transactions == other.transactions => {
+                let text = format!("transactions: {other_name} also uses the name {name:?}");
+                Err(Error::permanent(text)
+                    .with_remedy("choose another name")
+                    .with_key("transactions"))
+            }
             _ => Ok(()),
         }
     }

@@ -1,11 +1,28 @@
-//! The ids of committed events, read from the notes in the transactions topic.
+//! Remembers the ids of committed events, by reading the notes in the transactions topic.
 //!
-//! What lives here: notes, reading them, and the memory of their ids. What does not: writing them,
-//! which is done in the transaction of their events (`transact.rs`).
+//! Each transaction commits its events together with a *note*: a record with their ids
+//! (`transact.rs`). To catch up, a producer commits a *marker*, which is a note with a random
+//! value, and reads the notes up to it. A `read_committed` consumer sees the marker only when no
+//! earlier transaction is open. All producers of a sink share one consumer, the *reader*.
+//!
 //! Invariant: an id is remembered only if its event was committed, and a note counts only for the
-//! sink that wrote it. After a reading to a mark, all that was committed before the mark is known,
-//! as far as the memory reaches (`REMEMBERED`). For each mark the reader first reads its last
-//! record again: a topic that was deleted and made again has another record at that offset.
+//! sink that wrote it. Once a marker is read, the last `MAX_IDS` ids before it are known.
+//!
+//! The reader has four states:
+//!
+//! ```text
+//! closed ─── open far back ───▶ loading ─── an expected marker is read ───▶ following
+//!   │                              ▲                                         ▲   │
+//!   │                              │ the record differs                      │   │ a new
+//!   └── open at `resume_at` ──▶ verifying ─── the record is the same ────────┘   │ marker
+//!                                  ▲                                             │
+//!                                  └─────────────────────────────────────────────┘
+//! ```
+//!
+//! *Loading* collects the ids in `initial_ids`. *Verifying* reads the last record again, because a
+//! topic that was deleted and recreated has another record at that offset. A new marker makes a
+//! loading reader verify too. The reader closes after an error or a long silence, and with a token
+//! login whenever it has caught up.
 
 use std::collections::{HashSet, VecDeque};
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -25,28 +42,33 @@ use crate::connect::ClientListener;
 use crate::error::metadata_error;
 use crate::login::Login;
 
-/// Ids that are remembered: eight times what a partition may have confirmed beyond its checkpoint.
-/// It has room for so many that were read, and so many that this process committed; about 30 MiB
-/// for each when all are taken.
-pub(crate) const MAX_IDS: usize = 8 << 16;
-/// Places of the topic that may hold so many: one id in each, and the end of a transaction.
+/// How many ids are remembered: eight times what a partition may have confirmed beyond its
+/// checkpoint. The limit applies separately to ids that were read and that this process committed.
+/// Each of the two sets takes about 30 MiB when it is full.
+const MAX_IDS: usize = 8 << 16;
+/// How many offsets before the topic's end a new reader starts. At worst, each id takes two: one
+/// for a note with only that id, and one for the control record that ends its transaction.
 const MAX_OFFSETS_BACK: i64 = 2 * MAX_IDS as i64;
-/// Notes stand in this partition of their topic.
+/// The partition of the transactions topic that holds all notes.
 pub(crate) const NOTES_PARTITION: i32 = 0;
 const POLL_TIMEOUT: Duration = Duration::from_millis(50);
-/// How often a thread that waits for the reader checks again.
-const LOCK_POLL: Duration = Duration::from_millis(5);
-/// A reader that receives nothing for this long, while someone waits for it, is replaced.
+/// How often a thread checks again while it waits for the reader's lock or for its token.
+const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+/// A reader that has received nothing for this long is replaced when a wait for it times out.
 const MAX_SILENCE: Duration = Duration::from_secs(60);
+/// The first byte of a note with event ids.
 const IDS_NOTE: u8 = 1;
+/// The first byte of a note with a marker.
 const MARKER_NOTE: u8 = 2;
 
-/// A unique note that a relay writes and then reads back, to know that it has caught up.
+/// Identifies a record of the topic: its offset, and a hash of its timestamp and value.
+type Fingerprint = (i64, u64);
+
+/// A unique note that a producer commits and then reads back, to know that it has caught up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Marker([u8; 16]);
 
 impl Marker {
-    /// Creates a unique marker.
     fn new() -> Self {
         let half = || RandomState::new().build_hasher().finish().to_be_bytes();
         let mut bytes = [0; 16];
@@ -102,47 +124,50 @@ impl RecentIds {
     }
 }
 
-/// The cached ids. Ids that this process committed are kept apart from ids that it read, because it
-/// reads its own ids long after committing them.
+/// What the threads that wait for markers share with the reader.
 #[derive(Default)]
 struct State {
+    /// The ids that this process committed. They are kept apart from `read`, because the reader
+    /// gets to them long after their commit.
     own: RecentIds,
+    /// The ids from the notes that were read.
     read: RecentIds,
-    /// Marks that are not found yet.
+    /// The markers that a thread waits for, and that were not read yet.
     markers: HashSet<Marker>,
-    /// When the reader got on last.
+    /// When the reader was last opened or received a record.
     last_progress: Option<Instant>,
-    /// Whether a mark was made since the reader last went back to check its offset.
+    /// Whether a marker was created since the reader last started to verify its position.
     must_verify: bool,
-    /// The last record of a reader that was closed after it had found all marks.
-    resume_at: Option<(i64, u64)>,
+    /// The last record of a reader that was closed after it had found all markers.
+    resume_at: Option<Fingerprint>,
 }
 
+/// The consumer of the notes, and its position in the topic.
 struct NoteReader {
     consumer: BaseConsumer<ClientListener>,
-    /// What it read until it found a mark first: till then it knows less than others may have read.
+    /// The ids that a loading reader has read. They join `State::read` only at an expected marker,
+    /// so that these old ids do not push out the newer ones that an earlier reader found.
     initial_ids: Option<RecentIds>,
-    /// What the brokers refused last.
+    /// The consumer's last error since it received a record.
     last_error: Option<KafkaError>,
-    /// When it got something last.
+    /// When the reader was opened or last received a record.
     last_received: Instant,
-    /// The offset of the last record that it read, and a hash of its time and content.
-    last_record: Option<(i64, u64)>,
-    /// Whether the next record must be that one.
+    last_record: Option<Fingerprint>,
+    /// Whether the reader has gone back to `last_record`, and expects it as the next record.
     is_verifying: bool,
 }
 
-/// The ids of events that were committed last.
+/// The ids of a sink's latest committed events, and the reader that finds them.
 #[derive(Default)]
 pub(crate) struct CommittedIds {
-    /// Held for a moment.
+    /// This lock is never held while waiting for a broker.
     state: Mutex<State>,
-    /// Held while it is asked once.
+    /// `None` while the reader is closed. A thread holds this lock to open or to poll the reader.
     reader: Mutex<Option<NoteReader>>,
     hasher: RandomState,
 }
 
-/// A marker that the reader is looking for.
+/// A marker that the reader expects. Dropping it ends that expectation.
 pub(crate) struct PendingMarker<'a> {
     committed: &'a CommittedIds,
     marker: Marker,
@@ -166,7 +191,7 @@ impl CommittedIds {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether the event was committed.
+    /// Returns whether the event is known to be committed.
     pub(crate) fn has(&self, id: EventId) -> bool {
         let id = id.as_uuid().as_u128();
         let state = self.lock_state();
@@ -178,7 +203,7 @@ impl CommittedIds {
         self.lock_state().own.add(id.as_uuid().as_u128());
     }
 
-    /// Creates a marker and registers it at once, because another task's reading may find it first.
+    /// Creates a marker, and expects it from now on: another thread may be the one that reads it.
     pub(crate) fn register_marker(&self) -> PendingMarker<'_> {
         let marker = Marker::new();
         let mut state = self.lock_state();
@@ -187,12 +212,12 @@ impl CommittedIds {
         PendingMarker { committed: self, marker }
     }
 
-    /// Reads the notes of `scope` up to a committed marker. Blocks; concurrent callers share the
-    /// work. If this call ends early, the next one continues where it stopped.
+    /// Blocks until the notes with the key `scope` are read up to a committed marker. Concurrent
+    /// callers share the work. If this call ends early, the next one continues where it stopped.
     ///
     /// # Errors
-    /// `Throttled` if it `is_over` before the mark was found, nothing came for `patience`, the
-    /// login may not read, or a note is of a later version; `Transient` if no broker answers.
+    /// `Throttled` if `is_over` returns true first, no record arrives for `timeout`, the login may
+    /// not read the topic, or a note is of a newer version. `Transient` if no broker answers.
     pub(crate) fn read_to(
         &self,
         expected: &PendingMarker<'_>,
@@ -208,7 +233,7 @@ impl CommittedIds {
                 if !state.markers.contains(&expected.marker) {
                     return Ok(());
                 }
-                state.last_progress.map_or(start, |last_progress| last_progress.max(start))
+                state.last_progress.map_or(start, |at| at.max(start))
             };
             if is_over() {
                 return Err(Error::throttled(format!(
@@ -219,17 +244,16 @@ impl CommittedIds {
                 if last_progress.elapsed() > timeout * 2 {
                     return Err(stalled_error(topic, None));
                 }
-                thread::sleep(LOCK_POLL);
+                thread::sleep(RETRY_INTERVAL);
                 continue;
             };
-            if slot.is_none() {
+            let Some(reader) = slot.as_mut() else {
                 self.lock_state().must_verify = false;
                 let last_record = self.lock_state().resume_at.take();
                 *slot = Some(NoteReader::open(login, topic, last_record, timeout)?);
                 self.lock_state().last_progress = Some(Instant::now());
                 continue;
-            }
-            let Some(reader) = slot.as_mut() else { continue };
+            };
             if last_progress.elapsed() > timeout {
                 let error = stalled_error(topic, Some(reader));
                 if reader.last_received.elapsed() > MAX_SILENCE {
@@ -238,7 +262,7 @@ impl CommittedIds {
                 return Err(error);
             }
             if let Err(error) = self.poll_note(reader, (topic, scope), timeout) {
-                // It is not to go on behind what it does not know.
+                // Close the reader, so that it cannot skip a note that it did not understand.
                 *slot = None;
                 return Err(error);
             }
@@ -262,34 +286,26 @@ impl CommittedIds {
         }
     }
 
-    /// Reads one record, if one comes.
+    /// Polls the consumer once, and applies the note if one arrives.
     fn poll_note(
         &self,
         reader: &mut NoteReader,
-        notes: (&str, &str),
+        (topic, scope): (&str, &str),
         timeout: Duration,
     ) -> Result<()> {
-        let (topic, scope) = notes;
         let polled = reader.consumer.poll(POLL_TIMEOUT);
         if std::mem::take(&mut self.lock_state().must_verify) {
             reader.is_verifying = reader.last_record.is_some();
-            return assign(
-                &reader.consumer,
-                topic,
-                reader.last_record.map(|last_record| last_record.0),
-                timeout,
-            );
+            return assign(&reader.consumer, topic, reader.last_record, timeout);
         }
         let record = match polled {
             Some(Ok(record)) => record,
             Some(Err(error)) if is_denied(&error) => {
-                let text = format!(
-                    "the user may not read the topic {topic}; grant it Read \
-                     permission on the topic"
-                );
-                return Err(Error::throttled(text).with_code(codes::SINK_RIGHTS));
+                return Err(Error::throttled(format!("the user may not read the topic {topic}"))
+                    .with_remedy("grant it Read permission on the topic")
+                    .with_code(codes::SINK_RIGHTS));
             }
-            // The client tries again by itself.
+            // The consumer retries after other errors by itself.
             Some(Err(error)) => {
                 reader.last_error = Some(error);
                 return Ok(());
@@ -299,6 +315,7 @@ impl CommittedIds {
         let content = (record.timestamp().to_millis(), record.payload());
         let fingerprint = Some((record.offset(), self.hasher.hash_one(content)));
         if std::mem::take(&mut reader.is_verifying) && fingerprint != reader.last_record {
+            // The topic was recreated, so load it from far back.
             (reader.last_record, reader.initial_ids) = (None, Some(RecentIds::default()));
             return assign(&reader.consumer, topic, None, timeout);
         }
@@ -308,12 +325,11 @@ impl CommittedIds {
         reader.last_received = Instant::now();
         let mut state = self.lock_state();
         state.last_progress = Some(reader.last_received);
-        if record.key() != Some(scope.as_bytes()) {
-            return Ok(());
-        }
-        // Another sink, or an earlier version, may have sent an event to this topic. Events always
-        // have headers, notes never. Reading a name that is not UTF-8 would panic in the library.
-        if record.headers().is_some_and(|all| all.count() > 0) {
+        // Skip other sinks' notes, and events that another sink or an earlier version sent to this
+        // topic. Events always have headers, and notes never. The headers are only counted, because
+        // the library panics on a name that is not UTF-8.
+        let has_headers = || record.headers().is_some_and(|all| all.count() > 0);
+        if record.key() != Some(scope.as_bytes()) || has_headers() {
             return Ok(());
         }
         match record.payload().unwrap_or_default().split_first() {
@@ -367,26 +383,24 @@ fn stalled_error(topic: &str, reader: Option<&NoteReader>) -> Error {
 }
 
 impl NoteReader {
-    /// Continues at `last` if that record is still there. Otherwise it reads all that it can keep.
+    /// Opens a reader that verifies `last_record` and continues after it, or else a loading one.
     fn open(
         login: &Login,
         topic: &str,
-        last_record: Option<(i64, u64)>,
+        last_record: Option<Fingerprint>,
         timeout: Duration,
     ) -> Result<Self> {
         let consumer = create_consumer(login)?;
         let start = Instant::now();
         while consumer.context().is_waiting_for_token() && start.elapsed() < timeout {
-            let _ = consumer.poll(LOCK_POLL);
+            let _ = consumer.poll(RETRY_INTERVAL);
         }
-        assign(&consumer, topic, last_record.map(|last_record| last_record.0), timeout)?;
-        let initial_ids = last_record.is_none().then(RecentIds::default);
-        let last_received = Instant::now();
+        assign(&consumer, topic, last_record, timeout)?;
         Ok(Self {
             consumer,
-            initial_ids,
+            initial_ids: last_record.is_none().then(RecentIds::default),
             last_error: None,
-            last_received,
+            last_received: Instant::now(),
             last_record,
             is_verifying: last_record.is_some(),
         })
@@ -397,7 +411,7 @@ impl NoteReader {
 fn create_consumer(login: &Login) -> Result<BaseConsumer<ClientListener>> {
     let mut client = login.admin_config();
     for (name, value) in [
-        // Never joined: it only has to have a name.
+        // The consumer needs the name of a group, but never joins it.
         ("group.id", "postrider"),
         ("isolation.level", "read_committed"),
         ("enable.auto.commit", "false"),
@@ -415,19 +429,19 @@ fn create_consumer(login: &Login) -> Result<BaseConsumer<ClientListener>> {
     consumer.map_err(|error| metadata_error(&error, (false, None)))
 }
 
-/// Lets the consumer read from an offset, or else from as far back as the memory reaches.
+/// Positions the consumer at `record`, or else `MAX_OFFSETS_BACK` before the end of the topic.
 fn assign(
     consumer: &BaseConsumer<ClientListener>,
     topic: &str,
-    offset: Option<i64>,
+    record: Option<Fingerprint>,
     timeout: Duration,
 ) -> Result<()> {
     let failed = |error| metadata_error(&error, (false, None));
-    let find_start = || {
+    let offset = record.map(|(offset, _)| Ok(offset)).unwrap_or_else(|| {
         let range = consumer.fetch_watermarks(topic, NOTES_PARTITION, timeout);
         range.map(|(low, high)| low.max(high - MAX_OFFSETS_BACK))
-    };
-    let from = Offset::Offset(offset.map_or_else(find_start, Ok).map_err(failed)?);
+    });
+    let from = Offset::Offset(offset.map_err(failed)?);
     let mut partitions = TopicPartitionList::new();
     partitions.add_partition_offset(topic, NOTES_PARTITION, from).map_err(failed)?;
     consumer.assign(&partitions).map_err(failed)
@@ -464,7 +478,7 @@ mod tests {
         let marker = committed.register_marker();
         let mut state = committed.lock_state();
         (0..all).for_each(|n| state.read.add(n));
-        // It reads what had been forgotten, and does not get to what others know.
+        // A new reader loads ids that are not known, and has not reached the known ones.
         let mut initial_ids = Some(RecentIds::default());
         (all..all + 9).for_each(|n| initial_ids.as_mut().expect("begun").add(n));
         state.handle_marker(&[0; 16], &mut initial_ids);

@@ -5,6 +5,7 @@
 //! get `PURGE_DELAY` for their responses, which is less than the client's retry backoff.
 
 use std::collections::HashMap;
+use std::error::Error as StdError;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
@@ -14,7 +15,7 @@ use postrider_core::{Error, Result};
 use rdkafka::ClientConfig;
 use rdkafka::client::{ClientContext, OAuthToken};
 use rdkafka::config::{FromClientConfigAndContext, RDKafkaLogLevel};
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use rdkafka::message::{DeliveryResult, Message, OwnedHeaders};
 use rdkafka::producer::{
     BaseRecord, Producer as _, ProducerContext, PurgeConfig, ThreadedProducer,
@@ -26,6 +27,7 @@ use crate::error::create_error;
 use crate::login::{BatchMode, Credentials, Login};
 use crate::overrides::RETRY_BACKOFF_MS;
 use crate::reports::{DeliveryReport, SendResult, Ticket};
+use crate::results::ResultReceiver;
 
 /// How long a retired producer's requests may wait for their responses before they are purged. The
 /// client retries none of them in this time: see `RETRY_BACKOFF_MS`, less a fifth for jitter.
@@ -56,13 +58,6 @@ impl ReportTarget {
                 ticket.report =
                     ticket.report.map(|own| DeliveryReport { result, partition, ..own });
             }
-        }
-    }
-
-    /// Prevents the delivery report for a record that the client did not enqueue.
-    fn disarm(&mut self) {
-        if let Self::Queue(ticket) = self {
-            ticket.report = None;
         }
     }
 }
@@ -141,10 +136,7 @@ impl ClientListener {
 impl ClientContext for ClientListener {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
 
-    fn generate_oauth_token(
-        &self,
-        _: Option<&str>,
-    ) -> std::result::Result<OAuthToken, Box<dyn std::error::Error>> {
+    fn generate_oauth_token(&self, _: Option<&str>) -> Result<OAuthToken, Box<dyn StdError>> {
         Ok(self.bearer.as_ref().and_then(Bearer::hand_over).ok_or("there is no token yet")?)
     }
 
@@ -156,12 +148,12 @@ impl ClientContext for ClientListener {
 
     fn error(&self, error: KafkaError, reason: &str) {
         let code = error.rdkafka_error_code();
-        if let (Some(RDKafkaErrorCode::Authentication), Some(bearer)) = (code, &self.bearer) {
+        if let (Some(Code::Authentication), Some(bearer)) = (code, &self.bearer) {
             bearer.reject();
         }
         let mut health = self.lock_health();
         self.has_error.store(true, Ordering::Release);
-        if code == Some(RDKafkaErrorCode::AllBrokersDown) {
+        if code == Some(Code::AllBrokersDown) {
             health.all_down = true;
             // Keep the earlier error, because it says why the brokers are down.
             if health.text.is_some() {
@@ -180,12 +172,12 @@ impl ProducerContext for ClientListener {
             // The client confirms a failed request, without an offset, if the next one succeeds.
             // That is wrong if the broker had no state for this producer, and so accepted any
             // sequence number.
-            Ok(record) if record.offset() == NO_OFFSET => Err(RDKafkaErrorCode::Inconsistent),
+            Ok(record) if record.offset() == NO_OFFSET => Err(Code::Inconsistent),
             Ok(_) => {
                 self.clear_errors();
                 Ok(())
             }
-            Err((error, _)) => Err(error.rdkafka_error_code().unwrap_or(RDKafkaErrorCode::Unknown)),
+            Err((error, _)) => Err(error.rdkafka_error_code().unwrap_or(Code::Unknown)),
         };
         let (Ok(record) | Err((_, record))) = result;
         target.reply(answer, Some(record.partition()).filter(|partition| *partition >= 0));
@@ -281,7 +273,7 @@ impl Producer {
     }
 
     /// Returns the code of the producer's fatal error, if it had one.
-    pub(crate) fn fatal_code(&self) -> Option<RDKafkaErrorCode> {
+    pub(crate) fn fatal_code(&self) -> Option<Code> {
         self.inner().client().fatal_error().map(|(code, _)| code)
     }
 
@@ -293,9 +285,9 @@ impl Producer {
             return;
         }
         self.purge_queue();
-        // After a refusal, a gapless producer sends nothing again. Waiting for the answers to other
-        // keys' events is safe then, and saves their duplicates.
-        if self.fatal_code() == Some(RDKafkaErrorCode::GaplessGuarantee) {
+        // After a refusal, a gapless producer retries nothing. So it is safe to wait for the
+        // reports of other keys' events, and that saves sending these events twice.
+        if self.fatal_code() == Some(Code::GaplessGuarantee) {
             return;
         }
         let all = || PurgeConfig::default().queue().inflight().non_blocking();
@@ -337,12 +329,9 @@ impl Producer {
     ///
     /// # Errors
     /// The code with which the client refused to enqueue the record.
-    pub(crate) fn send(
-        &self,
-        outgoing: OutgoingRecord<'_>,
-    ) -> std::result::Result<oneshot::Receiver<SendResult>, RDKafkaErrorCode> {
-        let (target, answer) = oneshot::channel();
-        self.enqueue(outgoing, ReportTarget::Oneshot(target)).map(|()| answer)
+    pub(crate) fn send(&self, outgoing: OutgoingRecord<'_>) -> Result<ResultReceiver, Code> {
+        let (sender, receiver) = oneshot::channel();
+        self.enqueue(outgoing, ReportTarget::Oneshot(sender)).map(|()| receiver)
     }
 
     /// Enqueues a record whose delivery report goes to the ticket's queue.
@@ -361,8 +350,11 @@ impl Producer {
         record.timestamp = outgoing.time_ms;
         record.partition = outgoing.partition;
         self.inner().send(record).map_err(|(error, mut back)| {
-            back.delivery_opaque.disarm();
-            error.rdkafka_error_code().unwrap_or(RDKafkaErrorCode::Unknown)
+            // The client did not enqueue the record, so it must get no delivery report.
+            if let ReportTarget::Queue(ticket) = &mut *back.delivery_opaque {
+                ticket.report = None;
+            }
+            error.rdkafka_error_code().unwrap_or(Code::Unknown)
         })
     }
 
@@ -454,7 +446,7 @@ mod tests {
         };
         producer.send_for(outgoing(), reports.issue_ticket(0)).expect("there is a place");
         let refused = producer.send_for(outgoing(), reports.issue_ticket(1));
-        assert_eq!(refused, Err(RDKafkaErrorCode::QueueFull));
+        assert_eq!(refused, Err(Code::QueueFull));
         assert!(reports.take_all().is_empty(), "who was refused may try again");
         drop(producer);
         wait_for(Duration::from_secs(60), reports.wait()).expect("a result");

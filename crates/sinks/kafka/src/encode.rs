@@ -3,6 +3,7 @@
 //! Invariant: texts arrive as they were appended, unescaped. An event's headers cannot replace the
 //! sink's own headers. A rendered topic is a valid Kafka topic name.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use postrider_core::{Error, Record, Result};
@@ -54,6 +55,18 @@ pub(crate) fn is_tombstone(message: &Message) -> bool {
 /// The topic of an event's record, or a `Permanent` error if the name is invalid or is that of the
 /// transactions topic.
 pub(crate) type RenderedTopic = Result<Arc<str>>;
+
+/// The error of each topic that does not accept events.
+pub(crate) type TopicErrors = HashMap<Arc<str>, Error>;
+
+/// Returns an event's topic, or an error if its name is invalid or the topic accepts no events.
+pub(crate) fn check_topic<'t>(
+    topic: &'t RenderedTopic,
+    errors: &TopicErrors,
+) -> Result<&'t Arc<str>> {
+    let topic = topic.as_ref().map_err(Error::clone)?;
+    errors.get(topic).map_or(Ok(topic), |error| Err(error.clone()))
+}
 
 /// Returns the topic of each record. Consecutive records with the same topic share one string and
 /// one check. `notes` is the transactions topic.

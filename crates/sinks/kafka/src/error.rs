@@ -23,12 +23,10 @@ const UNKNOWN: &str = "the event may or may not be stored";
 
 /// Returns the error for an event whose topic does not exist.
 pub(crate) fn unroutable_error(how: Unroutable, topic: &str) -> Error {
-    add_evidence(
-        how.to_error(format!("the topic {topic} does not exist")),
-        Code::UnknownTopicOrPartition,
-    )
-    .with_remedy("create it, or set create_topics = true")
-    .with_code(codes::SINK_DESTINATION)
+    let error = how
+        .to_error(format!("the topic {topic} does not exist"))
+        .with_remedy("create it, or set create_topics = true");
+    add_evidence(error, Code::UnknownTopicOrPartition).with_code(codes::SINK_DESTINATION)
 }
 
 /// Attaches a broker's error code as evidence. Codes below -1 are the client's own, and are left

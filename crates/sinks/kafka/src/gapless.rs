@@ -34,6 +34,7 @@ struct State {
     small_batches: Option<(usize, Instant)>,
 }
 
+/// The producer, when it was last started, and when its last check of a topic failed.
 #[derive(Default, Clone)]
 struct Slot {
     producer: Option<Arc<Producer>>,
@@ -58,19 +59,16 @@ impl Gapless {
         let bytes = small_batches.map_or_else(|| self.login.batch_bytes(), |(bytes, _)| bytes);
         let mode = BatchMode::Gapless { bytes };
         // Runs in flight keep the old producer until they end.
-        slot.producer.take_if(|producer| {
-            producer.mode != mode
-                || !producer.is_up()
-                || producer.needs_new_credentials(&self.login)
-        });
+        let login = &self.login;
+        slot.producer
+            .take_if(|it| it.mode != mode || !it.is_up() || it.needs_new_credentials(login));
         let paused_at = match &slot.producer {
             Some(producer) if producer.is_known_topic(topic) => return Some(Arc::clone(producer)),
             Some(_) => slot.failed_at,
             None => slot.opened_at,
         };
         if preparing.is_empty() && paused_at.is_none_or(|at| now >= at + RESTART_PAUSE) {
-            let login = Arc::clone(&self.login);
-            preparing.spawn(slot.clone().prepare(login, mode, Arc::clone(topic)));
+            preparing.spawn(slot.clone().prepare(Arc::clone(login), mode, Arc::clone(topic)));
         }
         None
     }

@@ -8,7 +8,7 @@ use postrider_core::{Capabilities, Chain, Error, Level, Notice, Outcome, Publish
 use postrider_transport::outcomes::fail_call;
 use tokio::time::Instant;
 
-use crate::call;
+use crate::call::Call;
 use crate::codes;
 use crate::connect::Producer;
 use crate::encode::{RenderedTopic, render_topics};
@@ -16,7 +16,7 @@ use crate::error::start_error;
 use crate::inspect;
 use crate::login::BatchMode;
 use crate::run::OpenRuns;
-use crate::sink::{Call, Kafka};
+use crate::sink::Kafka;
 
 /// The most events in one `publish` call: enough to hide a round trip and the linger at full rate.
 const BATCH_RECORDS: usize = 1_024;
@@ -30,18 +30,15 @@ const IN_FLIGHT: usize = 4;
 #[async_trait]
 impl Sink for Kafka {
     fn capabilities(&self) -> Capabilities {
+        let has_transactions = self.transactions.is_some();
         Capabilities {
             // Each topic has its own size limit.
             max_event_bytes: None,
-            max_batch_records: if self.transactions.is_some() {
-                TRANSACTION_RECORDS
-            } else {
-                BATCH_RECORDS
-            },
+            max_batch_records: if has_transactions { TRANSACTION_RECORDS } else { BATCH_RECORDS },
             max_batch_bytes: BATCH_BYTES,
             // A partition has at most one open transaction.
-            max_in_flight: if self.transactions.is_some() { 1 } else { IN_FLIGHT },
-            chain: if self.transactions.is_some() { Chain::Many } else { Chain::InTurn },
+            max_in_flight: if has_transactions { 1 } else { IN_FLIGHT },
+            chain: if has_transactions { Chain::Many } else { Chain::InTurn },
             dedup_window: None,
         }
     }
@@ -69,11 +66,11 @@ impl Sink for Kafka {
             forget_failed(&producer, &transactions.topic, &topics, &sent);
             return sent;
         }
-        // A caller that keeps no state cannot stop a run later, so its runs end with the call.
+        // Open runs are kept in the partition's state. If the caller keeps no such state, it could
+        // not stop a run later, so its runs end with the call.
         let own = OpenRuns::default();
         let open_runs = batch.state().unwrap_or(&own);
-        let call = Call { producer, records, topics, topic_errors, until, open_runs };
-        call::send(self, &call).await
+        Call { sink: self, producer, records, topics, topic_errors, until, open_runs }.send().await
     }
 
     /// Checks the brokers, and the topic if it is the same for all events. Publishes nothing.

@@ -11,11 +11,12 @@ use postrider_core::{EventId, Key};
 use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::{Instant, timeout};
 
+use crate::call::Call;
 use crate::connect::Producer;
 use crate::error::is_size;
 use crate::login::BatchMode;
 use crate::reports::{ReportQueue, SendResult};
-use crate::sink::{Call, InFlightGuard, Kafka, estimate_bytes};
+use crate::sink::{InFlightGuard, Kafka, estimate_bytes};
 
 /// The fewest events that are sent as a run. A run takes three round trips, with one request in
 /// flight instead of five. Shorter runs of many keys would be slower than sending in turn.
@@ -48,7 +49,6 @@ pub(crate) struct Run {
 impl Run {
     /// Sends these events of a call to one partition, until one fails or the time is over.
     pub(crate) async fn send(
-        sink: &Kafka,
         call: &Call<'_>,
         producer: Arc<Producer>,
         (topic, partition): (&str, Option<i32>),
@@ -65,8 +65,8 @@ impl Run {
         // Send the first event alone: a broker checks a producer's sequence numbers only after it
         // has stored one of that producer's records.
         let mut end = 1;
-        while run.enqueue(sink, call, (topic, partition), &indexes[run.sent.len()..end]) {
-            run = run.wait(sink).await;
+        while run.enqueue(call, (topic, partition), &indexes[run.sent.len()..end]) {
+            run = run.wait(call.sink).await;
             if run.is_open() || run.find_failure().is_some() || Instant::now() >= call.until {
                 break;
             }
@@ -79,7 +79,6 @@ impl Run {
     /// any.
     fn enqueue(
         &mut self,
-        sink: &Kafka,
         call: &Call<'_>,
         (topic, partition): (&str, Option<i32>),
         indexes: &[usize],
@@ -87,8 +86,8 @@ impl Run {
         let producer = &self.guard.producer;
         let Some(_no_purge) = producer.delay_retirement() else { return false };
         for record in indexes.iter().map(|index| &call.records[*index]) {
-            let message = sink.encoder.encode(record);
-            let mut outgoing = sink.build_record(record, topic, &message);
+            let message = call.sink.encoder.encode(record);
+            let mut outgoing = call.sink.build_record(record, topic, &message);
             outgoing.partition = partition;
             self.enqueue_error =
                 producer.send_for(outgoing, self.reports.issue_ticket(self.sent.len())).err();

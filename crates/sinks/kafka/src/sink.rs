@@ -9,22 +9,20 @@ use futures_util::future::join_all;
 use postrider_core::{Error, Record, Result, Unroutable};
 use postrider_encoding::{Encoder, Message, Template};
 use postrider_transport::SharedConnection;
-use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::config::{KafkaConfig, RecordTime};
 use crate::connect::{OutgoingRecord, Producer};
-use crate::encode::{RenderedTopic, build_headers, find_topic_problem, is_tombstone, list_topics};
-use crate::error::{
-    add_evidence, client_limit_error, delivery_error, fatal_error, is_batch_wide, is_missing,
-    is_size, throttle_error, too_large_error, unroutable_error,
+use crate::encode::{
+    RenderedTopic, TopicErrors, build_headers, check_topic, find_topic_problem, is_tombstone,
+    list_topics,
 };
+use crate::error::{delivery_error, throttle_error, unroutable_error};
 use crate::gapless::Gapless;
-use crate::inspect::{self, TopicStatus};
+use crate::inspect::{TopicStatus, fetch_topic_status};
 use crate::login::{BatchMode, Login};
 use crate::missing::MissingTopics;
-use crate::run::{OpenRuns, Run};
 use crate::transact::{PreparedEvent, Transactions};
 
 /// How many topics are checked at the same time.
@@ -61,7 +59,7 @@ pub struct Kafka {
     /// The producer that sends the backlog of one key as a run.
     pub(crate) gapless: Gapless,
     /// Held while a topic's size limit is fetched, so that one such request runs at a time.
-    size_limit_lock: Mutex<()>,
+    pub(crate) size_limit_lock: Mutex<()>,
     pub(crate) transactions: Option<Arc<Transactions>>,
 }
 
@@ -88,14 +86,8 @@ impl Kafka {
         }
         let mut login = Arc::new(Login::new(config)?);
         replace(&mut login);
-        let timeout = config.timeout;
-        let transactions = config.transactions.as_deref().map(|name| {
-            let own = (name, config.transactions_topic.as_str());
-            let login = Arc::clone(&login);
-            Transactions::new(login, own, &config.topic, timeout)
-        });
         Ok(Self {
-            transactions: transactions.map(Arc::new),
+            transactions: Transactions::new(&login, config).map(Arc::new),
             gapless: Gapless::new(&login),
             login,
             topic,
@@ -104,7 +96,7 @@ impl Kafka {
             record_time: config.record_time,
             unroutable: config.unroutable,
             missing: MissingTopics::default(),
-            timeout,
+            timeout: config.timeout,
             main: Arc::new(SharedConnection::new("Kafka", Producer::is_up)),
             single: SharedConnection::new("Kafka", Producer::is_up),
             size_limit_lock: Mutex::new(()),
@@ -130,7 +122,7 @@ impl Kafka {
     ///
     /// # Errors
     /// `Transient` if no broker answers.
-    async fn check_topics(
+    pub(crate) async fn check_topics(
         &self,
         producer: &Arc<Producer>,
         topics: &[RenderedTopic],
@@ -139,9 +131,8 @@ impl Kafka {
         names.retain(|name| !producer.is_known_topic(name));
         let mut topic_errors = HashMap::new();
         for names in names.chunks(CONCURRENT_CHECKS) {
-            let checks = names
-                .iter()
-                .map(|name| inspect::fetch_topic_status(producer, &self.login, Some(name)));
+            let checks =
+                names.iter().map(|name| fetch_topic_status(producer, &self.login, Some(name)));
             for (name, found) in names.iter().zip(join_all(checks).await) {
                 if let Some(error) = self.topic_error(producer, name, &found?) {
                     topic_errors.insert((*name).clone(), error);
@@ -159,9 +150,7 @@ impl Kafka {
     ) -> Result<TopicErrors> {
         if let Some(transactions) = &self.transactions {
             let own = [Ok(transactions.topic.as_str().into())];
-            if let Some(error) =
-                self.check_topics(producer, &own).await?.remove(&*transactions.topic)
-            {
+            if let Some(error) = self.check_topics(producer, &own).await?.into_values().next() {
                 return Err(throttle_error(&error));
             }
         }
@@ -187,53 +176,6 @@ impl Kafka {
             }
             TopicStatus::Refused(code) => Some(delivery_error(*code, topic, producer.health())),
         }
-    }
-
-    /// Handles an event that was not confirmed. If another event may be to blame, it is sent again
-    /// alone.
-    pub(crate) async fn handle_failure(
-        &self,
-        call: &Call<'_>,
-        failed: FailedEvent,
-    ) -> (usize, Result<()>) {
-        (failed.index, self.resend_alone(call, failed).await)
-    }
-
-    async fn resend_alone(&self, call: &Call<'_>, failed: FailedEvent) -> Result<()> {
-        let FailedEvent { index, producer, code, partition } = failed;
-        let (Some(record), Some(topic)) = (call.records.get(index), call.topics.get(index)) else {
-            return Err(Error::transient("internal error: the event is not in this batch"));
-        };
-        let topic = topic.as_deref().map_err(Error::clone)?;
-        if !is_batch_wide(code) {
-            return Err(explain_failure(call, &producer, topic, code));
-        }
-        let producer = self.ensure_producer(BatchMode::Single).await?;
-        // This producer has no time-out, so it gets no event for a topic that it does not know.
-        if let Some(error) =
-            self.check_topics(&producer, &call.topics[index..=index]).await?.remove(topic)
-        {
-            return Err(error);
-        }
-        let run = Run::send(self, call, Arc::clone(&producer), (topic, partition), &[index]).await;
-        if run.has_confirmation() {
-            return Ok(());
-        }
-        let mut code = run.find_failure().or(run.enqueue_error).unwrap_or(Code::PurgeQueue);
-        if run.is_open() {
-            call.open_runs.lock().insert(record.event.key().clone(), run);
-            code = Code::MessageTimedOut;
-        }
-        if !is_size(code) {
-            return Err(explain_failure(call, &producer, topic, code));
-        }
-        let bytes = estimate_bytes(record, &self.encoder.encode(record));
-        if let Some(limit) = self.login.find_record_limit().filter(|limit| bytes > *limit) {
-            return Err(client_limit_error(bytes, limit));
-        }
-        let _one_at_a_time = self.size_limit_lock.lock().await;
-        let limit = inspect::fetch_size_limit(&self.login, topic).await;
-        Err(add_evidence(too_large_error(topic, bytes, limit.as_deref()), code))
     }
 
     /// Builds the record for an event.
@@ -268,60 +210,16 @@ impl Kafka {
         errors: &TopicErrors,
     ) -> PreparedEvent {
         let message = self.encoder.encode(record);
-        let topic = match topic {
-            Ok(topic) => errors.get(topic).map_or_else(|| Ok(topic.clone()), |no| Err(no.clone())),
-            Err(error) => Err(error.clone()),
-        };
         PreparedEvent {
             id: record.event.id(),
             key: record.event.key().as_str().to_owned(),
-            topic,
+            topic: check_topic(topic, errors).cloned(),
             headers: build_headers(record, &message),
             time_ms: self.time_ms(record),
             bytes: estimate_bytes(record, &message),
             body: (!is_tombstone(&message)).then_some(message.body),
         }
     }
-}
-
-/// Converts a failure code into the event's error.
-fn explain_failure(call: &Call<'_>, producer: &Producer, topic: &str, code: Code) -> Error {
-    if is_missing(code) || code == Code::MessageTimedOut {
-        // The next call looks with the usual producer what is wrong, whichever has failed.
-        call.producer.forget_topic(topic);
-        producer.forget_topic(topic);
-    }
-    // Brokers enforce a quota by delays, and the client does not report them.
-    let is_slow = code == Code::MessageTimedOut && call.producer.is_healthy_topic(topic);
-    match producer.fatal_code() {
-        None => delivery_error(code, topic, producer.health()).over_quota(is_slow),
-        Some(denied @ Code::ClusterAuthorizationFailed) => {
-            delivery_error(denied, topic, (false, None))
-        }
-        Some(_) => fatal_error(producer.fatal_reason().unwrap_or_default()),
-    }
-}
-
-/// What the events of one call have in common.
-pub(crate) struct Call<'a> {
-    pub(crate) producer: Arc<Producer>,
-    pub(crate) records: &'a [Record],
-    /// The topic of each.
-    pub(crate) topics: Vec<RenderedTopic>,
-    /// The errors of topics that do not accept events.
-    pub(crate) topic_errors: TopicErrors,
-    /// For as long as the call may send.
-    pub(crate) until: Instant,
-    pub(crate) open_runs: &'a OpenRuns,
-}
-
-/// An event that was not confirmed, by which producer, and why.
-pub(crate) struct FailedEvent {
-    pub(crate) index: usize,
-    pub(crate) producer: Arc<Producer>,
-    pub(crate) code: Code,
-    /// The partition that the usual producer chose for it.
-    pub(crate) partition: Option<i32>,
 }
 
 /// Guards an event that was handed to the client. If it is dropped before the delivery report, it
@@ -338,9 +236,6 @@ impl Drop for InFlightGuard {
         }
     }
 }
-
-/// The error of each topic that does not accept events.
-pub(crate) type TopicErrors = HashMap<Arc<str>, Error>;
 
 /// Estimates the size of an event's record in bytes.
 pub(crate) fn estimate_bytes(record: &Record, message: &Message) -> usize {

@@ -22,10 +22,8 @@ pub(crate) fn begin(producer: &Producer) -> Result<()> {
 }
 
 pub(crate) fn commit(producer: &Producer, timeout: Duration) -> Result<()> {
-    producer
-        .inner()
-        .commit_transaction(timeout)
-        .map_err(|error| transaction_error(&error, producer))
+    let result = producer.inner().commit_transaction(timeout);
+    result.map_err(|error| transaction_error(&error, producer))
 }
 
 /// How a transaction has ended.
@@ -79,12 +77,10 @@ fn transaction_error(error: &KafkaError, producer: &Producer) -> Error {
         return fenced_error();
     }
     if codes.contains(&Some(Code::TransactionalIdAuthorizationFailed)) {
-        let denied = Error::throttled("the user may not use the transactional id")
-            .with_remedy(
-                "grant it Write and Describe on all ids that start with the value of \
-             `transactions`",
-            )
-            .with_code(codes::SINK_RIGHTS);
+        let remedy =
+            "grant it Write and Describe on all ids that start with the value of `transactions`";
+        let denied = Error::throttled("the user may not use the transactional id");
+        let denied = denied.with_remedy(remedy).with_code(codes::SINK_RIGHTS);
         return add_evidence(denied, Code::TransactionalIdAuthorizationFailed);
     }
     let (_, last_error) = producer.health();

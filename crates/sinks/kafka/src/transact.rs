@@ -26,6 +26,7 @@ use rdkafka::message::OwnedHeaders;
 use tokio::time::Instant;
 
 use crate::committed::{CommittedIds, NOTES_PARTITION, encode_note};
+use crate::config::KafkaConfig;
 use crate::connect::{OutgoingRecord, Producer};
 use crate::error::{
     add_evidence, delivery_error, is_batch_wide, is_size, throttle_error, too_large_error,
@@ -33,18 +34,14 @@ use crate::error::{
 use crate::inspect;
 use crate::login::Login;
 use crate::results::{
-    PendingResults, RecordFailure, RecordResult, ResultReceiver, await_result, next_failure,
-    wait_for_result,
+    RecordFailure, RecordResult, ResultReceiver, await_result, next_failure, wait_for_result,
 };
+use crate::sink::{QUEUE_POLL, REPORT_GRACE};
 use crate::steps::{
     TransactionEnd, abort, begin, commit, fenced_error, init, is_fenced, is_purged,
 };
 use crate::wait::wait_for;
 
-/// How long to wait before enqueuing again when the client's queue is full.
-const QUEUE_POLL: Duration = Duration::from_millis(5);
-/// The client checks once a second for expired events. After this much longer it will not answer.
-const REPORT_GRACE: Duration = Duration::from_secs(5);
 /// How many times in a row to retry a transaction whose records the client purged without a cause.
 const MAX_PURGE_RETRIES: u32 = 3;
 /// A producer that is idle for this long is dropped when another is created: its partition may
@@ -56,7 +53,7 @@ pub(crate) struct PreparedEvent {
     pub(crate) id: EventId,
     pub(crate) key: String,
     pub(crate) topic: Result<Arc<str>>,
-    /// `None` is a tombstone.
+    /// The record's value. `None` makes the record a tombstone.
     pub(crate) body: Option<Bytes>,
     pub(crate) headers: OwnedHeaders,
     pub(crate) time_ms: Option<i64>,
@@ -96,18 +93,18 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Transactions {
-    pub(crate) fn new(
-        login: Arc<Login>,
-        (name, topic): (&str, &str),
-        template: &str,
-        timeout: Duration,
-    ) -> Self {
-        let committed = CommittedIds::default();
-        let producers = Mutex::default();
-        let scope = format!("{name} {template}");
-        let name = name.into();
-        let topic = topic.into();
-        Self { login, name, topic, scope, timeout, committed, producers }
+    /// Returns `None` if the settings have no `transactions`.
+    pub(crate) fn new(login: &Arc<Login>, config: &KafkaConfig) -> Option<Self> {
+        let name = config.transactions.as_ref()?;
+        Some(Self {
+            login: Arc::clone(login),
+            name: name.clone(),
+            topic: config.transactions_topic.clone(),
+            scope: format!("{name} {}", config.topic),
+            timeout: config.timeout,
+            committed: CommittedIds::default(),
+            producers: Mutex::default(),
+        })
     }
 
     /// Publishes events, and begins no transaction after `until`. If the future is dropped, the
@@ -125,20 +122,14 @@ impl Transactions {
         let is_cancelled = Arc::new(AtomicBool::new(false));
         let _guard = CancelGuard(Arc::clone(&is_cancelled));
         let task = tokio::task::spawn_blocking(move || {
-            let shared = &*shared;
-            let partition = &partition;
-            let events = &events[..];
-            let is_cancelled = &*is_cancelled;
-            let unexplained_aborts = Cell::new(0);
-            let is_by_topic = Cell::new(false);
             let call = TransactionCall {
-                shared,
-                partition,
-                events,
+                shared: &shared,
+                partition: &partition,
+                events: &events,
                 until,
-                is_cancelled,
-                unexplained_aborts,
-                is_by_topic,
+                is_cancelled: &is_cancelled,
+                unexplained_aborts: Cell::new(0),
+                is_by_topic: Cell::new(false),
             };
             let states = call.run(&mut lock(&slot));
             states.into_iter().map(to_outcome).collect()
@@ -153,9 +144,8 @@ impl Transactions {
                 used.elapsed() < IDLE_TIMEOUT || Arc::strong_count(slot) > 1
             });
         }
-        let (slot, used) = producers
-            .entry(partition.clone())
-            .or_insert_with(|| (Arc::default(), StdInstant::now()));
+        let entry = producers.entry(partition.clone());
+        let (slot, used) = entry.or_insert_with(|| (Arc::default(), StdInstant::now()));
         *used = StdInstant::now();
         Arc::clone(slot)
     }
@@ -275,11 +265,8 @@ impl TransactionCall<'_> {
         for tries_left in (0..=MAX_PURGE_RETRIES).rev() {
             begin(producer)?;
             let sent = producer.send(self.build_note_record(&marker.to_note()));
-            let Err(code) =
-                sent.and_then(|answer| wait_for_result(shared.timeout + REPORT_GRACE, answer))
-            else {
-                break;
-            };
+            let limit = shared.timeout + REPORT_GRACE;
+            let Err(code) = sent.and_then(|report| wait_for_result(limit, report)) else { break };
             if !is_purged(code) || tries_left == 0 || self.is_over() {
                 return Err(self.note_error(code, producer));
             }
@@ -361,31 +348,24 @@ impl TransactionCall<'_> {
     ) -> Result<TransactionEnd> {
         begin(producer)?;
         let mut waiting = FuturesUnordered::new();
-        for index in round {
-            match self.send(producer, *index) {
-                Ok(answer) => waiting.push(await_result(Some(*index), answer)),
-                Err(code) => {
-                    return self.roll_back(
-                        producer,
-                        round,
-                        ((Some(*index), code), waiting),
-                        states,
-                    );
+        // The first record that fails: one that the client refuses, or else by its delivery report.
+        let failure = 'send: {
+            for &index in round {
+                match self.send(producer, index) {
+                    Ok(report) => waiting.push(await_result(Some(index), report)),
+                    Err(code) => break 'send Some((Some(index), code)),
                 }
             }
-        }
-        let note = encode_note(round.iter().map(|index| self.events[*index].id));
-        match producer.send(self.build_note_record(&note)) {
-            Ok(answer) => waiting.push(await_result(None, answer)),
-            Err(code) => return self.roll_back(producer, round, ((None, code), waiting), states),
-        }
-        let limit = self.shared.timeout + REPORT_GRACE;
-        match wait_for(limit, next_failure(&mut waiting)) {
-            Some(None) => {}
-            Some(Some(failure)) => {
-                return self.roll_back(producer, round, (failure, waiting), states);
+            let note = encode_note(round.iter().map(|index| self.events[*index].id));
+            match producer.send(self.build_note_record(&note)) {
+                Ok(report) => waiting.push(await_result(None, report)),
+                Err(code) => break 'send Some((None, code)),
             }
-            None => return Err(Error::transient("the brokers did not answer in time")),
+            wait_for(self.shared.timeout + REPORT_GRACE, next_failure(&mut waiting))
+                .ok_or_else(|| Error::transient("the brokers did not answer in time"))?
+        };
+        if let Some(failure) = failure {
+            return self.roll_back(producer, round, (failure, waiting), states);
         }
         commit(producer, self.shared.timeout)?;
         self.unexplained_aborts.set(0);
@@ -409,9 +389,7 @@ impl TransactionCall<'_> {
                 time_ms: event.time_ms,
             };
             match producer.send(outgoing) {
-                Err(Code::QueueFull) if !self.is_over() => {
-                    std::thread::sleep(QUEUE_POLL);
-                }
+                Err(Code::QueueFull) if !self.is_over() => std::thread::sleep(QUEUE_POLL),
                 sent => return sent,
             }
         }
@@ -423,7 +401,7 @@ impl TransactionCall<'_> {
         &self,
         producer: &Producer,
         round: &[usize],
-        (first, mut waiting): (RecordFailure, PendingResults<impl Future<Output = RecordResult>>),
+        (first, mut waiting): (RecordFailure, FuturesUnordered<impl Future<Output = RecordResult>>),
         states: &mut [EventState],
     ) -> Result<TransactionEnd> {
         if abort(producer, first.1, self.shared.timeout)? == TransactionEnd::Denied {
@@ -452,8 +430,8 @@ impl TransactionCall<'_> {
                 EventState::Done(Outcome::Failed(self.refusal_error(producer, index, code)))
             };
         }
-        // The client may renew its producer id in an abort. If the transactional id has expired,
-        // the brokers allow that even to a producer that another one had fenced.
+        // Catch up again, because the client may get a new producer id in an abort. If the
+        // transactional id has expired, the brokers give one even to a producer that was fenced.
         self.check_time()?;
         self.catch_up(producer).map(|()| TransactionEnd::Clean)
     }
@@ -479,17 +457,13 @@ impl TransactionCall<'_> {
         round: &[usize],
         states: &mut [EventState],
     ) {
-        let times = self.unexplained_aborts.get();
-        self.unexplained_aborts.set(times + 1);
-        if times < MAX_PURGE_RETRIES {
+        if self.unexplained_aborts.replace(self.unexplained_aborts.get() + 1) < MAX_PURGE_RETRIES {
             return;
         }
         if let [index] = round {
             let error = Error::throttled("the transaction with this event failed");
-            let why = producer
-                .health()
-                .1
-                .unwrap_or_else(|| "the Kafka client reported no cause".to_owned());
+            let (_, why) = producer.health();
+            let why = why.unwrap_or_else(|| "the Kafka client reported no cause".to_owned());
             states[*index] = EventState::Done(Outcome::Failed(error.with_source(why)));
             return;
         }
@@ -497,16 +471,14 @@ impl TransactionCall<'_> {
     }
 
     fn refusal_error(&self, producer: &Producer, index: usize, code: Code) -> Error {
-        let shared = self.shared;
+        let login = &self.shared.login;
         let event = &self.events[index];
         let topic = event.topic.as_deref().unwrap_or_default();
         if !is_size(code) {
             return delivery_error(code, topic, producer.health());
         }
-        let timeout = shared.login.connect_timeout();
-        let limit =
-            wait_for(timeout + REPORT_GRACE, inspect::fetch_size_limit(&shared.login, topic))
-                .flatten();
+        let timeout = login.connect_timeout() + REPORT_GRACE;
+        let limit = wait_for(timeout, inspect::fetch_size_limit(login, topic)).flatten();
         add_evidence(too_large_error(topic, event.bytes, limit.as_deref()), code)
     }
 
