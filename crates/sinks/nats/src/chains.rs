@@ -20,7 +20,7 @@ use crate::guard::{Guard, MIN_RUN_EVENTS, Pipelining};
 use crate::permits::Permits;
 use crate::session::PendingRequest;
 use crate::singles::finish_by;
-use crate::sink::{Nats, to_outcome};
+use crate::sink::{Nats, no_permit_error, to_outcome};
 
 /// The fewest events of a key that are sent in runs. Fewer save too few round trips to pay for the
 /// guard's headers.
@@ -60,8 +60,15 @@ impl Call<'_> {
         send_in_turn(indexes, self.until, |index, first| self.send_alone(index, first)).await
     }
 
+    /// Sends one event once a permit is free. `first` says that it is its key's first in the call.
     async fn send_alone(&self, index: usize, first: bool) -> Outcome {
-        self.sink.send(self.connection, self.permits, &self.records[index], self.until, first).await
+        let record = &self.records[index];
+        // The deadline ends this wait too: the relay abandons a call that takes too long.
+        match timeout_at(self.until, self.permits.acquire()).await {
+            Ok(_permit) => to_outcome(self.sink.publish_one(self.connection, record).await),
+            Err(_) if first => Outcome::Failed(no_permit_error()),
+            Err(_) => Outcome::HeldBack,
+        }
     }
 
     async fn send_in_runs(&self, pipelining: &Pipelining, indexes: Vec<usize>) -> Vec<Settled> {
@@ -127,9 +134,8 @@ impl Call<'_> {
         let error = match (answer.unwrap_or(Err(RequestError::TimedOut)), run.guard) {
             (Ok(pending), Guard::PreviousId) => return self.receive_each(run, pending).await,
             (Ok(mut pending), Guard::AtomicBatch) => {
-                match timeout_at(self.ack_deadline(), self.connection.receive_commit(&mut pending))
-                    .await
-                {
+                let commit = self.connection.receive_commit(&mut pending);
+                match timeout_at(self.ack_deadline(), commit).await {
                     Ok(Ok(())) => {
                         self.connection.liveness().record_answer();
                         return run.events.iter().map(|_| Outcome::Confirmed).collect();
@@ -152,7 +158,8 @@ impl Call<'_> {
             let answer = finish_by(deadline, self.connection.receive_ack(&mut pending)).await;
             let goes_again = match &answer {
                 Ok(answer) => matches!(answer, Err(RequestError::Refused(_))),
-                // The stream is slow, and the call has run out of time.
+                // The stream is slow and the call has run out of time, so the event goes again
+                // later.
                 Err(_) => deadline == self.until + self.sink.timeout,
             };
             if goes_again && !outcomes.is_empty() {

@@ -3,8 +3,6 @@
 //! The header `Nats-Expected-Stream` does that, but it is stored with the message. A stream that
 //! gets a copy by `republish`, and a mirror before NATS 2.11.5, then refuse the copy.
 //!
-//! The header `Nats-Expected-Stream` does that, but it is stored. A stream that gets a copy by
-//! `republish`, and a mirror before NATS 2.11.5, then refuse the copy.
 //! Invariant: an event has that header unless the named stream is known to take its subject, and no
 //! acknowledgement of another stream confirms an event.
 

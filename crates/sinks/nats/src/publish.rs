@@ -56,19 +56,10 @@ impl Sink for Nats {
         let until = Instant::now() + batch.sending_time();
         let (singles, chains) = split_singles(records);
         let permits = &Permits::new(&self.shared_permits);
-        let call = &Call {
-            sink: self,
-            connection: &connection,
-            permits,
-            records,
-            keys: chains.len(),
-            until,
-        };
+        let keys = chains.len();
+        let call = &Call { sink: self, connection: &connection, permits, records, keys, until };
         let chains = chains.into_iter().map(|indexes| call.send_chain(indexes));
-        let (mut settled, chains) = tokio::join!(
-            self.publish_singles(&connection, permits, records, singles, until),
-            join_all(chains)
-        );
+        let (mut settled, chains) = tokio::join!(call.send_singles(singles), join_all(chains));
         settled.extend(chains.into_iter().flatten());
         sort_outcomes(settled)
     }
@@ -89,8 +80,8 @@ impl Sink for Nats {
         let result = timeout(self.timeout, self.check_stream(&connection)).await;
         match result.unwrap_or_else(|_| Err(no_jetstream_error(connection.domain.as_deref()))) {
             Err(_) if !connection.is_up() => {
-                Err(connection
-                    .add_server_error(Error::transient("the connection to NATS was lost")))
+                let lost = Error::transient("the connection to NATS was lost");
+                Err(connection.add_server_error(lost))
             }
             result => result,
         }

@@ -33,8 +33,7 @@ impl Replicas {
     ) -> Result<Vec<String>, String> {
         let replicas = cluster.replicas.iter().map(|replica| &replica.name);
         let names = Vec::from_iter(replicas.chain([&cluster.leader]));
-        self.connections
-            .retain(|connection| connection.is_up() && names.contains(&&connection.server_name));
+        self.connections.retain(|one| one.is_up() && names.contains(&&one.server_name));
         if self.connections.len() < names.len()
             && self.connect_from.is_none_or(|at| at <= Instant::now())
         {
@@ -55,9 +54,7 @@ impl Replicas {
             self.connect_from = has_failed.then(|| Instant::now() + ASK_AGAIN_AFTER);
         }
         let find_version = |name: &String| {
-            self.find(name)
-                .map(|connection| connection.server_version.clone())
-                .ok_or_else(|| name.clone())
+            self.find(name).map(|one| one.server_version.clone()).ok_or_else(|| name.clone())
         };
         names.into_iter().map(find_version).collect()
     }

@@ -7,16 +7,15 @@ use std::collections::VecDeque;
 use std::pin::pin;
 
 use futures_util::FutureExt;
-use postrider_core::{Outcome, Record, Result};
+use postrider_core::{Outcome, Result};
 use postrider_transport::outcomes::Settled;
 use tokio::sync::SemaphorePermit;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::connect::Connection;
-use crate::permits::Permits;
+use crate::chains::Call;
 use crate::session::PendingRequest;
-use crate::sink::{AckResult, Nats, no_permit_error, to_outcome};
+use crate::sink::{AckResult, no_permit_error, to_outcome};
 
 /// An event that was sent and awaits its acknowledgement.
 struct InFlightEvent<'a> {
@@ -27,22 +26,15 @@ struct InFlightEvent<'a> {
     _permit: SemaphorePermit<'a>,
 }
 
-impl Nats {
+impl Call<'_> {
     /// Sends events that are the only event of their key in the call. Nothing waits behind them, so
     /// they are pipelined and their answers are awaited in order.
-    pub(crate) async fn publish_singles(
-        &self,
-        connection: &Connection,
-        permits: &Permits<'_>,
-        records: &[Record],
-        indexes: Vec<usize>,
-        until: Instant,
-    ) -> Vec<Settled> {
+    pub(crate) async fn send_singles(&self, indexes: Vec<usize>) -> Vec<Settled> {
+        let Self { connection, permits, until, .. } = *self;
         let mut settled = Vec::with_capacity(indexes.len());
         let mut sent: VecDeque<InFlightEvent<'_>> = VecDeque::with_capacity(indexes.len());
         let mut headers = String::new();
         for index in indexes {
-            let Some(record) = records.get(index) else { continue };
             let permit = loop {
                 if let Some(permit) = permits.try_acquire() {
                     break Some(permit);
@@ -59,15 +51,13 @@ impl Nats {
                     permit = permits.acquire() => break permit,
                     answer = answer => {
                         if let Some(first) = sent.pop_front() {
-                            settled.push(self.settle_single(connection, first, answer).await);
+                            settled.push(self.settle_single(first, answer).await);
                         }
                     }
                 }
             };
             let result = match permit {
-                Some(permit) => {
-                    self.send_single(connection, (index, record), permit, &mut headers, until).await
-                }
+                Some(permit) => self.send_single(index, permit, &mut headers).await,
                 None => Err(no_permit_error()),
             };
             match result {
@@ -77,42 +67,36 @@ impl Nats {
         }
         for mut one in sent {
             let answer = finish_by(one.deadline, connection.receive_ack(&mut one.answer)).await;
-            settled.push(self.settle_single(connection, one, answer).await);
+            settled.push(self.settle_single(one, answer).await);
         }
         settled
     }
 
     /// Hands one event to the connection.
-    async fn send_single<'a>(
-        &self,
-        connection: &'a Connection,
-        (index, record): (usize, &Record),
-        permit: SemaphorePermit<'a>,
+    async fn send_single<'s>(
+        &'s self,
+        index: usize,
+        permit: SemaphorePermit<'s>,
         headers: &mut String,
-        until: Instant,
-    ) -> Result<InFlightEvent<'a>> {
-        let (subject, publish) = self.build_message(connection, record, headers)?;
-        let deadline = Instant::now() + self.timeout;
-        let Ok(queued) =
-            finish_by(deadline.min(until), connection.publish(&subject, publish)).await
-        else {
-            connection.liveness().retire_if_silent_for(self.timeout);
-            return Err(no_permit_error());
-        };
-        match queued {
-            Ok(answer) => Ok(InFlightEvent { index, subject, deadline, answer, _permit: permit }),
-            Err(error) => Err(self.explain_failure(connection, error, &subject).await),
+    ) -> Result<InFlightEvent<'s>> {
+        let Self { sink, connection, records, until, .. } = *self;
+        let (subject, message) = sink.build_message(connection, &records[index], headers)?;
+        let deadline = Instant::now() + sink.timeout;
+        match finish_by(deadline.min(until), connection.publish(&subject, message)).await {
+            Ok(Ok(answer)) => {
+                Ok(InFlightEvent { index, subject, deadline, answer, _permit: permit })
+            }
+            Ok(Err(error)) => Err(sink.explain_failure(connection, error, &subject).await),
+            Err(_) => {
+                connection.liveness().retire_if_silent_for(sink.timeout);
+                Err(no_permit_error())
+            }
         }
     }
 
     /// Converts the answer for one event into its outcome.
-    async fn settle_single(
-        &self,
-        connection: &Connection,
-        sent: InFlightEvent<'_>,
-        answer: AckResult,
-    ) -> Settled {
-        let result = self.interpret_ack(connection, answer, &sent.subject).await;
+    async fn settle_single(&self, sent: InFlightEvent<'_>, answer: AckResult) -> Settled {
+        let result = self.sink.interpret_ack(self.connection, answer, &sent.subject).await;
         (sent.index, to_outcome(result))
     }
 }

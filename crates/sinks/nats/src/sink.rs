@@ -13,7 +13,7 @@ use postrider_encoding::{Encoder, Escape, Template};
 use postrider_transport::{Reloading, SharedConnection};
 use tokio::sync::Semaphore;
 use tokio::time::error::Elapsed;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
 use crate::announced::AnnouncedServers;
 use crate::codes;
@@ -28,7 +28,7 @@ use crate::guard::Pipelining;
 use crate::inspect;
 use crate::login::Login;
 use crate::named_stream::NamedStream;
-use crate::permits::{Permits, SHARED_PERMITS};
+use crate::permits::SHARED_PERMITS;
 
 /// The longest subject, in bytes. The whole `HPUB` line must fit the server's `max_control_line`,
 /// which is 4,096 by default.
@@ -53,7 +53,7 @@ pub struct Nats {
     unroutable: Unroutable,
     pub(crate) timeout: Duration,
     pub(crate) connection: Arc<SharedConnection<Connection>>,
-    /// The fleet's member whose events these are.
+    /// The name of the fleet member that this sink publishes for, if it is part of a fleet.
     pub(crate) member: Option<String>,
     pub(crate) shared_permits: Semaphore,
     /// The stream's duplicate window in milliseconds, once it is known; 0 before.
@@ -103,23 +103,6 @@ impl Nats {
         Connection::open(&self.login.get(), &self.announced).await
     }
 
-    /// Sends one event once a permit is free. `first` says that it is its key's first in the call.
-    pub(crate) async fn send(
-        &self,
-        connection: &Connection,
-        permits: &Permits<'_>,
-        record: &Record,
-        until: Instant,
-        first: bool,
-    ) -> Outcome {
-        // The deadline ends this wait too: the relay abandons a call that takes too long.
-        match timeout_at(until, permits.acquire()).await {
-            Ok(_permit) => to_outcome(self.publish_one(connection, record).await),
-            Err(_) if first => Outcome::Failed(no_permit_error()),
-            Err(_) => Outcome::HeldBack,
-        }
-    }
-
     /// Builds the subject and the message of an event, and checks that it can be sent. Overwrites
     /// `headers`.
     pub(crate) fn build_message<'h>(
@@ -158,7 +141,11 @@ impl Nats {
     }
 
     /// Sends one event and waits for its acknowledgement; `true` if the stream had it already.
-    async fn publish_one(&self, connection: &Connection, record: &Record) -> Result<bool> {
+    pub(crate) async fn publish_one(
+        &self,
+        connection: &Connection,
+        record: &Record,
+    ) -> Result<bool> {
         let mut headers = String::new();
         let (subject, publish) = self.build_message(connection, record, &mut headers)?;
         let ack = async {
@@ -268,9 +255,8 @@ impl Nats {
         let found = inspect::fetch_stream_info(connection, named, self.subject.constant()).await?;
         let Some(info) = found else {
             let parks = self.unroutable == Unroutable::Park;
-            return Ok(Vec::from_iter(
-                parks.then(|| inspect::warn_of_domain(connection)).flatten(),
-            ));
+            let warning = if parks { inspect::warn_of_domain(connection) } else { None };
+            return Ok(Vec::from_iter(warning));
         };
         let window = info.config.duplicate_window_ns / 1_000_000;
         self.duplicate_window_ms.store(window, Ordering::Relaxed);
