@@ -79,13 +79,8 @@ impl AppendScript {
     pub(crate) fn call(&self, keyspace: Keyspace) -> ScriptCall<'_> {
         let mut invocation = self.script.prepare_invoke();
         invocation.arg(self.seen_for_ms).arg(u8::from(self.creates_streams));
-        ScriptCall {
-            invocation,
-            keyspace,
-            has_seen_keys: self.seen_for_ms > 0,
-            bytes: 0,
-            member: None,
-        }
+        let has_seen_keys = self.seen_for_ms > 0;
+        ScriptCall { invocation, keyspace, has_seen_keys, bytes: 0, member: None }
     }
 }
 

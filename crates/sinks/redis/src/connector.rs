@@ -57,11 +57,11 @@ impl Connector {
         let deadline = Instant::now() + login.connect_timeout();
         let open = |settings| {
             let login = &login;
-            let connection = async move {
+            let opening = async move {
                 let connection = Connection::connect(login, address, &settings).await?;
                 connection.prepare(append, self.find_replicas(address)).await
             };
-            async move { timeout_at(deadline, connection).await.map_err(|_| connect_timeout_error())? }
+            async move { timeout_at(deadline, opening).await.map_err(|_| connect_timeout_error())? }
         };
         let settings = login.settings().clone();
         let Some(credential) = &self.credential else { return open(settings).await };
@@ -73,12 +73,8 @@ impl Connector {
         let user = settings.username().or(identity.as_deref()).unwrap_or("default").to_owned();
         match open(settings.set_username(&user).set_password(token.secret().expose())).await {
             Ok(mut connection) => {
-                connection.attach(renew_login(
-                    connection.handle(),
-                    credential.clone(),
-                    user,
-                    token,
-                ));
+                let renewal = renew_login(connection.handle(), credential.clone(), user, token);
+                connection.attach(renewal);
                 Ok(connection)
             }
             Err(error) if error.code_id() == Some(codes::NET_LOGIN.id) => {
@@ -95,9 +91,8 @@ impl Connector {
     pub(crate) async fn open_sentinel(&self, address: &NodeAddress) -> Result<Connection> {
         let login = self.login.get();
         let settings = login.sentinel_settings();
-        let connection =
-            timeout(login.connect_timeout(), Connection::connect(&login, address, &settings));
-        connection.await.map_err(|_| connect_timeout_error())?
+        let opening = Connection::connect(&login, address, &settings);
+        timeout(login.connect_timeout(), opening).await.map_err(|_| connect_timeout_error())?
     }
 }
 

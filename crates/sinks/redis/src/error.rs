@@ -144,20 +144,19 @@ fn split_code(text: &str) -> (&str, &str) {
 
 /// Returns the error for a call with events. `stream` is set if the call had only one stream.
 pub(crate) fn call_error(error: &RedisError, stream: Option<&str>) -> Error {
-    match error.code() {
-        Some(code) => {
-            from_server("append to a stream", code, error.detail().unwrap_or_default(), stream)
-        }
-        None => redis_error("append to a stream", error),
-    }
+    command_error("append to a stream", error, stream)
 }
 
 /// Returns the error for a command; `what` names the action.
 pub(crate) fn redis_error(what: &'static str, error: &RedisError) -> Error {
-    if let Some(code) = error.code() {
-        return from_server(what, code, error.detail().unwrap_or_default(), None);
+    command_error(what, error, None)
+}
+
+fn command_error(what: &'static str, error: &RedisError, stream: Option<&str>) -> Error {
+    match error.code() {
+        Some(code) => from_server(what, code, error.detail().unwrap_or_default(), stream),
+        None => Error::transient(what).with_source(describe_error(error)),
     }
-    Error::transient(what).with_source(describe_error(error))
 }
 
 /// Returns the error for a connection that could not be made.

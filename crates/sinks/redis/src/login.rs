@@ -135,9 +135,8 @@ fn parse_seeds(config: &RedisConfig, server: &ConnectionInfo) -> Result<Vec<Node
         let other = parse_url("servers", url, config)?;
         let own = other.redis_settings();
         if has_tls(&other) != has_tls(server) {
-            return Err(
-                Error::permanent("servers: use the same scheme as in `url`").with_key("servers")
-            );
+            let text = "servers: use the same scheme as in `url`";
+            return Err(Error::permanent(text).with_key("servers"));
         }
         if own.username().is_some() || own.password().is_some() || own.db() != 0 {
             return Err(Error::permanent("servers: an address has a login or a database")

@@ -51,7 +51,7 @@ const IN_FLIGHT: usize = 4;
 pub struct Redis {
     config: RedisConfig,
     pub(crate) nodes: Arc<Nodes>,
-    /// The fleet's member whose events these are.
+    /// The name of the fleet member that this sink publishes for, if it is part of a fleet.
     pub(crate) member: Option<String>,
     stream: Template,
     encoder: Encoder,
@@ -171,7 +171,7 @@ impl Redis {
         until: Instant,
     ) -> Vec<Vec<Outcome>> {
         if chains.len() > 1
-            && let Some(permit) = self.acquire_permit(until).await
+            && let Some(_permit) = self.acquire_permit(until).await
         {
             let (call, streams, invalid) = self.call(&connection, &chains);
             if invalid.is_none() && connection.is_up() {
@@ -185,12 +185,9 @@ impl Redis {
                     Err(StepResult::Refused(_)) => {}
                 }
             }
-            drop(permit);
         }
-        join_all(
-            chains.into_iter().map(|chain| self.send_chain(Arc::clone(&connection), chain, until)),
-        )
-        .await
+        let send = |chain| self.send_chain(Arc::clone(&connection), chain, until);
+        join_all(chains.into_iter().map(send)).await
     }
 
     /// Acquires an in-flight permit, or returns `None` if none is free in time.
@@ -199,8 +196,7 @@ impl Redis {
         if let Ok(permit) = self.permits.try_acquire() {
             return Some(permit);
         }
-        let permit = timeout_at(until, self.permits.acquire()).await.ok()?;
-        Some(permit.expect("the semaphore is never closed"))
+        timeout_at(until, self.permits.acquire()).await.ok()?.ok()
     }
 
     /// Sends some of a key's events in one call of the script.
@@ -265,10 +261,8 @@ impl Redis {
         let (connection, answer) = reply.await.map_err(StepResult::failed)?;
         let answers = answer.map_err(|error| {
             if is_too_large(&error) {
-                return StepResult::Refused(
-                    Error::permanent("the event is larger than the server's proto-max-bulk-len")
-                        .with_code(codes::REDIS_SIZE),
-                );
+                let text = "the event is larger than the server's proto-max-bulk-len";
+                return StepResult::Refused(Error::permanent(text).with_code(codes::REDIS_SIZE));
             }
             let failure = call_error(&error, (streams.len() == 1).then_some(first));
             if is_forbidden(&error) {

@@ -73,11 +73,9 @@ impl Sentinels {
     /// Retires the connection when any Sentinel names another primary. A replaced primary takes
     /// writes for several more seconds, and then discards them.
     async fn watch(self: Arc<Self>, own: Primary, liveness: Arc<Liveness>) {
-        let mut watches = Vec::new();
-        for address in &self.connector.seeds {
-            watches.push(self.watch_at(address, &own, &liveness));
-        }
-        join_all(watches).await;
+        let seeds = self.connector.seeds.iter();
+        join_all(Vec::from_iter(seeds.map(|address| self.watch_at(address, &own, &liveness))))
+            .await;
     }
 
     async fn watch_at(&self, address: &NodeAddress, own: &Primary, liveness: &Liveness) {
@@ -96,10 +94,8 @@ impl Sentinels {
     }
 
     async fn find_primary(&self) -> Result<Primary> {
-        let mut asking = FuturesUnordered::new();
-        for address in &self.connector.seeds {
-            asking.push(self.ask_at(address));
-        }
+        let seeds = self.connector.seeds.iter();
+        let mut asking = FuturesUnordered::from_iter(seeds.map(|address| self.ask_at(address)));
         let mut named: Vec<Primary> = Vec::new();
         let mut errors: Vec<Error> = Vec::new();
         loop {
