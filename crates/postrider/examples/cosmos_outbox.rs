@@ -1,6 +1,6 @@
 //! Hello outbox on Azure Cosmos DB: an order and its event, saved together and delivered as JSON.
 //!
-//! What lives here: the shortest whole program; `DATABASE_URL` is its connection string.
+//! `DATABASE_URL` is the connection string.
 //! Invariant: it differs from `hello_outbox` only in how it opens the store and the transaction.
 
 use std::io::stdout;

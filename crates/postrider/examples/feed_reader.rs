@@ -1,6 +1,5 @@
 //! A reader of the feed over HTTP whose work takes effect once: `feed_reader URL`.
 //!
-//! What lives here: cursors in the reader's own database. What does not: the server.
 //! Invariant: a page's rows, its notes in the inbox and its cursor share one transaction.
 
 use std::collections::BTreeMap;

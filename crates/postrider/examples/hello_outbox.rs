@@ -1,7 +1,5 @@
 //! Hello outbox: a business row and its event in one transaction, delivered as a line of JSON.
 //!
-//! What lives here: the first program of the README, word for word. What does not: error handling
-//! beyond `?`.
 //! Invariant: everything below this head is the README's first block of Rust.
 
 use std::io::stdout;

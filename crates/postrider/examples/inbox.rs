@@ -1,6 +1,5 @@
 //! An inbox: a message that is delivered twice takes effect once.
 //!
-//! What lives here: the consumer's side. What does not: receiving; the two deliveries are calls.
 //! Invariant: the handler's row, its own event and the note "seen" share one transaction.
 
 use postrider::sqlite::rusqlite;

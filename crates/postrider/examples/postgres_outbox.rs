@@ -1,8 +1,6 @@
 //! Hello outbox on PostgreSQL: a business row and its event in one transaction, delivered as a line
 //! of JSON.
 //!
-//! What lives here: the shortest whole program. What does not: a connection pool of the
-//! application's own, to whose transactions `Outbox::append` appends alike.
 //! Invariant: the guide's first program is this one.
 
 use std::io::stdout;

@@ -1,6 +1,5 @@
 //! A relay inside the application, with two sinks, its status, and a stop that drains.
 //!
-//! What lives here: the full form of what `embedded` shortens. What does not: a broker.
 //! Invariant: each sink has a checkpoint of its own, so both get every event.
 
 use std::sync::Arc;

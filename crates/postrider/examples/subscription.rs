@@ -1,6 +1,5 @@
 //! A subscription: events passed to a closure, without a broker.
 //!
-//! What lives here: a reader with a checkpoint of its own. What does not: sinks.
 //! Invariant: a batch that the closure rejected is delivered again.
 
 use std::sync::Arc;

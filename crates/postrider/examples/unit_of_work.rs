@@ -1,6 +1,5 @@
 //! A unit of work: entities raise events, one commit saves both, a stale version is refused.
 //!
-//! What lives here: the write side over documents. What does not: delivery.
 //! Invariant: an entity's fields are private; only its methods change them and raise events.
 
 use std::sync::Arc;

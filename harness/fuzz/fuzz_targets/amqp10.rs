@@ -1,6 +1,5 @@
 //! Random bytes where Service Bus's AMQP 1.0 frames should be.
 //!
-//! What lives here: the calls. What does not: the decoder, which is the sink's own file.
 //! Invariant: no panic, and the same verdict however the bytes are split.
 
 #![no_main]

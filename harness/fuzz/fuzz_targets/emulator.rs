@@ -1,7 +1,5 @@
 //! Random bytes where a client of the Service Bus emulator should speak.
 //!
-//! What lives here: the call. What does not: what is looked for, which
-//! `crates/demo/servicebus-emulator/src/fuzzing.rs` says.
 //! Invariant: no bytes make a connection panic, loop, or write what is no frame.
 
 #![no_main]

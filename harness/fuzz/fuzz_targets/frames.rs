@@ -1,7 +1,5 @@
 //! Random bytes where a server's messages should be.
 //!
-//! What lives here: the call. What does not: what is looked for, which
-//! `crates/postgres/replication/src/fuzzing.rs` says.
 //! Invariant: no bytes make the wire's own decoder panic or take memory beyond theirs.
 
 #![no_main]

@@ -1,7 +1,5 @@
 //! Random messages of `pgoutput`.
 //!
-//! What lives here: the call. What does not: what is looked for, which
-//! `crates/postgres/replication/src/fuzzing.rs` says.
 //! Invariant: no bytes make the decoder panic or take memory beyond theirs.
 
 #![no_main]

@@ -1,6 +1,5 @@
 //! Random bytes for the filter of PostgreSQL's SQL connections.
 //!
-//! What lives here: scanning the same bytes whole and in pieces. What does not: the driver.
 //! Invariant: no bytes make the scanner panic, and its verdict does not depend on the pieces.
 
 #![no_main]

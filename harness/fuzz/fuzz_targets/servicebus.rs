@@ -1,8 +1,5 @@
 //! Anything at all where Azure Service Bus should answer the sink.
 //!
-//! What lives here: a service on a socket that is right up to some frame and wrong from there on,
-//! in one of four ways; here, since only this workspace may see both the sink and the emulator.
-//! What does not: the right answers, which the emulator gives.
 //! Invariant: whatever the service says, the sink gives one outcome for each event, in time, and
 //! never panics.
 

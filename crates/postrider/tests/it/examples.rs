@@ -1,7 +1,5 @@
 //! Every example is run and its output read.
 //!
-//! What lives here: the examples that end by themselves. What does not: `hello_outbox`, which runs
-//! until it is stopped (`hello.rs`).
 //! Invariant: each run has a folder of its own, which is also its working directory.
 
 use std::path::PathBuf;

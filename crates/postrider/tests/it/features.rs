@@ -1,6 +1,5 @@
 //! The crate's features and their documentation.
 //!
-//! What lives here: a comparison of the manifest with the table in `lib.rs`.
 //! Invariant: every feature has a row that says whether it is on by default.
 
 #[test]

@@ -1,6 +1,5 @@
 //! The example `feed_reader`, killed again and again.
 //!
-//! What lives here: the proof that its work takes effect once. What does not: the client's tests.
 //! Invariant: the events that a round waits for are the last of their keys, so all others are done.
 
 use std::ops::Range;

@@ -1,6 +1,5 @@
 //! Hello outbox: short enough, the same in the README, and true.
 //!
-//! What lives here: checks of the text, and a run as a user would do it. What does not: the text.
 //! Invariant: what the README shows is what is compiled and run here.
 
 use std::io::{BufRead, BufReader};
