@@ -7,6 +7,8 @@
 
 #[path = "../../../crates/sinks/rabbitmq/src/stream/chunk.rs"]
 mod chunk;
+#[path = "../../../crates/sinks/rabbitmq/src/codes.rs"]
+mod codes;
 #[path = "../../../crates/sinks/rabbitmq/src/stream/error.rs"]
 mod error;
 #[path = "../../../crates/sinks/rabbitmq/src/stream/flood.rs"]
