@@ -17,11 +17,12 @@ pub(crate) enum Client {
     Sns(sns::Client),
 }
 
-/// The result of each entry of a batch, by entry id. An entry's id is the index of its record in
-/// the `publish` call.
+/// The result of each message of a batch, by its batch entry id. That id is the index of its record
+/// in the `publish` call.
 pub(crate) type Results = HashMap<String, Result<(), Failure>>;
 
-/// Builds a batch's entries. The two SDKs have the same builders, but share no trait.
+/// Builds the SDK's request entries for a batch of messages. The two SDKs have the same builders,
+/// but share no trait.
 macro_rules! build_entries {
     ($entries:expr, $sdk:ident, $entry:ident, $body:ident) => {
         Some(Vec::from_iter($entries.iter().map(|(index, entry)| {
@@ -50,7 +51,7 @@ impl Client {
         }
     }
 
-    /// Sends one batch. An entry that the answer lists as both successful and failed has failed.
+    /// Sends one batch. A message that the answer lists as both successful and failed has failed.
     pub(crate) async fn send(
         &self,
         to: &str,

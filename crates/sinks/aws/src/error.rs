@@ -22,7 +22,7 @@ const MAX_CODE_BYTES: usize = 64;
 /// the request's headers, so its text is cut off at this name.
 const TOKEN_HEADER: &str = "x-amz-security-token";
 
-/// Why a request or an entry failed.
+/// Why a request, or one message of a batch, failed.
 pub(crate) enum Failure {
     /// No response came, or the response lacks the result.
     Unanswered(Error),
@@ -89,7 +89,7 @@ fn classify(status: u16, code: &str, description: &str) -> Cause {
 }
 
 impl Failure {
-    /// Returns the failure of one entry in a successful answer.
+    /// Returns the failure of one message of a batch, which AWS reports in a successful response.
     pub(crate) fn from_entry(code: String, message: Option<String>) -> Self {
         let description = format!("{code}: {}", message.unwrap_or_default());
         Self::from_answer(200, code, None, description)

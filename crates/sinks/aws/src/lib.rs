@@ -1,6 +1,6 @@
 //! Sends events to Amazon SQS and SNS, through AWS's SDK.
 //!
-//! Invariant: an event is confirmed only if the response lists its entry as successful.
+//! Invariant: an event is confirmed only if the response lists its message as successful.
 
 mod client;
 pub mod codes;

@@ -1,4 +1,4 @@
-//! Builds the SDK's client with its credentials: fixed keys, or AWS's credential chain.
+//! Builds the SDK's client with its credentials: a fixed access key, or AWS's credential chain.
 //!
 //! Invariant: the SDK neither retries requests nor caches credentials. With the SDK's cache, a
 //! changed profile file would never be read again.
@@ -23,8 +23,8 @@ use crate::target::Target;
 /// The parts of the sink that are rebuilt when a secret or a certificate changes.
 pub(crate) struct Login {
     pub client: Client,
-    /// AWS's credential chain, or `None` if the keys are fixed. Get its token before each request,
-    /// because the SDK only sees the last token that was fetched.
+    /// AWS's credential chain, or `None` if the settings have an access key. Call `token_within` on
+    /// it before each request, because the SDK only sees the credentials that were last fetched.
     pub chain: Option<Credential>,
 }
 

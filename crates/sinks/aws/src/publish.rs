@@ -1,7 +1,7 @@
 //! The sink, which groups events into batches by destination and size.
 //!
-//! Invariant: a `publish` call sends at most one event of a key, because each entry of a batch can
-//! fail separately.
+//! Invariant: a `publish` call sends at most one event of a key, because each message of a batch
+//! can fail separately, and a later event would then overtake it.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -28,7 +28,7 @@ use crate::error::{Cause, Failure};
 use crate::login::Login;
 use crate::target::Target;
 
-/// AWS's limit on the entries in one batch.
+/// AWS's limit on the messages in one batch.
 const MAX_BATCH_ENTRIES: usize = 10;
 /// The batch size that SNS and older queues accept. A larger message is sent alone.
 const MAX_BATCH_BYTES: usize = 256 << 10;
@@ -56,7 +56,7 @@ pub struct AwsSink {
     permits: Semaphore,
 }
 
-/// The entries of one request, each with its record's index.
+/// The messages of one request, each with its record's index.
 struct Batch {
     to: String,
     entries: Vec<(usize, Entry)>,
@@ -129,7 +129,8 @@ impl AwsSink {
         Ok(())
     }
 
-    /// Runs one request of `login`'s client, with a permit and valid credentials.
+    /// Runs one request of `login`'s client, within the `concurrency` limit and with valid
+    /// credentials.
     async fn run_request<T>(
         &self,
         login: &Login,
@@ -161,8 +162,8 @@ impl AwsSink {
         Ok(entries.iter().map(settle).collect())
     }
 
-    /// Sends a batch. For some faults of one entry, AWS refuses the whole request and does not name
-    /// the entry. Each entry is then sent alone, so that only the faulty entry fails.
+    /// Sends a batch. For some faults of one message, AWS refuses the whole request and does not
+    /// name the message. Each message is then sent alone, so that only the faulty one fails.
     async fn deliver(&self, Batch { to, entries, .. }: &Batch) -> Vec<Settled> {
         let fail = |entries: &[(usize, Entry)], failure| {
             let error = self.convert(failure, to);

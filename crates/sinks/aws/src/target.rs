@@ -12,8 +12,8 @@ use crate::config::{AwsConfig, SnsConfig, SqsConfig, setting_error};
 use crate::encode::is_name;
 
 const FIFO: &str = ".fifo";
-/// The name that the start check asks about if the real name depends on the event. No such queue or
-/// topic needs to exist.
+/// The name that `Sink::check` asks AWS about if the real name depends on the event. No such queue
+/// or topic needs to exist.
 const CHECKED_NAME: &str = "postrider-check";
 
 /// What differs between the two services, beside their protocols.
@@ -118,7 +118,7 @@ impl Target {
         self.format_address(&name).map_err(|error| error.with_code(codes::SINK_DESTINATION))
     }
 
-    /// Returns the URL or ARN that the start check asks for.
+    /// Returns the URL or ARN whose attributes `Sink::check` reads.
     pub(crate) fn format_checked_address(&self) -> Result<String> {
         self.format_address(self.name.constant().unwrap_or(CHECKED_NAME))
     }

@@ -30,7 +30,8 @@ const LOCK_WAIT: Duration = Duration::from_secs(2);
 const LOCK_POLL: Duration = Duration::from_millis(1);
 /// How many times to poll whether another writer finishes the last line.
 const TAIL_POLLS: u32 = 100;
-/// How often one append reopens the file after another process has renamed it, before it fails.
+/// How many times one append reopens the file after another process has renamed it, before it
+/// fails.
 const MAX_REOPENS: u32 = 16;
 /// The longest incomplete last line that is removed. A longer line is ended with a line break
 /// instead. The largest event needs 22 MiB.
@@ -292,8 +293,8 @@ fn lock_shared(file: &File) -> io::Result<()> {
         match file.try_lock_shared() {
             Ok(()) => return Ok(()),
             Err(TryLockError::WouldBlock) => thread::sleep(LOCK_POLL),
-            // The file system has no locks. Appends still stay apart, and the file is never
-            // truncated.
+            // The file system has no locks. `O_APPEND` still keeps the writers' appends from
+            // mixing, and the file is never truncated.
             Err(TryLockError::Error(_)) => return Ok(()),
         }
     }

@@ -27,7 +27,8 @@ pub(crate) fn folder(path: &Path) -> &Path {
 /// Returns an unused name for the file that is rotated at `now`. It sorts after all existing names,
 /// even if the clock was set back.
 pub(crate) fn next_rotated_name(path: &Path, now: Timestamp) -> io::Result<PathBuf> {
-    // Continue after the newest name. A gap that a deleted file left would sort too early.
+    // Continue after the newest name. The free name of a deleted file would sort before the
+    // existing files.
     let newest = list_surplus_files(path, 0)?.pop();
     let mut time =
         newest.as_deref().and_then(parse_name_time).map_or(now, |newest| newest.max(now));

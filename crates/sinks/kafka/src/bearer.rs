@@ -15,7 +15,8 @@ use tokio::task::JoinSet;
 /// a token again, which is the one way to hand it a new token.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(2);
 
-/// Keeps the sink's token current. Clients log in again even while no event is sent.
+/// Renews the sink's OAuth token in the background, because librdkafka's clients log in again even
+/// while no event is sent.
 pub(crate) struct TokenKeeper {
     credential: Credential,
     task: Mutex<JoinSet<()>>,

@@ -54,7 +54,8 @@ const IDLE_WAIT: Duration = Duration::from_secs(60);
 /// One `publish` call. An event is identified by its index in `records`.
 pub(crate) struct Call<'a> {
     pub(crate) sink: &'a Kafka,
-    /// The main producer at the start of the call, with which the topics were checked.
+    /// The sink's usual producer (`BatchMode::Full`) at the start of the call. The topics were
+    /// checked with it.
     pub(crate) producer: Arc<Producer>,
     pub(crate) records: &'a [Record],
     /// The topic of each record.
@@ -99,7 +100,7 @@ impl Call<'_> {
     }
 
     /// Decides the outcome of a failed event. If another record of its batch may have been the
-    /// cause, it sends the event again with the single-record producer.
+    /// cause, it sends the event again in a request of its own.
     async fn resolve(&self, event: FailedEvent) -> Result<()> {
         let FailedEvent { index, producer, code, partition } = event;
         let sink = self.sink;
@@ -155,17 +156,20 @@ impl Call<'_> {
     }
 }
 
-/// Completes with a run, and the index of the first event in this call that it may confirm.
+/// Waits for a `Run`: several events of one key that are in flight together. Also returns the index
+/// of the first event in this call that the run may confirm.
 type PendingRun<'a> = BoxFuture<'a, (usize, Run)>;
 
 /// The progress of a call's events. Events are named by their index in the call.
 struct CallState<'a> {
     call: &'a Call<'a>,
-    /// The main producer. It is replaced if it retires during the call.
+    /// The sink's usual producer (`BatchMode::Full`). It is replaced if it stops taking events
+    /// during the call.
     producer: Arc<Producer>,
     /// For each event, the next event of the same key.
     next_of_key: Vec<Option<usize>>,
-    /// For each event, how many of its key's next events have the same topic, and so can be a run.
+    /// For each event, how many of its key's next events have the same topic, and so can be in
+    /// flight together as a `Run`.
     run_lengths: Vec<usize>,
     /// The events that the main producer enqueues next: at most one of each key.
     ready: VecDeque<usize>,
@@ -186,7 +190,8 @@ struct CallState<'a> {
 }
 
 impl<'a> CallState<'a> {
-    /// Makes each key's first event ready, unless the key has an open run from an earlier call.
+    /// Makes each key's first event ready, unless an earlier call left a `Run` of that key's events
+    /// in flight. The key then waits for that run first.
     fn new(call: &'a Call<'a>) -> Self {
         let count = call.records.len();
         let mut next_of_key = vec![None; count];
@@ -305,7 +310,8 @@ impl<'a> CallState<'a> {
         }
     }
 
-    /// Returns the run that follows a confirmed event, if it is long enough and can be sent now.
+    /// Returns a future that sends the next events of a confirmed event's key together, as a `Run`.
+    /// Returns `None` if they are fewer than `MIN_RUN`, or cannot be sent that way now.
     fn plan_run(&self, confirmed: &DeliveryReport) -> Option<PendingRun<'a>> {
         let call = self.call;
         let length = self.run_lengths[confirmed.index];
@@ -325,8 +331,9 @@ impl<'a> CallState<'a> {
         std::iter::successors(first, |index| self.next_of_key[*index]).take(count).collect()
     }
 
-    /// Records a run's confirmations, starting at the event `first`. If the run has ended, the
-    /// key's next event becomes ready: an event that failed in a run is not yet to blame for that.
+    /// Records the confirmations of events that were sent together, starting at the event `first`.
+    /// If all have their reports, the first unconfirmed event is sent again by itself, because
+    /// another event may have caused its failure.
     fn settle_run(&mut self, first: usize, mut run: Run) {
         let records = self.call.records;
         let mut next = Some(first);
@@ -334,7 +341,8 @@ impl<'a> CallState<'a> {
             self.outcomes[index] = Outcome::Confirmed;
             next = self.next_of_key[index];
         }
-        // The key's next call gets the run if it is open, or has confirmations beyond this call.
+        // Keep the run for the key's next call if reports are still missing, or if it has confirmed
+        // events that this call does not contain.
         if run.is_open() || (next.is_none() && run.has_confirmation()) {
             if let Some(index) = next {
                 self.time_out(index, &run.guard);
@@ -343,8 +351,8 @@ impl<'a> CallState<'a> {
             return;
         }
         if run.find_failure().is_some_and(is_batch_wide) {
-            // Any of the run's unconfirmed events may be the cause, and would end the next gapless
-            // producer too. So these events start no run.
+            // Any of the run's unconfirmed events may be the cause, and would give the next
+            // producer of runs a fatal error too. So send these events one at a time.
             for index in self.list_chain(next, run.count_unsettled()) {
                 self.run_lengths[index] = 0;
             }
@@ -360,8 +368,8 @@ impl<'a> CallState<'a> {
         self.deadlines.front().map(|(deadline, _)| *deadline)
     }
 
-    /// Fails the events whose delivery reports are overdue. Dropping their guards retires their
-    /// producer.
+    /// Fails the events whose delivery reports are overdue. Dropping their `InFlightGuard` stops
+    /// their producer, so that it cannot send them later.
     fn expire_overdue(&mut self, now: Instant) {
         self.handle_reports();
         while self.next_deadline().is_some_and(|at| at <= now) {
@@ -381,8 +389,8 @@ impl<'a> CallState<'a> {
 }
 
 impl Drop for CallState<'_> {
-    /// Notes the reports that have arrived, so that a cancelled call retires the producer only if
-    /// an event still lacks its report.
+    /// Notes the reports that have arrived, so that a cancelled call stops the producer only if an
+    /// event still lacks its report.
     fn drop(&mut self) {
         for DeliveryReport { index, .. } in self.reports.take_all() {
             if let Some(guard) = &mut self.in_flight[index] {

@@ -42,29 +42,31 @@ use crate::connect::ClientListener;
 use crate::error::metadata_error;
 use crate::login::Login;
 
-/// How many ids are remembered: eight times what a partition may have confirmed beyond its
-/// checkpoint. The limit applies separately to ids that were read and that this process committed.
-/// Each of the two sets takes about 30 MiB when it is full.
+/// How many event ids are remembered: eight times a partition's largest window, which is what the
+/// relay may send again after a crash. The limit applies separately to ids that were read and that
+/// this process committed. Each of the two sets takes about 30 MiB when it is full.
 const MAX_IDS: usize = 8 << 16;
-/// How many offsets before the topic's end a new reader starts. At worst, each id takes two: one
-/// for a note with only that id, and one for the control record that ends its transaction.
+/// How many offsets before the end of the transactions topic a new consumer starts. At worst, each
+/// event id takes two: one for a record that lists only that id, and one for the control record
+/// that ends its transaction.
 const MAX_OFFSETS_BACK: i64 = 2 * MAX_IDS as i64;
-/// The partition of the transactions topic that holds all notes.
+/// The partition of the transactions topic that holds all records with committed event ids.
 pub(crate) const NOTES_PARTITION: i32 = 0;
 const POLL_TIMEOUT: Duration = Duration::from_millis(50);
 /// How often a thread checks again while it waits for the reader's lock or for its token.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// A reader that has received nothing for this long is replaced when a wait for it times out.
 const MAX_SILENCE: Duration = Duration::from_secs(60);
-/// The first byte of a note with event ids.
+/// The first byte of a record in the transactions topic that lists a transaction's event ids.
 const IDS_NOTE: u8 = 1;
-/// The first byte of a note with a marker.
+/// The first byte of a record in the transactions topic that holds a `Marker`.
 const MARKER_NOTE: u8 = 2;
 
 /// Identifies a record of the topic: its offset, and a hash of its timestamp and value.
 type Fingerprint = (i64, u64);
 
-/// A unique note that a producer commits and then reads back, to know that it has caught up.
+/// A random value that a producer commits to the transactions topic and then reads back. It then
+/// knows that it has read the event ids of all earlier transactions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Marker([u8; 16]);
 
@@ -77,13 +79,14 @@ impl Marker {
         Self(bytes)
     }
 
-    /// Encodes the marker as a note.
+    /// Encodes the marker as the value of a record in the transactions topic.
     fn to_note(self) -> Vec<u8> {
         [&[MARKER_NOTE], &self.0[..]].concat()
     }
 }
 
-/// Encodes the ids of a transaction's events as a note.
+/// Encodes the ids of a transaction's events as a note: the record that the same transaction writes
+/// to the transactions topic.
 pub(crate) fn encode_note(ids: impl Iterator<Item = EventId>) -> Vec<u8> {
     let mut note = vec![IDS_NOTE];
     ids.for_each(|id| note.extend(id.as_uuid().as_bytes()));
@@ -124,29 +127,32 @@ impl RecentIds {
     }
 }
 
-/// What the threads that wait for markers share with the reader.
+/// The known event ids and the progress of reading the transactions topic, shared by all threads.
 #[derive(Default)]
 struct State {
     /// The ids that this process committed. They are kept apart from `read`, because the reader
     /// gets to them long after their commit.
     own: RecentIds,
-    /// The ids from the notes that were read.
+    /// The event ids that were read from the transactions topic.
     read: RecentIds,
     /// The markers that a thread waits for, and that were not read yet.
     markers: HashSet<Marker>,
     /// When the reader was last opened or received a record.
     last_progress: Option<Instant>,
-    /// Whether a marker was created since the reader last started to verify its position.
+    /// Whether the reader must read its last record again, to detect a topic that was deleted and
+    /// recreated. Each new `Marker` sets this.
     must_verify: bool,
-    /// The last record of a reader that was closed after it had found all markers.
+    /// Where the next reader continues: the last record of one that was closed after it had caught
+    /// up.
     resume_at: Option<Fingerprint>,
 }
 
-/// The consumer of the notes, and its position in the topic.
+/// The consumer that reads committed event ids from the transactions topic, and its position there.
 struct NoteReader {
     consumer: BaseConsumer<ClientListener>,
-    /// The ids that a loading reader has read. They join `State::read` only at an expected marker,
-    /// so that these old ids do not push out the newer ones that an earlier reader found.
+    /// The ids read so far by a reader that started far back in the topic; `None` once it has
+    /// caught up. They join `State::read` only then, so that these old ids do not push out the
+    /// newer ones that an earlier reader found.
     initial_ids: Option<RecentIds>,
     /// The consumer's last error since it received a record.
     last_error: Option<KafkaError>,
@@ -167,14 +173,15 @@ pub(crate) struct CommittedIds {
     hasher: RandomState,
 }
 
-/// A marker that the reader expects. Dropping it ends that expectation.
+/// A `Marker` that a thread waits to read back from the transactions topic. Once it is dropped, the
+/// reader no longer looks for it.
 pub(crate) struct PendingMarker<'a> {
     committed: &'a CommittedIds,
     marker: Marker,
 }
 
 impl PendingMarker<'_> {
-    /// Encodes the marker as a note.
+    /// Encodes the marker as the value of a record in the transactions topic.
     pub(crate) fn to_note(&self) -> Vec<u8> {
         self.marker.to_note()
     }
@@ -203,7 +210,8 @@ impl CommittedIds {
         self.lock_state().own.add(id.as_uuid().as_u128());
     }
 
-    /// Creates a marker, and expects it from now on: another thread may be the one that reads it.
+    /// Creates a `Marker`, and registers it before it is sent, because another thread may be the
+    /// one that reads it from the transactions topic.
     pub(crate) fn register_marker(&self) -> PendingMarker<'_> {
         let marker = Marker::new();
         let mut state = self.lock_state();
@@ -212,12 +220,14 @@ impl CommittedIds {
         PendingMarker { committed: self, marker }
     }
 
-    /// Blocks until the notes with the key `scope` are read up to a committed marker. Concurrent
-    /// callers share the work. If this call ends early, the next one continues where it stopped.
+    /// Blocks until the transactions topic is read up to the committed marker `expected`, and
+    /// remembers the event ids in its records with the Kafka key `scope`. Concurrent callers share
+    /// the work. If this call ends early, the next one continues where it stopped.
     ///
     /// # Errors
     /// `Throttled` if `is_over` returns true first, no record arrives for `timeout`, the login may
-    /// not read the topic, or a note is of a newer version. `Transient` if no broker answers.
+    /// not read the topic, or a record is from a newer version of Postrider. `Transient` if no
+    /// broker answers.
     pub(crate) fn read_to(
         &self,
         expected: &PendingMarker<'_>,
@@ -262,7 +272,7 @@ impl CommittedIds {
                 return Err(error);
             }
             if let Err(error) = self.poll_note(reader, (topic, scope), timeout) {
-                // Close the reader, so that it cannot skip a note that it did not understand.
+                // Close the reader, so that it cannot skip a record that it did not understand.
                 *slot = None;
                 return Err(error);
             }
@@ -286,7 +296,8 @@ impl CommittedIds {
         }
     }
 
-    /// Polls the consumer once, and applies the note if one arrives.
+    /// Polls the consumer once, and remembers the event ids or the marker in the record, if one
+    /// arrives.
     fn poll_note(
         &self,
         reader: &mut NoteReader,
@@ -315,7 +326,7 @@ impl CommittedIds {
         let content = (record.timestamp().to_millis(), record.payload());
         let fingerprint = Some((record.offset(), self.hasher.hash_one(content)));
         if std::mem::take(&mut reader.is_verifying) && fingerprint != reader.last_record {
-            // The topic was recreated, so load it from far back.
+            // The topic was recreated, so read it again from `MAX_OFFSETS_BACK` before its end.
             (reader.last_record, reader.initial_ids) = (None, Some(RecentIds::default()));
             return assign(&reader.consumer, topic, None, timeout);
         }
@@ -325,9 +336,9 @@ impl CommittedIds {
         reader.last_received = Instant::now();
         let mut state = self.lock_state();
         state.last_progress = Some(reader.last_received);
-        // Skip other sinks' notes, and events that another sink or an earlier version sent to this
-        // topic. Events always have headers, and notes never. The headers are only counted, because
-        // the library panics on a name that is not UTF-8.
+        // Skip other sinks' lists of ids, and events that another sink or an earlier version sent
+        // to this topic. Events always have headers, and lists of ids and markers never. The
+        // headers are only counted, because the library panics on a name that is not UTF-8.
         let has_headers = || record.headers().is_some_and(|all| all.count() > 0);
         if record.key() != Some(scope.as_bytes()) || has_headers() {
             return Ok(());
@@ -351,7 +362,8 @@ impl CommittedIds {
 }
 
 impl State {
-    /// Handles a marker that was read. If it was expected, all notes before it are now known.
+    /// Handles a marker that was read. If a thread waits for it, the event ids of all earlier
+    /// transactions are known, and that wait ends.
     fn handle_marker(&mut self, marker: &[u8], initial_ids: &mut Option<RecentIds>) {
         let Ok(marker) = marker.try_into().map(Marker) else { return };
         if !self.markers.contains(&marker) {
@@ -383,7 +395,8 @@ fn stalled_error(topic: &str, reader: Option<&NoteReader>) -> Error {
 }
 
 impl NoteReader {
-    /// Opens a reader that verifies `last_record` and continues after it, or else a loading one.
+    /// Opens a reader that checks that `last_record` is still in the topic, and continues after it.
+    /// Without `last_record`, it starts `MAX_OFFSETS_BACK` before the topic's end.
     fn open(
         login: &Login,
         topic: &str,

@@ -1,8 +1,9 @@
 //! Wraps one librdkafka producer: its callbacks, the topics that it knows, and its retirement.
 //!
-//! Invariant: a retired producer takes no new event, and sends none of its queued records later,
-//! because another producer may have sent newer events by then. Requests that are already in flight
-//! get `PURGE_DELAY` for their responses, which is less than the client's retry backoff.
+//! Invariant: a producer that the sink has given up (*retired*) takes no new event, and sends none
+//! of its queued records later, because another producer may have sent newer events by then.
+//! Requests that are already in flight get `PURGE_DELAY` for their responses, which is less than
+//! the client's retry backoff.
 
 use std::collections::HashMap;
 use std::error::Error as StdError;
@@ -29,21 +30,24 @@ use crate::overrides::RETRY_BACKOFF_MS;
 use crate::reports::{DeliveryReport, SendResult, Ticket};
 use crate::results::ResultReceiver;
 
-/// How long a retired producer's requests may wait for their responses before they are purged. The
-/// client retries none of them in this time: see `RETRY_BACKOFF_MS`, less a fifth for jitter.
+/// How long a producer's requests may still wait for their responses after `Producer::retire` has
+/// stopped it. Then they are purged. The client retries none of them in this time: see
+/// `RETRY_BACKOFF_MS`, less a fifth for jitter.
 const PURGE_DELAY: Duration = Duration::from_millis(100);
 const _: () = assert!(
     PURGE_DELAY.as_millis() * 5 < RETRY_BACKOFF_MS as u128 * 4,
     "nothing is sent again by then"
 );
-/// This many first characters identify a token in a log text, and also its issuer's earlier tokens.
+/// A word in a log text is hidden if it contains this many first characters of the OAuth token.
+/// That also hides a token that was cut short, and the same issuer's earlier tokens.
 const TOKEN_START_CHARS: usize = 10;
 /// The most topics that a producer remembers as existing.
 const MAX_KNOWN_TOPICS: usize = 4_096;
 /// The offset in a delivery report if no broker has named one (`RD_KAFKA_OFFSET_INVALID`).
 const NO_OFFSET: i64 = -1001;
 
-/// Where a record's delivery report goes: to one waiting caller, or to the queue of a call or run.
+/// Where a record's delivery report goes: to one waiting caller, or to a `ReportQueue` that
+/// collects the reports of many records.
 pub(crate) enum ReportTarget {
     Oneshot(oneshot::Sender<SendResult>),
     Queue(Ticket),
@@ -197,7 +201,8 @@ pub(crate) struct Producer {
     /// `None` only during `drop`.
     inner: Option<Arc<ThreadedProducer<ClientListener>>>,
     is_retired: AtomicBool,
-    /// Held while a run is enqueued, so that a purge cannot remove only the run's first events.
+    /// Held while several events of one key are enqueued together, so that a purge cannot remove
+    /// the first of them and leave the later ones.
     enqueuing: Mutex<()>,
     pub(crate) mode: BatchMode,
     /// Whether the brokers are Apache Kafka, once one has answered.
@@ -285,8 +290,9 @@ impl Producer {
             return;
         }
         self.purge_queue();
-        // After a refusal, a gapless producer retries nothing. So it is safe to wait for the
-        // reports of other keys' events, and that saves sending these events twice.
+        // With `enable.gapless.guarantee`, a record that the broker refuses is a fatal error, and
+        // the client retries nothing after it. So the requests in flight need no purge. Other keys'
+        // events in them still get their delivery reports, and are not sent twice.
         if self.fatal_code() == Some(Code::GaplessGuarantee) {
             return;
         }
@@ -371,8 +377,9 @@ impl Producer {
         self.is_apache_kafka.set(is_apache_kafkas_id(&id)).is_ok()
     }
 
-    /// Returns whether the brokers are known to be Apache Kafka. Runs rely on how it checks
-    /// sequence numbers.
+    /// Returns whether the brokers are known to be Apache Kafka. Several events of a key may be in
+    /// flight together only then, because their order relies on how Apache Kafka checks sequence
+    /// numbers.
     pub(crate) fn is_apache_kafka(&self) -> bool {
         self.is_apache_kafka.get() == Some(&true)
     }

@@ -58,7 +58,7 @@ pub(crate) fn client_limit_error(bytes: usize, limit: usize) -> Error {
 }
 
 /// Returns whether another record of the same request may have caused this code. The event must
-/// then be sent alone before it can be blamed.
+/// then be sent alone, to find out whether it is the cause.
 pub(crate) fn is_batch_wide(code: Code) -> bool {
     is_size(code)
         || matches!(
@@ -193,8 +193,8 @@ pub(crate) fn throttle_error(error: &Error) -> Error {
     change_kind(error, ErrorKind::Throttled { retry_after: None })
 }
 
-/// Converts a topic's error for the start check. That check writes nothing, so a refusal gets the
-/// general code for missing rights.
+/// Converts a topic's error into a transient one for `Sink::check`. That check writes nothing, so a
+/// denial gets the general code `SINK_RIGHTS` instead of `KAFKA_WRITE_RIGHT`.
 pub(crate) fn start_error(error: &Error) -> Error {
     let is_denied = error.code() == Some(codes::KAFKA_WRITE_RIGHT);
     change_kind(error, ErrorKind::Transient).with_code(is_denied.then_some(codes::SINK_RIGHTS))

@@ -1,6 +1,8 @@
-//! Keeps the gapless producer, which sends runs, and connects it in the background.
+//! Keeps the producer with `enable.gapless.guarantee`, and connects it in the background. It sends
+//! many events of one key that are in flight together.
 //!
-//! Invariant: no event waits for this producer. Until it is ready, events take the main producer.
+//! Invariant: no event waits for this producer. Until it is ready, the sink's main producer sends a
+//! key's events one at a time.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -16,12 +18,13 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// How long batches stay small after a topic refused one for its size. After that time, the topic's
 /// limit may have been raised.
 const SMALL_BATCH_TIME: Duration = Duration::from_secs(300);
-/// A refusal for size divides the batch size by this. Few logins may read the topic's real limit.
+/// When a topic refuses a batch as too large, the batch size is divided by this. The sink guesses,
+/// because few logins are permitted to read the topic's `max.message.bytes`.
 const SHRINK_BY: usize = 4;
 
 pub(crate) struct Gapless {
     login: Arc<Login>,
-    /// `None` if the settings allow no runs, or after `close`.
+    /// `None` if the settings rule out pipelining (`Login::allows_runs`), or after `close`.
     state: Mutex<Option<State>>,
 }
 
@@ -58,7 +61,8 @@ impl Gapless {
         small_batches.take_if(|(_, until)| now >= *until);
         let bytes = small_batches.map_or_else(|| self.login.batch_bytes(), |(bytes, _)| bytes);
         let mode = BatchMode::Gapless { bytes };
-        // Runs in flight keep the old producer until they end.
+        // Events in flight hold their own reference to the old producer, so it can be replaced
+        // here.
         let login = &self.login;
         slot.producer
             .take_if(|it| it.mode != mode || !it.is_up() || it.needs_new_credentials(login));

@@ -36,8 +36,8 @@ impl SinkAdapter for KafkaKind {
         KafkaConfig::read(section).transactions.is_none().then_some(&["topic", "source"])
     }
 
-    /// Shares the login and the main producer. The single-record producer is not shared, so that
-    /// one member's refused events delay no other member of the fleet.
+    /// Shares the login and the main producer. The producer that resends refused events one by one
+    /// is not shared, so that one member's refused events delay no other member of the fleet.
     fn build_shared(
         &self,
         section: &Section,
@@ -84,8 +84,8 @@ impl SinkAdapter for KafkaKind {
     }
 }
 
-/// Gives each route its own transactional ids and notes. The route comes last, so that permissions
-/// on the prefix still apply.
+/// Appends the route's name to `transactions`, so that each route has its own transactional ids and
+/// its own list of committed events. Kafka's ACLs on the prefix of the ids still apply.
 fn add_route(mut config: KafkaConfig, route: Option<&str>) -> KafkaConfig {
     if let (Some(name), Some(route)) = (&mut config.transactions, route) {
         *name = format!("{name}/{route}");

@@ -1,7 +1,7 @@
 //! A sink that publishes events to Apache Kafka, or a broker that speaks its protocol.
 //!
 //! Invariant: an event counts as confirmed only once every in-sync replica has it. A key has at
-//! most one event, one run or one transaction in flight.
+//! most one event, one transaction, or one pipelined sequence of events (`run.rs`) in flight.
 
 mod bearer;
 mod build;

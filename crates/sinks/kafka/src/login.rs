@@ -35,8 +35,9 @@ const BATCH_BYTES: usize = 1_000_000;
 const UNTIL_ANSWERED: [(&str, &str); 3] =
     [("message.timeout.ms", "0"), ("retries", MAX_INT), ("message.send.max.retries", MAX_INT)];
 const MAX_INT: &str = "2147483647";
-/// The settings of the gapless producer. It has one request in flight, because a request behind one
-/// that must be retried would make the client renumber its records.
+/// The settings of the producer that sends many events of one key together. It has one request in
+/// flight, because a request behind one that must be retried would make the client renumber its
+/// records.
 const GAPLESS: [(&str, &str); 3] = [
     ("enable.gapless.guarantee", "true"),
     ("max.in.flight", "1"),
@@ -247,7 +248,8 @@ impl Login {
             ("partitioner", "murmur2_random"),
             ("message.timeout.ms", timeout.as_str()),
             ("request.timeout.ms", timeout.as_str()),
-            // The gapless producer lingers for about the time that it takes to enqueue a run.
+            // A gapless producer gets many events of a key at once. It lingers for about the time
+            // that it takes to enqueue them.
             ("linger.ms", if matches!(batches, BatchMode::Gapless { .. }) { "1" } else { "0" }),
             ("retry.backoff.ms", &RETRY_BACKOFF_MS.to_string()),
             ("message.max.bytes", &MAX_RECORD_BYTES.to_string()),
@@ -277,9 +279,10 @@ impl Login {
         own.and_then(|bytes| bytes.expose().trim().parse().ok()).unwrap_or(BATCH_BYTES)
     }
 
-    /// Returns whether the settings allow runs. `record_time = "appended"` rules them out, because
-    /// brokers expire a producer's state by its records' timestamps. So does Event Hubs, because it
-    /// is unknown how it checks sequence numbers.
+    /// Returns whether the settings allow several events of a key to be in flight together.
+    /// `record_time = "appended"` rules that out, because brokers expire a producer's state by its
+    /// records' timestamps. So does Event Hubs, because it is unknown how it checks sequence
+    /// numbers.
     pub(crate) fn allows_runs(&self) -> bool {
         self.config.pipelining
             && self.config.record_time == RecordTime::Sent
@@ -294,7 +297,8 @@ pub(crate) enum BatchMode {
     Full,
     /// One event in each request, to find the event for which a batch was refused.
     Single,
-    /// Runs of one key (`run.rs`), in batches of up to `bytes`. It stops at the first refusal.
+    /// Many consecutive events of a key (`run.rs`), in batches of up to `bytes`. The producer stops
+    /// at the first record that the broker refuses.
     Gapless { bytes: usize },
 }
 

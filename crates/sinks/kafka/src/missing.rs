@@ -7,7 +7,8 @@ use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long a topic must be missing, in at least two checks.
+/// How long a topic must be missing, in at least two checks, before the `unroutable` setting
+/// applies to its events.
 const MIN_MISSING_TIME: Duration = Duration::from_secs(5);
 /// A topic that was not checked for this long may have existed in between.
 const MAX_CHECK_GAP: Duration = Duration::from_secs(60);
@@ -20,8 +21,8 @@ const MAX_TOPICS: usize = 10_000;
 pub(crate) struct MissingTopics(Mutex<HashMap<String, (Instant, Instant)>>);
 
 impl MissingTopics {
-    /// Records that a topic was missing at `now`. Returns whether it has been missing for long
-    /// enough.
+    /// Records that a topic was missing at `now`. Returns whether it has been missing for
+    /// `MIN_MISSING_TIME`, so that the `unroutable` setting applies.
     pub(crate) fn record_missing(&self, topic: &str, now: Instant) -> bool {
         let mut topics = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if topics.len() >= MAX_TOPICS && !topics.contains_key(topic) {

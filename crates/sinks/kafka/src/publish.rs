@@ -66,8 +66,9 @@ impl Sink for Kafka {
             forget_failed(&producer, &transactions.topic, &topics, &sent);
             return sent;
         }
-        // Open runs are kept in the partition's state. If the caller keeps no such state, it could
-        // not stop a run later, so its runs end with the call.
+        // Pipelined events that are still in flight when the call returns (`OpenRuns`) are kept in
+        // the partition's state. A caller without such state could not stop them later, so `own`
+        // stops them when the call ends.
         let own = OpenRuns::default();
         let open_runs = batch.state().unwrap_or(&own);
         Call { sink: self, producer, records, topics, topic_errors, until, open_runs }.send().await
@@ -112,7 +113,7 @@ impl Sink for Kafka {
         Ok(notices)
     }
 
-    /// Sends nothing more. There is nothing to flush: each event was confirmed on its own.
+    /// Stops all producers. There is nothing to flush: each event was confirmed on its own.
     async fn close(&self) -> Result<()> {
         if let Some(transactions) = &self.transactions {
             transactions.close();

@@ -15,7 +15,7 @@ pub(crate) type SendResult = Result<(), Code>;
 /// The client's report of whether one record was delivered.
 #[derive(Clone, Copy)]
 pub(crate) struct DeliveryReport {
-    /// The index that the record's ticket was issued for.
+    /// The sender's index for the record, as it was passed to `ReportQueue::issue_ticket`.
     pub(crate) index: usize,
     pub(crate) result: SendResult,
     /// The partition that the client chose, if it got as far as choosing one.
@@ -25,13 +25,14 @@ pub(crate) struct DeliveryReport {
 #[derive(Default)]
 pub(crate) struct ReportQueue {
     results: Mutex<Vec<DeliveryReport>>,
-    /// How many tickets have not been dropped yet.
+    /// How many `Ticket`s are alive: one for each record that still awaits its delivery report.
     tickets: AtomicUsize,
     notify: Notify,
 }
 
 impl ReportQueue {
-    /// Returns the ticket for the record with this index.
+    /// Returns the `Ticket` to enqueue with the record of this index. It brings the record's
+    /// delivery report to this queue.
     pub(crate) fn issue_ticket(self: &Arc<Self>, index: usize) -> Ticket {
         self.tickets.fetch_add(1, Ordering::AcqRel);
         let report =

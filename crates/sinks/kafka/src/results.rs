@@ -12,7 +12,8 @@ use crate::reports::SendResult;
 use crate::wait::wait_for;
 
 pub(crate) type ResultReceiver = tokio::sync::oneshot::Receiver<SendResult>;
-/// The event's index (`None` for a note) and the result in its delivery report.
+/// The event's index (`None` for the record that lists the transaction's event ids) and the result
+/// in its delivery report.
 pub(crate) type RecordResult = (Option<usize>, SendResult);
 pub(crate) type RecordFailure = (Option<usize>, Code);
 

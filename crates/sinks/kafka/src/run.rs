@@ -1,4 +1,5 @@
-//! Sends a run: consecutive events of one key, through the gapless or single-record producer.
+//! Sends a run: consecutive events of one key that are in flight together. An event that is resent
+//! alone after a refused batch is a run of one.
 //!
 //! Invariant: the broker stores a prefix of a run, and the key sends nothing else until each of the
 //! run's events has its delivery report (proof: `docs/design/kafka-pipelining.md`).
@@ -18,13 +19,15 @@ use crate::login::BatchMode;
 use crate::reports::{ReportQueue, SendResult};
 use crate::sink::{InFlightGuard, Kafka, estimate_bytes};
 
-/// The fewest events that are sent as a run. A run takes three round trips, with one request in
-/// flight instead of five. Shorter runs of many keys would be slower than sending in turn.
+/// The fewest events of one key that are sent together, as a `Run`. A run takes three round trips,
+/// with one request in flight instead of five. Shorter runs of many keys would be slower than
+/// sending in turn.
 pub(crate) const MIN_RUN: usize = 16;
 /// How often a run that gets no delivery reports checks its producer and its deadline.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The runs that have outlasted their call, by key. Dropping them stops their producers.
+/// For each key, the events that were sent together (a `Run`) and not all settled when their
+/// `publish` call returned. Dropping a run that still lacks reports stops its producer.
 #[derive(Default)]
 pub(crate) struct OpenRuns(Mutex<HashMap<Key, Run>>);
 
@@ -106,7 +109,7 @@ impl Run {
     }
 
     /// Waits for all delivery reports, for at most the sink's `timeout`. The producer itself has no
-    /// timeout, so the run may still be open afterwards.
+    /// timeout, so reports may still be missing afterwards.
     pub(crate) async fn wait(mut self, sink: &Kafka) -> Self {
         let producer = Arc::clone(&self.guard.producer);
         let deadline = Instant::now() + sink.timeout;
@@ -144,13 +147,14 @@ impl Run {
         self.sent.iter().find_map(|(_, result)| (*result)?.err())
     }
 
-    /// Returns whether the broker has confirmed the first event that is not settled yet.
+    /// Returns whether the broker has confirmed the next event: the first that `take_confirmation`
+    /// has not taken yet.
     pub(crate) fn has_confirmation(&self) -> bool {
         matches!(self.sent.get(self.settled), Some((_, Some(Ok(())))))
     }
 
-    /// Settles the first unsettled event if it is confirmed and has this id. Returns whether it
-    /// did.
+    /// Returns whether the run's next event has this id and is confirmed. If so, the event counts
+    /// as handed to the relay, and the one after it becomes the next.
     pub(crate) fn take_confirmation(&mut self, id: EventId) -> bool {
         let is_own = self.has_confirmation() && self.sent[self.settled].0 == id;
         self.settled += usize::from(is_own);

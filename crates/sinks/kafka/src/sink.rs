@@ -46,7 +46,7 @@ pub struct Kafka {
     pub(crate) login: Arc<Login>,
     pub(crate) topic: Template,
     /// The transactions topic. No event may go there, even if this sink has no transactions,
-    /// because another sink may keep its notes there.
+    /// because another sink may record its committed event ids there.
     pub(crate) notes_topic: String,
     pub(crate) encoder: Encoder,
     record_time: RecordTime,
@@ -56,7 +56,7 @@ pub struct Kafka {
     pub(crate) main: Arc<SharedConnection<Producer>>,
     /// The single-record producer, which resends events that were refused in a batch with others.
     pub(crate) single: SharedConnection<Producer>,
-    /// The producer that sends the backlog of one key as a run.
+    /// The producer that sends many events of one key together, without a round trip for each.
     pub(crate) gapless: Gapless,
     /// Held while a topic's size limit is fetched, so that one such request runs at a time.
     pub(crate) size_limit_lock: Mutex<()>,
@@ -223,7 +223,7 @@ impl Kafka {
 }
 
 /// Guards an event that was handed to the client. If it is dropped before the delivery report, it
-/// retires the producer, so that the event is not sent later.
+/// stops the producer and purges its queue, so that the event is not sent later.
 pub(crate) struct InFlightGuard {
     pub(crate) producer: Arc<Producer>,
     pub(crate) is_reported: bool,

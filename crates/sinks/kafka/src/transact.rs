@@ -66,8 +66,8 @@ pub(crate) struct Transactions {
     pub(crate) login: Arc<Login>,
     pub(crate) name: String,
     pub(crate) topic: String,
-    /// The key of this sink's notes: `transactions` and the `topic` template. Other notes are
-    /// ignored.
+    /// The Kafka key of this sink's records in the transactions topic: the settings `transactions`
+    /// and `topic`. Records with another key are ignored.
     pub(crate) scope: String,
     pub(crate) timeout: Duration,
     committed: CommittedIds,
@@ -185,7 +185,8 @@ struct TransactionCall<'a> {
     is_cancelled: &'a AtomicBool,
     /// How many transactions since the call's last commit were aborted without a reported cause.
     unexplained_aborts: Cell<u32>,
-    /// Whether each topic gets a transaction of its own, to find the one that is denied.
+    /// Whether each topic gets a transaction of its own, to find the one that the login may not
+    /// write to.
     is_by_topic: Cell<bool>,
 }
 
@@ -209,7 +210,8 @@ impl TransactionCall<'_> {
         // long ago, while another relay had the partition.
         for is_last in [false, true].into_iter().take_while(|_| !self.is_over()) {
             let Err(error) = self.attempt(slot, &mut states) else { break };
-            // The next producer learns from the notes whether the transaction was committed.
+            // The next producer learns from the transactions topic whether the transaction was
+            // committed.
             *slot = None;
             if is_last || error.kind() != ErrorKind::Fenced {
                 self.fail_unsettled(&mut states, &error);
@@ -258,7 +260,8 @@ impl TransactionCall<'_> {
         slot.as_ref().ok_or_else(|| Error::transient("the Kafka producer is not open"))
     }
 
-    /// Commits a marker and reads the notes up to it, to learn all that other relays committed.
+    /// Commits a random value to the transactions topic and reads the topic up to it, to learn the
+    /// ids of the events that earlier producers committed.
     fn catch_up(&self, producer: &Producer) -> Result<()> {
         let shared = self.shared;
         let marker = self.shared.committed.register_marker();
@@ -296,7 +299,8 @@ impl TransactionCall<'_> {
         }
         let error = delivery_error(code, &self.shared.topic, producer.health());
         match error.kind() {
-            // No event is to blame for a refused note, so none may be parked.
+            // No event is to blame if the transactions topic refuses a record, so none may be
+            // parked.
             ErrorKind::Permanent => throttle_error(&error),
             _ => error,
         }
@@ -338,8 +342,8 @@ impl TransactionCall<'_> {
     /// Commits the events in `round`, or aborts and records which ones failed.
     ///
     /// # Errors
-    /// If the producer can no longer be used. The next producer learns from the notes whether the
-    /// events were committed.
+    /// If the producer can no longer be used. The next producer learns from the transactions topic
+    /// whether the events were committed.
     fn run_transaction(
         &self,
         producer: &Producer,
@@ -430,14 +434,15 @@ impl TransactionCall<'_> {
                 EventState::Done(Outcome::Failed(self.refusal_error(producer, index, code)))
             };
         }
-        // Catch up again, because the client may get a new producer id in an abort. If the
-        // transactional id has expired, the brokers give one even to a producer that was fenced.
+        // Read the committed event ids again, because the client may get a new producer id in an
+        // abort. If the transactional id has expired, the brokers give one even to a producer that
+        // was fenced.
         self.check_time()?;
         self.catch_up(producer).map(|()| TransactionEnd::Clean)
     }
 
-    /// Finds the topic that the login may not write to, and fails its events. A new marker has
-    /// already shown that the transactions topic is writable.
+    /// Finds the topic that the login may not write to, and fails its events. The new producer's
+    /// `catch_up` has already shown that the transactions topic is writable.
     fn blame_topic(&self, producer: &Producer, round: &[usize], states: &mut [EventState]) {
         if !round.windows(2).all(|pair| self.has_same_topic(pair[0], pair[1])) {
             return self.is_by_topic.set(true);

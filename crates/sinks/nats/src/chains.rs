@@ -2,8 +2,8 @@
 //! stream keep their order.
 //!
 //! Invariant: a run starts only when all earlier events of its key are confirmed, and the stream
-//! stores no event of a run without those before it. A refusal fails an event only if the event had
-//! no guard headers, because these count towards the size limits.
+//! stores no event of a run without those before it. A refused event fails only if it had no guard
+//! headers. Otherwise it is sent again, because these headers may be what made it too large.
 
 use std::collections::HashSet;
 
@@ -22,13 +22,14 @@ use crate::session::PendingRequest;
 use crate::singles::finish_by;
 use crate::sink::{Nats, no_permit_error, to_outcome};
 
-/// The fewest events of a key that are sent in runs. Fewer save too few round trips to pay for the
-/// guard's headers.
+/// The fewest events that a key needs in a call to have several in flight together. Fewer save too
+/// few round trips to pay for the extra headers that keep their order.
 const MIN_CHAIN_EVENTS: usize = 4;
-/// Runs are used only if at most this many keys of a call have several events. With more, one event
-/// of each key keeps the connection busy.
+/// A key's events are pipelined only if at most this many keys of a call have several events. With
+/// more, one event of each key keeps the connection busy.
 const MAX_KEYS: usize = 64;
-/// An upper bound for the size of either guard's headers, without the message id in them.
+/// An upper bound for the size of the headers that a `Guard` adds to keep a key's order, without
+/// the message id in them.
 const GUARD_BYTES: usize = 128;
 
 /// What the keys of one `publish` call share.
@@ -60,7 +61,8 @@ impl Call<'_> {
         send_in_turn(indexes, self.until, |index, first| self.send_alone(index, first)).await
     }
 
-    /// Sends one event once a permit is free. `first` says that it is its key's first in the call.
+    /// Sends one event as soon as the limit on events in flight allows. `first` says that it is its
+    /// key's first in the call.
     async fn send_alone(&self, index: usize, first: bool) -> Outcome {
         let record = &self.records[index];
         // The deadline ends this wait too: the relay abandons a call that takes too long.
@@ -95,8 +97,9 @@ impl Call<'_> {
         indexes.into_iter().zip(outcomes).collect()
     }
 
-    /// Encodes events as a run, up to the first that gets no permit or has to go alone. Returns
-    /// `None` if that leaves too few.
+    /// Encodes a key's next events to be in flight together, with the headers of `guard`. Stops at
+    /// the limit on events in flight, or at an event that is invalid, too large or repeated.
+    /// Returns `None` if that leaves fewer than `MIN_RUN_EVENTS`.
     fn build_run(&self, guard: Guard, indexes: &[usize]) -> Option<Run<'_>> {
         let mut events = Vec::with_capacity(indexes.len());
         let mut permits = Vec::with_capacity(indexes.len());
@@ -127,7 +130,8 @@ impl Call<'_> {
         Some(Run { guard, events, _permits: permits })
     }
 
-    /// Sends a run, and returns the outcomes of its first events. The others must be sent again.
+    /// Sends several events of a key together, and returns the outcomes of the first ones. The
+    /// others must be sent again.
     async fn send_run(&self, run: &Run<'_>) -> Vec<Outcome> {
         let answer =
             timeout_at(self.ack_deadline(), self.connection.publish_together(&run.events)).await;
@@ -141,7 +145,8 @@ impl Call<'_> {
                         return run.events.iter().map(|_| Outcome::Confirmed).collect();
                     }
                     Ok(Err(RequestError::Lost)) => RequestError::Lost,
-                    // A timeout too may be the fault of one event, whose subject is forbidden.
+                    // Send the events again one at a time, even after a timeout: the server does
+                    // not acknowledge an event whose subject the login may not publish to.
                     Ok(Err(_)) | Err(_) => return Vec::new(),
                 }
             }

@@ -26,7 +26,8 @@ use crate::login::{Address, Login};
 use crate::session::{PendingRequest, Request, Session};
 use crate::wire::MAX_MESSAGE_BYTES;
 
-/// How long the limits that a server announced at connecting count as current.
+/// How long after connecting the server's `max_payload` is trusted. After that, the sink connects
+/// again before it parks an event as too large, because the limit may have been raised.
 const LIMIT_TTL: Duration = Duration::from_secs(5);
 /// Largest acknowledgement, in bytes. It has a stream's name, a number and perhaps an error's text.
 const MAX_ACK_BYTES: usize = 4 << 10;

@@ -18,14 +18,15 @@ const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
 /// 2.9 overlooks a header whose name occurs in an earlier value.
 const VERSION_LINE: &str = "NATS/1.0\r\n";
 
-/// An encoded event that is sent together with the other events of its run.
+/// An encoded event that is sent together with other events of its key.
 pub(crate) struct EncodedEvent {
     pub(crate) subject: String,
     pub(crate) headers: String,
     pub(crate) payload: Bytes,
 }
 
-/// Returns the message's id, which is its first header until a guard is added.
+/// Returns the message's id, which is its first header until `add_previous_ids` or
+/// `add_batch_headers` inserts others before it.
 pub(crate) fn read_message_id(headers: &str) -> &str {
     let first = headers.lines().nth(1).and_then(|line| line.strip_prefix(MESSAGE_ID));
     first.and_then(|rest| rest.strip_prefix(": ")).expect("the id is the first header")

@@ -1,7 +1,7 @@
 //! Chooses how a stream keeps a key's order while several of its events are in flight.
 //!
 //! Invariant: a key sends one event at a time if the stream cannot be inspected, or if any of its
-//! servers is not known to honour the guard.
+//! servers is not known to honour the headers that keep the order (`Guard`).
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -18,7 +18,7 @@ use crate::jetstream::StreamInfo;
 use crate::replicas::Replicas;
 use crate::sink::Nats;
 
-/// How long a stream's settings count as current.
+/// How long a stream's settings are cached before the sink fetches them again.
 pub(crate) const SETTINGS_TTL: Duration = Duration::from_secs(5);
 /// The longest that events wait for an inspection of the stream, or of one of its servers.
 pub(crate) const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,9 +27,10 @@ pub(crate) const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);
 /// The API level of NATS 2.12, whose mirrors and sources all drop `Nats-Expected-*` headers.
 const LEVEL_2_12: u32 = 2;
-/// The fewest events in a run.
+/// The fewest events of one key that are sent together.
 pub(crate) const MIN_RUN_EVENTS: usize = 2;
-/// The most events in a run: a whole call. By default the server allows atomic batches of 1,000.
+/// The most events of one key that are sent together: a whole `publish` call. By default the server
+/// allows atomic batches of 1,000.
 const MAX_RUN_EVENTS: usize = 512;
 
 /// The headers that keep a stream from storing an event after it has refused the one before.
@@ -48,12 +49,13 @@ pub(crate) enum Guard {
 }
 
 impl Guard {
-    /// Returns the versions of NATS that are known to honour this guard.
+    /// Returns the versions of NATS that are known to keep the events' order with these headers.
     fn list_safe_versions(self) -> &'static [Range<[u32; 3]>] {
         match self {
             // The versions from 2.10 up to these ranges record an event's id before they check the
-            // account's storage. A refused event then lets its successor pass (nats-server#7658).
-            // In 2.9, mirrors and sources check the header too, and refuse their copies.
+            // account's storage. So they store the next event although they refused the one before
+            // it (nats-server#7658). In 2.9, mirrors and sources check the header too, and refuse
+            // their copies.
             Self::PreviousId => {
                 &[[2, 11, 12]..[2, 12, 0], [2, 12, 4]..[2, 13, 0], [2, 14, 0]..[2, 16, 0]]
             }
@@ -63,8 +65,8 @@ impl Guard {
         }
     }
 
-    /// Returns whether this version of NATS honours the guard. A version that is not three numbers,
-    /// such as a release candidate, is not safe.
+    /// Returns whether this version of NATS keeps the events' order with these headers. A version
+    /// that is not three numbers, such as a release candidate, is not safe.
     fn is_safe_on(self, version: &str) -> bool {
         let numbers: Option<Vec<u32>> = version.split('.').map(|part| part.parse().ok()).collect();
         let Some(&[major, minor, patch]) = numbers.as_deref() else { return false };
@@ -72,7 +74,8 @@ impl Guard {
     }
 }
 
-/// A guard, or why the stream gets none.
+/// The headers with which a stream keeps the order of a key's events that are in flight together.
+/// The error is the reason, for the operator, why they must be sent one at a time instead.
 pub(crate) type Choice = Result<Guard, Cow<'static, str>>;
 
 /// What the sink knows about sending a key's events together to its stream.
@@ -117,20 +120,22 @@ impl Pipelining {
         found
     }
 
-    /// Forgets the chosen guard, because a timeout on the previous connection may have decided it.
+    /// Forgets whether and how a key's events can be sent together, so that the stream is inspected
+    /// again. A timeout on the previous connection may have turned pipelining off.
     pub(crate) fn forget_guard(&self) {
         if let Ok(mut state) = self.state.try_lock() {
             *state = State::default();
         }
     }
 
-    /// Returns the current limit for the number of events in a run.
+    /// Returns the current limit for the number of a key's events that are sent together.
     pub(crate) fn run_events(&self) -> usize {
         self.run_events.load(Ordering::Relaxed)
     }
 
-    /// Halves the length of runs after one that was not fully stored, and otherwise raises it by a
-    /// quarter. Another writer's messages break runs, and short runs then waste little.
+    /// Adjusts how many events of a key are sent together: half as many if the stream did not store
+    /// all that were `sent`, and otherwise a quarter more. Another writer's message between them
+    /// makes the stream refuse the rest, and with fewer events less must be sent again.
     pub(crate) fn record_run(&self, sent: usize, delivered: usize) {
         if delivered < sent {
             self.run_events.store((sent / 2).max(MIN_RUN_EVENTS), Ordering::Relaxed);
@@ -141,7 +146,8 @@ impl Pipelining {
     }
 }
 
-/// Chooses the guard for a stream's settings, and checks that every server involved honours it.
+/// Chooses the headers that keep a key's order in this stream, and checks that every server
+/// involved has a version that honours them.
 async fn choose_safe_guard(
     sink: &Nats,
     connection: &Connection,
@@ -152,8 +158,8 @@ async fn choose_safe_guard(
         choose_guard(info, [connection.domain.as_deref(), connection.server_domain.as_deref()]);
     let (Ok(Guard::AtomicBatch), Some(cluster)) = (&guard, &info.cluster) else {
         *replicas = Replicas::default();
-        // Before 2.11 a leader does not name its version. Such a stream gets a guard only outside
-        // clusters and domains, where the connected server is its leader.
+        // Before 2.11 a leader does not name its version. Events for such a stream are pipelined
+        // only outside clusters and domains, where the connected server is its leader.
         let leader = Some(&info.config.metadata.server_version).filter(|it| !it.is_empty());
         return check_versions(guard?, leader.into_iter().chain([&connection.server_version]));
     };

@@ -28,7 +28,7 @@ const READ_BYTES: usize = 32 << 10;
 /// waits 2 s for the handshake.
 const GREETING_WAIT: Duration = Duration::from_millis(500);
 /// How many announced servers one attempt to connect tries. Each unreachable one makes a failing
-/// attempt longer by its head start.
+/// attempt longer by `SERVER_HEAD_START`.
 const ANNOUNCED_TRIES: usize = 8;
 
 /// An open socket, and what the server has said on it so far.

@@ -55,7 +55,8 @@ fn describe_domain(connection: &Connection) -> String {
 }
 
 /// Returns the warning for `unroutable = "park"` if the server has a JetStream domain and `domain`
-/// is not set. The sink then parks events although only that domain lacks their stream.
+/// is not set. The sink then looks for a stream only in the server's domain, and parks events whose
+/// stream is in another domain that is unreachable.
 pub(crate) fn warn_of_domain(connection: &Connection) -> Option<Notice> {
     let (None, Some(own)) = (&connection.domain, &connection.server_domain) else { return None };
     Some(codes::NATS_DOMAIN.notice(format!(

@@ -17,8 +17,8 @@ use crate::connect::Connection;
 use crate::error::RequestError;
 use crate::guard::{ASK_AGAIN_AFTER, INSPECT_TIMEOUT, SETTINGS_TTL};
 
-/// This many failed inspections in a row count as a denial, because for some logins the server
-/// stays silent instead of refusing.
+/// This many failed inspections in a row count as a missing permission to inspect the stream,
+/// because for some logins the server stays silent instead of refusing.
 const MAX_FAILURES: u32 = 3;
 /// JetStream's code for a stream that does not exist.
 const STREAM_NOT_FOUND: u64 = 10_059;

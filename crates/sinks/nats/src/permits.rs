@@ -5,13 +5,16 @@
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Permits that all partitions share. The server buffers 10,000 messages for a stream by default.
+/// How many unacknowledged events all partitions together may have, beyond each call's
+/// `OWN_PERMITS`. The server buffers 10,000 messages for a stream by default.
 pub(crate) const SHARED_PERMITS: usize = 2_000;
-/// The permits that each call has for itself. With these, 256 partitions of four calls each stay
-/// near the server's buffer of 10,000 messages.
+/// How many unacknowledged events each `publish` call may have even when the shared limit is
+/// reached. With these, 256 partitions of four calls each stay near the server's buffer of 10,000
+/// messages.
 const OWN_PERMITS: usize = 8;
 
-/// The permits that one call may take.
+/// Limits the unacknowledged events of one `publish` call. Each event holds a permit: one of the
+/// call's own, or one that all calls share.
 pub(crate) struct Permits<'a> {
     shared: &'a Semaphore,
     own: Semaphore,

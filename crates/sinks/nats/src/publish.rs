@@ -87,7 +87,8 @@ impl Sink for Nats {
         }
     }
 
-    /// Sends nothing more. There is nothing to flush: each event was acknowledged on its own.
+    /// Stops using the connection. There is nothing to flush: each event was acknowledged on its
+    /// own.
     async fn close(&self) -> Result<()> {
         if let Some(pipelining) = &self.pipelining {
             pipelining.forget_guard();

@@ -2,8 +2,8 @@
 //!
 //! Any of them can become the leader at any time, and a stream's description names only the
 //! leader's version. So the sink keeps a connection to each.
-//! Invariant: a version counts only while its connection is up, because a server must restart to
-//! change it.
+//! Invariant: a server's version is trusted only while the connection to it is up, because a server
+//! must restart to change its version.
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};

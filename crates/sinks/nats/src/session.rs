@@ -24,7 +24,8 @@ use crate::handshake::{Handshake, ServerInfo, parse_info, read_more};
 use crate::login::Address;
 use crate::wire::{Frame, LINE_END, parse_frame};
 
-/// How many requests may wait to be written: more than the permits that calls share.
+/// How many requests may wait to be written: more than `SHARED_PERMITS`, the shared limit on
+/// unacknowledged events.
 const QUEUED_REQUESTS: usize = 2_048;
 /// A payload up to this many bytes is copied, and written together with its neighbours.
 const COPIED_BYTES: usize = 2 << 10;
@@ -34,7 +35,8 @@ const KEPT_BYTES: usize = 512 << 10;
 const MAX_PINGS: u32 = 2;
 /// The least time that a server gets to answer a ping.
 const MIN_PING_INTERVAL: Duration = Duration::from_secs(1);
-/// The least that an unrequested frame counts as against the flood limit, in bytes.
+/// The fewest bytes that an unrequested frame takes from the `Allowance`, the limit on what the
+/// server may send.
 const MIN_NOTICE_BYTES: usize = 64;
 /// NATS's default `max_payload`, in bytes, for a server that names none.
 const DEFAULT_MAX_PAYLOAD_BYTES: usize = 1 << 20;
@@ -116,7 +118,8 @@ struct State {
     next_id: u64,
     unsent: WriteQueue,
     waiting: HashMap<u64, Waiter, ahash::RandomState>,
-    /// The flood limit for frames that answer no waiting request.
+    /// How many more bytes the server may send in frames that answer no waiting request. Beyond
+    /// that, the connection ends.
     allowance: Allowance,
     /// The server's last error, which names no request, or why the connection ended.
     last_error: Option<String>,
@@ -321,8 +324,8 @@ impl Shared {
                     Err(_) => return Err(io::Error::other("the server does not answer pings")),
                 }
             }
-            // An idle connection still gets pings and cluster updates, so raise the flood limit by
-            // 8 kB for each second of waiting.
+            // An idle connection still gets pings and cluster updates, so allow the server 8 kB
+            // more of unrequested frames for each second of waiting.
             let waited_ms = usize::try_from(since.elapsed().as_millis()).unwrap_or(usize::MAX);
             self.lock().allowance.record_sent(waited_ms);
         }

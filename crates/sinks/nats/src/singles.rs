@@ -1,7 +1,8 @@
 //! A fast path for events that are the only event of their key in a call. One loop sends them all
 //! and awaits their answers in turn, which costs far less than a future for each.
 //!
-//! Invariant: while a call waits for a permit, it keeps receiving the answers that free its own.
+//! Invariant: while a call waits at the limit on events in flight, it keeps receiving the
+//! acknowledgements of its own events, which make room.
 
 use std::collections::VecDeque;
 use std::pin::pin;

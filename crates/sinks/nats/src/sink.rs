@@ -231,7 +231,7 @@ impl Nats {
     }
 
     /// Handles an event above the server's limit. The limit may have been raised since connecting,
-    /// so only a freshly learned limit fails the event permanently.
+    /// so the event fails permanently only if it exceeds the limit of a new connection.
     async fn handle_too_large(&self, connection: &Connection, error: RequestError) -> Error {
         if connection.is_fresh() {
             return server_limit_error(error);
@@ -319,7 +319,8 @@ fn connection_lost_error(connection: &Connection) -> Error {
     connection.add_server_error(Error::transient(lost))
 }
 
-/// Returns the error for an event that got no in-flight permit in time.
+/// Returns the error for an event that was not sent, because too many others stayed unacknowledged
+/// until the deadline.
 pub(crate) fn no_permit_error() -> Error {
     Error::throttled("too many events are in flight to NATS, and none was acknowledged in time")
 }

@@ -30,7 +30,7 @@ impl Batching {
         self.accepted.get(exchange).is_some_and(|largest| bytes <= MAX_BODY_BYTES.min(*largest))
     }
 
-    /// Returns whether nothing was confirmed or refused yet.
+    /// Returns whether the broker has neither confirmed nor refused any event yet.
     pub(crate) fn is_new(&self) -> bool {
         self.accepted.is_empty() && self.refused_at.is_none()
     }

@@ -3,7 +3,8 @@
 //! The limits for a user and for a node are not announced at login. The broker closes the
 //! connection that exceeds one.
 //!
-//! Invariant: each refusal at least halves the number, down to one, so refusals end soon.
+//! Invariant: each refusal at least halves the number of channels, down to one, so refusals end
+//! soon.
 
 use crate::error::parse_channel_limit;
 use crate::frames::CloseReason;

@@ -107,7 +107,7 @@ impl Connection {
             is_retired: AtomicBool::new(false),
             is_abandoned: AtomicBool::new(false),
             channel_count: AtomicUsize::new(0),
-            // Each event that has a permit at the retirement may still open one more channel.
+            // Stop taking events early enough that each event in flight can still open a channel.
             retire_after: (channel_max - events).max(1),
             channel_max,
             in_flight,
@@ -176,8 +176,8 @@ impl Connection {
     }
 
     /// Stops accepting events, which then go to a new connection. Callers may keep waiting for
-    /// answers. But if an event was abandoned, the connection is cut, so that this event cannot
-    /// arrive after events of the new connection.
+    /// answers. But if a caller has given up on an event in flight, the connection is cut, so that
+    /// this event cannot arrive after events of the new connection.
     fn retire(&self) {
         self.is_retired.store(true, Ordering::SeqCst);
         if self.is_abandoned.load(Ordering::SeqCst) {

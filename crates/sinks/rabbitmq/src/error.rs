@@ -55,7 +55,8 @@ pub(crate) fn blocked_error(reason: &str) -> Error {
         .with_source(reason.to_owned())
 }
 
-/// Returns the error for an event that got no in-flight permit in time.
+/// Returns the error for an event that was not sent, because the connection stayed at its limit of
+/// unconfirmed events, bytes or channels until the deadline.
 pub(crate) fn no_permit_error() -> Error {
     Error::throttled("too many events are in flight to RabbitMQ, and none was confirmed in time")
 }

@@ -24,8 +24,9 @@ const VALUE_BYTES: usize = 768;
 const MAX_RETURNED_BYTES: usize = 32 << 20;
 /// The most memory that a returned message needs in addition to its body, in bytes.
 const MAX_HEADER_BYTES: usize = FRAME_MAX as usize + MAX_VALUES * VALUE_BYTES;
-/// What an unrequested method such as `connection.blocked` counts as against the flood limit, in
-/// bytes. The library queues such a method, or replies to it, and a reply raises the limit again.
+/// The extra bytes that an unrequested method such as `connection.blocked` takes from the
+/// `Allowance`, the limit on what the broker may send. Its size alone is too little: the library
+/// queues such a method, or sends a reply that raises the allowance again.
 const NOTICE_BYTES: usize = 512;
 
 /// The frame types of AMQP 0-9-1.

@@ -136,7 +136,8 @@ impl InFlight {
         }
     }
 
-    /// Acquires permits for all events at once, or returns `None` at `until`.
+    /// Reserves room for all these events within the limits on events and bytes in flight, or
+    /// returns `None` at `until`.
     pub(crate) async fn acquire_permits(
         &self,
         events: &[&Record],
@@ -165,7 +166,8 @@ impl InFlight {
         &self,
         until: Instant,
     ) -> Option<OwnedSemaphorePermit> {
-        // Tokio's budget must not make a free permit look taken at the deadline.
+        // Without `unconstrained`, Tokio's cooperative scheduling could make the task yield
+        // although a permit is free, and the wait would time out.
         let acquire = tokio::task::unconstrained(Arc::clone(&self.channels).acquire_owned());
         timeout_at(until, acquire).await.ok()?.ok()
     }

@@ -36,7 +36,7 @@ impl Declare for ExchangeKind {
 #[async_trait]
 impl SinkAdapter for ExchangeKind {
     /// Sinks share a connection only if all their settings are equal, because one queue that does
-    /// not answer uses up all in-flight permits of its connection.
+    /// not answer fills the connection's `in_flight` limit, and so blocks all other events.
     fn list_unshared_keys(&self, _: &Section) -> Option<&'static [&'static str]> {
         Some(&[])
     }
@@ -108,7 +108,8 @@ impl SinkAdapter for StreamKind {
     }
 
     fn plan_probe_to(&self, name: &str, to: &str) -> Result<ScratchSettings> {
-        // A probe with the relay's producer name would use up the relay's publishing ids.
+        // Use another producer name. With the relay's name, the probe would raise the last
+        // publishing id, and the server would drop the relay's next messages.
         let set = [("stream", to), ("producer", name)];
         Ok(ScratchSettings::new(&set, &["super_stream"]).remaining_in("rabbitmq-stream", to))
     }

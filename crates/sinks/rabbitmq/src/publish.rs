@@ -47,8 +47,8 @@ const BATCH_RECORDS: usize = 512;
 const BATCH_BYTES: usize = 4 << 20;
 /// How many `publish` calls one partition may have in flight.
 const IN_FLIGHT: usize = 4;
-/// If a new sink's call has this many keys, the sink sends the largest event first. Once that is
-/// confirmed, the smaller events can share channels.
+/// If a `publish` call has this many keys and the broker has answered no event yet, the sink sends
+/// the largest event first. Once that is confirmed, the smaller events can share channels.
 const PROBE_FROM: usize = 64;
 const PROBE_WAIT: Duration = Duration::from_millis(250);
 
@@ -472,7 +472,7 @@ impl Sink for RabbitMq {
         Ok(notices)
     }
 
-    /// Sends nothing more. There is nothing to flush: each event was confirmed on its own.
+    /// Closes the connection. There is nothing to flush: each event was confirmed on its own.
     async fn close(&self) -> Result<()> {
         if let Some(connection) = self.connection.close().await {
             connection.close(self.timeout).await;

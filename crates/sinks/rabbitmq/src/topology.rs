@@ -112,7 +112,8 @@ impl Topology {
     }
 
     /// Reports an exchange or queue that is not durable, or not of the type in the settings. The
-    /// broker names only the first difference, so other arguments can hide a queue's type.
+    /// broker names only the first difference, so a wrong queue type may go unnoticed if another
+    /// argument differs too.
     pub(crate) async fn compare_types(&self, connection: &Connection) -> Result<()> {
         for part in self.list_parts() {
             if let Err(failure) = self.declare_part(connection, part, Mode::Active).await
@@ -174,7 +175,8 @@ impl Topology {
     }
 }
 
-/// Waits for the close, so that the next channel does not count as one more towards a limit.
+/// Closes a channel and waits for the broker's reply, so that the broker's channel limit does not
+/// count both this channel and the next.
 async fn close_channel(channel: Channel) -> lapin::Result<()> {
     channel.close(200, "OK".into()).await
 }

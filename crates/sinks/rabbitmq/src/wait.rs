@@ -1,6 +1,7 @@
 //! Waits for the broker's answers on a connection that may end during the wait.
 //!
-//! Invariant: a connection learns of every wait that ends without its answer.
+//! Invariant: every wait that ends without an answer calls `Connection::mark_abandoned`, so that
+//! the unanswered event cannot arrive after the events of a later connection.
 
 use postrider_core::{Error, Result};
 use tokio::time::{Instant, timeout_at};

@@ -62,7 +62,8 @@ impl AppendScript {
     }
 
     /// Returns whether a server that looks like a single one has shards behind it: it then refuses
-    /// keys of two slots. The names of the seen keys depend on that.
+    /// keys of two slots. The Redis keys that detect duplicates must then be named so that they are
+    /// in their stream's slot.
     pub(crate) async fn has_shards(&self, connection: MultiplexedConnection) -> bool {
         let call = self.call_without_events(&CHECK_KEYS);
         call.has_seen_keys && call.send(connection).await.is_err_and(|error| is_from_shard(&error))
@@ -90,14 +91,14 @@ pub(crate) struct ScriptCall<'a> {
     keyspace: Keyspace,
     has_seen_keys: bool,
     bytes: usize,
-    /// The fleet member's name. It ends each seen key, because two members may have the same event
-    /// id.
+    /// The fleet member's name. It is appended to each Redis key that detects a duplicate, because
+    /// two members may have the same event id.
     pub(crate) member: Option<&'a str>,
 }
 
 impl ScriptCall<'_> {
-    /// Adds an event with the fields of its entry. `first` says that it is its key's first in the
-    /// call.
+    /// Adds an event with the fields of its Redis stream entry. `first` says that it is its key's
+    /// first in the call.
     pub(crate) fn add(&mut self, stream: &str, id: EventId, fields: &[Bytes], first: bool) {
         self.invocation.key(stream);
         if self.has_seen_keys {

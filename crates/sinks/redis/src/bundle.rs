@@ -14,10 +14,12 @@ pub(crate) const BATCH_BYTES: usize = 4 << 20;
 /// The most events in a bundle: a call of the script that several keys share. A call costs the
 /// server as much as an event or two, and a full bundle blocks it for less than a millisecond.
 const BUNDLE_RECORDS: usize = 128;
-/// The most bytes in a bundle. A key with more gets calls of its own.
+/// The most bytes in a call of the script that several keys share. A key with more gets calls of
+/// its own.
 const BUNDLE_BYTES: usize = 256 << 10;
 
-/// Groups the keys that may share a call. A key whose events go to several slots stays alone.
+/// Groups the event keys whose streams are in the same hash slot, and so may share a call of the
+/// script. A key whose events go to several slots stays alone.
 pub(crate) fn group_by_slot(
     chains: Vec<Vec<usize>>,
     find_slot: impl Fn(usize) -> Option<Slot>,
@@ -35,7 +37,8 @@ pub(crate) fn group_by_slot(
     groups
 }
 
-/// Groups the keys' events into bundles, in key order. A key with many events gets its own bundle.
+/// Groups the keys' events, in the given order, into bundles that each go in one call of the
+/// script. A key with many events gets its own bundle.
 pub(crate) fn group_into_bundles<'a>(
     chains: impl Iterator<Item = Vec<&'a Record>>,
 ) -> Vec<Vec<Vec<&'a Record>>> {

@@ -13,7 +13,8 @@ use crate::inspect::{self, RoleCommand, ServerInfo};
 use crate::nodes::Nodes;
 use crate::seen::{CHECK_KEYS, Keyspace, format_slot_key};
 
-/// Runs the check. `warn` gets the servers' weak settings even if the stream is missing.
+/// Runs the check. `warn` gets a notice for each server setting that can lose or repeat events,
+/// even if the stream is missing.
 pub(crate) async fn check_servers(
     nodes: &Nodes,
     config: &RedisConfig,
@@ -76,7 +77,8 @@ async fn check_owner(
     info.check_writable().inspect_err(|_| connection.liveness.retire())?;
     match answer {
         Ok(_) => connection.wait_for_replicas(config.min_replicas, config.timeout).await?,
-        // The login may be limited to the keys of real events.
+        // The login may be limited to the Redis keys that real events use, and so be denied the one
+        // that this check names.
         Err(error) if is_forbidden_key(&error) => {}
         Err(error) => return Err(redis_error("call the append script", &error)),
     }

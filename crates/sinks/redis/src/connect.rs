@@ -28,7 +28,7 @@ use crate::replies::ReplyScanner;
 use crate::seen::Keyspace;
 
 /// The most calls of the script in flight. The client library's queue is as long, so a call never
-/// waits for room there, which its timeout does not allow for.
+/// spends its timeout waiting for room in that queue.
 pub(crate) const MAX_CALLS_IN_FLIGHT: usize = 256;
 /// The slowest supported network speed to the server, in bytes per second.
 const SLOWEST_BYTES_PER_S: u64 = 256 << 10;
@@ -174,9 +174,9 @@ impl Connection {
         }
     }
 
-    /// Waits until the required replicas, and at least `least`, have all that this connection
-    /// wrote. That covers a duplicate's first copy too, because the script writes its seen key
-    /// again.
+    /// Waits until the replicas that keep up with the primary, and at least `least`, have all that
+    /// this connection wrote. For a duplicate, the script writes the Redis key with the event's id
+    /// again, so the wait also covers the earlier append of that event.
     pub(crate) async fn wait_for_replicas(&self, least: u32, within: Duration) -> Result<()> {
         let wanted = least.max(self.replicas.count_required());
         if wanted == 0 {
@@ -210,7 +210,8 @@ impl Connection {
         Err(error.with_code(codes::REDIS_REPLICAS))
     }
 
-    /// Adds the violated limit to an error, if a reply of the server has exceeded one.
+    /// Adds the reason to an error, if the connection ended because a reply was malformed or
+    /// exceeded a limit of `ReplyScanner`.
     pub(crate) fn explain(&self, error: Error) -> Error {
         self.filter.explain(error)
     }

@@ -11,7 +11,7 @@ use postrider_encoding::{
 /// Prefix of the fields that carry an event's own headers.
 const EVENT_HEADER_PREFIX: &str = "header-";
 
-/// Returns an entry's field names and values, alternating.
+/// Returns the field names and values of an event's Redis stream entry, alternating.
 pub(crate) fn encode_fields(record: &Record, message: Message) -> Vec<Bytes> {
     let event = &record.event;
     let mut fields = Vec::with_capacity(2 * (9 + event.headers().iter().len()));
@@ -35,7 +35,8 @@ pub(crate) fn encode_fields(record: &Record, message: Message) -> Vec<Bytes> {
     for (attribute, value) in message.attributes {
         field(&format!("{CLOUD_EVENTS_PREFIX}{attribute}"), value.into());
     }
-    // The time comes last, so that a reader that takes fields by position finds the others unmoved.
+    // The time comes last, so that it shifts no other field for a reader that takes fields by
+    // index.
     field("time", format_rfc3339(record.appended_at).into());
     fields
 }

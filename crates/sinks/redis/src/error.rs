@@ -35,7 +35,8 @@ pub(crate) fn too_large_error(bytes: usize, limit: usize) -> Error {
     .with_code(codes::REDIS_SIZE)
 }
 
-/// Returns the error for events that got no in-flight permit in time.
+/// Returns the error for events that were not sent, because `MAX_CALLS_IN_FLIGHT` calls stayed
+/// unanswered until the deadline.
 pub(crate) fn no_permit_error() -> Error {
     Error::throttled(
         "the event was not sent: too many earlier requests are still waiting for an answer",
@@ -74,7 +75,7 @@ pub(crate) fn is_from_shard(error: &RedisError) -> bool {
     }
 }
 
-/// Returns whether the login may run the command, but not with one of its keys.
+/// Returns whether the login may run the command, but not on one of the Redis keys that it names.
 pub(crate) fn is_forbidden_key(error: &RedisError) -> bool {
     is_forbidden(error) && error.detail().is_some_and(|detail| detail.contains("to access"))
 }

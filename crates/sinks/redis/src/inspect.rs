@@ -247,7 +247,7 @@ fn parse_info(info: &str) -> HashMap<String, String> {
     lines.map(|(name, value)| (name.to_owned(), value.trim().to_owned())).collect()
 }
 
-/// Checks the answer to `TYPE` for a stream's key. Returns `false` if the key does not exist.
+/// Checks the answer to `TYPE` for a stream's Redis key. Returns `false` if the key does not exist.
 ///
 /// # Errors
 /// Transient, if the key holds another type.

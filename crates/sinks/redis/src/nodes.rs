@@ -29,8 +29,8 @@ use crate::redirect::{NodeConnection, parse_redirect};
 use crate::seen::Keyspace;
 use crate::sentinel::Sentinels;
 
-/// The most nodes that one command visits. A stale owner, a `MOVED` and an `ASK` take three; more
-/// mean that the nodes disagree.
+/// The most nodes that one command visits. The slot's former node and the targets of a `MOVED` and
+/// an `ASK` make three; more mean that the nodes disagree.
 const MAX_HOPS: usize = 5;
 /// How many nodes one attempt to connect tries in addition to `url`. Each silent one adds a second.
 const MAX_CANDIDATES: usize = 3;
@@ -44,11 +44,11 @@ pub(crate) struct Nodes {
     connector: Arc<Connector>,
     sentinels: Option<Arc<Sentinels>>,
     timeout: Duration,
-    /// The entry connection: the only one without a cluster, and otherwise the one that gets every
-    /// command whose slot has no known owner.
+    /// The connection that the sink opens first. Without a cluster it is the only one. In a cluster
+    /// it gets every command for a slot whose node is not known yet.
     entry: SharedConnection<Connection>,
-    /// Whether a server was found to have shards. It is never reset, because it decides the names
-    /// of the seen keys.
+    /// Whether a server was found to have shards. It is never reset, because the names of the Redis
+    /// keys that detect duplicates depend on it.
     is_sharded: AtomicBool,
     cluster: Mutex<Cluster>,
 }
@@ -58,10 +58,10 @@ struct Cluster {
     /// The node that serves each slot, as learned from `MOVED`.
     owners: HashMap<Slot, NodeAddress>,
     connections: HashMap<NodeAddress, Arc<SharedConnection<Connection>>>,
-    /// The nodes that `CLUSTER NODES` listed on the latest entry connection.
+    /// The nodes that `CLUSTER NODES` listed when `Nodes::entry` was last opened.
     announced: Vec<NodeAddress>,
-    /// The index of the node at which the next entry connection is tried first. It rotates, because
-    /// a node that is cut off from the cluster still accepts connections.
+    /// The index of the node that is tried first when `Nodes::entry` is opened again. It rotates,
+    /// because a node that is cut off from the cluster still accepts connections.
     turn: usize,
 }
 
@@ -88,7 +88,8 @@ impl Nodes {
         if self.is_sharded.load(Ordering::Relaxed) { Keyspace::Sharded } else { Keyspace::Whole }
     }
 
-    /// Returns the entry connection, and opens a new one if it is not up.
+    /// Returns the connection for commands whose node is not known (without a cluster, for all
+    /// commands), and opens a new one if it is not up.
     pub(crate) async fn ensure_entry(&self) -> Result<Arc<Connection>> {
         self.entry.get(|| self.open_entry()).await
     }

@@ -190,7 +190,8 @@ impl Redis {
         join_all(chains.into_iter().map(send)).await
     }
 
-    /// Acquires an in-flight permit, or returns `None` if none is free in time.
+    /// Waits until fewer than `MAX_CALLS_IN_FLIGHT` calls of the script are in flight, and returns
+    /// the permit for one more. Returns `None` at `until`.
     async fn acquire_permit(&self, until: Instant) -> Option<SemaphorePermit<'_>> {
         // Take a free permit even if `until` has already passed.
         if let Ok(permit) = self.permits.try_acquire() {
@@ -311,7 +312,8 @@ impl Redis {
         outcomes
     }
 
-    /// Runs the start check. `warn` gets the server's weak settings even if the stream is missing.
+    /// Connects, and inspects the server and the stream. `warn` gets a notice for each server
+    /// setting that can lose or repeat events, even if the stream is missing.
     async fn run_check(&self, warn: impl FnMut(Notice)) -> Result<()> {
         self.ensure_connection().await?;
         check_servers(&self.nodes, &self.config, self.stream.constant(), warn).await
@@ -420,7 +422,7 @@ impl Sink for Redis {
         Ok(notices)
     }
 
-    /// Sends nothing more. There is nothing to flush: each event was answered on its own.
+    /// Stops using the connections. There is nothing to flush: each event was answered on its own.
     async fn close(&self) -> Result<()> {
         self.nodes.close().await;
         Ok(())

@@ -78,7 +78,8 @@ impl Replicas {
     }
 
     /// Records that a replica did not answer `WAIT`. The next update then counts only the replicas
-    /// that have everything, so that events are not appended again for a replica that hangs.
+    /// that have everything, so that a replica that hangs counts as missing at once. Otherwise each
+    /// retry would append its events again, and fail at the same `WAIT`.
     pub(crate) fn record_silence(&self) {
         self.lock().was_silent = true;
     }
@@ -133,7 +134,8 @@ impl Replicas {
         *self.lock() = State::default();
     }
 
-    /// Keeps the count current, also while no events are sent.
+    /// Asks the primary every `POLL_EVERY` how many replicas keep up, also while no events are
+    /// sent.
     pub(crate) async fn watch(
         self,
         mut connection: MultiplexedConnection,

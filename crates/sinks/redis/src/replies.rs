@@ -11,8 +11,8 @@ const MAX_REPLY_BYTES: usize = 1 << 20;
 const VALUE_BYTES: usize = 64;
 /// Deepest nesting. The list of modules in the reply to `HELLO` has four levels.
 const MAX_DEPTH: usize = 8;
-/// The least that a request adds to the flood limit, in bytes: `INFO` is short, but its reply is
-/// long.
+/// The fewest bytes that a request counts as when it raises the `Allowance`, the limit on what the
+/// server may send: `INFO` is short, but its reply is long.
 const MIN_REQUEST_BYTES: usize = 2 << 10;
 const LINE_END: &[u8] = b"\r\n";
 const MALFORMED: Violation = "something that is not a Redis reply";

@@ -9,8 +9,8 @@ use postrider_core::{Error, EventId};
 use redis::cluster_routing::Slot;
 
 const PREFIX: &str = "postrider:seen:";
-/// Two Redis keys in different slots, for checks. They have the prefix of the seen keys, so the
-/// login may name them. They are never written.
+/// Two Redis keys in different slots, for checks. They have the prefix of the Redis keys that
+/// detect duplicates, so the login's ACL permits them. They are never written.
 pub(crate) const CHECK_KEYS: [&str; 2] = ["postrider:seen:{a}", "postrider:seen:{b}"];
 
 /// For each slot, the smallest number that hashes to it. The largest of them is below 110,000.
@@ -26,8 +26,8 @@ pub(crate) enum Keyspace {
     Sharded,
 }
 
-/// Refuses a stream whose name has the prefix of the seen keys. That holds even if this sink keeps
-/// none, because another sink may.
+/// Refuses a stream whose name has the prefix of the Redis keys that detect duplicates. That holds
+/// even if this sink keeps none, because another sink may.
 pub(crate) fn check_stream(stream: &str) -> Result<(), Error> {
     if stream.starts_with(PREFIX) {
         return Err(Error::permanent(format!(
@@ -40,7 +40,8 @@ pub(crate) fn check_stream(stream: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns an event's seen key. The dot keeps the streams `a` and `{a}` apart.
+/// Returns the Redis key with which the server remembers that `stream` has this event. With shards,
+/// the stream `a` gets `{a}.ID` and the stream `{a}` gets `{a}:ID`, so the two differ.
 pub(crate) fn format_seen_key(keyspace: Keyspace, stream: &str, id: EventId) -> String {
     if keyspace == Keyspace::Whole || has_hash_tag(stream) {
         format!("{PREFIX}{stream}:{id}")

@@ -3,7 +3,8 @@
 //! The library's Sentinel client is not used, because it opens its own sockets, without our TLS
 //! settings and reply limits.
 //!
-//! Invariant: the highest epoch wins, because a Sentinel that is cut off names the old primary.
+//! Invariant: if Sentinels disagree, the primary with the highest `config-epoch` is used, because a
+//! Sentinel that is cut off names the old primary.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -47,7 +48,8 @@ impl Sentinels {
         Arc::new(Self { connector, name, timeout })
     }
 
-    /// Opens a connection to the primary. It is retired when a Sentinel names another primary.
+    /// Opens a connection to the primary. It takes no more events once a Sentinel names another
+    /// primary.
     pub(crate) async fn open_primary(
         self: &Arc<Self>,
         append: &AppendScript,
@@ -70,8 +72,8 @@ impl Sentinels {
         Ok(connection)
     }
 
-    /// Retires the connection when any Sentinel names another primary. A replaced primary takes
-    /// writes for several more seconds, and then discards them.
+    /// Closes the connection to new events when any Sentinel names another primary. A replaced
+    /// primary takes writes for several more seconds, and then discards them.
     async fn watch(self: Arc<Self>, own: Primary, liveness: Arc<Liveness>) {
         let seeds = self.connector.seeds.iter();
         join_all(Vec::from_iter(seeds.map(|address| self.watch_at(address, &own, &liveness))))
@@ -133,7 +135,8 @@ impl Sentinels {
     }
 
     async fn ask(&self, sentinel: &Connection) -> Result<Primary> {
-        // Read the epoch before the address, so that an old address never gets a new epoch.
+        // Read the `config-epoch` before the address, so that an old address never gets a new
+        // epoch.
         let state = self.fetch_state(sentinel).await.unwrap_or_default();
         let field = |name| state.get(name).map_or("", String::as_str);
         let epoch = field("config-epoch").parse().unwrap_or(0);

@@ -19,7 +19,8 @@ const USER_CHUNK: u8 = 0;
 pub(crate) struct ChunkHeader {
     /// The offset after the chunk's last message.
     pub(crate) end_offset: u64,
-    /// How many entries follow the header. It is 0 for a chunk of the server's own data.
+    /// How many messages and sub-entry batches follow the header. It is 0 for a chunk of the
+    /// server's own data.
     pub(crate) entries: u16,
 }
 
@@ -51,7 +52,7 @@ pub(crate) struct Chunk {
     pub(crate) ids: Vec<Uuid>,
 }
 
-/// One entry of a chunk.
+/// One item in a RabbitMQ chunk, which the stream protocol calls an entry.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Entry {
     /// A single message, with its size in bytes.

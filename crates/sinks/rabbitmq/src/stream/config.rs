@@ -14,8 +14,8 @@ use crate::config::{AccessConfig, Scheme};
 
 /// The longest publisher reference that the server accepts, in bytes.
 pub(crate) const MAX_REFERENCE_BYTES: usize = 255;
-/// The longest `producer` setting, in bytes. It leaves room for a partition's name in the
-/// reference.
+/// The longest `producer` setting, in bytes. It leaves room for a partition's name, which the sink
+/// appends to form the publisher reference.
 const MAX_PRODUCER_BYTES: usize = 128;
 
 /// Settings of the sink that stores each event once in a RabbitMQ stream, over the stream protocol.

@@ -194,7 +194,8 @@ impl Connection {
         }
     }
 
-    /// Declares this connection's publisher for a reference and a stream.
+    /// Declares this connection's publisher on a stream. `reference` is the name under which the
+    /// server deduplicates its messages.
     pub(crate) async fn declare_publisher(
         &mut self,
         reference: &str,
@@ -204,7 +205,7 @@ impl Connection {
         self.request(request, |_| Some(())).await?.map_err(RequestError::Refused)
     }
 
-    /// Returns the last publishing id that was stored under a reference; 0 if none was.
+    /// Returns the last publishing id that was stored under a publisher reference; 0 if none was.
     pub(crate) async fn query_sequence(
         &mut self,
         reference: &str,

@@ -187,14 +187,14 @@ pub(crate) fn too_large_error(bytes: usize, limit: usize) -> Error {
     .with_code(codes::RABBITMQ_SIZE)
 }
 
-/// Returns the error for a producer that has used all its ids.
+/// Returns the error for a producer that has used all its publishing ids.
 pub(crate) fn ids_exhausted_error() -> Error {
     Error::throttled(
         "the producer has used all its publishing ids; the next attempt starts a new producer",
     )
 }
 
-/// Returns the error for a producer that was replaced by another with the same reference.
+/// Returns the error for a producer that was replaced by another with the same publisher reference.
 pub(crate) fn fenced_error(reference: &str) -> Error {
     Error::throttled(format!(
         "another producer is now using the name {reference:?}; the sink will check again which \

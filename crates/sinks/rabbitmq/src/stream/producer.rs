@@ -18,8 +18,9 @@ use super::wire::{MESSAGE_OVERHEAD, Node, PUBLISH_OVERHEAD, StartOffset};
 use crate::login::Login;
 use crate::reach;
 
-/// After this many failed reads for its first event, a fencing producer stops. The stream's
-/// retention may have removed that event.
+/// A new producer reads the stream up to its own first event, to learn what earlier producers
+/// stored. After this many failed reads it starts anew, because the stream's retention may have
+/// removed that event.
 const MAX_FENCE_READS: u32 = 3;
 
 /// How many times to connect through the configured servers to find a stream's leader. Behind a
@@ -90,7 +91,8 @@ pub(crate) struct EncodedMessage {
     pub(crate) message: Bytes,
 }
 
-/// The states in the diagram of `mod.rs`.
+/// How far a producer is in taking over from earlier producers of the same publisher reference.
+/// `mod.rs` has a diagram.
 #[derive(Clone, Copy)]
 enum State {
     /// The producer has no publishing ids, and must find out what the stream has.
@@ -129,14 +131,16 @@ impl Producer {
         Self { context, stream, reference, state, unconfirmed: Vec::new(), connection: None }
     }
 
-    /// Returns a connection for new events, after all unconfirmed messages are resolved.
+    /// Returns a connection for new events, after it has sent the unconfirmed messages again, or
+    /// has read the stream to see which of them are stored.
     ///
     /// # Errors
     /// If the producer cannot connect, or cannot find out what is stored. No new event was sent.
     pub(crate) async fn prepare_connection(&mut self) -> Result<Connection> {
         if let Some(mut connection) = self.connection.take()
             && self.unconfirmed.is_empty()
-            // A producer that is still fencing cannot know whether another has started since.
+            // Only a `Ready` producer reuses its connection. Any other must ask the server whether
+            // a newer producer has started.
             && matches!(self.state, State::Ready(ids) if !ids.is_running_low())
             && connection.is_up()
         {
@@ -158,8 +162,9 @@ impl Producer {
         Ok(connection)
     }
 
-    /// Keeps the producer's publishing ids if the server's last id allows that. Otherwise reads the
-    /// end of the stream, and enters `Fencing` with higher ids.
+    /// Keeps the producer's publishing ids if they are in use, and the server's last id shows
+    /// neither a newer producer nor a recreated stream. Otherwise reads the end of the stream, and
+    /// enters `Fencing` with higher ids.
     async fn resume_or_start(&mut self, connection: &mut Connection) -> Result<()> {
         let last_id = self.query_last_id(connection).await?;
         let mut was_written = last_id > 0;
@@ -176,7 +181,8 @@ impl Producer {
             }
             self.stop();
         }
-        // The stream may be empty despite a last id, because retention removes only the messages.
+        // The stream may be empty although the server has a last publishing id: retention removes
+        // the messages, but keeps that id.
         let failed = |failure| self.to_error(failure, Operation::Read);
         if was_written && connection.has_messages(&self.stream).await.map_err(failed)? {
             self.read_back(connection, None).await?;
@@ -266,8 +272,8 @@ impl Producer {
             return Err(error::fenced_error(&self.reference));
         }
         for (_, encoded) in self.unconfirmed.drain(..) {
-            // While fencing, another producer may have chosen the same ids. So the first event
-            // counts as stored only when it is read from the stream.
+            // Before `Ready`, another producer may have chosen the same publishing ids. So the
+            // first event counts as stored only when it is read from the stream.
             if matches!(self.state, State::Ready(_)) {
                 self.context.stored_ids.add(&self.stream, &encoded.id);
             }
@@ -292,7 +298,8 @@ impl Producer {
     /// is found, because this node may lag behind the one that stored that event. The stream must
     /// not be empty.
     async fn read_back(&self, connection: &mut Connection, wanted: Option<Uuid>) -> Result<()> {
-        // The producers of a stream read in turn, so that none reads what another has read.
+        // The sink's producers share the ids that they read. They read a stream in turn, so that
+        // each can continue where the last one stopped.
         let read_lock = self.context.stored_ids.read_lock_for(&self.stream);
         let _reading = connection.keep_alive_during(read_lock.lock()).await?;
         let result = self.read_chunks(connection, wanted).await;

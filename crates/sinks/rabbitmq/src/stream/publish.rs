@@ -38,9 +38,10 @@ const BATCH_RECORDS: usize = 1_024;
 const BATCH_BYTES: usize = 1 << 20;
 /// A partition makes one `publish` call at a time, because a producer has one frame in flight.
 const IN_FLIGHT: usize = 1;
-/// For each stream, the server keeps the last publishing id of this many references.
+/// For each stream, the server keeps the last publishing id of this many publisher references.
 const MAX_REFERENCES: usize = 255;
-/// The reference that `check` queries. No publisher is declared under it.
+/// The publisher reference whose last id `check` asks for, to test the read permission. No
+/// publisher is declared under it.
 const CHECK_REFERENCE: &str = "postrider check";
 /// The hash seed of RabbitMQ's own clients.
 const SEED: u32 = 104_729;
@@ -100,7 +101,8 @@ async fn keep_producers_alive(producers: Arc<ProducerMap>) {
 }
 
 impl RabbitMqStream {
-    /// Creates the sink without connecting. The clock ranks producers by when they started.
+    /// Creates the sink without connecting. Publishing ids start from the time of `clock`, so that
+    /// a later producer has higher ids than an earlier one.
     ///
     /// # Errors
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) for impossible settings,
@@ -433,7 +435,8 @@ impl Sink for RabbitMqStream {
             self.free_connection();
             let failed = |failure| self.to_error(failure, stream, Operation::Publish);
             let mut connection = self.context.connect_to_leader(stream).await.map_err(failed)?;
-            // Querying a reference fences no producer, but it proves the read permission.
+            // Asking for a last publishing id disturbs no running producer, and proves that the
+            // user has the read permission.
             let last_id = connection.query_sequence(CHECK_REFERENCE, stream).await;
             last_id.map_err(|failure| self.to_error(failure, stream, Operation::Read))?;
             connection.close().await;
@@ -441,7 +444,7 @@ impl Sink for RabbitMqStream {
         Ok(())
     }
 
-    /// Sends nothing more. There is nothing to flush: each call waited for all that it sent.
+    /// Closes all connections. There is nothing to flush: each call waited for all that it sent.
     async fn close(&self) -> Result<()> {
         self.closed.store(true, Ordering::Release);
         lock(&self.heartbeat_task).abort_all();

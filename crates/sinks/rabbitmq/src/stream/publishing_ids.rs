@@ -2,7 +2,7 @@
 //!
 //! Invariant: a producer's ids rise by one. They are above the last id that the server had when the
 //! producer started, and above all ids of earlier producers, as far as the clocks agree. A random
-//! start of the counter separates producers that start in the same tick.
+//! start of the counter separates producers that start in the same tick (1/256 of a second).
 //!
 //! ```text
 //! | 1 bit: 0 | 39 bits: the tick in which the producer started | 24 bits: the counter |
@@ -18,7 +18,8 @@ const MAX_COUNTER: u64 = (1 << COUNTER_BITS) - 1;
 const MAX_COUNTER_START: u64 = (1 << (COUNTER_BITS - 1)) - 1;
 /// The highest bit of an id stays 0, because other clients read ids as signed numbers.
 const MAX_TICK: u64 = (1 << (63 - COUNTER_BITS)) - 1;
-/// The time of tick 0, in Unix milliseconds: the start of 2026. The last tick is in 2094.
+/// The zero of the time in a publishing id, in Unix milliseconds: the start of 2026. The ids last
+/// until 2094.
 const TICK_ZERO_MS: u64 = 1_767_225_600_000;
 const TICKS_PER_SECOND: u64 = 256;
 /// With fewer ids left than this, a producer starts anew as soon as nothing is in flight.
@@ -37,12 +38,13 @@ pub(crate) struct PublishingIds {
 impl PublishingIds {
     /// Starts the ids of a new producer above `last`, the server's last id for the reference.
     ///
-    /// The clock also ranks the new producer above an earlier one that has stored nothing yet, so
-    /// that the server drops the earlier one's late messages. If the clock is behind `last`, the
-    /// tick after that of `last` is used, and only the random counter ranks the two producers.
+    /// An id's upper bits are the producer's start time. So the new ids are also above those of an
+    /// earlier producer that has stored nothing yet, and the server drops that producer's late
+    /// messages. If `now` is not after the time in `last`, the next possible time is used. Then
+    /// only the random lower bits decide which of two new producers has the higher ids.
     ///
     /// # Errors
-    /// `Throttled` if the tick would exceed the last one.
+    /// `Throttled` if the time no longer fits in an id.
     pub(crate) fn start_after(last: u64, now: Timestamp) -> Result<Self> {
         let counter = RandomState::new().build_hasher().finish() & MAX_COUNTER_START;
         let now = now.as_millis().saturating_sub(TICK_ZERO_MS);

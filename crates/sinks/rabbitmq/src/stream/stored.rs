@@ -1,7 +1,8 @@
 //! Remembers the ids of the latest events in each stream, so that they are not published again.
 //!
 //! Invariant: an id is remembered only after its message is stored. Each read of a stream continues
-//! at the offset where the previous read ended, unless that is too far back to remember.
+//! at the offset where the previous read ended, unless more messages follow than the sink can
+//! remember ids for.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,9 +12,9 @@ use uuid::Uuid;
 
 use crate::in_flight::lock;
 
-/// How many ids are remembered for one stream: eight times what a partition may have confirmed
-/// beyond its checkpoint. The limit applies separately to ids that were read and that were
-/// published.
+/// How many event ids are remembered for one stream: eight times a partition's largest window,
+/// which is what the relay may send again after a crash. The limit applies separately to ids that
+/// were read and that were published.
 pub(crate) const IDS_PER_STREAM: usize = 8 << 16;
 /// How many ids are remembered for all streams of a sink. More than eight streams get less each.
 pub(crate) const IDS_PER_SINK: usize = 8 * IDS_PER_STREAM;
@@ -24,9 +25,9 @@ const ID_BYTES: usize = 2 * 17 + 16;
 pub(crate) const MAX_MEMORY_BYTES: usize = 2 * IDS_PER_SINK * ID_BYTES;
 const _: () = assert!(MAX_MEMORY_BYTES == 400 << 20, "as the documents say");
 
-/// Returns how many messages before a stream's end a read starts at most: half of the remembered
-/// ids. At full capacity that is four times what a partition may have confirmed beyond its
-/// checkpoint, because other partitions' messages lie between.
+/// Returns how many of a stream's last messages are read at most, to find the events that it has:
+/// half of `capacity`. At full capacity that is four times a partition's largest window, because
+/// other partitions' messages lie between that partition's.
 fn count_read_back(capacity: usize) -> u64 {
     u64::try_from(capacity / 2).unwrap_or(u64::MAX)
 }
@@ -96,7 +97,7 @@ impl Default for StoredIds {
 }
 
 impl StoredIds {
-    /// Sets the streams, which share the capacity, and forgets all other streams.
+    /// Divides `IDS_PER_SINK` among these streams, and forgets the ids of all other streams.
     pub(crate) fn set_streams(&self, streams: &[String]) {
         // Round down to a power of two, because the collections grow by doubling.
         let share = (IDS_PER_SINK / streams.len().max(1)).clamp(1, IDS_PER_STREAM);

@@ -59,7 +59,8 @@ impl Connection {
         Ok(Chunk { end_offset: header.end_offset, ids })
     }
 
-    /// Reads the next entry of a chunk, and returns its message id if it has one.
+    /// Reads the next message or sub-entry batch of a chunk, and returns its message id if it has
+    /// one.
     pub(super) async fn read_entry_id(&mut self) -> Result<Option<Uuid>> {
         let mut header = [0; Entry::MAX_HEADER_BYTES];
         let first = *self.read_piece(1).await?.first().ok_or_else(protocol_error)?;
