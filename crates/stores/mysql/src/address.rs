@@ -26,8 +26,8 @@ pub(crate) struct Address {
     pub(crate) ignored: Vec<String>,
 }
 
-/// The entry in the list of TLS modes for a parameter such as `verifyServerCertificate=false`. It
-/// weakens `useSSL=true` to `REQUIRED`, and selects no mode by itself.
+/// The TLS mode that stands for a URL parameter such as `verifyServerCertificate=false`. It weakens
+/// `useSSL=true` to `REQUIRED`, and selects no mode by itself.
 const UNVERIFIED: &str = "not verified";
 
 impl Address {

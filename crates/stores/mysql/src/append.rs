@@ -68,8 +68,8 @@ impl Outbox {
         append(tx, events, on_duplicate).await
     }
 
-    /// Removes an event that waits for its time, and frees its id. If this returns true and `tx`
-    /// commits, the event is never published.
+    /// Removes an event that waits for its `not_before` time, and frees its id. If this returns
+    /// true and `tx` commits, the event is never published.
     ///
     /// # Errors
     /// `Transient` after a lock's timeout or a deadlock.

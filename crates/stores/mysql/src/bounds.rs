@@ -1,6 +1,7 @@
 //! Limits what a server may send after the login.
 //!
-//! Invariant: the driver never allocates for a bounded answer much more than its limit.
+//! Invariant: for a call with `AnswerSize::Bounded`, the driver never allocates much more than
+//! `MAX_ANSWER_BYTES`.
 
 use postrider_transport::{AnswerLimit, AnswerSize, MAX_ANSWER_BYTES, Scanner, Violation};
 

@@ -15,7 +15,8 @@
 //! The driver sends a password in clear text over a Unix socket, and encrypts it over TCP. So the
 //! local socket is a Unix socket only if the connection to the server has TLS or is a Unix socket.
 //!
-//! Invariant: no other process can use a connection that has TLS or this process's identity.
+//! Invariant: if the connection to the server has TLS or is a Unix socket, the local socket accepts
+//! only this process. So no other process can log in with this one's certificate or system user.
 
 use std::io;
 use std::net::Ipv4Addr;

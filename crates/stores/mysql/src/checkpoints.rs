@@ -1,7 +1,7 @@
 //! Checkpoints and their totals.
 //!
-//! Invariant: a checkpoint never moves back, and never to a position that the feed has lost. Writes
-//! lock dead letters, then checkpoints, then the lease.
+//! Invariant: a checkpoint never moves back, and never to a position that a failover or restore has
+//! removed from the feed. Writes lock dead letters, then checkpoints, then the lease.
 
 use std::collections::BTreeMap;
 

@@ -117,7 +117,7 @@ impl Pool {
         }
     }
 
-    /// Returns a pool of one connection, for work without a store.
+    /// Returns a pool of one connection, for commands that do not open a `MySqlStore`.
     #[cfg(feature = "kind")]
     pub(crate) fn single(config: &MySqlConfig) -> Result<Self> {
         let login = Arc::new(Reloading::new(config.clone(), &config.parse_address()?.tls)?);

@@ -34,7 +34,8 @@ const PIECE_BYTES: usize = 2 << 20;
 
 /// The condition for dead letters that can be sent again: they precede their key's first parked
 /// dead letter, and the checkpoint has passed them. It leaves out malformed dead letters, and keys
-/// that still have a waiting or requeued dead letter up to the given number. It locks nothing.
+/// that still have a waiting or requeued dead letter up to the number at which the previous page
+/// ended. It locks nothing.
 const IS_RELEASED: &str = "consumer = ? AND partition_id = ? AND state IN ('waiting', 'requeued')
     AND malformed IS NULL AND number > ?
     AND position <= (SELECT c.position FROM postrider_checkpoints c

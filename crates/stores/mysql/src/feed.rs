@@ -2,8 +2,9 @@
 //! moves committed events there from the outbox.
 //!
 //! Invariant: one statement checks the reader's position, finds the head and chooses the page. So
-//! neither retention nor a failover can come between those steps. A reader at the head may get its
-//! page from the mover's transaction instead, with the same guarantee (`tail.rs`).
+//! neither retention nor a failover can come between those steps. A reader at the head may instead
+//! get its page from the events that the mover has just moved and kept in memory (`tail.rs`), with
+//! the same guarantee.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -125,7 +126,7 @@ impl MySqlStore {
         let _large_read = if is_large { Some(self.inner.large_read.lock().await) } else { None };
         let mut session = self.connect("read the feed").await?;
         let columns = if is_large {
-            // The driver's buffer never shrinks.
+            // Close the connection afterwards, because the driver's buffer never shrinks.
             session.retire();
             let over = format!(
                 "LENGTH(payload) > {MAX_PAYLOAD_BYTES}
@@ -156,14 +157,16 @@ impl MySqlStore {
     }
 
     async fn read_after(self, id: PartitionId, after: Ulid, limit: BatchLimit) -> Result<FeedPage> {
-        // An empty page promises that no event was committed before the read. So the tail may give
-        // an empty page only if the mover has moved the whole backlog (`is_done`).
+        // An empty page promises that no event was committed before the read. So the events cached
+        // in memory (`Tail`) may give an empty page only if all waiting events have moved from the
+        // outbox to the feed (`is_done`).
         let read_tail = |head, is_done: bool| {
             let page = self.tail().as_ref()?.find_page(&id, [after, head], limit);
             page.filter(|page| is_done || !page.entries.is_empty())
         };
-        // If the reader has just read the last round's events, more are probably waiting. So the
-        // mover runs at once, without a query for the backlog.
+        // If the reader has just read the events that were last moved into the feed, more are
+        // probably waiting in the outbox. So they are moved at once, without a query that checks
+        // for them.
         let tail_head =
             self.tail().as_ref().filter(|tail| tail.is_read(&id, after)).map(Tail::head);
         if let Some(head) = tail_head {

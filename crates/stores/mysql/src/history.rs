@@ -1,7 +1,7 @@
 //! Stores the history of operators' actions.
 //!
-//! Invariant: each entry number is written once. If two writers use the same number, the primary
-//! key lets only the first succeed.
+//! Invariant: each row number is written once. If two writers use the same number, the primary key
+//! lets only the first succeed.
 
 use async_trait::async_trait;
 use postrider_core::limits::HISTORY_ENTRIES;

@@ -22,13 +22,13 @@ impl MySqlInbox {
     /// Creates an inbox with these options.
     ///
     /// # Errors
-    /// `Permanent` if the window is shorter than the broker's horizon: a late redelivery would be
+    /// `Permanent` if `dedup_window` is shorter than `broker_horizon`: a late redelivery would be
     /// handled twice.
     pub fn new(store: MySqlStore, options: InboxOptions) -> Result<Self> {
         options.check().map(|()| Self { store, options })
     }
 
-    /// Runs `handler` once per event, in one transaction with the inbox's entry.
+    /// Runs `handler` once per event, in the transaction that adds the event's id to the inbox.
     ///
     /// # Errors
     /// Those of `handler`, after which the event counts as not seen, and the store's own.
@@ -50,7 +50,7 @@ impl MySqlInbox {
         handled.await
     }
 
-    /// Deletes up to `batch` ids that are older than the window, and returns how many.
+    /// Deletes up to `batch` ids that are older than `dedup_window`, and returns how many.
     /// `oldest_redeliverable` is when the broker's oldest remaining message was sent, if the caller
     /// knows. Ids from that time on are kept.
     ///

@@ -1,4 +1,4 @@
-//! Moves events for later into the outbox when they are due.
+//! Moves events that wait for their `not_before` time into the outbox when they are due.
 //!
 //! Invariant: an event moves only while its row and its key are locked, and never before an event
 //! of its key that is due earlier. The move waits for no lock.
@@ -99,8 +99,8 @@ async fn lock_due(session: &mut Session<'_>, limit: u32) -> Result<Vec<String>> 
 
 /// Moves the locked events into the outbox: inserts empty rows, and then fills each row by its
 /// primary key. Under MariaDB's default lock mode, `INSERT … SELECT` would hold the table's
-/// AUTO-INC lock and block all appends. A draft (a row left by a cancelled append) moves too, and
-/// the mover recognises it by its `connection_id`.
+/// AUTO-INC lock and block all appends. A row that a cancelled append has left moves too. It keeps
+/// its `connection_id`, by which `mover.rs` recognises it and keeps it out of the feed.
 async fn move_locked(session: &mut Session<'_>, ids: Vec<String>) -> Result<u64> {
     if ids.is_empty() {
         return Ok(0);

@@ -1,7 +1,9 @@
-//! Stores leases, the live relays and shared rates, and fences every write under a lease.
+//! Stores leases, the live relays and the sinks' rate reservations, and fences every write under a
+//! lease.
 //!
 //! Invariant: a write commits only while it locks its lease's row. That row must have the writer's
-//! epoch, and must count every write that the database has acknowledged under that epoch.
+//! epoch, and its column `writes` must count every write that the database has acknowledged under
+//! that epoch. A lower count shows that a failover or restore has lost writes.
 
 use std::time::Duration;
 

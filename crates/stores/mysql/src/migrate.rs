@@ -76,7 +76,8 @@ async fn repair(
     }
     if is_new || failure.is_some() || !repairs.is_empty() {
         match run_script(session, &format_install(config)).await {
-            // An account without rights to the procedures may still deliver or keep documents.
+            // An account without rights to the procedures can still run a relay or store documents,
+            // so opening succeeds.
             Err(error) if lacks_rights(&error) && failure.as_ref().is_some_and(lacks_rights) => {
                 return Ok(vec![format!("repaired nothing; {}", codes::MYSQL_PROCEDURES.remedy)]);
             }

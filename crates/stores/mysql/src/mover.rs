@@ -19,10 +19,11 @@ use crate::state::{KEY_HASH, State, build_next, format_generations};
 use crate::store::{MySqlStore, Round};
 use crate::tail::{TAIL_BYTES, Tail};
 
-/// The most events in one round: half of the relay's page size for each of eight partitions.
+/// The most events that one transaction moves from the outbox to the feed: half of the relay's page
+/// size for each of eight partitions.
 const ROUND_EVENTS: usize = 4_096;
-/// While there is no backlog, rounds start at least this far apart, so that several events share
-/// one commit.
+/// Transactions that move events into the feed start at least this far apart, unless the last one
+/// left events behind. Several events then share one commit.
 const ROUND_INTERVAL: Duration = Duration::from_millis(10);
 const SIZE: &str = "LENGTH(`key`) + LENGTH(topic) + LENGTH(type) + IFNULL(LENGTH(headers), 0)
     + LENGTH(payload)";
@@ -37,7 +38,8 @@ const ROWS_BY_NUMBER: &str = "JSON_TABLE(?, '$[*]' COLUMNS (number BIGINT PATH '
 pub(crate) struct Backlog {
     /// The highest row number in the outbox.
     pub(crate) newest: i64,
-    /// A time just after the reader's check. A round that starts later sees all those events.
+    /// A time just after the reader's check. A transaction that starts later sees all events that
+    /// were waiting then.
     pub(crate) seen_at: Instant,
 }
 
@@ -53,8 +55,8 @@ pub(crate) async fn run_detached<T: Send + 'static>(
 }
 
 impl MySqlStore {
-    /// Runs a round, or waits for the round that another reader of this process is running. Returns
-    /// whether all of `backlog` is now in the feed.
+    /// Moves one batch of events from the outbox to the feed, or waits for the move that another
+    /// reader of this process is running. Returns whether all of `backlog` is now in the feed.
     pub(crate) async fn move_some(&self, backlog: Backlog) -> Result<bool> {
         let requested_at = Instant::now();
         let is_done = |round: Round| {
@@ -174,8 +176,9 @@ async fn run_round(
     chosen.append(&mut drafts);
     apply(&mut session, &format!("DELETE o FROM {ROWS_BY_NUMBER}"), &chosen).await?;
     let bytes: usize = sizes.iter().map(|size| size + Event::OVERHEAD_BYTES).sum();
-    // A tail is kept only if the round began at the head that this process saw last. Otherwise the
-    // next read must query the feed, to check whether a failover has lost that head.
+    // The moved events are cached for readers only if this transaction began at the head that this
+    // process saw last. Otherwise the next read must query the feed, to check whether a failover
+    // has lost that head.
     let has_tail = bytes <= TAIL_BYTES && store.losses().head == Some(state.head);
     let tail = if has_tail { Some(Tail::read(&mut session, state).await?) } else { None };
     session.commit().await?;

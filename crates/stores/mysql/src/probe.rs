@@ -1,5 +1,5 @@
-//! Creates and drops the probe's database. Postrider's tables have fixed names in MySQL, so the
-//! probe's outbox needs a database of its own.
+//! Creates and drops the temporary database in which `postrider probe` tests the server.
+//! Postrider's tables have fixed names in MySQL, so the probe's outbox needs a database of its own.
 
 use postrider_adapter::{DEMO_PREFIX, PROBE_PREFIX};
 use postrider_core::{Error, Result, SchemaOnOpen};

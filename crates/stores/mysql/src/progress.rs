@@ -1,7 +1,7 @@
 //! Counts each consumer's pending events, in the feed and in the outbox.
 //!
-//! Invariant: the count writes nothing and reads one snapshot, so an event that the mover is moving
-//! is counted once.
+//! Invariant: the count writes nothing and reads one snapshot, so an event that is moving from the
+//! outbox to the feed is counted once.
 
 use std::collections::HashMap;
 

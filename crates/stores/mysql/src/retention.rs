@@ -1,4 +1,5 @@
-//! Deletes the feed's oldest events, frees their ids, and deletes the lock rows of their keys.
+//! Deletes the feed's oldest events, frees their ids for reuse, and deletes the lock rows of their
+//! keys.
 //!
 //! Invariant: the horizon passes a position only when every consumer has passed that position in
 //! every partition.
@@ -102,8 +103,8 @@ impl Retention for MySqlStore {
 }
 
 /// Deletes the events after `after` up to `last`, with their ids, and moves the horizon. It locks
-/// only those rows, and at the very end the row of `postrider_state`, so that the mover waits only
-/// briefly.
+/// only those rows, and at the very end the row of `postrider_state`, so that moving new events
+/// into the feed waits only briefly.
 async fn delete_between(session: &mut Session<'_>, after: Ulid, last: Ulid) -> Result<u64> {
     let range = values![after.to_bytes(), last.to_bytes()];
     let sql = "DELETE i FROM postrider_feed f FORCE INDEX (PRIMARY)

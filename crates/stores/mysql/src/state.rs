@@ -1,8 +1,8 @@
 //! Reads the feed's head, horizon and partitions, and defines the form of its positions.
 //!
-//! A position has a time (48 bits), a count of events (48 bits) and a random tag of the mover's
-//! transaction (32 bits). After a failover has lost the newest events, the counts repeat, but the
-//! tags do not.
+//! A position has a time (48 bits), a count of events (48 bits) and a random tag (32 bits) of the
+//! transaction that moved the event into the feed. After a failover has lost the newest events, the
+//! counts repeat, but the tags do not.
 //!
 //! Invariant: if a position is still in the feed, the events before it are the same as when it was
 //! first read.
@@ -69,10 +69,10 @@ impl State {
         Self::from_row(rows.first().ok_or_else(missing_state_error)?)
     }
 
-    /// Begins a transaction and locks the row of `postrider_state`, so that no other mover runs.
-    /// Appends never take this lock. A second statement reads the head, so that its snapshot has
-    /// everything that the previous mover committed. Also returns the version of the tables, which
-    /// cannot change under this lock.
+    /// Begins a transaction and locks the row of `postrider_state`, so that no other session moves
+    /// events into the feed. Appends never take this lock. A second statement reads the head, so
+    /// that its snapshot has everything that the lock's previous holder committed. Also returns the
+    /// version of the tables, which cannot change under this lock.
     pub(crate) async fn lock(session: &mut Session<'_>) -> Result<(Self, i64)> {
         session.begin().await?;
         let sql = format!(

@@ -41,7 +41,7 @@ pub(crate) struct Inner {
     pub(crate) new_events: Notify,
 }
 
-/// One transaction of the mover.
+/// One transaction that has moved events from the outbox to the feed.
 #[derive(Clone, Copy)]
 pub(crate) struct Round {
     pub(crate) started_at: Instant,

@@ -1,9 +1,9 @@
-//! Keeps the events of the mover's last round in memory, so that readers at the head need no query
-//! each.
+//! Caches the events that the last transaction moved from the outbox to the feed, so that readers
+//! at the head need no query each. This cache is called the tail.
 //!
-//! Invariant: a tail has all events between two heads, and readers see it only after the round has
-//! committed. A head includes a random tag, so a tail never matches a position from another copy of
-//! the database.
+//! Invariant: a tail has all events between two heads, and readers see it only after that
+//! transaction has committed. A head includes a random tag, so a tail never matches a position that
+//! a failover or restore has lost.
 
 use postrider_core::store::{RowDecoder, count_fitting};
 use postrider_core::ulid::Ulid;
@@ -13,8 +13,8 @@ use crate::connections::Session;
 use crate::row::{EVENT, values};
 use crate::state::{State, WHOLE};
 
-/// A round with more bytes than this leaves no tail. For so large a round, the readers' queries
-/// cost little compared with transferring the events.
+/// If one transaction moves more bytes than this into the feed, its events are not cached. For so
+/// many bytes, the readers' queries cost little compared with transferring the events.
 pub(crate) const TAIL_BYTES: usize = 256 << 10;
 
 struct MovedEvent {
@@ -50,7 +50,7 @@ impl Tail {
         self.events.last().map_or(self.before.head, |last| last.position)
     }
 
-    /// Returns the tail's events for a partition, or `None` if the partition has ended or is
+    /// Returns the cached events of a partition, or `None` if the partition has ended or is
     /// unknown.
     fn select(&self, id: &PartitionId) -> Option<Vec<&MovedEvent>> {
         if id.as_str() == WHOLE {
@@ -61,13 +61,13 @@ impl Tail {
         Some(self.events.iter().filter(|one| one.partition_number == number).collect())
     }
 
-    /// Returns whether `after` is the position of the partition's last event in this tail.
+    /// Returns whether `after` is the position of the partition's last cached event.
     pub(crate) fn is_read(&self, id: &PartitionId, after: Ulid) -> bool {
         self.select(id).is_some_and(|own| own.last().is_some_and(|last| last.position == after))
     }
 
-    /// Returns the next page for a reader at `after`, or `None` if this tail cannot provide it. The
-    /// caller must know that the partition has no events between `after` and `head`.
+    /// Returns the next page for a reader at `after`, or `None` if the cached events cannot provide
+    /// it. The caller must know that the partition has no events between `after` and `head`.
     pub(crate) fn find_page(
         &self,
         id: &PartitionId,

@@ -14,7 +14,9 @@ use crate::names::Names;
 /// Lists the warnings about an adopted table. Reads only the catalogue, so it blocks no writer.
 const WARNINGS: &str = "SELECT {schema}.adopted_warnings($1, $2)";
 
-/// Has a row if `is_from_version_12` of `routines/upgrade.sql` is true. Locks nothing.
+/// Has a row if the outbox is a table that was adopted under schema version 12. It repeats
+/// `is_from_version_12` of `routines/upgrade.sql`, which a relay may have no right to call. Locks
+/// nothing.
 const FROM_VERSION_12: &str = "SELECT 1 FROM pg_proc AS p
     JOIN pg_namespace AS n ON n.oid = p.pronamespace
     WHERE n.nspname = {schema_text} AND p.proname = {outbox_text} || '_read'
@@ -42,8 +44,9 @@ pub(crate) async fn is_adopted(connections: &Connections, names: &Names) -> Resu
 }
 
 impl PostgresStore {
-    /// Runs a statement that reads the outbox's rows. For an adopted table, row security is applied
-    /// instead of refused, because its policy may show all rows.
+    /// Runs a statement that reads the outbox's rows. The store's other statements fail if row
+    /// security would filter their rows. For an adopted table the policies apply instead, because
+    /// they may show all rows to the relay.
     pub(crate) async fn query_events(
         &self,
         action: &'static str,
@@ -64,8 +67,8 @@ impl PostgresStore {
         rows
     }
 
-    /// Returns the guarantees that are weaker because the outbox is an adopted table that is read
-    /// as a feed, one sentence each. Empty for an outbox that Postrider created.
+    /// Returns one sentence for each guarantee that is weaker because the feed reads an adopted
+    /// table. Empty for an outbox that Postrider created.
     ///
     /// # Errors
     /// `Transient` when the server can't be asked.

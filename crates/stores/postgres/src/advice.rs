@@ -51,9 +51,9 @@ const OLD_TRANSACTIONS: &str = "WITH since AS (
     ORDER BY 6 DESC NULLS LAST, 1, 4
     LIMIT 20";
 
-/// Lists the timeouts that are missing for each writing role that is not a superuser. If there is
-/// no such role, it checks the outbox's owner. Settings that this connection can't see are left
-/// out.
+/// Lists the missing timeouts that would let a dead client keep its key locks. It checks each role
+/// that may append and is not a superuser, or the outbox's owner if there is no such role. Settings
+/// that this connection can't see are left out.
 const MISSING_TIMEOUTS: &str = "WITH appended_to AS (
         SELECT c.oid, c.relowner FROM pg_class AS c
         WHERE c.oid = coalesce((SELECT a.source FROM {schema}.adopted AS a
@@ -103,8 +103,8 @@ const CREATORS: &str = "SELECT format('%1$s may create functions in schema %2$I,
         AND pg_has_role(r.oid, c.relowner, 'MEMBER') IS NOT true
     ORDER BY 1 LIMIT 20";
 
-/// Lists the roles to which `ALTER DEFAULT PRIVILEGES` has opened the outbox. It checks one table
-/// and one function on which Postrider's own grants give no privilege.
+/// Lists the roles that got privileges on Postrider's objects through `ALTER DEFAULT PRIVILEGES`.
+/// It checks one table and one function that Postrider itself grants to no role.
 const OPENED_BY_DEFAULT: &str = "SELECT DISTINCT format('default privileges have opened the '
         || 'outbox to role %1$I; unless it needs them, run SELECT %2$I.revoke_ungranted(%1$L)',
         coalesce(r.rolname, 'public'), {schema_text}::text)
@@ -117,7 +117,8 @@ const OPENED_BY_DEFAULT: &str = "SELECT DISTINCT format('default privileges have
         AND a.grantee IN (SELECT (aclexplode(defaclacl)).grantee FROM pg_default_acl)
     ORDER BY 1 LIMIT 20";
 
-/// Writing roles that several logins share, as with rotating passwords. Takes no lock.
+/// Lists the roles that may append and have several logins as members, as with rotating passwords.
+/// One such login can't cancel or repeat another's events. Takes no lock.
 #[cfg(feature = "kind")]
 const SHARED_ROLES: &str = "SELECT format('the logins of role %I cannot cancel or repeat each '
         || 'other''s events; if they are one application, run SELECT %I.allow(%L, ''shared_ids'')',
@@ -129,14 +130,16 @@ const SHARED_ROLES: &str = "SELECT format('the logins of role %I cannot cancel o
         SELECT FROM {schema}.allowance WHERE outbox = {outbox_text} AND what = 'shared_ids')
     GROUP BY m.roleid HAVING count(DISTINCT r.oid) > 1 ORDER BY 1 LIMIT 20";
 
-/// Has a row if the functions have PostgreSQL's default privileges again. Takes no lock.
+/// Has a row if PUBLIC may run Postrider's internal functions, as after a restore without
+/// privileges. Takes no lock.
 const OPEN_TO_ALL: &str =
     "SELECT 'PUBLIC may run the functions of the outbox''s owner, as after a '
         || 'restore without privileges; run `postrider init` as that owner'
     WHERE has_function_privilege('public', {schema_ident_text} || '.apply_grants()', 'EXECUTE')";
 
-/// Lists the problems of the feed, of table feeds and of adopted tables. The second column is the
-/// code to use if the text implies none. Blocks no writer.
+/// Lists the problems of the outbox's sequence numbers, of an adopted table, and of the tables
+/// whose triggers append their changes (`table_feed`). The second column is the notice's code,
+/// unless a known phrase in the text selects another. Blocks no writer.
 const TABLE_PROBLEMS: &str = "SELECT {schema}.table_feed_warnings($1), 'postgres.triggers'
     UNION ALL SELECT {schema}.list_adopted_problems($1), ''
     UNION ALL SELECT p, 'postgres.numbers' FROM {schema}.{outbox_problem}() AS p
@@ -144,9 +147,10 @@ const TABLE_PROBLEMS: &str = "SELECT {schema}.table_feed_warnings($1), 'postgres
 
 impl PostgresStore {
     /// Returns the current problems, one sentence each, with the remedy. It reports transactions,
-    /// prepared or not, that have held keys or events for minutes, and table feeds that lose
-    /// changes. It also reports an application's table with an untrusted owner, hidden rows or
-    /// stopped deletes, and sessions that hold key locks without being writers.
+    /// prepared or not, that have held key locks or uncommitted events for minutes, and sessions
+    /// that hold key locks although they can't append. It reports tables whose triggers fail to
+    /// append all changes. It also reports an adopted table that has an untrusted owner, hides rows
+    /// by row security, or can't be pruned.
     ///
     /// # Errors
     /// `Transient` when the database can't be reached.
@@ -172,8 +176,8 @@ impl PostgresStore {
         Ok(found)
     }
 
-    /// Returns the open transactions of [`PostgresStore::warnings`], with another limit than five
-    /// minutes.
+    /// Returns a sentence for each transaction that holds key locks or uncommitted events, and is
+    /// older than `longest`. [`PostgresStore::warnings`] reports those older than five minutes.
     ///
     /// # Errors
     /// `Transient` when the database can't be reached.
@@ -230,8 +234,9 @@ impl PostgresStore {
         found.chain(opened.iter().map(open)).collect()
     }
 
-    /// Reports writing roles that several logins share. Returns nothing if the connected role may
-    /// not read the table `allowance`, as is the case for a reader.
+    /// Reports the roles that may append and have several logins, because one login can't cancel or
+    /// repeat another's events. Returns nothing if the connected role may not read the table
+    /// `allowance`, as is the case for a reader.
     #[cfg(feature = "kind")]
     pub(crate) async fn list_shared_roles(&self) -> Result<Vec<Notice>> {
         let rows = self.query("look for shared roles", SHARED_ROLES, &[]).await.unwrap_or_default();

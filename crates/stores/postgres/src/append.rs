@@ -35,8 +35,8 @@ const APPEND_ALL: &str = "SELECT {schema}.{outbox_append_all}($1, $2, $3, $4, $5
 const APPEND_ALL_AT: &str = "SELECT {schema}.{outbox_append_all_at}($1, $2, $3, $4, $5, $6, $7, $8,
     $9, $10::pg_catalog.timestamptz[])";
 
-/// Cancels an event for later, and locks its row until the transaction ends. Waits if a relay is
-/// moving the event into the outbox.
+/// Cancels an event that waits for its `not_before` time, and locks its row until the transaction
+/// ends. Waits if a relay is moving the event into the outbox.
 pub(crate) const CANCEL: &str = "SELECT {schema}.{outbox_cancel}($1)";
 
 pub(crate) const CANCEL_ACTION: &str = "cancel the event";
@@ -71,7 +71,7 @@ pub(crate) fn split_events(events: &[IdentifiedEvent]) -> Vec<&[IdentifiedEvent]
     split_by_bytes(events, MAX_STATEMENT_BYTES, |new| new.event.payload().len() + EVENT_BYTES)
 }
 
-/// Returns the distinct keys of the events that are not for later.
+/// Returns the distinct keys of the events that have no `not_before` time.
 pub(crate) fn distinct_keys(events: &[IdentifiedEvent]) -> Vec<&str> {
     let immediate = events.iter().filter(|e| e.event.not_before().is_none());
     let keys: HashSet<&str> = immediate.map(|e| e.event.key().as_str()).collect();
@@ -92,7 +92,7 @@ pub(crate) struct Columns<'a> {
     pub(crate) content_types: Vec<&'a str>,
     pub(crate) headers: Vec<Option<String>>,
     pub(crate) payloads: Vec<&'a [u8]>,
-    /// The due times for [`APPEND_ALL_AT`]. `None` if no event is for later.
+    /// The due times for [`APPEND_ALL_AT`]. `None` if no event has a `not_before` time.
     pub(crate) times: Option<Vec<Option<String>>>,
 }
 

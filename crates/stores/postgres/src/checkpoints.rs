@@ -100,9 +100,10 @@ macro_rules! __progress_columns {
 }
 pub use __progress_columns as progress_columns;
 
-/// Reads each consumer's progress in each partition of the feed. It also returns the last tick that
-/// the checkpoint has passed completely, or the oldest tick if that one was pruned. `last_stamp` is
-/// the last tick of the partition's generation, or NULL if that generation is the newest.
+/// Reads each consumer's progress in each partition of the feed. It also returns the last tick
+/// whose records are all at or before the checkpoint. If that tick was pruned, it returns the
+/// oldest remaining tick. `last_stamp` is the last tick of the partition's generation, or NULL if
+/// that generation is the newest.
 const READ_PROGRESS: &str = concat!(
     "SELECT ",
     progress_columns!(),
@@ -126,13 +127,13 @@ const READ_PROGRESS: &str = concat!(
 );
 
 /// Counts the pending events after each [`ResumePoint`]. `$1` is the lowest `seq_lo` of their
-/// ticks. One pass reads the rows above `$1`, and the late rows below it, whose transactions were
-/// still open at one of those ticks.
+/// ticks: the sequence's value just before a tick took its snapshot. One pass reads the rows above
+/// `$1`, and the late rows below it, whose transactions were still open at one of those ticks.
 ///
 /// A consumer has passed a row if the snapshot of its last complete tick sees the row, or if the
-/// row is at or below that tick's `floor`. If its checkpoint lies inside a tick, it has also passed
-/// that tick's rows up to the checkpoint's `seq`. Rows that are in no tick yet count for the newest
-/// generation.
+/// row is at or below that tick's `floor`, the sequence number up to which an anchor has marked all
+/// rows as committed. If its checkpoint lies inside a tick, it has also passed that tick's rows up
+/// to the checkpoint's `seq`. Rows that are in no tick yet count for the newest generation.
 ///
 /// The statement is shaped for the planner. Both scans have an `ORDER BY` and a `LIMIT` that the
 /// planner can't evaluate, so it uses the indexes even with missing or old statistics. Late rows
@@ -199,10 +200,10 @@ const PENDING: &str = "WITH standing AS MATERIALIZED (
 /// server about half a second.
 pub const COUNTED: i64 = 100_000;
 
-/// Deletes a consumer's checkpoints, dead letters, rate and state in the log, unless a relay still
-/// holds a lease under which the consumer advanced. Locks the rows of those leases, so that none is
-/// acquired or renewed meanwhile. If a relay writes later, it starts a new checkpoint, as for a new
-/// consumer.
+/// Deletes a consumer's checkpoints, dead letters, rate reservations and rows in the `wal_*`
+/// tables. Deletes nothing if a relay still holds a lease under which one of those checkpoints was
+/// written. Locks the rows of those leases, so that none is acquired or renewed meanwhile. If a
+/// relay writes later, it starts a new checkpoint, as for a new consumer.
 const REMOVE: &str = "WITH advanced AS MATERIALIZED (
         SELECT l.partition, NOT l.released AND l.expires_at > clock_timestamp() AS runs
         FROM {schema}.checkpoint AS c
@@ -257,7 +258,8 @@ pub fn parse_progress(row: &Row, first: usize) -> Result<ConsumerProgress> {
     })
 }
 
-/// Where a consumer continues to read an open partition, with the ticks from [`READ_PROGRESS`].
+/// A consumer's checkpoint in a partition that it has not finished. It also has two ticks from
+/// [`READ_PROGRESS`]: the last that the consumer has read completely, and the partition's last.
 struct ResumePoint {
     /// Which row of [`READ_PROGRESS`] this is.
     row_index: usize,

@@ -1,5 +1,5 @@
-//! Reads the feed in chunks, prefetches them, and caches them briefly for the readers of all
-//! partitions.
+//! Reads the feed in chunks: the consecutive records of all partitions that one query returns.
+//! Prefetches the chunks, and caches them briefly for the readers of all partitions.
 //!
 //! Invariant: a chunk holds every record between its start and its end, in feed order, and never
 //! changes. So readers can share it, and a tick costs one scan instead of one for each partition.
@@ -24,11 +24,12 @@ use crate::error::failed;
 use crate::names::Names;
 use crate::positions::FeedPosition;
 
-/// The most records in a chunk. With this many, the fixed cost of a query hardly matters.
+/// The most records that one query reads from the feed. With this many, the fixed cost of a query
+/// hardly matters.
 const CHUNK_RECORDS: i32 = 4_096;
-/// A chunk ends with the record that takes it to this size.
+/// One query of the feed ends with the record that takes its result to this size.
 const CHUNK_BYTES: i64 = 4 << 20;
-/// The size limit of the cache, counted as the relay's memory budget counts events.
+/// The size limit of the cache, as the sum of its entries' `cost_bytes`.
 const MAX_CACHED_BYTES: usize = 32 << 20;
 /// How long a chunk stays cached. The readers that share a chunk ask for it almost at the same
 /// time.
@@ -40,7 +41,8 @@ const MAX_PREFETCH_PAUSE: Duration = Duration::from_secs(1);
 const MIN_POOL_FOR_TWO_READS: usize = 4;
 
 /// Returns the statement that reads the feed after a position; `routines/feed.sql` describes its
-/// rows. An event's row has no stamp, because the row that opens its tick has already given it.
+/// rows. Each tick begins with a row that has the tick's id, its stamp. The rows of the tick's
+/// events leave the stamp out.
 fn read_sql(event_columns: &str) -> String {
     format!(
         "SELECT CASE WHEN e.at_ms IS NULL THEN e.stamp END, e.seq, e.generation, e.at_ms,
@@ -179,8 +181,9 @@ async fn read(query: &ChunkQuery, position: FeedPosition) -> Result<Vec<Row>> {
     query.connections.query_with("read the feed", None, &query.sql, &params, Frequency::Often).await
 }
 
-/// Identifies a read of a chunk: its start, the copy of the database, and how often the cache had
-/// been cleared. A prefetched chunk is used only if all three match.
+/// Identifies a read of a chunk: its start, how many failovers and restores this process had
+/// noticed (`copy`), and how often the cache had been cleared. A prefetched chunk is used only if
+/// all three match.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct ReadStart {
     position: FeedPosition,
@@ -291,8 +294,8 @@ pub(crate) struct ChunkCache {
     reading: Mutex<PrefetchState>,
     /// How often the cache has been cleared.
     clear_count: AtomicU64,
-    /// The end of the last tick that was read completely, and the copy of the database that it was
-    /// read from.
+    /// The end of the last tick that was read completely, and how many failovers and restores this
+    /// process had noticed by then.
     end: StdMutex<Option<(CopyNumber, FeedPosition)>>,
 }
 

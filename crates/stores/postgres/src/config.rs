@@ -95,7 +95,7 @@ pub struct PostgresConfig {
     pub on_open: SchemaOnOpen,
 }
 
-/// Lets one key, such as `mirror_url`, name a whole database by its URL.
+/// Lets one setting, such as `mirror_url`, name a whole database by its URL.
 impl Setting for PostgresConfig {
     const SHAPE: Shape = Shape::Secret;
 
@@ -130,7 +130,7 @@ impl PostgresConfig {
     }
 
     /// Returns one sentence for each way in which `url` skips the check of the server's
-    /// certificate. Each starts with the key and ends with the remedy.
+    /// certificate. Each starts with `url: ` and ends with the remedy.
     pub fn list_weak_settings(&self) -> Vec<String> {
         let servers = self.address().map(|address| address.places).unwrap_or_default();
         let weakness = servers.iter().find_map(|server| match server.tls {

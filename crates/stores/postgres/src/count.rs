@@ -1,4 +1,5 @@
-//! Counts the outbox's rows without the feed's reader, so that the two can be compared.
+//! Counts the outbox's rows directly in the table. A comparison with the number of records that the
+//! feed has returned then shows whether the feed has missed rows.
 //!
 //! Invariant: each statement is short and only reads, so it holds back no writer and no vacuum.
 
@@ -50,8 +51,8 @@ impl PostgresStore {
         Ok(only_row(&rows)?.cell::<i64>(0)?.unsigned_abs())
     }
 
-    /// Counts the table's rows that the feed has passed after `after` and up to `to`, in all
-    /// partitions and in whole ticks. A reader of that range that got fewer has missed rows.
+    /// Counts the table's rows that belong to the ticks between `after` and `to`, in all
+    /// partitions. A reader of that range that got fewer has missed rows.
     ///
     /// # Errors
     /// `Transient` when the database can't be reached. `Permanent`, with the remedy, when the rows'

@@ -64,9 +64,9 @@ const PARK: &str = concat!(
     SELECT (SELECT count(*) FROM fence), (SELECT count(*) FROM added)"
 );
 
-/// Returns those of the keys `$3` that wait behind a dead letter. The row comparison and the
-/// `ORDER BY` over the whole index force one index lookup for each key, however many letters it
-/// has.
+/// Returns those of the keys `$3` whose later events must wait behind a dead letter. The row
+/// comparison and the `ORDER BY` over the whole index force one index lookup for each key, however
+/// many letters it has.
 const BLOCKED: &str = "SELECT k.key FROM unnest($3::text[]) AS k (key)
     CROSS JOIN LATERAL (SELECT FROM {schema}.dead_letter AS d
         WHERE (d.outbox, d.consumer, d.partition, d.key, d.number)
@@ -82,15 +82,17 @@ const BLOCKING: &str = "SELECT count(*) FROM {schema}.dead_letter AS d
 
 /// Reads the dead letters that may be sent again: for each key, those before its first parked
 /// letter and not beyond the checkpoint. Positions compare bytewise. Unreadable letters are left
-/// out, and so are keys that have a letter up to number `$5`.
+/// out, and so are keys that still have an unskipped letter up to number `$5`, the end of the
+/// previous page.
 ///
 /// It returns at most `$3` letters and `$4` bytes of payloads and headers, but always the first
 /// letter. The sizes are known without reading the payloads.
 ///
 /// During a catch-up, no letter of the partition `wal` is returned. The checkpoint is then already
-/// at the catch-up's end, so it is beyond letters whose events the catch-up has yet to read. A
-/// letter with another cluster's id in the first 8 bytes of its position came with a dump, and is
-/// returned once the catch-up after that dump has ended.
+/// at the catch-up's end, so it is beyond letters whose events the catch-up has yet to read. After
+/// a dump was restored into another cluster, older letters have the old cluster's id in the first 8
+/// bytes of their positions. They can't be compared with the checkpoint, and are returned once the
+/// catch-up has ended.
 const RELEASED: &str = concat!(
     "SELECT ",
     letter_columns!(),

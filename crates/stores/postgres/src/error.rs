@@ -14,8 +14,8 @@ pub(crate) use postrider_postgres_connect::error::failed;
 
 pub(crate) const APPEND_ACTION: &str = "append events";
 
-/// Reads a notice that a SQL function has returned as text. It gets the code that the text implies,
-/// if `fits` accepts that code's level.
+/// Reads a notice that a SQL function has returned as text. If the text contains a known phrase,
+/// the notice gets that phrase's code, provided that `fits` accepts the code's level.
 pub(crate) fn read_notice(row: &Row, fits: fn(Level) -> bool) -> Result<Notice> {
     let text: String = row.cell(0)?;
     Ok(Notice { code: find_routine_code(&text, fits), text })

@@ -1,5 +1,5 @@
-//! Reads each partition's pages from the shared chunks of the feed. See
-//! docs/design/postgres-feed.md.
+//! Reads each partition's pages. It picks their records from chunks: cached query results that hold
+//! the records of all partitions. See docs/design/postgres-feed.md.
 //!
 //! Invariant: every record of the partition up to a page's position has been returned.
 
@@ -21,7 +21,7 @@ use crate::partitions::{self, Partition};
 use crate::positions::FeedPosition;
 use crate::{PostgresStore, codes};
 
-/// Reads the stamp and the last sequence number of the oldest and of the newest tick.
+/// Reads the id (`stamp`) and the last sequence number of the oldest and of the newest tick.
 const TICK_RANGE: &str = "SELECT (SELECT stamp FROM {schema}.{outbox_tick} ORDER BY stamp LIMIT 1),
         (SELECT seq_hi FROM {schema}.{outbox_tick} ORDER BY stamp LIMIT 1), t.stamp, t.seq_hi
     FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp DESC LIMIT 1";
@@ -124,7 +124,8 @@ impl PostgresStore {
     /// Reads the chunk after a position.
     ///
     /// # Errors
-    /// `Permanent` for a refused position, or `Fenced` if an earlier copy of the database gave it.
+    /// `Permanent` if the database refuses the position. `Fenced` if a failover or restore may have
+    /// lost the position's tick.
     async fn read_chunk(&self, after: FeedPosition) -> Result<Arc<Chunk>> {
         let inner = &*self.inner;
         match inner.chunks.read_after(after).await {

@@ -1,5 +1,6 @@
 //! Creates a tick when there may be new events, and wakes the readers that wait for one.
 //!
+//! A refresh asks the server for a new tick, and returns the newest one.
 //! Invariant: the answer "nothing new" comes from a refresh that began after the caller asked. A
 //! tick is committed before any reader learns of it.
 
@@ -23,11 +24,11 @@ const MAX_POLL_PAUSE: Duration = Duration::from_secs(1);
 /// The pause before another attempt while a different session creates a tick. That session usually
 /// commits within this time.
 const TICK_LOCK_PAUSE: Duration = Duration::from_millis(3);
-/// The most attempts to create one tick. They take at least 15 s, so a stall is reported with its
-/// cause before this limit is reached.
+/// The most attempts to create one tick. They take at least 15 s, so the error of `StallMonitor`,
+/// which names the blocking session, comes first.
 const MAX_TICK_ATTEMPTS: u32 = 5_000;
-/// If a refresh fails after this long, the calls that were queued behind it fail too. Otherwise
-/// each of them would wait as long again.
+/// If a request for a new tick fails after this long, the calls that were queued behind it fail
+/// too. Otherwise each of them would wait as long again.
 const SLOW_REFRESH: Duration = Duration::from_secs(5);
 
 const TICK: &str = "SELECT newest, outcome, wait_ms FROM {schema}.{outbox_tick}($1)";
@@ -54,10 +55,11 @@ pub(crate) struct FeedHead {
     /// When this process requested the last tick that it created. Measuring from the answer instead
     /// would add the time of each commit to the interval.
     last_tick_at: StdMutex<Option<Instant>>,
-    /// The newest tick that this process knows to be committed, and the copy of the database that
-    /// has it.
+    /// The newest tick that this process knows to be committed, and how many failovers and restores
+    /// this process had noticed by then.
     newest: watch::Sender<(CopyNumber, i64)>,
-    /// Refreshes are numbered. These are the last one that started and the last one that succeeded.
+    /// Requests for a new tick are numbered. These are the last one that started and the last one
+    /// that succeeded.
     last_started: AtomicU64,
     last_succeeded: AtomicU64,
     /// The stamp of the newest tick that the last successful refresh found.
@@ -125,7 +127,7 @@ impl FeedHead {
     ) -> Result<i64> {
         let mut newest = self.newest.subscribe();
         let is_newer = |known: &(CopyNumber, i64)| {
-            // A stamp from an earlier copy of the database may not exist in the current copy.
+            // A tick from before a failover or restore may be missing from the database.
             known.0 == connections.copies().number() && known.1 > stamp
         };
         tokio::select! {
@@ -142,7 +144,7 @@ impl FeedHead {
         }
     }
 
-    /// Waits until a tick covers every row that is committed now. One refresh may not be enough in
+    /// Waits until a tick covers every row that is committed now. One new tick may not be enough in
     /// an adopted table: a tick there waits for open writers, and then covers only the rows from
     /// before that wait. The second tick from now has certainly begun its wait after this call.
     pub(crate) async fn wait_for_covering_tick(

@@ -1,6 +1,7 @@
 //! The history of operators' actions.
 //!
-//! Invariant: a number is written once; the primary key decides between two writers.
+//! Invariant: each row number is written once. If two writers use the same number, the primary key
+//! lets only the first succeed.
 
 use async_trait::async_trait;
 use postrider_core::limits::HISTORY_ENTRIES;
@@ -12,8 +13,8 @@ use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
 
-/// Inserts an entry and deletes expired ones. If another transaction writes the same number, this
-/// waits for it and then inserts nothing.
+/// Inserts a row of the history, and deletes the rows up to number `$3`. If another transaction
+/// writes the same number, this waits for it and then inserts nothing.
 const INSERT: &str = "WITH expired AS (
         DELETE FROM {schema}.history WHERE outbox = {outbox_text} AND number <= $3)
     INSERT INTO {schema}.history (outbox, number, entry) VALUES ({outbox_text}, $1, $2)

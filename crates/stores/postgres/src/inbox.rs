@@ -77,15 +77,16 @@ impl PostgresInbox {
     /// Creates an inbox with these options.
     ///
     /// # Errors
-    /// `Permanent` if the window is shorter than the broker's horizon: a late redelivery would be
+    /// `Permanent` if `dedup_window` is shorter than `broker_horizon`: a late redelivery would be
     /// handled twice.
     pub fn new(store: PostgresStore, options: InboxOptions) -> Result<Self> {
         options.check()?;
         Ok(Self { store, options })
     }
 
-    /// Runs `handler` once per event. Its writes, the events that it appends and the inbox entry
-    /// share one transaction. The store's `statement_timeout` limits that whole transaction.
+    /// Runs `handler` once per event. Its writes, the events that it appends and the event's id in
+    /// the inbox share one transaction. The store's `statement_timeout` limits that whole
+    /// transaction.
     ///
     /// # Errors
     /// Those of `handler`, after which the event counts as not handled, and the store's own. If the
@@ -120,9 +121,9 @@ impl PostgresInbox {
             .await
     }
 
-    /// Deletes up to `batch` ids that are older than the window, and returns how many. If you know
-    /// when the oldest message in the broker was sent, pass it as `oldest_redeliverable`: newer ids
-    /// are then kept, whatever the database's clock says.
+    /// Deletes up to `batch` ids that are older than `dedup_window`, and returns how many. If you
+    /// know when the oldest message in the broker was sent, pass it as `oldest_redeliverable`:
+    /// newer ids are then kept, whatever the database's clock says.
     ///
     /// # Errors
     /// `Transient` when the database can't be reached.

@@ -1,4 +1,4 @@
-//! Moves, counts and finds the events that wait for their time. The locking is in
+//! Moves, counts and finds the events that wait for their `not_before` time. The locking is in
 //! `routines/due.sql`.
 
 use async_trait::async_trait;
@@ -58,8 +58,8 @@ impl PostgresStore {
 #[async_trait]
 impl LaterEvents for PostgresStore {
     async fn move_due(&self, limit: u32) -> Result<Moved> {
-        // A pending upgrade is finished here, because every relay calls this regularly, and
-        // commands that only read never do.
+        // A migration tool's script leaves the last step of an upgrade to the relay. It runs here,
+        // because every relay calls this regularly, and commands that only read never do.
         self.inner.upgrade.finish(&self.inner.connections, &self.inner.names).await?;
         let mut events = 0;
         let mut key_to_await = None;

@@ -70,7 +70,8 @@ pub use tokio_postgres;
 use store::Inner;
 
 impl PostgresStore {
-    /// Connects, and brings the tables to this program's version or refuses, as the options ask.
+    /// Connects, and checks the tables. Missing or older tables are created or upgraded if
+    /// `on_open` allows it, and refused otherwise.
     ///
     /// # Errors
     /// `Corrupt` for newer, incompatible tables; `Permanent` for impossible options, missing

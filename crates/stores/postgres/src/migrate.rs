@@ -35,7 +35,7 @@ struct SchemaState {
     payload: Option<PayloadType>,
     /// The name of the table's sequence, if the outbox is an adopted table.
     adopted: Option<String>,
-    /// Set if the tables have lost the rows that describe them.
+    /// Set if the tables exist but lack the rows with their version or outbox, as after `TRUNCATE`.
     emptied: Option<EmptiedSchema>,
     substitutes: Substitutes,
 }
@@ -59,8 +59,9 @@ pub(crate) struct Opened {
     can_repair: bool,
 }
 
-/// Reads which tables exist, and their versions. Also updates `names` with the payload type and the
-/// substitute names that the database has.
+/// Reads which tables exist, and their versions. Also updates `names` with the stored payload type,
+/// and with the objects that have the suffix `$pr` because the application has taken their usual
+/// names.
 async fn read_schema_state(tx: &Transaction<'_>, names: &mut Names) -> Result<SchemaState> {
     let action = "read the schema version";
     let mut found = SchemaState::default();
@@ -223,8 +224,8 @@ async fn check_sequence(tx: &Transaction<'_>, sequence: &str) -> Result<()> {
     .with_code(codes::POSTGRES_SEQUENCE))
 }
 
-/// Brings the tables to this program's version, or refuses, as the options ask. Idempotent;
-/// several processes may do so at once.
+/// Creates or upgrades missing or older tables if `on_open` allows it, and refuses them otherwise.
+/// Idempotent; several processes may do so at once.
 #[inline(never)]
 pub(crate) fn open<'a>(
     connections: &'a Connections,
@@ -289,7 +290,8 @@ async fn open_in(
             }
         }
     }
-    // An upgrade from version 12 takes two transactions. The second one finds `BEFORE_REVOKE`.
+    // An upgrade from version 12 takes two transactions. The first commits the version
+    // `BEFORE_REVOKE`, so the second starts from that version.
     let upgraded_version_12 = present.of_schema == BEFORE_REVOKE;
     if (1..VERSION).contains(&present.of_schema) {
         let from = present.of_schema - i32::from(upgraded_version_12);
@@ -306,8 +308,9 @@ async fn open_in(
     Ok(ControlFlow::Break(Opened { names, upgraded_version_12, changes, can_repair }))
 }
 
-/// Returns a sentence for each object that has got a substitute name since `before` was read, and
-/// the warning of `check_overloads.sql`.
+/// Returns a sentence for each object that was created with the suffix `$pr` since `before` was
+/// read, because its usual name was taken. Adds the warning of `check_overloads.sql` about the
+/// application's functions that share a name with a new function.
 async fn describe_taken_names(
     tx: &Transaction<'_>,
     names: &Names,
@@ -372,7 +375,7 @@ async fn apply(
         let sql = scripts::upgrade_schema(names, found.of_schema, to);
         tx.batch_execute(&sql).await.map_err(script_error)?;
     }
-    // Grants are shared, so no outbox of the schema may stay behind.
+    // A role's grants cover all outboxes of the schema, so all of them are upgraded together.
     let sql = names.fill(OUTDATED_OUTBOXES);
     let outdated = query_rows(tx.client(), &sql, &[(&to, Type::INT4)]).await;
     for row in outdated.map_err(failed(action))? {

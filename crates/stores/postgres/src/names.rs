@@ -17,8 +17,9 @@ use crate::substitutes::{self, Substitutes};
 /// limit.
 const RECORD_BYTES: usize = 256;
 
-/// Returns a template from which SQL builds an adopted table's feed, and fills in its placeholders.
-/// Most templates are an ordinary outbox's own SQL, so that both feeds behave alike.
+/// Returns the SQL template that the placeholder `name` stands for. The database's own functions
+/// fill in such templates to build the feed of an adopted table. Most templates are an ordinary
+/// outbox's own SQL, so that both feeds behave alike.
 fn find_template(name: &str) -> Option<&'static str> {
     Some(match name {
         "ticks_template_text" => find_tick_table(),
@@ -53,8 +54,8 @@ impl Names {
         Self { outbox: outbox.to_owned(), payload, ..self.clone() }
     }
 
-    /// Adds the substitute names that the database has. An opened store has them already. Not
-    /// public API.
+    /// Reads which of Postrider's objects have the suffix `$pr`, because the application has taken
+    /// their usual names. The names of an opened store include these already. Not public API.
     ///
     /// # Errors
     /// `Transient` when the database can't be reached.

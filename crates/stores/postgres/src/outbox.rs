@@ -100,8 +100,9 @@ impl Outbox {
         tx.into_driver().append(self, events, on_duplicate)
     }
 
-    /// Cancels an event for later when `tx` commits, and frees its id. Returns `false` if no event
-    /// with this id waits, for example because it has entered the outbox.
+    /// Cancels an event that waits for its `not_before` time, and frees its id, when `tx` commits.
+    /// Returns `false` if no event with this id waits, for example because it has entered the
+    /// outbox.
     ///
     /// # Errors
     /// `Permanent` for an event that another role appended; otherwise as [`append`](Self::append).

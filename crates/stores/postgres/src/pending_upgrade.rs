@@ -1,7 +1,8 @@
 //! Runs the last step of an upgrade that was made by a migration tool's script.
 //!
-//! The step locks the outbox. Inside the tool's transaction, that lock would stop all appends until
-//! the commit, so the script leaves the step to the relay.
+//! The step sets the default of the outbox's column `segment` and adds a trigger, so it locks the
+//! outbox. Inside the tool's transaction, that lock would stop all appends until the commit, so the
+//! script leaves the step to the relay.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -14,7 +15,8 @@ use crate::names::Names;
 /// The pause between attempts. Each attempt can block appends for 25 ms.
 const RETRY_SECONDS: u64 = 10;
 
-/// Asks whether the step is still missing and this session can run it. Reads only the catalogue.
+/// Asks whether the outbox still lacks the trigger that `finish_upgrade` adds, and whether this
+/// session can call that function. Reads only the catalogue.
 const IS_PENDING: &str = "SELECT NOT pg_is_in_recovery()
     AND has_function_privilege({schema_ident_text} || '.finish_upgrade()', 'EXECUTE')
     AND NOT EXISTS (SELECT FROM pg_trigger
@@ -31,7 +33,8 @@ impl PendingUpgrade {
         Self { opened_at: Instant::now(), next: AtomicU64::new(0) }
     }
 
-    /// Tries the step if it is time. Once nothing is pending, it sends no more statements.
+    /// Calls `finish_upgrade` if a migration tool's script has left that step undone, at most once
+    /// in `RETRY_SECONDS`. Once nothing is pending, it sends no more statements.
     pub(crate) async fn finish(&self, connections: &Connections, names: &Names) -> Result<()> {
         let now = self.opened_at.elapsed().as_secs();
         if now < self.next.load(Ordering::Relaxed) {

@@ -1,4 +1,5 @@
-//! Encodes a tick's stamp and a sequence number as a position in the feed.
+//! Encodes a tick's id (its stamp, made from its time) and a sequence number as a position in the
+//! feed.
 //!
 //! Invariant: encoded positions compare bytewise in the same order as the values that they encode.
 

@@ -1,5 +1,5 @@
-//! Repairs the tables after a copy of the database or a `TRUNCATE`, when they are opened with
-//! `Migrate`.
+//! Repairs the tables after they were copied from another database or emptied by `TRUNCATE`. It
+//! runs when the store is opened with `SchemaOnOpen::Migrate`.
 //!
 //! Invariant: a repair deletes no event, and opening intact tables changes nothing.
 
@@ -14,7 +14,9 @@ use crate::error::failed;
 use crate::names::Names;
 use crate::scripts::{self, VERSION};
 
-/// The last version without `saved_setup`. It is the first that has the table `change_state`.
+/// The last schema version without the function `saved_setup`, which keeps the list of outboxes
+/// when the tables are emptied. Empty tables of this version are recognised by the table
+/// `change_state`, which it added.
 const BEFORE_SAVED_SETUP: i32 = 19;
 
 /// Which parts of a schema exist, whatever rows they have. Reads only the catalogue.
@@ -35,7 +37,8 @@ const IS_REGISTERED: &str =
 
 const ACTION: &str = "repair Postrider's tables";
 
-/// Tables that have lost the rows that describe them.
+/// A schema whose tables exist, but lack the rows that record their version or the outbox. This
+/// happens after `TRUNCATE`, or a dump without data.
 pub(crate) struct EmptiedSchema {
     /// The version that the table `migration` still has, or 0.
     recorded: i32,
@@ -84,9 +87,9 @@ impl EmptiedSchema {
         if version < BEFORE_SAVED_SETUP { Err(too_old_error(names)) } else { Ok(version) }
     }
 
-    /// Writes the lost rows again, inside an upgrade's transaction. It also replaces all of
-    /// Postrider's functions, which identifies them among other programs' functions in the same
-    /// schema.
+    /// Writes the rows that record the version and the outboxes again, inside an upgrade's
+    /// transaction. It also replaces all of Postrider's functions. The upgrade thereby records
+    /// again which of the schema's functions are Postrider's.
     pub(crate) async fn refill(
         &self,
         tx: &Transaction<'_>,

@@ -1,7 +1,8 @@
 //! Prunes whole segments of events that every consumer has passed.
 //!
 //! Invariant: the functions in `routines/retention.sql` make every decision. Each call is a
-//! transaction of its own, so an interrupted pruning has only done less.
+//! transaction of its own, so an interrupted pruning leaves the outbox consistent, and the next one
+//! continues.
 
 use std::time::Duration;
 
@@ -97,9 +98,10 @@ impl PostgresStore {
 /// once its oldest is an eighth of `keep` old, so events stay in the table up to that much longer
 /// than they can be read.
 ///
-/// `batch` limits the rows that one transaction deletes singly: ticks, ids that callers chose, and
-/// documents. Each call empties at most one segment, so that the caller can pause in between:
-/// freeing a segment's files takes up to 0.3 s of CPU time per gigabyte.
+/// `batch` limits the rows that one transaction removes with `DELETE`: old ticks, the event ids
+/// that are kept to detect duplicates, and expired documents. Each call empties at most one
+/// segment, so that the caller can pause in between: freeing a segment's files takes up to 0.3 s of
+/// CPU time per gigabyte.
 ///
 /// `Pruned::events` is exact for a segment of up to 100,000 events, and otherwise an estimate from
 /// the planner's statistics. `more` ignores a segment that a reader or writer is using. Such a

@@ -11,8 +11,9 @@ use crate::names::Names;
 /// The version that an upgrade gives to the schema and to each of its outboxes.
 pub(crate) const VERSION: i32 = 21;
 
-/// An upgrade from an older version first commits this version. The next version revokes privileges
-/// that the old functions need, so calls of those functions must finish in between.
+/// An upgrade from version 12 or older commits this version before it continues. The next version
+/// revokes privileges that the old functions need, so calls of those functions must finish in
+/// between.
 pub(crate) const BEFORE_REVOKE: i32 = 13;
 
 /// The version of the tables that this program writes and reads, for `status`.
@@ -95,7 +96,8 @@ const SCHEMA_ROUTINES: &[&str] = &[
 ];
 
 /// The migrations of each outbox. For a new outbox, [`find_outbox_tables`] runs before them. The
-/// released `0014_outbox_revoke.sql` is left out on purpose.
+/// released `0014_outbox_revoke.sql` is left out, because it revokes `INSERT` from writers.
+/// `0020_outbox_revoke.sql` runs in its place.
 const OUTBOX_MIGRATIONS: &[(i32, &str)] = &[
     (1, include_str!("../migrations/0020_first_tick.sql")),
     (13, include_str!("../migrations/0013_outbox_locks.sql")),
@@ -121,16 +123,19 @@ pub(crate) const BEGIN: &str = concat!(
     include_str!("../migrations/check_owners.sql")
 );
 
-/// Refuses a schema that has substitute names. It begins each printed script, because such a script
-/// is made without connecting and uses the usual names.
+/// Fails if one of Postrider's objects has the suffix `$pr`, which it gets when the application has
+/// taken its usual name. The upgrade and removal scripts that `--sql` prints run this check. They
+/// are made without connecting and use the usual names, so they would change the application's
+/// objects.
 pub(crate) const CHECK_SUBSTITUTES: &str = include_str!("../migrations/check_substitutes.sql");
 
-/// Refuses a schema whose objects belong to an untrusted role. It runs before the versions are
+/// Refuses a first installation if the schema or its table `migration` belongs to an untrusted
+/// role, whose code could then run with the installer's privileges. It runs before the versions are
 /// read, and [`BEGIN`] repeats it for objects that were created meanwhile.
 pub(crate) const CHECK_OWNERS: &str = include_str!("../migrations/check_owners.sql");
 
-/// Refuses an upgrade if one of its new functions could receive the application's calls. It runs
-/// before [`FINISH`].
+/// Refuses an upgrade that adds a function with the name of one of the application's, if the
+/// application's calls could then reach the new function. It runs before [`FINISH`].
 pub(crate) const CHECK_OVERLOADS: &str = include_str!("../migrations/check_overloads.sql");
 
 /// Ends every upgrade.

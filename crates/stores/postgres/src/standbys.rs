@@ -2,8 +2,8 @@
 //!
 //! A standby replays the exclusive lock that empties a segment. A query that holds the segment then
 //! stops the replay, and is cancelled. With `hot_standby_feedback`, the primary learns of it.
-//! Invariant: a segment is emptied only after every such standby has reported that it has no query
-//! from before the attempt.
+//! Invariant: a segment is emptied only after every standby with `hot_standby_feedback` has
+//! reported that none of its queries began before this pruning.
 
 use std::time::Duration;
 

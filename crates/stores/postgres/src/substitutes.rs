@@ -1,10 +1,12 @@
-//! Other names for the objects whose usual name the application has taken.
+//! Gives Postrider's tables and functions a substitute name if the application has taken the usual
+//! one.
 //!
 //! A release adds tables and functions to a schema that it may share with the application. A table
 //! of the same name would block the upgrade, and a function of the same name could receive the
 //! application's calls. So such an object of ours is created under its name with [`SUFFIX`].
-//! Invariant: the catalogue is the only record. An object with the suffix exists exactly if its
-//! usual name was taken, so every copy of the schema knows its names.
+//! Invariant: no table lists the substitutes. An object with the suffix exists exactly if its usual
+//! name was taken, so the names can be read from the catalogue, even in a schema restored without
+//! data.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -16,7 +18,8 @@ use tokio_postgres::types::Type;
 
 use crate::error::failed;
 
-/// Marks a substitute name. It is short enough to fit after the longest name of an outbox's table.
+/// The ending that an object's name gets if the application has taken the usual name. It is short
+/// enough to fit after the longest name of an outbox's table.
 pub(crate) const SUFFIX: &str = "$pr";
 
 /// The shared tables that schema version 20 added.
@@ -29,9 +32,10 @@ const CURSOR_TABLE: &str = "inbox_cursor";
 /// The name endings of an outbox's relations that were added after schema version 19.
 const OUTBOX_TABLES: &str = "_later _later_by_id _later_by_time _later_lock _later_seq";
 
-/// The shared functions that were added after schema version 19 and can get a substitute name.
-/// Functions that programs call without reading the catalogue first must keep their names, so they
-/// are not listed; `migrations/check_overloads.sql` guards those.
+/// The shared functions that were added after schema version 19 and get `SUFFIX` if the application
+/// has taken their names. Functions that programs call without reading the catalogue first must
+/// keep their names, so they are not listed; `migrations/check_overloads.sql` refuses an upgrade in
+/// which one of those clashes.
 const FUNCTIONS: &str = "\
     allow append_at append_changes_in_session append_json append_json_at appended apply_rewinds \
     begin_id_epoch can_prune cancel check_event_ids check_mapped_columns check_view_exists \
@@ -52,8 +56,9 @@ const FUNCTIONS: &str = "\
     spill_key_locks translate_mapping try_lock_key uuid7_array watch_keys widen_xid \
     write_id_mark write_row_function";
 
-/// The usual names of the objects that have a substitute in the schema `$1`. A fleet's database can
-/// have 100,000 functions, and only `pg_depend` has an index that finds those of one schema.
+/// Lists the objects in the schema `$1` whose names end in `$pr`, without that suffix. A fleet's
+/// database can have 100,000 functions, and only `pg_depend` has an index that finds those of one
+/// schema.
 pub(crate) const LIST: &str = "SELECT DISTINCT left(o.name, -3) FROM (
         SELECT relname::text FROM pg_class
         WHERE relnamespace = (SELECT to_regnamespace(quote_ident($1)))
@@ -77,7 +82,8 @@ const TAKEN_FUNCTIONS: &str = "SELECT p.proname::text FROM pg_proc AS p
         OR $3 AND p.pronamespace NOT IN (
             SELECT pronamespace FROM pg_proc WHERE proname = 'own_routines'))";
 
-/// The usual names of the objects that have, or will get, a substitute.
+/// The usual names of Postrider's objects that have, or will get, `SUFFIX`, because the application
+/// has taken those names.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Substitutes(pub(crate) BTreeSet<String>);
 
@@ -91,7 +97,7 @@ async fn list_names(
 }
 
 impl Substitutes {
-    /// Reads the usual names of the objects that already have a substitute in `schema`.
+    /// Reads the usual names of the objects that already exist with `SUFFIX` in `schema`.
     pub(crate) async fn read(tx: &Transaction<'_>, schema: &str) -> Result<Self> {
         list_names(tx, LIST, &[(&schema, Type::TEXT)]).await.map(Self)
     }
@@ -163,8 +169,9 @@ impl Substitutes {
         if is_taken { usual + SUFFIX } else { usual }
     }
 
-    /// Puts the substitutes of shared objects into a SQL text. A word names an object if it
-    /// follows a dot, qualifies a parameter, or is a whole literal; elsewhere it is prose.
+    /// Appends `SUFFIX` in a SQL text to each shared table or function whose usual name is taken. A
+    /// word names an object if it follows a dot, qualifies a parameter, or is a whole literal;
+    /// elsewhere it is prose.
     pub(crate) fn apply<'a>(&self, sql: &'a str) -> Cow<'a, str> {
         if self.0.is_empty() {
             return Cow::Borrowed(sql);

@@ -64,7 +64,7 @@ impl Database {
     }
 
     /// Runs a statement under a lease, with `params` from `$5` on. Fails with `Fenced` if the lease
-    /// is no longer held, or another copy of the database granted it.
+    /// is no longer held, or was granted before a failover or restore.
     pub async fn query_under(
         &self,
         action: &'static str,
@@ -85,8 +85,8 @@ impl Database {
         self.0.inner.changes.clone()
     }
 
-    /// Returns the statements that an operator must run, if opening this store upgraded schema
-    /// version 12.
+    /// Returns the statements that an operator must run, if opening this store upgraded the schema
+    /// from version 12.
     pub async fn upgrade_notes(&self) -> Result<Vec<Notice>> {
         if !self.0.inner.upgraded_version_12 {
             return Ok(Vec::new());

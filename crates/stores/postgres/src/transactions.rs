@@ -51,8 +51,8 @@ impl PostgresStore {
     }
 
     /// Like [`Self::query`], for a statement that begins with `fence!`; `params` start at `$5`.
-    /// Fails with `Fenced` if the lease is no longer held, or another copy of the database granted
-    /// it.
+    /// Fails with `Fenced` if the lease is no longer held, or was granted before a failover or
+    /// restore.
     pub(crate) async fn query_under(
         &self,
         action: &'static str,

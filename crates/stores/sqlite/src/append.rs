@@ -20,8 +20,8 @@ pub(crate) const APPEND: &str = "INSERT INTO main.postrider_outbox
         ?2, ?3, ?4, ?5, ?6, ?7, ?8,
         max(?9, ifnull((SELECT at_ms FROM main.postrider_outbox ORDER BY seq DESC LIMIT 1), 0)))";
 
-/// Inserts an event for later under the write lock, unless the outbox has its id. It takes the
-/// parameters of [`APPEND`], with the due time as the last.
+/// Inserts an event that waits for its `not_before` time, under the write lock, unless the outbox
+/// has its id. It takes the parameters of [`APPEND`], with the due time as the last.
 const APPEND_LATER: &str = "INSERT INTO main.postrider_later
         (id, key, topic, type, content_type, headers, payload, not_before_ms)
     SELECT ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9

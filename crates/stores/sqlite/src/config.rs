@@ -64,7 +64,7 @@ impl SqliteConfig {
     /// Checks the settings without touching any file.
     ///
     /// # Errors
-    /// `Permanent`, starting with the key.
+    /// `Permanent`, starting with the setting's name.
     pub fn check(&self) -> Result<()> {
         self.check_ranges()
     }

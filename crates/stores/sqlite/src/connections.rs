@@ -128,13 +128,14 @@ impl ReadConnection {
         Ok(Self { connection: connect(options)?, replaced_at })
     }
 
-    /// Returns whether the writer still uses the same file.
+    /// Returns whether this connection reads the file that the writing connection has open. It does
+    /// not after the database file was replaced.
     pub(crate) fn is_current(&self, file: &FileWatch) -> bool {
         self.replaced_at == file.get_replaced_at()
     }
 }
 
-/// Moves the writer to the file that has replaced its own, if there is one.
+/// Reopens the writing connection if another file has replaced the database at its path.
 fn follow_file(writer: &mut Connection, options: &SqliteConfig, file: &FileWatch) -> Result<()> {
     if file.is_unchanged() || !file.has_new_file()? {
         return Ok(());

@@ -132,8 +132,8 @@ fn discard(tx: &Transaction<'_>, filter: &DeadLetterFilter, now_ms: i64) -> Resu
 }
 
 /// Selects the dead letters that may be sent again: for each key, those before its first parked one
-/// and not beyond the checkpoint. Leaves out unreadable letters, and keys that have a letter up to
-/// number `?4`.
+/// and not beyond the checkpoint. Leaves out unreadable letters, and keys that still have a waiting
+/// or requeued letter up to number `?4`, the end of the previous page.
 const RELEASED: &str = "d.consumer = ?1 AND d.partition = ?2 AND d.state IN ('waiting', 'requeued')
         AND d.malformed IS NULL AND d.number > ?4
         AND d.position <= (SELECT c.position FROM main.postrider_checkpoint c

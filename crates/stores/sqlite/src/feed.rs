@@ -47,8 +47,8 @@ const READ_WHOLE: &str = select_page!("?1 < 0");
 /// The name under which all partitions are read as one.
 const WHOLE: &str = "*";
 
-/// Returns the partition of that name. [`WHOLE`] gets the highest horizon of all partitions,
-/// because some of its events below that position are pruned.
+/// Returns the partition of that name. [`WHOLE`], which reads all partitions as one, gets the
+/// highest of their retention horizons, because it would have gaps below that position.
 fn find_partition(tx: &Connection, id: &PartitionId) -> Result<Partition> {
     if id.as_str() != WHOLE {
         return partitions::find(tx, id);
@@ -57,7 +57,8 @@ fn find_partition(tx: &Connection, id: &PartitionId) -> Result<Partition> {
     Ok(Partition { number: -1, index: 0, count: 1, generation: 0, ended: None, horizon })
 }
 
-/// A value above this size (1 MiB) that also exceeds its page is read under [`LARGE_READ`].
+/// A payload or headers above both this size (1 MiB) and the page's byte limit are read by one
+/// reader at a time, under [`LARGE_READ`].
 const LARGE_VALUE_BYTES: usize = 1 << 20;
 /// Keeps the partitions from each loading a large event at the same moment.
 static LARGE_READ: Mutex<()> = Mutex::new(());
@@ -153,7 +154,8 @@ fn read_page(
     Ok(FeedPage { entries, position, ended })
 }
 
-/// Returns the later position. A position never moves back, even from a time after the head.
+/// Returns the later position. `after` may name a time beyond the head, and the reader must not
+/// move back from there.
 fn pick_later(after: &Position, quiet: RowPosition) -> Result<Position> {
     let quiet = quiet.to_position();
     Ok(if quiet.to_ulid()? > after.to_ulid()? { quiet } else { after.clone() })
@@ -216,7 +218,8 @@ impl Feed for SqliteStore {
                 return Err(positions::below_horizon_error(&what, horizon));
             }
             let head = read_head(tx)?.unwrap_or_default();
-            // Later than the head is the head: a clock set back could still fill that time.
+            // A time beyond the head gives the head. If the clock is set back, new events can still
+            // get an earlier time, and the reader would skip them.
             Ok(if plain > head { head.to_position() } else { plain.to_position() })
         })
         .await

@@ -14,10 +14,12 @@ use rusqlite::Connection;
 /// How often the files are checked. This is far below a lease's time to live, and rare enough not
 /// to slow a busy writer.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
-/// How long a new file is left alone, so that the script that put it there can finish.
+/// How long to wait before opening a file that has replaced the database, so that the script that
+/// put it there can finish.
 const SETTLE_FOR: Duration = Duration::from_secs(1);
-/// How long after a replacement a reader may still pass a position of the former file. This covers
-/// several of its retries.
+/// For this long after the database file was replaced, a refused position may come from the former
+/// file. The reader then gets `Fenced` instead of `Permanent`. The time covers several of its
+/// retries.
 const OLD_READERS_FOR: Duration = Duration::from_secs(30);
 
 /// A device and an inode.
@@ -29,7 +31,8 @@ fn identify(path: &Path) -> io::Result<FileId> {
     std::fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
-/// Always fails, which turns the watch off. On other systems, an open database can't be replaced.
+/// Always fails, so `FileWatch` never reports a replaced database file. That check is needed only
+/// on Unix: elsewhere, a file can't be replaced while SQLite has it open.
 #[cfg(not(unix))]
 fn identify(_: &Path) -> io::Result<FileId> {
     Err(io::ErrorKind::Unsupported.into())
@@ -103,7 +106,8 @@ impl FileWatch {
         self.lock().replaced_at
     }
 
-    /// Returns whether a reader's position may come from the former file.
+    /// Returns whether the database file was replaced so recently that a reader's position may come
+    /// from the former file.
     pub(crate) fn is_recently_replaced(&self) -> bool {
         self.get_replaced_at().is_some_and(|at| at.elapsed() < OLD_READERS_FOR)
     }
@@ -115,7 +119,8 @@ impl FileWatch {
             || matches!(self.has_new_file(), Ok(false))
     }
 
-    /// Returns whether a new file is ready to be opened. Fails if neither file can be used.
+    /// Returns whether another file has replaced the database and is ready to be opened. Fails if
+    /// neither the old nor a new file can be used, for example because the file was removed.
     pub(crate) fn has_new_file(&self) -> Result<bool> {
         let mut state = self.lock();
         let Some(open) = state.open else { return Ok(false) };

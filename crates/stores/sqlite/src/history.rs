@@ -1,6 +1,7 @@
 //! The history of operators' actions.
 //!
-//! Invariant: a number is written once; the primary key decides between two writers.
+//! Invariant: each row number is written once. If two writers use the same number, the primary key
+//! lets only the first succeed.
 
 use async_trait::async_trait;
 use postrider_core::limits::HISTORY_ENTRIES;

@@ -55,15 +55,15 @@ impl SqliteInbox {
     /// Creates an inbox with these options.
     ///
     /// # Errors
-    /// `Permanent` if the window is shorter than the broker's horizon: a late redelivery would be
+    /// `Permanent` if `dedup_window` is shorter than `broker_horizon`: a late redelivery would be
     /// handled twice.
     pub fn new(store: SqliteStore, options: InboxOptions) -> Result<Self> {
         options.check()?;
         Ok(Self { store, options })
     }
 
-    /// Runs `handler` once per event. Its writes, the events that it appends and the inbox entry
-    /// share one transaction.
+    /// Runs `handler` once per event. Its writes, the events that it appends and the event's id in
+    /// the inbox share one transaction.
     ///
     /// # Errors
     /// Those of `handler`, after which the event counts as not seen, and the store's own.
@@ -90,7 +90,7 @@ impl SqliteInbox {
             .await
     }
 
-    /// Deletes up to `batch` ids that are older than the window, and returns how many.
+    /// Deletes up to `batch` ids that are older than `dedup_window`, and returns how many.
     /// `oldest_redeliverable` is when the broker's oldest remaining message was sent, if the caller
     /// knows. Ids from that time on are kept, whatever the wall clock says.
     ///

@@ -142,7 +142,8 @@ impl SourceAdapter for SqliteKind {
             return Err(error.with_remedy("run postrider init, or correct the path"));
         }
         let store = SqliteStore::open(config).await?;
-        // Nothing in the file shows how applications use it, so only `init` says this.
+        // The file does not show whether applications follow these rules, so the notice can never
+        // be cleared. Only `init` gives it.
         let note = (opening.schema == SchemaOnOpen::Migrate).then(|| {
             codes::SQLITE_APPLICATIONS.notice(
                 "every program that opens this file needs SQLite 3.37 or later, and must begin \

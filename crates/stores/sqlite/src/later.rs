@@ -1,4 +1,5 @@
-//! Cancels events for later, and moves those that are due into the outbox.
+//! Cancels events that wait for their `not_before` time, and moves those that are due into the
+//! outbox.
 //!
 //! Invariant: a move and a cancellation both delete the event's row under SQLite's only write lock,
 //! so only one of them finds the row.
@@ -43,7 +44,7 @@ pub(crate) async fn cancel_sqlx(tx: &mut sqlx::SqliteConnection, id: EventId) ->
     Ok(done.rows_affected() > 0)
 }
 
-/// Returns the earliest time that an event waits for.
+/// Returns the earliest `not_before` time of the waiting events.
 pub(crate) fn read_next_due_ms(tx: &Connection) -> Result<Option<i64>> {
     let sql = "SELECT min(not_before_ms) FROM main.postrider_later";
     prepare(tx, "look for events that are due", sql)?.read_row([], |row| row.get(0))

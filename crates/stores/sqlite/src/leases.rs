@@ -110,7 +110,7 @@ fn grant(
             let holder = RelayId::new(row.holder)?;
             return Ok(Acquired::Busy { holder, remaining });
         }
-        // A new holder must outrank every write that the old one still has in flight.
+        // The higher epoch fences every write that the former holder still has in flight.
         epoch = row.epoch + 1;
     }
     let sql = "INSERT INTO main.postrider_lease
@@ -286,8 +286,8 @@ impl Leases for SqliteStore {
         // overflow.
         let [cost_us, max_us] = [cost, max_ahead].map(|time| to_i64(time.as_micros()).min(1 << 61));
         self.write_tx(move |tx| {
-            // Read the clock under the write lock, so that the wait for the lock is not counted
-            // twice.
+            // Read the clock under the write lock, because the result is a delay from that time.
+            // With an earlier time, the sink would wait again for as long as the lock took.
             let time = clock.lease_time();
             let sql = "INSERT INTO main.postrider_rate (consumer, boot_id, until_us)
                 VALUES (?1, ?2, ?3 + ?4)

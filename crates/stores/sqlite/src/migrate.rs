@@ -47,8 +47,9 @@ pub(crate) fn adapt(migration: &str) -> String {
         .replace("CREATE INDEX postrider_inbox", "CREATE INDEX IF NOT EXISTS postrider_inbox")
 }
 
-/// Reads the recorded version. If a copy of the schema or a DELETE has left no record, the version
-/// is derived from the objects that each migration created. Takes no lock.
+/// Reads the recorded version. If `postrider_migration` is empty, as after a copy of the schema
+/// alone or a DELETE, the version is derived from the objects that each migration created. Takes no
+/// lock.
 const READ_VERSION: &str = "SELECT coalesce((SELECT max(version) FROM main.postrider_migration),
     (SELECT max(CASE name WHEN 'postrider_check_members' THEN 5 WHEN 'postrider_appended' THEN 4
         WHEN 'postrider_compatibility' THEN 3

@@ -56,8 +56,9 @@ impl Outbox {
         tx.append(events, on_duplicate, self.now())
     }
 
-    /// Cancels an event for later, and frees its id. If it returns `true` and `tx` commits, the
-    /// event is never published. Returns `false` if no such event waits.
+    /// Cancels an event that waits for its `not_before` time, and frees its id. If it returns
+    /// `true` and `tx` commits, the event is never published. Returns `false` if no such event
+    /// waits.
     ///
     /// # Errors
     /// `Transient` when the database is locked.

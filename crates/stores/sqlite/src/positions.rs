@@ -121,8 +121,9 @@ pub(crate) fn resolve(
     Ok(seq)
 }
 
-/// Returns whether an event is or was at this position. An idle partition's position is another
-/// partition's event, which retention may have deleted; then the neighbouring events' times decide.
+/// Returns whether an event is or was at this position. A reader of an idle partition gets the
+/// position of another partition's event, which retention may have deleted since. Such a position
+/// is accepted if its time lies between those of the neighbouring events.
 fn is_event_position(tx: &Connection, named: RowPosition) -> Result<bool> {
     let next = find_first_from(tx, named.seq)?;
     if next.is_some_and(|next| next.seq == named.seq) {

@@ -98,7 +98,7 @@ impl SqliteStore {
     /// # Errors
     /// `Permanent` while a relay runs, the tables are newer, or the application has data in them or
     /// an object that depends on them. Also if the newest event is no longer `last_seq`, or if
-    /// that is given and events wait for later.
+    /// `last_seq` is given and events still wait for their `not_before` time.
     #[doc(hidden)]
     pub async fn remove(&self, last_seq: Option<i64>) -> Result<()> {
         let time = self.inner.clock.lease_time();

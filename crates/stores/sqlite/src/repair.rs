@@ -1,6 +1,7 @@
 //! Repairs the tables after a copy of the schema alone, or after rows were deleted.
 //!
-//! Invariant: a repair deletes no event. A checkpoint that fits no event goes back to the start.
+//! Invariant: a repair deletes no event. A checkpoint from before the outbox was emptied goes back
+//! to the start.
 
 use postrider_core::{Position, Result};
 use rusqlite::{Connection, Transaction};
@@ -56,7 +57,8 @@ pub(crate) fn repair(tx: &Transaction<'_>, partition_count: u32) -> Result<()> {
     Ok(())
 }
 
-/// Returns the checkpoints, horizons and ends from before the outbox was emptied.
+/// Returns the stored positions from before the outbox was emptied: checkpoints, retention
+/// horizons, and the end positions of ended partitions.
 fn list_stale_positions(tx: &Connection) -> Result<Vec<RowPosition>> {
     let mut stored = Vec::new();
     for partition in partitions::list_all(tx)? {

@@ -41,11 +41,12 @@ struct WatchState {
     progress: f64,
     epoch: i64,
     restores: u64,
-    /// How many of the `restores` have been answered by ending the leases.
+    /// For how many of the `restores` the lease holders have been fenced.
     handled: u64,
 }
 
-/// Compares each transaction of a store with what the earlier ones saw.
+/// Detects a restored backup, by comparing the newest event and the relays' progress in each
+/// transaction with what the earlier transactions saw.
 #[derive(Default)]
 pub(crate) struct RestoreWatch {
     state: Mutex<WatchState>,

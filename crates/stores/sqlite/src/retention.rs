@@ -1,8 +1,8 @@
 //! Deletes expired documents, and events that every consumer has passed.
 //!
-//! Invariant: no event beyond the slowest consumer's checkpoint is deleted, and a consumer without
-//! a checkpoint in a partition keeps all of that partition. The newest event stays, because the
-//! next event's `seq` and time are derived from it.
+//! Invariant: no event beyond the slowest consumer's checkpoint is deleted, and nothing is deleted
+//! from a partition in which a consumer has no checkpoint. The newest event stays, because the next
+//! event's `seq` and time are derived from it.
 
 use async_trait::async_trait;
 use postrider_core::{HeldLease, Pruned, Result, Retention, RetentionPolicy};

@@ -1,4 +1,5 @@
-//! Recreates the rows that an append reads, if they are missing.
+//! Recreates the rows from which an append chooses its partition, if they are missing, as after a
+//! copy of the schema alone.
 //!
 //! Invariant: an append works on empty tables, and Rust and SQL give a key the same partition.
 
@@ -7,16 +8,16 @@ use rusqlite::{Connection, OptionalExtension};
 
 use crate::error::map_error;
 
-/// Creates the state and the partitions where they are missing.
+/// Inserts the rows of `postrider_state` and `postrider_partition` if they are missing.
 pub(crate) const SEED: &str = include_str!("seed.sql");
 
 /// The released migration that has the trigger of the view `postrider_append`, and the SHA-256
 /// constants that the trigger reads.
 const APPEND_BY_SQL: &str = include_str!("../migrations/0002_append_by_sql.sql");
 
-/// Returns the released trigger, extended so that it first recreates any missing rows that it
-/// reads. Without those rows, it would insert nothing and report success. It keeps its name, so
-/// that earlier releases can remove it.
+/// Returns the trigger of the view `postrider_append` from migration 2, extended so that it first
+/// recreates any missing rows that it reads. Without those rows, it would insert nothing and report
+/// success. It keeps its name, so that earlier releases can remove it.
 fn format_trigger() -> String {
     let cut = |text: &'static str, at| text.split_once(at).expect("a released script is fixed");
     let (constants, _) = cut(cut(APPEND_BY_SQL, "(t, k) VALUES").1, ";");
@@ -30,7 +31,8 @@ fn format_trigger() -> String {
     format!("CREATE TRIGGER{head}\nBEGIN\n{}{body}", seed.replace("main.", ""))
 }
 
-/// Returns the statements that replace the released trigger.
+/// Returns the statements that replace the trigger of the view `postrider_append` with one that
+/// also works on emptied tables.
 pub(crate) fn format_trigger_sql() -> String {
     format!("DROP TRIGGER IF EXISTS main.postrider_append_by_sql;\n{}\n", format_trigger())
 }

@@ -1,4 +1,5 @@
-//! Watches the files of a fleet's sleeping members, and checks a member for work.
+//! Watches the database files of a fleet's idle members for writes, and checks whether a member has
+//! events to deliver or prune.
 //!
 //! Invariant: the watch opens no file, because closing it would drop SQLite's locks.
 
@@ -21,9 +22,9 @@ use crate::{later, migrate, positions, replacement, retention};
 
 const ACTION: &str = "check for work";
 
-/// A file's activity mark also changes when its last write reaches each of these ages. One check
-/// could miss a commit: it is visible only after its write is synced, and two writes can get the
-/// same file time.
+/// A member is checked for work again when its file's last write reaches each of these ages. A
+/// single check could miss a commit: readers see it only after its write is synced, and two writes
+/// can get the same file time.
 const RECHECK_AT_MS: [i64; 3] = [200, 2_500, 10_000];
 
 struct FileTimes;

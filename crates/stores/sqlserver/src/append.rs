@@ -135,8 +135,9 @@ impl Outbox {
         Ok(ids)
     }
 
-    /// Cancels an event for later in the transaction that `client` has open, and frees its id.
-    /// Returns `false` if no event with this id waits, for example because it is in the outbox.
+    /// Cancels an event that waits for its `not_before` time, and frees its id, in the transaction
+    /// that `client` has open. Returns `false` if no event with this id waits, for example because
+    /// it is in the outbox.
     ///
     /// # Errors
     /// As [`Outbox::append`].
@@ -236,8 +237,8 @@ fn build_statement(events: &[(Event, bool)], keys: &[&str]) -> AppendStatement {
     }
 }
 
-/// Encodes the events for the procedure `append_many`. Events for later need that procedure,
-/// because `append_batch` would ignore `not_before`.
+/// Encodes the events for the procedure `append_many`. Events with a `not_before` time need that
+/// procedure, because `append_batch` would ignore the time.
 fn encode_with_times(events: &[(Event, bool)]) -> String {
     let rows = events.iter().map(|(event, _)| {
         serde_json::json!({

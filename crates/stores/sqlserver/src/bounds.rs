@@ -8,7 +8,8 @@ use postrider_transport::{AnswerLimit, AnswerSize, MAX_ANSWER_BYTES, Scanner, Vi
 use tiberius::error::Error;
 use tiberius::{QueryItem, QueryStream, Row};
 
-/// The most values in a bounded answer. A null takes one bit on the wire and 64 bytes in memory.
+/// The most values in the answer to a call with `AnswerSize::Bounded`. A null takes one bit on the
+/// wire and 64 bytes in memory.
 const MAX_VALUES: usize = 300_000;
 /// The description of a column takes as much memory as this many values.
 const VALUES_PER_COLUMN: usize = 4;
@@ -38,7 +39,8 @@ impl Scanner for ByteCounter {
     }
 }
 
-/// Collects the rows of each result set, up to `MAX_VALUES` if the running call is bounded.
+/// Collects the rows of each result set, up to `MAX_VALUES` if the running call has
+/// `AnswerSize::Bounded`.
 pub(crate) async fn collect_sets(mut answer: QueryStream<'_>) -> Result<Vec<Vec<Row>>, Error> {
     let mut sets: Vec<Vec<Row>> = Vec::new();
     let mut values = 0;

@@ -100,7 +100,7 @@ impl SqlServerConfig {
     }
 
     /// Returns one sentence for each way in which `url` skips the check of the server's
-    /// certificate. Each starts with the key and ends with the remedy.
+    /// certificate. Each starts with `url: ` and ends with the remedy.
     pub fn list_weak_settings(&self) -> Vec<String> {
         let is_weak = self.parse_address().is_ok_and(|address| address.any_certificate);
         let text = "url: TrustServerCertificate accepts any certificate, so a fake server could \

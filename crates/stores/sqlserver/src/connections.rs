@@ -68,13 +68,14 @@ pub(crate) struct Connection {
 /// Opens the pool's connections.
 pub(crate) struct Connector {
     address: Address,
-    /// The address as its files hold it now, for the current user and password.
+    /// The connection string, read again when a secret's file changes. It supplies the current user
+    /// and password.
     login: Reloading<Address>,
     tokens: Option<Arc<dyn AccessTokens>>,
     connect_timeout: Duration,
     statement_timeout: Duration,
-    /// Grows each time a connection breaks. The pool discards the connections of earlier
-    /// generations.
+    /// Grows each time a connection breaks. The pool discards the connections that were opened
+    /// under a lower value.
     generation: AtomicU64,
 }
 
@@ -91,7 +92,7 @@ impl Reload for Address {
     }
 
     fn has_same_address(&self, other: &Self) -> bool {
-        // Without a name, the login decides which database is used.
+        // If the string names no database, the login's default database is used.
         let has_same_database =
             self.database == other.database && (self.database.is_some() || self.user == other.user);
         self.host == other.host && self.port == other.port && has_same_database
@@ -111,8 +112,8 @@ impl Connector {
         })
     }
 
-    /// Makes the pool discard all existing connections. If the server has gone away, they are all
-    /// closed.
+    /// Makes the pool discard all existing connections. Call it when one connection breaks, because
+    /// a restart or failover of the server has broken the others too.
     fn invalidate_pool(&self) {
         self.generation.fetch_add(1, Ordering::Relaxed);
     }

@@ -174,7 +174,8 @@ fn decode_outcome(
     saved.collect::<Result<_>>().map_err(DocumentError::Store)
 }
 
-/// Returns the name of the application lock that serialises commits to one logical partition.
+/// Returns the name of the application lock that serialises the commits of documents with this
+/// partition key.
 fn lock_name(partition_key: &str) -> String {
     let hash = Sha256::digest(partition_key);
     hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect()

@@ -20,7 +20,8 @@ const BABELFISH: u32 = 33_557_097;
 const FIRST_THROWN: u32 = 50_000;
 /// Errors of this class and above end the connection.
 const FATAL_CLASS: u8 = 20;
-/// Errors of this class and above say that the server is short of something.
+/// Errors of this class and above say that the server lacks a resource, such as memory or disk
+/// space.
 const RESOURCE_CLASS: u8 = 17;
 
 /// Returns the error kind and the remedy for an error number.

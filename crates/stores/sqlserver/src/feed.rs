@@ -24,8 +24,8 @@ use crate::names::check_no_trailing_space;
 use crate::row::{RowCells, get_number, get_optional_number, get_position, to_ms};
 use crate::sql;
 
-/// An idle partition's time is advanced when it is this old, in milliseconds. Readers return an
-/// idle position about as often.
+/// A reader of an idle partition gets the partition's stored time as its position. That time is
+/// moved to the present when it is this old, in milliseconds.
 const IDLE_ADVANCE_MS: i64 = 1_000;
 /// A row that exceeds both this size (1 MiB) and the page's limit is fetched by one reader at a
 /// time.

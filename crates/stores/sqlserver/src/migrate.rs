@@ -27,7 +27,8 @@ const SCRIPTS: [(i64, &str); 5] = [
 
 /// The version of the tables that this program writes and reads, for `status`.
 pub const SCHEMA_VERSION: i64 = 8;
-/// The last version whose writers insert into the outbox themselves.
+/// The last schema version in which applications insert into the outbox with their own `INSERT`
+/// permission. An upgrade from it lets them keep that permission.
 const LAST_WITH_INSERTS: i64 = 2;
 /// Scripts up to this version run on Babelfish only after `sql/prepare_babelfish.sql`.
 const LAST_WITHOUT_BABELFISH: i64 = 6;

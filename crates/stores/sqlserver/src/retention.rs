@@ -1,7 +1,7 @@
 //! Deletes the events that every consumer has passed, and expired documents.
 //!
 //! Invariant: no event beyond the slowest consumer's checkpoint is deleted, as checked in the
-//! deleting transaction. A consumer without a checkpoint in a partition keeps that whole partition.
+//! deleting transaction. Nothing is deleted from a partition in which a consumer has no checkpoint.
 
 use async_trait::async_trait;
 use postrider_core::store::{LeaseKey, to_i64};

@@ -1,8 +1,8 @@
 //! TLS with the user's own certificate files.
 //!
-//! The driver always trusts the system's authorities, so it cannot give `ca_file` its meaning. When
-//! the settings name a file, this module does the prelogin (MS-TDS 2.2.6.5) and the TLS handshake.
-//! The driver then gets the encrypted stream and treats it as a server without TLS.
+//! The driver always trusts the system's authorities, so it cannot trust only those in `ca_file`.
+//! When the settings name a file, this module does the prelogin (MS-TDS 2.2.6.5) and the TLS
+//! handshake. The driver then gets the encrypted stream and treats it as a server without TLS.
 //! Invariant: the driver, which sends the login, sees no stream before the handshake has succeeded.
 
 use std::io;

@@ -30,7 +30,8 @@ go
 /// they end with the call.
 const SCOPED_OPTIONS: [&str; 2] = ["set quoted_identifier on;", "set rowcount 0;"];
 
-/// The lines that must act on the session itself.
+/// The script lines that must run directly in the session, not in dynamic SQL: batch separators,
+/// transaction control, and the options that the script restores afterwards.
 const SESSION_LINES: [&str; 5] =
     ["go", "set ansi_nulls on;", "set xact_abort on;", "begin transaction;", "commit transaction;"];
 

@@ -73,8 +73,9 @@ impl StatisticsWatch {
     }
 }
 
-/// Hashes a database's write counters and its number of hints. Reads and transactions are left out,
-/// because Postrider's own checks raise those counters.
+/// Hashes a database's write counters with `hints`, which grows when the counters may lag behind a
+/// commit. A changed hash causes a check for work. Reads and transactions are left out, because
+/// Postrider's own checks raise those counters.
 fn compute_mark(row: &Row, hints: u64) -> Result<ActivityMark> {
     let writes: [i64; 3] = [row.cell(2)?, row.cell(3)?, row.cell(4)?];
     let since: [Option<SystemTime>; 2] = [row.cell(6)?, row.cell(7)?];
@@ -92,8 +93,8 @@ impl ServerWatch for StatisticsWatch {
         }
         let mut by_database = HashMap::new();
         for (name, row) in databases.iter().filter_map(|name| by_name.get_key_value(name)) {
-            // Behind a pooler there are no hints. Its sessions stay open after a check, so each
-            // check would cause a hint and thereby another check.
+            // Behind a pooler, open sessions are no sign of an unreported commit. The pooler keeps
+            // its session open after a check for work, so each check would cause another.
             if row.cell(8)? {
                 let open = row.cell(9)?;
                 by_database

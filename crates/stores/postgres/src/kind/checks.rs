@@ -109,8 +109,8 @@ pub async fn examine_database(
     Some(store)
 }
 
-/// Checks for relays of another source kind in the group, and for another program that reads the
-/// group's replication slot.
+/// Checks that no relay of the group reads the feed while this source reads the log, or the
+/// reverse. Also checks for another program that reads the group's replication slot.
 pub(super) async fn examine_group(
     opened: &OpenSource,
     group: &GroupName,

@@ -1,8 +1,9 @@
 //! Guesses which databases may have a commit that the server's statistics do not show yet.
 //!
 //! A session reports its counters at most once a second. If it commits within a second after a
-//! report, it holds the new counts back for 10 s or longer. So a database gets a hint one second
-//! after a report by a session that is still connected, and the hint causes a check for work.
+//! report, it holds the new counts back for 10 s or longer. So one second after a report by a
+//! session that is still connected, the database is checked for work, even if its counters are
+//! unchanged. The request for that check is called a hint.
 //!
 //! Invariant: a hint only makes a check come earlier. No guarantee depends on it.
 
@@ -11,10 +12,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// PostgreSQL's shortest time between two reports of a session.
+/// The shortest time in which a PostgreSQL session reports its statistics twice.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// The most hints per second on one server. Applications that only read also cause hints, and each
-/// hint costs a check for work.
+/// The most checks for work per second that a suspected commit may cause on one server. Sessions
+/// that only read also raise that suspicion, so the checks need a limit.
 const MAX_HINTS_PER_INTERVAL: usize = 4;
 
 /// The sessions of one database.
@@ -26,7 +27,8 @@ pub(super) struct Sessions {
     pub(super) time: f64,
 }
 
-/// The times of the first and last statistics reports that have not caused a hint yet.
+/// The times of a database's first and last statistics reports that have not yet caused a check for
+/// work.
 #[derive(Clone, Copy)]
 struct Reports {
     first: Instant,
@@ -57,12 +59,13 @@ impl DatabaseHints {
     }
 }
 
-/// The hints for one server's databases.
+/// Decides which of a server's databases to check for a commit that the statistics may not show
+/// yet.
 #[derive(Default)]
 pub(super) struct Hints(HashMap<String, DatabaseHints>);
 
 impl Hints {
-    /// Returns how many hints a database has had.
+    /// Returns how often a database was suspected of a commit that its statistics did not show.
     pub(super) fn count(&self, database: &str) -> u64 {
         self.0.get(database).map_or(0, |hints| hints.count)
     }

@@ -1,5 +1,5 @@
-//! The source kind `postgres-feed`, and the functions that the write-ahead log's kinds share with
-//! it.
+//! Makes this store available as `kind = "postgres-feed"` in the configuration file. The sources
+//! `postgres-wal` and `postgres-changes` reuse this module's public functions.
 //!
 //! Invariant: the URL is never shown, because it may hold a password.
 
@@ -220,7 +220,8 @@ impl RowCounter for PostgresStore {
     }
 }
 
-/// Returns what is weak or ignored in the URL. Each text starts with `url: `.
+/// Returns a notice for each ignored parameter of the URL, for a weak `sslmode`, and for a password
+/// file that other users can read. Each text starts with `url: `.
 pub fn list_url_advice(config: &PostgresConfig) -> Vec<Notice> {
     let Ok(address) = config.address() else { return Vec::new() };
     let weak = config.list_weak_settings().into_iter().map(|text| codes::CONFIG_WEAK.notice(text));
@@ -250,7 +251,9 @@ pub fn read_given_payload(section: &Section) -> Option<PayloadType> {
     section.place_of("payload").map(|_| PostgresConfig::read(section).payload)
 }
 
-/// Adds the advice that applies to both the feed and the log to `weaker`.
+/// Returns the database's problems and weaknesses that matter whether the outbox is read as a feed
+/// or from the log. `weaker` has the weaknesses that the caller has already found, and `given` is
+/// the configured payload type.
 pub async fn collect_advice(
     store: &PostgresStore,
     mut weaker: Vec<Notice>,
@@ -276,8 +279,8 @@ pub async fn collect_advice(
     Ok(Advice { attention, weaker })
 }
 
-/// Adds to `attention` the statements that an operator must run because opening the store has
-/// upgraded schema version 12.
+/// Adds to `attention` the statements that an operator must run after an upgrade from schema
+/// version 12, if opening the store made that upgrade.
 pub async fn add_upgrade_notes(store: &PostgresStore, attention: &mut Vec<Notice>) -> Result<()> {
     for note in Database(store.clone()).upgrade_notes().await? {
         if attention.iter().all(|known| known.text != note.text) {

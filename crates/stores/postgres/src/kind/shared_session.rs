@@ -31,8 +31,8 @@ pub(super) struct SharedSession {
     checks: AtomicUsize,
 }
 
-/// Counts a check until it is dropped. The last guard drops the session, which may have been kept
-/// open for a check that was then cancelled.
+/// Counts one running or waiting check for work, until the guard is dropped. The last guard drops
+/// the session, which may have been kept open for a check that was then cancelled.
 struct CheckGuard<'a>(&'a SharedSession);
 
 impl Drop for CheckGuard<'_> {

@@ -1,4 +1,5 @@
-//! Locates a fleet's member, and checks whether it has work. The rules are in `routines/sleep.sql`.
+//! Finds the server and database of a fleet's member, and checks whether the member has events to
+//! deliver or prune. The rules are in `routines/sleep.sql`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,8 +1,9 @@
-//! Prints the steps of `scripts.rs` as one statement, for the application's own migration tool.
+//! Prints the SQL that creates or upgrades the tables (`scripts.rs`) as one statement, for the
+//! application's own migration tool.
 //!
 //! Invariant: the statement is atomic with or without a transaction around it. It skips the steps
 //! that the database has already had, leaves no setting changed, and has no character that a tool
-//! would replace. It locks no outbox: see `pending_upgrade.rs`.
+//! would take for a placeholder. It locks no outbox: see `pending_upgrade.rs`.
 
 use postrider_adapter::Migration;
 use postrider_core::{Error, Result};
