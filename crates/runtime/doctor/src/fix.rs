@@ -15,7 +15,7 @@ use postrider_settings::{Section, Value};
 use rustix::fs::{Mode, OFlags};
 use rustix::process::geteuid;
 
-/// One safe change.
+/// One change that `doctor --fix` may make without a review.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fix {
     /// Creates a folder whose parent exists. If more of the path is missing, the cause is probably

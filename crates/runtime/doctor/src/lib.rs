@@ -86,7 +86,8 @@ fn examine_problems(problems: Option<&Problems>) -> Checklist {
     of_config
 }
 
-/// Examines one of several routes or members: as [`examine`], but without the process.
+/// Examines one of several routes or members: as [`examine`], but without the checks of the
+/// process's limits on files and memory.
 pub async fn examine_member(
     config: &Config,
     problems: Option<&Problems>,

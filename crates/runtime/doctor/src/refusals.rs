@@ -82,7 +82,7 @@ fn diagnose_dead_letter(config: &Config, letter: &DeadLetter) -> Option<Refusal>
     Some(Refusal { sink, code, finding: Finding::new(found, remedy), state: Some(letter.state) })
 }
 
-/// Adds a sink's refusals to its checklist, one for each cause.
+/// Adds the failures that relays have met at a sink to the sink's checklist, one for each cause.
 pub(crate) fn record_refusals(
     checklist: &mut Checklist,
     sink: &ConsumerName,

@@ -75,10 +75,12 @@ pub(crate) async fn examine_fleet_relays(
     Ok(())
 }
 
-/// The newest setup that each relay has recorded in the history, by the relay's id.
+/// The newest version and configuration fingerprint that each relay has recorded in the history, by
+/// the relay's id.
 type Setups = BTreeMap<String, RelaySetup>;
 
-/// Reads the setups of the `live` relays. A relay that has recorded no setup is left out.
+/// Reads the version and the configuration fingerprint of each `live` relay from the history. A
+/// relay that has not recorded them is left out.
 async fn read_setups(opened: &OpenSource, live: &[RelayId]) -> Result<Setups> {
     let mut setups = BTreeMap::new();
     let mut before = None;

@@ -1,4 +1,5 @@
-//! The examination of one sink: the checks of its kind, and its own start check.
+//! The examination of one sink: the checks of its kind, and the test of its connection that a relay
+//! also makes at its start.
 //!
 //! Invariant: nothing is published, and no destination is created.
 
@@ -11,7 +12,8 @@ use postrider_transport::tls::Verify;
 
 use crate::certificates::{examine_certificate_files, examine_servers};
 
-/// Returns the subject that identifies a sink in checklists and in the probe's report.
+/// Returns the heading, `sink NAME`, that identifies a sink in checklists and in the probe's
+/// report.
 pub(crate) fn format_sink_subject(sink: &SinkConfig) -> String {
     format!("sink {}", sink.options.name)
 }

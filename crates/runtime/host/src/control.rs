@@ -14,7 +14,8 @@ use crate::config::Config;
 use crate::error::{SourceContext, Usage};
 use crate::history_format::format_tables_suffix;
 
-/// The maximum number of skips that wait for their event. One more skip replaces the oldest.
+/// The maximum number of skip controls that are stored for relays to obey when they reach the
+/// event. One more skip replaces the oldest.
 const MAX_SKIPS: usize = 20;
 
 /// What `pause` and `resume` apply to. All given parts must match.

@@ -1,4 +1,4 @@
-//! Writes the first checkpoints of a fleet's member, to pin the moment that `from = "now"` means.
+//! Writes the first checkpoints of a fleet's member, to record where `from = "now"` starts.
 //!
 //! A relay may wake a new member long after the member's first events, and would then skip those
 //! events.

@@ -121,7 +121,8 @@ async fn record_progress(relay: &RunningRelay, had_answer: bool, shown: &mut Gau
             ("postrider_dropped_events", to_f64(one.dropped)),
             ("postrider_confirmed_events", to_f64(one.checkpoint.published)),
         ];
-        // The changes of tables can't be counted, and a zero would say that none is pending.
+        // A source that captures table changes can't count its pending events, and a zero would say
+        // that none is pending.
         if relay.opened.tables.is_none() {
             values.push(("postrider_pending_events", to_f64(one.pending)));
             values.push(("postrider_lag_seconds", lag));
@@ -214,8 +215,9 @@ fn measure_snapshots(sink: &LogConsumer) -> Gauges {
     values.map(|(name, value)| ((name, vec![("sink", sink.name.clone())]), to_f64(value))).into()
 }
 
-/// Updates the gauge of unreadable rows, and returns their count. Returns `before` if the database
-/// does not answer, which the relay logs itself.
+/// Updates the gauge of outbox rows that the relay cannot read, as after a restarted sequence, and
+/// returns their count. Returns `before` if the database does not answer, which the relay logs
+/// itself.
 async fn record_unaccounted(relay: &RunningRelay, counter: &dyn RowCounter, before: u64) -> u64 {
     let Ok(rows) = counter.count_unaccounted().await else { return before };
     if before == 0 && rows > 0 {

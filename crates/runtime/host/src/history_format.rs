@@ -11,11 +11,12 @@ use crate::config::Config;
 
 /// The verb of a relay's first entry in the history.
 pub(crate) const STARTED: &str = "start";
-/// The verb of a reload that applied the whole file.
+/// The history's verb for a reload that applied the whole file.
 pub const RELOADED: &str = "reloaded";
-/// The verb of a reload that left changes for the next start.
+/// The history's verb for a reload that could not apply some changes, such as those that need a
+/// restart.
 pub(crate) const RELOADED_PARTLY: &str = "reloaded partly";
-/// The verb of a reload that changed nothing.
+/// The history's verb for a reload that failed, and so changed nothing.
 pub(crate) const RELOAD_FAILED: &str = "reload failed";
 
 /// What a relay runs, stored as `version V, configuration C`. Not public API.
@@ -41,30 +42,34 @@ impl RelaySetup {
     }
 }
 
-/// Returns the detail of a start or a reload: the [`RelaySetup`], then each note after `; `.
+/// Returns the history's `detail` text for a relay's start or reload: the [`RelaySetup`], then each
+/// note after `; `.
 pub(crate) fn format_detail(config: &Config, notes: &[String]) -> String {
     let version = crate::build::describe_version();
     let setup = RelaySetup { version, fingerprint: config.compute_fingerprint() };
     [&[setup.to_string()], notes].concat().join("; ")
 }
 
-/// Returns `version V, configuration C` from the entry of a relay's start or reload.
+/// Returns `version V, configuration C` from the history entry of a relay's start or reload.
 pub fn find_setup(entry: &HistoryEntry) -> Option<&str> {
     let has_setup = [STARTED, RELOADED, RELOADED_PARTLY].contains(&entry.action.verb.as_str());
     if has_setup { entry.action.detail.split(';').next() } else { None }
 }
 
-/// Returns the end of a reload request's detail: a hash of the sender's `[[source.table]]` entries.
+/// Returns the end of a reload request's `detail` text in the history: a hash of the
+/// `[[source.table]]` rules in the sender's file.
 pub(crate) fn format_tables_suffix(config: &Config) -> String {
     format!(", tables {}", config.hash_tables())
 }
 
-/// Returns whether the sender of a reload request has the `[[source.table]]` entries of `config`.
+/// Returns whether the sender of a reload request has the same `[[source.table]]` rules as
+/// `config`.
 pub(crate) fn has_same_tables(request: &HistoryEntry, config: &Config) -> bool {
     request.action.detail.ends_with(&format_tables_suffix(config))
 }
 
-/// Returns the `reason` of the entries in which relays answer the reload request with this number.
+/// Returns the `reason` of the history entries in which relays answer the reload request with this
+/// number.
 pub fn format_request_reason(number: u64) -> String {
     format!("entry {number}")
 }

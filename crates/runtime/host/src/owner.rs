@@ -18,14 +18,15 @@ use crate::control::Operator;
 use crate::error::{NotReady, SourceContext, Usage};
 
 const GROUP: &str = "postrider/owners";
-/// The lease's holder after a file with an unnamed route has taken the outbox over. No route can
-/// have this name.
+/// The name that is stored as the outbox's owner after `postrider init --take-over` with a file
+/// whose single route has no name. No route can have this name.
 pub const NOBODY: &str = "(nobody)";
-/// How long a claim blocks other claims. It must outlast the time between another process's read of
-/// the owner and that process's own claim.
+/// How long one route's claim to own an outbox blocks other routes' claims. It must outlast the
+/// time between another process's read of the owner and that process's own claim.
 const CLAIM_TTL: Duration = Duration::from_secs(60);
 
-/// Returns the group and the partition of the lease whose holder is the owner.
+/// Returns the group and the partition of the lease whose holder is the route or member that owns
+/// the outbox.
 pub fn name_lease(config: &Config) -> (&'static str, String) {
     // The group's name is hashed, because it may be too long for a partition's name.
     let hash = Sha256::digest(config.group.as_str());
@@ -97,9 +98,10 @@ pub async fn check(opened: &OpenSource, config: &Config) -> Result<(), Error> {
     }
 }
 
-/// Runs [`check`] before an `init` that would replace the owner's captured tables with this file's
-/// tables. The `init` of an outbox makes the same changes for any file, so a later check is enough
-/// for an outbox.
+/// Runs [`check`] before the `init` of a source that captures table changes. That `init` would
+/// replace the captured tables of the route that owns the source with this file's tables. The
+/// `init` of an outbox makes the same changes for any file, so a later check is enough for an
+/// outbox.
 ///
 /// # Errors
 /// When the source has another owner. A database that cannot be opened yet is left to `init`.

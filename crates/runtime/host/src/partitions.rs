@@ -22,8 +22,8 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
 /// When the database fails.
 pub async fn list_open(opened: &OpenSource) -> Result<Vec<PartitionId>> {
     let first = opened.source.partitions(&ConsumerName::new("postrider-list")?).await?;
-    // Only numbered partitions can be raised. For those, `first` holds the oldest partitions, where
-    // a new consumer starts, and they may be closed.
+    // The number of partitions can be raised only if the partitions are numbered. In that case,
+    // `first` holds the oldest partitions, where a new consumer starts, and they may be closed.
     if first.iter().any(|id| id.to_numbers().is_none()) {
         return Ok(first);
     }

@@ -118,8 +118,8 @@ pub fn describe_idle_filters(
     idle.collect()
 }
 
-/// Counts the scheduled events. An error becomes `None`: a database role from an older release may
-/// lack the right, and must still get the other figures.
+/// Counts the delayed events, which wait for their `not_before` time. An error becomes `None`: a
+/// database role from an older release may lack the right, and must still get the other figures.
 pub(crate) async fn count_later(opened: &OpenSource) -> Option<LaterCounts> {
     opened.source.later_events()?.count_later().await.ok()
 }
@@ -147,7 +147,8 @@ pub struct Progress {
     pub any_parked: bool,
     /// How many events each consumer's filter has left out.
     pub filtered: BTreeMap<ConsumerName, u64>,
-    /// The counts of scheduled events, if the source supports such events and can count them.
+    /// The counts of the events that wait for their `not_before` time, if the source supports such
+    /// events and can count them.
     pub later: Option<LaterCounts>,
 }
 
@@ -160,7 +161,8 @@ impl Progress {
         Ok(Self::read_with_own(opened, group).await?.0)
     }
 
-    /// Like [`read`](Self::read), but also returns [`Standing::own`].
+    /// Like [`read`](Self::read), but also returns [`Standing::own`]: the rows in which `pending`
+    /// leaves out the events of successor partitions.
     ///
     /// # Errors
     /// When the database fails.
@@ -214,7 +216,7 @@ impl Progress {
         warnings.extend(self.controls.iter().filter_map(|active| self.describe_drain(active)));
         let totals = self.sum_by_consumer();
         // A sleeping member normally has no relay and an old checkpoint. So its pending events
-        // count only once they are overdue.
+        // cause a warning only once they are older than `STALE_AFTER`.
         let is_waiting = |name: &ConsumerName, total: &Total| {
             let is_overdue = total.oldest.is_none() || total.lag(self.now) > STALE_AFTER;
             let needs_relay = is_overdue && !self.is_paused_where_pending(name);

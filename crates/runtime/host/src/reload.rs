@@ -146,9 +146,9 @@ impl Reloader {
         read.await.context("read the configuration file")?
     }
 
-    /// Stores this relay's unchanged `[[source.table]]` entries in the database. A request to
-    /// reload reaches all relays, so the entries are stored only if the request's sender has the
-    /// same entries. Otherwise a relay with an old file could make the stored entries less strict.
+    /// Stores this relay's unchanged `[[source.table]]` rules in the database. A request to reload
+    /// reaches all relays, so the rules are stored only if the request's sender has the same rules.
+    /// Otherwise a relay with an old file could replace the stored rules with less strict ones.
     async fn confirm_tables(
         &self,
         tables: &dyn Tables,
@@ -217,7 +217,7 @@ fn has_stored_key(keys: &[&str]) -> bool {
     keys.iter().any(|key| STORED_KEYS.contains(key))
 }
 
-/// Logs the keys that need a restart, and returns them as a sentence.
+/// Logs the changed settings that need a restart, and returns them as a sentence.
 pub(crate) fn report_restart(keys: &[String]) -> Option<String> {
     let keys = Some(keys.join(", ")).filter(|keys| !keys.is_empty())?;
     tracing::warn!(
@@ -228,8 +228,7 @@ pub(crate) fn report_restart(keys: &[String]) -> Option<String> {
     Some(format!("a restart is needed for {keys}"))
 }
 
-/// Warns whenever the file's `[[source.table]]` entries were edited and not reloaded. Never
-/// returns.
+/// Warns whenever the file's `[[source.table]]` rules were edited and not reloaded. Never returns.
 pub(crate) async fn watch_file(config: watch::Receiver<Arc<Config>>) {
     let mut seen = None;
     loop {

@@ -31,8 +31,8 @@ use crate::start::{
     wait_for_source,
 };
 
-/// The length limit of a route's name. The name becomes part of producers' names, which brokers
-/// limit.
+/// The length limit of a route's name. Sinks put the name into their producer names, whose length
+/// brokers limit.
 const MAX_NAME_BYTES: usize = 64;
 /// How long a woken member waits before it counts its backlog. It has few connections, and delivery
 /// needs them first.

@@ -31,7 +31,7 @@ pub struct RunningRelay {
     pub opened: Arc<OpenSource>,
     /// The latest progress of all consumers.
     pub progress: watch::Sender<ProgressSnapshot>,
-    /// The latest status of the source's log.
+    /// The latest status of the source's write-ahead log, if it reads one.
     pub log: watch::Sender<Option<LogStatus>>,
     /// The labels that all metrics of the relay's route have.
     pub(crate) labels: Vec<Label>,
@@ -51,7 +51,8 @@ pub struct ProgressSnapshot {
     pub rows: Arc<[ConsumerProgress]>,
     /// How many events each consumer's filter has left out.
     pub filtered: BTreeMap<ConsumerName, u64>,
-    /// The counts of scheduled events, if the source supports such events and can count them.
+    /// The counts of the events that wait for their `not_before` time, if the source supports such
+    /// events and can count them.
     pub later: Option<LaterCounts>,
     /// The error of the latest read, if it failed. `rows` are then from an earlier read.
     pub error: Option<Notice>,

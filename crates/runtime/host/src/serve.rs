@@ -70,7 +70,7 @@ fn make_room_for(connections: usize) -> usize {
     room.min(connections)
 }
 
-/// Opens the server of the source's feed.
+/// Creates the server that offers the source's feed over HTTP.
 ///
 /// # Errors
 /// When the first checkpoints of a reader with `keep_cursor` cannot be written.

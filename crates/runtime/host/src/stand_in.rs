@@ -1,7 +1,8 @@
 //! A consumer that stands in for the readers of `[serve]` while `prune` runs.
 //!
-//! Invariant: a store deletes only what all consumers have passed. So the stand-in releases no
-//! event that another consumer needs, even if that consumer appears meanwhile.
+//! Invariant: a store deletes only what all consumers have passed. So this temporary consumer
+//! causes no event to be deleted that another consumer needs, even if that consumer appears
+//! meanwhile.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,21 +23,22 @@ const LEASE_TTL: Duration = Duration::from_secs(5);
 /// A temporary consumer that lets `prune` delete events. A store deletes nothing without a
 /// consumer, and readers that keep their own cursors do not count as consumers.
 pub struct StandIn {
-    /// The stand-in's consumer name.
+    /// The name under which the temporary consumer's checkpoints are stored.
     pub name: ConsumerName,
     feed: Arc<dyn Feed>,
     store: RelayStore,
 }
 
 impl StandIn {
-    /// Creates the stand-in, without a checkpoint.
+    /// Creates the temporary consumer, without a checkpoint.
     pub fn new(opened: &OpenSource) -> Result<Self> {
         let of_table = opened.log.as_ref().and_then(|log| log.table_store());
         let store = of_table.unwrap_or_else(|| opened.store.clone());
         Ok(Self { name: ConsumerName::new(NAME)?, feed: Arc::clone(&opened.feed), store })
     }
 
-    /// Moves the stand-in's checkpoints past all existing events.
+    /// Moves this temporary consumer's checkpoints past all existing events, so that `prune` may
+    /// delete them.
     pub async fn pass_all(&self) -> Result<()> {
         let mut waiting = BTreeSet::from_iter(self.feed.partitions(&self.name).await?);
         while let Some(id) = waiting.pop_first() {
@@ -66,7 +68,7 @@ impl StandIn {
         Ok(page.ended.into_iter().flatten().map(|successor| successor.partition).collect())
     }
 
-    /// Removes the stand-in's checkpoints, so that they do not hold back later pruning.
+    /// Removes this temporary consumer's checkpoints, so that they do not hold back later pruning.
     pub async fn remove(&self) -> Result<()> {
         self.store.checkpoints.remove_consumer(&self.name).await.map(drop)
     }

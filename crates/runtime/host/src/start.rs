@@ -20,7 +20,8 @@ use crate::local_metrics::LocalMetrics;
 use crate::owner;
 use crate::progress::describe_unknown_consumers;
 
-/// The timeout of a sink's start check. A check that times out is logged.
+/// The timeout of `Sink::check`, which tests each sink when the relay starts. A check that times
+/// out is logged.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff between attempts to open the source, with `--wait`.
 const OPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
@@ -42,7 +43,7 @@ pub struct RouteOptions {
     /// Whether the route is a fleet's member. A member starts at each wake, so its start is neither
     /// logged nor recorded in the history.
     pub(crate) is_member: bool,
-    /// Whether another member of the fleet has the same address as this one.
+    /// Whether another member of the fleet has settings that name the same outbox.
     pub(crate) is_contested: bool,
     pub(crate) metrics: Option<Arc<LocalMetrics>>,
 }
@@ -96,7 +97,7 @@ pub async fn open_with(config: &Config, schema: SchemaOnOpen) -> Result<OpenSour
     Ok(opened)
 }
 
-/// Opens the source, whoever owns it.
+/// Opens the source, without checking whether its outbox belongs to another route or member.
 ///
 /// # Errors
 /// When the source cannot be used. The error is marked as [`NotReady`].

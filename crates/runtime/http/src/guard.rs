@@ -30,8 +30,8 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
     ("cache-control", "no-store"),
 ];
 
-/// A request extension that marks a request to a health path whose `Host` is not one of the
-/// server's names.
+/// A request extension that marks a request that was let through although its `Host` is not one of
+/// the server's names. Only requests to `ServerOptions::health_paths` can have it.
 #[derive(Debug, Clone, Copy)]
 pub struct UnknownHost;
 

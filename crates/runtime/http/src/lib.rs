@@ -1,8 +1,8 @@
 //! An HTTP/1.1 server with timeouts, limits and origin checks, for ports that strangers and
 //! browsers can reach.
 //!
-//! Invariant: a handler only sees a complete request that no other web site has sent, except at
-//! the health paths.
+//! Invariant: a handler only sees a complete request that no other web site has sent, except at the
+//! paths in `ServerOptions::health_paths`.
 
 mod guard;
 mod options;

@@ -10,9 +10,9 @@ use std::time::Duration;
 pub struct ServerOptions {
     /// The names that `Host` may have, without a port. IP addresses and `localhost` always pass.
     pub hosts: Vec<String>,
-    /// The paths that answer `GET` and `HEAD` under any name; none by default. Another web site can
-    /// read these answers, so their handlers must look for [`UnknownHost`](crate::UnknownHost)
-    /// before they add anything private.
+    /// The paths that answer `GET` and `HEAD` whatever the `Host` header says; none by default.
+    /// Another web site can read these answers, so their handlers must look for
+    /// [`UnknownHost`](crate::UnknownHost) before they add anything private.
     pub health_paths: &'static [&'static str],
     /// The most open connections; 128 by default, and at least 2. At the limit the server closes
     /// the connection that has waited longest for its client.
@@ -25,8 +25,8 @@ pub struct ServerOptions {
     pub body_timeout: Duration,
     /// How long a client may stop reading a response; 30 s by default.
     pub write_timeout: Duration,
-    /// Whether a full server leaves streaming answers open; not by default. Set it only if the
-    /// handlers limit how many streams a client may have.
+    /// Whether a server at `max_connections` leaves streaming answers open; not by default. Set it
+    /// only if the handlers limit how many streams a client may have.
     pub keeps_streams: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Accepts connections within limits, and drains them at the end.
 //!
-//! Invariant: slow clients cannot lock others out, because a full server closes the connection that
-//! has waited longest. It never closes a connection while its handler runs.
+//! Invariant: slow clients cannot lock others out, because a server at its connection limit closes
+//! the connection that has waited longest. It never closes a connection while its handler runs.
 
 use std::convert::Infallible;
 use std::io;
@@ -47,8 +47,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Serves `router` until `stop` is cancelled, then waits up to 10 s for running requests.
 ///
-/// Handlers must bound their own time. A full server may cut an answer that is a stream, unless
-/// [`ServerOptions::keeps_streams`] is set.
+/// Handlers must bound their own time. At its connection limit, the server may cut an answer that
+/// is a stream, unless [`ServerOptions::keeps_streams`] is set.
 pub fn serve(
     listener: TcpListener,
     router: Router,
@@ -69,7 +69,8 @@ pub type Handshake =
 
 /// Works like [`serve`], but each connection begins with `handshake`.
 ///
-/// A handshake may take as long as a request's head, and a full server may end it.
+/// A handshake may take as long as a request's head, and a server at its connection limit may end
+/// it.
 #[inline(never)]
 pub fn serve_with_handshake(
     listener: TcpListener,
@@ -109,7 +110,7 @@ impl ConnectionSlot {
     }
 }
 
-/// Protects a connection from eviction until this guard is dropped.
+/// Keeps a connection from being closed to make room for new ones, until this guard is dropped.
 struct BusyGuard(Arc<ConnectionSlot>);
 
 impl BusyGuard {

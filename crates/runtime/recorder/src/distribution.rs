@@ -1,4 +1,5 @@
-//! The values of one histogram, in classic and in native buckets.
+//! The values of one histogram, in both kinds of Prometheus buckets: classic ones with fixed
+//! bounds, and native ones that grow exponentially.
 //!
 //! Invariant: each value is in one bucket of each kind, and there are at most 416 native buckets.
 

@@ -47,9 +47,9 @@ pub struct Series {
 
 /// The value of a series.
 pub enum Value {
-    /// A total.
+    /// A count that only grows.
     Counter(f64),
-    /// A level.
+    /// A value that can rise and fall.
     Gauge(f64),
     /// Values in buckets.
     Histogram(Distribution),

@@ -102,7 +102,8 @@ impl Reader {
 
 /// All readers of a feed.
 pub(crate) struct Readers {
-    /// The key is the token's hash, so that the time of a lookup reveals nothing about a token.
+    /// The readers by the hash of their bearer token, so that the time of a lookup reveals nothing
+    /// about a token.
     by_token: HashMap<[u8; 32], Arc<Reader>>,
     anonymous: Option<Arc<Reader>>,
 }
@@ -116,7 +117,8 @@ impl Readers {
         Self { by_token: by_token.collect(), anonymous }
     }
 
-    /// Returns the reader of a request. An open feed refuses a wrong token, too.
+    /// Returns the reader of a request. A wrong token is refused even with `open = true`, which
+    /// allows requests without a token.
     pub(crate) fn authenticate(&self, headers: &HeaderMap) -> ApiResult<Arc<Reader>> {
         if !headers.contains_key(header::AUTHORIZATION) {
             return self.anonymous.clone().ok_or(NO_TOKEN);

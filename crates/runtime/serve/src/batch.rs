@@ -1,4 +1,5 @@
-//! Collects the encoded events of one response, and compacts them by key on request.
+//! Collects the encoded events of one response, and on request compacts them: it keeps only the
+//! latest event of each key.
 //!
 //! Invariant: events keep their order. Compaction drops an event only for a later one of its key
 //! in the same batch.

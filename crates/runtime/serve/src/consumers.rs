@@ -23,13 +23,13 @@ const LEASE_TTL: Duration = Duration::from_secs(5);
 /// How often a write asks again for a lease that another server has.
 const LEASE_POLL: Duration = Duration::from_millis(50);
 
-/// One write under a lease.
+/// One write to a consumer's checkpoint, made while holding the partition's lease.
 enum Write<'a> {
     Advance(&'a Position, u64),
     Finish(&'a [Successor]),
 }
 
-/// The named consumers of one server.
+/// Reads and writes the checkpoints of the readers that have `keep_cursor`.
 pub(crate) struct Consumers {
     store: RelayStore,
     holder: RelayId,
@@ -122,8 +122,8 @@ impl Consumers {
         })
     }
 
-    /// Finishes each ended partition in which the consumer has nothing left to read. Returns the
-    /// partitions that the consumer has to read afterwards.
+    /// Moves the consumer on to the successors of each ended partition in which it has nothing left
+    /// to read. Returns the partitions that the consumer has to read afterwards.
     async fn finish_ended_partitions(
         &self,
         database: &Database,

@@ -1,8 +1,8 @@
 //! A reader's position in the feed, and its encoding as a cursor.
 //!
-//! Invariant: the store only sees cursors that this feed issued for the same partition or slice.
-//! The checksum depends on no server's own state, so every server of a feed accepts the same
-//! cursors.
+//! Invariant: the store only sees cursors that this feed issued for the same partition, or for the
+//! same `Slice` of the feed's keys. The checksum depends on no server's own state, so every server
+//! of a feed accepts the same cursors.
 
 use std::collections::VecDeque;
 
@@ -84,8 +84,8 @@ impl CursorCodec {
         Some(BASE64.encode(bytes)).filter(|text| text.len() <= MAX_CURSOR_CHARS).ok_or(LONG_CURSOR)
     }
 
-    /// Decodes and verifies a cursor. The result has at least one position, and exactly one without
-    /// `slice`.
+    /// Decodes and verifies a cursor. The result has at least one position, and exactly one if
+    /// `slice` is `None`, as for FeedAPI's cursors of a single partition.
     pub(crate) fn decode(&self, text: &str, slice: Option<Slice>) -> ApiResult<Cursor> {
         if text.len() > MAX_CURSOR_CHARS {
             return Err(LONG_CURSOR);

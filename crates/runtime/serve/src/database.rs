@@ -1,6 +1,7 @@
 //! The calls to the feed's database, and the problem that a reader receives when a call fails.
 //!
-//! Invariant: a cursor is reported as gone only while other positions can be read.
+//! Invariant: a reader gets `CURSOR_GONE` only while other positions can be read, so a failure of
+//! the whole database never makes it give up its cursor.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
@@ -173,8 +174,8 @@ impl Database {
             matches!(kind, Some(ErrorKind::Permanent | ErrorKind::Fenced))
         };
         let mut page = read().await;
-        // A missing privilege has the same error kind as a refused position. The probe
-        // distinguishes them: it fails only for the privilege.
+        // A missing privilege has the same error kind as a refused position. A test read at the
+        // head distinguishes them: it fails only for the privilege.
         if is_refused(&page) {
             self.probe().await.map_err(|error| self.report(&error))?;
             page = read().await;

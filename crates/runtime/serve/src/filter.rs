@@ -1,4 +1,5 @@
-//! Selects events by the scope of a token and the filter of a request.
+//! Selects events by what a reader's bearer token may read (its scope), and by the filter of a
+//! request.
 //!
 //! Invariant: a request can only narrow its token's scope, because an event must match both.
 

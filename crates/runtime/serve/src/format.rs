@@ -73,7 +73,8 @@ impl Format {
         }
     }
 
-    /// Ends a page or a chunk in `out`, which may hold no events.
+    /// Appends what the format needs after the events of a page or of a part of a stream, such as
+    /// the cursor's line. `out` may hold no events.
     pub(crate) fn finish(&self, out: &mut Vec<u8>, cursor: &str, is_end: bool) {
         // Writing to memory never fails.
         let _ = match self {

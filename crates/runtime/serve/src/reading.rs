@@ -1,4 +1,5 @@
-//! Reads the feed for one request: from a cursor to the next chunk of a response.
+//! Reads the feed for one request: from a cursor to the next chunk, which is a whole response or a
+//! part of a stream.
 //!
 //! Invariant: the cursor passes an entry only if the entry is in the chunk, was replaced there by a
 //! later event of its key, or is filtered out. The cursor enters a successor partition only at the
@@ -30,7 +31,8 @@ use crate::watch::ChangeSignal;
 pub(crate) const CHUNK_BYTES: usize = 512 << 10;
 /// Room for the cursor's line.
 const CURSOR_BYTES: usize = 256;
-/// How long a request searches for a matching event, or compacts, before it answers.
+/// How long a request searches for a matching event, or reads on for `compact=true`, before it
+/// answers.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The cursors that stand for the oldest event and for the head.
@@ -64,8 +66,8 @@ pub(crate) struct ReadSession {
     pub(crate) cursor: Cursor,
     pub(crate) format: Format,
     pub(crate) capacity: Capacity,
-    /// With `None`, the session reads one partition to its end. With a slice, it continues into the
-    /// successors.
+    /// With `None`, the session reads one partition to its end. With a `Slice`, a share of all
+    /// keys, it reads every partition that has such keys, and continues into their successors.
     slice: Option<Slice>,
     filter: EventFilter,
     is_compacting: bool,
@@ -75,7 +77,8 @@ pub(crate) struct ReadSession {
     signals: Option<HashMap<PartitionId, ChangeSignal>>,
 }
 
-/// Returns the cursor that `text` stands for in a slice: `_first`, `_last` or an encoded cursor.
+/// Returns the cursor that `text` stands for, with a position in each partition that `slice` reads.
+/// `text` is `_first`, `_last` or an encoded cursor.
 pub(crate) async fn find_slice_cursor(call: &Call, text: &str, slice: Slice) -> ApiResult<Cursor> {
     if ![FIRST, LAST].contains(&text) {
         return call.state.cursors.decode(text, Some(slice));
@@ -147,8 +150,8 @@ impl ReadSession {
             let before = self.cursor.clone();
             let chunk = self.read_chunk().await?;
             if chunk.bytes.len() > needed {
-                // The chunk exceeds the reservation. Drop it and read it again, so that a large
-                // event does not stay in memory while it waits for the budget.
+                // The chunk exceeds the memory that was reserved for it. Drop it and read it again,
+                // so that a large event does not stay in memory while it waits for the budget.
                 needed = chunk.bytes.len();
                 self.cursor = before;
                 continue;
@@ -314,8 +317,9 @@ impl ReadSession {
         record.map(|record| Some(Cow::Owned(record))).map_err(|error| database.report(&error))
     }
 
-    /// Handles the end of the partition at the cursor's first position. A slice continues in the
-    /// successors; a single partition ends, or asks for a new discovery if it was split.
+    /// Handles the end of the partition at the cursor's first position. A session with a `slice`
+    /// continues in the successors. A session on a single partition ends, or fails with
+    /// `REDISCOVER` if the partition was split.
     async fn leave_partition(&mut self, end: &FeedPosition, last: &FeedPage) -> ApiResult<()> {
         let database = self.call.state.database();
         let Some(slice) = self.slice else {

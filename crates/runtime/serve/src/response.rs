@@ -1,4 +1,5 @@
-//! Turns chunks into an HTTP response, either a page or a stream, with caching and compression.
+//! Turns encoded events into an HTTP response, either a page or a stream, with caching and
+//! compression.
 //!
 //! Invariant: only a page that stays valid may be cached, and a public cache may keep it only if
 //! the request had no token.
@@ -39,7 +40,7 @@ const LONGEST_CACHING: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// A stream ends after this time, so that readers spread over new servers.
 pub(crate) const LONGEST_STREAM: Duration = Duration::from_secs(60 * 60);
 
-/// Response bytes that count against their reader's budget until they are sent.
+/// Response bytes that count against their reader's memory budget until they are sent.
 struct BudgetedBytes {
     bytes: Vec<u8>,
     _budget: OwnedSemaphorePermit,
@@ -109,8 +110,8 @@ pub(crate) async fn send_page(
     if let Some(coding) = choose_coding(&call.headers)
         && chunk.bytes.len() >= MIN_COMPRESSED_BYTES
     {
-        // The closure owns the budget, so the memory stays counted if the request is dropped during
-        // compression.
+        // The closure owns the permit from the reader's memory budget, so the memory stays counted
+        // if the request is dropped during compression.
         let compress = move || {
             chunk.bytes = coding.compress(&chunk.bytes)?;
             Some((chunk, budget))

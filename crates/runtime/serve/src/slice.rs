@@ -5,7 +5,8 @@
 
 use postrider_core::{Key, PartitionId, key_hash};
 
-/// Part `index` of `count`.
+/// Part `index` of a feed that is divided into `count` parts by the hash of each event's key. The
+/// parts do not depend on the feed's partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Slice {
     pub(crate) index: u32,

@@ -32,8 +32,8 @@ pub(crate) struct State {
     pub(crate) clock: Arc<dyn Clock>,
     /// Ends streams and long polls.
     pub(crate) stop: CancellationToken,
-    /// The task that moves delayed events into the feed when they are due. No relay may be running
-    /// to do that.
+    /// The task that moves delayed events into the feed when they are due. The server does this
+    /// itself, because there may be no relay.
     pub(crate) _mover: JoinSet<Option<()>>,
 }
 
@@ -43,7 +43,7 @@ impl State {
     }
 }
 
-/// One admitted request.
+/// One request that has passed authentication and its reader's limits.
 pub(crate) struct Call {
     pub(crate) state: Arc<State>,
     pub(crate) reader: Arc<Reader>,

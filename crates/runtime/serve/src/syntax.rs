@@ -1,4 +1,5 @@
-//! Finds patterns that were written for a broker, a shell or a regular expression.
+//! Finds filter patterns in the syntax of a broker, a shell or a regular expression, such as
+//! `orders.>` or `^orders`.
 //!
 //! Such a pattern matches nothing, so its reader or sink would miss events in silence.
 

@@ -1,7 +1,7 @@
 //! Log lines on standard error, and the exports to a collector.
 //!
-//! Invariant: logs never go to standard output, which carries the command's result. One event is
-//! one line, without control characters from its fields.
+//! Invariant: logs never go to standard output, which carries the command's result. One log event
+//! is one line, without control characters from its fields.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::Arc;

@@ -45,7 +45,7 @@ impl Layer<Registry> for OwnerLayer {
     }
 }
 
-/// Adds the owner to each line of a JSON format.
+/// Adds the name of the route or member to each JSON log line.
 pub(crate) struct WithOwner<F>(pub(crate) F);
 
 impl<N, F> FormatEvent<Registry, N> for WithOwner<F>

@@ -16,7 +16,8 @@ use serde_json::{Value as Json, json};
 
 /// The type of every test event.
 const EVENT_TYPE: &str = "PostriderProbe";
-/// The number of the event that is rolled back. Committed events count from 1.
+/// The number of the test event whose transaction is rolled back, and which no sink may get.
+/// Committed events count from 1.
 pub(super) const ROLLED_BACK: u64 = 0;
 
 /// Builds event `number` of the probe called `name`, with a payload of about `bytes`.
@@ -62,7 +63,7 @@ impl Tally {
     }
 }
 
-/// A tally that a [`Meter`] and the steps share.
+/// What one sink has confirmed. A [`Meter`] writes it, and the probe's steps read it.
 #[derive(Clone, Default)]
 pub(super) struct SharedTally(Arc<Mutex<Tally>>);
 
@@ -72,7 +73,7 @@ impl SharedTally {
     }
 }
 
-/// Passes the events of one probe to a sink.
+/// Wraps a sink, passes it only the test events of this probe, and records when it confirms each.
 pub(super) struct Meter {
     pub(super) name: String,
     pub(super) sink: Arc<dyn Sink>,

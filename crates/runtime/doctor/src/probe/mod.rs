@@ -1,6 +1,6 @@
 //! The end-to-end check behind `postrider probe`.
 //!
-//! Invariant: the probe opens only the configuration of its own plan, never the user's outbox.
+//! Invariant: the probe opens only the test outbox that it has planned, never the user's outbox.
 
 mod meter;
 pub mod plan;

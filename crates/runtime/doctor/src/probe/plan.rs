@@ -1,6 +1,7 @@
 //! Derives the probe's configuration from the user's, and removes what the probe has created.
 //!
-//! Invariant: planning connects to nothing, and the result passes the checks of every file.
+//! Invariant: planning connects to nothing, and the derived configuration must pass the same checks
+//! as any configuration file.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -62,7 +63,8 @@ pub(super) struct Target {
     remains: Option<String>,
 }
 
-/// Applies `scratch` to a section's table, and returns the target that the section then names.
+/// Changes a source's or sink's TOML table as `scratch` says, so that it names the test outbox or a
+/// test destination. Returns a description of that outbox or destination.
 fn apply(table: &mut Table, scratch: ScratchSettings, subject: String, is_own: bool) -> Target {
     table.retain(|key, _| !scratch.unset.contains(&key));
     table.extend(scratch.set.into_iter().map(|(key, value)| (key.to_owned(), value)));
@@ -170,7 +172,7 @@ impl Plan {
         }
     }
 
-    /// Returns the configuration with another value for one key of one sink.
+    /// Returns the configuration with another value for one setting of one sink.
     pub(super) fn vary_sink(&self, index: usize, key: &str, value: &str) -> Option<Config> {
         let mut table = self.table.clone();
         let sink = table.get_mut("sink")?.get_mut(index)?.as_table_mut()?;
@@ -178,8 +180,8 @@ impl Plan {
         parse(&table, &self.config).ok()
     }
 
-    /// Removes what the probe has created, also after a failure. With `--remove`, it tries every
-    /// target, and not only the targets that this run has touched.
+    /// Removes what the probe has created, also after a failure. With `--remove`, it tries the test
+    /// outbox and every test destination, and not only those that this run has begun to create.
     pub async fn clean_up(&self, report: &mut Report) {
         let source = &self.config.source;
         let name = &self.name;

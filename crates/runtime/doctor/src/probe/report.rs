@@ -45,7 +45,7 @@ impl Verdict {
     }
 }
 
-/// Called for each new entry.
+/// Called with each step's result when it is added to the report.
 type Listener = Box<dyn Fn(&Entry) + Send + Sync>;
 
 /// Everything that a probe has found so far.
@@ -53,11 +53,12 @@ type Listener = Box<dyn Fn(&Entry) + Send + Sync>;
 pub struct Report {
     /// The steps so far.
     pub entries: Vec<Entry>,
-    /// What the probe can't remove.
+    /// Descriptions of what the probe can't remove itself, such as the test containers of Cosmos
+    /// DB.
     pub remains: Vec<String>,
     /// The subjects (the source and the sinks) at which the probe may have created something.
     pub(super) touched: Vec<String>,
-    /// The subjects, each with its kind.
+    /// The source and each sink: its name in the report, its kind and its adapter.
     pub(super) kinds: Vec<(String, &'static str, &'static dyn Adapter)>,
     figures: Vec<Json>,
     observations: Vec<(String, &'static str, Observation)>,
@@ -65,7 +66,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Starts a report. `listener` gets each entry at once.
+    /// Starts a report. `listener` gets each step's result at once.
     pub fn new(listener: Listener) -> Self {
         Self { listener: Some(listener), ..Self::default() }
     }
@@ -112,8 +113,9 @@ impl Report {
         format!("median {median:.1} ms, longest {longest:.1} ms")
     }
 
-    /// Records an observation about the assumption `fact`. The report shows the first observation,
-    /// unless a later observation contradicts the assumption.
+    /// Records what the probe saw of `fact`, a behaviour of the server that the adapter assumes,
+    /// such as `order`. The report shows the first observation, unless a later observation
+    /// contradicts the assumption.
     pub(super) fn observe(&mut self, subject: &str, fact: &'static str, seen: Observation) {
         let at =
             if matches!(seen, Observation::Otherwise(_)) { 0 } else { self.observations.len() };
@@ -125,8 +127,8 @@ impl Report {
         self.entries.iter().find(|entry| matches!(entry.result, Verdict::Failed(_)))
     }
 
-    /// Returns each assumption that the subjects' adapters declare, with what the probe has
-    /// observed.
+    /// Returns each assumption that the source's and the sinks' adapters make about their servers,
+    /// with what the probe has observed.
     pub fn list_assumptions(&self) -> Vec<Json> {
         let mut all = Vec::new();
         for (subject, kind, adapter) in &self.kinds {

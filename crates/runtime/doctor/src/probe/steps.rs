@@ -128,7 +128,8 @@ impl Probe<'_> {
         })
     }
 
-    /// Records that the assumption `fact` does not hold, and fails the step.
+    /// Records that the source did not behave as its adapter assumes in `fact`, such as `order`,
+    /// and fails the step.
     fn contradict(&mut self, subject: &str, fact: &'static str, text: String) -> StepFailed {
         self.report.observe(SOURCE, fact, Otherwise(text.clone()));
         self.fail(subject, text, "this breaks a guarantee; send the report to Postrider's authors")
@@ -326,8 +327,8 @@ impl Probe<'_> {
         let repeated = self.tallies.iter().map(|one| one.lock().repeated).sum::<u64>() - repeated;
         let text =
             format!("a new relay resumed at the checkpoints, and repeated {repeated} events");
-        // Duplicates are allowed, and a slow drain causes some, so they do not disprove the
-        // assumption.
+        // Duplicates are allowed, and a slow drain causes some, so they do not disprove that a
+        // relay resumes at its checkpoints.
         if repeated == 0 {
             self.report.observe(SOURCE, "resume", AsAssumed(text.clone()));
         }

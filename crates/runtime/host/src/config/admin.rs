@@ -32,12 +32,12 @@ pub enum Listen {
 pub struct AdminConfig {
     /// Where the listener is.
     pub listen: Listen,
-    /// The keys as written.
+    /// The settings of `[admin]` as the file gives them.
     pub keys: ListenConfig,
 }
 
 impl AdminConfig {
-    /// Checks the keys of `[admin]`. An error names the wrong key.
+    /// Checks the settings of `[admin]`. An error names the wrong setting.
     pub(super) fn new(mut keys: ListenConfig) -> Result<Self> {
         keys.viewer_token.iter_mut().chain(&mut keys.operator_token).for_each(trim_token);
         check_tokens(&keys)?;
@@ -79,7 +79,8 @@ impl AdminConfig {
         !matches!(self.listen, Listen::At(address) if !address.ip().to_canonical().is_loopback())
     }
 
-    /// Returns whether other hosts can reach the listener, directly or through a named proxy.
+    /// Returns whether other hosts can reach the listener, directly or through a proxy whose name
+    /// is in `hosts`.
     pub fn is_exposed(&self) -> bool {
         self.listen != Listen::Off && (!self.is_on_loopback() || !self.keys.hosts.is_empty())
     }
@@ -92,7 +93,8 @@ pub(super) fn check_plain_listener(address: SocketAddr, allow_plain: bool) -> Re
         .map_err(|error| error.with_key("listen"))
 }
 
-/// Checks the keys that every listener has.
+/// Checks the settings that `[admin]` and `[serve]` both have: the host names, and that the
+/// certificate and its private key are set together.
 pub(super) fn check_listener(
     hosts: &[String],
     certificate_file: &Option<PathBuf>,

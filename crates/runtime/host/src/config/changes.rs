@@ -11,12 +11,13 @@ use super::clients::add_files;
 use super::model::{AdapterSection, Config, SinkConfig};
 use super::serve::ServeSettings;
 
-/// Returns the names of the keys whose values differ. Both sections must have the same keys.
+/// Returns the names of the settings whose values differ. Both sections must declare the same
+/// settings.
 pub(super) fn list_changed_keys(old: &Section, new: &Section) -> Vec<&'static str> {
     let pairs = old.list_values().zip(new.list_values());
     let changed = pairs.filter(|((_, old), (_, new))| match (old, new) {
-        // A new text in the same file is not a change, because adapters reload a rotated secret
-        // themselves.
+        // New contents in a secret's file are not a change, because adapters reload a rotated
+        // secret themselves.
         (Value::Secret(old), Value::Secret(new)) if old.file().is_some() => {
             old.file() != new.file()
         }
@@ -36,7 +37,8 @@ impl SinkConfig {
 }
 
 impl Config {
-    /// Returns the keys in which another source of the same kind differs.
+    /// Returns the names of the `[source]` settings that have another value in `new`, which must be
+    /// of the same kind.
     pub(crate) fn list_source_changes(
         &self,
         new: &AdapterSection<dyn SourceAdapter>,
@@ -44,7 +46,8 @@ impl Config {
         list_changed_keys(&self.source.section, &new.section)
     }
 
-    /// Returns what is in force after a reload of `new`, and the changed keys that need a restart.
+    /// Returns the configuration that is in force after a reload of `new`, and the names of the
+    /// changed settings that need a restart.
     pub fn merge(&self, new: Self) -> (Self, Vec<String>) {
         let mut restart = Vec::new();
         let mut compare = |old: &Section, new: &Section, needs_restart: fn(&str) -> bool| {
@@ -55,8 +58,8 @@ impl Config {
         };
         let [relay, admin, log, trace] = &self.fixed;
         let [new_relay, new_admin, new_log, new_trace] = new.fixed;
-        // The new `[[source.table]]` entries were checked against the source's other new keys, so
-        // they are applied only if those keys are unchanged.
+        // The new `[[source.table]]` rules were checked against the other settings of the new
+        // `[source]`, so they are applied only if those settings are unchanged.
         let is_same_kind = self.source.kind == new.source.kind;
         let is_stored =
             |keys: &[&str]| !keys.is_empty() && keys.iter().all(|key| STORED_KEYS.contains(key));
@@ -71,10 +74,11 @@ impl Config {
         if takes_tables {
             merged.source = new.source;
         }
-        // The merged sections come from two versions of the file, so keep the lines of both.
+        // The merged sections come from two versions of the file, so keep the line numbers of both
+        // versions' references. Values in those lines are hidden from output.
         merged.references.extend(new.references);
-        // The new tokens were checked against the new address, so they are applied only if no key
-        // of `[admin]` needs a restart.
+        // The new tokens were checked against the new address, so they are applied only if no
+        // setting of `[admin]` needs a restart.
         if compare(admin, &new_admin, |key| !key.ends_with("_token") && key != "public_metrics") {
             (merged.admin, merged.fixed[1]) = (new.admin, new_admin);
         }
@@ -105,7 +109,7 @@ impl Config {
         hash_sections(String::new(), &mut fixed.into_iter().chain(sinks).chain(nested))
     }
 
-    /// Returns a hash of the `[[source.table]]` entries and of `exclude`.
+    /// Returns a hash of the `[[source.table]]` rules and of the source's `exclude` setting.
     pub(crate) fn hash_tables(&self) -> String {
         let mut entries = self.source.nested.iter().map(|entry| (entry.name.as_str(), entry));
         let exclude = self.source.section.find::<Vec<String>>("exclude").unwrap_or_default();
@@ -117,8 +121,8 @@ fn hash_sections(prefix: String, sections: &mut dyn Iterator<Item = (&str, &Sect
     let mut digest = Sha256::new_with_prefix(prefix);
     for (kind, section) in sections {
         for (key, value) in section.list_values() {
-            // Defaults are left out, so that a key which a later version adds does not change the
-            // hash.
+            // Defaults are left out, so that a setting which a later version adds does not change
+            // the hash.
             let text = match value {
                 _ if section.place_of(key.name).is_none() => continue,
                 Value::Text(text) => text,

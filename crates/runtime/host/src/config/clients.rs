@@ -1,8 +1,8 @@
 //! The broker clients that the routes and members of a process share.
 //!
-//! Invariant: sinks share a client only if their settings are equal, apart from the kind's unshared
-//! keys. Only a client's last sink closes it, so stopping one member never closes another member's
-//! connection.
+//! Invariant: sinks share a client only if their settings are equal, apart from those that
+//! `SinkAdapter::list_unshared_keys` names, such as a NATS subject. Only a client's last sink
+//! closes it, so stopping one member never closes another member's connection.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 

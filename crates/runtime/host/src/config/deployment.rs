@@ -27,7 +27,8 @@ pub enum Deployment {
     Fleet(Arc<FleetTemplate>),
 }
 
-/// Reads, parses and checks a file of any shape. `-` is standard input, and `env:` the environment.
+/// Reads, parses and checks a file with a single route, several routes or a fleet. As the path, `-`
+/// means standard input, and `env:` means the `POSTRIDER_` variables.
 ///
 /// # Errors
 /// All problems at once, each with its location, key and remedy.
@@ -43,7 +44,7 @@ pub fn load_deployment(
 /// Loads a file that has one route.
 ///
 /// # Errors
-/// As [`load_deployment`], and when the file has another shape.
+/// As [`load_deployment`], and when the file has `[[route]]` or `[fleet]`.
 pub fn load(
     kinds: Kinds,
     file: &Path,
@@ -113,8 +114,9 @@ fn read(input: Input<'_>, only: Option<&str>) -> Result<Deployment, Problems> {
 }
 
 impl Config {
-    /// Reads the same route or member from the configuration file again, for a reload. A member
-    /// keeps the values of its own entry.
+    /// Reads the same route or member from the configuration file again, for a reload. For a
+    /// member, only the template is read again: the values from the member's own file or row stay
+    /// the same.
     ///
     /// # Errors
     /// As [`load_deployment`], and when the file no longer has this route or fleet.
@@ -198,8 +200,8 @@ impl Deployment {
         self.collect_notices(Config::list_weak_settings)
     }
 
-    /// Returns [`Config::list_differences`] for a single route. Other files have no differences,
-    /// because the first release could not read them.
+    /// Returns [`Config::list_differences`] for a single route. The list is empty for a file with
+    /// `[[route]]` or `[fleet]`, because Postrider's first release could not read such files.
     pub fn list_differences(&self) -> Vec<Notice> {
         match self {
             Self::Single(config) => config.list_differences(),
@@ -207,7 +209,7 @@ impl Deployment {
         }
     }
 
-    /// Returns a warning for each key that the file gives under its former name.
+    /// Returns a warning for each renamed setting that the file gives under its former name.
     pub fn list_former_keys(&self) -> Vec<Notice> {
         self.collect_notices(|config| config.former_keys.clone())
     }

@@ -1,7 +1,7 @@
-//! Finds the settings that behave differently than in the first release.
+//! Finds the settings that behave differently than in Postrider's first release.
 //!
 //! docs/upgrade.md lists all cases. A file does not say which release it was written for, so a note
-//! is shown until the file sets the note's key to any value.
+//! about a changed default is shown until the file gives that setting a value.
 
 use postrider_adapter::Difference;
 use postrider_core::{Notice, codes};
@@ -9,7 +9,7 @@ use postrider_settings::{Problem, Section};
 
 use super::model::Config;
 
-/// The differences of `[trace]`.
+/// The settings of `[trace]` whose default has changed since Postrider's first release.
 pub(super) const OF_TRACE: &[Difference] = &[Difference {
     beside: "otlp",
     key: "relation",
@@ -17,7 +17,8 @@ pub(super) const OF_TRACE: &[Difference] = &[Difference {
                it in the producer's, as the first release did, or relation = \"link\" to confirm",
 }];
 
-/// Returns the notes for one section. `has` says whether the file states a key there.
+/// Returns a note for each changed default in `all` that affects the section `name`. `has` says
+/// whether the file gives a setting of that section a value.
 pub(super) fn find_in_section(
     name: &str,
     all: &[Difference],
@@ -55,7 +56,8 @@ impl Config {
         notes.into_iter().map(|text| codes::CONFIG_DIFFERENCE.notice(text)).collect()
     }
 
-    /// Returns what `run` would refuse in the sinks, although the first release accepted it.
+    /// Returns a notice for each sink that `postrider run` would refuse although Postrider's first
+    /// release accepted it, for example because it connects without TLS.
     ///
     /// Other problems are left out: `init` often runs without the relay's files and secrets.
     pub fn list_refused_sinks(&self) -> Vec<Notice> {

@@ -1,6 +1,7 @@
 //! Describes the settings in force, for `config check --json` and the console.
 //!
-//! Invariant: no secret, no text behind a reference, no command and no URL is shown.
+//! Invariant: the output shows no secret, no command, no URL, and no value that comes from `env:`,
+//! `file:` or `${NAME}`.
 
 use postrider_adapter::text::format_time;
 use postrider_core::StartFrom;

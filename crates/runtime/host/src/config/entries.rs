@@ -1,6 +1,6 @@
-//! Reads the entries of a fleet's members from a folder, or from the rows of a query.
+//! Reads the descriptions of a fleet's members: the files of a folder, or the rows of a query.
 //!
-//! Invariant: a read returns every entry, valid or not, or it fails as a whole.
+//! Invariant: a read returns every file or row, valid or not, or it fails as a whole.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -20,8 +20,8 @@ const MAX_FILE_BYTES: u64 = 64 << 10;
 /// The endings of files that were probably meant as members. Notepad adds `.txt`.
 const WRONG_ENDINGS: [&str; 4] = [".toml.txt", ".yaml", ".yml", ".json"];
 
-/// The members' entries, by name. An entry without a valid name is listed under its file's name or
-/// its row's number.
+/// Each member, or the problems of its file or row, by the member's name. Without a valid name, the
+/// file's name or the row's number is used.
 pub(super) type Entries = BTreeMap<String, Result<Member, Problems>>;
 
 /// Reads each `NAME.toml` in `folder`. `had_values` says whether a member's file had values at the
@@ -78,7 +78,7 @@ fn read_file(file: &Path) -> io::Result<String> {
     read_text_file(file)
 }
 
-/// Reads the entries from the query's rows. A NULL counts as a value that is not set.
+/// Reads one member from each row of the fleet's query. A NULL counts as a value that is not set.
 pub(super) fn read_rows(answer: &MemberRows, keys: &[&str]) -> Result<Entries> {
     let columns: Vec<_> = answer.columns.iter().map(|name| name.to_ascii_lowercase()).collect();
     for (index, column) in columns.iter().enumerate() {

@@ -1,7 +1,7 @@
 //! A configuration from variables such as `POSTRIDER_SOURCE__URL`, written out as TOML.
 //!
-//! Two underscores separate the levels. Single underscores occur in keys, and in the variables that
-//! Kubernetes sets for a service named `postrider-admin`.
+//! Two underscores separate the levels. Single underscores occur in the settings' names, and in the
+//! variables that Kubernetes sets for a service named `postrider-admin`.
 //! Invariant: a variable that names a section is used or refused, never ignored. No error repeats a
 //! variable's value.
 
@@ -17,7 +17,8 @@ const PREFIX: &str = "POSTRIDER_";
 const SECRETS: [&str; 4] = ["_PASSWORD", "_SECRET", "_TOKEN", "_KEY"];
 const SECTIONS: [&str; 9] =
     ["SOURCE", "SINK", "RELAY", "ADMIN", "LOG", "TRACE", "SERVE", "ROUTE", "FLEET"];
-/// The paths of the lists of tables. A variable may leave out the index of a list's first entry.
+/// The paths of the TOML lists of tables, such as `[[sink]]`. A variable may leave out the index 0:
+/// `POSTRIDER_SINK__URL` means `POSTRIDER_SINK__0__URL`.
 const LISTS: [&[&str]; 4] = [&["route"], &["sink"], &["source", "table"], &["serve", "reader"]];
 
 /// Returns the variables that count as settings when there is no file.
@@ -128,8 +129,8 @@ fn split_name(name: &str) -> Vec<Step> {
         if LISTS.contains(&within_route) {
             path.push(Step::Index(0));
         }
-        // A variable's name can contain neither `-` nor `.`, so `_` stands for them in these
-        // tables.
+        // A variable's name can contain neither `-` nor `.`, so `_` stands for `-` in a header's
+        // name, and for `.` in a librdkafka property.
         path.push(Step::Key(match words[..at].last() {
             Some(&"headers") => word.replace('_', "-"),
             Some(&"librdkafka") => word.replace('_', "."),

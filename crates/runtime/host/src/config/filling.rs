@@ -1,8 +1,8 @@
 //! Puts a member's values into the sections of the template.
 //!
 //! Invariant: a member's values are filled in after `env:`, `file:` and `${NAME}` were looked up,
-//! so a value is never read as a reference. Only the name of a variable or file is filled in before
-//! the lookup.
+//! so a value that looks like one of these is never looked up. Only the name of a variable or file
+//! is filled in before the lookup.
 
 use std::collections::BTreeSet;
 
@@ -15,15 +15,15 @@ use super::placeholders::{Part, escape, keep_plain, split};
 
 /// The value for every placeholder when the template is checked without a member.
 const SAMPLE: &str = "sample";
-/// The keys in which [`SAMPLE`] is a valid value for any label.
+/// The settings in which [`SAMPLE`] is a valid value for any label.
 const NAMING_KEYS: [&str; 8] =
     ["topic", "subject", "stream", "exchange", "routing_key", "path", "source", "headers"];
 
-/// Why a text can't be filled in.
+/// Why the placeholders in a setting of the template can't be filled in.
 pub(super) enum Unfilled {
-    /// The fault is at the template's key.
+    /// The mistake is in the template's setting, such as a misspelt placeholder.
     Template(String),
-    /// The fault is in the member's entry.
+    /// The mistake is in the member's file or row, such as a missing label.
     Member(Problem),
 }
 
@@ -40,7 +40,7 @@ impl Unfilled {
 pub(super) struct Filler<'a> {
     /// The member whose values are used. With `None`, every placeholder becomes [`SAMPLE`].
     member: Option<&'a Member>,
-    /// The keys that had a placeholder.
+    /// The names of the settings that had a placeholder.
     pub(super) varying: Vec<&'static str>,
     /// Whether the section can be checked only with a real member, because a label stands where
     /// [`SAMPLE`] may be invalid, as in a host or a secret.
@@ -75,7 +75,8 @@ impl<'a> Filler<'a> {
         }
     }
 
-    /// Fills in every text, and returns what failed.
+    /// Fills in the placeholders in every setting of the section. Returns a problem for each
+    /// setting in which that failed.
     pub(super) fn fill_section(&mut self, section: &mut Section) -> Vec<Problem> {
         let mut failed = Vec::new();
         for (key, value) in section.values_mut() {
@@ -118,8 +119,8 @@ impl<'a> Filler<'a> {
 
     fn fill_secret(&mut self, key: &Key, secret: &mut Secret) -> Result<(), Unfilled> {
         let text = self.fill(key, secret.expose(), escape)?;
-        // The new secret has no file. Otherwise the adapter would reload the file, and get the
-        // placeholders back.
+        // The filled-in secret does not remember the file that it was read from. Otherwise the
+        // adapter would reload the file, and get the placeholders back.
         if text != secret.expose() {
             *secret = Secret::new(text);
         }
@@ -188,7 +189,8 @@ fn refuse_missing(key: &Key, label: &str) -> Unfilled {
     Unfilled::Member(Problem { place: None, key: format!("labels.{label}"), text })
 }
 
-/// Sets a key of the source to the member's value, if the member has one.
+/// Overrides the template's `[source]` setting `key` with the member's own value, if the member has
+/// one.
 pub(super) fn set_own_value(
     section: &mut Section,
     key: &'static Key,

@@ -1,4 +1,4 @@
-//! The keys of `[fleet]`.
+//! The settings of `[fleet]`.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! One member of a fleet: a name, values for the source, and labels.
 //!
 //! Invariant: a member chooses where its outbox is, but never a command to run. Only the `url` in a
-//! member's file can choose a certificate or a security setting. References in a row's values are
-//! never looked up.
+//! member's file can choose a certificate or a security setting. In a row of the fleet's query,
+//! `env:` and `file:` values are never looked up.
 
 use std::fmt;
 use std::path::Path;
@@ -16,7 +16,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::weak::is_secret_name;
 
-/// The keys of `[source]` that a member may set, as far as the kind has them.
+/// The settings of `[source]` that a member may override, if the source's kind has them.
 pub(super) const SOURCE_KEYS: [&str; 10] = [
     "url",
     "password",
@@ -33,7 +33,8 @@ pub(super) const SOURCE_KEYS: [&str; 10] = [
 pub(super) const QUERY: &str = "fleet.query";
 /// The text that is shown instead of a label's value that may be a secret.
 pub(crate) const HIDDEN: &str = "<hidden>";
-/// The length limit of a name. A name becomes part of producers' names, which brokers limit.
+/// The length limit of the name of a route, member or label. Sinks put a route's or member's name
+/// into their producer names, whose length brokers limit.
 const MAX_NAME_BYTES: usize = 64;
 /// The size limit of all values of one member. It fits several long URLs, and 10,000 members take
 /// at most 80 MiB.
@@ -51,7 +52,7 @@ pub struct Member {
 /// A value for the source, or a label.
 #[derive(Clone, Eq)]
 pub(super) struct MemberValue {
-    /// The value's full key, such as `source.url` or `labels.region`.
+    /// The value's name with its section, such as `source.url` or `labels.region`.
     pub(super) key: Box<str>,
     pub(super) text: Secret,
     pub(super) place: Option<Place>,
@@ -99,7 +100,7 @@ impl Member {
         })
     }
 
-    /// Returns the value of a key such as `source.url`. Letter case is ignored, because SQL may
+    /// Returns the value with a name such as `source.url`. Letter case is ignored, because SQL may
     /// change the case of a column's name.
     pub(super) fn find(&self, key: &str) -> Option<&MemberValue> {
         self.values.iter().find(|value| value.key.eq_ignore_ascii_case(key))

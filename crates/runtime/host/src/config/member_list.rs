@@ -1,7 +1,7 @@
 //! Reads the list of a fleet's members, and tracks it from one read to the next.
 //!
-//! Invariant: a member runs only with the current values of its entry. So an entry that becomes
-//! invalid stops its member, because the edit may have been meant to withdraw the former
+//! Invariant: a member runs only with the current values of its file or row. So an edit that makes
+//! them invalid stops the member, because the edit may have been meant to withdraw the former
 //! destination.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -33,10 +33,11 @@ const READ_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct MemberList {
     /// The members that can run, by name. An unchanged member keeps its `Arc` across reads.
     pub members: BTreeMap<String, Arc<Member>>,
-    /// The problem of each entry that cannot run, by name.
+    /// Why each of the other listed members cannot run, by name.
     pub refused: BTreeMap<String, Notice>,
     /// The members that are refused because they share an outbox, each with that outbox's hash.
-    /// Such a member may still run if it is the outbox's recorded owner.
+    /// Such a member may still run if the outbox's database names it as the owner (see the module
+    /// `owner`).
     pub(crate) contested: BTreeMap<String, (Arc<Member>, u64)>,
     /// A hash of where each member's outbox is.
     pub(crate) outboxes: BTreeMap<String, u64>,
@@ -91,7 +92,8 @@ impl MemberList {
         Ok(())
     }
 
-    /// Reads the entries, and passes them to `then` on a thread that may block.
+    /// Reads the members' files or rows, and passes the result to `then` on a thread that may
+    /// block.
     async fn read<T: Send + 'static>(
         &self,
         fleet: &Arc<FleetTemplate>,
@@ -195,10 +197,11 @@ impl MemberList {
     }
 
     /// Recomputes the members' outbox hashes where needed, because a rewritten secret can move a
-    /// member whose entry is unchanged.
+    /// member to another database although its file or row is unchanged.
     ///
-    /// Reading all secrets is slow. So they are all read only if some member was seen to move, or a
-    /// member is about to be admitted to an outbox.
+    /// Reading all secrets is slow. So they are all read only if some member's secret was found to
+    /// name another database, or a member is about to start on an outbox that it did not have
+    /// before.
     fn update_outboxes(&mut self, fleet: &FleetTemplate, before: &BTreeMap<String, u64>) {
         let list_claimed = |list: &Self| -> BTreeSet<u64> {
             let new = list.outboxes.iter().filter(|&(name, at)| before.get(name) != Some(at));

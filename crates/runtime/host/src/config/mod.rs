@@ -62,7 +62,8 @@ pub fn choose_file(file: PathBuf) -> PathBuf {
     if is_missing && environment::has_settings() { ENVIRONMENT.into() } else { file }
 }
 
-/// Lets the file's kind of source prepare the program, which must not have started a thread yet.
+/// Lets the adapter of each source in the file prepare the process. The Cosmos DB adapter, for
+/// example, may execute the program again. Call this before any thread is started.
 ///
 /// # Errors
 /// When the kind must execute the program again, and that fails.

@@ -54,13 +54,14 @@ pub struct Config {
     pub fixed: [Section; 4],
     /// `[serve]`.
     pub serve: Option<ServeSettings>,
-    /// The numbers of the lines at which a value with a reference starts. Such a value may be a
-    /// secret.
+    /// The numbers of the file's lines at which a value with `env:`, `file:` or `${NAME}` starts.
+    /// Such a value may be a secret, so it is hidden from output.
     pub references: BTreeSet<usize>,
-    /// A warning for each key that the file gives under its former name.
+    /// A warning for each renamed setting that the file gives under its former name.
     pub former_keys: Vec<Notice>,
-    /// A notice for each setting that is allowed but weak.
-    /// [`list_weak_settings`](Self::list_weak_settings) adds the notices of the source's adapter.
+    /// A notice for each setting that is allowed but insecure or probably a mistake, such as a
+    /// password in the file. [`list_weak_settings`](Self::list_weak_settings) adds the notices of
+    /// the source's adapter.
     pub weak: Vec<Notice>,
     pub(super) origin: Origin,
     /// Whether the sinks share their broker clients with the sinks of other routes.
@@ -84,10 +85,10 @@ pub struct AdapterSection<A: ?Sized + 'static> {
     pub adapter: &'static A,
     /// The section's values, without `kind`.
     pub section: Section,
-    /// Each entry of the section's lists of tables, such as `[[source.table]]`, with its location
-    /// in the file.
+    /// Each table that is nested in the section, such as a `[[source.table]]`, with its location in
+    /// the file.
     pub nested: Vec<Section>,
-    /// In a fleet, the keys whose values differ from member to member.
+    /// In a fleet, the settings whose values differ from member to member.
     pub(super) varying: Vec<&'static str>,
 }
 
@@ -110,8 +111,8 @@ impl AdapterSection<dyn SourceAdapter> {
         adapter.open(Opening { section, schema, clock: Arc::new(SystemClock), shown }).await
     }
 
-    /// Returns a hash that is equal for sources on the same outbox. Returns `None` if a value was
-    /// not looked up.
+    /// Returns a hash that is equal for sources on the same outbox. Returns `None` if an `env:` or
+    /// `file:` value was not looked up.
     pub(crate) fn identify(&self) -> Option<u64> {
         let Self { adapter, section, .. } = self;
         let mut hasher = DefaultHasher::new();
@@ -155,7 +156,8 @@ pub struct SinkConfig {
 }
 
 impl SinkConfig {
-    /// Builds the sink for `doctor`, without connecting. Its start check creates no destination.
+    /// Builds the sink for `doctor`, without connecting. The setting that lets `Sink::check` create
+    /// a missing topic or queue is turned off.
     ///
     /// # Errors
     /// When the sink's settings are invalid.
@@ -194,7 +196,7 @@ impl Config {
     }
 
     /// Names the route of a file that has only one. A `[[route]]` or a member keeps its name,
-    /// because the names of its producers contain it.
+    /// because its sinks use that name in their producer names at the broker.
     pub(crate) fn set_route(&mut self, name: Option<&str>) {
         if !matches!(self.origin, Origin::File) {
             return;
@@ -204,7 +206,8 @@ impl Config {
         self.serve.iter_mut().for_each(|serve| serve.feed.route = name.map(str::to_owned));
     }
 
-    /// Returns one sentence for each setting that is allowed but weak, with the remedy.
+    /// Returns one sentence for each setting that is allowed but insecure or probably a mistake,
+    /// such as a password in the file. Each sentence has the remedy.
     pub fn list_weak_settings(&self) -> Vec<Notice> {
         let AdapterSection { adapter, section, .. } = &self.source;
         let of_source = adapter.list_weak_settings(section).into_iter();
@@ -212,7 +215,7 @@ impl Config {
         of_source.map(|notice| notice.prefixed(&prefix)).chain(self.weak.clone()).collect()
     }
 
-    /// Logs a warning for each key that the file gives under its former name.
+    /// Logs a warning for each renamed setting that the file gives under its former name.
     pub fn log_former_keys(&self) {
         for text in &self.former_keys {
             tracing::warn!(event = "config_former_key", "{text}");
@@ -257,7 +260,8 @@ impl Config {
         (options, rules, sink)
     }
 
-    /// Applies the source's own rules, unless a value is unknown because it was not looked up.
+    /// Lets the source's adapter check its settings, unless an `env:` or `file:` value was not
+    /// looked up.
     pub(super) fn check_source(&self, reader: &mut Reader<'_>) {
         let AdapterSection { adapter, section, nested, .. } = &self.source;
         if !section.unresolved.is_empty() {
@@ -330,10 +334,11 @@ impl Config {
     }
 }
 
-/// Returns a problem at a key of `entry`, such as a `[[source.table]]`, if the error concerns it.
+/// Returns the error as a problem at its line in `entry`, a nested table such as a
+/// `[[source.table]]`. Returns `None` if the error concerns something else.
 ///
-/// `Error::key` cannot hold an entry's index. So [`SourceAdapter::check`] must start such an error
-/// with the key's path, as in `table[2].name: `, and this function parses only that path.
+/// `Error::key` cannot hold a nested table's index. So [`SourceAdapter::check`] must start such an
+/// error with the setting's path, as in `table[2].name: `, and this function parses only that path.
 fn locate_in_entry(section: &Section, entry: &Section, error: &Error) -> Option<Problem> {
     let message = format!("{}.{}", section.name, error.chain());
     let (key, text) = message.strip_prefix(&format!("{}.", entry.name))?.split_once(": ")?;
@@ -414,7 +419,7 @@ struct Validator<'a, 'file> {
 }
 
 impl Validator<'_, '_> {
-    /// Returns the value, or reports the error at the key.
+    /// Returns the value, or reports the error at the line of the setting `key`.
     fn accept<T>(
         &mut self,
         section: &Section,
@@ -426,7 +431,8 @@ impl Validator<'_, '_> {
             .ok()
     }
 
-    /// Reports that two keys conflict, at the line of the first key that the file sets.
+    /// Reports that two settings conflict, at the line of `key`, or of `other` if the file does not
+    /// set `key`.
     fn refuse_pair(&mut self, section: &Section, [key, other]: [&str; 2], text: &str) {
         if section.unresolved.iter().any(|name| [key, other].contains(name)) {
             return;

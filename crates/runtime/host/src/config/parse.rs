@@ -242,10 +242,10 @@ struct Document<'a> {
     reader: Reader<'a>,
     /// The sections that were not read yet.
     rest: DeTable<'a>,
-    /// The weak settings of the sections that were read.
+    /// Notices about the insecure or probably mistaken settings in the sections that were read.
     weak: Vec<Notice>,
-    /// The line at which each value with a reference starts. In a list, the reference itself may be
-    /// in a later line.
+    /// The line at which each value with `env:`, `file:` or `${NAME}` starts. In a list, the
+    /// reference itself may be in a later line.
     references: Vec<usize>,
 }
 
@@ -376,7 +376,8 @@ impl<'a> Document<'a> {
         sections
     }
 
-    /// Reads a section that has `keys` and the keys of its kind.
+    /// Reads a source or sink: the common settings in `keys`, and the settings of the adapter that
+    /// its `kind` selects.
     fn read_kind<A: Adapter + ?Sized>(
         &mut self,
         name: &str,
@@ -397,7 +398,8 @@ impl<'a> Document<'a> {
         Some(AdapterSection { kind, adapter, section, nested, varying })
     }
 
-    /// Reads a section of a fleet's template. Also returns the keys that depend on the member.
+    /// Reads a section of a fleet's template. Also returns the names of the settings that depend on
+    /// the member.
     fn read_template(
         &mut self,
         name: &str,
@@ -407,7 +409,7 @@ impl<'a> Document<'a> {
         member: Option<&Member>,
     ) -> (Section, Vec<&'static str>) {
         let mut filler = Filler::new(member);
-        // The keys whose values come from the member, or cannot be known without a member.
+        // The settings whose values come from the member, or cannot be known without a member.
         let mut open = Vec::new();
         for key in &keys {
             let full = format!("{name}.{}", key.name);
@@ -445,8 +447,9 @@ impl<'a> Document<'a> {
         (section, [open, filler.varying].concat())
     }
 
-    /// Reads the entries of a section's lists of tables, to record their locations. Their problems
-    /// are dropped here, because reading the section itself reports them.
+    /// Reads the tables that are nested in a section, such as each `[[source.table]]`, to record
+    /// their locations. Their problems are dropped here, because reading the section itself reports
+    /// them.
     fn read_nested(&mut self, name: &str, table: &DeTable<'_>, keys: &[&Key]) -> Vec<Section> {
         let mut nested = Vec::new();
         let problems = self.reader.problems.len();

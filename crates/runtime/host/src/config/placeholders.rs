@@ -12,10 +12,10 @@ use postrider_settings::{Key, Shape, nearest};
 const NAME_ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
 /// The characters to percent-encode in a URL: all but the unreserved characters of RFC 3986.
 const URL_ENCODED: &AsciiSet = &NAME_ENCODED.remove(b'.').remove(b'~');
-/// The keys in which a dot separates levels.
+/// The settings in which a broker reads a dot as a separator of levels, as in a NATS subject.
 const SUBJECTS: [&str; 3] = ["subject", "routing_key", "binding_key"];
 
-/// A part of a text.
+/// A part of a setting's text in a fleet's template: plain text or a placeholder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Part<'a> {
     /// Plain text, which may hold a sink's own placeholders such as `{topic}`.

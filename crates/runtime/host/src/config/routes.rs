@@ -81,7 +81,8 @@ fn read_name<'t>(route: &'t DeTable<'_>, earlier: &[&str]) -> Result<&'t str, St
     }
 }
 
-/// Adds a route's sections to the shared ones. `[route.relay]` replaces single keys of `[relay]`.
+/// Adds a route's sections to the shared ones. `[route.relay]` overrides individual settings of
+/// `[relay]`.
 fn join_sections<'a>(
     index: usize,
     own: &DeTable<'a>,

@@ -1,6 +1,7 @@
-//! The keys of a sink's filter and rate limit.
+//! The settings of a sink's filter and rate limit.
 //!
-//! Invariant: a list that can only be a mistake is refused, because a filter drops events silently.
+//! Invariant: a list of patterns that can only be a mistake, such as an empty `include_topics`, is
+//! refused, because a filter drops events silently.
 
 use postrider_core::EventField;
 use postrider_relay::{RateLimit, SinkRules};
@@ -42,7 +43,7 @@ pub(super) struct RulesConfig {
     burst: Option<u32>,
 }
 
-/// Returns whether a key of `[[sink]]` belongs to its filter or rate limit.
+/// Returns whether a setting of `[[sink]]` belongs to its filter or rate limit.
 pub fn is_rule_key(name: &str) -> bool {
     RulesConfig::keys().iter().any(|key| key.name == name)
 }
@@ -95,7 +96,8 @@ pub(super) fn read_rules(
     rules
 }
 
-/// Finds a pattern that was written for a broker, a shell or a regular expression.
+/// Finds a filter pattern in the syntax of a broker, a shell or a regular expression, such as
+/// `orders.>` or `^orders`. Returns a message with the remedy.
 fn find_foreign_syntax<'a>(
     patterns: impl Iterator<Item = &'a str>,
     are_keys: bool,

@@ -51,12 +51,12 @@ pub fn build_schema(kinds: Kinds) -> Json {
     })
 }
 
-/// Refers to the schema of a source outside a fleet. Unlike a fleet's template, such a source
-/// cannot leave required keys to members.
+/// Refers to the schema of a source outside a fleet. Unlike a fleet's template, such a source must
+/// have all required settings itself.
 const COMPLETE: &str = "#/$defs/complete";
 
-/// Makes the source's keys optional that a member may set. Returns a schema that requires them
-/// again, for [`COMPLETE`].
+/// Makes each `[source]` setting optional that a fleet's member may set. Returns a schema that
+/// requires them again, for [`COMPLETE`].
 fn move_required_keys(source: &mut Json) -> Json {
     let kinds = source["oneOf"].as_array_mut().into_iter().flatten().map(|kind| {
         let all = kind["required"].take();
@@ -115,7 +115,7 @@ fn describe_kinds<A: Adapter + ?Sized>(kinds: &[Kind<A>], shared: &[&Key]) -> Js
 }
 
 fn describe_table(doc: &str, keys: &[&Key], mut required: Vec<&str>) -> Json {
-    // A renamed key may be given under either name, so the schema requires neither name.
+    // A renamed setting may be given under either name, so the schema requires neither name.
     required
         .extend(keys.iter().filter(|key| key.required && key.was.is_none()).map(|key| key.name));
     let mut properties = Map::new();

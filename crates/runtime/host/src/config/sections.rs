@@ -1,4 +1,5 @@
-//! The keys of `[relay]`, `[admin]`, `[log]` and `[trace]`, and the keys that every `[[sink]]` has.
+//! The settings of `[relay]`, `[admin]`, `[log]` and `[trace]`, and those that every `[[sink]]`
+//! has.
 //!
 //! Invariant: these declarations are the only source for the parser, the schema and the reference
 //! page.
@@ -13,16 +14,17 @@ use tracing_subscriber::EnvFilter;
 
 use super::rules::RulesConfig;
 
-/// The key that selects the kind of a source or sink.
+/// The setting that selects the kind of a source or sink.
 pub(super) const KIND: &str = "kind";
-/// The key of `[fleet]` that holds the control database.
+/// The name of `[fleet.control]` within `[fleet]`. It describes the control database, through which
+/// relays divide the members between them.
 pub(super) const CONTROL: &str = "control";
 /// The sections that each `[[route]]` may have.
 pub(super) const ROUTE_SECTIONS: [&str; 4] = ["source", "sink", "relay", "serve"];
 /// The sections that apply to the whole process, and so cannot be set for one route.
 pub(super) const PROCESS_SECTIONS: [&str; 3] = ["admin", "log", "trace"];
 
-/// Returns the name, the description and the keys of each section that has no `kind`.
+/// Returns the name, the description and the settings of each section that has no `kind`.
 pub(super) fn list_fixed_sections() -> [(&'static str, &'static str, Vec<&'static Key>); 4] {
     [
         ("relay", RelayConfig::DOC, RelayConfig::keys()),

@@ -13,7 +13,7 @@ use postrider_settings::{Key, Reader, Section, Settings};
 use super::admin::{check_listener, check_plain_listener, trim_token};
 use super::typed::parse_listen;
 
-/// The key of `[serve]` that holds the readers.
+/// The name of the `[[serve.reader]]` tables within `[serve]`.
 pub(super) const READER: &str = "reader";
 
 /// The listener of the feed.
@@ -39,7 +39,7 @@ pub(crate) struct FeedListenConfig {
     pub(crate) max_connections: usize,
 }
 
-/// Returns the keys of `[serve]`, without [`READER`].
+/// Returns the settings of `[serve]`, without [`READER`].
 pub(super) fn list_keys() -> Vec<&'static Key> {
     [FeedListenConfig::keys(), ServeConfig::keys()].concat()
 }
@@ -56,7 +56,8 @@ pub struct ServeSettings {
 }
 
 impl ServeSettings {
-    /// Reads `sections`, and adds the broken rules to `file`. Returns `None` without `[serve]`.
+    /// Reads `sections`, and reports each invalid setting to `file`. Returns `None` without
+    /// `[serve]`.
     pub(super) fn new(
         sections: Vec<Section>,
         retention: Option<Duration>,
@@ -66,7 +67,8 @@ impl ServeSettings {
         let listener = FeedListenConfig::read(section);
         let mut feed = ServeConfig::read(section);
         feed.retention = retention;
-        // A value that was refused or not looked up reads as empty, and would break a rule.
+        // A value that was refused or not looked up reads as empty, and would fail the checks
+        // below.
         let is_known = sections.iter().all(|section| section.unresolved.is_empty());
         let before = file.problems.len();
         for section in of_readers {
@@ -91,7 +93,7 @@ impl ServeSettings {
 }
 
 impl FeedListenConfig {
-    /// Checks the listener's keys, and returns its address. An error names the wrong key.
+    /// Checks the listener's settings, and returns its address. An error names the wrong setting.
     fn check(&self) -> Result<SocketAddr> {
         check_listener(&self.hosts, &self.certificate_file, &self.key_file)?;
         let address = parse_listen(&self.listen)

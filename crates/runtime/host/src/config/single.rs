@@ -1,6 +1,8 @@
-//! Converts one route or member to the TOML of a single-route file, which the probe then modifies.
+//! Converts one route or member to the TOML of a single-route file, which `postrider probe` then
+//! modifies.
 //!
-//! Invariant: a member's value that would read as a reference is refused, never looked up.
+//! Invariant: a member's value that looks like `env:`, `file:` or `${NAME}` is refused, never
+//! looked up.
 
 use postrider_core::Secret;
 use postrider_settings::{Problem, Problems, Value, has_reference};

@@ -35,8 +35,8 @@ pub struct FleetTemplate {
     pub template: Config,
     /// `[fleet.control]`, as a source without sinks.
     pub control: Option<Config>,
-    /// Set when a rewritten secret has moved a member to another outbox than the list of members
-    /// has recorded.
+    /// Set when a member's secret, such as a URL in a file, was rewritten and names another outbox.
+    /// The next read of the list of members then checks every member's outbox again.
     pub(crate) has_moved_member: Arc<AtomicBool>,
     /// The names of the labels that the template uses in secret settings, in lower case.
     secret_labels: BTreeSet<String>,
@@ -102,7 +102,8 @@ impl FleetTemplate {
     /// server.
     ///
     /// # Errors
-    /// The problems of the member's own entry, or if there are none, the problems of the template.
+    /// The problems of the member's own file or row, or if there are none, the problems of the
+    /// template.
     pub fn configure(&self, member: &Member) -> Result<Config, Problems> {
         let mut config = self.parse_member(member, self.requirement, &[])?;
         let Config { admin, log, trace, fixed, references, .. } = &self.template;
@@ -161,8 +162,8 @@ impl FleetTemplate {
         config.map_err(|problems| self.attribute_problems(problems, member))
     }
 
-    /// Reports problems at the member's entry instead of the template, if they concern a value that
-    /// the member sets or should set.
+    /// Reports problems at the member's file or row instead of the template, if they concern a
+    /// value that the member sets or should set.
     fn attribute_problems(&self, problems: Problems, member: &Member) -> Problems {
         let source = &self.template.source.section;
         let mut own = Reader::new("", member.origin(), Lookup::Leave);
@@ -184,7 +185,7 @@ impl FleetTemplate {
         self.secret_labels.contains(&name.to_ascii_lowercase())
     }
 
-    /// Returns the keys of the source that a member may set.
+    /// Returns the names of the `[source]` settings that a member may set.
     pub(super) fn list_member_keys(&self) -> Vec<&'static str> {
         let names = self.template.source.adapter.keys().into_iter().map(|key| key.name);
         names.filter(|name| SOURCE_KEYS.contains(name)).collect()
@@ -197,8 +198,8 @@ impl FleetTemplate {
         sample.build_sinks().map(drop)
     }
 
-    /// Returns whether both templates have the same text, and the same values behind their
-    /// references.
+    /// Returns whether both templates have the same text, and the same values in the variables and
+    /// files that the text refers to.
     pub fn is_same(&self, other: &Self) -> bool {
         let mut sinks = self.template.sinks.iter().zip(&other.template.sinks);
         self.text == other.text
@@ -208,7 +209,7 @@ impl FleetTemplate {
             && self.list_changed_keys(other).is_empty()
     }
 
-    /// Returns the keys of `[fleet]` that differ, such as `fleet.slots` and `fleet.control`.
+    /// Returns the settings of `[fleet]` that differ, such as `fleet.slots` and `fleet.control`.
     pub fn list_changed_keys(&self, new: &Self) -> Vec<String> {
         let is_same_control = match (&self.control, &new.control) {
             (Some(old), Some(Config { source, .. })) => {
@@ -224,7 +225,7 @@ impl FleetTemplate {
 }
 
 /// Returns the first kind of the family that `kind` belongs to, such as `postgres-feed` for
-/// `postgres-wal`. The first kind reads no log.
+/// `postgres-wal`. That kind does not read the database's write-ahead log.
 fn find_plain_kind(kinds: Kinds, kind: &str) -> Option<&'static str> {
     let family = kind.trim().split(['-', '_']).next()?.to_ascii_lowercase();
     let mut names = kinds.sources.iter().map(|kind| kind.name);
@@ -285,8 +286,8 @@ fn describe_start(template: &Config) -> Option<Notice> {
 /// secret settings.
 fn check_sample(mut sample: Config, reader: &mut Reader<'_>) -> BTreeSet<String> {
     let sinks = sample.sinks.iter_mut().map(|sink| &mut sink.chosen.section);
-    // The source's own rules are checked only with a real member, which may set its own address or
-    // password.
+    // The source's adapter checks its settings only for a real member, which may set its own
+    // address or password.
     let sections = [&mut sample.source.section].into_iter().chain(sinks);
     sections.flat_map(|section| fill_sample(section, &mut reader.problems).1).collect()
 }

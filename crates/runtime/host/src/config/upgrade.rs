@@ -1,7 +1,7 @@
 //! Rewrites a configuration of an earlier version.
 //!
-//! Invariant: only former keys and their values change. A setting that would weaken security is
-//! never added, only described in a note.
+//! Invariant: only renamed settings and their values change. A setting that would weaken security
+//! is never added, only described in a note.
 
 use std::io::{self, Write};
 use std::ops::Range;
@@ -27,7 +27,7 @@ const TLS_OFF: [&str; 5] =
 pub struct Plan {
     /// The new text of the file.
     pub text: String,
-    /// One line for each key that was replaced.
+    /// One line for each setting that was renamed.
     pub changes: Vec<String>,
     /// One line for each decision that is left to the user.
     pub notes: Vec<String>,
@@ -36,7 +36,8 @@ pub struct Plan {
 /// Upgrades `text`, the contents of `file`. No `env:` or `file:` value is looked up.
 ///
 /// # Errors
-/// Syntax errors, kinds that this build does not know, and keys given under both names.
+/// Syntax errors, kinds that this build does not know, and settings given under both their former
+/// and their current name.
 pub fn plan(kinds: Kinds, text: &str, file: &Path) -> Result<Plan, Problems> {
     let mut reader = Reader::new(text, file, Lookup::Leave);
     let document = reader.parse()?;
@@ -117,8 +118,8 @@ impl Upgrade<'_> {
         self.plan.changes.push(change);
     }
 
-    /// Adds notes on keys whose meaning has changed. Such keys are not edited, because a file does
-    /// not say which version it was written for.
+    /// Adds notes on settings whose meaning has changed. Such settings are not edited, because a
+    /// file does not say which version it was written for.
     fn add_notes(&mut self, section: &str, all: &[Difference], table: &DeTable<'_>) {
         let has = |key: &str| table.contains_key(key);
         self.plan.notes.extend(differences::find_in_section(section, all, &has));

@@ -2,7 +2,7 @@
 //! parameters of the source's `url`.
 //!
 //! Invariant: such a parameter is found in the syntax of every store. To be sure of that, the
-//! search ignores quotes and separators, and matches any name that ends like a guarded name.
+//! search ignores quotes and separators, and matches any name that ends like one in `GUARDED`.
 
 use percent_encoding::percent_decode_str;
 use postrider_settings::{Problem, Section};
@@ -10,9 +10,9 @@ use postrider_settings::{Problem, Section};
 use super::member::Member;
 use super::placeholders::{Part, split};
 
-/// The endings of guarded parameters' names, each group with its harmless values. The first match
-/// counts. Turning TLS off counts as harmless here, because the template's `allow_plain` controls
-/// that.
+/// The URL parameters that choose a file or a security setting. Each pair has endings of their
+/// names, and the values that are harmless. The first match counts. Turning TLS off counts as
+/// harmless here, because the template's `allow_plain` controls that.
 const GUARDED: [(&str, &str); 5] = [
     (
         "sslmode ssl tls sslaccept",
@@ -28,7 +28,8 @@ const GUARDED: [(&str, &str); 5] = [
     ),
 ];
 
-/// Refuses a guarded parameter that came from a row or a label, unless the template has it too.
+/// Refuses a URL parameter that chooses a file or a security setting, such as `sslrootcert`, if it
+/// came from a query's row or a label. It is allowed if the template's `url` has the same value.
 pub(super) fn check_url(template: &Section, source: &Section, member: &Member) -> Option<Problem> {
     let written: String = template.find("url").unwrap_or_default();
     let parts = split(&written);

@@ -1,4 +1,4 @@
-//! Finds settings that are allowed but weak.
+//! Finds weak settings: those that are allowed, but insecure or probably a mistake.
 //!
 //! Invariant: a finding never repeats a secret.
 
@@ -11,7 +11,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::rules::is_rule_key;
 
-/// Keys that are weak when they are `true`, each with the risk and the remedy.
+/// Settings that weaken security when they are `true`, each with the risk and the remedy.
 const SWITCHES: [(&str, &str); 4] = [
     ("open", "anybody who reaches the listener can read all events; give each reader a token"),
     (
@@ -25,16 +25,17 @@ const SWITCHES: [(&str, &str); 4] = [
         "anybody who reaches the listener can read the metrics; scrape with viewer_token instead",
     ),
 ];
-/// Keys that name a file which other users should not read.
+/// Settings that name a file which other users should not read.
 const PRIVATE_FILES: [&str; 4] = ["path", "client_key_file", "key_file", "mirror_file"];
-/// Secret keys that hold an address, with or without a password.
+/// Secret settings that hold an address, with or without a password.
 const ADDRESSES: [&str; 6] =
     ["url", "mirrors", "mirror_url", "servers", "proxy", "connection_string"];
 /// The endings of names of parameters and headers that hold a secret, in lower case.
 const SECRET_NAMES: [&str; 8] =
     ["password", "pwd", "secret", "token", "key", "key.pem", "signature", "authorization"];
 
-/// Returns one sentence for each weak setting of a section. `table` is the section as written.
+/// Returns one sentence for each insecure or probably mistaken setting of a section. `table` is the
+/// section as written.
 pub(super) fn find_in_section(
     section: &Section,
     table: &DeTable<'_>,

@@ -31,7 +31,8 @@ const REPORT_AFTER: Duration = Duration::from_secs(2);
 /// A database that neither answers nor fails counts as down after this long. It may only be slow,
 /// and restarting the relay would add to its load.
 const SILENT_FOR: Duration = Duration::from_secs(30);
-/// A sink counts as behind from this much unread log. An idle sink's checkpoint may lag by less.
+/// A sink counts as behind once this much write-ahead log lies beyond its checkpoint. An idle
+/// sink's checkpoint may lag by less.
 const LONG_LOG_BYTES: u64 = 64 << 20;
 
 /// The running relay of a member that is awake.
@@ -46,7 +47,7 @@ pub(super) struct AwakeRelay {
     published: u64,
 }
 
-/// What the supervisor learns from observing a started relay.
+/// What the fleet's event loop learns from one look at a member's running relay.
 pub(super) struct Observation {
     pub(super) activity: Activity,
     /// Whether the relay as a whole cannot use its database.
@@ -67,7 +68,8 @@ impl AwakeRelay {
         (Self { route: handle, stop, metrics, status: None, published: 0 }, run)
     }
 
-    /// Copies the relay's figures and its fault to `row`. Returns `None` while the relay starts.
+    /// Copies the relay's counts, lag and any lasting failure to `row`, the member's status.
+    /// Returns `None` while the relay starts.
     pub(super) fn observe(&mut self, row: &mut Row) -> Option<Observation> {
         let started = self.route.started.borrow();
         let progress = match &*started {
@@ -129,7 +131,7 @@ impl AwakeRelay {
 }
 
 /// Detects a sink that confirms some events and keeps failing others. Returns a hash of the sink's
-/// checkpoint that is furthest behind.
+/// checkpoint that is furthest behind, to recognise a later run that is stuck at the same place.
 fn find_failing_event(sink: &SinkSnapshot, progress: &ProgressSnapshot) -> Option<u64> {
     let is_retrying = sink.failures > 0 && sink.published > 0 && sink.outstanding > 0;
     let rows = progress.rows.iter().filter(|row| is_retrying && row.consumer == sink.name);
@@ -137,8 +139,9 @@ fn find_failing_event(sink: &SinkSnapshot, progress: &ProgressSnapshot) -> Optio
     Some(hash((row.partition.as_str(), &row.checkpoint.position)))
 }
 
-/// Detects a sink that is behind in the log and has not been given an event yet. Returns a hash of
-/// the sink's position in the log.
+/// Detects a sink that is behind in the write-ahead log and has not been given an event yet.
+/// Returns a hash of the sink's position in that log, to recognise a later run that is stuck at the
+/// same place.
 fn find_unread_log(
     sink: &SinkSnapshot,
     progress: &ProgressSnapshot,

@@ -16,16 +16,17 @@ use crate::handle::RouteHandle;
 /// What a member is doing, worst first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MemberState {
-    /// The member's entry is invalid, or its database or a sink fails.
+    /// The member's file or row is invalid, or its database or a sink fails.
     Failing,
-    /// The member waits to be checked for work, or for its turn.
+    /// The member waits to be checked for work, or for free connections to run its relay.
     #[default]
     Waiting,
     /// The member's relay runs.
     Awake,
     /// The member has nothing to do, and holds no lease.
     Asleep,
-    /// This relay does not hold the member's slot.
+    /// The member is left to another relay: this relay does not hold the lease of the member's
+    /// slot, a set of members (see `slots` in `[fleet]`).
     Elsewhere,
 }
 
@@ -59,7 +60,8 @@ pub struct MemberSnapshot {
     pub state: MemberState,
     /// When the member entered its current state.
     pub since: Timestamp,
-    /// The member's slot, by which relays divide the members. `None` without a control database.
+    /// The set of members that this one is in. Relays divide a fleet by leasing these sets, called
+    /// slots. `None` without `[fleet.control]`.
     pub slot: Option<u32>,
     /// Why the member fails, if it does.
     pub problem: Option<Notice>,
@@ -103,10 +105,11 @@ pub struct FleetSummary {
     pub dead_letters: u64,
     /// Events that this process has delivered.
     pub published: u64,
-    /// The number of connections that may be open now, including the connections that watch
-    /// servers.
+    /// The number of connections that may be open now, including those that read each server's
+    /// statistics to detect writes.
     pub connections: usize,
-    /// The number of slots that this relay holds, if the fleet has a control database.
+    /// The number of slots (sets of members) whose lease this relay holds. `None` without
+    /// `[fleet.control]`.
     pub slots_held: Option<usize>,
 }
 
@@ -115,9 +118,10 @@ pub struct FleetSummary {
 pub(super) struct Row {
     pub(super) snapshot: MemberSnapshot,
     pub(super) spec: Option<Spec>,
-    /// What is wrong with the member's entry in the list.
+    /// Why the list of members refuses this member: its file or row is invalid, or another member
+    /// has the same outbox.
     pub(super) refusal: Option<Notice>,
-    /// The error of the member's last check or run.
+    /// The error of the last check for work, or of the last run of the member's relay.
     pub(super) failure: Option<Notice>,
     /// The codes of the problems that were logged since the member last worked.
     pub(super) logged_codes: BTreeSet<Option<&'static str>>,
@@ -125,7 +129,8 @@ pub(super) struct Row {
     pub(super) slots: Vec<String>,
     /// The member's route, while its relay runs and is not stopping.
     pub(super) route: Option<RouteHandle>,
-    /// Counts the [`Visit`](super::Visit)s to the member's running relay. Each visit holds a clone.
+    /// Each [`Visit`](super::Visit), such as a request of the console, holds a clone while it uses
+    /// the member's running relay. The relay is not put to sleep meanwhile.
     pub(super) visits: Arc<()>,
 }
 

@@ -27,9 +27,10 @@ pub(super) enum Message {
     /// It is time to observe the running relays and to check the timers.
     Tick,
     RosterChanged(Roster),
-    /// This relay's slots in the control database have changed.
+    /// The slots (sets of members) that this relay leases in the control database have changed.
     SlotsChanged(Slots),
-    /// The latest change tokens of one server's members.
+    /// The latest change tokens of one server's members. A token changes after a write to the
+    /// member's database.
     ChangeTokens(Vec<(Id, Option<ActivityMark>)>),
     CheckEnded(Id, Result<CheckOutcome, Notice>),
     RunEnded(Id, Result<(), Notice>),
@@ -62,7 +63,8 @@ pub(super) struct Context {
     /// The number of the request that the next reload answers, or 0 if there is no request.
     pub(super) reload_request: AtomicU64,
     pub(super) last_reload: watch::Sender<Option<ReloadResult>>,
-    /// The supervisor's inbox. It needs no bound, because the supervisor waits only for messages.
+    /// The channel to the fleet's event loop. It needs no bound, because that loop never waits for
+    /// anything but its next message.
     pub(super) messages: mpsc::UnboundedSender<Message>,
 }
 

@@ -1,5 +1,5 @@
-//! A relay's work in the control database: it holds slots, answers requests to reload, and records
-//! its version and configuration.
+//! A relay's work in the database of `[fleet.control]`: it leases slots (sets of members),
+//! answers requests to reload, and records its version and configuration.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -20,8 +20,8 @@ use crate::history_format::{STARTED, format_detail, format_request_reason};
 use crate::reload::{RECORD_TIMEOUT, find_request};
 use crate::start::{generate_relay_id, wait_for_source};
 
-/// Returns the future that holds this relay's slots until `stop`, and reports each change of the
-/// slots to the supervisor.
+/// Returns the future that leases this relay's slots (sets of members) in the control database
+/// until `stop`, and reports each change of the slots to the supervisor.
 pub(super) fn join(
     watcher: &ConfigWatcher,
     fleet: &FleetTemplate,
@@ -41,8 +41,8 @@ pub(super) fn join(
     let setup = format_detail(&fleet.template, &[]);
     let route = watcher.options.clone();
     let mut slots = placement.subscribe();
-    // The supervisor must get the slots before the first list of members. Without slots, it would
-    // start every member.
+    // The supervisor must get the slots before the first list of members. Otherwise it would start
+    // every member, including those of other relays.
     context.send(Message::SlotsChanged(slots.borrow_and_update().clone()));
     Ok(Box::pin(async move {
         let show = |problem| context.board().set_problem(Concern::OpeningControl, problem);
@@ -109,7 +109,8 @@ impl ReloadResponder {
 
     async fn record(&self, history: &Arc<dyn History>, verb: &str, detail: String, reason: String) {
         let action = Action { actor: self.relay.to_string(), verb: verb.into(), detail, reason };
-        // A failure is ignored, because the placement reports a database that does not answer.
+        // A failure is ignored, because `Placement`, which leases the slots, reports a database
+        // that does not answer.
         let _ = tokio::time::timeout(RECORD_TIMEOUT, history.record(action, &|_| false, &[])).await;
     }
 }

@@ -16,8 +16,9 @@ use crate::handle::{Reason, RouteHandle};
 use crate::running::RunningRelay;
 use crate::start::{RouteOptions, build_relay, open};
 
-/// How long a visit waits for free connections and for the database. This is longer than the
-/// default `turn`, and than the default timeout for connecting.
+/// How long `FleetHandle::visit` waits for free connections and for the member's database. This is
+/// longer than the default of `turn` in `[fleet]`, after which a busy member gives up its
+/// connections, and than the default timeout for connecting.
 const VISIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Watches a [`Fleet`](super::Fleet). It can be cloned, and only [`visit`](Self::visit) connects.

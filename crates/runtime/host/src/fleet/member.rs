@@ -27,7 +27,7 @@ use crate::start::{Observer, RouteOptions};
 pub(super) struct WorkChecker {
     pub(super) finder: Arc<dyn WorkFinder>,
     pub(super) database: String,
-    /// The settings that the finder was made from.
+    /// The values of the source's settings when `finder` was built, to detect a rewritten secret.
     values: Vec<Value>,
     /// Whether the outbox is known not to belong to another member.
     is_owner_checked: AtomicBool,
@@ -67,7 +67,7 @@ pub(super) struct LocalMember {
     pub(super) has_tables: bool,
     /// The number of dead letters, and the number of the history's newest entry, at the last check.
     last_check: Option<(u64, u64)>,
-    /// The newest request to reload that was seen in the member's database.
+    /// The number of the newest request to reload that was seen in the member's database.
     reload_request: Option<u64>,
     waits: Waits,
 }
@@ -153,8 +153,8 @@ impl LocalMember {
             let Some(found) = found.map_err(|error| error.to_notice())? else {
                 return Ok(CheckOutcome::Unknown);
             };
-            // With another owner, start the relay: it checks the owner too, and reports the
-            // problem.
+            // If the outbox belongs to another member, start the relay: it checks the owner too,
+            // and reports the problem.
             if !found.can_deliver() && checker.has_other_owner(&spec, &name).await? {
                 return Ok(CheckOutcome::Unknown);
             }

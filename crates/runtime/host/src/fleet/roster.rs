@@ -20,7 +20,7 @@ use crate::history_format::{RELOAD_FAILED, RELOADED, RELOADED_PARTLY, format_det
 use crate::reload::{log_reload_failure, report_restart};
 use crate::start::{Observer, RouteOptions, log_notice};
 
-/// The keys of `[fleet]` that a reload applies.
+/// The settings of `[fleet]` that a reload applies. The others need a restart.
 const LIVE_KEYS: [&str; 3] = ["fleet.folder", "fleet.query", "fleet.refresh_every"];
 
 pub(super) struct ConfigWatcher {
@@ -33,7 +33,8 @@ pub(super) struct ConfigWatcher {
 }
 
 impl ConfigWatcher {
-    /// Sends the roster to the supervisor whenever it changes. Never returns.
+    /// Sends the list of all routes or members to the supervisor whenever it changes. Never
+    /// returns.
     pub(super) async fn run(self) {
         let mut file = self.first.clone();
         if let Deployment::Fleet(fleet) = &file {

@@ -1,4 +1,5 @@
-//! Reads the change tokens of each server's databases, and sends them to the supervisor.
+//! Reads the change tokens of each server's databases, and sends them to the supervisor. A change
+//! token is a value from the server's statistics that changes after each write to a database.
 //!
 //! Invariant: a token that cannot be read is reported as missing, so no member relies on an old
 //! token.
@@ -17,7 +18,7 @@ use super::board::Concern;
 use super::context::{Context, Message};
 use super::schedule::{Id, Server};
 
-/// The timeout for reading the tokens. It equals the default timeout for connecting.
+/// The timeout for reading a server's statistics. It equals the default timeout for connecting.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// This many members' logins are tried before the server counts as unreadable.
 const TRIED_LOGINS: usize = 3;
@@ -27,7 +28,8 @@ const RETRY_EVERY: Duration = Duration::from_secs(2);
 /// The members of one server, with the names of their databases.
 type Databases = BTreeMap<Id, (Arc<str>, Arc<dyn WorkFinder>)>;
 
-/// Runs one watcher for each server that has a member which can sleep.
+/// Runs one task for each server that has a member which can sleep. The task polls the server's
+/// statistics, to detect writes to the members' databases.
 pub(super) struct Servers {
     context: Arc<Context>,
     every: Duration,
@@ -127,8 +129,9 @@ impl ServerWatcher {
         }
     }
 
-    /// Reads the tokens with the `open` watch. After a failure, or when the member whose login was
-    /// used has left, a new watch is opened with the next member's login.
+    /// Reads each database's change token, which shows writes, over the connection in `open`. After
+    /// a failure, or when the member whose login was used has left, a new connection is opened with
+    /// the next member's login.
     async fn read_tokens(
         &mut self,
         open: &mut Option<Box<dyn ServerWatch>>,

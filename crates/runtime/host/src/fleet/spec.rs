@@ -32,8 +32,8 @@ pub(super) struct Address {
 #[derive(Default)]
 pub(super) struct Roster {
     pub(super) specs: BTreeMap<String, Spec>,
-    /// The problem of each refused entry. An entry that is refused for a contested address is also
-    /// in `specs`.
+    /// Why each refused member cannot run. A member that is refused because another member has the
+    /// same outbox is also in `specs`, because it may turn out to be that outbox's owner.
     pub(super) refused: BTreeMap<String, Notice>,
 }
 
@@ -134,7 +134,7 @@ impl Spec {
     }
 }
 
-/// Returns whether a key belongs to the process, not to a route.
+/// Returns whether a setting, such as `log.level`, belongs to the process, not to a route.
 pub(super) fn is_process_key(key: &str) -> bool {
     ["admin.", "log.", "trace."].iter().any(|table| key.starts_with(table))
 }

@@ -37,8 +37,8 @@ const TICK: Duration = Duration::from_millis(200);
 const EXPORT_EVERY: Duration = Duration::from_secs(1);
 /// How often a member whose settings failed is tried again, as when a secret's file appears late.
 const ADMIT_AGAIN_EVERY: Duration = Duration::from_secs(5);
-/// The time limit for reconciling members in one pass of the loop. Admitting a member reads files,
-/// so a long list is handled in parts.
+/// The time limit for adding, updating and removing members in one pass of the loop. Adding a
+/// member reads files, so a long list is handled in parts.
 const RECONCILE_FOR: Duration = Duration::from_millis(20);
 
 pub(super) struct Supervisor {
@@ -50,14 +50,17 @@ pub(super) struct Supervisor {
     servers: Servers,
     /// The members that should exist.
     roster: Roster,
-    /// This relay's slots. `None` without a control database, where this relay serves all members.
+    /// The slots (sets of members) that this relay leases. `None` without a control database,
+    /// where this relay serves all members.
     slots: Option<Slots>,
-    /// The members that this relay serves now, by their entries in the schedule.
+    /// The members that this relay serves now, by their ids in the schedule.
     members: BTreeMap<Id, LocalMember>,
     ids: BTreeMap<String, Id>,
-    /// The names whose entry in `members` may differ from what `roster` and `slots` ask for.
+    /// The names of the members whose state in `members` may differ from what `roster` and `slots`
+    /// ask for.
     unreconciled: BTreeSet<String>,
-    /// The names whose settings failed, and which are tried again at `admit_at`.
+    /// The names of the members whose settings could not be used, and which are tried again at
+    /// `admit_at`.
     unadmitted: BTreeSet<String>,
     /// The reservations that wait for connections, each with the channel that grants it.
     reservations: BTreeMap<Id, oneshot::Sender<()>>,
@@ -139,7 +142,7 @@ impl Supervisor {
         }
     }
 
-    /// Passes a message on to the schedule and the board.
+    /// Applies a message to the schedule, and to the status that the console and the metrics show.
     pub(super) fn handle(&mut self, message: Message) {
         let now = self.started_at.elapsed();
         match message {
@@ -180,7 +183,8 @@ impl Supervisor {
         }
     }
 
-    /// Reconciles members for a limited time, and returns the schedule's next actions.
+    /// Adds, updates and removes members to match the list for a limited time, and returns the
+    /// schedule's next actions.
     pub(super) fn decide(&mut self) -> Vec<(Id, Action)> {
         let until = Instant::now() + RECONCILE_FOR;
         while let Some(name) = self.unreconciled.pop_first() {
@@ -240,7 +244,8 @@ impl Supervisor {
 
     // --- Which members this relay serves ---
 
-    /// Replaces the roster, logs how it has changed, and marks every member for reconciling.
+    /// Replaces the list of members that should exist, logs how it has changed, and marks every
+    /// member to be compared with the new list.
     fn take_roster(&mut self, new: Roster) {
         let mut board = self.context.board();
         let members = new.specs.len();
@@ -272,7 +277,8 @@ impl Supervisor {
         self.roster = new;
     }
 
-    /// Moves the member `name` one step towards what the roster and the slots ask for.
+    /// Takes one step to add, update or remove the member `name`. A member should be served here if
+    /// it is listed, and this relay leases its slot or has no control database.
     fn reconcile(&mut self, name: String) {
         let is_here = self.slots.as_ref().is_none_or(|slots| slots.has_member(&name));
         let spec = if is_here { self.roster.specs.get(&name).cloned() } else { None };
@@ -295,7 +301,8 @@ impl Supervisor {
     }
 
     /// Updates a member to `spec` in place. If that is impossible, or there is no `spec`, the
-    /// member is stopped and dropped. That marks its name again, and the next step admits `spec`.
+    /// member is stopped and dropped. Dropping it puts its name into `unreconciled`, so that a
+    /// later pass adds it again with `spec`.
     fn reconcile_existing(&mut self, id: Id, spec: Option<Spec>) {
         let member = self.members.get_mut(&id).expect("a name has its member");
         if !member.is_leaving {
@@ -308,7 +315,8 @@ impl Supervisor {
         self.update(id, |_, _, _| {});
     }
 
-    /// Adds a member to the schedule, and to its server's watcher if the member can sleep.
+    /// Adds a member to the schedule, and if it can sleep, to the task that detects writes on its
+    /// server.
     fn admit(&mut self, name: &str, spec: Spec) -> Result<(), Notice> {
         let member = LocalMember::new(name, spec, &self.context.limits)?;
         let role = if member.checker.is_some() { Role::OnDemand } else { Role::AlwaysOn };
@@ -322,8 +330,8 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Applies `change` to a member, and shows the result on the board. Drops the member if it is
-    /// leaving and has no task.
+    /// Applies `change` to a member, and updates the status that the console shows. Drops the
+    /// member if it is leaving and has no task.
     fn update(&mut self, id: Id, change: impl FnOnce(&mut LocalMember, &mut Entry, &mut Row)) {
         let member = self.members.get_mut(&id).expect("a member outlives its tasks");
         let entry = self.schedule.entry(id);

@@ -36,7 +36,8 @@ impl Waits {
         self.lock().clear();
     }
 
-    /// Returns an observer under which the sinks of a run record and obey these waits.
+    /// Returns an observer that wraps each sink of a run. The wrapper stores a wait that the sink
+    /// asks for, such as `Retry-After`, and obeys the wait from an earlier run.
     pub(super) fn add_to(&self, observer: Arc<dyn Observer>) -> Arc<dyn Observer> {
         Arc::new(WaitingObserver { inner: observer, waits: self.clone() })
     }

@@ -24,7 +24,7 @@ const BAD_CURSORS: &str = "send at least one of the parameters cursor0 to cursor
      most once";
 /// How many partitions of one request are read at a time.
 const CONCURRENT_PARTITIONS: usize = 4;
-/// The most names in `headers`.
+/// The most header names that are read from the request's `headers` parameter.
 const MAX_HEADER_NAMES: usize = 100;
 
 pub(super) async fn fetch(call: &Arc<Call>) -> ApiResult<Response> {
@@ -50,8 +50,8 @@ pub(super) async fn fetch(call: &Arc<Call>) -> ApiResult<Response> {
             let content_type = Format::FeedApi.content_type();
             return send_page(call, content_type, (page, budget), is_fixed).await;
         }
-        // The page exceeds the reservation. Drop it and read it again, so that a large event does
-        // not stay in memory while it waits for the budget.
+        // The page exceeds the memory that was reserved for it. Drop it and read it again, so that
+        // a large event does not stay in memory while it waits for the budget.
         needed = 2 * page.bytes.len();
     }
 }

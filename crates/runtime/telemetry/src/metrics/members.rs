@@ -1,4 +1,4 @@
-//! The series of a fleet's worst members.
+//! The series of a fleet's worst members: first those that fail, and then those with the most lag.
 //!
 //! Invariant: they are made for each export, so a member that is removed leaves no series behind.
 //!
@@ -14,7 +14,8 @@ use postrider_host::fleet::{FleetHandle, MemberState};
 use postrider_host::to_f64;
 use postrider_recorder::Metrics;
 
-/// Adds the `limit` worst members of this relay to every export of `all`.
+/// Adds series for up to `limit` members of this relay to every export of `all`. Failing members
+/// come first, and then those with the most lag.
 pub fn export_members(all: &Metrics, fleet: FleetHandle, limit: usize) {
     all.add_collector(move || {
         let members = fleet.list_members().into_iter();

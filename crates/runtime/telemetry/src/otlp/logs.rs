@@ -83,7 +83,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLayer {
     }
 }
 
-/// Fills a record from the fields of an event.
+/// Fills an OTLP log record from the fields of a `tracing` event.
 struct Line(LogRecord);
 
 impl Line {

@@ -1,6 +1,7 @@
 //! The steps that create the probe's outbox and destinations.
 //!
-//! Invariant: a target is marked for the clean-up before anything is created at its server.
+//! Invariant: the test outbox or a test destination is marked for the clean-up before anything is
+//! created at its server.
 
 use postrider_adapter::Observation::AsAssumed;
 use postrider_adapter::{Experiment, Finding, OpenSource, run_bounded};
@@ -120,7 +121,8 @@ impl Probe<'_> {
         }
     }
 
-    /// Notes that the clean-up must visit this target, and creates its folder if it has one.
+    /// Notes that the clean-up must remove this test outbox or destination, and creates its folder
+    /// if it has one.
     fn touch(&mut self, target: &Target) -> StepResult {
         if let Some(folder) = &target.folder {
             std::fs::create_dir(folder).map_err(|cause| {

@@ -1,4 +1,5 @@
-//! One member's entry in the schedule, and its transitions. The parent module has the diagram.
+//! One member's state in the schedule, and the transitions between its phases. The parent module
+//! has the diagram.
 
 use std::time::Duration;
 
@@ -6,30 +7,34 @@ use postrider_adapter::ActivityMark;
 
 use super::limits::{Limits, Server};
 
-/// The shortest run, and the time after which a relay without progress counts as idle or stuck. A
-/// relay needs about 1.2 s to move the checkpoints of quiet partitions to the head.
+/// The minimum time that a woken member's relay runs, and the time after which a relay without
+/// progress counts as idle or stuck. A relay needs about 1.2 s to move the checkpoints of quiet
+/// partitions to the head.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
-/// How long a new member's first check waits for the first change token. A token that arrives after
-/// the check causes a second check.
+/// How long a new member's first check for work waits for the first change token, the value that
+/// changes after each write to its database. A token that arrives after the check causes a second
+/// check.
 const FIRST_TOKEN_TIMEOUT: Duration = Duration::from_secs(2);
 const FIRST_BACKOFF: Duration = Duration::from_millis(500);
-/// How much longer a turn lasts for each earlier run that ended at the same stall. Retrying an
-/// event until it is parked takes two minutes.
+/// How much longer than `turn` a relay may keep its connections, for each earlier run that was
+/// stopped while stuck at the same checkpoint. Retrying an event until it is parked takes two
+/// minutes.
 const TURN_EXTENSION: Duration = Duration::from_secs(180);
 const MAX_TURN_EXTENSIONS: u32 = 10;
-/// An extended turn ends if the relay has finished events, and then none for this long. An event's
-/// attempts count only while the sink accepts other events, so more time would not help.
+/// A relay that runs beyond its `turn` loses the extra time if it has finished events, and then
+/// none for this long. An event's attempts count towards `max_attempts` only while the sink accepts
+/// other events, so more time would not help.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What an entry of the schedule stands for.
+/// What the schedule gives connections to: one of two sorts of member, or a reservation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     /// A member that runs only while it has work.
     OnDemand,
     /// A member that cannot sleep. It runs whenever connections are free.
     AlwaysOn,
-    /// Connections for a server's watcher or for an operator's request. A reservation goes to the
-    /// front of the queue, and is never stopped.
+    /// Connections for reading a server's statistics, or for an operator's request. A reservation
+    /// goes to the front of the queue, and is never stopped.
     Reservation,
 }
 
@@ -43,7 +48,7 @@ pub(crate) enum Phase {
     Stopping,
 }
 
-/// What a check has found, as far as the schedule needs to know.
+/// What a check of a sleeping member's database has found, as far as the schedule needs to know.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct WorkSummary {
     pub(crate) has_work: bool,
@@ -90,33 +95,37 @@ pub(super) enum Preemption {
     TurnOver,
 }
 
-/// One member or reservation. All times count from the supervisor's start.
+/// The scheduling state of one member, or of one reservation of connections. All times are
+/// durations since the fleet's start.
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(super) server: Server,
-    /// The number of connections that the entry takes while it runs.
+    /// The number of connections that the member or reservation takes while it runs.
     pub(super) need: usize,
     pub(super) role: Role,
     pub(super) phase: Phase,
-    /// When the entry entered `phase`.
+    /// When the current `phase` began.
     pub(super) since: Duration,
     /// A fixed number between 0 and 1 that spreads the timers of different members.
     jitter: f64,
     /// When the phase `Inactive` ends at the latest.
     pub(super) due_at: Duration,
-    /// The database's latest change token. `None` if the server provides none.
+    /// The latest change token: a value that changes after each write to the member's database.
+    /// `None` if the server provides none.
     pub(super) token: Option<ActivityMark>,
-    /// When the token first changed, or a wake was requested, since the last check began.
+    /// When a write to the database was first noticed, or a wake was requested, since the last
+    /// check for work began.
     pub(super) changed_at: Option<Duration>,
-    /// A changed token causes no check before this time.
+    /// A write to the member's database causes no check for work before this time.
     throttled_until: Duration,
-    /// Maintenance alone does not wake the member before this time.
+    /// Work that can wait, such as pruning, does not wake the member before this time.
     maintenance_at: Duration,
     /// The number of checks and runs in a row that have failed.
     pub(super) failures: u32,
     /// The number of runs in a row that had work but finished no event.
     empty_runs: u32,
-    /// The stall at which the last run ended, and the number of runs in a row that ended there.
+    /// The hash of the checkpoint at which the last run was stuck when it ended, and the number of
+    /// runs in a row that ended there.
     stall: Option<(u64, u32)>,
     is_asleep: bool,
     run: Option<Run>,
@@ -181,15 +190,17 @@ impl Entry {
         self.changed_at.get_or_insert(now);
     }
 
-    /// Makes a check due now, even if the member is throttled or backs off.
+    /// Makes a check for work due now, even if the member was checked a moment ago or backs off
+    /// after a failure.
     pub(crate) fn wake(&mut self, now: Duration) {
         self.due_at = now;
         self.throttled_until = now;
         self.changed_at.get_or_insert(now);
     }
 
-    /// Returns when an inactive member's next check is due. A changed or missing token brings the
-    /// check forward, unless the member backs off.
+    /// Returns when an inactive member's next check is due. A new change token, which shows a write
+    /// to the database, brings the check for work forward. Without a token, the member is polled
+    /// every `unwatched_interval`. Neither applies while the member backs off.
     pub(super) fn find_check_time(&self, unwatched_interval: Duration) -> Duration {
         match (self.changed_at, self.token) {
             _ if self.failures > 0 => self.due_at,
@@ -199,8 +210,8 @@ impl Entry {
         }
     }
 
-    /// Begins a check. Checks for a changed token are throttled to a burst of three, and then one
-    /// for each `spacing`.
+    /// Begins a check for work. Checks that writes to the database cause are throttled to a burst
+    /// of three, and then one for each `spacing`.
     pub(super) fn begin_check(&mut self, spacing: Duration, now: Duration) {
         if self.changed_at.take().is_some() {
             let from = self.throttled_until.clamp(now.saturating_sub(spacing * 2), now);
@@ -209,7 +220,8 @@ impl Entry {
         self.enter(Phase::Checking, now);
     }
 
-    /// Ends a check: queues the member if it has work, and else lets it sleep until its next poll.
+    /// Ends a check for work: queues the member if it has work, and else lets it sleep until its
+    /// next poll.
     pub(crate) fn end_check(&mut self, found: WorkSummary, limits: &Limits, now: Duration) {
         if !found.has_work {
             self.failures = 0;
@@ -253,8 +265,8 @@ impl Entry {
     }
 
     /// Returns the current run if it may be stopped: it has finished an event, or has had its
-    /// minimum time. That time doubles after each empty run. Otherwise a slow first read, or a dead
-    /// relay's lease, could outlast every run.
+    /// minimum time. That time doubles after each run that had work but finished no event.
+    /// Otherwise a slow first read, or a dead relay's lease, could outlast every run.
     fn find_stoppable(&self, now: Duration) -> Option<Run> {
         let run =
             self.run.filter(|run| self.phase == Phase::Running && !run.activity.is_visited)?;
@@ -282,13 +294,14 @@ impl Entry {
         })
     }
 
-    /// Returns how many runs in a row have ended at this stall.
+    /// Returns how many runs in a row have ended while stuck at the checkpoint whose hash is
+    /// `stall`.
     fn count_stalled_runs(&self, stall: Option<u64>) -> u32 {
         self.stall.filter(|(at, _)| Some(*at) == stall).map_or(0, |(_, runs)| runs)
     }
 
-    /// Returns whether the run may outlast its turn, because earlier runs were too short to get
-    /// past the same stall.
+    /// Returns whether the relay may keep its connections for longer than `turn`, because earlier
+    /// runs were too short to get past the checkpoint at which it is stuck.
     fn has_extended_turn(&self, run: &Run, limits: &Limits, now: Duration) -> bool {
         let runs = self.count_stalled_runs(run.activity.stall).min(MAX_TURN_EXTENSIONS);
         runs > 0
@@ -309,14 +322,14 @@ impl Entry {
         }
     }
 
-    /// Notes that the relay was asked to stop. The entry keeps its connections until the relay has
+    /// Notes that the relay was asked to stop. The member keeps its connections until the relay has
     /// ended.
     pub(crate) fn begin_stop(&mut self, now: Duration) {
         self.enter(Phase::Stopping, now);
     }
 
-    /// Notes that the relay has ended without an error. A check is due at once, unless the relay
-    /// had a fault.
+    /// Notes that the relay has ended without an error. A check for work is due at once, unless the
+    /// relay had a fault.
     pub(crate) fn end_run(&mut self, limits: &Limits, now: Duration) {
         let activity = self.run.take().map(|run| run.activity).unwrap_or_default();
         let had_work = self.role == Role::OnDemand || activity.is_busy;
@@ -332,7 +345,8 @@ impl Entry {
         }
     }
 
-    /// Ends a check or a run that has failed, and delays the next attempt exponentially.
+    /// Ends a check for work, or a run of the relay, that has failed, and delays the next attempt
+    /// exponentially.
     pub(crate) fn back_off(&mut self, limits: &Limits, now: Duration) {
         let wait = limits.max_backoff.min(FIRST_BACKOFF * (1 << self.failures.min(20)));
         self.due_at = now + wait.mul_f64(1.0 - self.jitter / 4.0);

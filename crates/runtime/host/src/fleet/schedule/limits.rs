@@ -14,7 +14,8 @@ pub(crate) struct Limits {
     pub(crate) server_connections: usize,
     pub(crate) sleep_after: Option<Duration>,
     pub(crate) poll_every: Duration,
-    /// The time after a run before maintenance alone may wake the member again.
+    /// The time after a relay's run before work that can wait, such as pruning, may wake the member
+    /// again.
     pub(crate) maintenance_every: Duration,
     /// How long a busy member may run while others wait for connections.
     pub(crate) turn: Duration,
@@ -22,13 +23,14 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    /// Returns how many servers may be watched. Each watch keeps a connection.
+    /// Returns how many servers may have their statistics polled to detect writes. Each of them
+    /// takes one connection.
     pub(crate) fn max_watches(&self) -> usize {
         (self.connections / 4).max(1)
     }
 
-    /// Returns the largest number of connections that one member can be sure to get, even when all
-    /// watchers have theirs.
+    /// Returns the largest number of connections that one member can be sure to get, even while
+    /// `max_watches` connections poll the statistics of servers.
     pub(crate) fn max_need(&self) -> usize {
         let on_server = relay_share(self.server_connections).saturating_sub(1);
         on_server.min(relay_share(self.connections).saturating_sub(self.max_watches()))

@@ -42,29 +42,32 @@ pub(crate) use entry::{Activity, Entry, Phase, Role, WorkSummary};
 use limits::{Counts, check_share, relay_share};
 pub(crate) use limits::{Limits, Server};
 
-/// The maximum number of concurrent checks on one server. Checks that hang do not count towards it,
-/// but a server never has more than twice this number in all.
+/// The maximum number of concurrent checks for work on one server. Checks that hang do not count
+/// towards it, but a server never has more than twice this number in all.
 const MAX_CHECKS: usize = 8;
-/// A check that has lasted this long counts as hanging.
+/// A check for work that has lasted this long counts as hanging, and leaves its place in
+/// `MAX_CHECKS` to another check.
 const CHECK_HANGS_AFTER: Duration = Duration::from_secs(1);
 /// The maximum number of members that start at once on one server. A start costs the server about
 /// 0.2 s of CPU time, so many starts at once would let leases expire.
 const MAX_WAKING: usize = 4;
-/// The time between a member's checks grows by this much for each member of its server whose token
-/// has changed. So writes to other tables cause about twenty checks a second on a server.
+/// The time between a member's checks for work grows by this much for each member of its server
+/// whose database was written to. So writes to tables other than the outbox cause only about twenty
+/// checks a second on a server.
 const SPACING_PER_MEMBER: Duration = Duration::from_millis(50);
 const MIN_SPACING: Duration = Duration::from_millis(500);
-/// The longest time between checks while a token keeps changing. PostgreSQL's statistics can be 10
-/// s late, and staying below that adds nothing to the worst-case delay.
+/// The longest time between checks for work while a member's database keeps being written to.
+/// PostgreSQL's statistics can be 10 s late, and staying below that adds nothing to the worst-case
+/// delay.
 const MAX_SPACING: Duration = Duration::from_secs(8);
-/// Members without a change token are polled instead. The interval grows by this much for each such
-/// member, so that together they cause at most ten checks a second.
+/// Members whose server does not report writes are polled for work instead. The interval grows by
+/// this much for each such member, so that together they cause at most ten checks a second.
 const UNWATCHED_INTERVAL_PER_MEMBER: Duration = Duration::from_millis(100);
 
-/// Identifies an entry of the schedule. An id is never reused.
+/// Identifies a member, or a reservation of connections, in the schedule. An id is never reused.
 pub(crate) type Id = u64;
 
-/// What the supervisor must do with an entry: check it for work, or start or stop its relay.
+/// What the supervisor must do with a member: check it for work, or start or stop its relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Action {
     Check,
@@ -83,7 +86,8 @@ pub(crate) struct Schedule {
 struct Round {
     /// The connections that may be open now: of checks, relays and reservations.
     open: Counts,
-    /// The connections of relays and reservations, plus the connections promised to queued entries.
+    /// The connections of relays and reservations, plus the connections promised to queued members
+    /// and reservations.
     held: Counts,
     /// Like `held`, but without the relays that are stopping.
     planned: Counts,
@@ -95,13 +99,14 @@ struct Round {
     recent_checks: Counts,
     /// The checks in progress of members that have failed.
     retry_checks: Counts,
-    /// The inactive on-demand members whose token has changed.
+    /// The inactive on-demand members whose database was written to since their last check.
     changed: Counts,
-    /// The number of inactive on-demand members that have no token.
+    /// The number of inactive on-demand members whose server does not report writes.
     unwatched: usize,
     /// The inactive on-demand members that may be due for a check.
     candidates: Vec<Id>,
-    /// The queued entries as `(is_member, rank, id)`, sorted: reservations first, then by rank.
+    /// The members and reservations that wait for connections, as `(is_member, rank, id)`.
+    /// Reservations come first, and then those that have waited longest (see `rank_wait`).
     queue: Vec<(bool, Duration, Id)>,
     running: Vec<Id>,
     actions: Vec<(Id, Action)>,
@@ -120,7 +125,8 @@ impl Round {
         let is_server_free = self.recent_checks.on(server) < MAX_CHECKS
             && self.checks.on(server) < 2 * MAX_CHECKS
             && self.open.has_room(server, 1, limits, identity);
-        // While entries are queued, checks must not take the connections that relays wait for.
+        // While members or reservations are queued, checks must not take the connections that
+        // relays wait for.
         let is_within_share =
             self.queue.is_empty() || self.checks.has_room(server, 1, limits, check_share);
         // Members that have failed get only half of the checks, so that they cannot block others.
@@ -135,8 +141,8 @@ impl Schedule {
         Self { limits, entries: BTreeMap::new(), last_id: 0 }
     }
 
-    /// Adds an entry that takes `need` connections while it runs. `need` must not exceed
-    /// [`Limits::max_need`].
+    /// Adds a member or reservation that takes `need` connections while it runs. `need` must not
+    /// exceed [`Limits::max_need`].
     pub(crate) fn add(&mut self, server: Server, need: usize, role: Role, now: Duration) -> Id {
         self.last_id += 1;
         // 40,503 / 65,536 is the golden ratio's fraction. Its multiples spread evenly between 0 and
@@ -146,7 +152,7 @@ impl Schedule {
         self.last_id
     }
 
-    /// Forgets an entry whose connections are closed.
+    /// Forgets a member or reservation whose connections are closed.
     pub(crate) fn remove(&mut self, id: Id) {
         self.entries.remove(&id);
     }
@@ -164,7 +170,7 @@ impl Schedule {
         queued.map(|entry| now.saturating_sub(entry.since)).max().unwrap_or_default()
     }
 
-    /// Returns the actions to take now. The entries change their phases at once, so the caller must
+    /// Returns the actions to take now. The members change their phases at once, so the caller must
     /// carry out every action.
     pub(crate) fn decide(&mut self, now: Duration) -> Vec<(Id, Action)> {
         let mut round = self.survey(now);
@@ -173,8 +179,8 @@ impl Schedule {
         round.actions
     }
 
-    /// Stops idle relays, queues the always-on members whose backoff is over, and counts all
-    /// entries.
+    /// Stops idle relays, queues the always-on members whose backoff is over, and counts the
+    /// connections and checks in use.
     fn survey(&mut self, now: Duration) -> Round {
         let mut round = Round::default();
         for (&id, entry) in &mut self.entries {
@@ -213,16 +219,17 @@ impl Schedule {
         round
     }
 
-    /// Starts the queued entries that fit, in order, and stops just enough relays to make room for
-    /// the rest. A full server delays only its own members.
+    /// Starts the queued members and reservations that fit the connection limits, in order, and
+    /// stops just enough relays to make room for the rest. A full server delays only its own
+    /// members.
     fn serve_queue(&mut self, round: &mut Round, now: Duration) {
         let limits = self.limits;
         let mut full = BTreeSet::new();
         for (.., id) in round.queue.clone() {
             let Entry { need, role, ref server, .. } = self.entries[&id];
             let server = Arc::clone(server);
-            // A reservation may use all but one connection of the checks' share, so that it seldom
-            // waits for the end of a turn.
+            // A reservation may use all but one of the connections that are kept free for checks,
+            // so that it seldom waits until a relay's `turn` is over.
             let can_borrow = role == Role::Reservation
                 && round.held.has_room(&server, need + 1, &limits, identity)
                 && round.open.has_room(&server, need, &limits, identity);
@@ -239,8 +246,8 @@ impl Schedule {
             let fits = round.waking.on(&server) + wakes <= MAX_WAKING
                 && round.held.has_room(&server, need, &limits, relay_share)
                 && round.open.has_room(&server, need, &limits, identity);
-            // The connections are promised even if the entry cannot start yet, so that later
-            // entries cannot overtake it.
+            // The connections are promised even if the member cannot start yet, so that later
+            // members cannot overtake it.
             round.held.add(&server, need);
             round.planned.add(&server, need);
             if fits || can_borrow {
@@ -300,8 +307,8 @@ impl Schedule {
     }
 }
 
-/// Returns the time by which waiting members are ordered. A member that has failed ranks one turn
-/// later, so that healthy members go first.
+/// Returns the time by which waiting members are ordered. A member that has failed ranks as if it
+/// had begun to wait one `turn` later, so that healthy members go first.
 fn rank_wait(entry: &Entry, since: Duration, limits: &Limits) -> Duration {
     if entry.failures > 0 { since + limits.turn } else { since }
 }
