@@ -1,7 +1,7 @@
 //! The client: discovers a feed's partitions and runs a task for each.
 //!
-//! Invariant: a child partition starts after its parent has ended, and all tasks end before a new
-//! discovery.
+//! Invariant: a partition that continues another (its parent) starts after the parent has ended.
+//! All tasks end before the partitions are discovered again.
 
 use std::collections::{BTreeMap, HashMap};
 use std::panic::resume_unwind;
@@ -102,7 +102,8 @@ impl FeedClient {
                     return Err(Error::corrupt(GONE).with_remedy(remedy));
                 }
             }
-            // Servers behind one address may disagree about the partitions for a moment.
+            // Wait before the next discovery, because servers behind one address may disagree about
+            // the partitions for a moment.
             pause =
                 if began.elapsed() > max_backoff { FIRST_WAIT } else { pause.saturating_mul(2) };
             reader.stop.run_until_cancelled(sleep(pause.min(max_backoff))).await;
@@ -118,7 +119,7 @@ async fn drop_cursors(reader: &Reader) -> ReadResult<()> {
     reader.retry("dropping the cursors", &reader.stop, || store.clear()).await
 }
 
-/// Reads the partitions of one discovery, until all have ended or one is interrupted.
+/// Fetches the list of partitions and reads them, until all have ended or one is interrupted.
 async fn read_round(reader: &Arc<Reader>) -> ReadResult<()> {
     let round = reader.stop.child_token();
     let discover = reader.retry("discovering the feed", &round, || reader.connection.discover());

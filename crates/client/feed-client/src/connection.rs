@@ -1,7 +1,7 @@
 //! The client's HTTP requests, their size limits, and what their statuses mean.
 //!
-//! Invariant: the token goes only to the configured URL. No error contains the token, a URL or a
-//! payload.
+//! Invariant: the bearer token goes only to the configured URL. No error contains the token, a URL
+//! or a payload.
 
 use std::time::Duration;
 
@@ -28,8 +28,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const SMALL_ANSWER_BYTES: usize = 1 << 20;
 const MAX_LARGE_ANSWERS: usize = 2;
 const MAX_PROBLEM_BYTES: usize = 4_096;
-/// The longest problem code that is logged. Postrider's bearer tokens are longer, so a token that a
-/// server echoes as the code can't reach the log.
+/// The longest `code` of a server's error response that is logged. Postrider's bearer tokens are
+/// longer, so a token that a server echoes as the code can't reach the log.
 const MAX_CODE_BYTES: usize = 31;
 
 /// Why the reading of all partitions ends.
@@ -165,7 +165,7 @@ impl Connection {
         Err(Error::new(kind, text).into())
     }
 
-    /// Returns the code of a problem document, if it is safe to log.
+    /// Returns the `code` in the JSON body of an error response, if it is safe to log.
     async fn read_code(&self, response: Response) -> Option<String> {
         #[derive(Deserialize)]
         struct Problem {

@@ -61,7 +61,7 @@ impl Reader {
         }
     }
 
-    /// Reads a partition to its end, and returns the cursor with which its children start.
+    /// Reads a partition to its end, and returns the cursor with which its successors start.
     pub(crate) async fn follow(
         &self,
         token: &str,
@@ -72,7 +72,7 @@ impl Reader {
         let is_closed = partition.closed == Some(true);
         // A new reader saves no cursor in a closed partition until it finds an event there.
         // Retention may have emptied the partition long ago. The server would then refuse the
-        // partition's last cursor in a child, although the reader has missed nothing.
+        // partition's last cursor in a successor, although the reader has missed nothing.
         let mut is_new = is_closed && cursor == FIRST;
         let mut idle = FIRST_WAIT;
         loop {
@@ -95,8 +95,8 @@ impl Reader {
             if is_end && !is_closed {
                 return Err(Interruption::Rediscover);
             }
-            // Only Postrider's server, which sets `is_end`, accepts a parent's cursor in a child.
-            // The specification does not promise that.
+            // Only Postrider's server, which sets `is_end`, accepts an ended partition's cursor in
+            // its successors. The specification does not promise that.
             if is_end || (is_closed && is_empty && !has_moved) {
                 return Ok(if is_end && !is_new { cursor } else { FIRST.to_owned() });
             }
@@ -107,8 +107,8 @@ impl Reader {
         }
     }
 
-    /// Saves a cursor. Only `stop` ends the retries, not a new discovery: without the cursor, the
-    /// handler would get the page again.
+    /// Saves a cursor. Only `stop` ends the retries, not a change of the feed's partitions: without
+    /// the cursor, the handler would get the page again.
     async fn save(&self, partition: u16, cursor: &str) -> ReadResult<()> {
         let action = "saving the cursor";
         match &self.cursors {

@@ -81,13 +81,14 @@ impl Changes {
         self.track(entity, Change::Delete { if_match: if_match.into(), removal });
     }
 
-    /// Tracks an entity that was read. It is saved, as an update of the version `etag`, only if it
-    /// raises an event or is accessed through [`Changes::entity_mut`].
+    /// Tracks an entity that was read from the store. It is saved, as an update of the version
+    /// `etag`, only if it raises an event or is accessed through [`Changes::entity_mut`].
     pub fn attach<T: Entity>(&mut self, entity: T, etag: impl Into<Option<ETag>>) {
         self.track(entity, Change::Nothing { etag: etag.into() });
     }
 
-    /// Adds an event that belongs to no entity. Its key must be the unit of work's partition key.
+    /// Adds an event that belongs to no entity. Its key must be the partition key that all entities
+    /// and events of this commit share.
     pub fn raise<E: DomainEvent + Send + Sync + 'static>(&mut self, event: E) {
         self.raised.push(RaisedEvent::new(event));
     }
@@ -111,7 +112,8 @@ impl Changes {
         (&*self.tracked[self.find::<T>(id)?].entity as &dyn Any).downcast_ref()
     }
 
-    /// Returns an entity for changes. If the entity was only attached, the commit will save it.
+    /// Returns a mutable entity of this unit of work. The commit will save it, even if it was only
+    /// added with `attach`.
     pub fn entity_mut<T: Entity>(&mut self, id: &str) -> Option<&mut T> {
         let at = self.find::<T>(id)?;
         let tracked = &mut self.tracked[at];

@@ -1,7 +1,7 @@
 //! Entities and their unsaved events.
 //!
-//! Invariant: an event gets its id when it is raised, and that id never names another event. Only
-//! saving or removing takes an event off the list.
+//! Invariant: an event gets its id when it is raised, and that id never names another event. An
+//! event stays among its entity's pending events until it is saved or removed.
 
 use std::fmt;
 use std::sync::Arc;
@@ -34,7 +34,8 @@ pub trait Entity: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Returns the id, which is unique within its partition key.
     fn id(&self) -> String;
 
-    /// Returns the logical partition, which is also the key of its events. It defaults to the id.
+    /// Returns the key that groups the entities which one commit can save together. It is also the
+    /// key of the entity's events, and defaults to the id.
     fn partition_key(&self) -> String {
         self.id()
     }
@@ -42,7 +43,7 @@ pub trait Entity: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// Returns the entity's events that are not saved yet.
     fn pending(&self) -> &PendingEvents<Self>;
 
-    /// Returns the entity's pending events for changes. The unit of work calls this.
+    /// Returns a mutable reference to the entity's pending events. The unit of work calls this.
     fn pending_mut(&mut self) -> &mut PendingEvents<Self>;
 }
 
@@ -162,9 +163,10 @@ impl<T> PendingEvents<T> {
 impl<T: Entity> PendingEvents<T> {
     /// Adds an event under a fresh id (UUIDv7).
     ///
-    /// Does nothing on a new entity. With `#[entity(coalesce)]`, it replaces a pending event of the
-    /// same type and keeps that event's order. The id is new, because a commit whose answer was
-    /// lost may have saved the replaced event.
+    /// Does nothing on a new entity, whose creation event carries its state at commit. With
+    /// `#[entity(coalesce)]`, it replaces a pending event of the same type and keeps that event's
+    /// order. The id is new, because a commit whose answer was lost may have saved the replaced
+    /// event.
     pub fn raise<E: EventOf<T>>(&mut self, event: E) {
         if self.is_new {
             return;

@@ -1,7 +1,7 @@
 //! The document envelope: the JSON that documents and event documents have on a document store.
 //!
-//! Invariant: the members and their order follow the article on the transactional outbox with Azure
-//! Cosmos DB, so that programs written from that article can read our documents.
+//! Invariant: the members and their order follow Microsoft's article "Transactional Outbox pattern
+//! with Azure Cosmos DB", so that programs written from that article can read our documents.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,10 +13,11 @@ use serde_json::value::RawValue;
 
 use crate::entity::RaisedEvent;
 
-/// The document type of an event document.
+/// The document type of an event that is stored as a document, as on Cosmos DB.
 pub const DOMAIN_EVENT: &str = "domainEvent";
 
-/// Members that an event's `data` gains beside its own fields.
+/// The JSON members that the unit of work adds to each event's payload, beside the event's own
+/// fields.
 const ADDED_MEMBERS: [&str; 3] = ["action", "id", "createdAt"];
 
 /// A document as a document store keeps it; serialise it with `serde_json`.
@@ -36,7 +37,8 @@ pub struct Envelope<'a> {
 }
 
 impl<'a> Envelope<'a> {
-    /// Returns a document's envelope. It has no `_etag` and `_ts` if the document was never saved.
+    /// Returns a document in the JSON form that a document store keeps. It has no `_etag` and `_ts`
+    /// if the document was never saved.
     ///
     /// # Errors
     /// [`ErrorKind::Corrupt`](postrider_core::ErrorKind::Corrupt) if its data is not JSON.
@@ -53,8 +55,9 @@ impl<'a> Envelope<'a> {
         })
     }
 
-    /// Returns the envelope of an event document, whose `data` is the event's payload. The document
-    /// expires after `ttl_seconds`, which must be longer than any outage of the relay or the sink.
+    /// Returns the JSON form of an event that is stored as a document. Its `data` is the event's
+    /// payload. The document expires after `ttl_seconds`, which must be longer than any outage of
+    /// the relay or the sink.
     ///
     /// # Errors
     /// [`ErrorKind::Corrupt`](postrider_core::ErrorKind::Corrupt) if its payload is not JSON.

@@ -50,7 +50,7 @@ impl<T: Entity, S: DocumentStore + ?Sized> Repository<T, S> {
         self.read_in(id, id, if_none_match).await
     }
 
-    /// Reads an entity from a logical partition.
+    /// Reads an entity by its partition key and its id.
     ///
     /// # Errors
     /// As [`Repository::read`].

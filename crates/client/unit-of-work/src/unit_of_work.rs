@@ -18,7 +18,8 @@ use crate::domain_event::AnyEvent;
 use crate::{BoxError, Changes, CommitError, DomainEvent, Entity, Removal};
 
 /// The most events whose handlers run in one commit. This ends handlers that keep raising each
-/// other's events. The limit on operations would not, because coalesced events replace each other.
+/// other's events. `MAX_COMMIT_OPERATIONS` would not end such a loop, because the events of an
+/// entity with `coalesce` replace each other.
 pub const MAX_HANDLED_EVENTS: usize = 1_000;
 
 /// What an event handler returns: `Box::pin(async move { … })`.

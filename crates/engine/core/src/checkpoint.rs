@@ -23,7 +23,8 @@ pub struct Tally {
 pub struct Checkpoint {
     /// Every event up to this position is confirmed, filtered or a dead letter.
     pub position: Position,
-    /// The number of events confirmed since the consumer started, including released dead letters.
+    /// The number of events confirmed since the consumer started, including dead letters that were
+    /// sent again and confirmed.
     pub published: u64,
     /// When the checkpoint was written, in the database's time.
     pub updated_at: Timestamp,
@@ -62,11 +63,11 @@ pub trait Checkpoints: Send + Sync {
         partition: &PartitionId,
     ) -> Result<Option<Checkpoint>>;
 
-    /// Moves the checkpoint to `to` and adds the tally, in one fenced write. Creates the checkpoint
-    /// if there is none.
+    /// Moves the checkpoint to `to` and adds the counts of `tally` to the consumer's totals, in one
+    /// fenced write. Creates the checkpoint if there is none.
     ///
-    /// Moving the checkpoint to its current position succeeds and adds no tally, so a write with an
-    /// unknown outcome can be repeated.
+    /// Moving the checkpoint to its current position succeeds and leaves the totals unchanged, so a
+    /// write with an unknown outcome can be repeated.
     ///
     /// # Errors
     /// `Fenced` if another relay has taken over the lease; nothing is written then. `Permanent` if

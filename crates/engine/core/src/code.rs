@@ -6,7 +6,7 @@
 use std::fmt;
 use std::ops::Deref;
 
-/// How serious a finding is.
+/// How serious the cause that a code names is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Level {
     /// Events do not flow, or are being lost.
@@ -34,11 +34,12 @@ impl Level {
 pub enum Step {
     /// Reading the configuration.
     Read,
-    /// Connecting and logging in. For a sink, this is its whole start check.
+    /// Connecting and logging in. For a sink, this step has all checks that a relay makes when it
+    /// starts the sink.
     Connect,
     /// Opening the outbox.
     Open,
-    /// The start checks of a database's write-ahead log.
+    /// The checks that a relay makes before it reads a database's write-ahead log.
     Log,
     /// Collecting the warnings about the configuration, the source or the sink.
     Advice,
@@ -127,7 +128,7 @@ impl fmt::Display for Notice {
     }
 }
 
-/// Declares a constant for each [`Code`], and a list for each group.
+/// Declares a constant for each [`Code`], and a list of the codes in each named block.
 ///
 /// Each code is written as its step, level, constant, id, why it matters, and its remedy. The
 /// remedy follows `=>` or `or`. With `or`, the doctor prefers a remedy that the message itself ends

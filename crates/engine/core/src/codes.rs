@@ -113,7 +113,8 @@ crate::codes! {
             "the relay's user lacks a permission at the broker"
             => "grant the relay's user the required rights; see the sink's guide in docs/sinks";
     }
-    /// The codes of files, certificates and running relays, whatever the kind.
+    /// The codes of files, certificates and running relays, which apply to any kind of source or
+    /// sink.
     ANY {
         Optional Warning CONFIG_SPACES "config.spaces"
             "a space or line end around a secret counts as part of it"

@@ -53,8 +53,8 @@ pub enum Control {
         /// The relay.
         relay: RelayId,
     },
-    /// Each relay of the group reads its configuration again, once for each new
-    /// [`ActiveControl::number`].
+    /// Each relay of the group reads its configuration again, once for each request. A new request
+    /// has a new [`ActiveControl::number`].
     Reload {
         /// The group of relays.
         group: GroupName,

@@ -216,7 +216,8 @@ impl Malformed {
     }
 }
 
-/// Splits a reason of the form `[the.code] text` or `[] text` into its code's id and its text.
+/// Splits a dead letter's reason of the form `[the.code] text` or `[] text` into its code's id and
+/// its text.
 fn split_reason(reason: &str) -> Option<(&str, &str)> {
     let (id, text) = reason.strip_prefix('[')?.split_once("] ")?;
     let is_id = id.starts_with(|c: char| c.is_ascii_lowercase())
@@ -304,9 +305,9 @@ pub trait DeadLetters: Send + Sync {
         self.count_blocking(consumer, partition).await
     }
 
-    /// Returns the released dead letters, which may be sent now, oldest first. For each key, these
-    /// are the dead letters before its first `Parked` dead letter. `Skipped` and malformed dead
-    /// letters are never returned.
+    /// Returns the released dead letters, oldest first. A dead letter is released when a relay may
+    /// send it again. For each key, these are the dead letters before its first `Parked` dead
+    /// letter. `Skipped` and malformed dead letters are never returned.
     ///
     /// A dead letter is released only after the consumer's checkpoint has passed its position.
     /// Before that, a relay could read the event again and would not know that it was sent.
@@ -339,8 +340,8 @@ pub trait DeadLetters: Send + Sync {
         ids: &[DeadLetterId],
     ) -> Result<()>;
 
-    /// Parks or skips a released dead letter that was not delivered, depending on `state`. Replaces
-    /// its reason and adds `attempts` to its count, in one fenced write.
+    /// Parks or skips a dead letter that was due to be sent again but was not delivered, depending
+    /// on `state`. Replaces its reason and adds `attempts` to its count, in one fenced write.
     async fn refuse(
         &self,
         lease: &HeldLease,

@@ -36,8 +36,8 @@ impl std::fmt::Display for ETag {
 pub struct Document {
     /// The document's id, which is unique within its partition key.
     pub id: String,
-    /// The key of the document's logical partition. One commit can change documents of only one
-    /// partition key.
+    /// The key that groups related documents, such as a customer's id. One commit can change
+    /// documents of only one partition key.
     pub partition_key: String,
     /// The kind of document, for example `contact`.
     pub document_type: String,
@@ -45,8 +45,8 @@ pub struct Document {
     pub data: Bytes,
     /// The document's time to live in seconds; -1 means that it never expires.
     pub ttl_seconds: i64,
-    /// Whether the document is soft-deleted. Pages leave such a document out, but it can still be
-    /// read by id.
+    /// Whether the document is soft-deleted. `read_page` leaves such a document out, but it can
+    /// still be read by id.
     pub deleted: bool,
     /// The version that was read; ignored when writing.
     pub etag: ETag,
@@ -136,7 +136,7 @@ impl DocumentOperation {
     }
 }
 
-/// Writes and events that are saved together, all in one logical partition.
+/// Writes and events that are saved together, all under one partition key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DocumentBatch {
     /// The partition key of every document in the batch.

@@ -159,7 +159,8 @@ impl Error {
         self
     }
 
-    /// Returns the evidence of this error, or else of the nearest cause that has evidence.
+    /// Returns the receiver's answer that is attached to this error, or else to the nearest cause
+    /// that has such an answer.
     pub fn evidence(&self) -> Option<&Evidence> {
         self.layers().find_map(|layer| layer.evidence.as_deref())
     }
@@ -180,7 +181,8 @@ impl Error {
         self.is_over_quota
     }
 
-    /// Returns the error's code and evidence as an attempt that failed at the time `at`.
+    /// Describes an attempt that failed with this error at the time `at`: the error's code and the
+    /// receiver's answer.
     pub fn to_attempt(&self, at: Timestamp) -> FailedAttempt {
         let code = self.code_id().map(str::to_owned);
         FailedAttempt { at, code, evidence: self.evidence().cloned() }

@@ -379,8 +379,8 @@ impl Event {
         Self(Arc::new(Fields { id, new: NewEvent { id: Some(id), ..self.0.new.clone() } }))
     }
 
-    /// Returns how much of a byte budget the event uses: its texts, headers and payload, plus
-    /// [`Event::OVERHEAD_BYTES`].
+    /// Returns how many bytes the event counts for in limits on memory and batch size: its texts,
+    /// headers and payload, plus [`Event::OVERHEAD_BYTES`].
     pub fn cost_bytes(&self) -> usize {
         Self::OVERHEAD_BYTES + self.0.new.content_bytes()
     }

@@ -25,7 +25,7 @@ pub struct FeedPage {
     pub ended: Option<Vec<Successor>>,
 }
 
-/// A race-safe, ordered, partitioned view of committed events.
+/// An ordered, partitioned view of committed events, which is safe to read while writers commit.
 ///
 /// 1. No committed event is ever skipped, whatever the order of commits. A reader never waits for
 ///    an open transaction and never blocks a writer.
@@ -86,7 +86,8 @@ pub trait Feed: Send + Sync {
     ) -> Result<FeedPage>;
 
     /// Returns whether `page`, read after `after`, shows that nothing more follows for now. A feed
-    /// that skips other data may return an empty page before it reaches the head.
+    /// that skips data other than events, such as documents, may return an empty page before it
+    /// reaches the head.
     fn is_head(&self, page: &FeedPage, after: &Position) -> bool {
         let _ = after;
         page.entries.is_empty()
@@ -102,7 +103,8 @@ pub trait Feed: Send + Sync {
         self.head(partition).await
     }
 
-    /// Returns whether the record at `position` came after [`mark`](Self::mark) was called.
+    /// Returns whether the record at `position` comes after `mark`, a position that
+    /// [`mark`](Self::mark) has returned.
     fn is_after_mark(&self, position: &Position, mark: &Position) -> bool {
         position.as_bytes() > mark.as_bytes()
     }

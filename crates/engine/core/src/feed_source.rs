@@ -96,8 +96,8 @@ impl<F: Feed + ?Sized + 'static> Source for FeedSource<F> {
             StartFrom::Oldest | StartFrom::After(_) => Vec::new(),
         };
         // A reader that starts after the partition's end returns only the successors, not its start
-        // position. A checkpoint at that position would lose the start positions that were found in
-        // the successors.
+        // position. A consumer that restarted from a checkpoint at that position would read the
+        // successors from their beginning, not from `from`.
         let is_start_pending = successors.is_empty() && !matches!(from, StartFrom::After(_));
         Ok(Box::new(FeedReader {
             feed: Arc::clone(&self.feed),
@@ -122,8 +122,9 @@ impl<F: Feed + ?Sized + 'static> Source for FeedSource<F> {
         self.feed.mark(partition).await
     }
 
-    /// Reads the record after the checkpoint to decide, because an idle consumer's checkpoint need
-    /// not reach the head.
+    /// Reads the record after the checkpoint, and compares that record with `mark`. Comparing the
+    /// checkpoint itself is not enough, because an idle consumer's checkpoint need not reach the
+    /// head.
     async fn has_passed(
         &self,
         _: &ConsumerName,
@@ -180,9 +181,9 @@ async fn skip_ended_partitions<F: Feed + ?Sized>(
     Ok(found)
 }
 
-/// Returns whether the reader's `start` in a successor is after the `end` of the predecessor. If
-/// positions are not ULIDs, the end is also a position in the successor, and the start cannot be
-/// later.
+/// Returns whether the reader's `start` in a successor is after `end`, where the successor's
+/// predecessor ended. Returns false for positions that are not ULIDs: the reader then starts at
+/// `end`, which is valid in the successor too.
 fn is_later(start: &Position, end: &Position) -> bool {
     matches!((start.to_ulid(), end.to_ulid()), (Ok(start), Ok(end)) if start > end)
 }

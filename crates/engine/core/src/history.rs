@@ -1,8 +1,8 @@
-//! The history: who did what and when, and the controls in force after each entry.
+//! The history: who did what and when, and the controls in force after each action.
 //!
-//! Invariant: entries have consecutive numbers, and the newest entry lists every control in force.
-//! So one insert both changes the controls and records the change, and no concurrent change is
-//! lost.
+//! Invariant: history entries have consecutive numbers, and the newest entry lists every control in
+//! force. So one insert both changes the controls and records the change, and no concurrent change
+//! is lost.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{MAX_HISTORY_ENTRY_BYTES, MAX_HISTORY_TEXT_BYTES};
 use crate::{ActiveControl, Control, Error, Result, Timestamp, codes};
 
-/// How often `record` tries to insert its entry. Each failed attempt means that another writer
-/// succeeded, so this many writers may write at once.
+/// How often `record` tries to insert its history entry. Each failed attempt means that another
+/// writer succeeded, so this many writers may write at once.
 const MAX_ATTEMPTS: usize = 100;
 /// How many bytes of its actor and of its reason a control keeps. The limit is low, because every
-/// later entry repeats the control.
+/// later history entry repeats the control.
 const ORIGIN_BYTES: usize = 200;
 
 /// A history entry as a store keeps it.
@@ -35,8 +35,9 @@ pub struct HistoryRow {
 /// Stores implement the methods below. Callers use `record`, `list` and `latest`.
 #[async_trait]
 pub trait History: Send + Sync {
-    /// Writes an entry unless its number is taken, and returns whether the entry was written. It
-    /// also deletes all but the newest [`HISTORY_ENTRIES`](crate::limits::HISTORY_ENTRIES) entries.
+    /// Writes a history entry unless its number is taken, and returns whether the entry was
+    /// written. It also deletes all but the newest
+    /// [`HISTORY_ENTRIES`](crate::limits::HISTORY_ENTRIES) entries.
     ///
     /// # Errors
     /// `Unsupported` if the store keeps no history.
@@ -49,7 +50,8 @@ pub trait History: Send + Sync {
         Ok(Vec::new())
     }
 
-    /// Returns how often a relay reads the newest entry when no heartbeat reports its number.
+    /// Returns how often a relay polls the history for changed controls, if the store does not
+    /// report the newest history entry's number with each lease renewal.
     fn history_poll_interval(&self) -> Duration {
         Duration::from_secs(1)
     }
@@ -58,7 +60,8 @@ pub trait History: Send + Sync {
 /// Something that a person or a relay did.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Action {
-    /// Who performed the action, as stated by the writer of the entry. Nothing verifies the name.
+    /// Who performed the action, as stated by the writer of the history entry. Nothing verifies the
+    /// name.
     pub actor: String,
     /// What was done, such as `pause`.
     pub verb: String,
@@ -90,7 +93,7 @@ struct EntryBody {
 }
 
 impl dyn History {
-    /// Returns at most `limit` entries with numbers below `before`, newest first.
+    /// Returns at most `limit` history entries with numbers below `before`, newest first.
     ///
     /// # Errors
     /// Returns the store's error, or `Corrupt` for an entry that can't be read.
@@ -98,7 +101,8 @@ impl dyn History {
         self.read_rows(before, limit).await?.into_iter().map(parse_row).collect()
     }
 
-    /// Returns the number of the newest entry, or 0 if there is none, and the controls in force.
+    /// Returns the number of the newest history entry, or 0 if there is none, and the controls in
+    /// force.
     ///
     /// # Errors
     /// Fails like `list`.
@@ -108,8 +112,8 @@ impl dyn History {
     }
 
     /// Records `action`, removes the controls that `remove` selects, and then sets each control of
-    /// `add` that is not in force. Returns the new entry's number. Each text of `action` is cut to
-    /// [`MAX_HISTORY_TEXT_BYTES`].
+    /// `add` that is not in force. Returns the new history entry's number. Each text of `action` is
+    /// cut to [`MAX_HISTORY_TEXT_BYTES`].
     ///
     /// # Errors
     /// Fails like `list`, and with `Permanent` if the controls would exceed
@@ -154,8 +158,8 @@ impl dyn History {
     }
 }
 
-/// Formats an entry as JSON. An entry that adds controls may take only half of the size limit, so
-/// that a later action, such as a resume, always has room.
+/// Formats a history entry as JSON. An entry that adds controls may take only half of the size
+/// limit, so that a later action, such as a resume, always has room.
 fn format_body(action: Action, controls: Vec<ActiveControl>, is_growing: bool) -> Result<String> {
     let count = controls.len();
     let text = serde_json::to_string(&EntryBody { action, controls }).expect("texts serialise");

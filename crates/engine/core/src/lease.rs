@@ -129,14 +129,14 @@ pub struct LeaseInfo {
     pub remaining: Duration,
 }
 
-/// Stores the leases and members of groups of relays. All times use the database's clock.
+/// Stores each group's leases and its list of live relays. All times use the database's clock.
 #[async_trait]
 pub trait Leases: Send + Sync {
     /// Marks `relay` as alive for another `ttl`. Returns all live relays of the group, including
     /// `relay`, in a stable order. Relays use this list to share partitions evenly.
     ///
-    /// If the database's clock was set back, leases and memberships would last too long. A store
-    /// shortens them in this call.
+    /// If the database's clock was set back, leases and the relays' `ttl` would end too late. A
+    /// store shortens both in this call.
     async fn join(&self, group: &GroupName, relay: &RelayId, ttl: Duration)
     -> Result<Vec<RelayId>>;
 
@@ -166,8 +166,8 @@ pub trait Leases: Send + Sync {
     /// highest.
     async fn renew(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>>;
 
-    /// Renews leases like [`renew`](Self::renew), and may return [`News`] in the same round trip.
-    /// An idle relay then needs only one statement for each renewal.
+    /// Renews leases like [`renew`](Self::renew), and may return [`News`], such as the live relays,
+    /// in the same round trip. An idle relay then needs only one statement for each renewal.
     ///
     /// A store that returns [`News`] also keeps the holders among the live relays for another
     /// `ttl`. A relay that has left the group is not added again.

@@ -1,4 +1,5 @@
-//! The task that moves due events into the outbox, in every relay and feed server.
+//! The task that moves delayed events into the outbox when they are due. It runs in every relay and
+//! feed server.
 //!
 //! Invariant: the store alone decides which events are due. This task's waits can make an event
 //! late, but never early.

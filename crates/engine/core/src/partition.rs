@@ -65,14 +65,15 @@ impl fmt::Debug for PartitionId {
 pub enum PartitionState {
     /// New events are appended to the partition.
     Open,
-    /// The partition keeps the events that it has, and later events go to its children.
+    /// The partition keeps the events that it has, and later events go to its successors.
     Closed,
-    /// The partition's children contain all its events, and its positions are valid in the
-    /// children.
+    /// The partition's successors contain all its events, and its positions are valid in the
+    /// successors.
     Split,
 }
 
-/// A partition that a feed has or once had, with its parent and its state.
+/// A partition that a feed has or once had, with its state and its parent, which is the partition
+/// that it succeeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedPartition {
     /// The store's name for the partition.
@@ -88,8 +89,9 @@ pub struct ListedPartition {
 }
 
 impl ListedPartition {
-    /// Lists all partitions of an outbox whose number of partitions has had the values in `counts`,
-    /// oldest first. Each count must be a larger multiple of the previous count.
+    /// Lists all partitions that an outbox has or had. `counts` holds the number of partitions in
+    /// each generation, oldest first, such as 2, 4 and 12. Each count must be a larger multiple of
+    /// the previous count.
     pub fn list_generations(counts: &[u32]) -> Vec<Self> {
         // Each count is at least twice the previous count, so the numbers of two generations never
         // overlap.

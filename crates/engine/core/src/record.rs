@@ -98,7 +98,7 @@ impl Entry {
         }
     }
 
-    /// Returns how much of a byte budget the entry uses.
+    /// Returns how many bytes the entry counts for in limits on memory and batch size.
     pub fn cost_bytes(&self) -> usize {
         match self {
             Self::Record(record) => record.event.cost_bytes(),

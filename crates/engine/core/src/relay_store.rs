@@ -1,4 +1,5 @@
-//! Everything that a relay keeps beside the events, as five parts.
+//! Everything that a relay keeps beside the events: leases, checkpoints, dead letters, retention
+//! and the history.
 //!
 //! Invariant: all parts use one database, because a lease fences the writes of checkpoints, dead
 //! letters and retention.

@@ -19,7 +19,8 @@ pub enum OnFailure {
     Halt,
 }
 
-/// Counts an event's own failed attempts, from 1; an outage of the sink does not count.
+/// The number of an event's failed attempt, from 1. Failures during an outage of the sink do not
+/// count towards `max_attempts`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Attempt(pub u32);
 

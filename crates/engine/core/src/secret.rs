@@ -41,8 +41,9 @@ impl Secret {
         Self { verbatim: (text != self.text).then(|| text.into()), ..self }
     }
 
-    /// Returns the verbatim text, if it differs from the secret. Release 1516d68 used the verbatim
-    /// text as the secret. This is not public API.
+    /// Returns the text as it stood in the settings or in its file, if that differs from the
+    /// secret. Postrider's release 1516d68 used that text as the key for hashed columns, so a
+    /// source that it started still needs the text. This is not public API.
     #[doc(hidden)]
     pub fn expose_verbatim(&self) -> Option<&str> {
         self.verbatim.as_deref()

@@ -63,8 +63,8 @@ const SENDING_TIME: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub struct CallState(OnceLock<Box<dyn Any + Send + Sync>>);
 
-// `Publish` refers to this type, and must stay unwind safe because a release promised that. The
-// implementation is sound, because the value is set only once.
+// `Publish` refers to this type, and must stay unwind safe because that is part of its published
+// API. The implementation is sound, because the value is set only once.
 impl RefUnwindSafe for CallState {}
 
 /// The events of one call to [`Sink::publish`]. Events of one key are in feed order; different keys
@@ -91,8 +91,8 @@ impl<'a> Publish<'a> {
         self
     }
 
-    /// Returns the state that the sink keeps for this partition, or `None` if the caller has
-    /// attached no state.
+    /// Returns the state that the sink keeps between its calls for this partition, or `None` if the
+    /// caller has attached no state.
     #[doc(hidden)]
     pub fn state<T: Any + Default + Send + Sync>(&self) -> Option<&'a T> {
         self.state?.0.get_or_init(|| Box::<T>::default()).downcast_ref()

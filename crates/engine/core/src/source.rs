@@ -105,7 +105,8 @@ pub trait Source: Send + Sync {
     }
 }
 
-/// A future that ends when a reader's records may no longer be sent; see [`Reader::watch_recall`].
+/// A future that ends when the source's settings have changed, so that the records which a reader
+/// has returned must not be sent; see [`Reader::watch_recall`].
 pub type Recall = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// One reader of one partition, in feed order.
@@ -133,7 +134,8 @@ pub trait Reader: Send {
     }
 
     /// Returns a future that ends when the source takes back this reader's records, because they
-    /// were made under settings that have changed. By default the future never ends.
+    /// were made under settings that have changed, such as a table's protected columns. By default
+    /// the future never ends.
     ///
     /// When the future ends, the consumer sends no more of these records, drops the reader, and
     /// opens a new reader at its checkpoint. The source may wait until the old reader is dropped.

@@ -88,8 +88,8 @@ pub(crate) fn export(labels: &Labels, snapshot: &Snapshot) {
     gauge!("postrider_ready", labels.0.iter()).set(if snapshot.ready { 1.0 } else { 0.0 });
 }
 
-/// Sets a sink's gauges to zero if the sink is in `before` but not in `now`. A recorder cannot
-/// forget a gauge, so the last state of a removed sink would raise an alert for ever.
+/// Sets a sink's gauges to zero if the sink is in `before` but not in `now`. The metrics recorder
+/// cannot forget a gauge, so the last state of a removed sink would raise an alert for ever.
 pub(crate) fn clear_removed_sinks(labels: &Labels, before: &Snapshot, now: &Snapshot) {
     let is_removed = |name: &ConsumerName| now.sinks.iter().all(|sink| sink.name != *name);
     for sink in before.sinks.iter().filter(|sink| is_removed(&sink.name)) {
@@ -123,8 +123,8 @@ pub(crate) fn export_group(
 
 /// The histograms of one sink's calls.
 ///
-/// Each call adds one value to each histogram. A recorder keeps every value until it is read, so a
-/// value for each event would cost memory and time in proportion to the rate.
+/// Each call adds one value to each histogram. The metrics recorder keeps every value until it is
+/// read, so a value for each event would cost memory and time in proportion to the rate.
 #[derive(Clone)]
 pub(crate) struct CallHistograms {
     publish_seconds: Histogram,

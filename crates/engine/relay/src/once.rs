@@ -21,14 +21,15 @@ use tokio_util::sync::CancellationToken;
 use crate::relay::Relay;
 use crate::status::STALL_AFTER;
 
-/// The shortest wait between two polls. The wait is a tenth of the time since the run began.
+/// The shortest wait between two checks of what is left to deliver. The wait is a tenth of the time
+/// since the run began.
 const MIN_POLL: Duration = Duration::from_millis(20);
-/// The longest wait between two polls.
+/// The longest wait between two checks of what is left to deliver.
 const MAX_POLL: Duration = Duration::from_secs(1);
-/// How long the last poll, which follows the drain, may take.
+/// How long the last check of what is left to deliver may take. That check follows the drain.
 const LAST_POLL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The most due events that one transaction moves into the outbox. Writers of the same keys wait
-/// for that transaction, so the number is small.
+/// The most delayed events that one transaction moves into the outbox. Writers of the same keys
+/// wait for that transaction, so the number is small.
 const DUE_BATCH: u32 = 200;
 
 /// What is left after [`Relay::run_once`].
@@ -56,7 +57,7 @@ pub struct OnceReport {
 
 impl Relay {
     /// Delivers the events that are committed or due now, releases its leases, and prunes. It ends
-    /// early at `stop`, or when nothing has moved for `lease_ttl` and 20 more seconds.
+    /// early at `stop`, or when delivery has made no progress for `lease_ttl` and 20 more seconds.
     ///
     /// A run may overlap with other runs, and with a relay that runs continuously.
     ///
@@ -70,8 +71,9 @@ impl Relay {
         let status = self.status();
         let sinks = status.snapshot().sinks.into_iter().map(|sink| sink.name).collect();
         let mut watcher = Watcher::new(&self, sinks);
-        // The marks are taken before the relay starts. The relay's own first commits then move a
-        // write-ahead log past its mark, even if nobody else writes.
+        // The marks, the positions that this run must reach, are taken before the relay starts. The
+        // relay's own first commits then move a write-ahead log past its mark, even if nobody else
+        // writes.
         if let Some(Err(error)) = watcher.run_step(&stop, Watcher::take_marks).await
             && !error.is_retryable()
         {
@@ -204,8 +206,9 @@ impl Watcher {
         }
     }
 
-    /// Moves the due events into the outbox, and then takes a mark for each partition that has
-    /// none. Returns the sinks' partitions, or `None` while due events are left to move.
+    /// Moves the delayed events that are due into the outbox. Then it takes a mark, the end of the
+    /// committed events, for each partition that has none. Returns the sinks' partitions, or `None`
+    /// while due events are left to move.
     async fn take_marks(&mut self) -> Result<Option<Vec<SinkPartition>>> {
         if let Some(later) = self.source.later_events()
             && !self.has_moved_due
@@ -267,8 +270,8 @@ impl Watcher {
         if !self.source.has_passed(sink, partition, &checkpoint.position, mark).await? {
             return Ok(Some(Next::After(Some(checkpoint.position))));
         }
-        // A dead letter is written before the checkpoint passes its event. So reading the dead
-        // letters after the checkpoint misses none.
+        // A dead letter is written before the checkpoint passes its event. The checkpoint was read
+        // first, so this read misses no dead letter that the checkpoint covers.
         let letters = &self.store.dead_letters;
         let released = letters.released(sink, partition, BatchLimit { records: 1, bytes: 1 });
         if let Some(first) = released.await?.first() {

@@ -51,7 +51,7 @@ pub struct RelayOptions {
     /// How long a stopping relay waits for outstanding confirmations (default 10 s).
     pub drain_timeout: Duration,
     /// The shortest time between two checkpoints of one sink in one partition (default 100 ms). If
-    /// checkpoint writes slow down, it grows up to tenfold, but not above one second.
+    /// checkpoint writes slow down, this time grows up to tenfold, but not above one second.
     pub checkpoint_every: Duration,
     /// Whether and how the group prunes old events (default: it does not).
     pub retention: Option<Retain>,

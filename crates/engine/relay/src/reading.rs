@@ -1,8 +1,8 @@
 //! Reads the source ahead of a pipeline, in a task of its own.
 //!
 //! Invariant: the task reads at most two pages ahead: one waits in the channel, and the task holds
-//! the other. An event larger than a page needs a loan from the memory reserve, and no later event
-//! is read until that loan is repaid.
+//! the other. An event larger than a page must borrow its memory from the sink's `MemoryReserve`,
+//! and no later event is read until that loan is repaid.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,20 +25,22 @@ use crate::status::PipelineStatus;
 pub(crate) const PAGE: BatchLimit = BatchLimit { records: 1_024, bytes: 1024 * 1024 };
 /// The waits after failed reads.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
-/// How long a loan is kept for a large event that is being read a second time. The event may never
-/// arrive, because its row may have been deleted.
+/// How long a reader keeps borrowed memory for a large event that it dropped for lack of memory and
+/// is reading again. The event may never arrive, because its row may have been deleted.
 const RESERVE_FOR: Duration = Duration::from_secs(10);
 
 /// What one read returned.
 pub(crate) struct Page {
     pub(crate) outcome: ReadOutcome,
-    /// The guard for the batch's only event, if that event is larger than a page.
+    /// Holds the borrowed memory and pauses the reader, if the batch's only event is larger than
+    /// `PAGE`.
     pub(crate) large: Option<LargeEventGuard>,
     /// See [`Reader::is_at_barrier`].
     pub(crate) is_at_barrier: bool,
 }
 
-/// Holds a large event's memory loan and pauses the event's reader, until the guard is dropped.
+/// Holds the memory that a large event has borrowed from the sink's reserve, and pauses the event's
+/// reader, until the guard is dropped.
 pub(crate) struct LargeEventGuard {
     // The loan is dropped before the lock, so that its memory is free when the reader resumes.
     pub(crate) loan: Option<Loan>,
@@ -62,7 +64,8 @@ pub(crate) struct ReaderHandle {
 }
 
 impl ReaderHandle {
-    /// Returns whether a [`LargeEventGuard`] of this reader exists.
+    /// Returns whether this reader is paused for a large event, whose [`LargeEventGuard`] has not
+    /// been dropped yet.
     pub(crate) fn has_loan(&self) -> bool {
         // The handle and the task have one reference each, so a third belongs to a guard.
         Arc::strong_count(&self.large_slot) > 2
@@ -83,11 +86,13 @@ pub(crate) struct ReaderTask {
     pub(crate) from: StartFrom,
     pub(crate) status: Arc<PipelineStatus>,
     pub(crate) reserve: MemoryReserve,
-    /// Cancelled when the source takes its records back; see [`Reader::watch_recall`].
+    /// Cancelled when the records read so far must not be sent, because the source's settings have
+    /// changed; see [`Reader::watch_recall`].
     pub(crate) recalled: CancellationToken,
 }
 
-/// An open reader, and the future that ends when the source takes its records back.
+/// An open reader, and the future that ends when a change of the source's settings makes the
+/// reader's records outdated.
 struct OpenReader {
     reader: Box<dyn Reader>,
     recall: Recall,
@@ -140,7 +145,7 @@ impl ReaderTask {
     }
 
     /// Reads one page, and reports new checkpoints to the reader while it waits. Returns `None` if
-    /// the source has taken its records back.
+    /// a change of the source's settings has made the reader's records outdated.
     async fn read_next(
         &self,
         open: &mut OpenReader,
@@ -159,7 +164,8 @@ impl ReaderTask {
                 Ok(()) = confirmed.changed() => {
                     open.reader.confirmed(&confirmed.borrow_and_update());
                 }
-                // The read itself may have made the source take its records back, so check again.
+                // The read itself may have shown the source that its records are outdated, so check
+                // `recall` again.
                 outcome = next => {
                     return (&mut open.recall).now_or_never().is_none().then_some(outcome);
                 }
@@ -192,7 +198,7 @@ async fn read(
         Retry::new("reading the source", BACKOFF).for_sink(&what.partition, &what.consumer);
     let mut open = what.open(&mut retry).await?;
     what.status.clear_failed_reads();
-    // The memory loan for a large event that was dropped and is being read again.
+    // The memory that is borrowed for a large event that was dropped and is being read again.
     let mut reserved: Option<Loan> = None;
     let mut is_second_read = false;
     loop {
@@ -244,7 +250,7 @@ async fn read(
         }
     }
     // Keep the reader until the pipeline closes the channel. Dropping the reader tells the source
-    // that the pipeline has stopped sending the recalled records.
+    // that the pipeline has stopped sending the outdated records.
     what.recalled.cancel();
     batches.closed().await;
     Ok(())

@@ -143,8 +143,9 @@ impl Relay {
     }
 }
 
-/// Runs `work` together with the group's other relays, renews leases, prunes and moves due events.
-/// The future is boxed, so that the engine is compiled here and not in every crate that runs it.
+/// Runs `work` together with the group's other relays, renews leases, prunes, and moves delayed
+/// events into the outbox. The future is boxed, so that the engine is compiled here and not in
+/// every crate that runs it.
 #[inline(never)]
 pub(crate) fn run_group(
     store: RelayStore,

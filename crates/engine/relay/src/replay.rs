@@ -220,8 +220,8 @@ impl Replay {
         let mut details = ReplayDetails::default();
         let begun = self.feed.partitions(consumer).await?;
         let mut partitions: Vec<_> = begun.into_iter().map(|begun| (begun, None)).collect();
-        // A key stays blocked even if its dead letters are released during the replay. Otherwise
-        // its later events would be sent without the earlier events that were left out.
+        // A key stays blocked even if its dead letters are delivered or skipped during the replay.
+        // Otherwise its later events would be sent without the earlier events that were left out.
         let mut blocked = HashSet::new();
         let mut at = 0;
         while let Some((partition, from)) = partitions.get(at).cloned() {

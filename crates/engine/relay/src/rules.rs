@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use postrider_core::{Error, EventFilter, Result};
 
-/// The highest rate and the largest burst. Stores measure sending time in whole microseconds, so
-/// they cannot limit a higher rate.
+/// The highest rate and the largest burst. Stores count the time between two events in whole
+/// microseconds, so they cannot limit a higher rate.
 const MAX_EVENTS: u32 = 1_000_000;
 
 /// A sink's filter and rate limit. By default it gets all events, as fast as it takes them.

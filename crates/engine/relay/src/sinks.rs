@@ -1,6 +1,6 @@
 //! The sinks of a relay, which can be replaced while it runs.
 //!
-//! Invariant: a replaced sink is drained and closed before its successor gets a call, because both
+//! Invariant: a replaced sink is drained and closed before the new sink gets a call, because both
 //! may claim the same file or producer name.
 
 use std::sync::Arc;
@@ -18,8 +18,8 @@ use crate::options::SinkOptions;
 use crate::rules::{RateLimit, SinkRules};
 use crate::status::RelayStatus;
 
-/// How long closing a replaced sink may take. The sink has nothing left to send by then, and its
-/// successor must start even if the close hangs.
+/// How long closing a replaced sink may take. The sink has nothing left to send by then, and the
+/// new sink must start even if the close hangs.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) type NewSink = (SinkOptions, SinkRules, Arc<dyn Sink>);
@@ -68,7 +68,8 @@ pub(crate) struct SinkList {
 }
 
 impl SinkList {
-    /// Returns whether pipelines may use `entry`.
+    /// Returns whether pipelines may use this sink: it is in the list, and does not wait for a
+    /// removed sink to close.
     pub(crate) fn is_usable(&self, entry: &Arc<SinkEntry>) -> bool {
         contains(&self.entries, entry) && !contains(&self.waiting, entry)
     }
@@ -82,7 +83,8 @@ fn contains(entries: &[Arc<SinkEntry>], entry: &Arc<SinkEntry>) -> bool {
 #[derive(Clone)]
 pub struct RelaySinks {
     list: watch::Sender<SinkList>,
-    /// The removed sinks that are not closed yet. A replacement holds this lock until it ends.
+    /// The removed sinks that are not closed yet. A call that replaces sinks holds this lock until
+    /// it returns.
     closing: Arc<Mutex<Vec<Arc<SinkEntry>>>>,
     status: RelayStatus,
     clock: Arc<dyn Clock>,
@@ -173,7 +175,8 @@ impl RelaySinks {
             self.status.clear_states(&entry.options.name);
             closing.pop();
         }
-        // A recorder never forgets a gauge, so a removed sink must end with harmless values.
+        // The metrics recorder never forgets a gauge, so a removed sink must end with harmless
+        // values.
         crate::metrics::export(&self.labels, &self.status.snapshot());
         self.status.set_sinks(names);
         self.list.send_modify(|list| list.waiting.clear());

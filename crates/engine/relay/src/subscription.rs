@@ -173,8 +173,8 @@ impl Work for SubscriptionWork {
         let status = self.status.pipeline(&self.options.name, &partition);
         status.set_running(true);
         let ended = loop {
-            // If the source takes its records back, the reader cancels `round`. The next round then
-            // starts at the checkpoint.
+            // If a change of the source's settings makes its records outdated, the reader cancels
+            // `round`. The next round then starts at the checkpoint.
             let round = stop.child_token();
             let ended = self.follow(&held, &status, &round).await;
             if stop.is_cancelled() || !round.is_cancelled() {
@@ -235,8 +235,8 @@ impl SubscriptionWork {
             partition: partition.clone(),
             from: resume.unwrap_or_else(|| self.options.from.clone()),
             status: Arc::clone(status),
-            // Each partition has its own reserve, so that a failing handler cannot stop other
-            // partitions by keeping a loan.
+            // Each partition has its own memory reserve for large events, so that a failing handler
+            // cannot stop other partitions by keeping that memory.
             reserve: MemoryReserve::new(0),
             recalled: stop.clone(),
         });

@@ -32,9 +32,10 @@ struct Slot {
 #[derive(Debug, Default)]
 pub(crate) struct Window {
     slots: VecDeque<Slot>,
-    /// The sequence number of the first slot.
+    /// The sequence number of the first item of `slots`.
     front_seq: Seq,
-    /// The end of the finished prefix, if it has moved since the last `take_prefix`.
+    /// The position up to which all records are confirmed, filtered or stored as dead letters, if
+    /// it has moved since the last `take_prefix`.
     prefix: Option<Position>,
     tally: Tally,
     filtered: u64,
@@ -64,8 +65,8 @@ impl Window {
         self.advance();
     }
 
-    /// Adds a record that the filter has left out. A run of such records takes one slot, so that
-    /// they do not fill the window.
+    /// Adds a record that the filter has left out. A run of such records takes one item of `slots`,
+    /// so that they do not fill the window.
     pub(crate) fn push_filtered(&mut self, position: Position) {
         if let Some(last) = self.slots.back_mut()
             && let RecordState::Filtered(count) = last.state
@@ -78,7 +79,8 @@ impl Window {
         self.advance();
     }
 
-    /// Sets the final state of a record, and extends the finished prefix if possible.
+    /// Sets the final state of a record, and moves the position of the next checkpoint forward if
+    /// all earlier records are finished.
     pub(crate) fn finish(&mut self, seq: Seq, state: RecordState) {
         assert!(state != RecordState::Open, "a finished record has a fate");
         let index = usize::try_from(seq - self.front_seq).expect("the window fits memory");
@@ -116,14 +118,14 @@ impl Window {
         }
     }
 
-    /// Takes the end of the finished prefix and its tally, if the prefix has grown since the last
-    /// call.
+    /// Takes the position to which the checkpoint may move, and the counts of the records that the
+    /// move covers. Returns `None` if that position has not moved since the last call.
     pub(crate) fn take_prefix(&mut self) -> Option<(Position, Tally)> {
         let position = self.prefix.take()?;
         Some((position, std::mem::take(&mut self.tally)))
     }
 
-    /// Takes the number of filtered records in the prefix.
+    /// Takes the number of filtered records that the next checkpoint covers.
     pub(crate) fn take_filtered(&mut self) -> u64 {
         std::mem::take(&mut self.filtered)
     }
@@ -132,12 +134,13 @@ impl Window {
         self.prefix.is_some()
     }
 
-    /// Counts the slots from the oldest unfinished record on.
+    /// Counts the records and positions from the oldest unfinished record on. A run of filtered
+    /// records counts as one.
     pub(crate) fn len(&self) -> usize {
         self.slots.len()
     }
 
-    /// Counts the finished records in the prefix that was not taken yet.
+    /// Counts the confirmed and parked records that the next `take_prefix` will cover.
     pub(crate) fn finished(&self) -> usize {
         usize::try_from(count_records(&self.tally)).unwrap_or(usize::MAX)
     }
@@ -158,7 +161,7 @@ impl Window {
     }
 
     /// Returns a sequence number above all `Published` and `Parked` records. `Waiting` and
-    /// `Filtered` records do not count, because nothing is sent if they are read again.
+    /// `Filtered` records do not raise the number, because nothing is sent if they are read again.
     pub(crate) fn high(&self) -> Seq {
         self.high
     }

@@ -32,8 +32,8 @@ use crate::store::ops::StoreWriter;
 
 /// A partition's share of a sink's budget is never below this.
 const MIN_SHARE_BYTES: usize = 1024 * 1024;
-/// How often a worker checks whether a lagging sink has reached its partition. Each check is one
-/// small query.
+/// How often a worker checks whether a sink that still reads the partition's predecessor has
+/// finished it. Each check is one small query.
 const ABSENT_SINK_POLL: Duration = Duration::from_secs(1);
 
 pub(crate) struct RelayWork {
@@ -61,9 +61,9 @@ impl RelayWork {
         entry: &SinkEntry,
     ) -> PipelineContext {
         let options = &entry.options;
-        // With only one partition, the pipeline gets its own memory reserve. It then never waits
-        // for a loan, so its reader is never reopened. That matters for a write-ahead log, which
-        // can only be opened at its checkpoint.
+        // With only one partition, the pipeline gets its own memory reserve for large events. It
+        // then never waits for that memory, so its reader is never reopened. That matters for a
+        // write-ahead log, which can only be opened at its checkpoint.
         let reserve = if partitions > 1 {
             entry.reserve.clone()
         } else {
@@ -154,8 +154,8 @@ impl Work for RelayWork {
     }
 }
 
-/// The state of a sink in a worker's partition. A sink has no slot until it has reached the
-/// partition.
+/// The state of a sink in a worker's partition. A sink has no such state while it still reads the
+/// partition's predecessor.
 enum SinkSlot {
     Running(Arc<SinkEntry>, CancellationToken),
     /// The sink is paused, or waits until the sink that it replaces is closed.
@@ -238,7 +238,8 @@ impl Worker<'_> {
         };
     }
 
-    /// Drains the pipelines that may no longer run, and frees the slots that may start again.
+    /// Drains the pipelines that may no longer run, and forgets the state of each paused or halted
+    /// sink that may start again.
     fn free_slots(&mut self) {
         let sinks = self.work.list_sinks();
         let mut slots = std::mem::take(&mut self.slots);

@@ -8,6 +8,6 @@ use crate::Notice;
 pub struct Advice {
     /// The problems that need an operator's attention now.
     pub attention: Vec<Notice>,
-    /// The weaknesses in the database's setup.
+    /// The weaknesses in the database's setup, which are reported as warnings.
     pub weaker: Vec<Notice>,
 }

@@ -1,6 +1,7 @@
 //! Versions and pages of documents in a SQL table.
 //!
-//! Invariant: a continuation is valid only for the store and the document type that it came from.
+//! Invariant: a page's continuation token is valid only for the store and the document type that it
+//! came from.
 
 use sha2::{Digest, Sha256};
 

@@ -1,7 +1,8 @@
 //! Reads events and dead letters from the rows of a SQL store.
 //!
 //! Invariant: an invalid event becomes `Malformed` with its bytes unchanged; it never stops a feed.
-//! A row over the limit becomes `Malformed` with its first bytes, so no sink gets it truncated.
+//! A row over the size limit becomes `Malformed` with its first bytes, so no sink gets it
+//! truncated.
 
 use std::str::FromStr;
 
@@ -62,7 +63,8 @@ impl<'a> EventColumns<'a> {
         })
     }
 
-    /// Returns the malformed entry for a row or message of `length` bytes that is over a limit.
+    /// Returns the malformed entry for a row or message of `length` bytes whose payload or headers
+    /// are over the size limit.
     ///
     /// Only `id`, `key` and the first [`OVERSIZE_HEAD_BYTES`] of `payload` are used, and each may
     /// be missing. The relay parks the entry and never delivers it, not even after a requeue.
@@ -166,8 +168,9 @@ impl RowDecoder {
 
     /// Decodes the [`EventColumns`] that start at index `first`, followed by a column `oversize`.
     ///
-    /// `oversize` is NULL for a complete row. For a row over the limit it is the length in bytes,
-    /// and the query selects only the payload's first bytes: see [`EventColumns::to_oversize`].
+    /// `oversize` is NULL for a complete row. For a row over the size limit it is the length in
+    /// bytes, and the query selects only the payload's first bytes: see
+    /// [`EventColumns::to_oversize`].
     ///
     /// # Errors
     /// Fails only if the payload or `oversize` can't be read.
@@ -286,11 +289,12 @@ fn require<T>(name: &str, value: Option<T>) -> Result<T> {
     value.ok_or_else(|| Error::corrupt(format!("{name} is missing")))
 }
 
-/// How many names of each kind a decoder remembers. A page has few distinct names, so searching a
-/// short list is faster than a map.
+/// The length of a decoder's lists of recent topics, event types and content types. A page has few
+/// distinct names, so searching a short list is faster than a map.
 const MAX_RECENT: usize = 8;
 
-/// Returns the remembered name with this text, or parses the text and remembers the new name.
+/// Returns the name in `recent` that has this text, so that events share its memory. Parses a new
+/// name, and adds it to `recent`.
 fn intern<T: Clone + AsRef<str> + FromStr<Err = Error>>(
     recent: &mut Vec<T>,
     text: &str,

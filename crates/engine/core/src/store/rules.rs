@@ -74,9 +74,10 @@ pub fn check_raise(old: u32, count: u32) -> Result<()> {
     Ok(())
 }
 
-/// Returns the numbered successor that takes over a finished partition's dead letters of `key`. It
-/// is the successor that gets the key's later events, because they must wait behind these dead
-/// letters. Dead letters without a readable key go to the first successor.
+/// Returns the successor that takes over a finished partition's dead letters of `key`, among
+/// successors with names such as `3/8`. It is the successor that gets the key's later events,
+/// because they must wait behind these dead letters. Dead letters without a readable key go to the
+/// first successor.
 pub fn find_successor<'a>(successors: &'a [Successor], key: Option<&Key>) -> Option<&'a Successor> {
     let has_key = |(index, count): (u32, u32)| key.is_none_or(|key| key_hash(key) % count == index);
     successors.iter().find(|successor| successor.partition.to_numbers().is_some_and(has_key))

@@ -1,7 +1,7 @@
 //! How much goes into one append, statement or page.
 //!
-//! Invariant: an item that is larger than the byte limit forms a part of its own, so that it never
-//! blocks the other items.
+//! Invariant: when a list is split by size, an item that is larger than the byte limit forms a part
+//! of its own, so that it never blocks the other items.
 
 use crate::limits::MAX_APPEND_EVENTS;
 use crate::{Error, NewEvent, Result};

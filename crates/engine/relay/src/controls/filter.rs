@@ -12,7 +12,8 @@ use postrider_core::{
 #[derive(Default)]
 pub(crate) struct ControlFilter {
     controls: Vec<ActiveControl>,
-    /// The entry numbers of the skips whose dead letters an operator has requeued since.
+    /// The numbers of the history entries whose skip controls no longer apply, because an operator
+    /// has since requeued the skipped event.
     undone: HashSet<u64>,
 }
 
@@ -51,9 +52,9 @@ impl ControlFilter {
         })
     }
 
-    /// Records a released dead letter, so that an earlier skip does not undo its requeue. The
-    /// `skip` command itself marks an existing dead letter as skipped, so a requeue must be newer
-    /// than the skip.
+    /// Takes note of a dead letter that is about to be sent again, so that an earlier skip control
+    /// does not undo its requeue. The `skip` command itself marks an existing dead letter as
+    /// skipped, so a requeue must be newer than the skip.
     pub(crate) fn record_released(&mut self, letter: &DeadLetter) {
         if let Some(active) = self.find(&letter.entry)
             && letter.state == DeadLetterState::Requeued

@@ -71,12 +71,13 @@ impl ControlReader {
     }
 
     /// Returns whether to read the controls again. `reported` is the number of the newest history
-    /// entry, if a recent heartbeat has returned it.
+    /// entry, if a recent lease renewal has returned it.
     pub(crate) fn is_due(&self, reported: Option<u64>, now: Duration) -> bool {
         let Some((number, asked_at)) = self.known else { return true };
         let has_waited = now >= asked_at + self.history.history_poll_interval();
         match reported {
-            // A lower number comes from an older heartbeat or a restored database.
+            // A lower number comes from a lease renewal before the last read, or from a restored
+            // database.
             Some(reported) if self.problem.is_none() => {
                 reported > number || (reported < number && has_waited)
             }
@@ -120,8 +121,8 @@ impl ControlReader {
     }
 }
 
-/// Returns the kind, the scope and the entry number of each pause, drain and pin that is in
-/// `controls` but not in `others`.
+/// Returns the kind, the scope and the history entry's number for each pause, drain and pin that is
+/// in `controls` but not in `others`.
 fn list_missing(
     controls: &[ActiveControl],
     others: &[ActiveControl],

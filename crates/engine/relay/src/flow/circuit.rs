@@ -2,9 +2,10 @@
 //!
 //! It distinguishes an outage of the sink from failures of single events or of one destination.
 //!
-//! Invariant: while the circuit is open, at most one call is in flight besides probes, and no
-//! event's attempts are used up. A missing destination never opens the circuit twice for the same
-//! events, because an event that fails both before and after a success does not indicate an outage.
+//! Invariant: while the circuit is open, at most one call is in flight besides the probes that test
+//! the sink, and no failure counts towards an event's `max_attempts`. A missing destination never
+//! opens the circuit twice for the same events, because an event that fails both before and after a
+//! success does not indicate an outage.
 //!
 //! ```text
 //! Closed ── 3 keys fail first, and none gets through ──▶ Open(until) ── time ──▶ one call ──▶ ok:
@@ -27,11 +28,13 @@ const LONGEST_WAIT: Duration = Duration::from_secs(4);
 const LONGEST_WAIT_UNTRIED: Duration = Duration::from_millis(500);
 /// No outage is reported if the sink confirmed an event within this time.
 const REPORT_OUTAGE_AFTER: Duration = Duration::from_secs(2);
-/// The upper limit of [`CircuitBreaker::threshold`].
+/// The upper limit of [`CircuitBreaker::threshold`], the time without a success after which
+/// failures count as an outage.
 const MAX_THRESHOLD: Duration = Duration::from_secs(30);
 /// After this long without a confirmation, every failure counts towards an outage.
 const LONGEST_SILENCE: Duration = Duration::from_secs(60);
-/// For how long a value of [`CircuitBreaker::threshold`] stays in force.
+/// For how long a raised [`CircuitBreaker::threshold`] delays the opening of the circuit. The
+/// threshold then returns to zero.
 const THRESHOLD_TTL: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
@@ -42,8 +45,8 @@ pub(crate) struct CircuitBreaker {
     failed_keys: Vec<Key>,
     failure_period: Option<FailurePeriod>,
     /// How long there must be no success before failures count as an outage, and when this value
-    /// was learned. It is learned from a period without successes whose events kept failing
-    /// afterwards, which shows that the sink was not the cause.
+    /// was learned. It is learned from a false alarm: several keys failed in a period without
+    /// successes, and still failed when other events succeeded again.
     threshold: Option<(Duration, Duration)>,
     /// The number of failed calls since the circuit opened. The circuit is open while this is above
     /// zero.
@@ -53,7 +56,7 @@ pub(crate) struct CircuitBreaker {
     untried_from: Duration,
     /// Whether the sink itself asked for the wait until `open_until`.
     is_wait_requested: bool,
-    /// Whether the single call of an open circuit is in flight.
+    /// Whether the single call with which an open circuit tests the sink is in flight.
     is_trial_in_flight: bool,
     is_reported: bool,
     /// When the first event failed after the last success.
@@ -194,8 +197,9 @@ impl CircuitBreaker {
         }
     }
 
-    /// Raises the outage threshold once `OUTAGE_KEYS` keys of the last failure period have failed
-    /// again after it.
+    /// Raises the time without a success after which failures count as an outage, if the last such
+    /// period was a false alarm. That is so once `OUTAGE_KEYS` keys that first failed in the period
+    /// have failed again after a success.
     fn adapt_threshold(&mut self, key: &Key, successes_before: Option<u64>, now: Duration) {
         let Some(period) = &mut self.failure_period else { return };
         if successes_before != Some(period.successes) {

@@ -18,19 +18,20 @@ use crate::store::ops::STORE_BACKOFF;
 
 /// A permit to send expires after this long, so that unused permits cannot add up to a burst.
 pub(crate) const PERMIT_TTL: Duration = Duration::from_millis(300);
-/// A slice is at most this long for each partition that waits. A group at its rate limit thus makes
-/// about ten reservations a second, or fewer.
+/// A slice, the sending time that a relay reserves in one request, is at most this long for each
+/// partition that waits. A group at its rate limit thus makes about ten reservations a second, or
+/// fewer.
 const SLICE: Duration = Duration::from_millis(100);
-/// The longest slice. If a relay dies, its slice stays unused, which costs at most 4 % of the rate
-/// over ten seconds.
+/// The most sending time that a relay reserves in one request. If a relay dies, its slice stays
+/// unused, which costs at most 4 % of the rate over ten seconds.
 const MAX_SLICE: Duration = Duration::from_millis(400);
 /// The events that are due within this time are permitted together, so that a high rate still gives
 /// batches.
 const TICK: Duration = Duration::from_millis(5);
 /// How late a timer usually fires.
 const TIMER_SLACK: Duration = Duration::from_millis(2);
-/// The store may reserve sending time far enough ahead for this many relays, each with one slice or
-/// one event.
+/// The store may reserve sending time far enough ahead for this many relays to have one reservation
+/// each.
 const MAX_RELAYS: u32 = 40;
 /// Waiting for the rate limit does not count as a stall for this long after the sink's last answer.
 /// A sink that is silent for longer has a problem other than its limit.
@@ -48,7 +49,8 @@ struct Reservation {
     left: u32,
     /// The sending time that each event uses up.
     interval: Duration,
-    /// Up to when the sink's sending time is used up.
+    /// Up to when the sink's sending time is used up. Each permitted event moves this time forward
+    /// by `interval`.
     used_until: Duration,
     /// How far `used_until` may be ahead of the clock. This allows a burst.
     tolerance: Duration,
@@ -91,7 +93,8 @@ impl Reservation {
         if now > self.ends_at + SLICE {
             return wanted.max(used / 2).min(most);
         }
-        // Take at most an eighth of a saved-up burst, because other relays may be using it too.
+        // An idle time allows a burst of events. Reserve at most an eighth of that burst, because
+        // other relays may be using it too.
         wanted.max(used * 2).min(most.max(self.count_due(now) / 8))
     }
 }

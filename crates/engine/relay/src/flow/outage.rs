@@ -1,7 +1,7 @@
 //! The outage state that all partitions of a sink share.
 //!
-//! Invariant: partitions probe the sink in the order in which they asked for a turn, and a success
-//! in any partition wakes all partitions.
+//! Invariant: partitions make their test calls (probes) to a failing sink in the order in which
+//! they asked for a turn, and a success in any partition wakes all partitions.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -11,7 +11,8 @@ use tokio_util::sync::CancellationToken;
 
 /// A sink is down when no partition has had a confirmation for this long after a failure.
 const DOWN_AFTER: Duration = Duration::from_secs(2);
-/// The time between two probes. It is short enough to notice a recovered sink within two seconds.
+/// The time between two probes, the calls that test a sink during an outage. It is short enough to
+/// notice a recovered sink within two seconds.
 const PROBE_EVERY: Duration = Duration::from_secs(1);
 
 /// One sink's outage state. Clones share the state.
@@ -71,7 +72,8 @@ impl SharedOutage {
         outage.map(|outage| outage.ended.clone())
     }
 
-    /// Reserves the next free time for a probe. Returns `None` if the outage has ended.
+    /// Reserves the next free time at which a partition may test the sink with one call. Returns
+    /// `None` if the outage has ended.
     pub(crate) fn reserve_probe(&self, policy: &RetryPolicy, now: Duration) -> Option<Duration> {
         let mut guard = self.lock();
         let outage = guard.outage.as_mut()?;

@@ -1,4 +1,4 @@
-//! Spaces a sink's calls out while its receiver refuses them for a quota.
+//! Spaces a sink's calls out while its receiver refuses calls because they exceed its quota.
 //!
 //! Invariant: a refusal slows the sink down only if refused events are confirmed later. So events
 //! that are always refused do not slow down other events.
@@ -14,14 +14,16 @@ const HEADROOM: f64 = 1.1;
 /// The sink may also make this many calls a second more than the receiver has accepted. This
 /// matters for a small quota.
 const MIN_HEADROOM: f64 = 2.0;
-/// The sink is slowed down only after this many refused events were confirmed within one period.
+/// The sink is slowed down only after this many refused events were confirmed on a retry within one
+/// `PERIOD`.
 const MIN_RECOVERED: u32 = 3;
-/// After a period in which the quota did not limit the sink, its rate grows by this factor.
+/// After a `PERIOD` in which the receiver's quota did not limit the sink, its rate grows by this
+/// factor.
 const SPEED_UP: f64 = 1.5;
 /// If the quota has not limited the sink for more than this many periods in a row, the sink is no
 /// longer slowed down.
 const MAX_QUIET_PERIODS: u32 = 2;
-/// A call may make up for this much lost time, because timers fire late.
+/// A call's turn may lie this far in the past, so that timers that fire late do not lower the rate.
 const TIMER_SLACK: Duration = Duration::from_millis(10);
 
 /// The pace of one sink's calls in all partitions of this process. Clones share the state.
@@ -92,7 +94,8 @@ impl Quota {
         period.recovered = period.recovered.saturating_add(recovered);
     }
 
-    /// Records a refusal that names no wait. Returns whether the sink is slowed down already.
+    /// Records that the receiver refused a call for its quota, without saying how long to wait.
+    /// Returns whether the sink is slowed down already.
     pub(crate) fn record_refusal(&self, now: Duration) -> bool {
         let mut state = self.lock(now);
         state.period.has_refusal = true;

@@ -1,8 +1,8 @@
 //! A memory reserve for large events, which all partitions of one sink share.
 //!
-//! A partition's share of the budget can be smaller than one event. Without a shared limit, each
-//! partition could exceed its share by a whole event. So a reader takes a loan from the reserve for
-//! each large event, and its pipeline repays the loan.
+//! A partition's share of the sink's memory budget can be smaller than one event. Without a shared
+//! limit, each partition could exceed its share by a whole event. So a reader borrows memory from
+//! the reserve for each large event, and its pipeline repays that loan.
 //!
 //! Invariant: a reader has at most one loan, and waits for room only while it has none.
 
@@ -26,7 +26,8 @@ pub(crate) type Loan = OwnedSemaphorePermit;
 const MAX_KIB: u32 = 1 << 28;
 
 impl MemoryReserve {
-    /// Creates a reserve of half the budget, but at least of the size of the largest payload.
+    /// Creates a reserve of half the sink's memory budget, but at least of the size of the largest
+    /// payload.
     pub(crate) fn new(budget_bytes: usize) -> Self {
         let total_kib = to_kib(MAX_PAYLOAD_BYTES.max(budget_bytes / 2), MAX_KIB);
         Self { free_kib: Arc::new(Semaphore::new(total_kib as usize)), total_kib }

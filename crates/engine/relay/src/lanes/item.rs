@@ -4,12 +4,15 @@ use postrider_core::{DeadLetterId, Entry};
 
 use crate::window::Seq;
 
-/// Where an item came from, and so what finishing it means.
+/// Where an event in a lane came from. That decides what the pipeline updates when the sink
+/// confirms the event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// The item was read from the source. Finishing it frees its slot in the window.
+    /// The event was read from the source, and has this number in the window. The checkpoint waits
+    /// until it is confirmed or stored as a dead letter.
     Feed(Seq),
-    /// The item is a released dead letter. Its confirmation removes the dead letter from the store.
+    /// The event is a dead letter that is being sent again. Its confirmation removes the dead
+    /// letter from the store.
     DeadLetter(DeadLetterId),
 }
 
@@ -17,7 +20,8 @@ pub(crate) enum Origin {
 pub(crate) struct Item {
     pub(crate) entry: Entry,
     pub(crate) origin: Origin,
-    /// The attempts that a released dead letter already had.
+    /// The attempts that a dead letter had before it was loaded to be sent again. Zero for an event
+    /// from the source.
     pub(crate) earlier_attempts: u32,
     /// Whether the event is readable and not too large for the sink.
     pub(super) sendable: bool,
@@ -27,8 +31,8 @@ pub(crate) struct Item {
 }
 
 impl Item {
-    /// Returns the item's sequence number in the window. Released dead letters have none, and so
-    /// sort first.
+    /// Returns the item's sequence number in the window. Dead letters that are being sent again
+    /// have none, and so sort first.
     pub(crate) fn seq(&self) -> Option<Seq> {
         match self.origin {
             Origin::Feed(seq) => Some(seq),

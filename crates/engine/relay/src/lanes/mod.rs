@@ -1,6 +1,7 @@
 //! Lanes: one queue of events for each key. At most one call at a time carries events of a lane.
 //!
-//! Invariant: a lane's items leave from its head, in order. A lane in flight is never ready.
+//! Invariant: a lane's events leave from its front, in order. While a call carries events of a
+//! lane, the lane is not ready for another call.
 
 mod attempts;
 mod item;
@@ -58,7 +59,8 @@ struct Lane {
     tail: usize,
     state: LaneState,
     tries: LaneAttempts,
-    /// The failed attempts of the lane's head, which are stored if it becomes a dead letter.
+    /// The failed attempts of the lane's first event, which are stored if the event becomes a dead
+    /// letter.
     log: AttemptLog,
 }
 
@@ -75,9 +77,9 @@ pub(crate) struct Lanes {
     lanes: Slab<Lane>,
     hasher: ahash::RandomState,
     by_key: HashTable<usize>,
-    /// The ready lanes whose head was not tried yet.
+    /// The ready lanes whose first event was not tried yet.
     ready: VecDeque<usize>,
-    /// The ready lanes whose head has failed before.
+    /// The ready lanes whose first event has failed before.
     retries: VecDeque<usize>,
     bytes: usize,
     dead_letters: usize,
@@ -87,8 +89,8 @@ pub(crate) struct Lanes {
 }
 
 impl Lanes {
-    /// Creates lanes that are served by the age of their heads instead of in turn. Under a rate
-    /// limit, keys with few events would otherwise run minutes ahead of the checkpoint.
+    /// Creates lanes that are served by the age of their first events instead of in turn. Under a
+    /// rate limit, keys with few events would otherwise run minutes ahead of the checkpoint.
     pub(crate) fn oldest_first() -> Self {
         Self { is_oldest_first: true, ..Self::default() }
     }
@@ -134,8 +136,8 @@ impl Lanes {
         }
     }
 
-    /// Returns whether the lane's next call is a first attempt or a retry. The earlier attempts of
-    /// a released dead letter count too.
+    /// Returns whether the lane's next call is a first attempt or a retry. A dead letter that had
+    /// attempts before it was loaded is a retry too.
     fn call_kind(&self, lane: usize) -> CallKind {
         let lane = &self.lanes[lane];
         let tried = lane.tries.all > 0 || self.items[lane.head].earlier_attempts > 0;
@@ -172,8 +174,8 @@ impl Lanes {
         false
     }
 
-    /// Adds a failed attempt to the log of a lane's head, unless the logs of all lanes already take
-    /// `max_bytes`.
+    /// Adds a failed attempt to the attempt log of a lane's first event, unless the logs of all
+    /// lanes already take `max_bytes`.
     pub(crate) fn log_attempt(&mut self, lane: LaneId, attempt: FailedAttempt, max_bytes: usize) {
         if self.log_bytes < max_bytes {
             let mut log = self.take_log(lane);
@@ -189,8 +191,9 @@ impl Lanes {
         log
     }
 
-    /// Keeps exactly the entries that `is_withheld` selects from being sent. A waiting lane whose
-    /// head is withheld becomes ready, so that the control takes effect at once.
+    /// Sets anew which entries must not be sent because an operator has paused their key or skipped
+    /// them. If such an entry is first in a waiting lane, the lane becomes ready, so that the
+    /// control takes effect at once.
     pub(crate) fn withhold(&mut self, is_withheld: impl Fn(&Entry) -> bool) {
         self.items.iter_mut().for_each(|(_, item)| item.withheld = is_withheld(&item.entry));
         self.unsendable = self.items.iter().filter(|(_, item)| !item.can_be_sent()).count();
@@ -199,9 +202,9 @@ impl Lanes {
         }
     }
 
-    /// Removes the head of a lane that is not ready, because the head was confirmed or becomes a
-    /// dead letter. Returns the head, and whether the lane has more items. An empty lane's number
-    /// can be reused.
+    /// Removes the first item of a lane that is in flight or waiting, because the item was
+    /// confirmed or becomes a dead letter. Returns the item, and whether the lane has more items.
+    /// An empty lane's number can be reused.
     pub(crate) fn pop(&mut self, lane: LaneId) -> (Item, bool) {
         if self.log_bytes > 0 {
             self.take_log(lane);
@@ -225,7 +228,7 @@ impl Lanes {
         (item, left)
     }
 
-    /// Removes a whole lane that is not ready, head first.
+    /// Removes a whole lane that is in flight or waiting, and returns its items in order.
     pub(crate) fn pop_all(&mut self, lane: LaneId) -> Vec<Item> {
         let mut items = Vec::new();
         loop {
@@ -253,7 +256,7 @@ impl Lanes {
         &self.lanes[lane.0].tries
     }
 
-    /// Makes the lane ready, if it still has items.
+    /// Queues the lane for a call, if it still has items.
     pub(crate) fn make_ready(&mut self, lane: LaneId) {
         if let Some(state) = self.lanes.get_mut(lane.0)
             && state.state != LaneState::Ready
@@ -263,7 +266,7 @@ impl Lanes {
         }
     }
 
-    /// Returns whether the head of any ready lane satisfies `wanted`.
+    /// Returns whether the first item of any ready lane satisfies `wanted`.
     pub(crate) fn has_ready_where(&self, wanted: impl Fn(&Item) -> bool) -> bool {
         self.ready
             .iter()
@@ -279,7 +282,8 @@ impl Lanes {
         self.bytes
     }
 
-    /// Returns the ids of the released dead letters among the items, and their size in bytes.
+    /// Returns the ids of the dead letters that are in the lanes to be sent again, and their size
+    /// in bytes.
     pub(crate) fn list_dead_letters(&self) -> (HashSet<DeadLetterId>, usize) {
         let mut ids = HashSet::new();
         let mut bytes = 0;
@@ -295,7 +299,7 @@ impl Lanes {
         (ids, bytes)
     }
 
-    /// Counts the released dead letters among the items.
+    /// Counts the dead letters that are in the lanes to be sent again.
     pub(crate) fn dead_letters(&self) -> usize {
         self.dead_letters
     }
@@ -307,7 +311,7 @@ impl Lanes {
         }
     }
 
-    /// Counts the ready lanes whose head was not tried yet.
+    /// Counts the ready lanes whose first event was not tried yet.
     pub(crate) fn count_untried(&self) -> usize {
         self.ready.len()
     }

@@ -1,6 +1,7 @@
 //! Chooses the ready lanes that go next, and how many items of each.
 //!
-//! Invariant: a lane that was taken is in flight. Retries and first attempts never share a call.
+//! Invariant: a lane that was taken for a call counts as in flight, so no other call takes it.
+//! Retries and first attempts never share a call.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -10,8 +11,8 @@ use postrider_core::{Capabilities, Chain, Entry};
 use super::{CallKind, Chains, Item, LaneAttempts, LaneId, LaneState, Lanes};
 
 impl Lanes {
-    /// Takes ready lanes of one kind into one call, up to the sink's limits. If `fits` returns
-    /// false for a lane's head, the lane stays ready.
+    /// Takes ready lanes into one call, either first attempts or retries, up to the sink's limits.
+    /// If `fits` returns false for a lane's first item, the lane stays ready.
     pub(crate) fn take(
         &mut self,
         kind: CallKind,
@@ -118,7 +119,8 @@ impl Lanes {
         merged.take(most)
     }
 
-    /// Takes a ready lane whose head can't be sent at all. The lane then counts as in flight.
+    /// Takes a ready lane whose first entry can't be sent: it is malformed, too large, paused or
+    /// skipped. The lane then counts as in flight.
     pub(crate) fn take_unsendable(&mut self) -> Option<LaneId> {
         if self.unsendable == 0 {
             return None;
@@ -134,7 +136,8 @@ impl Lanes {
     }
 
     /// Takes the `wanted` lanes out of the queue of retries; they count as in flight from now on. A
-    /// lane stays in the queue if its head cannot be sent, for example because its key is paused.
+    /// lane stays in the queue if its first event cannot be sent, for example because its key is
+    /// paused.
     pub(crate) fn take_retries(
         &mut self,
         wanted: impl Fn(&Item, &LaneAttempts) -> bool,

@@ -12,7 +12,7 @@ impl Lanes {
         self.lanes[lane.0].state = LaneState::Waiting;
     }
 
-    /// Returns the waiting lanes whose head satisfies `wanted`.
+    /// Returns the waiting lanes whose first item satisfies `wanted`.
     pub(crate) fn list_waiting(&self, wanted: impl Fn(&Item) -> bool) -> Vec<LaneId> {
         let waits =
             |lane: &Lane| lane.state == LaneState::Waiting && wanted(&self.items[lane.head]);
@@ -37,7 +37,8 @@ impl Lanes {
             .map(|(id, lane)| (lane.tries.failed_at, LaneId(id)))
     }
 
-    /// Returns whether a probe could carry a lane that has failed before.
+    /// Returns whether a call that tests the sink could retry a failed lane, even before the end of
+    /// that lane's backoff.
     pub(crate) fn can_retry_early(&self) -> bool {
         self.has_ready(CallKind::Retry) || self.list_backoffs().next().is_some()
     }
@@ -51,8 +52,8 @@ impl Lanes {
         }
     }
 
-    /// Takes each ready lane whose head satisfies `wanted` out of its queue, and marks the lane as
-    /// waiting.
+    /// Takes each ready lane whose first item satisfies `wanted` out of its queue, and marks the
+    /// lane as waiting.
     pub(crate) fn make_ready_wait(&mut self, wanted: impl Fn(&Item) -> bool) {
         let items = &self.items;
         let lanes = &mut self.lanes;
@@ -73,7 +74,7 @@ impl Lanes {
         self.lanes.get(lane.0).is_some_and(|lane| lane.state == LaneState::Waiting)
     }
 
-    /// Counts the lanes whose head has failed.
+    /// Counts the lanes whose first event has failed.
     pub(crate) fn count_failing(&self) -> usize {
         self.lanes.iter().filter(|(_, lane)| lane.tries.all > 0).count()
     }

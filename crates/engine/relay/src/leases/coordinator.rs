@@ -1,7 +1,7 @@
 //! Shares partitions among the live relays of a group.
 //!
-//! Invariant: a worker runs only under a lease that is being renewed, and a lease is released only
-//! after its worker has ended.
+//! Invariant: a worker, the task that delivers one partition, runs only under a lease that is being
+//! renewed, and a lease is released only after its worker has ended.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ const JOIN_AT_MOST_EVERY: Duration = Duration::from_millis(100);
 /// because new partitions appear only when a partition ends, and the relay notices that end.
 const LIST_AT_LEAST_EVERY: Duration = Duration::from_secs(60);
 
-/// Why a worker ended.
+/// Why the task that worked on a partition ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WorkExit {
     /// The lease may be released.
@@ -91,8 +91,8 @@ pub(crate) struct Coordinator {
     controls: ControlReader,
     share: Share,
     joined_at: Option<Duration>,
-    /// When the last `join` was answered. A heartbeat from before that time may list a relay that
-    /// has left.
+    /// When the last `join` was answered. A lease renewal from before that time may list a relay
+    /// that has left.
     members_read_at: Duration,
     /// Whether startup is complete. After that, no error ends the relay.
     has_started: bool,
@@ -275,7 +275,8 @@ impl Coordinator {
         }
         self.release_extra();
         self.free_monitor.record(&free, &self.options, now);
-        // A planned hand-over takes at most two of these intervals.
+        // Relays poll at this interval, so a planned hand-over of a partition takes at most two
+        // intervals.
         Ok(self.store.leases.poll_interval())
     }
 
@@ -286,7 +287,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Returns the live relays from the last heartbeat, if it is recent and lists this relay.
+    /// Returns the live relays that the last lease renewal reported, if that renewal is recent and
+    /// lists this relay.
     fn recent_members(&self, now: Duration) -> Option<Vec<RelayId>> {
         let relays = self.news.get_since(self.members_read_at, now)?.relays;
         relays.contains(&self.options.relay).then_some(relays)

@@ -1,4 +1,5 @@
-//! Renews a relay's leases, and keeps the `News` that the store returns with each renewal.
+//! Renews a relay's leases, and keeps the `News` that the store returns with each renewal, such as
+//! the list of live relays.
 //!
 //! Invariant: a lease's trust window ends before the lease does, because the window starts before
 //! the renewal is sent. The age of the `News` counts from the same moment.
@@ -25,7 +26,7 @@ pub(crate) struct ActiveLease {
     pub(crate) news: Arc<LatestNews>,
 }
 
-/// The `News` from the last heartbeat, such as the live relays. If the store returns no `News`,
+/// The `News` from the last lease renewal, such as the live relays. If the store returns no `News`,
 /// callers query the store instead.
 pub(crate) struct LatestNews {
     latest: Mutex<Option<(Duration, News)>>,
@@ -44,12 +45,13 @@ impl LatestNews {
         *latest = news.map(|news| (asked_at, news));
     }
 
-    /// Returns the news if it is fresh.
+    /// Returns the `News` of the last lease renewal, unless it is older than `fresh_for`.
     pub(crate) fn get(&self, now: Duration) -> Option<News> {
         self.get_since(Duration::ZERO, now)
     }
 
-    /// Returns the news if it is fresh and its heartbeat was sent at `since` or later.
+    /// Returns the `News` of the last lease renewal, unless it is older than `fresh_for` or the
+    /// renewal was sent before `since`.
     pub(crate) fn get_since(&self, since: Duration, now: Duration) -> Option<News> {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         let fresh =

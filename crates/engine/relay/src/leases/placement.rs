@@ -1,9 +1,10 @@
-//! Shares a fleet's members, which are databases with an outbox, among its relays. Each member
-//! belongs to a slot, and the relays lease the slots in a control database.
+//! Shares a fleet's members, which are databases with an outbox, among its relays. The hash of a
+//! member's name puts it into one of a fixed number of buckets, called slots. The relays lease the
+//! slots in one database that they all use, the control database.
 //!
-//! Invariant: slots are only advice, because each write is fenced in the member's own database. So
-//! a relay gives up a slot only after an answer from the control database, never because that
-//! database is unreachable.
+//! Invariant: it is safe if two relays serve the same slot, because each write is fenced in the
+//! member's own database. So a relay gives up a slot only after an answer from the control
+//! database, never because that database is unreachable.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -20,21 +21,24 @@ use crate::controls::{ControlReader, SharedControls};
 use crate::leases::shares::{Share, find_drain};
 use crate::options::RelayOptions;
 
-/// The number of slots is limited, because a relay that runs alone renews all slots in one
-/// statement.
+/// The most slots (buckets of members) that a fleet can have. A relay that runs alone renews the
+/// leases of all slots in one statement.
 const MAX_SLOTS: u32 = 4_096;
-/// The longest wait between two rounds of a relay that does not have its exact share.
+/// The longest wait between two attempts to rebalance, while a relay holds more or less than its
+/// share of the fleet.
 const UNBALANCED_POLL: Duration = Duration::from_millis(500);
-/// A stopping relay waits this long for the control database. Leases that are not released by then
-/// expire by themselves.
+/// A stopping relay waits this long to release its leases on the fleet's slots. Leases that are not
+/// released by then expire by themselves.
 const LEAVE_WITHIN: Duration = Duration::from_secs(2);
 
-/// Returns a member's slot. It is the same in every process and every release.
+/// Returns a member's slot: the bucket, out of `slots`, that relays lease to serve the member. It
+/// is the same in every process and every release.
 pub fn find_slot(member: &str, slots: u32) -> u32 {
     Key::new(member).map_or(0, |key| key_hash(&key)) % slots.max(1)
 }
 
-/// The slots of a fleet that one relay holds, and what that relay knows about the other relays.
+/// The slots of a fleet that one relay holds, and what that relay knows about the other relays. A
+/// slot is a bucket of members that relays lease as a whole.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Slots {
@@ -44,11 +48,13 @@ pub struct Slots {
     pub held: BTreeSet<u32>,
     /// The live relays. The list is empty until this relay has joined the group.
     pub relays: Vec<RelayId>,
-    /// Whether an operator has drained this relay in the control database.
+    /// Whether an operator has drained this relay in the control database, which holds the slots'
+    /// leases.
     pub is_drained: bool,
-    /// Why the last call to the control database failed, if it did.
+    /// Why the last call to the database that holds the slots' leases failed, if it did.
     pub problem: Option<Notice>,
-    /// The number of the latest request to reload in the control database.
+    /// The number of the history entry with the latest request to reload, in the database that
+    /// holds the slots' leases.
     #[doc(hidden)]
     pub reload_request: Option<u64>,
 }
@@ -60,7 +66,8 @@ impl Slots {
     }
 }
 
-/// Leases an even share of a fleet's slots for this relay.
+/// Leases an even share of a fleet's slots for this relay. A slot is a bucket of members, chosen by
+/// the hash of their names.
 pub struct Placement {
     options: RelayOptions,
     clock: Arc<dyn Clock>,
@@ -109,7 +116,8 @@ impl Placement {
         self.slots.subscribe()
     }
 
-    /// Holds slots in the control database that `open` returns, and releases them at `stop`.
+    /// Leases this relay's share of the fleet's slots in the database that `open` returns, and
+    /// releases them at `stop`.
     ///
     /// If the relay has not joined its group within twice `lease_ttl`, it serves all slots until it
     /// has joined, because it may be the only relay left.
@@ -150,10 +158,10 @@ struct SlotHolder<'a> {
     /// The live relays when the share was last computed.
     relays: Vec<RelayId>,
     renewed_at: Duration,
-    /// Whether leases may have expired before the last renewal.
+    /// Whether the last renewal came so late that leases may have expired before it.
     was_late: bool,
-    /// No slots move before this time. After an outage of the control database the other relays
-    /// look dead, so they get time to renew their leases.
+    /// This relay acquires and releases no slot before this time. After the database with the
+    /// leases was unreachable, the other relays look dead, so they get time to renew their leases.
     waits_until: Duration,
 }
 
@@ -249,8 +257,9 @@ impl<'a> SlotHolder<'a> {
         let relays = self.renew().await?;
         let now = clock.elapsed();
         let is_late = now + period >= self.renewed_at + options.lease_ttl;
-        // Only the first late renewal starts a wait. Otherwise a database that is always slow would
-        // prolong the wait for ever.
+        // After a late renewal, the other relays get time to renew too. Only the first late renewal
+        // in a row starts that wait. Otherwise a database that is always slow would prolong the
+        // wait for ever.
         if is_late && !self.was_late {
             self.waits_until = now + options.lease_ttl;
         }
@@ -268,7 +277,8 @@ impl<'a> SlotHolder<'a> {
         } else if moves.is_empty() {
             return Ok(period);
         }
-        // Many moves take several rounds, so that the leases are renewed in between.
+        // Acquiring or releasing many slots is spread over several calls of this function, so that
+        // the leases are renewed in between.
         let until = clock.elapsed() + period;
         for slot in moves {
             if clock.elapsed() >= until {

@@ -1,6 +1,6 @@
 //! Which partitions a relay should hold.
 //!
-//! Invariant: relays that see the same members and controls have shares that add up to all
+//! Invariant: relays that see the same live relays and controls have shares that add up to all
 //! partitions, unless all of them are drained.
 
 use std::collections::HashMap;

@@ -1,7 +1,7 @@
 //! The timers of the lanes that wait for another attempt, and the jitter of their waits.
 //!
-//! Invariant: a lane whose backoff ends during an outage is sent by a probe, or when the outage
-//! ends. Nothing here shortens a wait that the sink asked for.
+//! Invariant: a lane whose backoff ends during an outage is sent by a probe (a call that tests the
+//! sink), or when the outage ends. Nothing here shortens a wait that the sink asked for.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -14,7 +14,8 @@ use rand::{RngExt, SeedableRng};
 use crate::lanes::{CallKind, LaneId, Lanes};
 
 /// Even during an outage, an event is retried by its own backoff this many times, because its
-/// destination may be healthy. Later retries are left to the probes.
+/// destination may be healthy. After that, only the single calls that test the sink retry the
+/// event.
 const QUICK_RETRIES: u32 = 4;
 /// How many timers are checked to find the next retry for the status. The earliest timers are near
 /// the top of the heap.
@@ -46,7 +47,8 @@ impl Backoffs {
         self.timers.peek().map(|Reverse((at, _))| *at)
     }
 
-    /// Makes each lane ready whose backoff is over, unless its retry is left to the probes.
+    /// Makes each lane ready whose backoff is over. While the sink is down, a lane that has failed
+    /// more than `QUICK_RETRIES` times keeps waiting, unless the sink asked for its wait.
     pub(super) fn end_due(&mut self, lanes: &mut Lanes, is_sink_down: bool, now: Duration) {
         while let Some(&Reverse((at, lane))) = self.timers.peek()
             && at <= now

@@ -27,10 +27,10 @@ pub(super) struct CallScheduler {
     began_at: Duration,
     /// When a retry last succeeded, or the circuit last closed.
     retried_at: Duration,
-    /// The time that is reserved for this partition's next call, while the sink is slowed down for
-    /// a quota.
+    /// The time that is reserved for this partition's next call, while the sink's calls are spaced
+    /// out to meet the receiver's quota.
     turn: Option<Duration>,
-    /// When to ask the quota again whether a call may start, if lanes are waiting for the quota.
+    /// When to check again whether a call may start, if lanes wait because of the receiver's quota.
     ask_at: Option<Duration>,
 }
 
@@ -87,7 +87,8 @@ impl CallScheduler {
         self.retries < slots.max(1)
     }
 
-    /// Records that the circuit has closed, which counts like a successful retry.
+    /// Records that the circuit has closed. Like a successful retry, this restarts the time after
+    /// which retries count as stuck.
     pub(super) fn record_recovery(&mut self, now: Duration) {
         self.retried_at = now;
     }
@@ -96,7 +97,8 @@ impl CallScheduler {
         self.retried_at
     }
 
-    /// Returns whether the sink's quota allows a call now. If not, it sets a timer to ask again.
+    /// Returns whether a call may start now, if calls are spaced out to meet the receiver's quota.
+    /// If not, it sets a timer to ask again.
     pub(super) fn take_quota_turn(&mut self, quota: &Quota, now: Duration) -> bool {
         self.ask_at = quota.wait_for_turn(&mut self.turn, now);
         self.ask_at.is_none()

@@ -29,8 +29,9 @@ impl CheckpointTimer {
         window.has_prefix().then_some(self.due_at)
     }
 
-    /// Queues a checkpoint at the end of the window's finished prefix, if a checkpoint is due.
-    /// A pipeline that `is_ending` does not wait for the interval.
+    /// Queues a checkpoint if one is due. It covers the window's leading records that are
+    /// confirmed, filtered or stored as dead letters. A pipeline that `is_ending` does not wait for
+    /// the interval.
     pub(super) fn queue_if_due(
         &mut self,
         window: &mut Window,

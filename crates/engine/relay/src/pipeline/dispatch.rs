@@ -1,4 +1,5 @@
-//! Decides when to call the sink and with which lanes, including the probes during an outage.
+//! Decides when to call the sink and with which lanes, including the probes that test the sink
+//! during an outage.
 //!
 //! Invariant: retries are sent separately from new events. They take at most half of the concurrent
 //! calls, or all but one after a retry call fully succeeded. So slow retries never block new
@@ -12,9 +13,10 @@ use super::Pipeline;
 use crate::lanes::{CallKind, Chains, Item, Origin};
 use crate::window::Seq;
 
-/// An open circuit waits this long for a call that hangs, and then sends a probe beside it. If the
-/// sink is down in all partitions, they take turns to probe by then. A probe still waits while
-/// hanging calls use all the concurrency that the sink allows, or all that retries may use.
+/// An open circuit waits this long for a call that hangs, and then tests the sink with another
+/// call, a probe. If the sink is down in all partitions, the partitions take turns to probe
+/// instead. A probe still waits while hanging calls use all the concurrency that the sink allows,
+/// or all that retries may use.
 const HANGS_AFTER: Duration = Duration::from_secs(2);
 
 impl Pipeline {
@@ -46,8 +48,8 @@ impl Pipeline {
         }
     }
 
-    /// Starts a call with ready lanes of this kind, if the circuit, the scheduler and the quota
-    /// allow it. Returns whether a call started.
+    /// Starts a call with first attempts or with retries, if the circuit breaker, the limits on
+    /// retry calls and the receiver's quota allow it. Returns whether a call started.
     fn try_call(&mut self, kind: CallKind, now: Duration) -> bool {
         let most = self.publisher.limits().max_in_flight;
         let is_probed = self.outage.is_sink_down() && self.outage.circuit.is_open();
@@ -60,7 +62,7 @@ impl Pipeline {
             && self.start_call(kind, now)
     }
 
-    /// Starts a call without asking the circuit. Returns false if nothing can be sent now.
+    /// Starts a call even if the circuit breaker is open. Returns false if nothing can be sent now.
     fn start_call(&mut self, kind: CallKind, now: Duration) -> bool {
         if !self.ops.has_room_for_logs() {
             return false;
@@ -130,9 +132,9 @@ impl Pipeline {
         }
     }
 
-    /// Returns when an open circuit stops waiting for its calls in flight, and sends a probe. While
-    /// other partitions get confirmations there is no shared outage, so nothing else would start a
-    /// probe.
+    /// Returns when an open circuit stops waiting for its calls in flight, and tests the sink with
+    /// another call. While other partitions get confirmations, the sink does not count as down, so
+    /// nothing else would start such a call.
     fn call_hangs_at(&self) -> Option<Duration> {
         let waits = self.outage.circuit.is_open() && !self.outage.is_sink_down();
         (waits && self.publisher.in_flight() > 0).then(|| self.calls.began_at() + HANGS_AFTER)
@@ -155,7 +157,8 @@ impl Pipeline {
         backoff.map(|at| at.max(circuit)).into_iter().chain(self.outage.probe_at()).min()
     }
 
-    /// Returns when a probe is due, or when the sink will count as down.
+    /// Returns when the next call that tests a failing sink is due, or when the sink will count as
+    /// down.
     pub(super) fn next_probe_at(&self, now: Duration) -> Option<Duration> {
         self.outage.probe_at().or_else(|| {
             let times = self.outage.shared.down_at().into_iter().chain(self.call_hangs_at());

@@ -1,8 +1,9 @@
 //! Stops a pipeline without leaving confirmed events beyond the checkpoint.
 //!
 //! Invariant: after a planned stop the checkpoint covers every confirmed event, so that the next
-//! relay repeats none. To get there, the stop first settles the gaps: unfinished records that come
-//! before finished records.
+//! relay repeats none. To get there, the stop first closes the gaps: the records that are still
+//! open although a later record is confirmed or parked. It sends them, or stores them as dead
+//! letters.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use crate::window::Seq;
 
 impl Pipeline {
     /// Stops reading. After an error that `halted` the sink, nothing more is sent. A planned stop
-    /// still sends the unfinished records that come before finished records.
+    /// still sends each unconfirmed record that comes before a confirmed or parked record.
     pub(super) fn begin_drain(&mut self, halted: Option<Error>) {
         self.intake.close();
         self.releases.cancel();
@@ -23,8 +24,8 @@ impl Pipeline {
         self.phase.begin_drain(until, halted);
     }
 
-    /// Stops the pipeline because the source has taken its records back. The worker then starts a
-    /// new pipeline at the checkpoint.
+    /// Stops the pipeline because the source's settings have changed, so that the records read so
+    /// far must not be sent. The worker then starts a new pipeline at the checkpoint.
     pub(super) fn begin_recall(&mut self) {
         tracing::info!(
             event = "events_recalled",
@@ -35,15 +36,17 @@ impl Pipeline {
         self.begin_drain(None);
     }
 
-    /// Returns the sequence number below which a planned stop settles every record.
+    /// Returns the sequence number below which a planned stop must deliver every record, or store
+    /// it as a dead letter.
     pub(super) fn gaps_below(&self) -> Seq {
-        // Under a rate limit, parked records do not count. An event of a paused key is parked as
-        // soon as it is read, which may be minutes before the events ahead of it can be sent.
+        // Under a rate limit, the stop goes only up to the last confirmed record, not up to the
+        // last parked record. An event of a paused key is parked as soon as it is read, which may
+        // be minutes before the events ahead of it can be sent.
         if self.permits.is_some() { self.window.published_high() } else { self.window.high() }
     }
 
-    /// Returns until when a drain may send under a rate limit or a quota. The rest of the drain's
-    /// time is left for writing dead letters and the checkpoint.
+    /// Returns until when a drain may send under the sink's rate limit or the receiver's quota. The
+    /// rest of the drain's time is left for writing dead letters and the checkpoint.
     pub(super) fn last_permit_at(&self) -> Option<Duration> {
         let Phase::Draining { until, .. } = self.phase else { return None };
         let is_limited = self.permits.is_some() || self.context.quota.is_slowed();
@@ -59,7 +62,8 @@ impl Pipeline {
         let mut is_retrying = false;
         if !is_halted && now < until {
             // A lane in backoff would keep the checkpoint from passing later confirmed events. So
-            // would a lane that an open circuit or the rate limit blocks. Set these lanes aside.
+            // would a lane that an open circuit or the rate limit blocks. Store the events of these
+            // lanes as requeued dead letters, which the next relay sends.
             if self.outage.circuit.is_open() || self.last_permit_at().is_some_and(|at| at <= now) {
                 self.lanes.make_ready_wait(is_gap);
             }
@@ -90,7 +94,8 @@ impl Pipeline {
         self.phase.end(Exit::Drained);
     }
 
-    /// Finishes a partition that ended, once everything before its end is settled.
+    /// Finishes a partition that ended, once a checkpoint covers all its records and no call or
+    /// write is under way.
     pub(super) fn finish_tick(&mut self) {
         let settled = self.window.len() == 0 && !self.window.has_prefix() && self.ops.is_idle();
         let under_way = self.publisher.in_flight() > 0 || self.intake.is_looking_up();

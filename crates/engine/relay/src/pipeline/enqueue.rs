@@ -1,4 +1,4 @@
-//! Puts the source's batches and the released dead letters into the lanes.
+//! Puts the source's batches into the lanes, and also the dead letters that may be sent again.
 //!
 //! Invariant: a record never enters a lane ahead of its key's dead letters.
 
@@ -89,8 +89,8 @@ impl Pipeline {
         self.park(vec![letter], vec![seq], None, AttemptLog::default());
     }
 
-    /// Returns when to read released dead letters next. Returns `None` during such a read, during
-    /// any write, and while the pipeline stops.
+    /// Returns when to ask the store next for dead letters that may be sent again. Returns `None`
+    /// during such a read, during any write, and while the pipeline stops.
     pub(super) fn release_due_at(&self) -> Option<Duration> {
         let may_read = self.phase.is_running() && !self.releases.is_reading() && self.ops.is_idle();
         if may_read { self.letters.due_at(self.lanes.dead_letters()) } else { None }
@@ -113,7 +113,7 @@ impl Pipeline {
         self.releases.start(page, &self.lanes, self.context.writer.clone());
     }
 
-    /// Puts the released dead letters that a read has returned into the lanes.
+    /// Puts the dead letters that the store has returned for sending into the lanes.
     pub(super) fn handle_released(&mut self, result: Result<Released>) {
         let now = self.context.writer.clock.elapsed();
         self.letters.end_read(now);

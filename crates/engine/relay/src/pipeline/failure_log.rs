@@ -20,8 +20,8 @@ pub(super) struct FailureLog {
 }
 
 impl FailureLog {
-    /// Shows the failure of a lane's head in the status. If the sink asked for a long wait, it
-    /// also logs that wait.
+    /// Shows the failure of a lane's first event in the status. If the sink asked for a long wait,
+    /// it also logs that wait.
     pub(super) fn report(
         &mut self,
         context: &PipelineContext,
@@ -54,7 +54,7 @@ impl FailureLog {
         context.status.record_failure(now, Notice { code: error.code(), text }, is_pause);
     }
 
-    /// Logs that a lane's head keeps failing, at growing intervals.
+    /// Logs that a lane's first event keeps failing, at growing intervals.
     pub(super) fn log_retry(
         &mut self,
         context: &PipelineContext,

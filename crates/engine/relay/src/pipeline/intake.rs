@@ -1,7 +1,7 @@
 //! A pipeline's input: its reader, and the batch that is on its way into the lanes.
 //!
 //! Invariant: while a batch's keys are being looked up among the dead letters, no other batch is
-//! received and no memory loan is repaid.
+//! received and the memory that was borrowed for a large event is not returned.
 
 use std::collections::HashSet;
 use std::future::pending;
@@ -55,9 +55,10 @@ impl Intake {
         self.lookup = None;
     }
 
-    /// Returns three cancel-safe futures, which wait for a recall by the source, for the end of
-    /// the key lookup, and for the next page. They are separate because the pipeline's loop gives
-    /// each its own priority. The next page is received only if the pipeline `has_room`.
+    /// Returns three cancel-safe futures, which wait for the source to withdraw its records, for
+    /// the lookup of a batch's keys among the dead letters, and for the next page. They are
+    /// separate because the pipeline's loop gives each its own priority. The next page is received
+    /// only if the pipeline `has_room`.
     pub(super) fn watch(
         &mut self,
         has_room: bool,
@@ -68,7 +69,7 @@ impl Intake {
     ) {
         let Self { reader, recalled, lookup, .. } = self;
         // A large event is received even without room: it is in memory already, and other
-        // partitions may be waiting for its loan.
+        // partitions may be waiting for the memory that it has borrowed.
         let reader = reader.as_mut().filter(|it| lookup.is_none() && (has_room || it.has_loan()));
         let next_page = async move {
             let Some(reader) = reader else { return pending().await };
@@ -104,15 +105,18 @@ impl Intake {
         }
     }
 
-    /// Keeps the guard that came with a page, until [`Self::repay_loan`] drops it.
+    /// Keeps a large event's borrowed memory and leaves the reader paused, until
+    /// [`Self::repay_loan`] drops the guard.
     pub(super) fn hold_large_event(&mut self, large: Option<LargeEventGuard>) {
         self.large = large;
     }
 
-    /// Repays a large event's loan and resumes the reader, once the pipeline `has_room`.
+    /// Returns the memory that a large event has borrowed from the sink's reserve, and resumes the
+    /// reader, once the pipeline `has_room`.
     ///
-    /// During an outage the loan is repaid without room, and the reader stays paused. An outage
-    /// frees no memory, and it may concern only this partition's destinations.
+    /// During an outage the memory is returned even without room, and the reader stays paused.
+    /// Otherwise other partitions would wait for that memory until the outage ends, although their
+    /// destinations may work.
     pub(super) fn repay_loan(&mut self, has_room: impl FnOnce() -> bool, is_outage: bool) {
         let (Some(large), None) = (&mut self.large, &self.lookup) else { return };
         if has_room() {

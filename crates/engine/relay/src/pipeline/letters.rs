@@ -13,10 +13,10 @@ use postrider_core::{BatchLimit, DeadLetter, DeadLetterId, Key};
 use super::release_schedule::ReleaseTracker;
 use super::sweep::Sweep;
 
-/// Which released dead letters a read asks for.
+/// Which page a read asks for, among the dead letters that may be sent again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReleasePage {
-    /// The oldest released dead letters that are not in memory yet.
+    /// The oldest dead letters that are not in memory yet.
     First,
     /// The next page of a sweep, which starts after this dead letter.
     After(DeadLetterId, BatchLimit),
@@ -26,8 +26,8 @@ pub(super) enum ReleasePage {
 pub(super) struct LetterState {
     /// Keys whose dead letters are being written, each with its number of writes.
     parking: HashMap<Key, u32>,
-    /// While a lookup runs, this holds the keys whose dead letters were written since the lookup
-    /// began. The lookup's result may miss these keys.
+    /// While a batch's keys are looked up among the stored dead letters, this holds the keys whose
+    /// dead letters were written since the lookup began. The lookup's result may miss these keys.
     parked_meanwhile: Option<HashSet<Key>>,
     releases: ReleaseTracker,
     sweep: Sweep,
@@ -57,8 +57,8 @@ impl LetterState {
         is_needed
     }
 
-    /// Ends a lookup. Returns the `blocked` keys that it found, plus the keys that were parked
-    /// while it ran.
+    /// Ends a lookup of a batch's keys among the dead letters. Returns the `blocked` keys that it
+    /// found, plus the keys that were parked while it ran.
     pub(super) fn end_lookup(&mut self, mut blocked: HashSet<Key>) -> HashSet<Key> {
         blocked.extend(self.parked_meanwhile.take().into_iter().flatten());
         blocked
@@ -90,23 +90,24 @@ impl LetterState {
         }
     }
 
-    /// Records that a released dead letter has left memory, delivered or not.
+    /// Records that a dead letter that was loaded for sending has left memory, delivered or not.
     pub(super) fn record_removed(&mut self) {
         self.releases.record_removed();
     }
 
-    /// Returns when to read released dead letters next, if `in_memory` of them are in the lanes.
+    /// Returns when to read next the dead letters that may be sent again, if `in_memory` of them
+    /// are in the lanes.
     pub(super) fn due_at(&self, in_memory: usize) -> Option<Duration> {
         self.releases.due_at(in_memory).or_else(|| self.sweep.due_at(in_memory))
     }
 
-    /// Delays the next read of released dead letters by the usual interval.
+    /// Delays the next read of the dead letters that may be sent again, by `RELEASE_EVERY`.
     pub(super) fn postpone(&mut self, now: Duration) {
         self.releases.postpone(now);
     }
 
-    /// Begins a read of released dead letters, and returns the page to ask for. Returns `None` if
-    /// there cannot be any released dead letters.
+    /// Begins a read of the dead letters that may be sent again, and returns the page to ask for.
+    /// Returns `None` if there cannot be any such dead letters.
     pub(super) fn begin_read(
         &mut self,
         in_memory: usize,
@@ -118,7 +119,7 @@ impl LetterState {
         self.releases.begin_read(now, may_be_requeued).then_some(page)
     }
 
-    /// Records the end of a read of released dead letters, whether it failed or not.
+    /// Records the end of a read of dead letters, whether it failed or not.
     pub(super) fn end_read(&mut self, now: Duration) {
         self.releases.end_read(now);
     }

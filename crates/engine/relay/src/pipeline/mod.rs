@@ -81,7 +81,7 @@ pub(crate) struct PipelineContext {
     pub(crate) partitions: usize,
     pub(crate) failures: RecentFailures,
     pub(crate) labels: Labels,
-    /// This partition's share of the sink's budget.
+    /// This partition's share of the sink's memory budget.
     pub(crate) budget: Budget,
     pub(crate) reserve: MemoryReserve,
     pub(crate) outage: SharedOutage,
@@ -344,10 +344,10 @@ impl Pipeline {
             && untried / 2 >= self.publisher.limits().max_batch_records.max(PAGE.records)
     }
 
-    /// Repays a large event's memory loan once the records fill less than three quarters of this
-    /// partition's budget. Above that level, lanes that keep failing are set aside, so they cannot
-    /// keep the loan for ever. Released dead letters are never set aside, and therefore do not
-    /// count.
+    /// Returns the memory that a large event has borrowed, once the records fill less than three
+    /// quarters of this partition's budget. Above that level, events that keep failing are moved to
+    /// the dead letters, so they cannot keep that memory for ever. Dead letters that are being sent
+    /// again are never moved out, so their bytes are left out of the sum.
     fn repay_loan(&mut self) {
         let has_room = || {
             let bytes = self.lanes.bytes() - self.lanes.list_dead_letters().1 + self.ops.bytes();
@@ -382,8 +382,8 @@ impl Pipeline {
     }
 }
 
-/// Reads the start position and the count of blocking dead letters. Retries while the database is
-/// unavailable.
+/// Reads the start position and the number of dead letters that block keys. Retries while the
+/// database is unavailable.
 async fn load(context: &PipelineContext) -> Result<(StartFrom, u64)> {
     let StoreWriter { store, clock, lease, consumer, .. } = &context.writer;
     let read = || async {

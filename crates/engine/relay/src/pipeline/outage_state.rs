@@ -4,8 +4,8 @@
 //! Nothing here does I/O or reads a clock.
 //!
 //! Invariant: an event is blamed only if the sink has confirmed another event since the failing
-//! event was first sent. So no event is set aside as a dead letter during an outage, however few
-//! keys fail and whatever dead letters exist.
+//! event was first sent. So no event is moved to the dead letters to make room during an outage,
+//! however few keys fail and whatever dead letters exist.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ impl OutageState {
     pub(super) fn follow(&mut self, now: Duration) -> bool {
         let has_ended = self.end.take_if(|end| end.is_cancelled()).is_some();
         if has_ended {
-            // Probe at once, because only this partition's own success closes its circuit.
+            // Test the sink at once, because only this partition's own success closes its circuit.
             self.probe_at = Some(now);
         }
         if self.end.is_none() {
@@ -76,31 +76,33 @@ impl OutageState {
         }
     }
 
-    /// Returns when this partition's next probe is due, if a time is reserved for it.
+    /// Returns when this partition's next probe (a call that tests the sink) is due, if a time is
+    /// reserved for it.
     pub(super) fn probe_at(&self) -> Option<Duration> {
         self.probe_at
     }
 
-    /// Returns whether a probe is due, and if so, clears its reservation.
+    /// Returns whether a call that tests the sink is due, and if so, clears its reserved time.
     pub(super) fn take_probe(&mut self, now: Duration) -> bool {
         let was_delayed = std::mem::take(&mut self.is_probe_delayed);
         self.probe_at.take_if(|at| *at <= now).is_some() || was_delayed
     }
 
-    /// Makes a probe due again that could not be sent because of the rate limit.
+    /// Makes the call that tests the sink due again, after the rate limit kept it from being sent.
     pub(super) fn delay_probe(&mut self) {
         self.is_probe_delayed = true;
     }
 
-    /// Reserves a time for this partition's next probe, if the sink is down and no time is reserved
-    /// yet.
+    /// Reserves a time at which this partition tests the sink next, if the sink is down and no time
+    /// is reserved yet.
     pub(super) fn reserve_probe(&mut self, policy: &RetryPolicy, now: Duration) {
         if self.is_sink_down() && self.probe_at.is_none() {
             self.probe_at = self.shared.reserve_probe(policy, now);
         }
     }
 
-    /// Updates the [`Blame`] of a lane's head that has just failed.
+    /// Updates the [`Blame`] of an event that has just failed: how certain it is that the event is
+    /// the cause, and not an outage.
     pub(super) fn assign_blame(&self, tries: &mut LaneAttempts, now: Duration) {
         if tries.all == 0 {
             tries.first_failed_at = now;
@@ -117,9 +119,9 @@ impl OutageState {
         tries.blame = tries.blame.max(blame);
     }
 
-    /// Returns whether the head of a lane in backoff has at least the blame `least`. The head's
-    /// next attempt may be far off, so the events that the sink has confirmed since its last
-    /// failure count too.
+    /// Returns whether an event in backoff fails because of its own problem, with at least the
+    /// certainty `least`. Its next attempt may be far off, so it is also enough that the sink has
+    /// confirmed many other events since this event was first sent.
     pub(super) fn is_to_blame(
         &self,
         tries: &LaneAttempts,

@@ -77,8 +77,8 @@ impl Permits {
         }
     }
 
-    /// Shows a wait for permits in the status. The wait does not count as a stall while the sink
-    /// answers calls from any partition.
+    /// Shows a wait for permits in the status. The wait does not count as time without progress
+    /// while the sink answers calls from any partition.
     pub(super) fn report(&mut self, status: &PipelineStatus, now: Duration) {
         if self.is_waiting() {
             let activity = *self.limiter.activity();

@@ -25,7 +25,7 @@ pub(super) enum Phase {
     Reading,
     /// The partition has ended; what was read is still being sent.
     Ended(Vec<Successor>),
-    /// All records are settled, and the successors' checkpoints are being written.
+    /// A checkpoint covers all records, and the successors' checkpoints are being written.
     Finishing,
     /// The pipeline no longer reads. It waits for its calls in flight, at most `until` this time.
     Draining { until: Duration, reason: DrainReason },
@@ -40,7 +40,8 @@ pub(super) enum DrainReason {
     Stop,
     /// A planned stop during [`Phase::Finishing`], which sends nothing.
     StopWhileFinishing,
-    /// The source has taken its records back; nothing more is sent.
+    /// The source's settings have changed, so the records read so far are outdated; nothing more is
+    /// sent.
     Recall,
     /// An error that needs an operator; nothing more is sent.
     Halt(Error),
@@ -63,8 +64,8 @@ impl Phase {
         matches!(self, Self::Draining { reason: DrainReason::Halt(_) | DrainReason::Recall, .. })
     }
 
-    /// Begins a drain that sends nothing, because the source has taken its records back. Does
-    /// nothing if the pipeline is stopping already.
+    /// Begins a drain that sends nothing, because a change of the source's settings has made the
+    /// records outdated. Does nothing if the pipeline is stopping already.
     pub(super) fn begin_recall(&mut self, until: Duration) {
         if self.is_running() {
             *self = Self::Draining { until, reason: DrainReason::Recall };

@@ -10,10 +10,12 @@ use super::release_schedule::{RELEASE_EVERY, RELEASE_PAGE};
 use crate::lanes::Lanes;
 use crate::store::ops::StoreWriter;
 
-/// A page of released dead letters, and the number of all dead letters that block keys.
+/// A page of dead letters that may be sent again, and the number of all dead letters that block
+/// keys.
 pub(super) type Released = (Vec<DeadLetter>, u64);
 
-/// Runs one read of released dead letters at a time, and logs the failures of these reads.
+/// Reads the dead letters that may be sent again, one page at a time, and logs the failures of
+/// these reads.
 pub(super) struct ReleaseReader {
     read: Option<BoxFuture<'static, Result<Released>>>,
     retry: Retry,

@@ -1,4 +1,5 @@
-//! Decides when to read released dead letters, and whether the result of a read is still valid.
+//! Decides when to read the released dead letters, which may be sent again, and whether the result
+//! of a read is still valid.
 //!
 //! Invariant: the count of blocking dead letters is ignored if an event was parked during its read.
 //! A page is ignored if a dead letter left memory during its read.
@@ -7,22 +8,24 @@ use std::time::Duration;
 
 use postrider_core::BatchLimit;
 
-/// How often the store is polled for released dead letters.
+/// How often the store is polled for dead letters that may be sent again.
 pub(super) const RELEASE_EVERY: Duration = Duration::from_secs(1);
-/// After a read of released dead letters, the pipeline pauses for at least this many times the
-/// read's duration.
+/// After a read of dead letters, the pipeline pauses for at least this many times the read's
+/// duration.
 pub(super) const READ_AT_MOST_ONE_IN: u32 = 10;
-/// With this many released dead letters in memory, only a sweep reads more (`sweep.rs`).
+/// The size of one read of dead letters to send again. With this many of them in memory, only a
+/// sweep reads more (`sweep.rs`).
 pub(super) const RELEASE_PAGE: BatchLimit = BatchLimit { records: 256, bytes: 1024 * 1024 };
 
-/// The schedule for reading released dead letters, and the count of dead letters that block keys.
+/// The schedule for reading the dead letters that may be sent again, and the count of dead letters
+/// that block keys.
 #[derive(Debug, Default)]
 pub(super) struct ReleaseTracker {
     /// The number of dead letters that block keys. It includes every such dead letter that this
     /// pipeline has parked since the last read.
     blocking: u64,
-    /// Whether the last read found nothing and nothing was parked since. Only a requeue can then
-    /// release a dead letter.
+    /// Whether the last read found nothing and nothing was parked since. Only an operator's requeue
+    /// can then give the next read something to send.
     is_idle: bool,
     /// When the next read is due while no dead letter is in memory.
     due_when_empty: Duration,
@@ -58,7 +61,7 @@ impl ReleaseTracker {
         self.read.count_is_stale = true;
     }
 
-    /// Records that a released dead letter has left memory, delivered or not.
+    /// Records that a dead letter that was loaded for sending has left memory, delivered or not.
     pub(super) fn record_removed(&mut self) {
         self.read.page_is_stale = true;
     }
@@ -71,7 +74,7 @@ impl ReleaseTracker {
     }
 
     /// Begins a read that is due, and schedules the next read. Returns false if there cannot be any
-    /// released dead letters, so that this read is not needed.
+    /// dead letters to send again, so that this read is not needed.
     pub(super) fn begin_read(&mut self, now: Duration, may_be_requeued: bool) -> bool {
         self.schedule(now + RELEASE_EVERY);
         self.read = LatestRead { began: now, ..LatestRead::default() };
@@ -109,7 +112,7 @@ impl ReleaseTracker {
         self.read.page_is_stale
     }
 
-    /// Delays the next read by the usual interval.
+    /// Delays the next read by `RELEASE_EVERY`.
     pub(super) fn postpone(&mut self, now: Duration) {
         self.schedule(now + RELEASE_EVERY);
     }

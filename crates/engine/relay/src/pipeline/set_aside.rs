@@ -1,8 +1,8 @@
 //! Sets lanes that keep failing aside: stores their events as dead letters that are already
 //! requeued. This frees memory and lets the checkpoint move, while the events are still retried.
 //!
-//! Invariant: a running pipeline sets a lane aside only if the lane's head has the `Blame` that the
-//! situation requires.
+//! Invariant: a running pipeline sets a lane aside only if it is certain enough that the lane's
+//! first event causes the failures, and not an outage. `make_room` chooses how certain.
 
 use std::time::Duration;
 
@@ -14,15 +14,16 @@ use super::failure_log::LOG_FROM_ATTEMPT;
 use crate::lanes::{Blame, CallKind, Item, LaneId, Origin};
 use crate::window::{Seq, Window};
 
-/// How long a key in backoff may keep the checkpoint from passing later dead letters before the key
-/// is set aside. A dead letter can be sent again only after the checkpoint has passed it.
+/// How long a key in backoff may keep the checkpoint from passing later dead letters before the
+/// key's events are stored as requeued dead letters too. A dead letter can be sent again only after
+/// the checkpoint has passed it.
 const HOLD_BACK_AT_MOST: Duration = Duration::from_secs(5);
 /// A retry is stuck when it has been due for this long, and no other retry got through meanwhile.
 const STUCK_AFTER: Duration = Duration::from_secs(5);
 /// The shortest time between two scans for failing lanes that fill the memory.
 const ROOM_EVERY: Duration = Duration::from_millis(100);
 
-/// Limits how often a pipeline scans all its lanes for lanes to set aside.
+/// Limits how often a pipeline scans all its lanes for failing events to move to the dead letters.
 pub(super) struct ScanTimer {
     next_memory_scan_at: Duration,
     /// The oldest unfinished record, and since when it has been the oldest.
@@ -58,13 +59,15 @@ impl ScanTimer {
 }
 
 impl Pipeline {
-    /// Sets aside failing lanes that fill the window or the memory, or that delay dead letters.
+    /// Stores failing lanes as requeued dead letters if they fill the window or the memory, or keep
+    /// the checkpoint from passing other dead letters.
     pub(super) fn make_room(&mut self, now: Duration) {
         if self.window.len() >= WINDOW_RECORDS / 4 * 3 {
             self.set_aside_oldest(Blame::Likely, now);
         } else if self.is_blocking_letters(now) {
             // An operator may have requeued a parked event. That event must get its retry even if
-            // the sink confirms nothing else, so no blame is required then.
+            // the sink confirms nothing else. So the lane that holds the checkpoint back is then
+            // moved to the dead letters even if an outage may be the cause.
             let is_awaited = self.window.has_parked() && self.may_be_requeued(now);
             self.set_aside_oldest(if is_awaited { Blame::Unknown } else { Blame::Certain }, now);
         }
@@ -73,8 +76,9 @@ impl Pipeline {
         }
     }
 
-    /// Sets aside the lane of the window's oldest record, so that the checkpoint can move. The lane
-    /// must be waiting for a retry, and its head must have at least the blame `least`.
+    /// Stores the lane of the window's oldest record as requeued dead letters, so that the
+    /// checkpoint can move. The lane must be waiting for a retry. `least` is how certain it must be
+    /// that the record causes its own failures.
     fn set_aside_oldest(&mut self, least: Blame, now: Duration) {
         let oldest = Origin::Feed(self.window.oldest());
         for lane in self.lanes.list_waiting(|item| item.origin == oldest) {
@@ -85,9 +89,9 @@ impl Pipeline {
         self.set_aside_stuck_retries(least, now, |item| item.origin == oldest);
     }
 
-    /// Sets aside lanes that queue for a call behind retries that all fail. These lanes are ready,
-    /// not waiting, because their backoff is over. A lane must have failed more than once, since a
-    /// single failure may have been bad luck.
+    /// Stores lanes as requeued dead letters if they queue for a call behind retries that all fail.
+    /// These lanes are ready, not waiting, because their backoff is over. A lane must have failed
+    /// more than once, since a single failure may have been bad luck.
     fn set_aside_stuck_retries(
         &mut self,
         least: Blame,
@@ -116,9 +120,9 @@ impl Pipeline {
             && self.scans.take_memory_scan(now)
     }
 
-    /// Sets aside lanes that have failed for seconds while the sink confirms other events, oldest
-    /// first, until there is room. Otherwise events for a missing destination would fill the memory
-    /// and stop all reading.
+    /// Stores lanes as requeued dead letters if they have failed for seconds while the sink
+    /// confirms other events. It takes the oldest first, until there is room. Otherwise events for
+    /// a missing destination would fill the memory and stop all reading.
     fn set_aside_failing(&mut self, now: Duration) {
         let is_from_feed = |item: &Item| matches!(item.origin, Origin::Feed(_));
         let mut lanes = self.lanes.list_waiting(is_from_feed);
@@ -140,7 +144,7 @@ impl Pipeline {
     }
 
     /// Returns whether one key has blocked the checkpoint for too long, so that the dead letters of
-    /// later events cannot be released. Returns false in an outage, where releasing them would not
+    /// later events cannot be sent again. Returns false in an outage, where sending them would not
     /// help.
     fn is_blocking_letters(&mut self, now: Duration) -> bool {
         self.scans.take_checkpoint_scan(&self.window, now)

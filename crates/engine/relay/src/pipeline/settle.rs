@@ -21,8 +21,8 @@ use crate::status::SinkState;
 use crate::store::ops::StoreOp;
 use crate::window::RecordState;
 
-/// The attempt logs of the events in the lanes may take the pipeline's budget divided by this
-/// number.
+/// The lists of failed attempts that the lanes keep may take the pipeline's memory budget divided
+/// by this number.
 const LOG_SHARE: usize = 4;
 
 impl Pipeline {
@@ -130,7 +130,8 @@ impl Pipeline {
         failure
     }
 
-    /// Removes a confirmed head. Returns whether the lane has more items.
+    /// Removes a lane's first event, which the sink has confirmed. Returns whether the lane has
+    /// more items.
     fn confirm_head(&mut self, lane: LaneId) -> bool {
         if self.lanes.attempts(lane).is_reported && !self.outage.circuit.is_outage() {
             tracing::info!(
@@ -151,9 +152,9 @@ impl Pipeline {
         left
     }
 
-    /// Retries, parks or halts after a failure of a lane's head. `successes_before` is the number
-    /// of events that the sink has confirmed so far, or `None` if the failure says nothing about
-    /// the sink.
+    /// Retries, parks or halts after a failure of a lane's first event. `successes_before` is the
+    /// number of events that the sink has confirmed so far, or `None` if the failure is no sign of
+    /// an outage, as when other events of the call succeeded.
     pub(super) fn handle_failure(
         &mut self,
         lane: LaneId,
@@ -176,15 +177,16 @@ impl Pipeline {
         if error.is_retryable() && !tries.is_wait_requested {
             self.outage.shared.record_failure(now);
             if now < tries.retry_at {
-                // This retry, such as a probe, came before the end of the backoff. It does not
-                // count as an attempt, and the lane's timer is still running.
+                // This retry, such as a test of the sink during an outage, came before the end of
+                // the backoff. It does not count as an attempt, and the lane's timer is still
+                // running.
                 self.lanes.make_wait(lane);
                 return;
             }
         }
         tries.all = tries.all.saturating_add(1);
-        // A retryable failure uses up no attempt while the sink confirms nothing at all, or
-        // throttles.
+        // A retryable failure does not count towards `max_attempts` while the sink confirms nothing
+        // at all, or throttles.
         let is_throttled = matches!(error.kind(), ErrorKind::Throttled { .. });
         if !error.is_retryable() || (successes > tries.successes_seen && !is_throttled) {
             tries.counted = tries.counted.saturating_add(1);
@@ -222,7 +224,7 @@ impl Pipeline {
         }
     }
 
-    /// Counts a failure of a lane's head towards the circuit, and reports an outage.
+    /// Passes a failure of a lane's first event to the circuit breaker, and reports a new outage.
     fn update_circuit(
         &mut self,
         lane: LaneId,
@@ -231,7 +233,8 @@ impl Pipeline {
         jitter: Jitter,
         now: Duration,
     ) {
-        // While calls are spaced out for a quota, some refusals are expected and show no outage.
+        // While calls are spaced out to meet the receiver's quota, some refusals are expected and
+        // show no outage.
         let names_no_wait = error.kind() == ErrorKind::Throttled { retry_after: None };
         let is_paced =
             error.is_over_quota() && names_no_wait && self.context.quota.record_refusal(now);
@@ -280,7 +283,8 @@ impl Pipeline {
         let reason = error.to_notice().to_reason();
         self.lanes.log_attempt(lane, error.to_attempt(self.context.writer.clock.now()), usize::MAX);
         let item = self.lanes.head(lane);
-        // For a released dead letter, the store adds these attempts to its earlier attempts.
+        // For a dead letter that was sent again, the store adds these attempts to its earlier
+        // attempts.
         let attempts = self.lanes.attempts(lane).counted;
         tracing::warn!(
             event = "dead_letter_created",
@@ -298,7 +302,7 @@ impl Pipeline {
         }
     }
 
-    /// Turns the head into a skipped dead letter, and continues with the lane.
+    /// Turns a lane's first event into a skipped dead letter, and continues with the lane.
     fn skip_head(&mut self, lane: LaneId, reason: String, attempts: u32) {
         let log = self.lanes.take_log(lane);
         let (item, left) = self.lanes.pop(lane);
@@ -318,8 +322,8 @@ impl Pipeline {
         }
     }
 
-    /// Turns all events of a lane into dead letters, in order: the head in `state`, and the other
-    /// events as `Waiting`.
+    /// Turns all events of a lane into dead letters, in order: the first event in `state`, and the
+    /// other events as `Waiting`.
     pub(super) fn park_lane(
         &mut self,
         lane: LaneId,
@@ -345,7 +349,7 @@ impl Pipeline {
             }
         }
         for Item { entry, origin, .. } in items {
-            // A released dead letter behind the head is in the store already.
+            // An item that was loaded as a dead letter is in the store already.
             let Origin::Feed(seq) = origin else {
                 self.letters.record_removed();
                 continue;
@@ -372,8 +376,9 @@ impl Pipeline {
         true
     }
 
-    /// Turns a lane's head into a dead letter if an operator has paused its key or skipped it.
-    /// Returns whether it did. The dead letter keeps its key's order, like that of a refused event.
+    /// Turns a lane's first event into a dead letter if an operator has paused its key or skipped
+    /// it. Returns whether it did. The dead letter keeps its key's order, like that of a refused
+    /// event.
     pub(super) fn withhold_head(&mut self, lane: LaneId) -> bool {
         let entry = &self.lanes.head(lane).entry;
         let Some(active) = self.withheld.find(entry) else { return false };
@@ -397,8 +402,8 @@ impl Pipeline {
         true
     }
 
-    /// Queues a write of dead letters. Their records are settled when the write completes. `log`
-    /// holds the attempts of the first dead letter.
+    /// Queues a write of dead letters. The checkpoint may pass their records once the write
+    /// completes. `log` holds the attempts of the first dead letter.
     pub(super) fn park(
         &mut self,
         letters: Vec<NewDeadLetter>,
@@ -442,8 +447,8 @@ impl Pipeline {
             // The count of blocking dead letters is not lowered here, because a dead letter that an
             // operator has requeued may never have been counted. The next read updates the count.
             StoreOp::Resolve { .. } | StoreOp::Refuse { .. } => {}
-            // Delay the next read of released dead letters. Until this relay sees that the key was
-            // resumed, it would otherwise park and requeue the key in a busy loop.
+            // Delay the next read of the dead letters that may be sent again. Until this relay sees
+            // that the key was resumed, it would otherwise park and requeue the key in a busy loop.
             StoreOp::RequeueIfResumed { .. } => {
                 self.letters.postpone(self.context.writer.clock.elapsed())
             }

@@ -1,4 +1,5 @@
-//! Reads past the released dead letters that fill the memory and keep failing.
+//! Reads past the released dead letters that fill the memory and keep failing. A dead letter is
+//! released when the store allows it to be sent again.
 //!
 //! A sweep goes through all released dead letters, page by page, and tries each of them once. A
 //! dead letter that fails leaves memory and stays in the store unchanged.
@@ -26,8 +27,8 @@ use super::release_schedule::{READ_AT_MOST_ONE_IN, RELEASE_PAGE};
 const SWEEP_PAUSE: Duration = Duration::from_secs(10);
 /// The pause between two pages. It allows about a thousand dead letters a second.
 const PAGE_PAUSE: Duration = Duration::from_millis(250);
-/// A page may take the partition's budget divided by this number, so that room is left for reading
-/// the source.
+/// A page of a sweep may take the partition's memory budget divided by this number, so that room is
+/// left for reading the source.
 const BUDGET_SHARE: usize = 8;
 const START: DeadLetterId = DeadLetterId::new(0);
 
@@ -97,8 +98,8 @@ impl Sweep {
     pub(super) fn accept(&mut self, page: &[(DeadLetterId, usize)], now: Duration) {
         let bytes: usize = page.iter().map(|(_, bytes)| bytes).sum();
         let is_short = page.len() < self.limit.records / 2 && bytes < self.limit.bytes / 2;
-        // A single short page may have ended before a large event. A second short page in a row
-        // holds only newly added dead letters, so the sweep ends.
+        // A single short page may have been cut off because the next dead letter is large. A second
+        // short page in a row holds only newly added dead letters, so the sweep ends.
         match page.last() {
             Some((last, _)) if !(is_short && self.was_short) => {
                 (self.after, self.was_short) = (*last, is_short);

@@ -25,9 +25,9 @@ impl Backlog {
         *self = Self { pending, finished, first_at, last_at: now };
     }
 
-    /// Returns how long the series has lasted, or zero if events were finished after the last
-    /// count. The time is rounded up to seconds, so that jitter between counts does not delay an
-    /// alarm until the next count.
+    /// Returns how long events have been pending without progress, or zero if the relay has
+    /// confirmed, parked or filtered events after the last count. The time is rounded up to
+    /// seconds, so that jitter between counts does not delay an alarm until the next count.
     pub(crate) fn measure_stall(&self, finished: u64) -> Duration {
         if finished != self.finished {
             return Duration::ZERO;

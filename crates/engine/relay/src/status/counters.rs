@@ -10,11 +10,12 @@ use postrider_core::{Code, Error, Notice};
 
 use crate::status::backlog::Backlog;
 
-/// Outstanding work without any progress for this long is a stall.
+/// If events are pending without any progress for this long, delivery counts as stalled and the
+/// relay is not ready.
 pub(crate) const STALL_AFTER: Duration = Duration::from_secs(20);
 
-/// Reads that keep failing for this long are a stall. PostgreSQL's feed starts to fail after 10 s
-/// without a new tick, so missing ticks are reported after 20 s in total.
+/// If reads keep failing for this long, the relay is not ready. PostgreSQL's feed starts to fail
+/// after 10 s without a new tick, so missing ticks are reported after 20 s in total.
 const UNREADABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// A read that has not failed after this long counts as working, because a read of an idle source
@@ -36,7 +37,7 @@ struct FailedReads {
     /// How long the next attempt may take to fail, in addition to [`READ_WORKS_AFTER`], and still
     /// belong to this series.
     extra_timeout: Duration,
-    /// Whether the last error was permanent. Such an error counts as a stall at once.
+    /// Whether the last error was permanent. Such an error makes the relay not ready at once.
     is_refused: bool,
     reason: Notice,
 }
@@ -82,7 +83,7 @@ pub(crate) struct PipelineStatus {
     /// When the next retry is due, in milliseconds of `Clock::elapsed`; 0 if no event waits for a
     /// retry.
     retry_ms: AtomicU64,
-    /// Until when the rate limit counts as holding events back.
+    /// Until when the status shows the sink as rate limited, in milliseconds of `Clock::elapsed`.
     limited_until_ms: AtomicU64,
     /// When the current outage began, until its end is logged. The value is kept across a reload or
     /// a pause.
@@ -90,8 +91,8 @@ pub(crate) struct PipelineStatus {
     /// Whether records were read that no checkpoint covers yet.
     pub(crate) has_uncovered: AtomicBool,
     pub(super) backlog: Mutex<Backlog>,
-    /// If a new worker gets events before this second of `Clock::elapsed`, it continues the
-    /// previous worker's time without progress.
+    /// If a restarted pipeline gets events before this second of `Clock::elapsed`, its time without
+    /// progress goes on from the previous pipeline's, and does not start at zero.
     continues_until_s: AtomicU64,
     pub(super) running: AtomicBool,
     pub(super) paused: AtomicBool,
@@ -143,7 +144,7 @@ impl PipelineStatus {
         to_millis(now) < self.limited_until_ms.load(Ordering::Relaxed)
     }
 
-    /// Records why a delivery failed, to explain a stall.
+    /// Records why a delivery failed, so that the status can say why there is no progress.
     pub(crate) fn record_failure(&self, now: Duration, reason: Notice, is_pause: bool) {
         let now = to_millis(now);
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) =
@@ -151,7 +152,7 @@ impl PipelineStatus {
     }
 
     /// Returns the last failure and whether the sink asked for a long pause, unless that failure
-    /// came before `moved_ms`.
+    /// came before `moved_ms`, the time of the last progress.
     pub(super) fn failure_since(&self, moved_ms: u64) -> Option<(Notice, bool)> {
         let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
         let (at, reason, is_pause) = failure.as_ref()?;
@@ -236,7 +237,7 @@ impl PipelineStatus {
     }
 
     /// Sets the number of unfinished events. The time without progress starts when the first event
-    /// arrives. It does not start again if the previous worker has just left unfinished events,
+    /// arrives. It does not start again if the previous pipeline has just left unfinished events,
     /// because losing and retaking a lease is not progress.
     pub(crate) fn set_outstanding(&self, count: u64, now: Duration) {
         let was_idle = self.outstanding.load(Ordering::Relaxed) == 0;

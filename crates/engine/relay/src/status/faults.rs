@@ -48,11 +48,12 @@ impl Fault {
     }
 }
 
-/// What the partitions of one fault have in common.
+/// How a sink is failing in a partition. Partitions with the same symptom are reported as one
+/// fault.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Symptom {
-    /// The sink is halted. Halts with different code ids are separate faults, because an operator
-    /// has to fix each cause.
+    /// The sink is halted. Halts with different codes are separate faults, because an operator has
+    /// to fix each cause.
     Halted(Option<&'static str>),
     Unreadable,
     Stalled,

@@ -9,8 +9,8 @@ use std::time::Duration;
 const FIRST_STEP: Duration = Duration::from_secs(1);
 /// The longest interval between two log lines. It equals the longest default backoff.
 const LONGEST_STEP: Duration = Duration::from_secs(30);
-/// If no failure occurs for this long after an interval has ended, the intervals start again at
-/// `FIRST_STEP`.
+/// If no failure occurs for this long after the next log line was allowed, the intervals between
+/// log lines start again at `FIRST_STEP`.
 const OVER_AFTER: Duration = Duration::from_secs(60);
 
 /// Allows log lines at growing intervals, for failures that many events share. It holds when the

@@ -170,8 +170,8 @@ impl RelayStatus {
         *known = problem.map(|problem| (since, problem));
     }
 
-    /// Reports a lost lease as the relay's problem, because a database that hangs gives no error.
-    /// If the database did give an error, that error stays the problem.
+    /// Reports a lost lease as the reason why the relay is not ready, because a database that hangs
+    /// gives no error. If the database did give an error, that error stays the reason.
     pub(crate) fn record_lost_lease(&self, partition: &PartitionId) {
         let text = format!(
             "the lease of partition {partition} was lost, and the database has not answered since"
@@ -298,8 +298,8 @@ fn sum(
         total.since_progress = total.since_progress.max(stall);
         total.is_source_stalled |= status.find_read_stall(now).is_some()
             || (stall >= STALL_AFTER && status.is_waiting_for_source());
-        // Only a running pipeline's outage counts. A pipeline whose partition has moved to another
-        // relay never records the end of the outage.
+        // Show an outage only if its pipeline is running. A pipeline whose partition has moved to
+        // another relay never records the end of the outage.
         let is_running = status.running.load(Ordering::Relaxed);
         total.state = match (total.state, status.state()) {
             (_, halted @ SinkState::Halted { .. }) => halted,

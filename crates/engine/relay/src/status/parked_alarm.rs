@@ -20,7 +20,7 @@ pub(crate) struct ParkedAlarm(HashMap<ConsumerName, SinkSamples>);
 
 #[derive(Debug, Default)]
 struct SinkSamples {
-    /// The last totals from before the window.
+    /// The sink's totals in the newest sample that is at least `WINDOW` old.
     before_window: Totals,
     samples: VecDeque<(Duration, Totals)>,
     quiet_until: Duration,

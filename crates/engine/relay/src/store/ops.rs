@@ -30,8 +30,8 @@ pub(crate) const STORE_BACKOFF: Backoff =
         .max_requested(Duration::from_secs(4));
 /// The most dead letters in one write.
 pub(crate) const MAX_LETTERS: usize = 1_000;
-/// The most bytes of attempt logs that may wait to be written. Above this limit no call to the sink
-/// starts, because its failures would add more.
+/// The most bytes of failed attempts that may wait to be written with their dead letters. Above
+/// this limit no call to the sink starts, because its failures would add more.
 const MAX_LOG_BYTES: usize = 256 * 1024;
 /// The approximate memory for one logged attempt, without the receiver's answer.
 const ATTEMPT_BYTES: usize = 256;
@@ -56,15 +56,15 @@ pub(crate) enum StoreOp {
         seqs: Vec<Seq>,
         keys: Vec<Key>,
     },
-    /// Removes released dead letters that the sink has confirmed.
+    /// Removes dead letters that were sent again and that the sink has confirmed.
     Resolve { ids: Vec<DeadLetterId> },
-    /// Parks or skips a released dead letter again.
+    /// Parks or skips a dead letter that was loaded to be sent again, but was not delivered.
     Refuse {
         id: DeadLetterId,
         state: DeadLetterState,
         reason: String,
         attempts: u32,
-        /// The failed attempts since the dead letter was released.
+        /// The failed attempts since the dead letter was loaded to be sent again.
         log: AttemptLog,
     },
     /// Requeues a paused key's dead letters if the pause has ended meanwhile.
@@ -304,7 +304,7 @@ impl StoreOps {
         done
     }
 
-    /// Returns how much of the byte budget the unwritten dead letters use.
+    /// Returns how much of the pipeline's memory budget the unwritten dead letters use.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }

@@ -8,14 +8,15 @@
 
 use std::time::Duration;
 
-/// This many writes must all be slow before the interval grows.
+/// This many writes must all be slow before the interval between checkpoints grows.
 const SAMPLE_WRITES: u32 = 64;
-/// The interval is this many times the slowdown of a write, so the slowdown costs 1 % of the time.
+/// The interval between checkpoints is this many times the slowdown of a write: 200 ms if each
+/// write takes 2 ms longer than the fastest. So the slowdown costs 1 % of the time.
 const TIME_SHARE: u32 = 100;
-/// The interval grows by at most this factor, because the events of one interval are delivered
-/// again after a crash.
+/// The interval between checkpoints grows by at most this factor, because the events of one
+/// interval are delivered again after a crash.
 const MAX_FACTOR: u32 = 10;
-/// The interval never grows beyond this.
+/// The interval between checkpoints never grows beyond this.
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The speed of one pipeline's checkpoint writes.

@@ -19,10 +19,11 @@ use crate::window::Seq;
 #[derive(Debug, Default)]
 pub(crate) struct Repeats {
     written: HashMap<Key, Vec<WrittenLetter>>,
-    /// How many more new dead letters may be repeats. A crash repeats at most one window of
-    /// records.
+    /// How many more new dead letters must be checked for repeating an event that was confirmed
+    /// before a crash. A crash repeats at most one window of records.
     left: usize,
-    /// The repeats that were found, each with the sequence number of its record.
+    /// The dead letters that only repeat an event that was confirmed before a crash, each with the
+    /// sequence number of its record.
     found: Vec<(Seq, DeadLetterId)>,
 }
 
@@ -37,7 +38,7 @@ struct WrittenLetter {
 
 impl Repeats {
     /// `blocking` is the number of dead letters that block keys when the pipeline starts. If it is
-    /// zero, no repeats can occur.
+    /// zero, no event that was confirmed before a crash can end up behind such a dead letter.
     pub(crate) fn new(blocking: u64) -> Self {
         Self { left: if blocking > 0 { WINDOW_RECORDS } else { 0 }, ..Self::default() }
     }
@@ -78,9 +79,9 @@ impl Repeats {
         Ok(())
     }
 
-    /// Removes the repeats below the sequence number `end`, just before the checkpoint moves there
-    /// and releases them. A removal counts them as published, so if it came earlier, a crash would
-    /// count them twice.
+    /// Removes the dead letters below the sequence number `end` that only repeat confirmed events.
+    /// Call it just before the checkpoint moves there, which would allow them to be sent. A removal
+    /// counts them as published, so if it came earlier, a crash would count them twice.
     pub(crate) async fn remove_below(&mut self, writer: &StoreWriter, end: Seq) -> Result<()> {
         let covered = self.found.iter().filter(|(seq, _)| *seq < end);
         for ids in Vec::from_iter(covered.map(|(_, id)| *id)).chunks(MAX_LETTERS) {
@@ -91,8 +92,9 @@ impl Repeats {
     }
 }
 
-/// Finds the repeats among one key's dead letters, which are in feed order, and adds them to
-/// `repeats`. Returns the dead letters that stay.
+/// Finds the dead letters that were stored after a later event of their key, and so only repeat
+/// confirmed events. Adds them to `repeats`. `letters` are one key's dead letters, in feed order.
+/// Returns the dead letters that stay.
 async fn find_repeats(
     writer: &StoreWriter,
     letters: Vec<WrittenLetter>,

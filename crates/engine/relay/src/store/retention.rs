@@ -16,14 +16,15 @@ use crate::options::{RelayOptions, Retain};
 
 /// The name of the lease that the pruning relay holds. It is listed among the partitions' leases.
 pub const RETENTION_LEASE: &str = "retention";
-/// The pause after a batch is this many times the batch's duration. Fewer than one append in a
-/// hundred then overlaps with a batch, so the writers' 99th percentile does not change.
+/// The pause after pruning a batch is this many times the batch's duration. Fewer than one append
+/// in a hundred then overlaps with a batch, so the writers' 99th percentile does not change.
 const PAUSE_FOR_EACH: u32 = 149;
-/// The longest pause after a batch. It is reached at 0.2 s, because a batch that takes longer was
-/// waiting for something, not working.
+/// The longest pause after pruning a batch. A batch of 0.2 s reaches this limit; a batch that takes
+/// longer was waiting for something, not working.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
-/// Prunes at the configured interval while this relay is the leader, until `stop` is cancelled.
+/// Prunes at the configured interval while this relay holds the retention lease, until `stop` is
+/// cancelled.
 pub(crate) async fn run(
     context: RenewalContext,
     options: RelayOptions,

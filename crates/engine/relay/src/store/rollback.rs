@@ -1,7 +1,8 @@
 //! Detects that the database was restored from a backup while a pipeline kept its lease.
 //!
 //! Invariant: no checkpoint passes an event whose dead letter a restore has removed. A restore
-//! cannot undo a delivery, so the extra reads are made only after the pipeline has parked an event.
+//! cannot undo a delivery, so the checkpoint is read back to detect a restore only after the
+//! pipeline has parked an event.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
