@@ -195,7 +195,7 @@ impl ChangesConfig {
     }
 }
 
-/// The entries of `[[source.table]]`, in the order in which they are tried.
+/// The `[[source.table]]` rules, in the order in which they are tried.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TableConfigs(pub Vec<TableConfig>);
 

@@ -1,8 +1,8 @@
-//! Finds the edition, which says which release's rules decide a source's tables, topics, keys and
-//! hashes.
+//! Finds the value of the setting `edition`, which says which release's behaviour decides a
+//! source's tables, topics, keys and hashes.
 //!
-//! Consumers depend on all four, so a source keeps the rules that it started with until its owner
-//! sets `edition`. The first edition is that of release 1516d68.
+//! Consumers depend on all four, so a source keeps the behaviour that it started with until its
+//! owner sets `edition`. The first edition is that of release 1516d68.
 //!
 //! Invariant: the edition is stored before this program rewrites any table's state, because only
 //! that state tells which release started the source.
@@ -27,8 +27,8 @@ const LOAD: &str = "SELECT s.state::text FROM {schema}.change_setup AS s
     WHERE s.outbox = {outbox_text} AND s.kind = 'edition' AND s.relation = 0";
 
 /// Returns whether the first release has written a captured table's state, whether a later release
-/// has, and the `form`s that the first release wrote. Only later releases write `lists`. It locks
-/// no row.
+/// has, and each `TableSchema::form` that the first release wrote. Only later releases write
+/// `lists`. It locks no row.
 const DETECT: &str = "SELECT coalesce(bool_or(t.is_first), false),
         coalesce(bool_or(NOT t.is_first), false),
         coalesce(array_agg(DISTINCT t.form) FILTER (WHERE t.is_first AND t.form <> ''), '{}')
@@ -57,8 +57,8 @@ const STORE_IF_MISSING: &str = "INSERT INTO {schema}.change_setup (outbox, kind,
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Edition {
     number: u64,
-    /// Each `TableSchema::form` that the first release stored. A form shows which hash key was
-    /// used.
+    /// Each `TableSchema::form` that the first release stored. Such a text includes a fingerprint
+    /// of the key with which columns were hashed.
     forms: Vec<String>,
     /// The edition that is stored in the database. The settings may overrule it.
     #[serde(skip)]
@@ -98,8 +98,9 @@ impl Edition {
         Ok(edition)
     }
 
-    /// Returns whether this is the first edition. In it, a child table needs its own entry, topics
-    /// contain names unchanged, and only the replica identity or the primary key gives a key.
+    /// Returns whether this is the first edition. In it, a child table needs its own
+    /// `[[source.table]]` rule, topics contain names unchanged, and only the replica identity or
+    /// the primary key gives a key.
     pub(crate) fn is_first(&self) -> bool {
         self.number == FIRST
     }
@@ -131,9 +132,9 @@ impl Edition {
         Ok(())
     }
 
-    /// Returns the hasher for a secret. The first release read some secrets differently. If the
-    /// stored forms show that it read this secret that way, its reading is kept, so hashes stay the
-    /// same.
+    /// Returns the hasher for a secret. The first release used the secret's text verbatim, which
+    /// can differ from `Secret::expose`. If a fingerprint in `forms` shows that the verbatim text
+    /// was the hash key, it stays the key, so the hashes in events stay the same.
     pub(crate) fn create_hasher(&self, secret: &Secret) -> Option<Hmac<Sha256>> {
         let create = |key: &str| Hmac::<Sha256>::new_from_slice(key.as_bytes()).ok();
         let was_used = |hasher: &Hmac<Sha256>| {
@@ -144,7 +145,8 @@ impl Edition {
     }
 }
 
-/// Returns the part of a stored `form` that changes with the hash key.
+/// Returns a short fingerprint of the key with which columns are hashed. It is stored in
+/// `TableSchema::form`, where it reveals a change of `hash_secret`.
 pub(crate) fn format_fingerprint(hasher: Option<&Hmac<Sha256>>) -> String {
     let hash = hasher.map(|hasher| hasher.clone().finalize().into_bytes()[..4].to_vec());
     format!("{:02x?}", hash.unwrap_or_default())

@@ -43,8 +43,8 @@ const FLUSH: &str = "UPDATE {schema}.change_state SET state = state
 
 /// Returns whether slot `$1` holds a row change that commits at LSN `$3` or later. A Begin message
 /// has the LSN of its commit. The query consumes nothing, occupies the slot while it runs, and
-/// stops at the first commit after 10,000 messages. Reaching that limit counts as unread, because
-/// more may follow.
+/// stops at the first commit after 10,000 messages. At that limit it returns true, because such a
+/// change may follow.
 const HAS_UNREAD: &str = "WITH message AS MATERIALIZED (
         SELECT xid::text, chr(get_byte(data, 0)) AS tag,
             ('x' || encode(substr(data, 2, 8), 'hex'))::bit(64)::bigint AS place
@@ -72,7 +72,7 @@ pub struct ChangesSource {
 impl Settings for ChangesSource {
     const DOC: &str = ChangesConfig::DOC;
 
-    /// Leaves out the store's keys for partitions and appending: the log is one partition, and
+    /// Leaves out the store's settings for partitions and appending: the log is one partition, and
     /// nothing is appended.
     fn keys() -> Vec<&'static Key> {
         let mut keys = PostgresConfig::keys();

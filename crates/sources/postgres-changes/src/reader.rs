@@ -1,7 +1,9 @@
-//! Hands one consumer's pages to the relay, cut to the relay's limit.
+//! Hands one consumer's events to the relay. They arrive in batches, called pages, which are cut to
+//! the relay's limit.
 //!
-//! Invariant: the stream's task ends with the reader. No row is handed out unless a query that
-//! began after it was encoded has found its entry allowed.
+//! Invariant: the stream's task ends with the reader. A row is handed out only after a check that
+//! its `[[source.table]]` rule sends no more than the rules that the last `init` or `reload`
+//! stored. That check begins after the row was encoded.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,21 +21,26 @@ use tokio::time::Instant;
 use crate::session::output::Page;
 use crate::shared::{Progress, SharedState};
 
-/// How long one check of the stored entries stays valid for the remaining parts of its page.
+/// How long the rest of a page of events may be handed out without reading again the
+/// `[[source.table]]` rules that the last `init` or `reload` stored.
 const CHECK_VALID_FOR: Duration = Duration::from_millis(10);
 
 pub(crate) struct ChangesReader {
     shared: Arc<SharedState>,
     progress: Arc<Progress>,
     pages: mpsc::Receiver<Result<Page>>,
-    /// The remainder of a page that was over the limit, or a page that waits for `check`.
+    /// The events that are not handed out yet: those that exceeded the relay's limit, or a page
+    /// that waits for `check`.
     rest: Option<Page>,
-    /// The running check of the stored entries. It outlives a cancelled call of `next`, because a
-    /// relay cancels that call at each checkpoint.
+    /// The running check that the `[[source.table]]` rules of the last `init` or `reload` allow the
+    /// events in `rest`. It outlives a cancelled call of `next`, because a relay cancels that call
+    /// at each checkpoint.
     check: Option<BoxFuture<'static, Result<()>>>,
-    /// When the stored entries were last found to allow `rest`.
+    /// When the `[[source.table]]` rules of the last `init` or `reload` were last found to allow
+    /// the events in `rest`.
     checked_at: Option<Instant>,
-    /// Held until the relay drops this reader. A call that changes the entries waits for that.
+    /// Held until the relay drops this reader. A call that changes the `[[source.table]]` rules
+    /// waits for that, so it knows that no event made under the former rules is still to be sent.
     recall: Option<watch::Receiver<bool>>,
     is_at_barrier: bool,
     _task: JoinSet<()>,
@@ -59,8 +66,8 @@ impl ChangesReader {
         }
     }
 
-    /// Returns the next page, or the remainder of the last page, once its entries are found
-    /// allowed. Cancel-safe.
+    /// Returns the next page of events, or the remainder of the last page. It first checks that the
+    /// `[[source.table]]` rules of the last `init` or `reload` allow these events. Cancel-safe.
     async fn take_allowed(&mut self) -> Result<Page> {
         let ended = || {
             Err(Error::corrupt(

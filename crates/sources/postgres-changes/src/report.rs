@@ -50,7 +50,8 @@ pub struct ChangesReport {
     pub sinks: Vec<SinkReport>,
     /// The tables whose updates and deletes fail because they are published, sorted by name.
     pub blocked_tables: Vec<BlockedTable>,
-    /// The tables that the entries ask for and that are not captured, sorted by name.
+    /// The tables that the `[[source.table]]` rules ask for and that are not captured, sorted by
+    /// name.
     pub uncaptured_tables: Vec<UncapturedTable>,
 }
 
@@ -82,12 +83,13 @@ pub struct SinkReport {
     captured: BTreeSet<String>,
     /// The changes that the sink has missed, if its slot can't resume at the checkpoint.
     gap: Option<Gap>,
-    /// Whether the relay closes a gap by itself, with a snapshot.
+    /// Whether the relay replaces missed changes by itself, with a snapshot.
     can_take_snapshot: bool,
 }
 
 impl SinkReport {
-    /// Returns the gap that stops the sink until `init` repairs it.
+    /// Returns the missed changes that stop the sink, if `init` can let it continue with a
+    /// snapshot.
     pub(crate) fn find_repairable_gap(&self) -> Option<&Gap> {
         self.gap.as_ref().filter(|gap| gap.is_repairable && !self.can_take_snapshot)
     }
@@ -134,7 +136,8 @@ pub(crate) async fn read(shared: &SharedState) -> Result<ChangesReport> {
 /// # Errors
 /// `Transient` with the cause, if a snapshot keeps failing.
 pub(crate) async fn has_snapshot_work(shared: &SharedState, sink: &ConsumerName) -> Result<bool> {
-    // Requests are read before jobs, so that a request that becomes a job meanwhile is not missed.
+    // The relay moves each request into the table's state, as a snapshot job. Requests are read
+    // first, so that one that moves meanwhile is not missed.
     let params = [(&sink.as_str() as _, Type::TEXT)];
     let requested = shared.store.query("read the snapshot requests", REQUESTED, &params).await?;
     let stored = checkpoints::load(&shared.store, sink).await?;
@@ -174,8 +177,8 @@ async fn read_sink(
 ) -> Result<SinkReport> {
     let store = &shared.store;
     let connections = shared.store.connections();
-    // The order matters: the slot is read before the checkpoint that it follows, and requests are
-    // read before the jobs that they become.
+    // The order matters: the slot is read before the checkpoint that it follows, and snapshot
+    // requests are read before the tables' states, into which the relay moves them.
     let state = read_slot_state(connections, &slot).await?;
     let params = [(&consumer.as_str() as _, Type::TEXT)];
     let requested = store.query("read the snapshot requests", REQUESTED, &params).await?;

@@ -22,7 +22,7 @@ use crate::values::type_cache::TypeCache;
 pub(crate) struct SharedState {
     pub(crate) store: Database,
     pub(crate) config: ChangesConfig,
-    /// The entries in force. They replace the entries in `config`.
+    /// The `[[source.table]]` rules in force. They replace the rules in `config`.
     pub(crate) rules: Mutex<Arc<TableConfigs>>,
     /// The `exclude` patterns in force. Right after they change, `rules` gets a new `Arc`, by which
     /// readers notice the change.
@@ -52,16 +52,17 @@ impl SharedState {
     }
 }
 
-/// How the entries in force compare with the stored entries. Its lock is taken before that of
-/// `rules`.
+/// How the `[[source.table]]` rules in force compare with those that the last `init` or `reload`
+/// stored. Its lock is taken before that of `rules`.
 #[derive(Default)]
 pub(crate) struct RuleSyncState {
-    /// The result of the last comparison. `read_at` is when the stored entries were last read.
+    /// The result of the last comparison. `read_at` is when the stored `[[source.table]]` rules
+    /// were last read.
     pub(crate) view: Option<RuleView>,
     pub(crate) read_at: Option<Instant>,
-    /// Whether the entries in force have yet to be stored.
+    /// Whether the `[[source.table]]` rules in force have yet to be stored.
     pub(crate) is_pending: bool,
-    /// The last entries that were found to fit the tables.
+    /// The last `[[source.table]]` rules that were found to fit the tables.
     pub(crate) checked: Option<Arc<TableConfigs>>,
     pub(crate) is_difference_logged: bool,
 }
@@ -79,7 +80,7 @@ pub(crate) struct Progress {
 pub(crate) enum StateUpdate {
     /// Stores a table's state, or deletes it if the value is `None`.
     Table(u32, Option<Box<TableState>>),
-    /// Deletes an operator's snapshot request, which has become a job.
+    /// Deletes an operator's snapshot request, which has moved into `TableState::jobs`.
     RequestTaken(Uuid),
 }
 

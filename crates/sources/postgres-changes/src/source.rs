@@ -106,12 +106,12 @@ impl PostgresChanges {
         self.shared.reconnects.load(Ordering::Relaxed)
     }
 
-    /// Replaces the entries for the tables, without waiting. The next read or
+    /// Replaces the `[[source.table]]` rules for the tables, without waiting. The next read or
     /// [`prepare`](Self::prepare) checks them against the tables and stores them. Prefer
     /// [`replace_tables`](Self::replace_tables), which returns when that is done.
     ///
     /// # Errors
-    /// `Permanent` for an impossible entry; then nothing changes.
+    /// `Permanent` for an impossible rule; then nothing changes.
     pub fn set_tables(&self, tables: TableConfigs) -> Result<()> {
         let exclude = self.shared.exclude();
         self.shared.config.check_tables(&tables, &exclude)?;
@@ -119,15 +119,16 @@ impl PostgresChanges {
         Ok(())
     }
 
-    /// Replaces the entries for the tables, and stores them. From then on no relay hands out a row
-    /// under laxer entries. A new table is read once it is published.
+    /// Replaces the `[[source.table]]` rules for the tables, and stores them. From then on no relay
+    /// hands out a row or column that the new rules leave out. A new table is read once it is
+    /// published.
     ///
-    /// If a table's entry has changed, this process's relay drops the events that it has not sent,
+    /// If a table's rule has changed, this process's relay drops the events that it has not sent,
     /// and reads them again. A reader that you drive yourself gives a `Fenced` error; open another.
     ///
     /// # Errors
-    /// `Permanent` for an entry that is impossible or can never apply; `Transient` when the
-    /// database can't be reached. The former entries then stay in force.
+    /// `Permanent` for a rule that is impossible or can never apply; `Transient` when the database
+    /// can't be reached. The former rules then stay in force.
     pub fn replace_tables(&self, tables: TableConfigs) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.shared.replace_rules(tables, self.shared.exclude()))
     }
@@ -145,9 +146,9 @@ impl PostgresChanges {
         Box::pin(self.shared.replace_rules(tables, exclude.into()))
     }
 
-    /// Returns whether this source's entries equal the stored entries. If the stored entries are
-    /// stricter, this source's relay has dropped the events that they forbid by the time this
-    /// returns.
+    /// Returns whether this source's `[[source.table]]` rules equal those that the last `init` or
+    /// `reload` stored. If the stored rules are stricter, this source's relay has dropped the
+    /// events that they forbid by the time this returns.
     ///
     /// # Errors
     /// `Transient` when the database can't be reached.
@@ -159,11 +160,11 @@ impl PostgresChanges {
         })
     }
 
-    /// Stores the entries, and makes the publications match them. It locks only the tables that
-    /// change, a few at a time. The role must own them and needs CREATE on the database. Writers
-    /// don't wait for it.
+    /// Stores the `[[source.table]]` rules, and makes the publications match them. It locks only
+    /// the tables that change, a few at a time. The role must own them and needs CREATE on the
+    /// database. Writers don't wait for it.
     ///
-    /// It also approves every table and column that the entries match, as `postrider init` does.
+    /// It also approves every table and column that the rules match, as `postrider init` does.
     ///
     /// # Errors
     /// `Permanent` with the remedy if the settings don't fit the tables; `Transient` when the
@@ -172,13 +173,15 @@ impl PostgresChanges {
         self.approve(&drop)
     }
 
-    /// Does what [`prepare`](Self::prepare) does, and first names what it approves.
+    /// Does what [`prepare`](Self::prepare) does, and first calls `name` with a message about each
+    /// table that it approves.
     #[doc(hidden)]
     pub fn approve<'a>(&'a self, name: &'a (dyn Fn(String) + Sync)) -> BoxFuture<'a, Result<()>> {
         Box::pin(init::run(&self.shared, Actor::Person(name)))
     }
 
-    /// Does what [`prepare`](Self::prepare) does, but approves nothing. Call it at each start.
+    /// Does what [`prepare`](Self::prepare) does, but leaves out the tables and columns that need a
+    /// person's approval, such as new ones with `strict`. Call it at each start.
     ///
     /// # Errors
     /// As for [`prepare`](Self::prepare).
@@ -187,8 +190,8 @@ impl PostgresChanges {
     }
 
     /// Lets the sinks go on in a copy of the database, which lacks their slots. Each such sink gets
-    /// a new slot and a snapshot of all tables, once. A slot that was dropped counts too, because
-    /// it looks the same. With `SnapshotMode::Never` the sinks stay stopped.
+    /// a new slot and a snapshot of all tables, once. The same happens for a sink whose slot was
+    /// dropped, because that looks like a copy. With `SnapshotMode::Never` the sinks stay stopped.
     ///
     /// # Errors
     /// `Transient` when the database can't be reached.
@@ -412,9 +415,9 @@ impl Checkpoints for PostgresChanges {
     async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
         let store = &self.shared.store;
         let slot = checkpoints::load(store, consumer).await?.slot;
-        // Store the edition first, because this sink's state may be all that shows it. If sinks
-        // differ in their edition, removing one is a remedy, so that error must not stop the
-        // removal.
+        // Store the edition first, because this sink's state may be the only evidence of which
+        // release started the source. If sinks differ in their edition, removing one is a remedy,
+        // so that error must not stop the removal.
         match Edition::read(store.connections(), store.names(), &self.shared.config).await {
             Ok(edition) => edition.store_if_missing(store.connections(), store.names()).await?,
             Err(error) if error.is_retryable() => return Err(error),

@@ -1,8 +1,8 @@
-//! Reads and stores what is known of a published table beyond its name: its parents, its former
-//! membership, its former names, and its approvals.
+//! Reads and stores what is known of a published table beyond its name: its parents, how `init`
+//! published it, its former names, and the columns that a person approved for `strict`.
 //!
 //! Invariant: a parent is stored no later than its child is published, and is kept while a slot can
-//! hold a change of that child. The records are rows of `change_setup`.
+//! hold a change of that child. These facts are stored as rows of `change_setup`.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -38,8 +38,9 @@ const ANCESTORS: &str = "WITH RECURSIVE up (id, parent) AS (
     FROM up JOIN pg_class AS k ON k.oid = up.parent
     JOIN pg_namespace AS n ON n.oid = k.relnamespace";
 
-/// Reads the records of the tables `$1`. After a dump and restore, a record is matched to its table
-/// by name. The result then includes that table's columns, whose numbers may have changed.
+/// Reads the `change_setup` rows of the tables `$1`. After a dump and restore, a row is matched to
+/// its table by name. The result then includes that table's columns, whose numbers may have
+/// changed.
 const RECORDS: &str = concat!(
     "SELECT r.state, r.id, r.kind, CASE WHEN NOT r.is_here THEN (SELECT coalesce(json_agg(
             json_build_array(attnum, attname) ORDER BY attnum), '[]')::text
@@ -57,7 +58,8 @@ const RECORDS: &str = concat!(
     WHERE r.id IN (SELECT unnest($1::oid[])) ORDER BY r.is_here"
 );
 
-/// Stores the record `g.state` of kind `g.kind` for table `g.id`. It locks only that row.
+/// Stores `g.state` as the `change_setup` row of kind `g.kind` for table `g.id`. It locks only that
+/// row.
 const STORE: [&str; 2] = [
     concat!(
         "INSERT INTO {schema}.change_setup (outbox, kind, relation, state)
@@ -75,8 +77,8 @@ const STORE: [&str; 2] = [
     ON CONFLICT (outbox, kind, relation) DO UPDATE SET state = excluded.state",
 ];
 
-/// Writes the current LSN into the record of each dropped table. A later call deletes the record
-/// once every slot has passed that LSN. It locks only those records.
+/// Writes the current LSN into the `change_setup` rows of each dropped table. A later call deletes
+/// such a row once every slot has passed that LSN. It locks only those rows.
 const PRUNE: &str = concat!(
     "WITH gone AS (SELECT s.kind, s.relation, (s.state ->> 'gone_at')::pg_lsn AS at
         FROM {schema}.change_setup AS s
@@ -108,7 +110,7 @@ pub(crate) struct TableHistory {
     pub(crate) has_new_parent: bool,
     pub(crate) member: Option<MemberRecord>,
     pub(crate) past: Past,
-    /// The columns that a person has approved for strict mode in this database.
+    /// The columns that a person has approved in this database, for the setting `strict`.
     pub(crate) approvals: Approvals,
 }
 
@@ -118,13 +120,15 @@ pub(crate) struct TableHistory {
 pub(crate) struct MemberRecord {
     /// The `oid` and `xmin` of the table's row in `pg_publication_rel`.
     pub(crate) row: Option<String>,
-    /// The previous value of `row`, if a consumer gets the same rows and columns under both.
+    /// The previous value of `row`, if `init` replaced that catalog row and the consumer gets the
+    /// same table rows and columns as before. The replacement then causes no snapshot.
     pub(crate) replaces: Option<String>,
     /// The row filter, as the settings spell it.
     pub(crate) filter: Option<String>,
 }
 
-/// The columns of a table at which a sink has waited for an approval.
+/// The columns of a table that have stopped a sink, because `strict` is set and no person had
+/// approved them with `init`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RefusedColumns {
     pub(crate) columns: BTreeSet<Column>,
@@ -138,22 +142,24 @@ struct Record {
 }
 
 impl TableHistory {
-    /// Returns `membership` as it was before `init` replaced the table's row in
-    /// `pg_publication_rel` by an equivalent row.
+    /// Returns `membership`, which identifies the catalog rows that publish the table, as it was
+    /// before `init` replaced the table's row in `pg_publication_rel` by an equivalent row.
     pub(crate) fn find_former_membership(&self, membership: &str) -> Option<String> {
         let member = self.member.as_ref()?;
         let new = format!(":{}", member.row.as_ref()?);
         Some(membership.replace(&new, &format!(":{}", member.replaces.as_ref()?)))
     }
 
-    /// Returns the statement that stores the parents. `table` is SQL for its `oid`.
+    /// Returns the statement that stores the names of the table's parents. `table` is SQL for the
+    /// table's `oid`.
     pub(crate) fn format_parents(&self, names: &Names, table: &str) -> String {
         format_store(names, table, "parents", &json!({ "parents": self.parents }))
     }
 }
 
 impl MemberRecord {
-    /// Returns the statement that stores this record for the table's current row in `publication`.
+    /// Returns the statement that stores these fields in `change_setup`, together with the `oid`
+    /// and `xmin` of the catalog row that lists the table in `publication`.
     pub(crate) fn format(&self, names: &Names, table: &str, publication: &str) -> String {
         let Self { replaces, filter, .. } = self;
         let state = json!({ "publication": publication, "replaces": replaces, "filter": filter });
@@ -167,7 +173,8 @@ fn format_store(names: &Names, table: &str, kind: &str, state: &serde_json::Valu
     format!("{} (VALUES ({table}::oid, '{kind}', {state})) {tail}", names.fill(head))
 }
 
-/// Stores a record of this kind for each of the tables that still exists.
+/// Stores each value as its table's `change_setup` row of this `kind`. A table that no longer
+/// exists is skipped.
 pub(crate) async fn store(
     connections: &Connections,
     names: &Names,
@@ -187,7 +194,8 @@ pub(crate) async fn store(
     connections.query("store the tables' records", &sql, &params).await.map(drop)
 }
 
-/// Returns whether the records can be read. Before the first `init` there are none.
+/// Returns whether this role can read Postrider's table `change_setup`. It does not exist before
+/// the first `init`.
 pub(crate) async fn has_records(connections: &Connections, names: &Names) -> Result<bool> {
     can_read(connections, names, "change_setup").await
 }
@@ -202,13 +210,15 @@ pub(crate) async fn can_read(
     only_row(&connections.query("look for the tables' state", &sql, &[]).await?)?.cell(0)
 }
 
-/// Removes the records that no reader needs any more.
+/// Deletes the `change_setup` rows of dropped tables, once no slot can hold a change of such a
+/// table.
 pub(crate) async fn prune(connections: &Connections, names: &Names) -> Result<()> {
     connections.query("prune the tables' history", &names.fill(PRUNE), &[]).await.map(drop)
 }
 
-/// Returns a history for each of `ids`, also for a table that is gone. Without `names`, the stored
-/// records are not read, so a history has only what the catalog says.
+/// Returns what is known of each table in `ids`, also of a dropped one: its parents, former names
+/// and approved columns. `names` locates Postrider's table `change_setup`. If it is `None`, that
+/// table is not read, and the result has only the current parents from PostgreSQL's catalog.
 pub(crate) async fn read(
     connections: &Connections,
     names: Option<&Names>,

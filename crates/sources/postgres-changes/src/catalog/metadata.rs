@@ -14,9 +14,9 @@ use crate::catalog::{parse_row, tree};
 /// Reads the metadata of the tables `$1`. Locks nothing.
 ///
 /// Attaching a table rewrites the catalog rows of its columns, but not those of its system columns.
-/// So a table was created as a partition if a single command wrote both kinds of row. The
-/// statistics count no truncated row as deleted, and a truncate makes `reltuples` negative until
-/// the next `ANALYZE`.
+/// So a table was created as a partition if a single command wrote both kinds of row.
+/// `has_all_rows` helps to rule out a truncate: the statistics count no truncated row as deleted,
+/// and a truncate makes `reltuples` negative until the next `ANALYZE`.
 const METADATA: &str = concat!(
     "SELECT json_build_object('name', n.nspname || '.' || c.relname,
         'key', ARRAY(SELECT a.attname FROM pg_attribute AS a WHERE a.attrelid = c.oid
@@ -104,7 +104,9 @@ const TABLES_AT_ONCE: usize = 200;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct TableMetadata {
-    /// While a poll finds the same `hash` and `types_hash`, the other fields have not changed.
+    /// Hashes of the table's definition and files, and (`types_hash`) of the database's enums and
+    /// composite types. While a catalog poll finds both unchanged, the other fields are still
+    /// valid.
     pub(crate) hash: String,
     pub(crate) types_hash: String,
     pub(crate) name: String,
@@ -166,7 +168,7 @@ pub(crate) struct Label {
     pub(crate) version: u32,
 }
 
-/// What a catalog poll finds about types and publications.
+/// What one poll of the catalog finds about types and publications.
 #[derive(Deserialize)]
 pub(crate) struct Overview {
     /// A hash that changes with any enum label or composite attribute.
@@ -177,7 +179,8 @@ pub(crate) struct Overview {
 /// A publication's row in `pg_publication`.
 #[derive(Deserialize)]
 pub(crate) struct PublicationVersion {
-    /// The row's `oid` and `xmin`. The `membership` of each published table begins with this text.
+    /// The row's `oid` and `xmin`. `PublishedTable::membership` of each table in the publication
+    /// begins with this text.
     pub(crate) version: String,
     pub(crate) now: Ownership,
     /// Whether one transaction last wrote both the row and its owner's dependency. `None` if the
@@ -203,11 +206,12 @@ impl PublicationVersion {
     }
 }
 
-/// What a sample of a table's file has found.
+/// What a search of the first pages of a table's data file has found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Content {
     Empty,
-    /// The file has a row that is older than the last poll. A rewrite or a truncate leaves none.
+    /// The file has a row that is older than the last poll of the catalog. A rewrite or a truncate
+    /// leaves none.
     OldRow,
     Unknown,
 }
@@ -233,7 +237,8 @@ pub(crate) async fn read_overview(
     parse_row(only_row(&connections.query("look for changed types", OVERVIEW, &params).await?)?)
 }
 
-/// Returns the metadata of the tables that still exist. The caller fills in the hashes.
+/// Returns the metadata of the tables that still exist. The caller fills in `hash` and
+/// `types_hash`.
 pub(crate) async fn read_metadata(
     connections: &Connections,
     ids: &[u32],

@@ -27,8 +27,8 @@ macro_rules! tree {
 }
 pub(crate) use tree;
 
-/// SQL for the index that identifies a row of table `c`. A deferrable index does not count, because
-/// it allows duplicates within a transaction.
+/// SQL for the index that identifies a row of table `c`. A deferrable index is never chosen,
+/// because it allows duplicates within a transaction.
 macro_rules! key_index {
     () => {
         "(SELECT i.* FROM pg_index AS i WHERE i.indrelid = c.oid AND i.indisvalid AND i.indimmediate

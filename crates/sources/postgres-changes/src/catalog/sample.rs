@@ -14,9 +14,9 @@ use crate::snapshot::{chunk, view};
 /// The number of pages at the start of a file that are searched for an old row.
 const SAMPLED_PAGES: u32 = 64;
 
-/// Searches the first pages of table `id` and its partitions for rows older than `horizon`. It
-/// takes the same lock as a snapshot's chunk, and reads no value. It needs SELECT on the whole
-/// table.
+/// Searches the first pages of table `id` and its partitions for rows that were written before the
+/// transaction id `horizon`. It takes the same lock as a snapshot's chunk, and reads no value. It
+/// needs SELECT on the whole table.
 pub(crate) async fn sample_files(
     connections: &Connections,
     id: u32,

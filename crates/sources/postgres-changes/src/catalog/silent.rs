@@ -1,7 +1,7 @@
 //! Compares a table's metadata at two polls to find silent changes, which alter values without
 //! writing rows to the log.
 //!
-//! Invariant: a change that may be silent counts as silent.
+//! Invariant: if the metadata can't show whether values were altered, a silent change is reported.
 
 use std::collections::BTreeMap;
 
@@ -34,13 +34,15 @@ pub(crate) struct Comparison<'a> {
     pub(crate) id: u32,
     pub(crate) old: &'a TableMetadata,
     pub(crate) new: &'a TableMetadata,
-    /// The columns that the consumer's copy does not depend on.
+    /// The columns that are neither sent nor filtered by. A change to them can't make the
+    /// consumer's copy of the table wrong.
     pub(crate) unsent: Vec<String>,
     /// The columns of the events' key.
     pub(crate) key: Vec<String>,
     /// Whether the log has shown a truncate of the whole table between the two polls.
     pub(crate) was_truncated: bool,
-    /// What a sample has found in each file, by the `oid` of its table or partition.
+    /// What a search of the first pages has found in each data file, by the `oid` of its table or
+    /// partition.
     pub(crate) contents: BTreeMap<u32, Content>,
 }
 
@@ -95,8 +97,9 @@ impl Comparison<'_> {
         files.filter_map(|(id, new)| Some((*id, self.old.files.get(id)?, new)))
     }
 
-    /// Returns the tables whose file was replaced, unless the new file has an old row.
-    /// `VACUUM FULL` and `CLUSTER` make a new file too, but keep the rows as they are.
+    /// Returns the tables whose file was replaced, unless the new file has a row from before the
+    /// last catalog poll. `VACUUM FULL` and `CLUSTER` make a new file too, but keep the rows as
+    /// they are.
     fn list_replaced(&self) -> impl Iterator<Item = (u32, &FileMetadata, &FileMetadata)> {
         self.list_kept()
             .filter(|(id, old, new)| old.node != new.node && !self.is(*id, Content::OldRow))
@@ -136,8 +139,9 @@ impl Comparison<'_> {
         let name = &new.name;
         let alters_key = self.key.contains(name) || self.new.key.contains(name);
         let mut files = self.new.files.iter().filter(|(_, file)| file.node != 0);
-        // An empty table has no value that could have changed. A changed key still counts, because
-        // rows that were deleted under their new keys remain in the consumer's copy.
+        // An empty table has no value that could have changed. A changed key column is still
+        // reported: a row that was deleted under its new key remains in the consumer's copy of the
+        // table under its old key.
         if !alters_key && files.all(|(id, _)| self.is(*id, Content::Empty)) {
             return None;
         }
@@ -148,7 +152,8 @@ impl Comparison<'_> {
         }
         let Some(old) = old else {
             // `VACUUM FULL` writes a default into the rows, and the catalog then no longer shows
-            // that the column was filled. So a new file counts too.
+            // that the column was filled. So a new data file also means that old rows may have
+            // values in the column.
             let is_filled =
                 new.is_filled || self.list_kept().any(|(_, old, new)| old.node != new.node);
             let cause = format!("column {name:?} was added with values for the existing rows");

@@ -187,8 +187,8 @@ fn escape_controls(json: &[u8]) -> String {
     escaped
 }
 
-/// Returns a header with the old or new key of a changed key, unless that key is too long for a
-/// header.
+/// For an update that changed a row's key, returns a header with the other key: the old key on the
+/// insert, the new key on the delete. A key that is too long for a header is left out.
 fn build_headers(op: Op, other_key: Option<&[u8]>) -> Headers {
     let mut headers = Headers::new();
     if let Some(key) = other_key {

@@ -1,13 +1,14 @@
 //! Builds events that are the row itself, as after Debezium's `ExtractNewRecordState`.
 //!
-//! Invariant: a column whose value is not known is left out. No member occurs twice.
+//! Invariant: a column whose value is not known is left out. No JSON member occurs twice.
 
 use std::io::Write;
 
 use super::{EventStamp, RowChange};
 use crate::table::{Op, Table};
 
-/// Appends the new row, or the known columns of a deleted row, with the envelope's own members.
+/// Appends the new row, or the known columns of a deleted row, with the JSON members that the flat
+/// envelope adds, such as `__op`.
 pub(super) fn write_flat(
     table: &Table,
     op: Op,

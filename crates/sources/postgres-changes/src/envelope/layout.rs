@@ -16,14 +16,15 @@ const SNAPSHOT_STATES: &str =
 /// The value of `source.name` if the topic has no prefix.
 const DEFAULT_NAME: &str = "postrider";
 
-/// The JSON that precedes the payload of a key and of a value, in the envelope with schemas.
+/// The JSON that precedes an event's key and its value with `envelope = "debezium_schemas"`: the
+/// Kafka Connect schema, and the start of the `payload` member.
 #[derive(Default)]
 pub(crate) struct SchemaPrefixes {
     pub(crate) key: String,
     pub(crate) value: String,
 }
 
-/// The fixed parts of a table's events.
+/// The parts of Debezium's envelope that are the same in all events of a table.
 #[derive(Default)]
 pub(crate) struct Layout {
     pub(crate) heads: SchemaPrefixes,
@@ -77,7 +78,7 @@ impl SchemaPrefixes {
         Self { key: format_head(key), value: format_head(value) }
     }
 
-    /// Returns the prefixes for events on the transactions' topic.
+    /// Returns the schema prefixes for the begin and end events on `transaction_topic`.
     pub(crate) fn for_transactions() -> Self {
         let count = describe_struct(&[("data_collection", "string"), ("event_count", "int64")]);
         let mut value = describe_struct(&[

@@ -70,7 +70,8 @@ pub(crate) struct RowChange<'a> {
     pub(crate) key: Option<&'a [u8]>,
     pub(crate) before: Option<&'a [u8]>,
     pub(crate) after: Option<&'a [u8]>,
-    /// The names of the large values that the log does not repeat, separated by commas.
+    /// The names of the columns whose large (TOAST) values an update did not change, and that the
+    /// log therefore lacks, separated by commas.
     pub(crate) unchanged: &'a [u8],
     /// If an update changed the key: the new key in its delete, and the old key in its insert.
     pub(crate) other_key: Option<&'a [u8]>,

@@ -1,6 +1,7 @@
 //! Tracks which columns a filter's names stand for, across migrations.
 //!
-//! Invariant: a name keeps its column until that column is dropped or the condition changes.
+//! Invariant: a name in the filter refers to the same column, also after a rename, until that
+//! column is dropped or the condition changes.
 
 use std::collections::BTreeSet;
 
@@ -22,8 +23,8 @@ pub(crate) struct FilterState {
     /// Whether the log may have changes to which the publication has applied this condition.
     pub(crate) was_on_server: bool,
     /// Whether the publication had a row filter before the relay first saw this condition. The
-    /// server's filter may have followed a column's rename, so it counts while this condition does
-    /// not compile.
+    /// server's filter may have followed a column's rename, so the relay relies on it while this
+    /// condition does not compile.
     pub(crate) is_adopted: bool,
 }
 
@@ -119,7 +120,7 @@ impl BoundColumn {
     }
 }
 
-/// Returns whether the SQL may name the column. It errs only towards yes.
+/// Returns whether the SQL may name the column. It can return a false yes, but never a false no.
 pub(crate) fn may_name(sql: &str, name: &str) -> bool {
     let sql = sql.to_lowercase();
     let word = name.to_lowercase().replace('"', "\"\"");

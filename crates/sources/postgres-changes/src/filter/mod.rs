@@ -1,4 +1,5 @@
-//! Compiles an entry's `filter`, an SQL condition that the server evaluates for the relay.
+//! Compiles a `[[source.table]]` rule's `filter`, an SQL condition that the server evaluates for
+//! the relay.
 //!
 //! Invariant: the stream, a snapshot and `init` all compile a condition here, in the same way.
 
@@ -96,7 +97,7 @@ pub(crate) async fn compile_present(
 }
 
 /// Returns the schema and table by which the condition may qualify a column. For a renamed table or
-/// a partition, these come from the entry's exact name.
+/// a partition, they come from the `name` of the `[[source.table]]` rule, unless that is a pattern.
 fn find_alias<'a>(rule: &'a TableConfig, relation: &'a Relation) -> (&'a str, &'a str) {
     let is_own =
         rule.is_pattern() || rule.name == format!("{}.{}", relation.namespace, relation.name);
@@ -104,7 +105,7 @@ fn find_alias<'a>(rule: &'a TableConfig, relation: &'a Relation) -> (&'a str, &'
     named.unwrap_or((&relation.namespace, &relation.name))
 }
 
-/// Returns why the entry's filter can't be applied to a table, with the remedy.
+/// Returns why the `[[source.table]]` rule's filter can't be applied to a table, with the remedy.
 pub(crate) async fn find_problem(
     connections: &Connections,
     info: &TableInfo,

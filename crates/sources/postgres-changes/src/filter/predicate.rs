@@ -20,12 +20,13 @@ use crate::catalog::ColumnInfo;
 
 const ACTION: &str = "evaluate a filter";
 /// The settings under which a condition runs. The time zone and date order stay the session's, as
-/// for a publication's row filter. The log's texts mean the same under any zone and order.
+/// for a publication's row filter. The values in the log mean the same under any zone and order.
 const SETTINGS: &str = "SET TRANSACTION READ ONLY; SET LOCAL constraint_exclusion = on;
     SET LOCAL bytea_output = hex; SET LOCAL extra_float_digits = 1; SET LOCAL array_nulls = on";
 /// SQLSTATE prefixes of errors that say nothing about the condition or a row.
 const SERVER_TROUBLE: [&str; 8] = ["080", "25", "40", "53", "55", "57", "58", "XX"];
-/// The server's functions that refuse a logged text after its type was altered.
+/// The server's functions that refuse a value from the log if its enum or composite type was
+/// altered since.
 const INPUT_ROUTINES: [&str; 2] = ["enum_in", "record_in"];
 /// The server turns these literals into the current time when it parses the condition.
 const MOVING_TIMES: [&str; 4] = ["'now'", "'today'", "'tomorrow'", "'yesterday'"];
@@ -320,7 +321,7 @@ impl<'a> PredicateBuilder<'a> {
     }
 }
 
-/// A condition that is compiled for the rows of one description of a table.
+/// A filter's condition, compiled for rows with one particular list of columns.
 pub(crate) struct Predicate {
     sql: String,
     /// The index in a row of each value that the condition needs.

@@ -13,9 +13,9 @@ use crate::codes;
 use crate::shared::SharedState;
 
 /// Lists the tables and partitions whose updates or deletes the publications `$1` send, except
-/// those that obviously work. The server checks each partition's own replica identity against the
-/// column list and the filter of the published table. `to_jsonb` reads catalog columns that older
-/// servers lack.
+/// those that have a replica identity and no column list, row filter or unpublished generated
+/// column. The server checks each partition's own replica identity against the column list and the
+/// filter of the published table. `to_jsonb` reads catalog columns that older servers lack.
 const SUSPECTS: &str = concat!(
     "SELECT json_build_object('name', n.nspname || '.' || k.relname,
         'quoted', format('%I.%I', n.nspname, k.relname), 'identity', k.relreplident::text,

@@ -1,7 +1,8 @@
-//! Publishes new tables, and records the tables' protected names, while the relay runs.
+//! Publishes new tables, and stores the names under which tables and columns are protected, while
+//! the relay runs.
 //!
 //! Invariant: this task never takes a table out of capture, never waits for a lock, and never
-//! publishes what is held back for a person.
+//! publishes a table that needs a person's approval (see `held_back`).
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::rules::past;
 use crate::shared::SharedState;
 
 /// How long a new table waits before it is published. In this time its migration can finish, and an
-/// operator can run `init` with stricter entries.
+/// operator can run `init` with stricter `[[source.table]]` rules.
 const MIN_TABLE_AGE: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause is this many times as long as the last poll took, which matters with many tables.
@@ -30,8 +31,8 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
 /// Reads a digest that changes when a table appears, or gets another name, owner, parent, key or
-/// publication, and when a protected table's columns change. It reads each catalog once, and takes
-/// no lock.
+/// publication, and when the columns of an excluded or protected table change. It reads each
+/// catalog once, and takes no lock.
 const DIGEST: &str = "SELECT concat_ws(' ',
     (SELECT sum(hashtext(concat_ws(' ', c.oid, c.relname, c.relnamespace, c.relowner, c.relnatts,
             c.relreplident, c.relpersistence, i.indexrelid, i.indisvalid)))
@@ -48,7 +49,7 @@ struct TableWatch<'a> {
     shared: &'a SharedState,
     /// The tables for which `changes_table_not_published` has been logged.
     reported_tables: &'a mut HashSet<String>,
-    /// The catalog's digest and the entries at the last check.
+    /// The catalog's digest and the `[[source.table]]` rules at the last check.
     last_inputs: Option<(String, Arc<TableConfigs>)>,
     /// When to check the tables even if `last_inputs` is unchanged.
     due_at: Instant,

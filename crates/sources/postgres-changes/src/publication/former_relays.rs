@@ -15,8 +15,8 @@ use tokio_postgres::types::Type;
 /// The suffix of a publication's comment that makes relays of release 1516d68 refuse it.
 pub(crate) const COMMENT_SUFFIX: &str = "; the relay applies filters";
 
-/// How often the check for an old relay is repeated. The server's process can hold a slot for a
-/// moment after a current relay has left it.
+/// How many times the check for a relay of release 1516d68 runs before it reports one. The server's
+/// process can hold a slot for a moment after a current relay has left it.
 const POLL_ATTEMPTS: u32 = 5;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -52,7 +52,8 @@ END
 $do$"
 );
 
-/// Shows, for as long as `control` is open, that the reader of `slot` applies filters.
+/// Takes an advisory lock that lasts as long as `control` is open. The lock shows `init` that the
+/// reader of `slot` applies filters itself, unlike a relay of release 1516d68.
 pub(crate) async fn announce(control: &Connection, slot: &str) -> Result<()> {
     let taken = query_pinned(&control.client, ANNOUNCE, &[(&slot, Type::TEXT)]).await;
     taken.map(drop).map_err(failed("announce the reader"))

@@ -1,7 +1,7 @@
 //! Decides which new tables only a person may publish.
 //!
-//! Strict mode holds back every new table. Otherwise a table is held back if the names of its
-//! columns suggest that it is a copy of protected data.
+//! With the setting `strict`, every new table is held back. Otherwise a table is held back if the
+//! names of its columns suggest that it is a copy of protected data.
 
 use postrider_core::Result;
 use postrider_postgres_session::{Param, ReadCell};
@@ -22,7 +22,8 @@ const LOOKALIKES: &str = "WITH own AS MATERIALIZED (SELECT ARRAY(SELECT attname 
         WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped ORDER BY 1)";
 
 /// Returns why only a person's `init` may publish a table. A backup or the next version of a
-/// protected table has the same data, but may match only a pattern that protects nothing.
+/// protected table has the same data, but may match only a wildcard `[[source.table]]` rule that
+/// protects nothing.
 pub(crate) async fn find_reason(
     shared: &SharedState,
     table: &MatchedTable,
@@ -52,7 +53,8 @@ pub(crate) async fn find_reason(
     Ok(None)
 }
 
-/// Returns a column that is sent as it is, although an entry hides or hashes its name.
+/// Returns a column that would be sent in plain, although some `[[source.table]]` rule lists that
+/// column name in `hide` or `hash`.
 fn find_unprotected<'a>(table: &MatchedTable, rules: &'a TableConfigs) -> Option<&'a String> {
     let MatchedTable { info, chosen, .. } = table;
     let mut protected = rules.0.iter().flat_map(|rule| rule.hide.iter().chain(&rule.hash));
@@ -63,7 +65,7 @@ fn find_unprotected<'a>(table: &MatchedTable, rules: &'a TableConfigs) -> Option
     })
 }
 
-/// Returns whether `other` would send less of the table than its own entry does.
+/// Returns whether `other` would send less of the table than its own `[[source.table]]` rule does.
 fn is_stricter(other: &TableConfig, table: &MatchedTable) -> bool {
     let MatchedTable { info, chosen, .. } = table;
     let own = &chosen.rule;

@@ -1,7 +1,7 @@
 //! Runs `init` for the tables, for a person or for a relay that starts with `--init`.
 //!
-//! Invariant: only a person's `init` publishes or approves what is held back, and it approves no
-//! more than it has named.
+//! Invariant: only a person's `init` publishes or approves a table that a relay may not publish by
+//! itself (see `held_back`). It approves no more than it has reported to that person.
 
 use std::sync::Arc;
 
@@ -15,13 +15,15 @@ use crate::rules::approval::{self, Approval, Approvals};
 use crate::rules::{past, stored_rules};
 use crate::shared::SharedState;
 
-/// How often `init` tries, if tables change between planning and running.
+/// How many times `init` tries, if tables change between planning and running.
 const ATTEMPTS: usize = 3;
 
 /// Who runs `init`.
 #[derive(Clone, Copy)]
 pub(crate) enum Actor<'a> {
-    /// A person. The callback gets a sentence about each table before the table is approved.
+    /// A person, who thereby approves tables and columns that a relay may not start to send by
+    /// itself, such as new ones with `strict`. Before each approval, the callback gets a message
+    /// for that person, which names the table and the columns.
     Person(&'a (dyn Fn(String) + Sync)),
     Relay,
 }
@@ -49,8 +51,8 @@ async fn try_once(shared: &SharedState, rules: &Arc<TableConfigs>, actor: Actor<
     let mut selection = setup.select_for_init(rules).await?;
     let mut approvals = Vec::new();
     match actor {
-        // The stored entries are strict, and a relay's start must not loosen them, whatever its
-        // file says.
+        // The last `init` or `reload` stored `strict = true`. A relay's start must not loosen that,
+        // whatever its configuration file says.
         Actor::Relay if was_strict => return Ok(()),
         Actor::Relay if config.strict => {
             selection.matched.clear();
@@ -89,8 +91,8 @@ async fn read_log_end(shared: &SharedState) -> Result<u64> {
     Ok(only_row(&rows)?.cell::<i64>(0)?.cast_unsigned())
 }
 
-/// Returns the table's approvals with a new one added, or `None` if the latest approval is the
-/// same.
+/// Approves the columns that the table sends now, as of the LSN `at`, and reports new ones to
+/// `name`. Returns the approvals to store, or `None` if the latest approval is the same.
 fn approve(table: &MatchedTable, at: u64, name: &dyn Fn(String)) -> Option<(u32, Approvals)> {
     let old = &table.chosen.history.approvals;
     let new = Approval::new(table);

@@ -67,7 +67,7 @@ enum Identity<'a> {
     Index(&'a UniqueIndex),
 }
 
-/// Advises on the key and replica identity of one table under its entry.
+/// Advises on the key and replica identity of one table under its `[[source.table]]` rule.
 pub(crate) struct KeyAdvice<'a> {
     info: &'a TableInfo,
     rule: &'a TableConfig,
@@ -103,7 +103,7 @@ impl<'a> KeyAdvice<'a> {
         Self { info, rule, partitions, version, key }
     }
 
-    /// Returns why the entry's `key` does not fit the table.
+    /// Returns why the `[[source.table]]` rule's `key` does not fit the table.
     pub(crate) fn find_problem(&self) -> Option<String> {
         let Self { info, rule, .. } = self;
         rule.key.iter().find_map(|name| {
@@ -128,7 +128,8 @@ impl<'a> KeyAdvice<'a> {
         })
     }
 
-    /// Returns how to give the table a replica identity that has its key, as an imperative.
+    /// Returns advice such as "run ALTER TABLE …" that gives the table a replica identity with all
+    /// its key columns.
     pub(crate) fn format_remedy(&self) -> String {
         let info = self.info;
         let can_identify = |index: &&UniqueIndex| {
@@ -161,7 +162,8 @@ impl<'a> KeyAdvice<'a> {
         format!("{other}{}", self.format_statements(identity))
     }
 
-    /// Returns how to give each partition the table's replica identity, as an imperative.
+    /// Returns advice such as "run ALTER TABLE …" that gives each partition the table's replica
+    /// identity.
     pub(crate) fn format_partition_remedy(&self) -> String {
         let index = self.info.indexes.iter().find(|index| index.is_identity);
         self.format_statements(match index {

@@ -1,7 +1,8 @@
 //! Plans the statements that change how one table is published.
 //!
 //! Invariant: a table leaves and enters the publications in one transaction, so no change is
-//! missed. A column that a column list leaves out is not published while it may be a hidden column.
+//! missed. A column that the publication's column list leaves out is not added while it may be a
+//! column in `hide` under a new name.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -60,8 +61,8 @@ impl PresentMember {
     }
 
     /// Returns whether the publication lacks one of the columns `sent`, or has a row filter other
-    /// than `filter`. Release 1516d68 kept no record of its filters, so a filter without a record
-    /// counts as right.
+    /// than `filter`. Release 1516d68 did not store which filter it published, so a row filter
+    /// about which nothing is stored is taken to equal `filter`.
     pub(crate) fn is_narrower(
         &self,
         sent: &BTreeSet<i16>,
@@ -122,14 +123,15 @@ pub(crate) fn can_publish(generated: &str, version: i32) -> bool {
     generated.is_empty() || generated == "s" && version >= 180_000
 }
 
-/// Returns whether the entry lets a column's value, or its hash, reach the consumer.
+/// Returns whether the `[[source.table]]` rule lets a column's value, or its hash, reach the
+/// consumer.
 pub(crate) fn is_sent(info: &TableInfo, rule: &TableConfig, name: &String) -> bool {
     info.is_key(name) || rule.key.contains(name) || rule.has_column(name)
 }
 
 /// Returns the columns that the publication's column list leaves out, and that may be a hidden
-/// column under a new name. That is possible if the hidden name is gone, or belongs to a later or a
-/// published column.
+/// column under a new name. That is possible if no column has the name in `hide`, or if the column
+/// of that name was added later or is published.
 pub(crate) fn list_withheld<'a>(
     info: &'a TableInfo,
     rule: &TableConfig,
@@ -156,7 +158,7 @@ pub(crate) fn list_withheld<'a>(
 }
 
 /// For each child table that is not published yet, returns a column that a parent's column list
-/// withholds. The child inherits that column.
+/// leaves out and that may be a renamed column from `hide`. The child inherits that column.
 pub(crate) async fn list_withheld_by_parents(
     connections: &Connections,
     chosen: &HashMap<u32, ChosenTable>,
@@ -253,7 +255,8 @@ impl Transition<'_> {
         format!("{table}{}{}", list.unwrap_or_default(), filter.unwrap_or_default())
     }
 
-    /// Returns whether `member` has published every column that is sent from now on.
+    /// Returns whether the table's current listing in the publication, `member`, includes every
+    /// column that is to be sent.
     fn has_same_columns(self, member: &PresentMember) -> bool {
         let is_wanted = |column: &&ColumnInfo| match &self.wanted.columns {
             Some(numbers) => numbers.contains(&column.number),
@@ -274,7 +277,8 @@ impl Transition<'_> {
         })
     }
 
-    /// Returns whether `member` has published every row that is sent from now on.
+    /// Returns whether the table's current listing in the publication, `member`, includes every row
+    /// that is to be sent.
     async fn has_same_rows(
         self,
         connections: &Connections,

@@ -1,4 +1,5 @@
-//! Plans what the two publications should hold, and checks that they do.
+//! Plans which tables the source's two publications should hold, and checks that they do. One
+//! publication has all operations, the other only inserts and truncates.
 //!
 //! Invariant: no plan makes an update or a delete of the application fail, and no plan changes a
 //! publication that Postrider has not made for this outbox.
@@ -130,7 +131,7 @@ pub(crate) struct MatchedTable {
     pub(crate) notes: Vec<Notice>,
     pub(crate) key: Vec<String>,
     /// The index of the table's publication, if the table is in exactly one and that publication
-    /// has everything that the entry sends.
+    /// has everything that the `[[source.table]]` rule sends.
     present: Option<usize>,
 }
 
@@ -141,7 +142,7 @@ impl MatchedTable {
     }
 }
 
-/// Which tables a selection examines.
+/// Which tables `PublicationSetup::select` compares with the `[[source.table]]` rules.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
     All,
@@ -150,12 +151,12 @@ pub(crate) enum Scope {
     Incomplete,
 }
 
-/// The result of comparing the entries with the database's tables.
+/// The result of comparing the `[[source.table]]` rules with the database's tables.
 pub(crate) struct Selection {
     /// The tables that can be published, sorted by name.
     pub(crate) matched: Vec<MatchedTable>,
-    /// The tables that are missing or do not fit their entry. One that is published already stays
-    /// published.
+    /// The tables that are missing or do not fit their `[[source.table]]` rule. One that is
+    /// published already stays published.
     refused: Vec<UncapturedTable>,
     /// The published tables that the settings no longer ask for.
     pub(crate) unwanted: Vec<u32>,
@@ -167,7 +168,8 @@ pub(crate) struct Selection {
 }
 
 impl Selection {
-    /// Returns every table that an entry asks for and that is not captured as configured.
+    /// Returns every table that a `[[source.table]]` rule asks for and that is not captured as
+    /// configured.
     pub(crate) fn list_uncaptured(&self) -> Vec<UncapturedTable> {
         let unpublished_tables =
             self.matched.iter().filter(|one| one.present != Some(one.wanted.publication));
@@ -176,7 +178,7 @@ impl Selection {
         self.refused.iter().cloned().chain(unpublished).collect()
     }
 
-    /// Fails if a table that an entry names exactly can't be captured.
+    /// Fails if a table that a `[[source.table]]` rule names exactly can't be captured.
     fn check(self) -> Result<Self> {
         match self.refused.iter().find(|one| one.is_exact) {
             Some(refused) => {
@@ -352,8 +354,8 @@ impl<'a> PublicationSetup<'a> {
         Ok(all)
     }
 
-    /// Compares the entries with the database's tables. A table that does not fit is listed in the
-    /// result, and causes no error.
+    /// Compares the `[[source.table]]` rules with the database's tables. A table that does not fit
+    /// is listed in the result, and causes no error.
     pub(crate) async fn select(&self, rules: &TableConfigs, scope: Scope) -> Result<Selection> {
         let Self { connections, names, config, .. } = *self;
         let publications = self.read_publications().await?;
@@ -430,11 +432,12 @@ impl<'a> PublicationSetup<'a> {
         let has_list = present.iter().any(|one| one.columns.is_some());
         let has_filter = present.iter().any(|one| one.has_filter);
         let is_on_server = rule.apply_on == ApplyOn::Server;
-        // While a relay of release 1516d68 is connected, lists and filters stay on the server.
-        // Otherwise it would send what the filter excludes, or read the whole table again.
+        // While a relay of release 1516d68 is connected, column lists and row filters stay in the
+        // publication. Otherwise it would send what the filter excludes, or read the whole table
+        // again.
         let waits = selection.has_former_relay;
-        // Moving a filter to the relay locks release 1516d68 out for good. So in edition 1 the
-        // filter stays on the server until the owner changes the edition.
+        // Once a filter has moved to the relay, release 1516d68 can never read this source again.
+        // So with `edition = 1` the filter stays on the server until the owner changes the edition.
         let keeps_filter = (waits || selection.edition.is_first() && version >= 150_000)
             && (has_filter || !selection.is_closed_to_former_relays());
         let filter = if is_on_server || keeps_filter { rule.filter.clone() } else { None };
@@ -488,7 +491,8 @@ impl<'a> PublicationSetup<'a> {
         Ok(MatchedTable { key: keys.key, info, chosen, wanted, notes, present })
     }
 
-    /// Returns the script that makes the publications match the selection.
+    /// Returns the script that publishes the tables in `selection.matched`, and removes those in
+    /// `selection.unwanted`.
     pub(crate) async fn build_script(&self, selection: &Selection) -> Result<Script> {
         let publications = self.config.list_publications();
         let remove = |id: &u32| member::remove(*id, selection.list_present(*id), &publications);
@@ -541,7 +545,7 @@ impl<'a> PublicationSetup<'a> {
         Ok(script)
     }
 
-    /// Checks the entries, and returns the statements that store them.
+    /// Checks the `[[source.table]]` rules, and returns the statements that store them.
     pub(crate) async fn plan_store(&self, rules: &TableConfigs) -> Result<Vec<String>> {
         let Self { connections, names, config, .. } = *self;
         let exclude = Arc::clone(&self.exclude);
@@ -552,7 +556,8 @@ impl<'a> PublicationSetup<'a> {
         self.select(rules, Scope::All).await?.check()
     }
 
-    /// Returns what `init` runs. The entries are stored no later than any table is published.
+    /// Returns what `init` runs. The `[[source.table]]` rules are stored no later than any table is
+    /// published.
     pub(crate) async fn build_init(
         &self,
         store: Vec<String>,

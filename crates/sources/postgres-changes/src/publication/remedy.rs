@@ -1,4 +1,4 @@
-//! Words the advice to give a table a full replica identity.
+//! Writes the advice to give a table a full replica identity.
 //!
 //! Invariant: the statement is printed only where the table's updates work after it has run.
 

@@ -1,7 +1,7 @@
 //! Runs the statements that change the publications.
 //!
-//! Invariant: a transaction locks few tables, and waits long only while it holds no other table.
-//! Its locks conflict with schema changes and with vacuum, not with reads or writes.
+//! Invariant: a transaction locks few tables, and waits long for a lock only while it has locked no
+//! other table. Its locks conflict with schema changes and with vacuum, not with reads or writes.
 
 use postrider_core::{Error, Result};
 use postrider_postgres_connect::error::{code_of, driver_error, failed};
@@ -43,7 +43,7 @@ END
 $do$";
 
 /// Checks the published tables while they are locked. Since the plan was made, another table may
-/// have taken a name, or a key may have been dropped.
+/// have taken the name of one, or a primary key may have been dropped.
 const CHECK_TABLES: &str = "DO $do$
 BEGIN
     IF EXISTS (SELECT FROM unnest(current_setting('postrider.tables')::oid[]) AS t (id)
@@ -97,7 +97,8 @@ pub(crate) struct Script {
     pub(crate) publication: String,
     /// The statements that set the publications' comments. They are committed before anything else.
     pub(crate) comments: Vec<String>,
-    /// The statements that create the publications, or correct their options.
+    /// The statements that create the publications or correct their options. For `init`, they also
+    /// store the `[[source.table]]` rules and the edition.
     pub(crate) setup: Vec<String>,
     pub(crate) changes: Vec<TableChange>,
 }
@@ -177,7 +178,8 @@ impl Script {
         Ok(())
     }
 
-    /// Runs one change without waiting for a lock. Returns `false` if it should be planned again.
+    /// Runs the statements for one table without waiting for a lock. Returns `false` if it should
+    /// be planned again.
     pub(crate) async fn try_change(
         &self,
         connections: &Connections,

@@ -1,7 +1,8 @@
-//! Finds the tables that the entries match, and those among them that can't be captured.
+//! Finds the tables that the `[[source.table]]` rules match, and those among them that can't be
+//! captured.
 //!
-//! Invariant: each table that holds rows and matches an entry is chosen, excluded, or reported with
-//! a remedy. No query here locks a table.
+//! Invariant: each table that holds rows and matches a rule is chosen, excluded, or reported with a
+//! remedy. No query here locks a table.
 
 use std::collections::HashMap;
 
@@ -21,10 +22,10 @@ use crate::rules::matching::{
 use crate::table::names::fill_topic;
 use crate::table::topics::{TableTopic, TopicOwners};
 
-/// Lists the tables that an entry can match. It leaves out the system's tables, Postrider's own (in
-/// schema `$1`), and the work tables of pg_repack, which hold whole rows. The three booleans say
-/// whether this role may publish the table, whether the owner of publication `$2` may, and whether
-/// it is published.
+/// Lists the tables that a `[[source.table]]` rule can match. It leaves out the system's tables,
+/// Postrider's own (in schema `$1`), and the work tables of pg_repack, which hold whole rows. The
+/// three booleans say whether this role may publish the table, whether the owner of publication
+/// `$2` may, and whether it is published.
 const CANDIDATES: &str = "SELECT c.oid, n.nspname || '.' || c.relname, c.relkind::text,
         CASE WHEN c.relispartition THEN pg_partition_root(c.oid)::oid END,
         pg_has_role(c.relowner, 'USAGE') AND coalesce(pg_has_role(p.pubowner, 'USAGE'), true),
@@ -44,18 +45,19 @@ const CANDIDATES: &str = "SELECT c.oid, n.nspname || '.' || c.relname, c.relkind
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum UncapturedKind {
-    /// An entry has an exact name that no table has.
+    /// A `[[source.table]]` rule names a table, without a wildcard, that does not exist.
     Missing,
     /// No publication can send the table's rows, for example because it is unlogged or foreign.
     Unsupported,
     /// The table is in no publication.
     Unpublished,
-    /// The table is published, but not as its entry asks: without updates and deletes, for example.
+    /// The table is published, but not as its `[[source.table]]` rule asks: without updates and
+    /// deletes, for example.
     Partial,
 }
 
 impl UncapturedKind {
-    /// Returns the kind of a table that is not published as configured.
+    /// Returns the reason that applies to a table that is not published as configured.
     pub(crate) fn of(info: &TableInfo) -> Self {
         match info.publication {
             _ if !info.is_logged => Self::Unsupported,
@@ -65,7 +67,7 @@ impl UncapturedKind {
     }
 }
 
-/// A table that an entry asks for, and that is not captured as configured.
+/// A table that a `[[source.table]]` rule asks for, and that is not captured as configured.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UncapturedTable {
@@ -75,11 +77,11 @@ pub struct UncapturedTable {
     pub kind: UncapturedKind,
     /// One sentence with the name, the reason and the remedy.
     pub problem: Notice,
-    /// Whether a relay should count as not ready: the table is unpublished, and an entry has its
-    /// exact name or a sink has captured a table of that name.
+    /// Whether a relay should count as not ready: the table is unpublished, and a
+    /// `[[source.table]]` rule has its exact name or a sink has captured a table of that name.
     pub is_required: bool,
-    /// Whether an entry has exactly this name. If so, `init` fails, unless the table only needs to
-    /// be published.
+    /// Whether a `[[source.table]]` rule has exactly this name. If so, `init` fails, unless the
+    /// table only needs to be published.
     pub(crate) is_exact: bool,
 }
 
@@ -132,9 +134,10 @@ struct Candidate {
     names: [String; 2],
 }
 
-/// A table that an entry matches.
+/// A table that a `[[source.table]]` rule matches.
 pub(crate) struct ChosenTable {
-    /// The table's entry, including what the entries of its parents hide, hash and filter.
+    /// The table's `[[source.table]]` rule, including what the rules of its parents hide, hash and
+    /// filter.
     pub(crate) rule: TableConfig,
     pub(crate) is_exact: bool,
     pub(crate) history: TableHistory,
@@ -144,8 +147,8 @@ pub(crate) struct ChosenTable {
     pub(crate) is_owned: bool,
 }
 
-/// Returns the chosen tables by `oid`, and the tables that can't be captured. `stored` is set if
-/// Postrider's own tables can be read.
+/// Returns the chosen tables by `oid`, and the tables that can't be captured. `stored` equals
+/// `names` if Postrider's table `change_setup` can be read, and is `None` otherwise.
 pub(crate) async fn choose(
     connections: &Connections,
     (names, stored): (&Names, Option<&Names>),
@@ -214,8 +217,8 @@ pub(crate) async fn choose(
     Ok((chosen, uncaptured))
 }
 
-/// Removes each table that would get another table's topic by accident. If one of the two is
-/// published, that table keeps the topic.
+/// Removes each table that would get another table's topic by accident, as when `a b` and `a_b`
+/// both become `a_b`. If one of the two is published, that table keeps the topic.
 fn remove_collisions(
     chosen: &mut HashMap<u32, ChosenTable>,
     mut tables: Vec<&Candidate>,

@@ -1,4 +1,5 @@
-//! Decides, for strict mode, whether a column in the log is one that a person has approved.
+//! Decides, for the setting `strict`, whether a column in the log is one that a person has
+//! approved.
 //!
 //! Invariant: a value is sent only if its column's number and name were approved together. The log
 //! has names but no numbers. So the number is derived from the table as it was at the last approval
@@ -18,7 +19,8 @@ use crate::rules::past::Column;
 /// The most approvals that are kept for a table. A sink that is further behind may need a snapshot.
 const KEPT_APPROVALS: usize = 16;
 
-/// What one `init` has approved of a table.
+/// The columns of a table that one `init` has approved for sending, as the setting `strict`
+/// requires.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Approval {
     columns: BTreeSet<Column>,
@@ -30,7 +32,8 @@ pub(crate) struct Approval {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Approvals {
     all: Vec<(u64, Approval)>,
-    /// The columns for whose approval a sink has waited. Relays store them in a separate record.
+    /// The columns for whose approval a sink has waited. Relays store them in a separate row of
+    /// `change_setup`.
     #[serde(skip)]
     pub(crate) refused: BTreeSet<Column>,
 }
@@ -50,7 +53,7 @@ impl From<&TableInfo> for PresentTable {
 }
 
 impl Approval {
-    /// Approves the columns that the table's entry sends now.
+    /// Approves the columns that the table's `[[source.table]]` rule sends now.
     pub(crate) fn new(MatchedTable { info, chosen, key, .. }: &MatchedTable) -> Self {
         let rule = &chosen.rule;
         let sent = info.columns.iter().filter(|ColumnInfo { name, number, .. }| {
@@ -74,7 +77,8 @@ impl Approval {
         self.columns.contains(&(number, name.to_owned()))
     }
 
-    /// Returns whether the table may have had this column after the approval.
+    /// Returns whether a column with this number may have existed at or after the approval: the
+    /// table had it then, or the number is higher than all that the table had.
     fn may_have_had(&self, number: i16) -> bool {
         self.shape.iter().any(|(own, _)| *own == number)
             || self.shape.last().is_none_or(|(last, _)| number > *last)
@@ -86,7 +90,7 @@ impl Approvals {
         self.all.is_empty()
     }
 
-    /// Copies the approvals of a stored record, and keeps `refused`.
+    /// Takes the approvals from `stored`, which was read from the database, and keeps `refused`.
     pub(crate) fn load(&mut self, stored: Self) {
         self.all = stored.all;
     }
@@ -144,8 +148,8 @@ impl Approvals {
                 // No earlier column was dropped, so the index identifies the column under any name.
                 logged.get(index).filter(|own| latest.has(number, own) || before.has(number, own))
             } else if is_explained && before.shape.contains(&(number, name.to_owned())) {
-                // The column's index is uncertain. Its name counts only if all logged names are in
-                // their known order.
+                // The column's index is uncertain. Its name identifies it only if the log's column
+                // names are all known, and in the order of their column numbers.
                 logged.iter().skip(index).take(dropped + 1).find(|own| **own == name)
             } else {
                 None

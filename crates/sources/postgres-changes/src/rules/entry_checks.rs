@@ -1,7 +1,8 @@
-//! Checks whether the entries that protect data can apply to the database's tables.
+//! Checks whether the `[[source.table]]` rules that protect data can apply to the database's
+//! tables.
 //!
-//! Invariant: a name in the stored entries was checked when they were stored, so it is not refused
-//! if its table or column has gone since.
+//! Invariant: a table or column name that an earlier `init` or `reload` has checked and stored is
+//! not refused if that table or column has gone since.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -67,15 +68,15 @@ pub(crate) async fn list_tables(
     connections.query("list the columns", TABLES, &params).await?.iter().map(parse_row).collect()
 }
 
-/// The result of checks that have refused nothing.
+/// What the checks have found if they accept all `[[source.table]]` rules.
 #[derive(Default)]
 pub(crate) struct CheckedEntries {
-    /// A sentence for each entry or name that has no effect and exposes nothing.
+    /// A sentence for each `[[source.table]]` rule or name that has no effect and exposes nothing.
     pub(crate) warnings: Vec<Notice>,
     pub(crate) protected: ProtectedColumns,
 }
 
-/// Checks entries against the database's tables.
+/// Checks `[[source.table]]` rules against the database's tables.
 pub(crate) struct EntryCheck<'a> {
     pub(crate) connections: &'a Connections,
     pub(crate) names: &'a Names,
@@ -85,8 +86,8 @@ pub(crate) struct EntryCheck<'a> {
 }
 
 impl EntryCheck<'_> {
-    /// Checks the entries, and returns the statements that store them; none if they are stored
-    /// already.
+    /// Checks the `[[source.table]]` rules, and returns the statements that store them; none if
+    /// they are stored already.
     pub(crate) async fn plan_store(&self) -> Result<Vec<String>> {
         let stored = stored_rules::find(self.connections, self.names).await?;
         let mut protected = self.run(stored.as_ref(), &BTreeSet::new()).await?.protected;
@@ -103,10 +104,11 @@ impl EntryCheck<'_> {
         Ok(stored_rules::format_store(self.names, &rules, &protected).into())
     }
 
-    /// Checks the entries. `followed` has the protected columns that a sink has known.
+    /// Checks the `[[source.table]]` rules. `followed` has the names of protected columns that a
+    /// sink has seen. They are accepted even if no table has them any more.
     ///
     /// # Errors
-    /// `Permanent` with the remedy if an entry can't protect what it names.
+    /// `Permanent` with the remedy if a rule can't protect what it names.
     pub(crate) async fn run(
         &self,
         stored: Option<&StoredRules>,
@@ -171,8 +173,8 @@ impl EntryCheck<'_> {
         Ok(checked)
     }
 
-    /// Returns the name under which an entry protects each table. A renamed table keeps its former
-    /// name here while an entry protects only that name.
+    /// Returns the name under which a `[[source.table]]` rule protects each table. A renamed table
+    /// keeps its former name here while a rule protects only that name.
     fn list_protected_names(
         &self,
         stored: Option<&StoredRules>,
@@ -192,7 +194,8 @@ impl EntryCheck<'_> {
         tables.iter().filter(is_sent).filter_map(find).collect()
     }
 
-    /// Refuses a new name in `exclude` that misses a captured table by a typo.
+    /// Refuses a new name in `exclude` that matches no table, but looks like a misspelling of a
+    /// captured table's name.
     fn check_exclude(&self, stored: Option<&StoredRules>, tables: &[TableColumns]) -> Result<()> {
         let is_excluded = |name: &str| is_any_like(&self.exclude, name);
         let sent = tables.iter().map(|table| table.name.as_str());
@@ -221,7 +224,7 @@ impl EntryCheck<'_> {
     }
 
     /// Returns the name under which the table's rows are sent, and a second name that can match
-    /// their entry.
+    /// their `[[source.table]]` rule.
     fn list_names<'t>(&self, table: &'t TableColumns) -> [&'t str; 2] {
         let root = table.root.as_ref().unwrap_or(&table.name).as_str();
         match self.config.partition_name {
@@ -230,7 +233,8 @@ impl EntryCheck<'_> {
         }
     }
 
-    /// Refuses an entry's name that misses the table for which it was probably written.
+    /// Refuses a `[[source.table]]` rule whose `name` probably fails to match the intended table,
+    /// for example because it has the wrong case or names a partition.
     fn check_name(&self, index: usize, tables: &[TableColumns]) -> Result<()> {
         let entry = &self.rules.0[index];
         let name = &entry.name;
@@ -244,8 +248,8 @@ impl EntryCheck<'_> {
             Some(_) => return Ok(()),
             None => match near() {
                 Some(table) => format!("write it as in {:?}, without quotes", table.name),
-                // If the name is misspelt, the pattern would send the table without this
-                // protection.
+                // If the name is misspelt, another rule's wildcard could match the table, and send
+                // it without this rule's protection.
                 None if !entry.is_pattern() && self.rules.0.iter().any(TableConfig::is_pattern) => {
                     "for a table that will be created later, end the name with *".to_owned()
                 }
@@ -270,7 +274,7 @@ fn describe_idle(entry: &TableConfig, reason: &str) -> Notice {
     ))
 }
 
-/// Refuses an entry whose `hash` contradicts its `hide` or `columns`.
+/// Refuses a `[[source.table]]` rule whose `hash` contradicts its `hide` or `columns`.
 fn check_lists(entry: &TableConfig, tables: &[&TableColumns]) -> Result<()> {
     for name in &entry.hash {
         let is_listed = entry.columns.is_empty() || entry.columns.contains(name);
@@ -289,9 +293,9 @@ fn check_lists(entry: &TableConfig, tables: &[&TableColumns]) -> Result<()> {
     Ok(())
 }
 
-/// Refuses a column name that is probably wrong. An entry with a pattern may name columns that only
-/// future tables will have. Such a name gets only a warning, if the entry names any existing
-/// column.
+/// Refuses a column name that is probably wrong. A `[[source.table]]` rule with a pattern may name
+/// columns that only future tables will have. Such a name gets only a warning, if the rule names
+/// any existing column.
 fn check_columns(
     entry: &TableConfig,
     tables: &[&TableColumns],

@@ -1,7 +1,8 @@
-//! Records the entries under which one reader has encoded rows, and recalls its events when such an
-//! entry is no longer allowed.
+//! Records the `[[source.table]]` rules under which one reader has encoded rows. When such a rule
+//! is no longer allowed, the reader's events are recalled: the relay drops those that it has not
+//! sent, and reads again from its checkpoint.
 //!
-//! Invariant: an entry is recorded before a row is encoded under it, and a recall is final.
+//! Invariant: a rule is recorded before a row is encoded under it, and a recall is final.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -14,16 +15,18 @@ use crate::config::TableConfigs;
 use crate::rules::stored_rules::{StoredRules, TableNames};
 use crate::shared::lock;
 
-/// A relay's own entries and the stored entries, at one moment.
+/// A relay's own `[[source.table]]` rules and those that the last `init` or `reload` stored, at one
+/// moment.
 #[derive(Clone)]
 pub(crate) struct RuleView {
     pub(crate) own: Arc<TableConfigs>,
     pub(crate) stored: Option<Arc<StoredRules>>,
-    /// Whether `own` equals the stored entries, or nothing is stored.
+    /// Whether `own` equals the `[[source.table]]` rules that the last `init` or `reload` stored,
+    /// or nothing is stored.
     pub(crate) is_current: bool,
 }
 
-/// One table, and the entries under which a stream sends it.
+/// One table, and the `[[source.table]]` rules under which a stream sends it.
 pub(crate) struct EntryUse {
     pub(crate) rules: Arc<TableConfigs>,
     pub(crate) names: TableNames,
@@ -37,7 +40,8 @@ impl EntryUse {
 }
 
 impl RuleView {
-    /// Fails if the entry in use would send more of its table than the stored entries allow.
+    /// Fails if the `[[source.table]]` rule in use would send more of its table than the rules that
+    /// the last `init` or `reload` stored.
     pub(crate) fn check(&self, used: &EntryUse) -> Result<()> {
         let is_stored = self.is_current && Arc::ptr_eq(&used.rules, &self.own);
         let stored = if is_stored { None } else { self.stored.as_ref() };
@@ -56,8 +60,9 @@ impl RuleView {
 #[derive(Default)]
 pub(crate) struct Guard {
     used: Mutex<HashMap<TableNames, EntryUse>>,
-    /// Becomes true when the reader's events are recalled. A consumer that has promised to drop
-    /// recalled events holds a receiver until it has dropped them.
+    /// Becomes true when the reader's unsent events must be dropped, because their
+    /// `[[source.table]]` rule is outdated. A consumer that has promised to drop such events holds
+    /// a receiver until it has done so.
     pub(crate) recall: watch::Sender<bool>,
 }
 
@@ -70,7 +75,8 @@ impl Guard {
         used.insert(new.names.clone(), new);
     }
 
-    /// Recalls the reader's events if any entry in use was replaced, or is no longer allowed.
+    /// Makes the relay drop the reader's unsent events if a `[[source.table]]` rule in use was
+    /// replaced, or sends more than the last `init` or `reload` allows.
     pub(crate) fn recall_if_outdated(&self, view: &RuleView) {
         let used = lock(&self.used);
         let is_outdated = |one: &EntryUse| !one.has_entry_of(&view.own) || view.check(one).is_err();
@@ -83,7 +89,8 @@ impl Guard {
         *self.recall.borrow()
     }
 
-    /// Waits until the reader's events are recalled. Cancel-safe.
+    /// Waits until the reader's unsent events must be dropped, because their `[[source.table]]`
+    /// rule is outdated. Cancel-safe.
     pub(crate) async fn wait_for_recall(&self) {
         let _ = self.recall.subscribe().wait_for(|is_recalled| *is_recalled).await;
     }

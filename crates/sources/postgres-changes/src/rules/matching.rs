@@ -1,7 +1,8 @@
-//! Decides which entry applies to a table that has parents, and which tables are excluded.
+//! Decides which `[[source.table]]` rule applies to a table that has parents, and which tables are
+//! excluded.
 //!
 //! Invariant: a child is never sent with less protection than one of its parents, and `exclude`
-//! wins over every entry.
+//! wins over every rule.
 
 use std::borrow::Cow;
 
@@ -59,10 +60,10 @@ pub(crate) fn is_excluded(exclude: &[String], names: &[&str], history: &TableHis
     all.any(|name| is_any_like(exclude, name))
 }
 
-/// Returns the entry for a table that is known under `names`. The table's own entry applies if it
-/// has an exact name; otherwise the first among its own and its parents' entries applies. The
-/// remaining entries add what they hide, hash and filter. In the first edition, only the table's
-/// own entry can apply.
+/// Returns the `[[source.table]]` rule for a table that is known under `names`. The table's own
+/// rule applies if it has an exact name; otherwise the first among its own and its parents' rules
+/// applies. The other matching rules add their `columns`, `hide`, `hash` and `filter`. With
+/// `edition = 1`, the table needs a rule of its own, and that rule applies.
 pub(crate) fn find_entry<'a, 'p>(
     rules: &'a TableConfigs,
     names: &[&str],
@@ -89,8 +90,8 @@ fn has_exact_entry(rules: &TableConfigs, names: &[&str]) -> bool {
     rules.0.iter().any(|rule| names.contains(&rule.name.as_str()))
 }
 
-/// Returns a former name under which a table is excluded, unless an entry has exactly one of the
-/// table's `names`.
+/// Returns a former name of the table that `exclude` matches, so that a rename does not end the
+/// exclusion. Returns `None` if a `[[source.table]]` rule spells out one of the current `names`.
 pub(crate) fn find_former_exclusion<'f>(
     (rules, exclude): (&TableConfigs, &[String]),
     names: &[&str],
@@ -100,8 +101,9 @@ pub(crate) fn find_former_exclusion<'f>(
     if has_exact_entry(rules, names) { None } else { former.into_iter().find(is_excluded) }
 }
 
-/// Adds to `entry` what the entries of the table's former names protect, unless an entry has
-/// exactly one of the table's current `names`.
+/// Keeps a renamed table's data protected. If a `[[source.table]]` rule for one of the table's
+/// `former` names sends less than `entry`, its `columns`, `hide`, `hash` and `filter` are merged
+/// into `entry`. Nothing is merged if a rule spells out one of the current `names`.
 pub(crate) fn keep_protection<'a, 'f>(
     mut entry: Cow<'a, TableConfig>,
     rules: &TableConfigs,
@@ -120,7 +122,7 @@ pub(crate) fn keep_protection<'a, 'f>(
 }
 
 fn add_protection(entry: &mut TableConfig, other: &TableConfig) {
-    // The merged entry becomes a pattern, so that the columns that it names need not exist.
+    // The merged rule gets a wildcard name, so that the columns that it names need not exist.
     "*.*".clone_into(&mut entry.name);
     entry.hide.extend_from_slice(&other.hide);
     entry.hash.extend_from_slice(&other.hash);

@@ -1,6 +1,6 @@
-//! Matches tables against the `[[source.table]]` entries, and checks the settings.
+//! Matches tables against the `[[source.table]]` rules, and checks the settings.
 //!
-//! Invariant: the first entry that matches any of a table's names applies.
+//! Invariant: the first rule that matches any of a table's names applies.
 
 pub(crate) mod approval;
 pub(crate) mod entry_checks;
@@ -29,7 +29,7 @@ impl ChangesConfig {
     /// Refuses impossible settings without connecting.
     ///
     /// # Errors
-    /// `Permanent`, with a message that starts with the setting's key.
+    /// `Permanent`, with a message that starts with the setting's name.
     pub fn check(&self, outbox: &str) -> Result<()> {
         self.clone().complete(outbox).map(drop)
     }
@@ -105,7 +105,7 @@ impl ChangesConfig {
                 .with_code(codes::TABLES_PRIVACY));
             }
             // A partition that was detached or dropped no longer names its root, so a later pattern
-            // could match it instead of this entry.
+            // could match it instead of this `[[source.table]]` rule.
             let is_protected =
                 !(rule.hide.is_empty() && rule.hash.is_empty() && rule.columns.is_empty());
             let is_overlapped = tables.0[index + 1..].iter().any(TableConfig::is_pattern);
@@ -151,7 +151,8 @@ pub(crate) fn is_any_like(patterns: &[String], name: &str) -> bool {
     patterns.iter().any(|pattern| is_like(pattern, name))
 }
 
-/// Refuses a pattern of `exclude` that can match nothing, or that cancels an entry.
+/// Refuses a pattern of `exclude` that can match nothing, or that excludes every table of a
+/// `[[source.table]]` rule.
 fn check_exclude(tables: &TableConfigs, exclude: &[String]) -> Result<()> {
     for pattern in exclude {
         if !pattern.contains('.') {
@@ -171,19 +172,19 @@ fn check_exclude(tables: &TableConfigs, exclude: &[String]) -> Result<()> {
 }
 
 impl TableConfigs {
-    /// Returns the entry for a table that is known under these names.
+    /// Returns the `[[source.table]]` rule for a table that is known under these names.
     pub(crate) fn find(&self, names: &[&str]) -> Option<&TableConfig> {
         self.0.iter().find(|rule| names.iter().any(|name| rule.is_match(name)))
     }
 
-    /// Returns the first earlier entry that matches every table that entry `index` can match. A `*`
-    /// in the later name is matched only by a `*` in the earlier name.
+    /// Returns the first earlier `[[source.table]]` rule that matches every table that rule `index`
+    /// can match. A `*` in the later name is matched only by a `*` in the earlier name.
     fn find_cover(&self, index: usize) -> Option<(usize, &TableConfig)> {
         self.0[..index].iter().enumerate().find(|(_, first)| first.is_match(&self.0[index].name))
     }
 
-    /// Returns a notice for each entry that can never apply, because an earlier entry matches all
-    /// its tables.
+    /// Returns a notice for each `[[source.table]]` rule that can never apply, because an earlier
+    /// rule matches all its tables.
     pub(crate) fn list_unreachable(&self) -> Vec<Notice> {
         let describe = |(index, entry): (usize, &TableConfig)| {
             Some(codes::TABLES_IDLE.notice(format!(
@@ -196,7 +197,8 @@ impl TableConfigs {
         self.0.iter().enumerate().filter_map(describe).collect()
     }
 
-    /// Fails if `first` sends something of a table that another matching entry protects.
+    /// Fails if `first` sends something of a table that another matching `[[source.table]]` rule
+    /// protects.
     pub(crate) fn check_overruled(
         &self,
         first: &TableConfig,

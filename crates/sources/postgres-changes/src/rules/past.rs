@@ -1,7 +1,8 @@
 //! Records under which names a table and its columns were excluded or protected.
 //!
-//! Invariant: a record only grows while its table exists, and is written before any entries are
-//! stored. A name that no entry lists any more is not protected, whatever is recorded.
+//! Invariant: a table's list of names only grows while the table exists, and is written before
+//! `init` or `reload` stores new `[[source.table]]` rules. A name that no rule lists any more is
+//! not protected, even if it is in the list.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -33,9 +34,9 @@ pub(crate) struct Past {
 }
 
 impl Past {
-    /// Transfers this record to a restored table with these columns. If a protected column is
-    /// missing, each unknown column is protected, because it may be the missing column under a new
-    /// name.
+    /// Transfers these names to the table after a dump and restore, which can renumber columns.
+    /// `restored` has the table's new columns. If a protected column is missing, each unknown
+    /// column is protected, because it may be the missing column under a new name.
     pub(crate) fn carry(self, restored: &[Column]) -> Self {
         let is_known = |name: &String| self.columns.iter().any(|(_, known)| known == name);
         let mut protected = BTreeSet::new();
@@ -48,11 +49,13 @@ impl Past {
                 restored.iter().filter(|(_, name)| name == last || is_missing && !is_known(name));
             protected.extend(successors.map(|(number, _)| (*number, listed.clone())));
         }
-        // The empty `seen_as` makes the next check store the record for this database.
+        // The empty `seen_as` makes the next call of `record` store this value again, for the
+        // restored database.
         Self { names: self.names, protected, seen_as: String::new(), columns: restored.to_vec() }
     }
 
-    /// Returns whether the column has had a name that the entry protects, and has another now.
+    /// Returns whether the column has had a name that the `[[source.table]]` rule protects, and has
+    /// another now.
     pub(crate) fn is_renamed(&self, (number, name): (i16, &String), rule: &TableConfig) -> bool {
         let was_protected = |(own, former): &Column| *own == number && rule.is_protected(former);
         !rule.is_protected(name)
@@ -76,8 +79,8 @@ fn list_column_renames<'a>(table: &'a TableColumns, past: &'a Past) -> Vec<Colum
     renames.collect()
 }
 
-/// Returns the table's record, extended by the names under which it and its columns are protected
-/// now.
+/// Returns the table's stored `Past`, extended by the names under which it and its columns are
+/// protected now.
 fn extend(
     table: &TableColumns,
     history: &TableHistory,
@@ -85,7 +88,8 @@ fn extend(
     (rules, exclude): (&TableConfigs, &[String]),
 ) -> Past {
     let mut past = history.past.clone();
-    // A detached partition keeps the entry of its former table when that table is renamed.
+    // A detached partition keeps the `[[source.table]]` rule of its former table when that table is
+    // renamed.
     let followed = history.past.names.iter().filter_map(|name| renames.get(name.as_str()));
     past.names.extend(followed.map(|name| (*name).to_owned()));
     let is_guarded = |name: &&String| {
@@ -99,7 +103,7 @@ fn extend(
     past.seen_as.clone_from(&table.name);
     past.columns = table.numbers.iter().copied().zip(table.columns.iter().cloned()).collect();
     // A detached partition's column stays protected when that column is renamed in the former
-    // table, and the entry is corrected.
+    // table, and the `[[source.table]]` rule is corrected.
     for rename in column_renames.iter().filter(|rename| past.names.contains(rename.table)) {
         if past.columns.iter().all(|(_, name)| name != rename.to) {
             let own = history.past.protected.iter().filter(|(_, name)| name == rename.from);
@@ -113,7 +117,8 @@ fn extend(
     past
 }
 
-/// Brings the records of all tables up to date.
+/// Stores, for each table, the names under which it and its columns are excluded or protected now.
+/// The protection then survives a rename.
 pub(crate) async fn record(
     connections: &Connections,
     names: &Names,

@@ -1,6 +1,6 @@
-//! Compares how much of a table two entries send.
+//! Compares how much of a table two `[[source.table]]` rules send.
 //!
-//! Invariant: if two entries have different filters, each counts as sending more than the other.
+//! Invariant: if two rules have different filters, each counts as sending more than the other.
 
 use crate::config::TableConfig;
 
@@ -18,7 +18,7 @@ impl TableConfig {
         (self.columns.is_empty() || self.columns.contains(name)) && !self.hide.contains(name)
     }
 
-    /// Returns whether the entry keeps any column or row from the consumers.
+    /// Returns whether the `[[source.table]]` rule keeps any column or row from the consumers.
     pub(crate) fn is_protective(&self) -> bool {
         self.filter.is_some() || self.list_named().next().is_some()
     }
@@ -45,15 +45,15 @@ impl TableConfig {
         }
     }
 
-    /// Describes something that this entry could send and `other` would not. `key` is the table's
-    /// key.
+    /// Describes something that this `[[source.table]]` rule could send and `other` would not.
+    /// `key` is the table's key.
     pub(crate) fn find_excess(&self, other: &Self, key: &[String]) -> Option<String> {
         let mut named = other.list_named().chain(self.list_named()).map(|(_, name)| name);
         let is_laxer = |name: &String, key: &[String]| {
             self.find_exposure(name, key) > other.find_exposure(name, key)
         };
-        // A column in this entry's `key` may not be a key column for `other`, so compare it without
-        // the table's key.
+        // A column in this `[[source.table]]` rule's `key` may not be a key column for `other`, so
+        // compare it without the table's key.
         let as_key = self.key.iter().find(|name| is_laxer(name, &[]));
         if let Some(column) = as_key.or_else(|| named.find(|name| is_laxer(name, key))) {
             Some(format!("column {column:?}"))
@@ -65,9 +65,9 @@ impl TableConfig {
         }
     }
 
-    /// Describes what this entry sends of a table, although a `later` entry for that table would
-    /// not. It does not count if this entry has its own `columns` or `filter`, which makes the
-    /// exception deliberate.
+    /// Describes what this `[[source.table]]` rule sends of a table, although a `later` rule for
+    /// that table would not. Columns are not reported if this rule has its own `columns`, nor rows
+    /// if it has its own `filter`, because the difference is then deliberate.
     pub(crate) fn find_overruled(
         &self,
         later: &Self,
@@ -85,7 +85,8 @@ impl TableConfig {
         if self.filter.is_some() {
             return None;
         }
-        // A pattern's filter that names no column of this table was not meant for this table.
+        // If a wildcard rule's filter names no column of this table, it was not meant for this
+        // table.
         let filter = fold(later.filter.as_ref()?);
         let is_word = |c: char| c.is_alphanumeric() || c == '_';
         let is_used = |column: String| {

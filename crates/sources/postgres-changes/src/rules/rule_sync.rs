@@ -1,6 +1,7 @@
-//! Keeps a relay's entries and the stored entries in step.
+//! Compares a relay's own `[[source.table]]` rules with those that the last `init` or `reload`
+//! stored in the database, and stores new ones.
 //!
-//! Invariant: only `init` and a reload store entries. A start never does, so an old configuration
+//! Invariant: only `init` and a reload store rules. A start never does, so an old configuration
 //! file can't loosen them.
 
 use std::sync::Arc;
@@ -21,17 +22,20 @@ use crate::rules::past;
 use crate::rules::stored_rules::{self, LoadResult, StoredRules, describe_rules};
 use crate::shared::{Progress, SharedState, lock};
 
-/// How often the stored entries are read while a stream is blocked by its sink.
+/// How often the `[[source.table]]` rules of the last `init` or `reload` are read from the database
+/// while a stream is blocked by its sink.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
 
 impl SharedState {
-    /// Returns whether this relay's entries are those of the last `init` or `reload`.
+    /// Returns whether this relay's `[[source.table]]` rules are those of the last `init` or
+    /// `reload`.
     pub(crate) async fn has_current_rules(&self) -> Result<bool> {
         Ok(self.sync_rules().await?.is_current)
     }
 
-    /// Stores entries that were set since the last call, reads the stored entries, and recalls the
-    /// events that those entries don't allow. It usually costs one small query.
+    /// Stores the `[[source.table]]` rules that were set since the last call, and reads the rules
+    /// in the database. Relays then drop the unsent events that those rules don't allow. It usually
+    /// costs one small query.
     pub(crate) async fn sync_rules(&self) -> Result<RuleView> {
         self.store_pending_rules().await?;
         let known = self.stored_rules();
@@ -74,12 +78,14 @@ impl SharedState {
         view
     }
 
-    /// Returns whether the relay's settings or the stored entries ask for strict mode.
+    /// Returns whether `strict` is set in the relay's settings, or was set at the last `init` or
+    /// `reload`.
     pub(crate) fn is_strict(&self) -> bool {
         self.config.strict || self.stored_rules().is_some_and(|stored| stored.is_strict())
     }
 
-    /// Returns the stored entries as they were last read.
+    /// Returns the `[[source.table]]` rules of the last `init` or `reload`, as they were last read
+    /// from the database.
     pub(crate) fn stored_rules(&self) -> Option<Arc<StoredRules>> {
         lock(&self.sync_state).view.as_ref().and_then(|view| view.stored.clone())
     }
@@ -99,8 +105,8 @@ impl SharedState {
         }
     }
 
-    /// Makes `tables` and `exclude` the relay's entries. With `is_pending`, the next sync stores
-    /// them.
+    /// Makes `tables` and `exclude` the relay's `[[source.table]]` rules. With `is_pending`, the
+    /// next `sync_rules` stores them in the database.
     pub(crate) fn set_rules(
         &self,
         tables: Arc<TableConfigs>,
@@ -136,14 +142,16 @@ impl SharedState {
         Ok(())
     }
 
-    /// Records that `rules` were checked and stored. Newer entries may have been set meanwhile.
+    /// Records that `rules` were checked and stored. Newer `[[source.table]]` rules may have been
+    /// set meanwhile.
     pub(crate) fn record_stored(&self, rules: &Arc<TableConfigs>) {
         let mut sync_state = lock(&self.sync_state);
         sync_state.is_pending = !Arc::ptr_eq(rules, &self.rules());
         sync_state.checked = Some(Arc::clone(rules));
     }
 
-    /// Checks, stores and applies new entries. After an error the former entries stay in force.
+    /// Checks, stores and applies new `[[source.table]]` rules. After an error the former rules
+    /// stay in force.
     pub(crate) async fn replace_rules(
         &self,
         tables: TableConfigs,
@@ -169,14 +177,16 @@ impl SharedState {
         Ok(())
     }
 
-    /// Waits until each relay in this process has dropped the events that are recalled.
+    /// Waits until each relay in this process has dropped the unsent events whose
+    /// `[[source.table]]` rule is outdated.
     pub(crate) async fn wait_for_recalls(&self) {
         for reader in self.list_readers().iter().filter(|reader| reader.guard.is_recalled()) {
             reader.guard.recall.closed().await;
         }
     }
 
-    /// Keeps reading the stored entries while the stream can't, because it waits for its sink.
+    /// Keeps reading the `[[source.table]]` rules of the last `init` or `reload` while the stream
+    /// can't, because it waits for its sink.
     pub(crate) async fn watch_rules(self: Arc<Self>) {
         loop {
             sleep(WATCH_EVERY).await;
@@ -187,8 +197,8 @@ impl SharedState {
         }
     }
 
-    /// Adds advice about entries that have no effect, and about a difference from the stored
-    /// entries.
+    /// Adds advice about `[[source.table]]` rules that have no effect, and about a difference from
+    /// the rules of the last `init` or `reload`.
     pub(crate) async fn advise_on_rules(&self, advice: &mut Advice) -> Result<()> {
         let view = self.sync_rules().await?;
         if !view.is_current {

@@ -1,4 +1,5 @@
-//! Reads and writes the entries that the last `init` or `reload` stored in the database.
+//! Reads and writes the `[[source.table]]` rules that the last `init` or `reload` stored in the
+//! database.
 //!
 //! Invariant: stored text is compared, never run. It holds no secret, and of a filter only the
 //! hash.
@@ -20,14 +21,14 @@ use crate::config::{TableConfig, TableConfigs};
 use crate::rules::matching::{find_entry, find_former_exclusion, keep_protection};
 use crate::rules::{OPERATIONS, is_any_like, is_like};
 
-/// Reads the version of the stored entries, and their text unless the version is `$1`. It locks no
-/// row.
+/// Reads the version of the stored `[[source.table]]` rules, and their text unless the version is
+/// `$1`. It locks no row.
 const LOAD: &str = "SELECT s.xmin::text, CASE WHEN s.xmin::text <> $1 THEN s.state::text END
     FROM {schema}.change_setup AS s
     WHERE s.outbox = {outbox_text} AND s.kind = 'entries' AND s.relation = 0";
 
-/// Stores the entries, and locks only their row. It does nothing without Postrider's tables,
-/// because no relay can run then.
+/// Stores the `[[source.table]]` rules, and locks only their row. It does nothing without
+/// Postrider's tables, because no relay can run then.
 const STORE: &str = "DO $do$
 BEGIN
     IF EXISTS (SELECT FROM pg_class
@@ -44,18 +45,20 @@ BEGIN
 END
 $do$";
 
-/// The number and name of each column that was in `hide` or `hash` when the entries were stored. A
-/// sink that first sees a table after a column's rename learns from this which column to hide.
+/// The number and name of each column that was in `hide` or `hash` when the `[[source.table]]`
+/// rules were stored. A sink that first sees a table after a column's rename learns from this which
+/// column to hide.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProtectedColumns {
     /// The system identifier of the cluster in which the tables' `oid`s are valid.
     pub(crate) system: u64,
     pub(crate) tables: BTreeMap<u32, BTreeSet<(i16, String)>>,
-    /// For each table, the name under which an entry protects it. That name still finds the entry
-    /// after the table is renamed, and for changes from before a rename.
+    /// For each table, the name under which a `[[source.table]]` rule protects it. That name still
+    /// finds the rule after the table is renamed, and for changes from before a rename.
     #[serde(default)]
     pub(crate) names: BTreeMap<u32, String>,
-    /// For each entry's name, all columns that the entry has ever had in `hide` or `hash`.
+    /// For each `[[source.table]]` rule's name, all columns that the rule has ever had in `hide` or
+    /// `hash`.
     #[serde(default)]
     pub(crate) ever: BTreeMap<String, BTreeSet<String>>,
 }
@@ -66,16 +69,17 @@ pub(crate) struct StoredRules {
     /// The result of [`describe_rules`].
     pub(crate) rules: Value,
     pub(crate) protected: ProtectedColumns,
-    /// The stored entries, with only those settings that decide what is sent.
+    /// The stored `[[source.table]]` rules, with only those settings that decide what is sent.
     pub(crate) tables: TableConfigs,
     pub(crate) exclude: Vec<String>,
 }
 
-/// All names by which a table gets its entry, or is excluded.
+/// All names by which a table gets its `[[source.table]]` rule, or is excluded.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub(crate) struct TableNames {
-    /// The table's current name, its root's name, the name under which it was first captured, and
-    /// the name under which it is protected. All but the first may be empty.
+    /// The table's current name, the name of its partitioned table, the name under which it was
+    /// first captured, and the name under which the last `init` or `reload` found it protected. All
+    /// but the first may be empty.
     pub(crate) own: [String; 4],
     pub(crate) parents: Vec<String>,
     /// The names of the partitioned tables above the table.
@@ -92,7 +96,8 @@ impl TableNames {
         Some(keep_protection(entry, rules, &own[..2], &self.former))
     }
 
-    /// Returns the table's entry, unless the table is excluded under a current or a former name.
+    /// Returns the table's `[[source.table]]` rule, unless the table is excluded under a current or
+    /// a former name.
     pub(crate) fn find_unless_excluded<'a>(
         &self,
         rules: &'a TableConfigs,
@@ -112,10 +117,10 @@ struct StoredForm {
     protected: ProtectedColumns,
 }
 
-/// The result of reading the stored entries.
+/// The result of reading the stored `[[source.table]]` rules.
 pub(crate) enum LoadResult {
     Unchanged,
-    /// The new entries; `None` if nothing is stored.
+    /// The new `[[source.table]]` rules; `None` if nothing is stored.
     Changed(Option<StoredRules>),
 }
 
@@ -124,8 +129,8 @@ fn hash_filter(filter: &str) -> String {
     format!("{:032x}", hash[..16].iter().fold(0u128, |all, byte| all << 8 | u128::from(*byte)))
 }
 
-/// Returns every setting of an entry. A setting that limits what is sent must also be read in
-/// [`parse_entry`].
+/// Returns every setting of a `[[source.table]]` rule. A setting that limits what is sent must also
+/// be read in [`parse_entry`].
 fn describe_entry(entry: &TableConfig) -> Value {
     json!({
         "name": entry.name,
@@ -156,8 +161,8 @@ fn parse_entry(stored: &Value) -> serde_json::Result<TableConfig> {
     Ok(entry)
 }
 
-/// Returns the entries as they are stored and compared. Defaults are left out, so that a later
-/// release with more settings gives the same JSON.
+/// Returns the `[[source.table]]` rules as they are stored and compared. Defaults are left out, so
+/// that a later release with more settings gives the same JSON.
 pub(crate) fn describe_rules(tables: &TableConfigs, exclude: &[String], is_strict: bool) -> Value {
     let defaults = describe_entry(&TableConfig::new(""));
     let describe = |entry| {
@@ -175,7 +180,8 @@ pub(crate) fn describe_rules(tables: &TableConfigs, exclude: &[String], is_stric
     rules
 }
 
-/// Returns the statements that store the entries. They must run in one transaction.
+/// Returns the statements that store the `[[source.table]]` rules. They must run in one
+/// transaction.
 pub(crate) fn format_store(
     names: &Names,
     rules: &Value,
@@ -185,7 +191,7 @@ pub(crate) fn format_store(
     [format!("SET LOCAL postrider.entries = {text}"), names.fill(STORE)]
 }
 
-/// Reads the entries, unless they still have the revision `known`.
+/// Reads the `[[source.table]]` rules, unless they still have the revision `known`.
 pub(crate) async fn load(
     connections: &Connections,
     names: &Names,
@@ -218,7 +224,7 @@ pub(crate) async fn load(
     Ok(LoadResult::Changed(Some(stored)))
 }
 
-/// Returns the stored entries, if there are any that can be read.
+/// Returns the stored `[[source.table]]` rules, if there are any that can be read.
 pub(crate) async fn find(connections: &Connections, names: &Names) -> Result<Option<StoredRules>> {
     if !history::has_records(connections, names).await? {
         return Ok(None);
@@ -244,8 +250,8 @@ impl StoredRules {
         self.rules["strict"] == true
     }
 
-    /// Describes something that `own` sends of a table with these names, and the stored entries
-    /// don't.
+    /// Describes a column, rows or an operation that the relay's `[[source.table]]` rules (`own`)
+    /// would send of a table, and the rules of the last `init` or `reload` would not.
     pub(crate) fn find_excess(
         &self,
         own: &TableConfigs,
@@ -253,7 +259,7 @@ impl StoredRules {
         key: &[String],
     ) -> Option<String> {
         // Stored filters are hashes. A child's filter is combined with its parents' filters, so
-        // each own filter is hashed before they are combined.
+        // each of the relay's own filters is hashed before they are combined.
         let all = || names.own.iter().chain(&names.parents).chain(&names.former);
         let matching = own.0.iter().filter(|entry| all().any(|name| entry.is_match(name)));
         let mut own = TableConfigs(matching.cloned().collect());
@@ -269,7 +275,8 @@ impl StoredRules {
         own.find_excess(&stored, key).or(operation)
     }
 
-    /// Returns the names that any entry for a table has ever had in `hide` or `hash`.
+    /// Returns the names that any `[[source.table]]` rule for a table has ever had in `hide` or
+    /// `hash`.
     pub(crate) fn list_ever_protected(&self, names: &TableNames) -> BTreeSet<String> {
         let is_own =
             |entry: &str| names.own.iter().chain(&names.parents).any(|name| is_like(entry, name));
@@ -277,14 +284,16 @@ impl StoredRules {
         own.flat_map(|(_, columns)| columns).cloned().collect()
     }
 
-    /// Returns a table's name in [`ProtectedColumns::names`], or an empty text.
+    /// Returns the name under which a `[[source.table]]` rule protects the table, from
+    /// [`ProtectedColumns::names`], or an empty text.
     pub(crate) fn find_protected_name(&self, system: u64, id: u32) -> &str {
         let found =
             if self.protected.system == system { self.protected.names.get(&id) } else { None };
         found.map_or("", String::as_str)
     }
 
-    /// Returns the protected columns of a table, if the entries were stored in this cluster.
+    /// Returns the protected columns of a table, if the `[[source.table]]` rules were stored in
+    /// this cluster.
     pub(crate) fn list_protected(&self, system: u64, id: u32) -> BTreeSet<(i16, String)> {
         let found =
             if self.protected.system == system { self.protected.tables.get(&id) } else { None };

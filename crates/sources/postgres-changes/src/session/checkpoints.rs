@@ -40,8 +40,8 @@ const LOAD: &str = "SELECT s.state ->> 'slot', 0::oid, c.position,
     WHERE s.outbox = {outbox_text} AND s.consumer = $1 AND s.relation <> 0
     ORDER BY 2";
 
-/// Allows a snapshot to replace the changes after the checkpoint `$2`. The next checkpoint ends the
-/// permission. It locks only the row that names the slot.
+/// Allows a snapshot to replace the changes after the checkpoint `$2`. The permission lasts until
+/// the next checkpoint. It locks only the row that names the slot.
 const ALLOW_SNAPSHOT: &str = concat!(
     "UPDATE {schema}.change_state AS s SET state = (s.state::jsonb
         || jsonb_build_object('snapshot_after', extract(epoch FROM c.updated_at)::text))::json

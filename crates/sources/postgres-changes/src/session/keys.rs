@@ -1,7 +1,8 @@
 //! Keeps the list of keys that a consumer may hold, for tables with `find_deletes`.
 //!
-//! Invariant: a key is listed before its row is handed out, and is removed only after its delete is
-//! checkpointed. A key that stays too long causes a needless delete, never a wrong one.
+//! Invariant: a key is added to the list before its row is handed out, and is removed only after
+//! its delete is checkpointed. A key that stays too long causes a needless delete, never a wrong
+//! one.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -16,8 +17,8 @@ use crate::session::checkpoints::durably;
 /// The most keys that one statement removes or compares.
 pub(crate) const KEYS_AT_ONCE: usize = 8_192;
 
-/// SQL for whether the listed key `k` is older than a position. A key from another cluster counts
-/// as older.
+/// SQL for whether the last event of key `k`, a row of `change_key`, lies before a position. A key
+/// from another cluster counts as older.
 macro_rules! is_before {
     ($position:literal) => {
         concat!(
@@ -73,8 +74,8 @@ const MOVE: &str = "WITH gone AS (DELETE FROM {schema}.change_key WHERE ctid = A
     SELECT count(*) FROM gone";
 
 /// Examines the next `$4` keys after the hash `$3`. Returns the last hash, and the keys older than
-/// position `$5`. Keys older than `$6` have the columns of a former key, and are deleted instead of
-/// returned.
+/// position `$5`. Keys older than `$6` date from before the table's key columns changed, and are
+/// deleted instead of returned.
 const COMPARE: &str = concat!(
     "WITH page AS MATERIALIZED (SELECT k.ctid, k.hash, k.key, ",
     is_before!("$5"),
@@ -90,7 +91,8 @@ const COMPARE: &str = concat!(
 
 type KeyEntry = (u32, String, WalPosition);
 
-/// The changes to one consumer's list of keys that are not written yet.
+/// The unwritten changes to the list of row keys that one consumer holds, which the setting
+/// `find_deletes` keeps in `change_key`.
 #[derive(Default)]
 pub(crate) struct KeyList {
     added: HashMap<(u32, String), WalPosition>,
@@ -145,7 +147,8 @@ async fn write_keys(
     store.query("write the list of keys", sql, &params).await.map(drop)
 }
 
-/// Removes the keys of one table, or of all tables. With `before`, it removes only older keys.
+/// Removes the keys of one table, or of all tables, from the list that `find_deletes` keeps. With
+/// `before`, it removes only keys whose last event lies before that position.
 pub(crate) async fn clear(
     store: &Database,
     consumer: &ConsumerName,
@@ -168,7 +171,8 @@ pub(crate) async fn clear(
     }
 }
 
-/// Moves the keys of a table whose `oid` a restore has changed. A call can be repeated.
+/// Moves the keys that `find_deletes` has stored for a table to the new `oid` that a restore has
+/// given it. A call can be repeated.
 pub(crate) async fn move_to_table(
     store: &Database,
     consumer: &ConsumerName,

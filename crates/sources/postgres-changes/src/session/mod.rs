@@ -47,7 +47,8 @@ const STATUS_EVERY: &str = "SELECT least(nullif(setting::bigint / 3, 0), 1000) F
 /// Turns off `quote_all_identifiers`, which would change the text of `regclass` and similar types.
 const PLAIN_NAMES: &str = "SET quote_all_identifiers = off";
 
-/// Runs one session after another, until the task is dropped or an error can't be retried.
+/// Runs one replication session after another, until the task is dropped or an error can't be
+/// retried.
 pub(crate) async fn run(mut output: Output) {
     let mut backoff = BACKOFF;
     loop {
@@ -162,8 +163,8 @@ fn explain(slot: &str, error: Error) -> Error {
 struct ReplicationConnection {
     shared: Arc<SharedState>,
     walsender: SlotStream,
-    /// An ordinary connection that closes when the server shuts down. The server then waits for
-    /// this session to disconnect.
+    /// An ordinary connection that closes when the server shuts down. That is the signal to
+    /// disconnect, because the server's shutdown waits for the replication connection.
     control: Connection,
     progress: Arc<Progress>,
     status: Interval,

@@ -1,6 +1,8 @@
-//! Collects events into pages, sends the pages to the relay, and waits for their checkpoints.
+//! Collects events into batches, called pages, sends the pages to the relay, and waits for their
+//! checkpoints.
 //!
-//! Invariant: positions only grow, and a page is sent only after its keys are listed.
+//! Invariant: positions only grow, and with `find_deletes` a page is sent only after its rows' keys
+//! are stored in `change_key`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,13 +18,14 @@ use crate::session::keys::KeyList;
 use crate::session::state::{TableSchema, TableState};
 use crate::shared::{Progress, SharedState, StateUpdate, lock};
 
-/// The size at which a page is sent, in bytes. The relay reads this much at once.
+/// The size at which a page of events is sent to the relay, in bytes. The relay reads this much at
+/// once.
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
 
 const DEAD_LETTER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Counts the open dead letters of topic `$2`. An unreadable letter has no topic and may belong to
-/// any table, so it counts too.
+/// Counts the open dead letters of topic `$2`. The dead letter of an unreadable row has no topic
+/// and may belong to any table, so it counts too.
 const COUNT_DEAD_LETTERS: &str = "SELECT count(*) FROM {schema}.dead_letter AS d
     WHERE d.outbox = {outbox_text} AND d.consumer = $1 AND d.partition = 'wal'
         AND d.state <> 'skipped' AND (d.topic = $2 OR d.topic IS NULL)";
@@ -117,13 +120,14 @@ impl Output {
     }
 }
 
-/// The page that one session is filling.
+/// The batch of events, called a page, that one replication session is filling for the relay.
 pub(crate) struct PageBuilder<'a> {
     pub(crate) output: &'a mut Output,
     /// The position after the last entry, or after the last part of the log that had no event.
     pub(crate) position: WalPosition,
     pub(crate) keys: KeyList,
-    /// Whether a state update is queued that only a later position can make durable.
+    /// Whether an update of the stored state is queued at `position`. Only a checkpoint beyond that
+    /// position stores it, so the page must move on even without an event.
     pub(crate) has_update: bool,
     entries: Vec<Entry>,
     bytes: usize,
@@ -172,7 +176,8 @@ impl<'a> PageBuilder<'a> {
         self.advance_to(position);
     }
 
-    /// Lets a task send the events up to `end`. The page must be empty, and the last task joined.
+    /// Spawns a task that sends a snapshot chunk's events, up to the position `end`. The page must
+    /// be empty, and the last task joined.
     pub(crate) fn hand_to_task<F>(&mut self, end: WalPosition, send: impl FnOnce(PageSender) -> F)
     where
         F: Future<Output = (PageSender, Result<()>)> + Send + 'static,

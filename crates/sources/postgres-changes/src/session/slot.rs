@@ -30,8 +30,8 @@ use crate::table::write_hex;
 const SLOT_BUSY_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Stores the slot's name. It runs before the slot is created, so that no slot exists without a
-/// record.
+/// Stores the slot's name. It runs before the slot is created, so that no slot exists whose name is
+/// not stored.
 const RECORD: &str = concat!(
     "INSERT INTO {schema}.change_state (outbox, consumer, relation, state)
     VALUES ({outbox_text}, $1, 0, json_build_object('slot', $2::text))
@@ -71,8 +71,8 @@ pub(crate) fn can_take_snapshot(mode: SnapshotMode, stored: &StoredState) -> boo
 pub(crate) struct Gap {
     /// The consumer's checkpoint.
     pub(crate) after: WalPosition,
-    /// Whether `init` repairs the gap: a copy of the database can have caused it, and the settings
-    /// allow snapshots.
+    /// Whether `init` lets the consumer continue with a snapshot. It does if this database may be a
+    /// copy, such as a restored backup, and `snapshot` is not `never`.
     pub(crate) is_repairable: bool,
     cause: String,
 }
@@ -128,8 +128,9 @@ fn build_slot_name(output: &Output, database: &str) -> String {
     format!("{name}_{}", String::from_utf8_lossy(&hash))
 }
 
-/// Returns the consumer's slot once it has no reader. That is the stored slot, unless it belongs to
-/// another database, or is gone and would get another name now.
+/// Returns the consumer's slot once it has no reader. That is the slot whose name is stored. The
+/// name is built anew if that slot belongs to another database, or is gone and does not have the
+/// name that earlier releases gave it here.
 async fn choose_slot(output: &Output, stored: &StoredState) -> Result<(String, SlotState)> {
     if let Some(slot) = &stored.slot {
         let is_original = stored.position != Some(COPIED);

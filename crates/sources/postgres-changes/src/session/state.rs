@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::metadata::{Ownership, TableMetadata};
 use crate::filter::FilterState;
 
-/// The most causes that are kept for a stale table.
+/// The most causes that are kept in `TableState::stale`, which says why a table's rows changed
+/// without an event.
 const MAX_CAUSES: usize = 5;
 /// The most single rows that wait to be read again. Beyond this number the whole table is read.
 pub(crate) const MAX_REREAD_KEYS: usize = 256;
@@ -18,10 +19,11 @@ pub(crate) const MAX_REREAD_KEYS: usize = 256;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct TableState {
-    /// The name under which an entry first matched the table. It survives a rename.
+    /// The name under which a `[[source.table]]` rule first matched the table. It survives a
+    /// rename.
     pub(crate) first_name: String,
-    /// A text that changes whenever the publication may have left changes out. `None` while the
-    /// table is not captured.
+    /// The `oid`s and `xmin`s of the catalog rows that publish the table. If this text changes, the
+    /// publication may have left changes out. `None` while the table is not captured.
     pub(crate) membership: Option<String>,
     /// Whether the table's publication sends no deletes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -37,10 +39,11 @@ pub(crate) struct TableState {
     /// The table's filter; `None` in state written by a release that left filters to the
     /// publication.
     pub(crate) filter: Option<FilterState>,
-    /// The entry's `columns`, `hide` and `hash` at the last catalog poll. Earlier releases stored
-    /// none.
+    /// The `[[source.table]]` rule's `columns`, `hide` and `hash` at the last catalog poll. Earlier
+    /// releases stored none.
     pub(crate) lists: Option<[Vec<String>; 3]>,
-    /// The position at which the key last changed. Older keys in `change_key` have the former form.
+    /// The position at which the columns or the format of the table's key last changed. Older keys
+    /// in `change_key` have the former columns or format.
     pub(crate) key_since: Option<Position>,
     /// The snapshots that are still to be read. The first one is in progress.
     pub(crate) jobs: Vec<SnapshotJob>,
@@ -67,12 +70,13 @@ pub(crate) struct TableState {
     /// The schema event that is due because rows have changed without an event.
     #[serde(rename = "notice")]
     pub(crate) schema_event: Option<SchemaEvent>,
-    /// The names of a table that is no longer captured, which a new table may take. The other
-    /// fields are then empty.
+    /// The names of a table that is no longer captured. They let a report recognise a table that is
+    /// created again under such a name. The other fields are then empty.
     pub(crate) former_names: Vec<String>,
 }
 
-/// Whether to send a schema event for a change that wrote no row.
+/// Whether to send a schema event after DDL has altered a table's values without writing rows to
+/// the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum SchemaEvent {
@@ -92,8 +96,8 @@ pub(crate) struct TableSchema {
     /// The name, type and type modifier of each column that is sent.
     pub(crate) columns: Vec<(String, u32, i32)>,
     pub(crate) key: Vec<String>,
-    /// The key's columns in Debezium's order; empty if the key has the stable form
-    /// (`table/key_form.rs`).
+    /// The key's columns in Debezium's order; empty if the key is written in the table's column
+    /// order and in the stable form (`table/key_form.rs`).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) key_order: Vec<String>,
     /// The columns that are hidden or hashed.
@@ -152,13 +156,14 @@ pub(crate) enum SnapshotStep {
     /// Reads the rows after this key. Each pair is an index column's name with its collation, and
     /// its value as text.
     Rows(Vec<(String, String)>),
-    /// Searches the listed keys after this hash for rows that are gone.
+    /// Searches the keys that `find_deletes` has stored, after this hash, for rows that are gone.
     Deletes(Vec<u8>),
     End,
 }
 
 impl TableState {
-    /// Rewinds the jobs and empties `reread`. Returns whether `reread` had any key.
+    /// Restarts the pending snapshots and empties `reread`, because both hold key values that a
+    /// change of the key makes invalid. Returns whether `reread` had any key.
     pub(crate) fn forget_keys(&mut self) -> bool {
         self.jobs.iter_mut().for_each(|job| (job.step, job.rows) = (SnapshotStep::Begin, 0));
         !std::mem::take(&mut self.reread).is_empty()
@@ -192,7 +197,7 @@ impl TableState {
         self.jobs.iter().any(|job| job.step == SnapshotStep::Begin && covers(job))
     }
 
-    /// Records that the consumer's copy may be wrong until the next whole snapshot.
+    /// Records that the consumer's copy of the table may be wrong until the next whole snapshot.
     pub(crate) fn mark_stale(&mut self, cause: &str) {
         self.jobs.iter_mut().for_each(|job| job.is_outdated = true);
         if self.stale.len() < MAX_CAUSES && !self.stale.iter().any(|known| known == cause) {

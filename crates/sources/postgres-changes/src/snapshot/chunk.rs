@@ -107,8 +107,8 @@ pub(crate) fn explain(error: tokio_postgres::Error) -> Error {
 }
 
 /// Returns SQL that compares a key column with a value, by the operators of its index. For an
-/// extension's type, the pinned search path would otherwise find the operators of `text`, which
-/// order differently.
+/// extension's type, the fixed `search_path` of the relay's sessions would otherwise find the
+/// operators of `text`, which order differently.
 fn compare(key: &KeyInfo, operator: &str, text: &str) -> String {
     let column = quote_identifier(&key.name);
     let value = quote_literal(text);
@@ -142,7 +142,8 @@ pub(crate) fn select_after(table: &Table, after: &[(String, String)]) -> Vec<Str
     (0..pairs.len()).rev().map(select).collect()
 }
 
-/// Returns the condition for single rows. Each key has its texts in the order of `table`'s key.
+/// Returns the SQL condition that selects the rows with these keys. Each key has its texts in the
+/// order of `table`'s key.
 pub(crate) fn select_keys(info: &TableInfo, table: &Table, keys: &[Vec<String>]) -> String {
     let select_part = |(name, text): (&String, &String)| {
         if let Some(key) = table.order.iter().find(|key| key.name == *name) {
@@ -173,7 +174,8 @@ pub(crate) fn format_source(info: &TableInfo, conditions: &[&str]) -> String {
 pub(crate) struct RowQuery<'a> {
     pub(crate) info: &'a TableInfo,
     pub(crate) table: &'a Table,
-    /// The operator's condition and the entry's filter, as far as the query applies them.
+    /// The operator's condition and the `[[source.table]]` rule's filter, as far as the query
+    /// applies them.
     pub(crate) conditions: Vec<&'a str>,
     /// The further columns that the relay needs to evaluate the filter, as indexes into
     /// `info.columns`.

@@ -11,7 +11,7 @@ use tokio_postgres::types::Type;
 use crate::catalog::{TableInfo, tree};
 use crate::snapshot::chunk::{self, ACTION, CopyResult, RowQuery, explain};
 
-/// The most pages that one chunk reads, over all partitions: 8 MiB, so that its lock is short.
+/// The most disk pages that one chunk reads, over all partitions: 8 MiB, so that its lock is short.
 const CHUNK_PAGES: u64 = 1_024;
 /// A table with at most this many pages is first tried as a single chunk.
 const SMALL_PAGES: u64 = 16;
@@ -19,8 +19,9 @@ const SMALL_PAGES: u64 = 16;
 /// has to skip all earlier rows.
 const MAX_PAGES_WITHOUT_CTID: u64 = 32_768;
 
-/// Reads the pages of the largest partition of table `$1`, the pages of all partitions, how many
-/// partitions have pages, and whether the role may read `ctid`. The caller has locked the table.
+/// Reads the number of disk pages in the largest partition of table `$1`, the number in all
+/// partitions, how many partitions have pages, and whether the role may read `ctid`. The caller has
+/// locked the table.
 const EXTENT: &str = concat!(
     "SELECT max(p.pages), sum(p.pages)::bigint, count(*) FILTER (WHERE p.pages > 0),
         has_column_privilege($1::oid, 'ctid', 'SELECT')
@@ -130,8 +131,8 @@ impl HeapCursor {
         format!("SELECT {values}, wanted FROM ({rows}) AS r ({}, wanted)", names.join(", "))
     }
 
-    /// Moves past the rows that were read. The next range is sized to fit one chunk, because the
-    /// rest of a range can only be read by skipping rows.
+    /// Moves past the rows that were read. The next range of disk pages is sized to fit one chunk,
+    /// because the rest of a range can only be read by skipping rows.
     fn advance(&mut self, lines: usize, has_more: bool, limit: usize) {
         self.offset += lines;
         if has_more {

@@ -1,6 +1,7 @@
 //! Checks and stores an operator's request for a snapshot.
 //!
-//! Invariant: a request stays stored until the checkpoint that holds its job is written.
+//! Invariant: a request stays stored until a checkpoint has stored it as a pending snapshot in the
+//! table's state.
 
 use postrider_core::{ConsumerName, Error, Result};
 use postrider_postgres_session::{PIN_LOCALLY, Param, query_rows};

@@ -74,7 +74,7 @@ fn read_shapes(rows: &[Row]) -> Result<Vec<(&str, &str)>> {
 }
 
 /// Begins a transaction and locks the tables. Returns `false` if one of them is no longer as the
-/// transaction's snapshot shows it.
+/// transaction's database snapshot shows it.
 ///
 /// `LOCK TABLE` could run before the snapshot is taken, but it needs a right on the whole table. So
 /// a query takes the lock, which needs a right on only one column.
@@ -108,7 +108,7 @@ pub(crate) async fn begin(
     Ok(before.len() == ids.len() && before == read_shapes(&seen)? && before == read_shapes(&after)?)
 }
 
-/// Returns the tables as the transaction of [`begin`] sees them, and its snapshot.
+/// Returns the tables as the transaction of [`begin`] sees them, and its database snapshot.
 pub(crate) async fn describe(
     connection: &Connection,
     ids: &[u32],

@@ -1,8 +1,9 @@
-//! Finds the entry that applies to a table, and builds the table as its events show it.
+//! Finds the `[[source.table]]` rule that applies to a table, and builds the table as its events
+//! show it.
 //!
-//! Invariant: a table whose entry can't protect what it names gives an error instead of rows. A
-//! table keeps the entries of its first name, of its name at the last `init` or `reload`, and of
-//! every parent that it has had.
+//! Invariant: a table whose rule can't protect what it names gives an error instead of rows. A
+//! table is matched against the rules also by its first name, by its name at the last `init` or
+//! `reload`, and by the name of every parent that it has had.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
@@ -27,22 +28,24 @@ use crate::table::names::fill_topic;
 use crate::table::topics::{TableTopic, TopicOwners};
 use crate::table::{Table, Visibility, to_relation};
 
-/// Applies the entries to tables, and runs every check that must pass before a row is encoded.
+/// Applies the `[[source.table]]` rules to tables, and runs every check that must pass before a row
+/// is encoded.
 pub(super) struct TableBuilder {
     shared: Arc<SharedState>,
     consumer: ConsumerName,
     progress: Arc<Progress>,
     /// The system identifier of the cluster, in which the tables' `oid`s are valid.
     system: u64,
-    /// The entries as of the last catalog poll.
+    /// The `[[source.table]]` rules as of the last catalog poll.
     rules: Arc<TableConfigs>,
     edition: Edition,
     /// The topics of the captured tables, as of the last catalog poll.
     topics: TopicOwners,
-    /// The histories of the published tables, as of the last catalog poll.
+    /// The parents, former names and approved columns of the published tables, as of the last
+    /// catalog poll.
     histories: HashMap<u32, TableHistory>,
-    /// The tables from whose changes strict mode has left out values that a snapshot would send.
-    /// The value is true if strict mode has left out whole changes.
+    /// The tables whose events lack values that a snapshot would send, because `strict` could not
+    /// match them to approved columns. The value is true if whole changes were left out.
     incomplete: HashMap<u32, bool>,
 }
 
@@ -80,8 +83,9 @@ impl TableBuilder {
         !Arc::ptr_eq(&self.rules, &self.shared.rules())
     }
 
-    /// Adopts the relay's current entries, and reads the stored ones. Entries that no `init` or
-    /// `reload` has seen are checked once. The boolean says whether the relay's entries are new.
+    /// Adopts the relay's current `[[source.table]]` rules, and reads the stored ones. Rules that
+    /// no `init` or `reload` has seen are checked once. The boolean says whether the relay's rules
+    /// are new.
     pub(super) async fn update_rules(&mut self, states: &TableStates) -> Result<(RuleView, bool)> {
         let rules = self.shared.rules();
         let view = self.shared.sync_rules().await?;
@@ -99,8 +103,9 @@ impl TableBuilder {
         Ok((view, is_new))
     }
 
-    /// Reads the histories of the published tables, and stores their new parents. Returns the
-    /// tables whose parents or former names have changed, which may now have other entries.
+    /// Reads the parents and former names of the published tables, and stores their new parents.
+    /// Returns the tables whose parents or former names have changed, which may now have other
+    /// `[[source.table]]` rules.
     pub(super) async fn update_histories(
         &mut self,
         members: &[PublishedTable],
@@ -138,7 +143,7 @@ impl TableBuilder {
         history::read(store.connections(), Some(store.names()), ids).await
     }
 
-    /// Records the topics that the current entries give to the captured tables.
+    /// Records the topics that the current `[[source.table]]` rules give to the captured tables.
     pub(super) fn update_topics(&mut self, states: &TableStates, tables: &[PublishedTable]) {
         let mut owners = TopicOwners::default();
         for member @ PublishedTable { id, names, .. } in tables {
@@ -151,7 +156,7 @@ impl TableBuilder {
         self.topics = owners;
     }
 
-    /// Returns the entry of a table that the last catalog poll found published.
+    /// Returns the `[[source.table]]` rule of a table that the last catalog poll found published.
     pub(super) fn find_member_rule(
         &self,
         states: &TableStates,
@@ -161,7 +166,8 @@ impl TableBuilder {
         self.find_rule(states, member.id, [&member.name, &member.root], history)
     }
 
-    /// Fails if a published table's entry would send more than the stored entries allow.
+    /// Fails if a published table's `[[source.table]]` rule would send more than the rules of the
+    /// last `init` or `reload` allow.
     pub(super) fn check_member(
         &self,
         states: &TableStates,
@@ -172,8 +178,8 @@ impl TableBuilder {
         view.check(&self.describe_use(states, member.id, [&member.name, &member.root], history))
     }
 
-    /// Returns the table's entry, unless the table is excluded. `names` has the table's own name,
-    /// and the name of the partitioned table that it belongs to.
+    /// Returns the table's `[[source.table]]` rule, unless the table is excluded. `names` has the
+    /// table's own name, and the name of the partitioned table that it belongs to.
     fn find_rule(
         &self,
         states: &TableStates,
@@ -191,8 +197,8 @@ impl TableBuilder {
         stored.as_ref().map_or("", |stored| stored.find_protected_name(self.system, id)).to_owned()
     }
 
-    /// Collects all names by which a table finds its entry, and the key that was last sent. `names`
-    /// has the table's own name and its root's name.
+    /// Collects all names by which a table finds its `[[source.table]]` rule, and the key that was
+    /// last sent. `names` has the table's own name and that of its partitioned table.
     fn describe_use(
         &self,
         states: &TableStates,
@@ -249,7 +255,8 @@ impl TableBuilder {
         TablePast { schema, protected, key: seen.map(|seen| seen.key.clone()).unwrap_or_default() }
     }
 
-    /// Builds a table as the catalog describes it. Returns `None` if no entry matches.
+    /// Builds a table as the catalog describes it. Returns `None` if no `[[source.table]]` rule
+    /// matches.
     pub(super) async fn build_from_catalog(
         &mut self,
         states: &TableStates,
@@ -262,20 +269,22 @@ impl TableBuilder {
         self.build(states, (&to_relation(info), u64::MAX), Some(info), &history).await
     }
 
-    /// Builds a table as the log describes it at the LSN `at`. Returns `None` if no entry matches.
+    /// Builds a table as the log describes it at the LSN `at`. Returns `None` if no
+    /// `[[source.table]]` rule matches.
     pub(super) async fn build_from_log(
         &mut self,
         states: &TableStates,
         (relation, at): (&Relation, u64),
         current: Option<&TableInfo>,
     ) -> Result<Option<Arc<Table>>> {
-        // The description may follow a rename that the last poll's history does not show yet.
+        // The table may have been renamed since the last catalog poll, so its former names are read
+        // again.
         let history = self.load_history(relation.id).await?;
         self.build(states, (relation, at), current, &history).await
     }
 
-    /// Returns and clears the tables whose changes have lost values to strict mode. The value is
-    /// true if whole changes were left out.
+    /// Returns and clears the tables whose events lack values, because `strict` could not match
+    /// them to approved columns. The value is true if whole changes were left out.
     pub(super) fn take_incomplete(&mut self) -> HashMap<u32, bool> {
         std::mem::take(&mut self.incomplete)
     }
@@ -319,8 +328,8 @@ impl TableBuilder {
         .with_code(codes::TABLES_ENTRY))
     }
 
-    /// Removes the columns that strict mode has not approved for a change at the LSN `at`. Returns
-    /// `None` if that removes a key column, or every column.
+    /// For the setting `strict`, removes the columns that no person has approved for a change at
+    /// the LSN `at`. Returns `None` if that removes a key column, or every column.
     ///
     /// # Errors
     /// `Permanent` if the table has a column now that a person has yet to approve.
@@ -331,7 +340,7 @@ impl TableBuilder {
         current: Option<&TableInfo>,
         past: &TablePast,
     ) -> Result<Option<Table>> {
-        // Read the approvals again, because one that is newer than the last poll must count.
+        // Read the approvals again, because `init` may have added one since the last catalog poll.
         let approvals = self.load_history(table.id).await?.approvals;
         let sent = table.columns.iter().filter(|one| one.visibility != Visibility::Hidden);
         let wanted = Vec::from_iter(sent.map(|column| column.name.as_str()));
@@ -369,7 +378,8 @@ impl TableBuilder {
         Table::build((&self.shared, &self.edition), relation, current, &rule, past).await.map(Some)
     }
 
-    /// Checks that rows may be encoded by `table`, and records its entry as in use.
+    /// Checks that rows may be encoded by `table`, and records its `[[source.table]]` rule as in
+    /// use.
     ///
     /// # Errors
     /// `Permanent` with the remedy if the rows would show more than they should.
@@ -384,8 +394,8 @@ impl TableBuilder {
         let root = current.map_or("", |info| &info.root);
         let mut used = self.describe_use(states, table.id, [&table.schema.name, root], history);
         used.key.clone_from(&table.schema.key);
-        // Keep only the table's own key, which every entry sends. A key from a unique index or from
-        // `key` depends on the entry.
+        // Keep only the columns of the replica identity or primary key, which every rule sends. A
+        // key from a unique index or from `key` depends on the `[[source.table]]` rule.
         used.key.retain(|name| current.is_none_or(|info| info.is_key(name)));
         let last = lock(&self.shared.sync_state).view.clone();
         if last.is_none_or(|view| view.check(&used).is_err()) {
@@ -412,8 +422,8 @@ fn check_protected(
     shown: &[String],
 ) -> Result<()> {
     let rule = &table.rule;
-    // A renamed table keeps its entry, but that entry may now be meant for a new table of the old
-    // name.
+    // A renamed table keeps its `[[source.table]]` rule, but that rule may now be meant for a new
+    // table of the old name.
     let is_named = current.is_some_and(|info| info.name() == rule.name || info.root == rule.name);
     for name in rule.hide.iter().chain(&rule.hash) {
         let is_known = relation.columns.iter().any(|column| column.name == *name)

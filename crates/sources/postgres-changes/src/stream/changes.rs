@@ -1,9 +1,10 @@
 //! Sends the events of one insert, update, delete or truncate.
 //!
 //! Invariant: a consumer can apply each event knowing only its own key. A row is therefore read
-//! again if it gets a new key without its large values, or if a duplicate key may have removed it
-//! from the consumer's copy. No value of a row that fails the filter is sent, except the key in a
-//! delete. A row that may meet the filter is sent or read again, or the stream waits.
+//! again if it gets a new key and the log lacks its large (TOAST) values. It is also read again if
+//! it shared a deferrable key with another row, whose delete may have removed it from the
+//! consumer's copy of the table. No value of a row that fails the filter is sent, except the key in
+//! a delete. A row that may meet the filter is sent or read again, or the stream waits.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -162,7 +163,8 @@ impl Stream<'_> {
         self.filters.compile(connections, (&table.rule, &state), relation, current.as_ref()).await
     }
 
-    /// Builds a table from the log's description, and keeps it for the table's next changes.
+    /// Builds a `Table` from the log's `Relation` message, and keeps it for the table's next
+    /// changes.
     async fn build_from_relation(&mut self, id: u32) -> Result<Option<Arc<Table>>> {
         let end = self.log.check_visibility(self.shared.store.connections()).await?;
         let current = self.shared.describe(&[id]).await?;
@@ -178,8 +180,8 @@ impl Stream<'_> {
             );
         }
         let incomplete = self.builder.take_incomplete();
-        // An incomplete table is built again later, because the log may not describe it again after
-        // the approval of its missing columns.
+        // If `strict` has left columns out, the table is built again later. The log may not
+        // describe the table again after those columns are approved.
         let is_incomplete = incomplete.contains_key(&id);
         self.tables.read_incomplete(incomplete, &mut self.snapshots, &mut self.pages);
         let mut columns =

@@ -1,6 +1,8 @@
-//! Compiles an entry's `filter` for the log's rows, and evaluates it for many rows at once.
+//! Compiles a `[[source.table]]` rule's `filter` for the log's rows, and evaluates it for many rows
+//! at once.
 //!
-//! Invariant: evaluating rows ahead of their turn changes no position.
+//! Invariant: rows that have arrived but are not sent yet are evaluated early. That changes no
+//! event's position.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -17,10 +19,11 @@ use crate::config::TableConfig;
 use crate::filter::{self, FilterState, Predicate, Texts, Verdict};
 use crate::table::Table;
 
-/// The most frames that are read ahead. They have arrived already, so they cost no more memory.
+/// The most frames that are read ahead, so that one query can evaluate the filter for many rows.
+/// They have arrived already, so they cost no more memory.
 const AHEAD_FRAMES: usize = 4_096;
-/// The size in bytes at which a batch takes no further row. A table's cache of verdicts is emptied
-/// at the same size.
+/// The size in bytes at which one query that evaluates a filter takes no further row. A table's
+/// cache of verdicts is emptied at the same size.
 const BATCH_BYTES: usize = 1 << 20;
 /// The memory that a row of a batch takes in addition to its texts, in bytes.
 const ROW_BYTES: usize = 96;
@@ -72,7 +75,7 @@ fn measure(texts: &Texts) -> usize {
     ROW_BYTES + texts.iter().flatten().map(String::len).sum::<usize>()
 }
 
-/// Returns a table's changes among `frames`, up to the next description of that table.
+/// Returns a table's changes among `frames`, up to the next `Relation` message for that table.
 fn list_changes(frames: &VecDeque<Frame>, id: u32) -> impl Iterator<Item = Message> {
     let messages = frames.iter().filter_map(move |frame| match frame {
         // Both a change and a description begin with a one-byte tag and the table's id.
@@ -106,7 +109,7 @@ pub(super) fn describe_undecided(table: &Table, reason: &str) -> Error {
     .with_code(codes::TABLES_ENTRY)
 }
 
-/// What evaluates the filter for the rows of one description of a table.
+/// What evaluates the filter for a table's rows, as one `Relation` message describes them.
 enum Evaluator {
     Relay(Predicate),
     /// The publication has filtered the rows already, by a column that the relay can't find.

@@ -90,7 +90,8 @@ impl HeldLog {
         self.bytes > HELD_BYTES
     }
 
-    /// Returns whether further frames can't help the first held transaction to pass.
+    /// Returns whether the first held transaction must wait for the scan however many frames
+    /// arrive: it is complete, or no more frames fit.
     pub(super) fn is_blocked(&self) -> bool {
         self.transactions.front().is_some_and(|first| first.is_complete || self.is_full())
     }
@@ -100,13 +101,14 @@ impl HeldLog {
         Lsn(self.received_lsn)
     }
 
-    /// Returns the LSN below which every received transaction has been released.
+    /// Returns the LSN below which no received transaction is held back any more.
     pub(super) fn released_lsn(&self) -> Lsn {
         self.transactions.front().map_or(self.received_lsn(), |first| first.commit)
     }
 
-    /// Returns whether the scan sees a held change of its table, which belongs before the scan.
-    /// That happens when two commits become visible in another order than the log's.
+    /// Returns whether the scan's database snapshot sees a held change of its table. Such a change
+    /// would have to be sent before the scan's rows. That happens when two commits become visible
+    /// in another order than the log's.
     pub(super) fn has_change_seen_by(&self, scan: &Scan) -> bool {
         let is_seen = |one: &HeldTransaction| {
             one.impact != ScanImpact::None && is_visible(&scan.snapshot, one.xid)

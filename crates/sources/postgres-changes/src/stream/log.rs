@@ -31,8 +31,8 @@ const VISIBILITY_TIMEOUT: Duration = Duration::from_millis(500);
 const VISIBILITY_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The most keys that are remembered for one transaction. They take about 1 MiB.
 const MAX_INSERTED_KEYS: usize = 1 << 16;
-/// The number of ordinals for each change. Those that no [`ChangePart`] uses are reserved for later
-/// releases.
+/// The number of positions (ordinals) that each change takes within its transaction, one for each
+/// event that it can cause. Those that no [`ChangePart`] uses are reserved for later releases.
 const ORDINALS_PER_CHANGE: u32 = 8;
 
 /// The events that one change can cause, in their order. Each has an ordinal of its own.
@@ -105,7 +105,8 @@ impl Transaction {
         }
     }
 
-    /// Returns whether a row may have got this key in the transaction. It errs only towards yes.
+    /// Returns whether a row may have got this key in the transaction. It can return a false yes,
+    /// but never a false no.
     pub(super) fn can_have_inserted(&self, table: &Table, key: &[u8]) -> bool {
         self.inserted_keys.len() >= MAX_INSERTED_KEYS
             || self.inserted_keys.contains(&hash_key(table, key))
@@ -191,7 +192,8 @@ impl LogState {
         });
     }
 
-    /// Closes the open transaction, and moves the page past it if it had events.
+    /// Closes the open transaction. If it had events, the position of `pages` moves past its
+    /// commit.
     pub(super) fn commit(
         &mut self,
         end: Lsn,
@@ -214,8 +216,8 @@ impl LogState {
         Ok(())
     }
 
-    /// Moves the page to the received LSN without an event, if a checkpoint there is due. Call it
-    /// only between transactions.
+    /// Moves the position of `pages` to the received LSN without an event, if a checkpoint there is
+    /// due. Call it only between transactions.
     pub(super) fn advance_idle_position(&mut self, pages: &mut PageBuilder<'_>) {
         // The position one byte below the received LSN is reserved for snapshots.
         let position = self.to_position(self.received_lsn.0.saturating_sub(2), 0);
@@ -229,10 +231,13 @@ impl LogState {
         }
     }
 
-    /// Lets the slot move up to the first transaction that may be invisible.
+    /// Updates the highest LSN that may be acknowledged to the slot. It stops at the first received
+    /// commit that other sessions' queries may not see yet, as while it waits for a standby. The
+    /// slot then sends that transaction again after a restart.
     pub(super) async fn update_ack_limit(&mut self, shared: &SharedState) -> Result<()> {
-        // A relay that runs once ends before the next poll of the catalog would check visibility.
-        // Its slot would stay at the run's first transaction, and keep all later log.
+        // A relay that stops at the end of the log exits before the next catalog poll would check
+        // which commits are visible. Its slot would stay at the run's first transaction, and keep
+        // all later log.
         if shared.mark.is_between(self.find_ack_limit(), self.received_lsn) {
             Box::pin(self.check_visibility(shared.store.connections())).await?;
         }
@@ -244,8 +249,8 @@ impl LogState {
         self.invisible.first().map_or(self.received_lsn, |(_, commit)| *commit)
     }
 
-    /// Forgets the received transactions that have become visible, and returns the LSN at which the
-    /// log ends.
+    /// Forgets the received transactions that new database snapshots see, and returns the LSN at
+    /// which the log ends.
     pub(super) async fn check_visibility(&mut self, connections: &Connections) -> Result<Lsn> {
         let sql = "SELECT pg_current_snapshot()::text, pg_current_wal_insert_lsn()::text";
         let rows = connections.query("take a snapshot", sql, &[]).await?;
@@ -254,8 +259,8 @@ impl LogState {
         Lsn::parse(only_row(&rows)?.cell(1)?)
     }
 
-    /// Waits until every received transaction is visible. A chunk must see every transaction that
-    /// the consumer has had, or its rows would be older than the consumer's.
+    /// Waits until new database snapshots see every received transaction. A chunk must see every
+    /// transaction that the consumer has had, or its rows would be older than the consumer's.
     pub(super) async fn wait_until_visible(&mut self, connections: &Connections) -> Result<()> {
         let deadline = Instant::now() + VISIBILITY_TIMEOUT;
         while !self.invisible.is_empty() {
@@ -278,8 +283,8 @@ fn hash_key(table: &Table, key: &[u8]) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one((table.id, key))
 }
 
-/// Returns whether the snapshot sees a transaction. The log has only the low 32 bits of its id, but
-/// a slot keeps that id within 2^31 of the current ids.
+/// Returns whether the database snapshot sees a transaction. The log has only the low 32 bits of
+/// its id, but a slot keeps that id within 2^31 of the current ids.
 pub(super) fn is_visible(snapshot: &Snapshot, xid: u32) -> bool {
     let distance = xid.wrapping_sub(snapshot.xmax() as u32).cast_signed();
     snapshot.sees(snapshot.xmax().saturating_add_signed(distance.into()))

@@ -44,7 +44,7 @@ use schedule::SnapshotScheduler;
 use tracker::TableTracker;
 use watch::{SchemaEventQueue, SilentChangeWatch};
 
-/// Turns the frames of one replication session into pages of events.
+/// Turns the frames of one replication session into batches of events, called pages.
 pub(crate) struct Stream<'a> {
     shared: Arc<SharedState>,
     pages: PageBuilder<'a>,
@@ -193,7 +193,8 @@ impl<'a> Stream<'a> {
         Ok(())
     }
 
-    /// Does what is due after the frames that have arrived, and sends the page.
+    /// Runs the catalog poll, the schema events and the snapshot steps that are due, and sends the
+    /// collected events to the relay. Call it after applying the frames that have arrived.
     pub(crate) async fn catch_up(&mut self) -> Result<()> {
         if Instant::now() >= self.poll_at {
             self.poll_catalog(false).await?;

@@ -47,7 +47,7 @@ impl Identity {
 /// The replica identities of partitions, as of the stream's position.
 #[derive(Default)]
 pub(super) struct PartitionIdentities {
-    /// The descriptions that the log has sent since the last change.
+    /// The `Relation` messages that the log has sent since the last change.
     descriptions: Vec<Relation>,
     /// For each partitioned table, the partitions that have each identity.
     roots: HashMap<u32, HashMap<Identity, HashSet<u32>>>,
@@ -65,8 +65,9 @@ impl PartitionIdentities {
         self.roots.get(&table.id).map_or_else(own, |all| all.keys().all(has_column))
     }
 
-    /// Records a message's descriptions, and corrects whether its old row is marked as full. For a
-    /// change that follows a partition's description, returns the table's id and that partition.
+    /// Records a `Relation` message, or corrects whether a change's old row is marked as full. For
+    /// a change that follows a partition's `Relation` message, returns the table's id and that
+    /// partition.
     pub(super) fn follow(&mut self, message: &mut Message) -> Option<(u32, Relation)> {
         let (id, old) = match message {
             Message::Relation { relation, .. } => {

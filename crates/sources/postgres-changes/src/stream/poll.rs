@@ -1,7 +1,8 @@
-//! Polls the catalog for what the log does not announce: new entries, tables, and silent changes.
+//! Polls the catalog for what the log does not announce: new `[[source.table]]` rules, new tables,
+//! and DDL that alters values without writing rows to the log.
 //!
-//! Invariant: a table's new metadata is stored together with all that follows from it, so a
-//! restart finds the same change again or has its consequences.
+//! Invariant: a table's new metadata is stored together with all that its change causes, such as a
+//! snapshot. So after a restart, the same change is found again or has been handled.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
@@ -37,8 +38,8 @@ struct CatalogPoll {
 }
 
 impl Stream<'_> {
-    /// Applies new entries, changed publications and tables, and operators' snapshot requests.
-    /// `has_gap` means that the consumer may have missed changes of any table.
+    /// Applies new `[[source.table]]` rules, changed publications and tables, and operators'
+    /// snapshot requests. `has_gap` means that the consumer may have missed changes of any table.
     pub(super) async fn poll_catalog(&mut self, has_gap: bool) -> Result<()> {
         let began = Instant::now();
         let shared = Arc::clone(&self.shared);
@@ -103,8 +104,9 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Starts a snapshot of each table whose events had no key, and get one from a new release or
-    /// a new entry. The first chunk sends the new schema, behind a barrier.
+    /// Starts a snapshot of each table whose events had no key, if a new release or a new
+    /// `[[source.table]]` rule gives them one. The first chunk sends the new schema, behind a
+    /// barrier.
     pub(super) async fn read_newly_keyed(&mut self) -> Result<()> {
         let keyless = self.tables.states().iter().filter(|(_, state)| {
             state.membership.is_some()
@@ -119,7 +121,8 @@ impl Stream<'_> {
             if info.indexes.is_empty() && !has_named {
                 continue;
             }
-            // An entry that does not fit its table is reported at the table's next change.
+            // A `[[source.table]]` rule that does not fit its table is reported at the table's next
+            // change.
             let table = self.builder.build_from_catalog(self.tables.states(), &info).await;
             if table.ok().flatten().is_some_and(|table| table.has_key()) {
                 self.snapshots.restart(info.id, self.tables.state_mut(info.id), false);
@@ -129,7 +132,8 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Binds the table's filter again if the filter or the table's definition has changed.
+    /// Resolves the column names in the table's filter again if the filter or the table's
+    /// definition has changed.
     async fn follow_filter(&mut self, member: &PublishedTable) -> Result<()> {
         let id = member.id;
         let states = self.tables.states();
@@ -167,7 +171,7 @@ impl Stream<'_> {
         let is_followed = state.membership.is_some();
         let mut filter = state.filter.clone().unwrap_or_default();
         // A release that stored no filter had it in the publication. A change of the publication is
-        // noticed separately, so it does not count here.
+        // noticed separately, so it starts no snapshot here.
         let is_changed = filter.bind(rule.filter.as_deref(), present) && state.filter.is_some();
         filter.is_adopted |= is_on_server && state.filter.is_none();
         filter.was_on_server |= is_on_server || is_followed && state.filter.is_none();
@@ -230,7 +234,8 @@ impl Stream<'_> {
             let new = TableMetadata { hash, types_hash: poll.overview.types.clone(), ..new };
             self.compare_table(member, new, poll.end).await;
         }
-        // States are stored in order, so one table's state can hold the horizon for all tables.
+        // States are stored in order, so one table's state can hold `horizon` for all tables: the
+        // transaction id below which their metadata is up to date.
         if self.watch.advance_horizon(poll.horizon, !ids.is_empty())
             && let Some(member) = members.first()
         {

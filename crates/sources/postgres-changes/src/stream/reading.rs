@@ -38,8 +38,8 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 /// later.
 const GROUP_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Writes a record to the log and flushes it. Every transaction that the chunk saw has its commit
-/// record below the returned LSN, and the stream is sure to pass that LSN.
+/// Writes a WAL record and flushes it. Every transaction that the chunk saw has its commit record
+/// below the returned LSN, and the stream is sure to pass that LSN.
 const WRITE_WATERMARK: &str = concat!(
     "UPDATE {schema}.change_state SET state = state
     WHERE outbox = {outbox_text} AND consumer = $1 AND relation = 0
@@ -68,7 +68,7 @@ struct ReadTransaction {
     is_cut: bool,
 }
 
-/// Returns the step that follows the last rows of a job.
+/// Returns the step that follows the last rows of a snapshot.
 fn find_step_after_rows(table: &Table, condition: Option<&str>) -> SnapshotStep {
     if condition.is_none() && table.rule.find_deletes && table.has_key() {
         SnapshotStep::Deletes(Vec::new())
@@ -81,8 +81,8 @@ fn describe_timeout() -> Error {
     Error::transient("the server did not answer in time")
 }
 
-/// The parts of a stream that reading needs. A reader can't send an event or change a table's
-/// stored state, so a read that fails or times out can be repeated.
+/// The parts of a stream that reading a snapshot's chunks needs. This type can't send an event or
+/// change a table's stored state, so a read that fails or times out can be repeated.
 pub(super) struct ChunkReader<'a> {
     shared: &'a SharedState,
     consumer: &'a ConsumerName,
@@ -100,7 +100,8 @@ impl<'a> ChunkReader<'a> {
         Self { shared, consumer, states: tables.states(), log, builder, filters, snapshots }
     }
 
-    /// Reads a chunk of each table as far as one transaction has room, or prepares a scan.
+    /// Reads a chunk of each table, until one transaction's limit of rows, bytes or time is
+    /// reached, or prepares a scan.
     pub(super) async fn read_chunks(mut self, ids: &[u32]) -> Result<()> {
         let read = async {
             if !self.read_in_transaction(ids).await? {
@@ -291,8 +292,8 @@ impl<'a> ChunkReader<'a> {
         Ok(())
     }
 
-    /// Reads the job's next rows in key order. Without a job, it reads the single rows that are
-    /// queued.
+    /// Reads the next rows of the snapshot `job` in key order. Without a job, it reads the single
+    /// rows whose keys are in `state.reread`.
     async fn read_by_key(
         &mut self,
         transaction: &mut ReadTransaction,
@@ -344,7 +345,7 @@ impl<'a> ChunkReader<'a> {
         let connection = &transaction.connection;
         let mut cursor = HeapCursor::open(connection, &info).await?;
         if let Some(exported) = transaction.exported.take() {
-            // Read no rows, so that a missing right shows before the consumer empties its copy.
+            // Read no rows, so that a missing right shows before a truncate event is sent.
             let source = (RowSource::Heap(&mut cursor), condition);
             self.copy_filtered(connection, (&info, &chunk.table), source, 0).await?;
             transaction.scan = Some(Box::new(Scan {
@@ -412,8 +413,9 @@ impl<'a> ChunkReader<'a> {
         Ok(Some((chunk, at_us)))
     }
 
-    /// Fills the chunk with the next keys whose rows are gone. Since the job began, each existing
-    /// row was read or inserted, so a listed key without such an event is gone.
+    /// Fills the chunk with the next keys whose rows are gone. Since the snapshot began, each
+    /// existing row was read or inserted. So if `find_deletes` has stored a key that had no such
+    /// event, its row is gone.
     async fn find_deletes(
         &self,
         state: &TableState,

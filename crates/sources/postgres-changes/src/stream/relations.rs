@@ -1,4 +1,5 @@
-//! Keeps the log's latest description of each table, and what was built from that description.
+//! Keeps the log's latest description of each table (its `Relation` message), and what was built
+//! from that description.
 //!
 //! Invariant: a new description drops everything that was built from the former one.
 
@@ -17,13 +18,15 @@ use crate::table::Table;
 /// A table as the log last described it.
 struct RelationState {
     relation: Relation,
-    /// The table, which is built at its first change. The inner `None` means that no entry matches.
+    /// The table, which is built at its first change. The inner `None` means that no
+    /// `[[source.table]]` rule matches.
     table: Option<Option<Arc<Table>>>,
     is_schema_sent: bool,
     /// If set, the table is built again once the stream reaches this LSN, where the log ended when
-    /// the table was built. The log announces neither a change of a composite type nor an approval.
+    /// the table was built. The log announces neither a change of a composite type nor a column's
+    /// approval by `init`.
     valid_until: Option<Lsn>,
-    /// The entry's filter, which is compiled at the table's first change.
+    /// The `[[source.table]]` rule's filter, which is compiled at the table's first change.
     filter: Option<Box<RowFilter>>,
 }
 
@@ -59,7 +62,8 @@ impl Relations {
         Ok(&self.by_id.get(&id).ok_or_else(describe_stray_message)?.relation)
     }
 
-    /// Returns `None` if the table must be built first, and `Some(None)` if no entry matches it.
+    /// Returns `None` if the table must be built first, and `Some(None)` if no `[[source.table]]`
+    /// rule matches it.
     pub(super) fn find_table(
         &self,
         id: u32,

@@ -15,7 +15,8 @@ use crate::table::{Table, TableColumn};
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Crossing {
     None,
-    /// The old row fails the filter. It is not sent, and only supplies the new row's large values.
+    /// The old row fails the filter. It is not sent, and only supplies the large (TOAST) values
+    /// that the log omits from the new row.
     Enters,
     /// The old row may fail the filter, so only its key is sent.
     Unknown,
@@ -125,7 +126,8 @@ pub(super) fn encode(
     encoded.is_cut = sent.any(|(_, value)| matches!(value, Value::Oversize { .. }));
     let Some(new) = &new else { return Ok(encoded) };
     encoded.unchanged = append(out, |out| write_unchanged(table, new, out));
-    // Debezium's envelope writes some unchanged values as null, which erases them in a copy.
+    // Debezium's envelope writes some unchanged values as null, which erases them in a consumer's
+    // copy of the table.
     let is_erased = |(column, value): (&TableColumn, &Value<'_>)| {
         *value == Value::Unchanged && column.kind.find_debezium_placeholder().is_none()
     };

@@ -21,7 +21,8 @@ impl Stream<'_> {
         self.snapshots.scan().is_some_and(|scan| scan.is_begun) && self.held.is_blocked()
     }
 
-    /// Holds a frame until it is known where its transaction belongs.
+    /// Holds a frame until it is known whether its transaction belongs before or after the scan's
+    /// rows.
     pub(super) async fn hold(&mut self, frame: Frame) -> Result<()> {
         match self.held.push(frame, self.snapshots.scan())? {
             Some(payload) => self.apply_message(payload).await,
@@ -29,7 +30,8 @@ impl Stream<'_> {
         }
     }
 
-    /// Applies the held transactions that may pass, and begins the scan once its position is known.
+    /// Applies the held transactions that need not wait for the scan, and begins the scan once its
+    /// position is known.
     pub(super) async fn release(&mut self) -> Result<()> {
         while !self.log.is_in_transaction() {
             if let Some(messages) = self.held.pop(self.snapshots.scan()) {

@@ -1,6 +1,7 @@
 //! Decides which table a snapshot reads next, and holds the chunks that wait to be sent.
 //!
-//! Invariant: nothing here is durable; a new session starts from the stored jobs.
+//! Invariant: nothing here is durable; a new session starts from the pending snapshots in the
+//! tables' stored states.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -36,9 +37,9 @@ const SCAN_RETRY_DELAY: Duration = Duration::from_secs(30);
 pub(super) enum ChunkEffect {
     /// The table's schema has to be sent first.
     SendSchema,
-    /// This many of the queued single rows were read.
+    /// This many of the single rows in `TableState::reread` were read.
     Reread(usize),
-    /// The table's first job continues with this step.
+    /// The table's current snapshot continues with this step.
     Job(SnapshotStep),
 }
 
@@ -47,12 +48,12 @@ pub(super) struct Chunk {
     /// The database snapshot under which the rows were read; `None` if the rows are keys to delete.
     pub(super) snapshot: Option<Arc<Snapshot>>,
     pub(super) rows: ChunkRows,
-    /// Whether the table's first job begins right before these rows.
+    /// Whether the table's current snapshot begins right before these rows.
     pub(super) is_first: bool,
     pub(super) effect: ChunkEffect,
 }
 
-/// A record that was written to the log after a read, and that the stream is sure to pass.
+/// A WAL record that was written after a chunk was read, and that the stream is sure to pass.
 #[derive(Clone, Copy)]
 pub(super) struct Watermark {
     pub(super) lsn: Lsn,
@@ -80,15 +81,17 @@ pub(super) struct TableSchedule {
     backoff: Backoff,
     /// The number of reads in a row that have failed.
     failures: u32,
-    /// The size of the largest group of tables in which this table may be read.
+    /// The most tables that one transaction may read if this table is among them.
     group_tables: usize,
     /// The row limit of the next chunk.
     pub(super) chunk_rows: usize,
     /// Whether the table has no index to page by, and could not be sent as a single chunk.
     pub(super) needs_scan: bool,
-    /// Whether the next chunk belongs to the first job. Jobs and single rows take turns.
+    /// Whether the next chunk belongs to the table's current snapshot. That snapshot takes turns
+    /// with the single rows that must be read again.
     pub(super) is_jobs_turn: bool,
-    /// The open transactions that the first job waits for; `None` until they have been listed.
+    /// The open transactions that may have written to the table before it was published. Its
+    /// snapshot waits for them. `None` until they have been listed.
     pub(super) writers: Option<Vec<String>>,
 }
 
@@ -192,7 +195,8 @@ impl SnapshotScheduler {
         self.schedules.remove(&id);
     }
 
-    /// Returns when the next read is due, or `None` while the last read waits for the stream.
+    /// Returns when the next read is due, or `None` while the last read's chunks wait for the
+    /// stream to reach their watermark.
     pub(super) fn find_deadline(&self, received_lsn: Lsn, held: &HeldLog) -> Option<Instant> {
         let is_free = match &self.scan {
             Some(scan) => {
@@ -240,7 +244,8 @@ impl SnapshotScheduler {
         ids
     }
 
-    /// Halves the group size of these tables. Ever smaller groups find the table that fails.
+    /// Halves the number of tables that are read together, after reading `ids` has failed. Ever
+    /// smaller groups find the table that fails.
     pub(super) fn split_group(&mut self, ids: &[u32]) {
         ids.iter().for_each(|id| self.schedule_mut(*id).group_tables = ids.len() / 2);
     }
@@ -298,7 +303,7 @@ impl SnapshotScheduler {
         self.scan.as_deref()
     }
 
-    /// Removes the scan. It ends unless the caller gives it back.
+    /// Removes the scan. It ends unless the caller passes it to `continue_scan` or `retry_scan`.
     pub(super) fn take_scan(&mut self) -> Option<Box<Scan>> {
         self.scan.take()
     }

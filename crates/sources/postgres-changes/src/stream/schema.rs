@@ -82,8 +82,9 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Sends the schema events that are due, between two transactions. Their positions follow the
-    /// position of an idle stream, and precede those of a chunk.
+    /// Sends the schema events that are due, between two transactions. Their positions lie two
+    /// bytes below the received LSN: after an idle stream's position there, and before a chunk's
+    /// rows, which lie one byte below.
     pub(super) async fn send_schema_events(&mut self) -> Result<()> {
         let received_lsn = self.log.received_lsn();
         let mut position = self.log.to_position(received_lsn.0.saturating_sub(2), 1);

@@ -1,7 +1,7 @@
 //! Sends a chunk's rows from a task of its own, so that the stream can read the next chunk.
 //!
 //! Invariant: the rows have the positions that the stream has reserved for them, and only the last
-//! page passes the position that stores the chunk's effect.
+//! batch passes the position at which the snapshot's progress is stored.
 
 use postrider_core::Result;
 use postrider_postgres_session::log::WalPosition;
@@ -12,13 +12,13 @@ use crate::session::output::{PAGE_BYTES, PageSender};
 use crate::session::state::SnapshotStep;
 use crate::table::Op;
 
-/// The size of this task's pages. Each page costs one check of the stored entries, so a page holds
-/// four reads of the relay.
+/// The size in bytes of the batches that this task sends. Each batch costs a query that checks the
+/// stored `[[source.table]]` rules, so a batch is as large as four reads of the relay.
 const LARGE_PAGE_BYTES: usize = 4 * PAGE_BYTES - PAGE_BYTES / 32;
 
 impl Chunk {
-    /// Returns whether a separate task can send the rows: more rows follow, and no key has to be
-    /// listed.
+    /// Returns whether a separate task can send the rows: more rows follow, and `find_deletes` is
+    /// off, so no key has to be stored.
     pub(super) fn can_send_from_task(&self) -> bool {
         matches!(self.effect, ChunkEffect::Job(SnapshotStep::Rows(_)))
             && !self.table.rule.find_deletes

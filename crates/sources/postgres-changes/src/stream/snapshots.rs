@@ -140,7 +140,8 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Sends the rows that were read at the time `at_us`, and stores the chunk's effect after them.
+    /// Sends the rows that were read at the time `at_us`, and stores the snapshot's progress after
+    /// them.
     pub(super) async fn send_chunk(&mut self, chunk: Chunk, at_us: i64) -> Result<()> {
         let table = &*chunk.table;
         if chunk.is_first {
@@ -185,8 +186,8 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Reserves the rows' positions, stores the chunk's effect after them, and starts a task that
-    /// sends the rows.
+    /// Reserves the rows' positions, stores the snapshot's progress after them, and starts a task
+    /// that sends the rows.
     async fn start_sending(&mut self, chunk: Chunk, origin: EventOrigin) -> Result<()> {
         let encoder = Encoder::new(&self.shared.config, &Feed::identity(&self.shared.store.0))?;
         self.pages.flush().await?;
@@ -214,7 +215,8 @@ impl Stream<'_> {
             && table.rule.has_operation(Op::Truncate.as_str())
     }
 
-    /// Sends what comes before the rows of the table's first job.
+    /// Starts the table's next snapshot. It sends what must precede the rows: the schema, a begin
+    /// event and a truncate, as far as each is needed.
     pub(super) async fn begin_job(&mut self, table: &Table, at_us: i64) -> Result<()> {
         let origin = EventOrigin::new(None, at_us, self.log.received_lsn());
         let stamp = |position| EventStamp { origin: &origin, position, order: None };
@@ -260,7 +262,8 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Stores the chunk's effect with the position `stamp`.
+    /// Updates the table's state at the position `stamp`, after a chunk: it advances or ends the
+    /// snapshot, removes the single rows that were read again, or records a new schema.
     async fn finish_chunk(&mut self, chunk: &Chunk, stamp: EventStamp<'_>) -> Result<()> {
         let table = &*chunk.table;
         let state = self.tables.state_mut(table.id);

@@ -41,7 +41,8 @@ pub(super) struct TableTracker {
     states: TableStates,
     /// For each table that is no longer captured, the end of the log when a poll noticed that.
     removed_at: HashMap<u32, Lsn>,
-    /// The snapshot requests that have become jobs. They stay stored until the next checkpoint.
+    /// The operators' snapshot requests that have moved into the tables' states. They stay stored
+    /// until the next checkpoint.
     taken_requests: HashSet<Uuid>,
 }
 
@@ -64,8 +65,8 @@ impl TableTracker {
     }
 
     /// Forgets the `oid`s and column numbers from another cluster, where they may mean other tables
-    /// and columns. `pg_upgrade` keeps the `oid`s; a dump does not. Listed keys move to the table
-    /// of the same name.
+    /// and columns. `pg_upgrade` keeps the `oid`s; a dump does not. The keys that `find_deletes`
+    /// has stored move to the table of the same name.
     pub(super) async fn forget_other_cluster(&mut self, consumer: &ConsumerName) -> Result<()> {
         let store = &self.shared.store;
         let ids: Vec<u32> = self.states.keys().copied().collect();
@@ -97,7 +98,8 @@ impl TableTracker {
         Ok(())
     }
 
-    /// Forgets all tables' metadata. After a gap, it may be from another cluster.
+    /// Forgets all tables' metadata. After the slot has lost changes, that metadata may be from
+    /// another cluster.
     pub(super) fn forget_metadata(&mut self) {
         self.states.values_mut().for_each(|state| (state.metadata, state.horizon) = (None, None));
     }
@@ -122,7 +124,7 @@ impl TableTracker {
             return;
         }
         // If deletes are published only from now on, the log lacks the earlier deletes, and a
-        // snapshot alone removes no row from the consumer's copy.
+        // snapshot alone removes no row from the consumer's copy of the table.
         state.needs_truncate |= state.lacks_deletes && member.has_deletes;
         state.lacks_deletes = !member.has_deletes;
         let needs_snapshot = if is_new {
@@ -161,8 +163,9 @@ impl TableTracker {
         pages.save_table(id, Some(state));
     }
 
-    /// Keeps a change of the publication's owner from counting as a gap. Any other change of the
-    /// publication's row counts, because its options may have left changes out for a while.
+    /// Avoids a snapshot if only the publication's owner has changed. After any other change of the
+    /// publication's catalog row, the consumer may have missed changes, because the options may
+    /// have left changes out for a while.
     pub(super) fn follow_owner(
         &mut self,
         member: &PublishedTable,
@@ -206,8 +209,8 @@ impl TableTracker {
         }
     }
 
-    /// Marks a table as stale if a changed entry sends or hashes other columns, and restarts its
-    /// snapshot if the settings allow.
+    /// Marks the consumer's copy of a table as outdated if a changed `[[source.table]]` rule sends
+    /// or hashes other columns. It also restarts the table's snapshot if the settings allow.
     pub(super) fn follow_lists(
         &mut self,
         id: u32,
@@ -244,8 +247,8 @@ impl TableTracker {
         pages.save_table(id, Some(state));
     }
 
-    /// Marks the tables as stale whose changes have lost values to strict mode, and restarts their
-    /// snapshots if the settings allow.
+    /// Marks the consumer's copies of these tables as outdated, because `strict` has left values
+    /// out of their events. It also restarts their snapshots if the settings allow.
     pub(super) fn read_incomplete(
         &mut self,
         tables: HashMap<u32, bool>,
@@ -263,8 +266,9 @@ impl TableTracker {
         }
     }
 
-    /// Marks a table as stale after changes that wrote no row, and starts a snapshot if the
-    /// settings ask for one. The caller must save the state.
+    /// Marks the consumer's copy of a table as outdated after DDL has altered values without
+    /// writing rows to the log. It also starts a snapshot if the settings ask for one. The caller
+    /// must save the state.
     pub(super) fn apply_silent_changes(
         &mut self,
         member: &PublishedTable,
@@ -377,7 +381,8 @@ impl TableTracker {
         }
         pages.save_table(id, self.states.get(&id));
         pages.flush().await?;
-        // The keys of a table that still exists are kept for its next snapshot.
+        // If the table still exists, the keys that `find_deletes` has stored are kept for its next
+        // snapshot.
         let store = &self.shared.store;
         if catalog::describe(store.connections(), &[id], &[]).await?.is_empty() {
             keys::clear(store, pages.consumer(), Some(id), None).await?;
@@ -385,9 +390,9 @@ impl TableTracker {
         Ok(true)
     }
 
-    /// Forgets the names of tables that are no longer captured. Names are kept while an entry
-    /// matches them and no captured table has them, because the report needs them to tell a
-    /// recreated table from a new one.
+    /// Forgets the names of tables that are no longer captured. Names are kept while a
+    /// `[[source.table]]` rule matches them and no captured table has them, because the report
+    /// needs them to tell a recreated table from a new one.
     pub(super) fn forget_former_tables(
         &mut self,
         rules: &TableConfigs,
@@ -409,7 +414,7 @@ impl TableTracker {
         }
     }
 
-    /// Turns the operators' stored snapshot requests into jobs.
+    /// Moves the operators' stored snapshot requests into the tables' states, as pending snapshots.
     pub(super) async fn take_requests(
         &mut self,
         snapshots: &mut SnapshotScheduler,
@@ -438,7 +443,8 @@ impl TableTracker {
     }
 }
 
-/// Splits a membership into the publication's `oid` and the part after the publication's `xmin`.
+/// Splits a `TableState::membership` text into the publication's `oid` and the part after the
+/// publication's `xmin`.
 fn split_membership(membership: &str) -> Option<(&str, &str)> {
     let (publication, rest) = membership.split_once(':')?;
     Some((publication, rest.split_once(':')?.1))

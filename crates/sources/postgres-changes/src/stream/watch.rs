@@ -1,4 +1,5 @@
-//! Remembers, from one catalog poll to the next, what the search for silent changes needs.
+//! Remembers, from one catalog poll to the next, what is needed to find silent changes: DDL that
+//! alters a table's values without writing rows to the log.
 //!
 //! Invariant: nothing here is stored, so a new session starts from the tables' stored states.
 
@@ -14,16 +15,19 @@ use crate::catalog::TableInfo;
 use crate::catalog::sample::sample_files;
 use crate::catalog::silent::{Comparison, SilentChange, SilentKind};
 
-/// How often the horizon is stored. An older horizon makes `VACUUM FULL` harder to recognise.
+/// How often the transaction id `horizon` is stored. A row older than that id shows that
+/// `VACUUM FULL` kept the table's rows, and an older id leaves fewer such rows to find.
 const STORE_HORIZON_EVERY: Duration = Duration::from_secs(60);
-/// A table that stays locked for this many polls is compared without a sample of its rows.
+/// If a table stays locked for this many catalog polls, its old and new metadata are compared
+/// without a sample of its rows.
 const MAX_POSTPONED_POLLS: u32 = 10;
 
-/// Decides when a difference in a table's metadata counts as a silent change.
+/// Decides when a difference in a table's metadata means that its values were altered without rows
+/// in the log.
 #[derive(Default)]
 pub(super) struct SilentChangeWatch {
-    /// The tables' metadata reflects every transaction below this id. The horizon does not move
-    /// while a table is postponed.
+    /// The tables' metadata reflects every transaction below this id. The id does not move while
+    /// the comparison of any table is postponed.
     horizon: Option<u64>,
     horizon_stored_at: Option<Instant>,
     /// The tables that the next poll compares again. Each has the end of the log at the first
@@ -32,16 +36,17 @@ pub(super) struct SilentChangeWatch {
 }
 
 impl SilentChangeWatch {
-    /// Starts a poll's comparison of the tables `ids`. The first call adopts the stored horizon.
+    /// Starts a catalog poll's comparison of the tables `ids`. The first call takes `horizon` from
+    /// the tables' stored states.
     pub(super) fn begin_poll(&mut self, ids: &[u32], states: &TableStates) {
         let stored = || states.values().filter_map(|state| state.horizon).max();
         self.horizon = self.horizon.or_else(stored);
         self.postponed.retain(|id, _| ids.contains(id));
     }
 
-    /// Returns the table's silent changes, or `None` if the comparison is postponed. It is
-    /// postponed while the table is locked, or while the log may yet show a truncate that explains
-    /// its new files.
+    /// Returns what has altered the table's values without rows in the log, or `None` if the
+    /// comparison is postponed. It is postponed while the table is locked, or while the log may yet
+    /// show a truncate that explains its new files.
     pub(super) async fn find_changes(
         &mut self,
         comparison: &mut Comparison<'_>,
@@ -75,7 +80,8 @@ impl SilentChangeWatch {
         self.postponed.remove(&id);
     }
 
-    /// Moves the horizon unless a table is postponed. Returns whether the horizon should be stored.
+    /// Records that the metadata reflects all transactions below the id `horizon`, unless a table's
+    /// comparison is postponed. Returns whether that id should be stored.
     pub(super) fn advance_horizon(&mut self, horizon: u64, has_changes: bool) -> bool {
         if !self.postponed.is_empty() {
             return false;
@@ -89,7 +95,8 @@ impl SilentChangeWatch {
     }
 }
 
-/// Schema events for silent changes. Each event waits until the stream has passed its change.
+/// Schema events for DDL that altered a table's values without writing rows to the log. Each event
+/// waits until the stream has passed its change.
 #[derive(Default)]
 pub(super) struct SchemaEventQueue {
     /// For each table, the LSN at which its event is due, and the table's description.

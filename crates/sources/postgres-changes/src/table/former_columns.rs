@@ -1,10 +1,11 @@
 //! Protects columns that older changes in the log still have, but the table no longer has.
 //!
-//! After a column was dropped or renamed, the operator corrects the entry. Older changes still have
-//! the column, and the log gives no column numbers by which it could be recognised.
+//! After a column was dropped or renamed, the operator corrects the `[[source.table]]` rule. Older
+//! changes still have the column, and the log gives no column numbers by which it could be
+//! recognised.
 //!
-//! Invariant: a column that is gone is hidden if an entry ever protected its name, or if it may be
-//! a protected column under another name.
+//! Invariant: a column that is gone is hidden if a rule ever protected its name, or if it may be a
+//! protected column under another name.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +15,12 @@ use crate::catalog::TableInfo;
 use crate::config::TableConfig;
 use crate::session::state::TableSchema;
 
-/// What is known of a table's past.
+/// What is known of a table's earlier columns and key.
 pub(crate) struct TablePast {
     /// The schema that was last sent. It has no columns if only `init` has seen the table.
     pub(crate) schema: Option<TableSchema>,
-    /// The column names that the table's entries have ever had in `hide` or `hash`.
+    /// The column names that the table's `[[source.table]]` rules have ever had in `hide` or
+    /// `hash`.
     pub(crate) protected: BTreeSet<String>,
     /// The table's key at the last catalog poll, or else the key of a table of the same name.
     pub(crate) key: Vec<String>,
@@ -42,8 +44,8 @@ impl TablePast {
         let sent = self.find_sent();
         let has_lost_one = match sent {
             Some(sent) => sent.protected.iter().any(is_missing),
-            // An entry with a pattern also names columns of other tables, so a missing name proves
-            // nothing.
+            // A `[[source.table]]` rule with a pattern also names columns of other tables, so a
+            // missing name proves nothing.
             None if rule.is_pattern() && self.schema.is_none() => false,
             None => self.protected.iter().chain(&rule.hide).chain(&rule.hash).any(is_missing),
         };

@@ -1,16 +1,16 @@
 //! Chooses the form of a key in Debezium's envelope: Debezium's own, or the stable form, which has
 //! the table's column order and writes a few types differently.
 //!
-//! Invariant: a key keeps the form that a consumer knows. The keys that `find_deletes` lists can
+//! Invariant: a key keeps the form that a consumer knows. The keys that `find_deletes` stores can
 //! outlast a table's state, so they always have the stable form. In another form, a row that exists
 //! would look deleted.
 
 use crate::config::TableConfig;
 use crate::session::state::TableSchema;
 
-/// Returns the key's columns in Debezium's order, or an empty list for the stable form. `declared`
-/// has the columns in the index's order. `has_two_texts` says whether the two forms write some key
-/// value differently.
+/// Returns the key's columns in Debezium's order, or an empty list for the stable form, which has
+/// the table's column order. `declared` has the columns in the index's order. `has_two_texts` says
+/// whether the two forms write some key value differently.
 pub(crate) fn choose_key_order(
     (schema, previous): (&TableSchema, Option<&TableSchema>),
     rule: &TableConfig,

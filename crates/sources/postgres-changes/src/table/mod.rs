@@ -1,4 +1,4 @@
-//! Applies an entry to a table, and writes the table's rows as JSON.
+//! Applies a `[[source.table]]` rule to a table, and writes the table's rows as JSON.
 //!
 //! Invariant: the stream and a snapshot build a table in the same way, so a row is the same for
 //! both. No hidden value is ever written.
@@ -105,7 +105,7 @@ pub(crate) struct Table {
     hasher: Option<Hmac<Sha256>>,
 }
 
-/// Returns the description that the log would have of a table now.
+/// Returns the `Relation` message that the log would send for the table now.
 pub(crate) fn to_relation(info: &TableInfo) -> Relation {
     let columns = info.columns.iter().filter(|column| column.is_published).map(|column| Column {
         name: column.name.clone(),
@@ -124,7 +124,7 @@ pub(crate) fn to_relation(info: &TableInfo) -> Relation {
 
 /// Returns the columns that may be a protected column under a new name. The log does not
 /// distinguish a rename from a dropped and an added column. These columns stay hidden while the
-/// entry names a missing column.
+/// `[[source.table]]` rule names a missing column.
 fn list_maybe_renamed(
     relation: &Relation,
     rule: &TableConfig,
@@ -284,8 +284,8 @@ impl Table {
     }
 
     /// Appends a JSON object of the chosen columns, without hidden columns and unchanged large
-    /// values. In Debezium's envelope, a column that is not chosen is null, and an unchanged value
-    /// is a placeholder.
+    /// (TOAST) values. In Debezium's envelope, a column that is not chosen is null, and an
+    /// unchanged value is a placeholder.
     pub(crate) fn write_object(
         &self,
         row: &[Value<'_>],
@@ -424,7 +424,8 @@ impl TableSchema {
         let is_protected_now =
             |number: i16| present.clone().any(|one| one.number == number && is_named(&one.name));
         self.numbers.retain(|(number, name)| is_named(name) || is_protected_now(*number));
-        // Older changes may have a column's former name, while the entry already has its new name.
+        // Older changes may have a column's former name, while the `[[source.table]]` rule already
+        // has its new name.
         let is_described = |number: i16| {
             let mut names = present.clone().filter(|one| one.number == number);
             names.any(|one| relation.columns.iter().any(|column| column.name == one.name))

@@ -10,7 +10,7 @@ use crate::edition::Edition;
 
 /// Kafka's limit, at which Debezium cuts a topic.
 const MAX_TOPIC_BYTES: usize = 249;
-/// The members that the flat envelope adds to a row.
+/// The JSON members that the flat envelope adds to a row.
 const FLAT_MEMBERS: [&str; 6] =
     ["__deleted", "__op", "__table", "__lsn", "__source_ts_ms", "__unchanged"];
 

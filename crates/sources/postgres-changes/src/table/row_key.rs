@@ -1,11 +1,11 @@
 //! Chooses the columns that are the key of a table's events.
 //!
-//! The entry's `key` comes first, then the replica identity's index, the primary key, and a unique
-//! index, which the first edition leaves out. The log names only the replica identity; the other
-//! indexes are as the catalog has them now.
+//! The `[[source.table]]` rule's `key` comes first, then the replica identity's index, the primary
+//! key, and a unique index, which `edition = 1` does not use. The log names only the replica
+//! identity; the other indexes are as the catalog has them now.
 //!
 //! Invariant: an added unique index does not change a key, and a key that the relay picks from a
-//! unique index never shows a column that the entry leaves out.
+//! unique index never shows a column that the rule leaves out.
 
 use postrider_core::{Error, Result};
 use postrider_postgres_replication::pgoutput::{Column, Relation};
@@ -21,7 +21,7 @@ pub(crate) struct KeyChoice<'a> {
     pub(crate) rule: &'a TableConfig,
     /// The key columns of the consumer's last event of this table.
     pub(crate) previous: &'a [String],
-    /// The columns that are hidden although the entry does not name them.
+    /// The columns that are hidden because they may be a protected column under a new name.
     pub(crate) maybe_renamed: &'a [String],
     pub(crate) is_debezium: bool,
     pub(crate) is_first_edition: bool,
@@ -31,7 +31,8 @@ impl KeyChoice<'_> {
     /// Returns the key's columns in the table's order; none if it has no key.
     ///
     /// # Errors
-    /// `Permanent` if the entry's `key` names a column that the table's changes no longer have.
+    /// `Permanent` if the `[[source.table]]` rule's `key` names a column that the table's changes
+    /// no longer have.
     pub(crate) fn choose(&self) -> Result<Vec<String>> {
         let named = &self.rule.key;
         if let Some(key) = self.fit(named) {
@@ -80,8 +81,9 @@ impl KeyChoice<'_> {
     }
 
     /// Chooses a unique index as the key. Debezium takes the clustered index or the first by name,
-    /// even if rows with a NULL then share a key. The native envelope takes the oldest of the
-    /// strictest indexes.
+    /// even if rows with a NULL then share a key. The native envelope takes only an index that
+    /// allows no duplicates through NULLs. It prefers one that is not deferrable, then one without
+    /// nullable columns, then the oldest.
     fn find_unique(&self) -> Option<Vec<String>> {
         let mut indexes: Vec<_> =
             self.list_indexes().filter(|index| self.is_debezium || index.is_strict()).collect();
@@ -124,7 +126,8 @@ impl KeyChoice<'_> {
     }
 }
 
-/// The weaknesses of a table's key, as of one description of the table.
+/// The properties of a table's key that need special handling, such as NULLs or deferred
+/// uniqueness.
 pub(crate) struct KeyTraits {
     /// Whether the table's replica identity is FULL. A partition may have another identity.
     pub(crate) is_full: bool,
@@ -157,7 +160,7 @@ pub(crate) fn has_old_rows(rule: &TableConfig) -> bool {
     rule.has_operation("update") || rule.has_operation("delete")
 }
 
-/// Returns what is wrong with an entry's `key`, whatever its table.
+/// Returns what is wrong with a `[[source.table]]` rule's `key`, whatever its table.
 pub(crate) fn find_problem(rule: &TableConfig) -> Option<String> {
     rule.key.iter().enumerate().find_map(|(index, name)| {
         if rule.key[..index].contains(name) {
@@ -172,7 +175,8 @@ pub(crate) fn find_problem(rule: &TableConfig) -> Option<String> {
     })
 }
 
-/// Returns whether an entry sends a column, plain or hashed, even if it is not in the key.
+/// Returns whether the lists of a `[[source.table]]` rule let a column be sent, plain or hashed. It
+/// ignores that the table's own key columns are always sent.
 pub(crate) fn is_sent(rule: &TableConfig, name: &String) -> bool {
     let is_listed = rule.columns.is_empty() || rule.columns.contains(name);
     (is_listed || rule.key.contains(name)) && !rule.hide.contains(name)
@@ -184,7 +188,8 @@ pub(crate) fn is_deferrable(info: &TableInfo, key: &[String]) -> bool {
     within.map(|index| index.is_deferrable).min() == Some(true)
 }
 
-/// Returns the key's columns in the order in which the entry or an index names them.
+/// Returns the key's columns in the order in which the `[[source.table]]` rule or an index names
+/// them.
 pub(crate) fn list_declared(
     current: Option<&TableInfo>,
     rule: &TableConfig,

@@ -1,7 +1,8 @@
-//! Finds tables that get one topic although their entries ask for a topic each.
+//! Finds tables that get one topic although their `[[source.table]]` rules ask for a topic each.
 //!
-//! A topic may lose characters of a name, so `订单` and `客户` both become `__`. Rows of such tables
-//! would share keys, and overwrite each other in a consumer's copy.
+//! Characters that Kafka refuses in a topic may be replaced, so `订单` and `客户` both become `__`.
+//! Rows of such tables would share keys, and overwrite each other in a consumer's copy of the
+//! tables.
 //! Invariant: tables share a topic only if their templates leave out the names that differ.
 
 use std::collections::HashMap;

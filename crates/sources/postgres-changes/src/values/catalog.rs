@@ -14,8 +14,9 @@ use tokio_postgres::types::Type;
 use super::kind::{ColumnType, Kind};
 use crate::config::ChangesConfig;
 
-/// Arrays, ranges and composites below this depth are written as their text. With six dimensions
-/// on each level and the deepest `jsonb`, an event stays within the 128 levels that parsers accept.
+/// Arrays, ranges and composites that are nested deeper than this are written as their text. With
+/// six dimensions on each level and the deepest `jsonb`, an event stays within the 128 levels that
+/// parsers accept.
 const MAX_DEPTH: usize = 8;
 /// Ends the search for a domain's base type if the catalog is damaged.
 const MAX_DOMAINS: usize = 1_000;

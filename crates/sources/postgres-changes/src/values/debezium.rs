@@ -18,7 +18,7 @@ use super::schemas::{describe_documented, describe_enum, set_schema_name};
 use super::temporal::write_time_in_utc;
 use crate::values::modes::{BinaryHandling, HstoreHandling, IntervalHandling};
 
-/// Debezium's placeholder for a large value that an update did not change.
+/// Debezium's placeholder for a large (TOAST) value that an update did not change.
 const UNAVAILABLE: &str = "__debezium_unavailable_value";
 /// The placeholder in an array of UUIDs: the version 3 UUID of [`UNAVAILABLE`].
 const UNAVAILABLE_UUID: &str = "b68a35a7-17ad-35b3-af2a-ae46edb4545a";
@@ -176,7 +176,7 @@ impl ColumnType {
         Some(())
     }
 
-    /// Returns the JSON that stands for an unchanged large value, if the type has one.
+    /// Returns the JSON that stands for an unchanged large (TOAST) value, if the type has one.
     pub(crate) fn find_debezium_placeholder(&self) -> Option<Value> {
         match &self.kind {
             Kind::Hstore if self.modes.hstore == HstoreHandling::Map => {

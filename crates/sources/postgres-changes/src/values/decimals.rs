@@ -1,6 +1,6 @@
 //! Writes `numeric`, `money` and floats in Debezium's forms.
 //!
-//! Invariant: only the mode `double` rounds.
+//! Invariant: only `decimal_handling = "double"` rounds a decimal.
 
 use std::fmt::LowerExp;
 use std::io::Write;
@@ -93,7 +93,9 @@ fn write_precise(text: &[u8], declared: Option<i32>, out: &mut Vec<u8>) -> Optio
     let needed = fraction.iter().rposition(|digit| *digit != b'0').map_or(0, |last| last + 1);
     let scale = declared.or(needed.try_into().ok())?;
     let mut digits = [whole, fraction].concat();
-    // A declared scale adds zeros, or removes those that PostgreSQL has rounded to.
+    // Turn the digits into the value times 10^scale: 1.5 at scale 3 gives 1500, and 12300 at
+    // scale -2 gives 123. Only zeros are cut, because PostgreSQL has already rounded the value to a
+    // declared scale.
     digits.resize(whole.len().saturating_add_signed(scale.try_into().ok()?), b'0');
     whole.first().filter(|first| first.is_ascii_digit())?;
     if declared.is_none() {

@@ -14,8 +14,8 @@ pub(crate) struct ColumnType {
     /// The type's modifier, such as a precision; -1 without one.
     pub(super) modifier: i32,
     pub(super) modes: Modes,
-    /// Whether Debezium's envelope writes values in the stable form that stored keys have, instead
-    /// of Debezium's own form. The two differ for a few types.
+    /// Whether Debezium's envelope writes values in the stable form, in which `find_deletes` stores
+    /// keys, instead of Debezium's own form. The two differ for a few types, such as floats.
     pub(super) has_stable_text: bool,
 }
 
@@ -76,8 +76,8 @@ impl ColumnType {
         Self { kind, modifier, modes, has_stable_text: false }
     }
 
-    /// Returns whether Debezium's own form of a value can differ from the stable form that stored
-    /// keys have.
+    /// Returns whether Debezium's own text of a value can differ from the stable form, in which
+    /// `find_deletes` stores keys.
     pub(crate) fn has_two_texts(&self) -> bool {
         match &self.kind {
             Kind::Real | Kind::Double | Kind::Vector { .. } => true,
@@ -88,7 +88,8 @@ impl ColumnType {
         }
     }
 
-    /// Makes Debezium's envelope write this type's values in the stable form.
+    /// Makes Debezium's envelope write this type's values in the stable form, in which
+    /// `find_deletes` stores keys. A `timestamptz`, for example, then always has six decimals.
     pub(crate) fn keep_stable_text(&mut self) {
         self.has_stable_text = true;
         if let Kind::Array { element, .. } = &mut self.kind {

@@ -1,6 +1,7 @@
 //! Turns PostgreSQL's text of a value into JSON (docs/changes/types.md).
 //!
-//! Invariant: any bytes give valid JSON; a text that does not fit its type becomes a string.
+//! Invariant: any bytes give valid JSON; a text that does not fit its type becomes a string in the
+//! native envelope, and null in the others.
 
 mod binary;
 mod catalog;

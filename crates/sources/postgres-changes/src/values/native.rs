@@ -1,7 +1,7 @@
 //! Writes the value of each type for Postrider's own envelope.
 //!
-//! Invariant: two different values of a type never get the same JSON. A value that has no such form
-//! becomes a string with PostgreSQL's text.
+//! Invariant: two different values of a type never get the same JSON. A value that has no
+//! unambiguous JSON form becomes a string with PostgreSQL's text.
 
 use super::kind::{ColumnType, Kind};
 use super::scalars::{

@@ -6,9 +6,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::IgnoredAny;
 
-/// The deepest `jsonb` that is embedded. Many parsers refuse more than 128 levels in all.
+/// The deepest `jsonb` that is written as JSON rather than as a string. Many parsers refuse more
+/// than 128 levels in all.
 const MAX_JSON_DEPTH: usize = 64;
-/// The longest run of digits that is embedded. Many parsers refuse numbers beyond 10^308.
+/// The longest run of digits in a `jsonb` that is written as JSON rather than as a string. Many
+/// parsers refuse numbers beyond 10^308.
 const MAX_JSON_DIGITS: usize = 300;
 /// The number of bytes that are converted to base64 at once. It is a multiple of three, so only the
 /// last block is padded.

@@ -1,6 +1,6 @@
 //! Writes dates, times and intervals in Debezium's forms.
 //!
-//! Invariant: a value and its schema take their unit from one function.
+//! Invariant: a value and its schema both take their unit from `find_unit`, so they always agree.
 
 use std::io::Write;
 
@@ -98,8 +98,8 @@ impl ColumnType {
         write_count(days + i128::from(parse_clock(dated.time)?), unit, out)
     }
 
-    /// Appends a `timestamptz` with as many decimals as the column declares, or with six in the
-    /// stable form.
+    /// Appends a `timestamptz` with as many decimals as the column declares, or with six if
+    /// `has_stable_text` is set.
     pub(super) fn write_zoned_timestamp(&self, text: &[u8], out: &mut Vec<u8>) -> Option<()> {
         let declared =
             if self.has_stable_text { None } else { usize::try_from(self.modifier).ok() };
