@@ -49,7 +49,7 @@ impl Place {
 pub struct Address {
     /// The hosts, in the order in which they are tried.
     pub places: Vec<Place>,
-    /// Whether a read-only server is skipped.
+    /// Whether connecting skips a read-only server and tries the next host.
     pub(crate) needs_writable: bool,
     pub(crate) connect_timeout: Option<Duration>,
     pub(crate) files: TlsConfig,
@@ -96,7 +96,7 @@ impl Address {
         Self::parse_in(url, tls, &read_variable)
     }
 
-    /// Adds the settings `password` and `auth`.
+    /// Adds a source's settings `password` and `auth` (a login with a token) to the address.
     ///
     /// # Errors
     /// `Permanent` if they contradict each other or the URL.
@@ -319,7 +319,8 @@ impl AddressParams {
         if self.config.get_password().is_some_and(|password| password.contains(&0)) {
             return Err(url_error("the password contains a zero byte"));
         }
-        // The caller checks whether a server is writable after connecting, so the driver need not.
+        // The caller checks whether a server is writable after connecting, so the driver need not
+        // check that.
         self.config.target_session_attrs(TargetSessionAttrs::Any);
         let places = (0..hosts).map(|number| self.build_endpoint(number)).collect::<Result<_>>()?;
         let in_home = || Some(Path::new(&environment("HOME")?).join(".pgpass"));

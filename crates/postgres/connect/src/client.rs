@@ -1,4 +1,5 @@
-//! Logs the driver in over a filtered connection.
+//! Logs in with the driver, `tokio_postgres`, over a connection whose filter limits the size of the
+//! server's messages (`rules.rs`).
 //!
 //! Invariant: the driver reads no byte that has not passed the filter.
 
@@ -23,7 +24,7 @@ const READ_BYTES: usize = 64 << 10;
 
 /// The background task that does the I/O of one client. Dropping it closes the connection.
 pub struct ClientTask {
-    /// Limits the server's answers to this client.
+    /// Limits the size of the server's answers to this client.
     pub limit: AnswerLimit,
     task: JoinSet<()>,
 }
@@ -35,7 +36,8 @@ impl ClientTask {
     }
 }
 
-/// Logs in over `channel` for SQL statements. A server that exceeds a limit is disconnected.
+/// Logs in over `channel` for SQL statements. If the server sends a message or an answer that is
+/// too long (`rules.rs`), the connection is closed.
 ///
 /// # Errors
 /// The driver's error, which [`connect_error`](crate::error::connect_error) converts.
@@ -52,8 +54,8 @@ pub async fn log_in(channel: Channel, config: &Config) -> Result<(Client, Client
     filter.finish_login();
     let mut task = JoinSet::new();
     task.spawn(async move {
-        // The filter's reason is logged here, because waiting calls learn only that the connection
-        // is closed.
+        // If the filter refused a message, its reason is logged here, because waiting calls learn
+        // only that the connection is closed.
         if connection.await.is_err()
             && let Some(error) = filter.error()
         {

@@ -56,7 +56,8 @@ postrider_core::codes! {
             "postgres-feed and postgres-wal relays cannot share a group"
             or "give all relays of the group the same [source] kind";
     }
-    /// The codes of both sources that read the log.
+    /// The codes of the two sources that read the write-ahead log: an outbox's events, and the
+    /// changes of tables.
     POSTGRES_LOG {
         Log Problem WAL_START "wal.start" "events are not delivered while the log cannot be read"
             or "correct the reported cause";

@@ -100,7 +100,8 @@ fn find_listed<'a>(list: &'a str, word: &str) -> Option<&'a str> {
     list.split(' ').find(|one| normalise(one) == word)
 }
 
-/// Returns the pairs under libpq's names. Adds a notice that lists the ignored parameters.
+/// Returns the given parameters under libpq's names: `Username` becomes `user`, for example. Adds a
+/// notice that lists the ignored parameters.
 pub(crate) fn translate(given: &Pairs, notes: &mut Vec<Notice>) -> Result<Pairs> {
     let mut pairs = Pairs::new();
     let mut ignored = Vec::new();
@@ -162,7 +163,7 @@ fn unknown_parameter(key: &str, value: &str, previous: Option<&str>) -> Error {
 /// Collects the TLS parameters that other drivers use in addition to `sslmode`.
 #[derive(Default)]
 struct TlsSwitches<'a> {
-    /// The `sslmode` that `ssl` stands for.
+    /// The `sslmode` that the parameter `ssl` or `requiressl` stands for.
     mode: Option<String>,
     /// The name of the parameter that asks to accept any certificate, if one was given.
     accept_any_key: Option<&'a str>,
@@ -173,7 +174,8 @@ struct TlsSwitches<'a> {
 }
 
 impl<'a> TlsSwitches<'a> {
-    /// Records the parameter if it is a TLS switch, and returns whether it is.
+    /// Records the parameter if it is another driver's TLS parameter, such as `ssl` or
+    /// `TrustServerCertificate`. Returns whether it is one.
     fn apply(&mut self, key: &'a str, value: &str) -> Result<bool> {
         match (&*normalise(key), &*normalise(value)) {
             ("ssl" | "requiressl", "true" | "1" | "on" | "yes" | "") => {
@@ -201,8 +203,8 @@ impl<'a> TlsSwitches<'a> {
         Ok(true)
     }
 
-    /// Returns the mode that results from the URL's `sslmode` and the switches. A switch never
-    /// weakens an explicit `sslmode`.
+    /// Returns the mode that results from the URL's `sslmode` and other drivers' TLS parameters,
+    /// such as `ssl`. These parameters never weaken an explicit `sslmode`.
     fn choose_mode(&self, sslmode: Option<&str>) -> Result<Option<String>> {
         let sslmode = sslmode.map(normalise);
         let mode = match (sslmode.as_deref(), self.mode.as_deref()) {

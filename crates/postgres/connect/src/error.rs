@@ -16,7 +16,7 @@ use crate::codes;
 
 /// The SQLSTATE that the feed's functions raise for a position beyond the head.
 pub const BEYOND_HEAD: &str = "PR001";
-/// The SQLSTATE for a position that is neither a tick nor a time.
+/// The SQLSTATE for a feed position that refers neither to a stored tick nor to a point in time.
 pub const NAMES_NOTHING: &str = "PR002";
 /// The SQLSTATE for a position below the retention horizon.
 const BELOW_HORIZON: &str = "PR003";
@@ -118,7 +118,8 @@ fn classify_data_error(code: &str) -> (ErrorKind, &'static str) {
         BEYOND_HEAD | NAMES_NOTHING | BELOW_HORIZON => {
             (Permanent, "the position is not valid for this outbox")
         }
-        // Not retried: the sequence could pass the head again, which may hide the skipped rows.
+        // Not retried: the sequence could grow past the feed's head again. The error would then
+        // end, although the rows with the lower numbers were skipped.
         SEQUENCE_RESET => (
             Corrupt,
             "the outbox's sequence was reset to a lower value; run postrider status for the remedy",
@@ -173,8 +174,8 @@ fn find_state_code(state: &str, message: &str) -> Option<&'static Code> {
     })
 }
 
-/// Phrases in the messages of Postrider's SQL routines, each with its code. The released routines
-/// return only a message, so the code has to be found from the words.
+/// Phrases in the messages of Postrider's SQL routines, each with the error code that it implies.
+/// The released routines return only a message, so the code has to be found from the words.
 pub const ROUTINE_PHRASES: &[(&str, &Code)] = &[
     ("could run code with the privileges", codes::ADOPTED_OWNER),
     ("row security on one of", codes::POSTGRES_ROW_SECURITY),
@@ -196,8 +197,9 @@ pub const ROUTINE_PHRASES: &[(&str, &Code)] = &[
     ("Postrider deletes no rows from it", codes::ADOPTED_LIMITS),
 ];
 
-/// Returns the code of the first phrase in `text` whose level `fits`. The text may include a
-/// table's name, and the check of the level keeps such a name from making a problem look harmless.
+/// Returns the code of the first phrase of `ROUTINE_PHRASES` that occurs in `text`, among the codes
+/// whose level `fits` accepts. The text may include a table's name. Without the check of the level,
+/// a name that contains a warning's phrase could make a problem look harmless.
 pub fn find_routine_code(text: &str, fits: fn(Level) -> bool) -> Option<&'static Code> {
     let found = ROUTINE_PHRASES.iter().filter(|(phrase, _)| text.contains(phrase));
     found.map(|(_, code)| *code).find(|code| fits(code.level))
@@ -265,7 +267,7 @@ pub fn own_error(action: &str, error: tokio_postgres::Error) -> Error {
     driver_error_as(classify, action, error).with_code(code)
 }
 
-/// Converts the driver's error, using `classify` as the table of codes.
+/// Converts the driver's error, with `classify` giving the kind and the message for a SQLSTATE.
 pub fn driver_error_as(
     classify: fn(&str) -> (ErrorKind, &'static str),
     action: &str,

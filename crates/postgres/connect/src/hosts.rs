@@ -18,7 +18,8 @@ use crate::password_file::find_password;
 use crate::tls::TlsMode;
 use crate::token::TokenLogin;
 
-/// The time to connect to one host for [`Hosts::from_url`], unless the URL sets it.
+/// The timeout for connecting to one host that [`Hosts::from_url`] uses, unless the URL has a
+/// `connect_timeout`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One server to connect to.

@@ -18,7 +18,7 @@ pub(crate) struct LoginConfig {
     /// The password to use if the URL has none.
     pub(crate) password: Option<Secret>,
     pub(crate) files: TlsConfig,
-    /// The host's position in the URL.
+    /// The host's index in the URL's list of hosts.
     pub(crate) index: usize,
 }
 

@@ -33,7 +33,7 @@ const MALFORMED: Violation = "a malformed message";
 #[derive(Default)]
 pub(crate) struct ResponseRules {
     limit: AnswerLimit,
-    /// The memory that the current answer has cost so far.
+    /// The bytes that the driver needs for the messages of the current answer so far.
     answer_bytes: usize,
     /// The highest number of columns that any statement on this connection has had. The current
     /// statement's number is not known, because a prepared statement describes its rows only once.

@@ -13,8 +13,9 @@ const TEXT_SETTINGS: [(&str, &str); 5] = [
     ("bytea_output", "hex"),
 ];
 
-/// Returns the settings that fix the text of values, each as `name=value` between `before` and
-/// `after`.
+/// Returns the session settings, such as `datestyle` and `timezone`, that make PostgreSQL print a
+/// value the same way in every session. Each is written as `name=value` between `before` and
+/// `after`: with `"SET "` and `";"`, the result begins with `SET datestyle=ISO;`.
 pub fn format_text_settings(before: &str, after: &str) -> String {
     TEXT_SETTINGS.map(|(name, value)| format!("{before}{name}={value}{after}")).concat()
 }

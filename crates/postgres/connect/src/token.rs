@@ -15,7 +15,7 @@ use crate::address::Place;
 use crate::codes;
 use crate::error::code_of;
 
-/// The tokens for one host.
+/// Fetches the access tokens with which connections to one host log in.
 pub(crate) struct TokenLogin {
     credential: Credential,
     name: String,

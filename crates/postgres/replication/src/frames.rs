@@ -22,8 +22,8 @@ const READ_BYTES: usize = 256 << 10;
 const READ_BYTES_MIN: usize = 64 << 10;
 /// The longest message: 1 GiB, which is PostgreSQL's own limit for one allocation.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 1 << 30;
-/// A message is trimmed once this many of its bytes wait in the buffer. Only `CopyData` may be that
-/// long.
+/// Once this many bytes of one message wait in the buffer, it is read piece by piece, and its
+/// oversize values are cut short (`trim.rs`). Only `CopyData` may be that long.
 const LONG_MESSAGE_BYTES: usize = 1 << 20;
 /// Most bytes from the server until the login is complete. A real login takes about 1 KiB.
 pub(crate) const MAX_LOGIN_BYTES: u64 = 256 << 10;
@@ -66,7 +66,7 @@ pub enum Frame {
     Keepalive {
         /// The server has decoded and sent the log up to this LSN.
         end: Lsn,
-        /// The server wants a status at once.
+        /// The server wants a standby status update from the client at once.
         reply: bool,
     },
     /// The server ended the stream.
@@ -112,7 +112,7 @@ pub(crate) struct FramedStream<S> {
     stream: S,
     input: BytesMut,
     output: BytesMut,
-    /// The long message that is arriving.
+    /// Reads the message that is arriving, if it is longer than `LONG_MESSAGE_BYTES`.
     long: Option<Trimmer>,
     pub(crate) trim_rules: TrimRules,
     received_bytes: u64,
@@ -133,7 +133,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
         }
     }
 
-    /// Lets the server send this many more bytes from now on.
+    /// Lets the server send this many more bytes from now on. Beyond that, reading fails.
     pub(crate) fn allow_bytes(&mut self, bytes: u64) {
         self.max_received_bytes = self.received_bytes.saturating_add(bytes);
     }

@@ -51,7 +51,8 @@ pub fn pgoutput(bytes: &[u8]) {
     }
 }
 
-/// Passes a message through the trimmer, in pieces whose size comes from `choice`.
+/// Feeds a message to `Trimmer`, which cuts oversize values short, and decodes the result. The size
+/// of the pieces comes from `choice`.
 fn trim(message: &[u8], choice: u8) -> Option<Message> {
     let rules = TrimRules { is_streamed: choice & 1 == 1, columns: Some((0, vec![0; 4])) };
     let mut input = BytesMut::from(&[b'w'; DATA_HEAD_BYTES][..]);

@@ -1,8 +1,8 @@
 //! Decodes the messages of `pgoutput`, in versions 1 to 4 of its protocol.
 //!
-//! Invariant: every length is checked against the bytes that are there, and nothing is allocated by
-//! an announced count. Decoded parts share the message's bytes. Errors name a tag and an offset,
-//! never the content.
+//! Invariant: every length is checked against the bytes that are there, and no memory is reserved
+//! for a count that a message only announces. Decoded parts share the message's bytes. Errors name
+//! a tag and an offset, never the content.
 
 use bytes::{Buf, Bytes};
 use postrider_core::{Error, Result};
@@ -12,7 +12,8 @@ use crate::tuple::Tuple;
 
 /// Most columns of a row: PostgreSQL's own limit.
 pub(crate) const MAX_COLUMNS: u16 = 1_664;
-/// Marks a logical message whose content `trim.rs` has replaced. PostgreSQL uses only bit 0.
+/// The bit in a logical decoding message's flags that says that its oversize content was cut short
+/// (`trim.rs`). PostgreSQL uses only bit 0 of these flags.
 pub(crate) const TRIMMED_FLAG: u8 = 0x80;
 
 /// One message. Times are the server's, in microseconds since 2000.
@@ -40,7 +41,7 @@ pub enum Message {
     },
     /// The transaction came from another server.
     Origin {
-        /// Where the commit's record begins.
+        /// The LSN of the commit in the other server's log.
         commit: Lsn,
         /// The origin's name.
         name: String,

@@ -1,7 +1,8 @@
 //! Reads a long `pgoutput` message piece by piece, and drops the values that are over their limit.
 //!
-//! Invariant: a value's declared length is checked before its bytes are kept. A trimmed value is
-//! flagged, so that no reader can mistake its head for the whole value.
+//! Invariant: a value's declared length is checked before its bytes are kept. Of a value that is
+//! too long, only the first bytes stay. It is flagged as trimmed, so that no reader can mistake
+//! them for the whole value.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use postrider_core::limits::{MAX_HEADERS_JSON_BYTES, MAX_PAYLOAD_BYTES, OVERSIZE_HEAD_BYTES};
@@ -10,18 +11,21 @@ use postrider_core::{Error, Result};
 use crate::pgoutput::{MAX_COLUMNS, TRIMMED_FLAG};
 use crate::tuple::TRIMMED_KIND;
 
-/// How many bytes remain of a trimmed value; shorter values are never trimmed. It is enough for the
-/// start of a payload that a dead letter keeps, in the hex form of `bytea`.
+/// How many bytes are kept from the start of a value that is over its size limit. A value up to
+/// this length is always kept whole. This length is enough for the start of a payload that a dead
+/// letter keeps, in the hex form of `bytea`.
 pub const VALUE_HEAD_BYTES: usize = 2 + 2 * OVERSIZE_HEAD_BYTES;
 /// The longest content of a logical message, in bytes: an event's payload and headers, and 64 KiB
 /// for its key, topic and other names.
 const MAX_CONTENT_BYTES: usize = MAX_PAYLOAD_BYTES + MAX_HEADERS_JSON_BYTES + (64 << 10);
-/// Most bytes in the long values of one change, old and new. Hex doubles a payload's size.
+/// The most bytes that the values over `VALUE_HEAD_BYTES` may have together in one change, in its
+/// old and its new row. The payload counts twice, because the text of a `bytea` has two hex digits
+/// for each byte.
 const MAX_ROW_BYTES: usize = MAX_CONTENT_BYTES + MAX_PAYLOAD_BYTES;
 /// Bytes before the plugin's message: a kind, two log positions and a time.
 pub(crate) const DATA_HEAD_BYTES: usize = 25;
 
-/// What the trimmer must know about the stream.
+/// What `Trimmer` must know about the stream to cut the oversize values out of a long message.
 #[derive(Default)]
 pub(crate) struct TrimRules {
     /// Whether the stream is inside a streamed block, where each change begins with a transaction
@@ -44,7 +48,8 @@ enum MessagePart {
     End,
 }
 
-/// One long message while it arrives.
+/// Reads one long message while it arrives, and keeps only the first bytes of each value that is
+/// over its size limit.
 pub(crate) struct Trimmer {
     output: Vec<u8>,
     /// Bytes of the message that are still to be read.
@@ -123,7 +128,8 @@ impl Trimmer {
         }
     }
 
-    /// Plans the next part. Returns how many bytes it consumed, or `None` if it needs more.
+    /// Reads the start of the message's next part, such as a column, and decides how many of its
+    /// bytes to copy or to drop. Returns how many bytes it consumed, or `None` if it needs more.
     fn read_part(&mut self, bytes: &[u8], rules: &TrimRules) -> Option<Result<usize>> {
         match self.next {
             MessagePart::Head => return self.read_head(bytes, rules),
@@ -193,7 +199,8 @@ impl Trimmer {
         Some(Ok(0))
     }
 
-    /// Plans whether to copy or to trim the next column's value, which may have `limit` bytes.
+    /// Decides whether the next column's value is copied whole, or cut short because it has more
+    /// than `limit` bytes.
     fn read_column(&mut self, bytes: &[u8], limit: usize) -> Option<Result<usize>> {
         match bytes.first()? {
             b'n' | b'u' => self.copy = 1,
@@ -226,7 +233,8 @@ impl Trimmer {
         self.next = next;
     }
 
-    /// Plans a trimmed value: the original length in four bytes, and then the value's first bytes.
+    /// Cuts an oversize value short: writes its original length in four bytes, and arranges that
+    /// its first bytes are copied and the rest are dropped.
     fn trim(&mut self, length: u32) {
         let head = VALUE_HEAD_BYTES;
         self.output.put_u32(u32::try_from(4 + head).expect("a head is short"));

@@ -24,7 +24,8 @@ pub enum Value<'a> {
     Text(&'a [u8]),
     /// A value in binary format, as the type's send function writes it.
     Binary(&'a [u8]),
-    /// A value over its limit: see [`Walsender::limit_columns`](crate::Walsender::limit_columns).
+    /// A value that was cut short because it is over its size limit: see
+    /// [`Walsender::limit_columns`](crate::Walsender::limit_columns).
     Oversize {
         /// The length of the whole value as the server sent it, in bytes.
         length: u32,
@@ -33,7 +34,8 @@ pub enum Value<'a> {
     },
 }
 
-/// Marks a value that `trim.rs` has replaced. PostgreSQL uses only letters.
+/// The kind byte of an oversize column value that was cut short (`trim.rs`). PostgreSQL's own kinds
+/// are all letters.
 pub(crate) const TRIMMED_KIND: u8 = 0x80;
 /// The bytes before a value: one for its kind, and four for its length.
 const TAG_BYTES: usize = 5;

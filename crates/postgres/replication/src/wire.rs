@@ -201,8 +201,9 @@ impl Walsender {
         self.wire.send_positions(&[[done, Lsn(0), done]], ask).await.map(drop)
     }
 
-    /// Moves the slot to `flushed`, and takes the flush position back in the same write. Returns
-    /// `false`, and sends nothing, if the server is not reading.
+    /// Moves the slot to `flushed`, with two status updates in one write: the first reports that
+    /// flush position, and the second reports none. Returns `false`, and sends nothing, if the
+    /// server is not reading.
     ///
     /// The server handles the two status updates one after the other. If
     /// `synchronous_standby_names` matches the connection, it is a synchronous standby in between.

@@ -2,7 +2,8 @@
 //!
 //! Invariants: behind a pooler in transaction mode, statements are unnamed and leave no state in
 //! the session. A connection whose call was cancelled is reused only after it has answered a test
-//! query. No call continues from one copy of the database in another.
+//! query. No call begins on one copy of the database and continues on another, such as a promoted
+//! standby.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -28,8 +29,8 @@ use crate::statement::{Param, SearchPath, query_rows};
 
 /// The server enforces `statement_timeout` itself. The client waits this much longer for its error.
 const GRACE: Duration = Duration::from_secs(1);
-/// How often a busy pool reads the server's LSN. A copy of the database from before the last
-/// reading is recognised, even if it has the same timeline.
+/// How often a busy pool reads the server's LSN. If the database is then restored to a state from
+/// before the last reading, its lower LSN reveals that, even on the same timeline.
 const OBSERVE_EVERY: Duration = Duration::from_secs(5);
 
 /// A pool of connections to one database.
@@ -78,17 +79,20 @@ impl Connections {
         Ok(Self { pool, queue, copies, timeout, observed: Mutex::new(Instant::now()) })
     }
 
-    /// Returns the tracker of which copy of the database answers.
+    /// Returns the tracker that notices when another copy of the database answers, such as a
+    /// promoted standby or a restored backup.
     pub fn copies(&self) -> &DatabaseCopies {
         &self.copies
     }
 
-    /// Describes what the server withheld when last asked: its system identifier, timeline or LSN.
+    /// Describes which of its system identifier, timeline and LSN the server refused to report when
+    /// last asked; `None` if it reported all three.
     pub fn describe_withheld(&self) -> Option<String> {
         describe_withheld(self.copies.last_observation().0?.list_known())
     }
 
-    /// Fails if the server withholds a function that a reader of its log needs.
+    /// Fails if the server does not let this role call the functions for its system identifier,
+    /// timeline or LSN. A reader of its log needs all three.
     ///
     /// # Errors
     /// `Permanent`, naming the functions.
@@ -114,8 +118,9 @@ impl Connections {
         self.pool.timeout_get(&Timeouts { wait, ..self.pool.timeouts() }).await
     }
 
-    /// Takes a connection to the current copy of the database. The connection counts as unfinished
-    /// until [`Self::finish_call`], and stays so if the call is dropped.
+    /// Takes a connection from the pool, and drops any that were opened before a failover or a
+    /// restore. The connection is marked `unfinished` until [`Self::finish_call`]. If the call is
+    /// dropped, the mark stays, so the connection is tested before its next use.
     fn take<'a>(
         &'a self,
         action: &'static str,
@@ -127,8 +132,8 @@ impl Connections {
                 let waited = self.wait_for_connection(frequency).await;
                 let mut connection = waited.map_err(|error| self.pool_error(action, error))?;
                 let servers = self.pool.manager();
-                // The reset is not part of `recycle`, because a caller that is cancelled there
-                // would cost the connection.
+                // An unfinished connection is tested here and not in the pool's `recycle`, because
+                // the pool closes a connection if its caller is cancelled during `recycle`.
                 let whole = !connection.unfinished || servers.try_reset(&mut connection).await;
                 if whole && connection.copy == self.copies.number() {
                     break connection;
@@ -145,7 +150,7 @@ impl Connections {
     }
 
     /// Opens a connection outside the pool and its time limits, for long-running work. The caller
-    /// pins its search path.
+    /// must restrict its search path to the system catalog, as `query_pinned` does.
     pub fn connect_dedicated(&self) -> BoxFuture<'_, Result<Connection>> {
         self.pool.manager().connect_first()
     }
@@ -160,8 +165,9 @@ impl Connections {
         &self.pool.manager().hosts
     }
 
-    /// Drops every pooled connection of the same generation as `like` before its next use. Call it
-    /// when `like` seems dead, because the other connections then probably are too.
+    /// Makes the pool drop all existing connections before their next use, unless that was already
+    /// done since `like` was opened. Call it when `like` seems dead, because the other connections
+    /// then probably are too.
     pub fn invalidate_all(&self, like: &Connection) {
         self.pool.manager().invalidate_all(like);
     }
@@ -233,7 +239,8 @@ impl Connections {
         self.query_with(action, None, sql, params, Frequency::Seldom)
     }
 
-    /// Runs one statement on a separate connection, which keeps the server's own settings.
+    /// Runs one statement on a separate connection that overrides no setting, such as
+    /// `statement_timeout`. So the statement sees the values that the server is configured with.
     pub fn query_plainly<'a>(
         &'a self,
         action: &'static str,
@@ -245,7 +252,7 @@ impl Connections {
     /// Runs one statement as [`Self::query`] does, optionally under a lease of this process.
     ///
     /// # Errors
-    /// `Fenced` if the lease was granted by another copy of the database than the one that answers.
+    /// `Fenced` if a failover or a restore has replaced the database since it granted the lease.
     pub fn query_with<'a>(
         &'a self,
         action: &'static str,
@@ -257,7 +264,8 @@ impl Connections {
         self.query_on(SearchPath::Pinned, action, lease, sql, params, frequency)
     }
 
-    /// Runs one statement as [`Self::query`] does, on rows that the application's policies filter.
+    /// Runs one statement as [`Self::query`] does, but the application's row security policies may
+    /// hide rows without causing an error.
     pub fn query_with_policies<'a>(
         &'a self,
         action: &'static str,
@@ -314,8 +322,8 @@ impl Connections {
         let rows = if connection.pooled {
             let statement = query_rows(client, sql, params);
             let begin = self.begin_sql("BEGIN ISOLATION LEVEL READ COMMITTED;", path, connection);
-            // The three are sent together, in this order. A failure aborts the transaction, so the
-            // later ones have no effect.
+            // BEGIN, the statement and COMMIT are sent together, in this order. A failure aborts
+            // the transaction, so the later ones have no effect.
             let (begun, rows, committed) =
                 join3(client.batch_execute(&begin), statement, client.batch_execute("COMMIT"))
                     .await;
@@ -349,8 +357,8 @@ impl Connections {
             *last = Instant::now();
         }
         let before = self.copies.last_observation();
-        // Withheld functions are not called again, because each refusal is logged by the server.
-        // New connections still try them.
+        // The functions that the server refused on this connection are not called again, because
+        // the server logs each refusal. New connections still try them.
         if let Ok(now) = identify(&connection.client, connection.observation.list_known()).await {
             connection.observation = now.observation;
             self.copies.observe(before, now.observation);

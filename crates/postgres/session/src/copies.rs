@@ -1,9 +1,9 @@
 //! Notices when another copy of the database answers: a promoted standby, a restored backup, an
 //! older data directory or a loaded dump.
 //!
-//! Invariant: the copy's number only grows. A copy may lack writes that the previous copy had
-//! acknowledged. So every write under an earlier copy's lease is `Fenced`, and the relay acquires
-//! the lease and reads its checkpoint again.
+//! Invariant: each new copy gets a higher number than the last. A copy may lack writes that the
+//! previous copy had acknowledged. So every write under an earlier copy's lease is `Fenced`, and
+//! the relay acquires the lease and reads its checkpoint again.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -14,11 +14,13 @@ use postrider_core::{Epoch, Error, ErrorKind, GroupName, HeldLease, PartitionId,
 
 use crate::error::{BEYOND_HEAD, NAMES_NOTHING, code_of};
 
-/// Numbers the copies of the database that this process has seen, starting at 0.
+/// Numbers the copies of the database that this process has seen, starting at 0. A failover or a
+/// restore begins the next copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct CopyNumber(u64);
 
-/// The cluster, timeline and log position that a server reports; `None` where it withholds one.
+/// The cluster, timeline and log position that a server reports; `None` for a value that the server
+/// refuses to report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CopyObservation {
     /// The cluster's system identifier. Physical copies share it.
@@ -77,24 +79,28 @@ struct CopyState {
     now: Option<CopyObservation>,
     change: Option<CopyChange>,
     tick_file: Option<u32>,
-    /// The epoch of each lease that this process acquired, and the copy that granted it. Bounded by
-    /// the groups and partitions that the process works on.
+    /// The epoch of each lease that this process acquired, and the number of the copy of the
+    /// database that granted it. The map has one item for each group and partition that the process
+    /// has worked on.
     leases: HashMap<(GroupName, PartitionId), (Epoch, CopyNumber)>,
 }
 
-/// Tracks which copy of the database answers, and which copy granted each lease.
+/// Notices when another copy of the database answers, such as a promoted standby or a restored
+/// backup, and remembers which copy granted each lease.
 #[derive(Default)]
 pub struct DatabaseCopies {
     number: AtomicU64,
     seen: Mutex<CopyState>,
-    /// The highest tick stamp in any position that a reader was given.
+    /// The newest tick in any feed position that this process has given to a reader, as the tick's
+    /// stamp: a number that grows with each tick.
     handed_out: AtomicI64,
-    /// The value of `handed_out` when the current copy first answered.
+    /// The value of `handed_out` when the current copy of the database first answered, after a
+    /// failover or a restore.
     handed_out_before: AtomicI64,
 }
 
-/// The last observation before a query was sent. If the query reports a lower LSN, an older copy of
-/// the database has answered.
+/// The cluster, timeline and LSN that were known before a query was sent. If the query reports a
+/// lower LSN, an older copy of the database has answered, such as a restored backup.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PriorObservation(pub(crate) Option<CopyObservation>);
 
@@ -103,8 +109,8 @@ impl DatabaseCopies {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the number of the current copy. Read it before acquiring a lease, and pass it to
-    /// [`Self::record_lease`].
+    /// Returns the number of the current copy of the database, which grows with each failover or
+    /// restore. Read it before acquiring a lease, and pass it to [`Self::record_lease`].
     pub fn number(&self) -> CopyNumber {
         CopyNumber(self.number.load(Ordering::Acquire))
     }
@@ -113,7 +119,8 @@ impl DatabaseCopies {
         PriorObservation(self.state().now)
     }
 
-    /// Records an observation and returns the number of its copy.
+    /// Records the cluster, timeline and LSN that a server reports, and returns the number of its
+    /// copy of the database. The number grows if the values show a failover or a restore.
     pub(crate) fn observe(&self, before: PriorObservation, now: CopyObservation) -> CopyNumber {
         let mut seen = self.state();
         let Some(known) = seen.now else {
@@ -139,7 +146,8 @@ impl DatabaseCopies {
         self.number()
     }
 
-    /// Records the file node of the table of ticks. A change means that the tables were restored.
+    /// Records the `relfilenode` of the table that stores the ticks. A change means that the tables
+    /// were restored.
     pub fn observe_tick_file(&self, file: u32) {
         let mut seen = self.state();
         if seen.tick_file.replace(file).is_some_and(|before| before != file) {
@@ -160,15 +168,17 @@ impl DatabaseCopies {
         self.number.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Records a granted lease. `since` is the copy's number before the request, so a lease granted
-    /// during a change belongs to the old copy.
+    /// Records a granted lease. `since` is the number of the database's copy before the request. So
+    /// a lease that was granted during a failover or a restore counts as the old copy's, and is
+    /// fenced.
     pub fn record_lease(&self, lease: &HeldLease, since: CopyNumber) {
         let key = (lease.group().clone(), lease.partition().clone());
         self.state().leases.insert(key, (lease.epoch(), since));
     }
 
-    /// Returns whether an earlier copy granted the lease. For a lease of another process it returns
-    /// false, and only the epoch decides.
+    /// Returns whether a failover or a restore has replaced the database since it granted the
+    /// lease. For a lease of another process it returns false, and only the database's check of the
+    /// epoch can fence that lease.
     pub fn is_stale(&self, lease: &HeldLease) -> bool {
         let key = (lease.group().clone(), lease.partition().clone());
         let number = self.number();
@@ -178,7 +188,7 @@ impl DatabaseCopies {
             .is_some_and(|(epoch, since)| *epoch == lease.epoch() && *since < number)
     }
 
-    /// Fails if an earlier copy granted the lease.
+    /// Fails if a failover or a restore has replaced the database since it granted the lease.
     ///
     /// # Errors
     /// `Fenced`.
@@ -194,18 +204,21 @@ impl DatabaseCopies {
         ))
     }
 
-    /// Records that a reader was given a position with this tick stamp.
+    /// Records that a reader was given a feed position in the tick with this stamp. A stamp is a
+    /// number that identifies a tick, and grows with each tick.
     pub fn record_stamp(&self, stamp: i64) {
         self.handed_out.fetch_max(stamp, Ordering::AcqRel);
     }
 
-    /// Returns whether a refused position may come from an earlier copy.
+    /// Returns whether a position in the tick with this stamp may have been given to a reader
+    /// before the last failover or restore.
     fn is_lost(&self, stamp: i64) -> bool {
         stamp <= self.handed_out_before.load(Ordering::Acquire)
     }
 
-    /// Turns the error for an unknown position into `Fenced`, if an earlier copy of the database
-    /// may have issued that position. The reader then restarts at the current copy's checkpoint.
+    /// Turns the error for an unknown position into `Fenced`, if the position may date from before
+    /// a failover or a restore. `stamp` identifies the position's tick. The reader then restarts at
+    /// the checkpoint that the database has now.
     pub fn classify_position_error(&self, action: &str, stamp: i64, error: Error) -> Error {
         if is_unknown_position(&error) && self.is_lost(stamp) {
             self.replaced_error(action).with_source(error)

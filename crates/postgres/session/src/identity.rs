@@ -1,4 +1,5 @@
-//! Asks which server answers, and does without the functions that it withholds.
+//! Asks a server for its system identifier, timeline and LSN, and leaves out the values that it
+//! refuses to report.
 //!
 //! A managed service may revoke the WAL and control functions, or let them raise any error.
 //! The statements take no locks. They run under any search path, so every name is qualified.
@@ -10,12 +11,13 @@ use crate::copies::CopyObservation;
 use crate::error::{breaks_connection, failed};
 use crate::statement::{ReadCell, only_row, query_rows};
 
-/// The server's start time, in microseconds since 1970. It differs for every copy of the database.
+/// The server's start time, in microseconds since 1970. It changes with each restart, and when
+/// another server takes over.
 pub(crate) const STARTED: &str = "(extract(epoch FROM pg_catalog.pg_postmaster_start_time())
     OPERATOR(pg_catalog.*) 1000000::numeric)::bigint";
 
-/// The values that a server may withhold, in the order of [`Facts`]: a name for messages, and the
-/// SQL for a primary.
+/// The values that a server may refuse to report, in the order of [`Facts`]: a name for messages,
+/// and the SQL for a primary.
 const OPTIONAL: [(&str, &str); 3] = [
     ("system identifier (pg_control_system)", "(pg_catalog.pg_control_system()).system_identifier"),
     (
@@ -51,7 +53,8 @@ pub(crate) struct Identity {
     pub(crate) has_transaction_timeout: bool,
 }
 
-/// Identifies the server, in one round trip if it is a primary that gives all `wanted` facts.
+/// Asks the server who it is. `wanted` selects among its system identifier, timeline and LSN. It
+/// takes one round trip on a primary that refuses none of these.
 pub(crate) async fn identify(client: &Client, wanted: Facts) -> Result<Identity> {
     let mut facts = [0, 1, 2].map(|at| if wanted[at] { OPTIONAL[at].1 } else { "NULL" });
     let mut is_standby = false;
@@ -110,7 +113,8 @@ fn is_withheld(error: &tokio_postgres::Error) -> bool {
     !breaks_connection(error) && error.code().is_some_and(|code| !is_passing(code.code()))
 }
 
-/// Describes the values that the server withholds; `None` if all are `known`.
+/// Describes which of its system identifier, timeline and LSN the server refuses to report; `None`
+/// if all are `known`.
 pub(crate) fn describe_withheld(known: Facts) -> Option<String> {
     let missing = OPTIONAL.iter().zip(known).filter(|(_, is_known)| !is_known);
     let names: Vec<_> = missing.map(|((name, _), _)| *name).collect();

@@ -15,10 +15,11 @@ use crate::connections::Connections;
 use crate::error::failed;
 use crate::statement::Param;
 
-/// The longest payload that is read together with its row, in bytes. It equals one page of the
-/// relay.
+/// The longest payload that is read together with its row, in bytes. It equals the size of one read
+/// of the relay. A longer payload is read in pieces.
 const INLINE_BYTES: usize = 1 << 20;
-/// Bytes in one piece. The driver's buffer grows to the longest row and stays that large.
+/// The bytes in one piece of a large payload, which arrives as one row for each piece. The driver's
+/// buffer grows to the longest row and stays that large.
 const PIECE_BYTES: usize = 256 << 10;
 
 /// Returns a row if Postrider created the outbox, and none for an adopted table's view. Takes no
@@ -101,7 +102,8 @@ impl RowEvent {
         self.entry_so_far().key()
     }
 
-    /// Returns the memory that the event takes so far, as a budget counts it.
+    /// Returns the memory that the event takes so far, in bytes, as the relay's memory budget
+    /// counts it.
     pub fn cost_bytes(&self) -> usize {
         self.entry_so_far().cost_bytes()
     }
@@ -130,7 +132,8 @@ impl LargeEvent {
         Self { without_payload, id, length, payload: Vec::new() }
     }
 
-    /// Adds the piece in the last two columns of `row`. Returns the entry after the last piece.
+    /// Adds the next piece of the payload, whose offset and bytes are the last two columns of
+    /// `row`. Returns the entry after the last piece.
     ///
     /// # Errors
     /// `Corrupt` if the row does not hold the next piece.

@@ -1,6 +1,8 @@
-//! Sessions without a pool and without statements of their own, for a fleet's many databases.
+//! Cheap sessions for checking a fleet's many databases. They have no pool, and run only the
+//! caller's statements.
 //!
-//! Invariant: the search path is not pinned, so a caller qualifies every name and operator.
+//! Invariant: the search path is left as the server sets it, so a caller writes every name and
+//! operator with its schema.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,7 +78,7 @@ impl LightConnector {
     }
 }
 
-/// One connection. Dropping it closes it.
+/// One connection outside any pool, which runs only the caller's statements. Dropping it closes it.
 pub struct LightSession {
     client: Client,
     wire: ClientTask,
@@ -101,7 +103,7 @@ impl LightSession {
         })
     }
 
-    /// Ends the session in order, so that the server neither logs nor counts it as abandoned.
+    /// Ends the session cleanly, so that the server neither logs nor counts it as abandoned.
     pub async fn close(self) {
         drop(self.client);
         let _ = timeout(GRACE, self.wire.finish()).await;

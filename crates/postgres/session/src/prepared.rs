@@ -1,7 +1,7 @@
 //! Statements that a session keeps prepared, so that the server parses and plans them only once.
 //!
-//! Invariant: a statement has a name only on a direct connection of the store, or on a `deadpool`
-//! connection whose owner asked for that.
+//! Invariant: a statement is kept prepared only on a connection of the store that passes no pooler,
+//! or on a connection of the application's `deadpool` pool if the application asked for that.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,8 +14,9 @@ use tokio_postgres::{Client, Error, Row, Statement};
 use crate::statement::{Param, query_rows};
 
 tokio::task_local! {
-    /// The client's address and the prepared statements of the pooled session whose transaction
-    /// this task runs. The work receives only the driver's `Transaction`, which can't carry them.
+    /// The client's memory address and the prepared statements of the pooled session whose
+    /// transaction this task runs. The caller's closure receives only the driver's `Transaction`,
+    /// which can't carry them.
     static CURRENT: Option<(usize, Arc<PreparedStatements>)>;
 }
 
@@ -92,7 +93,8 @@ impl Session<'_> {
             return answer;
         }
         match CURRENT.try_with(Clone::clone) {
-            // The work may also append in a transaction of another connection.
+            // The caller's closure may also append on another connection, which does not have these
+            // prepared statements.
             Ok(Some((address, prepared))) if address == to_address(client) => {
                 prepared.query(client, sql, params).await
             }

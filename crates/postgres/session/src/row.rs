@@ -17,11 +17,11 @@ use uuid::Uuid;
 use crate::error::failed;
 use crate::large::{LargeEvent, RowEvent};
 
-/// A larger payload shares the buffer of its message. A smaller payload is copied, because it could
-/// otherwise keep a buffer alive that is many times its size.
+/// A payload above this size is not copied: it shares the buffer of the server's message. A smaller
+/// payload is copied, because it could otherwise keep a buffer alive that is many times its size.
 const SHARE_ABOVE_BYTES: usize = 4 << 20;
 
-/// A row as the shared decoder reads it.
+/// Wraps a row of the driver, so that `RowDecoder`, which all stores use, can read its columns.
 pub struct RowCells<'a>(pub &'a Row);
 
 impl Cells for RowCells<'_> {
@@ -71,12 +71,15 @@ fn unify_header_names(headers: &str) -> Option<String> {
 }
 
 impl Decoder {
-    /// Creates a decoder. In a table that version 12 adopted, header names may differ only in case.
+    /// Creates a decoder. Set `is_from_version_12` for a table that was adopted under version 12 of
+    /// Postrider's schema. Two header names of one row may then differ only in case, and the last
+    /// value counts.
     pub fn new(is_from_version_12: bool) -> Self {
         Self { rows: RowDecoder::new(HeaderValues::AnyJson), is_from_version_12 }
     }
 
-    /// Decodes the columns, with `shared` in place of their payload if it is given.
+    /// Decodes the columns into an entry. `shared`, if given, holds the same bytes as their
+    /// payload, and is used without copying.
     fn decode(
         &mut self,
         columns: &Columns<'_>,

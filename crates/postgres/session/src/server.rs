@@ -1,7 +1,7 @@
 //! Opens connections to a server, and checks them before they are reused.
 //!
 //! Invariant: a connection is not reused if its last call is still unanswered, if its server was
-//! replaced, or if a connection of its generation was found dead.
+//! replaced, or if another connection was found dead after this one was opened.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -61,7 +61,7 @@ pub struct Connection {
     pub(crate) wire: ClientTask,
     pub(crate) copy: CopyNumber,
     pub(crate) observation: CopyObservation,
-    /// The connector's generation when this connection was opened; see
+    /// How often the pool had invalidated all its connections when this one was opened; see
     /// [`Connector::invalidate_all`].
     pub(crate) generation: u64,
     /// Whether a pooler stands in between, so that other clients may use the session between
@@ -84,8 +84,8 @@ impl Connection {
         self.wire.limit.set(AnswerSize::Streamed);
     }
 
-    /// Runs a statement and keeps it prepared, which costs one more round trip the first time. Only
-    /// for sessions that this process does not share.
+    /// Runs a statement and keeps it prepared, which costs one more round trip the first time. Do
+    /// not call it behind a pooler, where other clients use the same session.
     pub(crate) async fn query_prepared(
         &self,
         sql: &str,
@@ -137,13 +137,14 @@ impl Connector {
         })
     }
 
-    /// Starts a new generation, so that all connections of the generation of `like` are dropped
-    /// before their next use. A network failure or a failover usually breaks them all, and each
-    /// would otherwise cost a whole timeout.
+    /// Makes the pool drop all existing connections before their next use, unless that was already
+    /// done since `like` was opened. A network failure or a failover usually breaks them all, and
+    /// each would otherwise cost a whole timeout.
     pub(crate) fn invalidate_all(&self, like: &Connection) {
         let old = like.generation;
         let new = like.generation + 1;
-        // If another caller has already started a new generation, its connections stay valid.
+        // If another caller has already invalidated `like`, the connections that were opened since
+        // then stay valid.
         let _ = self.generation.compare_exchange(old, new, Ordering::AcqRel, Ordering::Acquire);
     }
 
@@ -151,7 +152,7 @@ impl Connector {
     /// reused.
     ///
     /// # Cancellation
-    /// Safe: the connection stays unfinished.
+    /// Safe: the connection stays marked `unfinished`, so it is tested again.
     pub(crate) async fn try_reset(&self, connection: &mut Connection) -> bool {
         let clear = query_rows(&connection.client, TAKES_WRITES, &[]);
         let Ok(Ok(rows)) = tokio::time::timeout(CLEAR_WITHIN, clear).await else { return false };
@@ -165,7 +166,8 @@ impl Connector {
         self.hosts.connect_first(|host| self.connect(host).boxed()).boxed()
     }
 
-    /// Logs in with as many of the settings as the server or pooler accepts.
+    /// Logs in with Postrider's session settings, such as the timeouts. If the server or a pooler
+    /// refuses them, logs in again with fewer or none.
     pub(crate) async fn start_session(
         &self,
         host: &Host,

@@ -29,11 +29,12 @@ pub fn query_rows<'a>(
 /// Where the names of a statement are looked up, and whether row security may filter its rows.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum SearchPath {
-    /// Names resolve only in the system catalog, where no other role can add a better match. A
-    /// policy that would hide rows raises an error, also in a function that runs as its owner.
+    /// Names resolve only in the system catalog, where no other role can add a better match. A row
+    /// security policy that would hide rows raises an error, also in a function that runs as its
+    /// owner.
     Pinned,
-    /// Names resolve as with `Pinned`, but policies apply. For the application's rows: documents,
-    /// the inbox and an adopted table.
+    /// Names resolve as with `Pinned`, but row security policies filter the rows. For the
+    /// application's rows: documents, the inbox and an adopted table.
     PinnedWithPolicies,
     /// The settings of the role, the database and the URL apply. For the application's own
     /// statements.
@@ -60,12 +61,13 @@ impl SearchPath {
     }
 }
 
-/// Pins the search path, and makes hidden rows an error, until the transaction ends.
+/// Restricts the search path to the system catalog until the transaction ends. A query then also
+/// fails if row security would hide rows from it.
 pub const PIN_LOCALLY: &str =
     "SET LOCAL search_path = pg_catalog, pg_temp; SET LOCAL row_security = off;";
 
-/// Runs one statement in its own transaction with a pinned search path, in one round trip. For
-/// connections outside the pool.
+/// Runs one statement in its own transaction and one round trip, with the search path restricted to
+/// the system catalog. For connections outside the pool.
 pub async fn query_pinned(
     client: &Client,
     sql: &str,

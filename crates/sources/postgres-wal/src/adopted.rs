@@ -1,4 +1,5 @@
-//! Loads the description of an adopted table.
+//! Loads an adopted table's name and its mappings, which say which column holds which part of an
+//! event.
 //!
 //! Invariant: each row is read with a mapping that fits the columns it was written with. If no
 //! mapping fits, the stream stops before the row and reports the remedy.
@@ -75,22 +76,25 @@ pub(crate) struct AdoptedTable {
     /// Whether the table has the columns `postrider_xid` and `postrider_seq`, which identify its
     /// rows.
     pub(crate) columns: bool,
-    /// Whether schema version 12 adopted the table. Its values are then read in the session's time
-    /// zone, not in UTC.
+    /// Whether the table was adopted under version 12 of Postrider's schema. Its values are then
+    /// read in the session's time zone, not in UTC.
     pub(crate) is_from_version_12: bool,
     identity: String,
     ids_renewed_at: Option<Timestamp>,
     id_epochs: Vec<(i64, String)>,
-    /// The current mapping, as JSON text.
+    /// The current mapping of the table's columns to an event's fields, as JSON text.
     mapping_json: String,
-    /// The current mapping, followed by the earlier mappings.
+    /// The current mapping of columns to an event's fields, followed by the earlier mappings, which
+    /// fit rows from before a migration.
     mappings: Vec<Mapping>,
     types: TypeCatalog,
     /// The offsets of the mapping's time zone; UTC until [`Self::load_zone`] is called.
     zone: ZoneOffsets,
-    /// The `xmin` of the table's row in `adopted`, which changes whenever that row does.
+    /// The `xmin` of the row that describes this table in Postrider's table `adopted`. It changes
+    /// whenever that row does, for example with a new mapping.
     pub(crate) version: String,
-    /// Set only when the table is loaded for a stream, and its event ids come from a sequence.
+    /// The highest event id that was used. Set only when the table is loaded for a stream, and its
+    /// event ids come from a sequence.
     pub(crate) id_state: Option<IdState>,
 }
 
@@ -104,7 +108,8 @@ pub(crate) async fn load(connections: &Connections, names: &Names) -> Result<Opt
     AdoptedTable::from_row(row, names, is_from_version_12(connections, names).await?).map(Some)
 }
 
-/// Checks that the numbers from which event ids are made have not restarted.
+/// Checks that the adopted table's sequence has not restarted. Event ids are hashed from its
+/// numbers, so they would repeat.
 ///
 /// # Errors
 /// `Transient` with the remedy: reading continues after `init`.
@@ -177,7 +182,8 @@ impl AdoptedTable {
         })
     }
 
-    /// Resolves the newest mapping that fits these columns.
+    /// Returns what turns rows with these columns into events. It uses the newest of the table's
+    /// mappings that fits the columns.
     ///
     /// # Errors
     /// `Transient` with the remedy if no mapping fits. Reading continues once a mapping does.

@@ -132,7 +132,8 @@ impl PostgresWal {
         Ok(advice)
     }
 
-    /// Adds a finding if every role can forge messages, or if `emit` cannot write any.
+    /// Adds a notice if every role can forge events by calling `pg_logical_emit_message`, or if the
+    /// SQL function `emit` may not call it.
     async fn check_emit_rights(&self, advice: &mut Advice) -> Result<()> {
         let rows = self.wal.store.query("check who may emit messages", EMIT_RIGHTS, &[]).await?;
         let Some(row) = rows.first() else { return Ok(()) };
@@ -168,7 +169,8 @@ impl AdviceBuilder<'_> {
         let mut found = Vec::new();
         found.extend(self.describe_unreadable_slot());
         if self.halts {
-            // With `halt` this is a problem, so it must not get the warning's code `SLOT_PASSED`.
+            // With `recover = "halt"`, a consumer that the slot has passed gets no events. That is
+            // a problem, so it must not get the code `SLOT_PASSED`, which is only a warning.
             found.extend(self.describe_passed_consumers().map(Notice::from));
         }
         if self.report.wal_status.as_deref() == Some("unreserved") {
@@ -220,8 +222,8 @@ impl AdviceBuilder<'_> {
         }
     }
 
-    /// Describes the consumers that the slot has passed. Without a usable slot it returns `None`,
-    /// because that is reported separately.
+    /// Describes the consumers whose next events the slot no longer has. Without a usable slot it
+    /// returns `None`, because that is reported separately.
     fn describe_passed_consumers(&self) -> Option<String> {
         if !matches!(self.report.slot, SlotStatus::Active(_) | SlotStatus::Idle) {
             return None;

@@ -1,6 +1,6 @@
 //! Reads from the table the rows that a consumer has not received and the slot no longer has.
 //!
-//! This is step 4 of the argument in `delivery.rs`.
+//! `delivery.rs` explains why this loses no event; the catch-up is its step 4.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -42,7 +42,8 @@ const PAGE_BYTES: usize = 1024 * 1024;
 /// The timeout for importing the snapshot, and for other short statements.
 const IMPORT_WITHIN: Duration = Duration::from_secs(10);
 
-/// An entry with its position, and with the columns by which the delivery state identifies its row.
+/// An entry with its position, and with its row's `xid` and `seq`, by which the row is later
+/// recorded as delivered.
 pub(crate) struct PositionedEntry {
     pub(crate) position: WalPosition,
     pub(crate) xid: Option<u64>,
@@ -52,10 +53,12 @@ pub(crate) struct PositionedEntry {
 
 /// What a catch-up's task sends to the reader, in this order.
 pub(crate) enum CatchUpItem {
-    /// Explains why there is no snapshot yet. The catch-up continues.
+    /// Explains why the catch-up has no database snapshot yet: its slot waits for open
+    /// transactions. The catch-up continues.
     Waiting(Error),
-    /// The snapshot whose rows follow, and the position before its first row. Each early pass that
-    /// finds rows also sends this item, but only the last snapshot is followed by `End`.
+    /// The database snapshot whose rows follow, and the position before its first row. Each read of
+    /// the table while a new slot still waits (`early.rs`) also sends this item if it finds rows.
+    /// Only the last snapshot is followed by `End`.
     Start(Baseline, WalPosition),
     Rows(Vec<PositionedEntry>),
     /// All rows of the slot's snapshot were sent.
@@ -80,7 +83,8 @@ pub(crate) struct CatchUpPlan {
     pub(crate) system: u64,
     pub(crate) scope: CatchUpScope,
     /// Whether to read the table already while the new slot waits for open transactions
-    /// (`early.rs`). The table must keep its rows.
+    /// (`early.rs`). That is allowed only if rows stay in the table until every consumer has
+    /// received them.
     pub(crate) reads_early: bool,
     /// If set, an interrupted catch-up is resumed (`resume.rs`) unless its consistent point is
     /// below this LSN, which is the slot's `confirmed_flush_lsn`.
@@ -146,7 +150,8 @@ async fn create_temporary_slot(
         if let Ok(created) = timeout(SILENCE, &mut creation).await {
             return created;
         }
-        // The reader backs off after each notice, so a notice is sent only if the channel is empty.
+        // The reader treats each notice as an error and backs off, so a notice is sent only if the
+        // channel is empty.
         if let Some(items) = notices.filter(|items| items.capacity() == items.max_capacity()) {
             // If this query fails, the notice is sent without the transaction's details.
             let who = describe_oldest_writer(wal.store.connections()).await.unwrap_or_default();
@@ -201,14 +206,17 @@ struct CatchUpTask<'a> {
     tracker: &'a SharedTracker,
     plan: CatchUpPlan,
     items: &'a mpsc::Sender<Result<CatchUpItem>>,
-    /// All passes use this connection, so that they read the same copy of the database.
+    /// Every read of the table uses this connection, so that a failover can't put another server
+    /// between two reads.
     connection: Connection,
     /// The select list for an event's columns.
     columns: String,
     is_from_version_12: bool,
-    /// A copy of the consumer's stored state. Rows that it counts as delivered are skipped.
+    /// Which rows the consumer has received up to its stored checkpoint. The catch-up skips those
+    /// rows.
     delivered: DeliveryState,
-    /// The snapshot of the last early pass. Every row that it sees is delivered.
+    /// The database snapshot of the last read that was made while the new slot still waited
+    /// (`early.rs`). Every row that it sees is delivered.
     early_pass: Option<Baseline>,
     /// The snapshot and consistent point of the interrupted catch-up, if this task resumes one.
     resumed: Option<Baseline>,
@@ -223,7 +231,8 @@ async fn run(
 ) -> Result<()> {
     let delivered = tracker.lock().delivered().clone();
     if delivered.baseline.as_ref().is_some_and(|baseline| baseline.system != plan.system) {
-        // The database was restored from a dump. A tick in this cluster records the `restored_seq`.
+        // The database was restored from a dump. A tick in this cluster records the highest `seq`
+        // that came with the dump (`restored_seq`).
         wal.store.tick().await?;
     }
     let names = wal.store.names();
@@ -264,8 +273,8 @@ async fn run(
 }
 
 impl<'a> CatchUpTask<'a> {
-    /// Gets a snapshot from the outbox's slot if that slot is new, and otherwise from a temporary
-    /// slot.
+    /// Gets an exported database snapshot from the outbox's slot if that slot is new, and otherwise
+    /// from a temporary slot.
     async fn find_exporter(&mut self) -> Result<Exporter<'a>> {
         let wal = self.wal;
         let slot = wal.slot.as_str();
@@ -287,8 +296,9 @@ impl<'a> CatchUpTask<'a> {
         Ok(Exporter::Temporary { _walsender: Box::new(walsender), exported })
     }
 
-    /// Begins a transaction with the exporter's snapshot, or with an ordinary snapshot if there is
-    /// no exporter. Returns that snapshot as a baseline, and the id of the server process.
+    /// Begins a transaction with the database snapshot that a slot has exported (`exporter`), or
+    /// else with an ordinary snapshot. Returns that snapshot as a baseline, and the id of the
+    /// server process.
     async fn begin_transaction(&self, exporter: Option<&Exporter<'_>>) -> Result<(Baseline, i32)> {
         let Self { wal, connection, .. } = self;
         let imported = timeout(IMPORT_WITHIN, async {
@@ -314,7 +324,7 @@ impl<'a> CatchUpTask<'a> {
     fn begin_scan(&self, baseline: Baseline, pid: i32) -> SnapshotScan<'_> {
         let mut position = WalPosition { lsn: Lsn(baseline.lsn.0 - 1), ..baseline.position() };
         // After a failure, the same snapshot may be read again. The checkpoint must not move back,
-        // so the rows are numbered on from it.
+        // so the rows' ordinals continue after the checkpoint's.
         if let Some(checkpoint) = self.delivered.checkpoint
             && (checkpoint.system, checkpoint.lsn) == (position.system, position.lsn)
         {
@@ -326,7 +336,8 @@ impl<'a> CatchUpTask<'a> {
     }
 }
 
-/// Begins a read-only transaction, and imports the exporter's snapshot if there is an exporter.
+/// Begins a read-only transaction, and imports the database snapshot of the slot `exporter`, if one
+/// is given.
 ///
 /// Values get the same text form as in the log. The transaction has no timeout, because the sink
 /// sets its pace. The planner must use the index order, so that the first rows arrive at once.
@@ -385,7 +396,8 @@ async fn check_adopted_table(
     let names = wal.store.names();
     let lock = "LOCK TABLE {schema}.{outbox} IN ACCESS SHARE MODE; SET LOCAL row_security = on";
     let locked = connection.client.batch_execute(&names.fill(lock)).await;
-    // This check comes before the lock's error, because it names the remedy if the view is gone.
+    // If the outbox's view is gone, both the lock and this check fail. This check's error is
+    // returned first, because it names the remedy.
     wal.store.query("catch up", "SELECT {schema}.{outbox_check}(session_user)", &[]).await?;
     locked.map_err(failed("catch up"))?;
     wal.check_event_ids(None).await?;
@@ -417,11 +429,12 @@ async fn read_baseline_and_pid(
     Ok((baseline, pid))
 }
 
-/// Reads the rows of one snapshot, and gives each a position.
+/// Reads the outbox's rows under one database snapshot, and gives each a position.
 struct SnapshotScan<'a> {
     task: &'a CatchUpTask<'a>,
     pid: i32,
-    /// The `Start` item, until it is sent. An early pass sends it only if it finds a row.
+    /// The `CatchUpItem::Start` for the reader, until it is sent. A read that is made while the new
+    /// slot still waits sends it only if it finds a row.
     start_item: Option<CatchUpItem>,
     decoder: Decoder,
     position: WalPosition,
@@ -447,9 +460,10 @@ impl SnapshotScan<'_> {
         }
     }
 
-    /// Reads the rows that the last early pass, or else the stored baseline, does not see. The two
-    /// queries together return them in `seq` order, which [`crate::delivery::PartialCatchUp`]
-    /// relies on.
+    /// Reads the rows that the stored baseline does not see. If the table was already read while
+    /// the new slot waited, that read's snapshot takes the baseline's place. The two queries
+    /// together return the rows in `seq` order, which [`crate::delivery::PartialCatchUp`] relies
+    /// on.
     async fn read_missing(&mut self) -> Result<()> {
         let CatchUpTask { plan, delivered, early_pass, .. } = self.task;
         let Some(baseline) = early_pass.as_ref().or(delivered.baseline.as_ref()) else {
@@ -468,8 +482,8 @@ impl SnapshotScan<'_> {
         self.read(NEWER_ROWS, &[(last_seq, Type::INT8)]).await
     }
 
-    /// Runs one query, and sends the reader each row that is neither delivered nor left to the
-    /// stream.
+    /// Runs one query, and sends the reader each row that the consumer has not received and will
+    /// not get from the stream.
     async fn read(&mut self, selection: &str, params: &[Param<'_>]) -> Result<()> {
         let CatchUpTask { wal, delivered, items, connection, columns, .. } = self.task;
         let sql = wal.store.names().fill(&select_events(columns, selection));

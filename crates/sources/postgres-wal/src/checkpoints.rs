@@ -1,4 +1,5 @@
-//! Stores each consumer's delivery state in the database, and counts its pending events.
+//! Stores each consumer's delivery state (its checkpoint, and which rows it has received) in the
+//! database, and counts its pending events.
 //!
 //! Invariant: one statement checks the lease and writes all that a checkpoint changes, or nothing.
 
@@ -18,7 +19,8 @@ use crate::delivery::{
 };
 use crate::xids::Xids;
 
-/// The columns of consumer `k`'s delivery state, in the order that [`read_delivered`] expects.
+/// The columns of consumer `k`'s checkpoint and those that say which rows it has received, in the
+/// order that [`read_delivered`] expects.
 ///
 /// A baseline whose `xmax` is above the cluster's own came with a dump, after the cluster was
 /// restored to an earlier state. Its transaction ids will be assigned again, so it gets the system
@@ -61,7 +63,8 @@ const LOAD: &str =
 ///
 /// It writes nothing if the position was read from another copy of the database (`known` is false).
 /// That is so if the position has another system identifier or timeline, or lies beyond the end of
-/// the log, or if the stored checkpoint is below `$26`, which was stored earlier.
+/// the log, or if the stored checkpoint is below `$26`, the checkpoint that this process knows to
+/// have been stored.
 const ADVANCE: &str = concat!(
     "WITH ",
     fence!(),
@@ -150,8 +153,9 @@ const READ_PROGRESS: &str = concat!(
 );
 
 /// Counts one consumer's undelivered rows, and finds the time of the oldest. It takes the rows that
-/// the baseline does not see, and leaves out those that the rest of the delivery state covers.
-/// Above the baseline's `last_seq` it counts only `$11` rows, and estimates the rest from `seq`.
+/// the baseline does not see, and leaves out those that are delivered all the same: the rows of the
+/// transactions in `$3` to `$6`, and of partial catch-ups. Above the baseline's `last_seq` it
+/// counts only `$11` rows, and estimates the rest from `seq`.
 ///
 /// Rows are looked up by the pair (xid, seq), because after a bulk load the planner expects every
 /// row to match a single `xid`. Each scan has an order and a limit that the planner can't evaluate,
@@ -231,15 +235,17 @@ fn read_delivered(row: &Row) -> Result<DeliveryState> {
     })
 }
 
-/// Loads a consumer's delivery state, which is empty for an unknown consumer.
+/// Loads a consumer's checkpoint, and which rows it has received. Both are empty for an unknown
+/// consumer.
 pub(crate) async fn load(store: &Database, consumer: &ConsumerName) -> Result<DeliveryState> {
     let params: [Param<'_>; 1] = [(&consumer.as_str(), Type::TEXT)];
     let rows = store.query("read the delivery state", LOAD, &params).await?;
     rows.first().map_or_else(|| Ok(DeliveryState::default()), read_delivered)
 }
 
-/// Stores `write` atomically, and adds the tally unless the checkpoint was already there. `from` is
-/// the stored checkpoint that the tracker expects.
+/// Stores `write` atomically, and adds `tally` and `filtered` to the consumer's counts of events,
+/// unless the checkpoint was already at that position. `from` is the last checkpoint that this
+/// process knows to be stored.
 ///
 /// # Errors
 /// `Fenced` if the lease was taken over, or the position is from another copy of this database.

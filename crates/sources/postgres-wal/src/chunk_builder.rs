@@ -1,4 +1,4 @@
-//! Groups replication messages into chunks of events.
+//! Groups replication messages into pieces of the stream (`Chunk`), which all readers share.
 //!
 //! Invariant: every event up to a chunk's end is in that chunk or in an earlier one. An event gets
 //! the same position whenever the server sends it again.
@@ -33,7 +33,8 @@ pub(crate) struct Chunk {
     pub(crate) bytes: usize,
 }
 
-/// The estimated memory that an event takes besides its payload and texts. A chunk counts as much.
+/// The estimated memory that an event takes besides its payload and texts. The same amount is added
+/// once for each `Chunk`.
 const EVENT_BYTES: usize = 512;
 
 /// Selects which changes or messages of the stream are events.
@@ -70,12 +71,14 @@ impl EventFilter {
     }
 }
 
-/// Builds chunks from the messages of one connection.
+/// Decodes the messages of one replication connection into events, and groups them into `Chunk`
+/// values for the readers.
 pub(crate) struct ChunkBuilder {
     filter: EventFilter,
     system: u64,
     timeline: u32,
-    /// The layout of each described table by its `oid`; `None` for a table that is not the outbox.
+    /// The column layout of each table that a Relation message has described, by the table's `oid`;
+    /// `None` for a table that is not the outbox.
     layouts: HashMap<u32, Option<Layout>>,
     decoder: Decoder,
     /// The commit LSN of the transaction that is being received, and the number of its events so
@@ -93,11 +96,13 @@ pub(crate) struct ChunkBuilder {
     pub(crate) new_limits: Option<(u32, Vec<usize>)>,
     /// Whether the stream ended at a row that the server or this program cannot decode.
     pub(crate) is_undecodable: bool,
-    /// Set only for an adopted table whose event ids come from a sequence.
+    /// Notices a repeated event id. Set only for an adopted table whose event ids come from a
+    /// sequence.
     pub(crate) ids: Option<IdWatch>,
 }
 
-/// The most tables that are remembered. At this limit, all tables but the outbox are forgotten.
+/// The most tables whose column layouts are remembered. At this limit, all tables but the outbox
+/// are forgotten.
 const MAX_LAYOUTS: usize = 4_096;
 
 impl ChunkBuilder {
@@ -243,7 +248,8 @@ impl ChunkBuilder {
         self.events.push(event);
     }
 
-    /// Moves the end to the LSN of a keepalive, unless a transaction is being received.
+    /// Moves the end of the next `Chunk` to the LSN of a keepalive, unless a transaction is being
+    /// received.
     pub(crate) fn advance_if_idle(&mut self, lsn: Lsn) {
         if self.transaction.is_none() && lsn > self.end.0 {
             self.end = (lsn, 0);
@@ -264,12 +270,13 @@ impl ChunkBuilder {
         self.events.is_empty()
     }
 
-    /// Returns whether the rest of the current transaction could show that its events reuse ids.
+    /// Returns whether a transaction is partly received, and its event ids come from a sequence.
+    /// Its remaining rows could then still repeat an id.
     pub(crate) fn is_awaiting_ids(&self) -> bool {
         self.ids.is_some() && self.transaction.is_some()
     }
 
-    /// Returns the events since the last call as a chunk.
+    /// Returns the events that were decoded since the last call, with the position where they end.
     pub(crate) fn take(&mut self) -> Chunk {
         let events = std::mem::take(&mut self.events);
         let bytes = EVENT_BYTES + std::mem::take(&mut self.bytes);

@@ -13,7 +13,8 @@ mod mirrors;
 /// Longest name of a slot or a publication, in bytes: the server's own limit.
 pub const MAX_SLOT_NAME_BYTES: usize = 63;
 
-/// Longest prefix of messages, in bytes; the SQL function `emit` has the same limit.
+/// The longest value of the setting `messages`, the prefix of logical decoding messages, in bytes;
+/// the SQL function `emit` has the same limit.
 const MAX_PREFIX_BYTES: usize = 8_192;
 const _: () = assert!(MAX_PREFIX_BYTES <= postrider_postgres_replication::VALUE_HEAD_BYTES);
 

@@ -61,13 +61,15 @@ use postrider_postgres_session::log::{Snapshot, WalPosition};
 
 use crate::xids::{Xids, block_number};
 
-/// The most candidate baselines that wait for the checkpoint to reach their LSN.
+/// The most database snapshots that wait to become the baseline, which happens when the checkpoint
+/// reaches their LSN.
 const MAX_CANDIDATES: usize = 4;
 /// The most partial catch-ups that are stored. Reaching this limit takes as many interrupted
 /// catch-ups in a row, each stopping at a lower `seq` than the one before.
 pub(crate) const MAX_PARTIAL_CATCH_UPS: usize = 64;
-/// How far a candidate's `xmax` may lie below that of the current baseline. The transaction ids in
-/// between would have to be listed one by one, so a candidate that is further back is not used.
+/// How far the `xmax` of a candidate for the next baseline may lie below that of the current
+/// baseline. The transaction ids in between would have to be listed one by one, so a candidate that
+/// is further back is not used.
 const MAX_XMAX_LAG: u64 = 65_536;
 
 /// A snapshot of the database, and an LSN below which all of its visible transactions committed.
@@ -87,7 +89,8 @@ pub(crate) struct Baseline {
     /// The system identifier of the cluster in which the snapshot was taken.
     pub(crate) system: u64,
     pub(crate) timeline: u32,
-    /// The publication's fingerprint at that moment; see `slot.rs`.
+    /// The publication's fingerprint when the snapshot was taken: a text that changes whenever the
+    /// publication is altered (`slot.rs`).
     pub(crate) publication: String,
 }
 
@@ -176,7 +179,8 @@ impl DeliveryState {
         if let Some(baseline) = &self.baseline {
             let is_listed = self.complete_xids.contains(xid)
                 || self.partial.is_some_and(|partial| partial.xid == xid && seq <= partial.seq);
-            // The listed ids mean other transactions in any cluster but the baseline's.
+            // The ids in `complete_xids` and `partial` are valid only in the baseline's cluster.
+            // Another cluster uses them for other transactions.
             if baseline.covers(system, xid, seq) || is_listed && baseline.system == system {
                 return true;
             }
@@ -259,8 +263,8 @@ impl CheckpointWrite {
 struct CurrentCatchUp {
     /// The snapshot that the catch-up reads. It becomes the baseline at the catch-up's end.
     baseline: Baseline,
-    /// The index of its entry in `partial_catch_ups`. The entries before it are of earlier
-    /// catch-ups.
+    /// The index of this catch-up's progress in `DeliveryState::partial_catch_ups`. The items
+    /// before it belong to earlier catch-ups.
     index: usize,
 }
 
@@ -292,7 +296,8 @@ impl DeliveryTracker {
         Self { delivered, pending, candidates: Vec::new(), catch_up: None, is_adopting: false }
     }
 
-    /// Returns the delivery state of the last checkpoint that is known to be stored.
+    /// Returns the last checkpoint that is known to be stored, and the rows that are delivered up
+    /// to it.
     pub(crate) fn delivered(&self) -> &DeliveryState {
         &self.delivered
     }
@@ -312,8 +317,9 @@ impl DeliveryTracker {
         self.catch_up = Some(CurrentCatchUp { baseline, index });
     }
 
-    /// Makes the only candidate of a new consumer with `from = "now"` its baseline. The catch-up
-    /// that follows then skips the older rows, and its first checkpoint stores the baseline.
+    /// For a new consumer with `from = "now"`, makes the snapshot that was taken at its start its
+    /// baseline at once. The catch-up that follows then skips the older rows, and its first
+    /// checkpoint stores the baseline.
     pub(crate) fn assume_first_baseline(&mut self) {
         self.delivered.baseline = self.candidates.pop();
     }
@@ -321,8 +327,9 @@ impl DeliveryTracker {
     /// Offers a snapshot that becomes the baseline when the checkpoint reaches its LSN. A newer
     /// baseline keeps `complete_xids` small, and lets retention delete more rows.
     ///
-    /// The candidate is ignored during a catch-up, and if it does not continue the newest baseline.
-    /// After a change of the publication, for example, it may see rows that the stream left out.
+    /// The candidate is ignored during a catch-up, and if it does not follow from the newest
+    /// baseline: it has another cluster or publication, or is older. After a change of the
+    /// publication, for example, it may see rows that the stream left out.
     pub(crate) fn offer_baseline(&mut self, candidate: Baseline) {
         let is_continued = |newest: &Baseline| {
             (newest.system, &newest.publication) == (candidate.system, &candidate.publication)
@@ -382,10 +389,12 @@ impl DeliveryTracker {
         let redundant = earlier.iter().rev().take_while(|other| other.is_within(&progress)).count();
         let catch_ups_kept = earlier.len() - redundant;
         CheckpointWrite {
-            // A new consumer's first checkpoint also stores the baseline that was assumed for it.
+            // With `from = "now"`, a new consumer has a baseline only in memory
+            // (`assume_first_baseline`), so its first checkpoint stores it.
             baseline: if old.checkpoint.is_none() { old.baseline.clone() } else { None },
             catch_ups_kept,
-            // While the list is full, the progress is not stored, so a crash repeats these rows.
+            // While `MAX_PARTIAL_CATCH_UPS` are stored, the progress is not stored, so a crash
+            // repeats these rows.
             catch_up: (catch_ups_kept < MAX_PARTIAL_CATCH_UPS).then_some(progress),
             ..CheckpointWrite::new(to, old.partial)
         }
@@ -395,7 +404,8 @@ impl DeliveryTracker {
     /// snapshot are now delivered, so the snapshot replaces the whole earlier state.
     fn plan_end_of_catch_up(&self, to: WalPosition, next: &Baseline) -> Result<CheckpointWrite> {
         check_baseline(Some(next), to)?;
-        // Only streamed events are listed. The catch-up's own rows may have ids of another cluster.
+        // Only the transactions of streamed events go into `complete_xids`. The catch-up's own rows
+        // may have ids of another cluster.
         let streamed = self.list_pending_xids(next.lsn, to.lsn);
         let mut complete_xids = Xids::default();
         complete_xids.extend(streamed.filter(|xid| !next.snapshot.sees(*xid)));
@@ -403,8 +413,9 @@ impl DeliveryTracker {
         Ok(write.with_baseline(Some(next.clone()), complete_xids))
     }
 
-    /// Plans a checkpoint in the stream that has reached the candidate `next`. Every delivered
-    /// transaction that `next` does not see must be listed, or a catch-up would repeat its rows.
+    /// Plans a checkpoint in the stream that has reached the LSN of `next`, which becomes the
+    /// baseline. Every delivered transaction that `next` does not see must be in `complete_xids`,
+    /// or a catch-up would repeat its rows.
     fn plan_new_baseline(&self, to: WalPosition, next: &Baseline) -> CheckpointWrite {
         let old = &self.delivered;
         let mut complete_xids = old.complete_xids.filter_invisible(&next.snapshot);
@@ -418,7 +429,7 @@ impl DeliveryTracker {
     }
 
     /// Plans a checkpoint in the stream that keeps the baseline. It adds the completed
-    /// transactions, and stores only the blocks that contain them.
+    /// transactions, and stores only those blocks of `complete_xids` that contain their ids.
     fn plan_same_baseline(&self, to: WalPosition) -> Result<CheckpointWrite> {
         let old = &self.delivered;
         let completed = self.list_completed_xids(to, check_baseline(old.baseline.as_ref(), to)?);
@@ -434,7 +445,7 @@ impl DeliveryTracker {
         })
     }
 
-    /// Returns the newest candidate that may become the baseline of a checkpoint at `to`.
+    /// Returns the newest offered snapshot that may become the baseline of a checkpoint at `to`.
     fn find_reached_candidate(&self, to: WalPosition) -> Option<&Baseline> {
         let current = self.delivered.baseline.as_ref();
         self.candidates.iter().rev().find(|next| {

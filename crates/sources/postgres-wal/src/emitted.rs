@@ -53,7 +53,8 @@ pub(crate) fn read(
     let at = head.at.map(Timestamp::from_millis).unwrap_or_default();
     match oversize {
         Some(length) => columns.to_oversize(length.into(), position, at),
-        // Sharing the bytes would keep a large header in memory, which no budget counts.
+        // The payload is copied. Sharing the message's bytes would keep its large header in memory,
+        // and the relay's memory budget does not count that.
         None if payload.len() < content.len() / 2 => {
             decoder.decode_entry(&columns, Bytes::copy_from_slice, position, at)
         }

@@ -69,8 +69,8 @@ impl Layout {
         Ok(Self::Own(roles))
     }
 
-    /// Returns the most bytes that an event can need of a column; 0 if the first bytes of a value,
-    /// which are always kept, are enough.
+    /// Returns the size limit for a column's values, in bytes; the stream cuts longer values short.
+    /// It is 0 if an event needs no more than the first `VALUE_HEAD_BYTES`, which are always kept.
     pub(crate) fn column_limit(&self, index: usize) -> usize {
         match self {
             Self::Own(roles) => match roles.get(index) {

@@ -60,8 +60,8 @@ pub(crate) enum TimelineRelation {
     Diverged(String),
 }
 
-/// Compares a checkpoint, whose timeline has the history `past`, with the timeline `now`, whose
-/// history is `present`.
+/// Compares a mirror's checkpoint, whose timeline has the history `past`, with the timeline `now`,
+/// whose history is `present`.
 pub(crate) fn compare_timelines(
     checkpoint: &WalPosition,
     past: &[Branch],

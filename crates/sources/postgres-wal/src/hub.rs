@@ -1,7 +1,7 @@
 //! Shares one replication stream between the readers of a process, through a bounded buffer.
 //!
-//! Invariant: the slot is acknowledged only up to the lowest checkpoint of the consumers that hold
-//! it, and never beyond what the current server has sent.
+//! Invariant: the slot is acknowledged only up to the lowest checkpoint of the consumers whose log
+//! it must keep, and never beyond what the current server has sent.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,18 +17,19 @@ use crate::adopted::AdoptedTable;
 use crate::chunk_builder::Chunk;
 use crate::delivery::Baseline;
 
-/// The size of the buffer. While the buffer is full, nothing is read from the server.
+/// The size of the buffer of decoded events that all readers share. While the buffer is full,
+/// nothing is read from the server.
 const BUFFER_BYTES: usize = 8 * 1024 * 1024;
 /// The size of the buffer for a single consumer, which needs no room to run ahead of another.
 const LONE_BUFFER_BYTES: usize = 2 * 1024 * 1024;
-/// If a slow reader keeps the buffer full while another reader has waited this long for a chunk,
-/// the slow reader is dropped from the stream and reads the missed events later.
+/// If a slow reader keeps the buffer full while another reader has waited this long for events, the
+/// slow reader is dropped from the stream and reads the missed events later.
 const STARVED_AFTER: Duration = Duration::from_millis(500);
-/// The slot is held this long for a consumer that went away, so that it need not catch up from the
-/// table when it comes back.
+/// The slot keeps a consumer's log for this long after its reader was closed, so that it need not
+/// catch up from the table when it comes back.
 pub(crate) const HELD_FOR: Duration = Duration::from_secs(300);
-/// A dropped reader that is this many bytes of log behind catches up from the table. Sending that
-/// log again would make the other readers wait too long.
+/// A slow reader that has left the shared stream catches up from the table if it is this many bytes
+/// of log behind. Sending that log again would make the other readers wait too long.
 const REWIND_BYTES: u64 = 64 * 1024 * 1024;
 
 /// What readers need to know about the current replication session.
@@ -39,18 +40,20 @@ pub(crate) struct SessionInfo {
     /// The slot's position when the session opened; for a new slot, its consistent point. The
     /// stream has every transaction whose commit LSN is at or after it.
     pub(crate) confirmed_flush_lsn: Lsn,
-    /// The publication's fingerprint when the session opened.
+    /// The publication's fingerprint when the session opened: a text that changes whenever the
+    /// publication is altered.
     pub(crate) publication: String,
     pub(crate) table: TableCapabilities,
 }
 
-/// Whether the table can replace the stream in a catch-up.
+/// Whether the outbox's table can supply the events that a consumer has missed in the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TableCapabilities {
     /// Whether the rows have `xid` and `seq`, which show whether a consumer has received them.
     pub(crate) has_xids: bool,
     /// Whether the rows have `xid` and `seq`, and also stay until every consumer has received them.
-    /// Only then may a consumer be sent from the stream to the table on purpose.
+    /// Only then may a slow or absent consumer be made to catch up from the table, so that the
+    /// stream and the slot can move on.
     pub(crate) allows_exact_catch_up: bool,
 }
 
@@ -75,7 +78,8 @@ pub(crate) struct BorrowedSnapshot<'a> {
 }
 
 impl BorrowedSnapshot<'_> {
-    /// Stops lending this snapshot, because it can no longer be used.
+    /// Keeps later catch-ups from borrowing this exported snapshot, because it can no longer be
+    /// used.
     pub(crate) fn discard(&self) {
         let mut state = self.hub.state();
         if let Some(session) = state.session.as_mut().filter(|s| s.info.number == self.session) {
@@ -127,8 +131,8 @@ struct Session {
 }
 
 impl Session {
-    /// Returns the index of the reader's next chunk. A reader that is about to join holds the
-    /// oldest chunk.
+    /// Returns the index of the reader's next chunk. A reader that is about to join the stream gets
+    /// the oldest buffered chunk, which therefore stays in the buffer.
     fn next_chunk_index(&self, reader: &ReaderState) -> Option<u64> {
         match reader.cursor {
             Some((session, index)) if session == self.info.number => Some(index),
@@ -155,7 +159,7 @@ struct ReaderState {
     cursor: Option<(u64, u64)>,
     /// Whether the reader has joined the stream, or waits for a restart to join it.
     wants_stream: bool,
-    /// When the reader began to wait for a chunk.
+    /// When the reader began to wait for the stream's next events.
     waiting_since: Option<Instant>,
     /// When the consumer's absence began; `None` while the consumer has a reader.
     absent_since: Option<Instant>,
@@ -171,17 +175,22 @@ impl ReaderState {
 struct HubState {
     readers: HashMap<ConsumerName, ReaderState>,
     session: Option<Session>,
-    /// Set while the slot is being created on this server, and readers may use the table meanwhile.
+    /// Set while the slot is being created on this server, and readers may catch up from the table
+    /// meanwhile.
     creating_slot: Option<System>,
-    /// The latest reason why there is no stream, with a number by which each reader gets it once.
+    /// The latest reason why there is no stream, with a serial number, so that each reader gets it
+    /// only once.
     problem: Option<(u64, ErrorKind, Notice)>,
-    /// Grows when another copy of the database answers.
+    /// Grows when a failover or a restore replaces the database. Readers that registered earlier
+    /// are then fenced.
     copy_number: u64,
-    /// The copy of the database that answered last, with the highest LSN that it reported.
+    /// The cluster and timeline of the server that answered last, with the highest LSN that it
+    /// reported.
     last_server: Option<System>,
-    /// The newest candidate baseline, with a number by which each reader takes it once.
+    /// The newest database snapshot that may become a consumer's baseline, with a serial number, so
+    /// that each reader takes it only once.
     candidate: Option<(u64, Arc<Baseline>)>,
-    /// The last number given to a reader, a session, a problem or a candidate.
+    /// The last serial number that was given to a reader, a session, a `problem` or a `candidate`.
     last_number: u64,
 }
 
@@ -240,7 +249,8 @@ impl Hub {
         let copy_number = state.copy_number;
         drop(state);
         self.wake_session.notify_one();
-        // The cause of an earlier failure may be gone, so only newer problems reach this reader.
+        // The cause of an earlier failure may be gone, so this reader gets only the stream's errors
+        // from now on.
         ReaderHandle { consumer: consumer.clone(), id, copy_number, last_problem: id }
     }
 
@@ -257,7 +267,8 @@ impl Hub {
         self.wake_session.notify_one();
     }
 
-    /// Holds the slot for a consumer that is known and has no reader yet.
+    /// Makes the slot keep the log after `checkpoint_lsn`, for a consumer that has a stored
+    /// checkpoint but no reader yet.
     pub(crate) fn expect_consumer(&self, consumer: ConsumerName, checkpoint_lsn: Lsn) {
         let absent_since = Some(Instant::now());
         let reader = ReaderState { checkpoint_lsn, absent_since, ..ReaderState::default() };
@@ -288,8 +299,8 @@ impl Hub {
         self.wait_as(reader, |state, _| Some(state.session.as_ref()?.info.clone())).await
     }
 
-    /// Waits until the slot is being created and the table may be read meanwhile. Returns the
-    /// server.
+    /// Waits until the slot is being created and readers may catch up from the table meanwhile.
+    /// Returns the server's cluster and timeline.
     pub(crate) async fn wait_until_creating(&self) -> System {
         self.wait_until(|state| state.creating_slot).await
     }
@@ -317,7 +328,7 @@ impl Hub {
 
     /// Asks to read the stream after `position`. If the buffer no longer has those events, the
     /// stream restarts. With `may_leave`, a reader that is far behind the others gets `Behind`
-    /// instead.
+    /// instead, and must catch up from the table.
     pub(crate) fn join_stream(
         &self,
         reader: &ReaderHandle,
@@ -358,7 +369,8 @@ impl Hub {
         Some(BorrowedSnapshot { hub: self, session: session.info.number, exported })
     }
 
-    /// Returns the reader's next chunk, or `None` if the reader has to join the stream again.
+    /// Returns the next piece of the stream for this reader, or `None` if the reader has to join
+    /// the stream again.
     ///
     /// # Errors
     /// As [`Self::wait_for_session`].
@@ -400,19 +412,20 @@ impl Hub {
         }
     }
 
-    /// Returns the newest candidate baseline and its number, if that number is above `seen`.
+    /// Returns the newest database snapshot that may become a baseline, and its serial number, if
+    /// that number is above `seen`.
     pub(crate) fn candidate_after(&self, seen: u64) -> Option<(u64, Arc<Baseline>)> {
         let state = self.state();
         state.candidate.as_ref().filter(|(number, _)| *number > seen).cloned()
     }
 }
 
-/// A reader's handle to its state in the hub.
+/// Identifies a reader to the `Hub`, which shares the replication stream between the readers.
 pub(crate) struct ReaderHandle {
     consumer: ConsumerName,
     id: u64,
     copy_number: u64,
-    /// The number of the last problem reported to this reader.
+    /// The serial number of the last error of the stream that this reader was given.
     last_problem: u64,
 }
 
@@ -426,7 +439,8 @@ impl HubState {
         self.readers.get_mut(&handle.consumer).filter(|reader| reader.id == handle.id)
     }
 
-    /// Fails if the reader is fenced, or if there is a problem that it has not been given yet.
+    /// Fails if the reader is fenced, or with the stream's latest error if the reader has not been
+    /// given it yet.
     fn check(&self, reader: &mut ReaderHandle) -> Result<()> {
         if reader.copy_number < self.copy_number {
             return Err(Error::fenced(

@@ -11,8 +11,9 @@ use postrider_postgres_session::{ReadCell, only_row};
 use postrider_store_postgres::tables::Database;
 use tokio_postgres::types::Type;
 
-/// The most ids that are remembered, which is more than a chunk has rows. A sequence that was set
-/// back further is noticed when it reaches the highest id again.
+/// The most event ids that are remembered to notice a repetition. It is more than one `Chunk` of
+/// the stream has rows. A sequence that was set back further is noticed when it reaches the highest
+/// id again.
 const MAX_REMEMBERED_IDS: usize = 8_192;
 
 const RECORD_IDS: &str =
@@ -21,7 +22,8 @@ const RECORD_IDS: &str =
 /// What the database has recorded about a table whose event ids come from a sequence.
 #[derive(Debug, Clone)]
 pub(crate) struct IdState {
-    /// The version of the table's mapping. It also changes when a new epoch of ids begins.
+    /// The version of the table's mapping. It also changes when a restored database begins to hash
+    /// new event ids with another salt.
     pub(crate) version: String,
     /// The highest id that a reader has returned.
     used: i64,
@@ -50,9 +52,10 @@ pub(crate) async fn record_ids(
     Ok(Some(IdState { version, used: row.cell(2)?, used_at }))
 }
 
-/// The ids that one stream has read.
+/// The sequence numbers behind the event ids that one stream has read, kept to notice a number that
+/// occurs twice.
 pub(crate) struct IdWatch {
-    /// The database's record when the stream began.
+    /// The highest used id, as the database had stored it when the stream began.
     initial: IdState,
     recent: HashSet<i64>,
     highest: i64,
@@ -77,8 +80,9 @@ impl IdWatch {
         self.has_new_ids = true;
     }
 
-    /// Reports the ids since the last call to the database. Their events must not be returned
-    /// before this call has succeeded.
+    /// Reports to the database the highest id that was read, and whether an id was repeated, if
+    /// there are new ids since the last call. Their events must not be returned before this call
+    /// has succeeded.
     pub(crate) async fn report(&mut self, store: &Database) -> Result<Option<IdState>> {
         if !std::mem::take(&mut self.has_new_ids) {
             return Ok(None);

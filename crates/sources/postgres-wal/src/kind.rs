@@ -40,7 +40,7 @@ pub struct WalSource {
 impl Settings for WalSource {
     const DOC: &str = WalConfig::DOC;
 
-    /// Leaves out the feed's keys for partitions and ticks, which do not apply to the log.
+    /// Leaves out the settings `partitions` and `tick_interval`, which do not apply to the log.
     fn keys() -> Vec<&'static Key> {
         let mut keys = [PostgresConfig::keys(), WalConfig::keys()].concat();
         keys.retain(|key| !["partitions", "tick_interval"].contains(&key.name));
@@ -174,8 +174,8 @@ impl SourceAdapter for WalKind {
     }
 
     fn count_connections(&self, section: &Section, sinks: usize) -> usize {
-        // Besides the pool, there are the stream, its control connection, and a catch-up for each
-        // sink.
+        // Besides the pool, there are the stream, its separate SQL connection, and a catch-up for
+        // each sink.
         PostgresConfig::read(section).connections + 2 + sinks
     }
 
@@ -212,8 +212,8 @@ impl SourceAdapter for WalKind {
                 examine_file(checklist, file, FileContent::Plain).await;
             }
         }
-        // The start check would write to the mirrors, so it runs without them. The advice reads
-        // them later.
+        // The check below (`ready`) would write to the mirrors, so it runs without them. The doctor
+        // reads them later, when it collects advice.
         (log.mirror_file, log.mirror_database) = (None, None);
         log.mirrors.0.clear();
         let Some(store) = examine_database(database, asked, checklist).await else {
@@ -237,8 +237,8 @@ impl SourceAdapter for WalKind {
         FeedKind.list_tls_endpoints(section)
     }
 
-    /// The doctor checks the publication only if the schema is current, so `init` would upgrade
-    /// nothing.
+    /// Offers `init` as a safe repair if the publication is missing. The doctor checks the
+    /// publication only if the schema is current, so `init` would upgrade nothing.
     fn describe_safe_init(&self, checklist: &Checklist) -> Option<&'static str> {
         let is_missing = checklist.has_finding(codes::PUBLICATION_MISSING);
         is_missing.then_some("create the publication, as init does")

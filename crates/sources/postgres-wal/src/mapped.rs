@@ -24,18 +24,21 @@ const UUID_BYTES: usize = 36;
 /// The latest time that the table's view accepts, in milliseconds since 1970.
 const MAX_MILLIS: u64 = 100_000_000_000_000;
 
-/// Turns rows into events with a resolved mapping. `identity` turns numeric ids into UUIDs.
+/// Turns an adopted table's rows into events. An integer id becomes a UUID by being hashed with
+/// `identity`, a value that is unique to the outbox.
 #[derive(Debug)]
 pub(crate) struct RowMapper {
     pub(crate) resolved: ResolvedMapping,
     pub(crate) identity: String,
-    /// When `init` last changed `identity`, because numbers had restarted.
+    /// When `init` last changed `identity`, because the table's sequence had restarted and event
+    /// ids would have repeated.
     pub(crate) ids_renewed_at: Option<Timestamp>,
-    /// The epochs of the event ids, newest first, each with a number and a salt. An id above an
-    /// epoch's number is hashed with that salt (`routines/event_ids.sql`).
+    /// Keeps event ids unique after a restore, which makes the sequence give numbers again. Each
+    /// restore adds a pair, newest first: the last number that was restored, and a salt. A higher
+    /// number is hashed with that salt (`routines/event_ids.sql`).
     pub(crate) id_epochs: Vec<(i64, String)>,
-    /// Whether schema version 12 adopted the table. JSON that is not an object then means no
-    /// headers.
+    /// Whether the table was adopted under version 12 of Postrider's schema. If the headers' column
+    /// holds JSON that is not an object, the event then has no headers.
     pub(crate) is_from_version_12: bool,
     /// The time zone in which a `timestamp` without a zone is read.
     pub(crate) zone: ZoneOffsets,
@@ -64,7 +67,7 @@ impl<'a> TextRow<'a> {
 }
 
 /// Returns a value's text. An insert has no unchanged values, and this stream asked for no binary
-/// values. The head of an oversize value only reaches a dead letter: see
+/// values. Of an oversize value it returns the first bytes, which end up only in a dead letter: see
 /// [`RowMapper::oversize_bytes`].
 fn value_text(value: Value<'_>) -> Option<&[u8]> {
     match value {
@@ -170,9 +173,9 @@ impl RowMapper {
         }
     }
 
-    /// Returns the most bytes that an event can need of a column. It is 0 if the first bytes of a
-    /// value, which are always kept, are enough, and `None` if no text of the event comes from the
-    /// column.
+    /// Returns the size limit for a column's values, in bytes; the stream cuts longer values short.
+    /// It is 0 if an event needs no more than the first `VALUE_HEAD_BYTES`, which are always kept,
+    /// and `None` if no text of the event comes from the column.
     pub(crate) fn column_limit(&self, column: usize) -> Option<usize> {
         let ResolvedMapping { id, key, topic, event_type, content_type, .. } = &self.resolved;
         let is_column = |part: &FieldSource| match part {
@@ -267,8 +270,8 @@ impl RowMapper {
 
 /// An entry, with the `xid` and `seq` of its row.
 pub(crate) struct DecodedRow {
-    /// The integer that the event's id was hashed from; `None` if a reuse of that integer can't
-    /// repeat the id.
+    /// The integer that the event's id was hashed from; `None` if the id is not an integer, or if
+    /// the row is from before a restart of the sequence, so that its id includes its commit time.
     pub(crate) id_number: Option<i64>,
     pub(crate) xid: Option<u64>,
     pub(crate) seq: i64,

@@ -10,7 +10,8 @@ use postrider_postgres_replication::pgoutput::Column;
 use serde_json::{Map, Value};
 use tokio_postgres::types::Type;
 
-/// The mapping, as JSON.
+/// Which column or constant gives each field of an event, as the JSON that `adopt_table` has
+/// stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Mapping(Map<String, Value>);
 
@@ -88,12 +89,14 @@ pub(crate) struct ResolvedMapping {
     pub(crate) seq: Option<usize>,
 }
 
-/// Why a mapping does not fit.
+/// Why a mapping of columns to an event's fields does not fit the table's columns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MappingError {
-    /// The field has no column. The second text is the column's name, if the mapping gives one.
+    /// The table has no column for the event's field that the first text names. The second text is
+    /// the column's name, if the mapping gives one.
     Missing(String, Option<String>),
-    /// The field and its column, whose cast to text can't be derived from the log.
+    /// The names of an event's field and of its column. The column's cast to text can't be derived
+    /// from its value in the log.
     Unreadable(String, String),
 }
 
@@ -194,8 +197,8 @@ struct ColumnResolver<'a> {
 }
 
 impl ColumnResolver<'_> {
-    /// Resolves the column or constant that the mapping has `wanted` for a field. Without one, it
-    /// takes the first of the `defaults` that the table has.
+    /// Finds the column or constant for an event's field. `wanted` is what the mapping says for the
+    /// field. If it says nothing, the first column name in `defaults` that the table has is used.
     fn resolve_field(
         &self,
         field: &str,

@@ -49,7 +49,8 @@ struct NextWrite {
     move_count: u64,
 }
 
-/// An entry whose seal is in the source's database, and which the mirror does not have yet.
+/// A consumer's checkpoint that is ready to be written to the mirror: its seal is already in the
+/// source's database.
 struct PendingWrite {
     consumer: ConsumerName,
     tracker: Arc<SharedTracker>,
@@ -59,17 +60,18 @@ struct PendingWrite {
     entry: MirrorEntry,
 }
 
-/// Which stored copy may be replaced even if it is ahead.
+/// Which checkpoint in the mirror a write may replace even if it is ahead of the new checkpoint.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReplacePolicy {
     Nothing,
-    /// The copy with this seal.
+    /// The mirrored checkpoint that has this seal.
     Sealed(Uuid),
-    /// Any copy, because the mirror could not be read when the reader started.
+    /// Any mirrored checkpoint of the consumer, because the mirror could not be read when the
+    /// reader started.
     Unread,
 }
 
-/// The state of one consumer's copy in a mirror.
+/// What this process knows about one consumer's checkpoint in a mirror.
 struct ConsumerState {
     tracker: Arc<SharedTracker>,
     /// The lease under which the consumer's last checkpoint was written.
@@ -78,8 +80,8 @@ struct ConsumerState {
     behind_since: Option<Instant>,
     /// How often the checkpoint has moved. It shows whether it moved again during a write.
     move_count: u64,
-    /// The seals that the mirror's copy may have: first the seal of the last known copy, then those
-    /// of writes with an unknown outcome.
+    /// The seals that the checkpoint in the mirror may have: first the seal that the mirror was
+    /// last known to hold, then those of writes with an unknown outcome.
     seals: Vec<Uuid>,
     replace: ReplacePolicy,
 }
@@ -91,21 +93,23 @@ struct Mirror {
     location: String,
     target: MirrorStorage,
     tag: MirrorTag,
-    /// The tags of the other mirrors, whose seals this one leaves in place.
+    /// The prefixes that identify the other mirrors' seals. When this mirror stores its own seals
+    /// in the source's database, it leaves those in place.
     other_tags: Vec<String>,
     consumers: Mutex<HashMap<ConsumerName, ConsumerState>>,
-    /// Why the last check or write of the target failed.
+    /// Why the last check or write of the mirror's file or database failed.
     failure: Mutex<Option<String>>,
     changed: Notify,
     /// Held during each write, so that writes do not overlap.
     writing: tokio::sync::Mutex<()>,
     /// A cache of each timeline's history. It is locked while seals are written, but never while
-    /// the target is called.
+    /// the mirror's file or database is accessed.
     histories: tokio::sync::Mutex<HashMap<u32, History>>,
 }
 
 impl Mirror {
-    /// Creates a mirror. `tags` are those of all mirrors.
+    /// Creates a mirror. `tags` are the prefixes that identify the seals of each of the outbox's
+    /// mirrors.
     fn new(name: String, config: MirrorTarget, tags: &[MirrorTag]) -> Result<Self> {
         let (target, location) = MirrorStorage::new(config)?;
         let tag = MirrorTag::from_name(&name);
@@ -136,8 +140,8 @@ impl Mirror {
         self.failure().is_some()
     }
 
-    /// Records the outcome of a call to the target. After a failure, [`serve`] checks the target
-    /// again.
+    /// Records the outcome of an access to the mirror's file or database. After a failure,
+    /// [`serve`] checks it again.
     fn record(&self, outcome: &Result<()>) {
         *self.failure() = outcome.as_ref().err().map(Error::chain);
         self.changed.notify_one();
@@ -148,15 +152,15 @@ impl Mirror {
         format!("mirror {} ({})", self.name, self.location)
     }
 
-    /// Removes the consumer's copy, and returns whether there was one.
+    /// Removes the consumer's checkpoint from the mirror, and returns whether there was one.
     async fn forget(&self, owner: Owner, consumer: &ConsumerName) -> Result<bool> {
         let _alone = self.writing.lock().await;
         self.consumers().remove(consumer);
         self.target.forget(owner, consumer.as_str().to_owned()).await
     }
 
-    /// Discards pending writes when another copy of the database answers, because they describe the
-    /// previous copy.
+    /// Discards the pending writes after a failover or a restore, because their checkpoints belong
+    /// to the replaced database.
     async fn discard_pending(&self) {
         self.histories.lock().await.clear();
         self.consumers().values_mut().for_each(|state| state.behind_since = None);
@@ -194,7 +198,7 @@ impl Mirror {
         self.consumers().values().any(|state| state.behind_since.is_some())
     }
 
-    /// Writes the stored checkpoint of each consumer whose copy is behind.
+    /// Writes to the mirror each stored checkpoint that it does not have yet.
     ///
     /// # Cancellation
     /// The next call writes whatever a dropped call has left out.
@@ -214,7 +218,8 @@ impl Mirror {
         })
     }
 
-    /// Writes a seal to the source's database for each consumer whose copy is behind.
+    /// Writes a seal to the source's database for each checkpoint that the mirror does not have
+    /// yet.
     async fn seal_due(&self, wal: &Wal) -> Result<Vec<PendingWrite>> {
         let mut histories = self.histories.lock().await;
         let mut pending = Vec::new();
@@ -271,7 +276,8 @@ impl Mirror {
         }
     }
 
-    /// Returns the seal of the stored copy that `new` may replace even if that copy is ahead.
+    /// Returns the seal of the checkpoint in the mirror that `new` may replace even if that
+    /// checkpoint is ahead of `new`.
     async fn find_replaceable(&self, new: &PendingWrite) -> Result<Option<Uuid>> {
         let replace = self.consumers().get(&new.consumer).map(|state| state.replace);
         Ok(match replace {
@@ -337,7 +343,8 @@ impl Mirror {
     }
 }
 
-/// Returns the consumer's state, unless a newer reader with another tracker has replaced it.
+/// Returns the consumer's state, unless it belongs to a newer reader of the consumer than the one
+/// that owns `tracker`.
 fn find_state<'a>(
     all: &'a mut HashMap<ConsumerName, ConsumerState>,
     consumer: &ConsumerName,

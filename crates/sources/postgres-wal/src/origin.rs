@@ -10,12 +10,13 @@ use postrider_postgres_session::log::WalPosition;
 use postrider_store_postgres::tables::Database;
 use tokio_postgres::types::Type;
 
-/// The position of a checkpoint that came with a copy of the database. No cluster has the system
-/// identifier 0.
+/// The position of a checkpoint that was written in another database's log, and came here with a
+/// dump, for example. No cluster has the system identifier 0.
 pub const COPIED: WalPosition = WalPosition { system: 0, timeline: 0, lsn: Lsn(0), ordinal: 0 };
 
 /// Moves the checkpoints to `$1` if they were loaded from a dump, or lie beyond the end of the log.
-/// Their baselines and dead letters then count as another cluster's, and no mirror matches.
+/// Their baselines and dead letters then count as another cluster's, and their seals are deleted,
+/// so that no mirror is used for them.
 ///
 /// A dump shows in the row of `log_origin`, whose `xmin` then differs from the id stored in it. The
 /// statement writes only at the first call in a database, and locks only the rows that it writes.

@@ -62,7 +62,7 @@ enum State {
         end: Option<WalPosition>,
     },
     Streaming {
-        /// A chunk that is partly returned, and the index of its next event.
+        /// A piece of the stream that is partly returned, and the index of its next event.
         chunk: Option<(Arc<Chunk>, usize)>,
     },
 }
@@ -81,8 +81,9 @@ pub(crate) struct WalReader {
     position: WalPosition,
     /// The position of the last batch, or `None` before the first batch.
     last_batch: Option<WalPosition>,
-    /// The fingerprint of the publication under which the events up to `position` were read. `None`
-    /// if the consumer has no baseline, and so needs every row of the table.
+    /// The fingerprint of the publication under which the events up to `position` were read. It
+    /// changes whenever the publication is altered. `None` if the consumer has no baseline, and so
+    /// needs every row of the table.
     publication: Option<String>,
     /// Whether `position` lies inside a catch-up whose rows were not all returned.
     has_unfinished_catch_up: bool,
@@ -90,8 +91,8 @@ pub(crate) struct WalReader {
     is_known: bool,
     /// Whether the consumer was new when the reader was opened, and has `from = "now"`.
     starts_from_now: bool,
-    /// The hub's number for the last candidate baseline that this reader has offered to the
-    /// tracker.
+    /// The serial number of the last database snapshot that this reader has offered to its
+    /// `tracker` as the next baseline.
     last_candidate: u64,
     progress: CatchUpProgress,
 }
@@ -213,8 +214,8 @@ impl WalReader {
         !self.is_known || self.has_unfinished_catch_up || self.wal.options.recover == Recover::Auto
     }
 
-    /// Returns whether the hub may send this reader to the table only to spare other readers a
-    /// wait.
+    /// Returns whether this reader may be made to catch up from the table when it is far behind, so
+    /// that the other readers need not wait for the stream to restart.
     fn may_leave(&self, session: &SessionInfo) -> bool {
         let options = &self.wal.options;
         options.messages.is_none()
@@ -245,14 +246,14 @@ impl WalReader {
         } else if table.has_xids {
             CatchUpScope::Missing
         } else if self.starts_from_now && !self.is_known {
-            // Without transaction ids, the rows from before "now" look the same as later rows.
-            // No checkpoint has promised the later rows yet, so the consumer starts at the slot.
+            // Without transaction ids, the rows from before "now" look the same as later rows. The
+            // consumer has no checkpoint yet, so it may begin at the slot's start instead.
             CatchUpScope::Nothing
         } else {
             CatchUpScope::Everything
         };
-        // Deleted rows and messages are only in the slot. A new snapshot would skip those that were
-        // committed since an interrupted catch-up began.
+        // Deleted rows and logical decoding messages are only in the slot. A new snapshot would
+        // skip those that were committed since an interrupted catch-up began.
         let prefers_resume =
             !table.allows_exact_catch_up || reads_messages && self.has_unfinished_catch_up;
         Ok(CatchUpPlan {
@@ -345,7 +346,8 @@ impl WalReader {
                     return Ok(None);
                 };
                 self.offer_baseline();
-                // The shared stream starts at the slowest consumer, so this one skips what it has.
+                // The shared stream starts at the slowest consumer, so this reader skips the events
+                // up to its own position.
                 let own = self.position.key();
                 let from = chunk.events.partition_point(|event| (event.lsn, event.ordinal) <= own);
                 (chunk, from)
@@ -373,7 +375,8 @@ impl WalReader {
         Ok((self.position != before).then_some(entries))
     }
 
-    /// Passes the session's newest snapshot to the tracker, as a candidate for the next baseline.
+    /// Passes the replication session's newest database snapshot to the `DeliveryTracker`, as a
+    /// candidate for the next baseline.
     fn offer_baseline(&mut self) {
         if let Some((number, baseline)) = self.wal.hub.candidate_after(self.last_candidate) {
             self.last_candidate = number;
@@ -381,7 +384,8 @@ impl WalReader {
         }
     }
 
-    /// Records the batch's events in the tracker, moves the reader past them, and returns them.
+    /// Records the batch's events in the `DeliveryTracker` as awaiting a checkpoint, moves the
+    /// reader past them, and returns them.
     fn record_pending(&mut self, batch: BatchBuilder) -> Vec<Entry> {
         let mut entries = Vec::with_capacity(batch.events.len());
         let mut tracker = self.tracker.lock();

@@ -11,10 +11,10 @@ use postrider_store_postgres::tables::{Removal, build_names};
 use crate::WalConfig;
 use crate::slot_name::SlotName;
 
-/// Drops the publication if it belongs to this outbox, and otherwise also keeps the slot. It
-/// belongs to the outbox if it lists the outbox's table, or if the outbox exists and reads
-/// messages. The default names omit the schema, so they prove nothing. A publication that lists
-/// other tables always stays.
+/// Drops the publication if it belongs to this outbox. If it does not, both it and the slot stay.
+/// It belongs to the outbox if it lists the outbox's table, or if the outbox exists and the setting
+/// `messages` is set. Its name proves nothing: outboxes of the same name in two schemas have the
+/// same default names. A publication that lists other tables always stays.
 const DROP_PUBLICATION: &str = "DO $do$
 DECLARE
     found_one  pg_publication;

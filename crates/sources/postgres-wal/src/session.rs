@@ -33,13 +33,14 @@ mod baselines;
 mod slots;
 mod undecodable;
 
-/// A chunk goes to the hub when it has this many bytes, or when no further frame has arrived.
+/// Decoded events are passed to the readers as one `Chunk` when they have this many bytes, or when
+/// no further frame has arrived.
 const CHUNK_BYTES: usize = 256 * 1024;
 /// A stream without events reports its position after this many bytes of log, or after this time if
 /// there was any log. It does so rarely, because the checkpoint that follows writes log itself.
 const IDLE_BYTES: u64 = 1024 * 1024;
 const IDLE_AFTER: Duration = Duration::from_secs(10);
-/// How often a candidate baseline is taken while events arrive.
+/// How often a database snapshot is taken as the consumers' next baseline, while events arrive.
 const BASELINE_EVERY: Duration = Duration::from_secs(1);
 /// How often the publication is checked while no events arrive.
 const CHECK_EVERY: Duration = Duration::from_secs(3);
@@ -87,8 +88,8 @@ pub(crate) async fn serve(wal: Arc<Wal>, mirrors: Arc<Mirrors>) {
     }
 }
 
-/// Waits for the answer to a short statement. After a timeout, it invalidates all pooled
-/// connections that are as old as `like`.
+/// Waits for the answer to a short statement. After a timeout, the pool drops its existing
+/// connections, unless it has already done so since `like` was opened.
 async fn with_answer_timeout<T>(
     wal: &Wal,
     like: Option<&Connection>,
@@ -102,7 +103,8 @@ async fn with_answer_timeout<T>(
     })
 }
 
-/// Records which copy of the database answers.
+/// Checks whether a failover or a restore has replaced the database. If so, it fences the readers
+/// and discards the mirrors' pending writes.
 async fn observe_server(wal: &Wal, mirrors: &Mirrors, system: &System) {
     if wal.hub.observe_server(system) {
         tracing::warn!(
@@ -129,8 +131,8 @@ async fn run_session(
     observe_server(wal, mirrors, &system).await;
     let publication = wal.publication();
     with_answer_timeout(wal, Some(&control), publication.ensure_while_running()).await?;
-    // This comes before the slot: while a slot is created, readers may read the table, and readers
-    // of another copy of the database must be fenced by then.
+    // The checkpoints are compared before the slot is found or created. While a slot is created,
+    // readers may read the table, and readers from before a restore must be fenced by then.
     with_answer_timeout(wal, Some(&control), expect_consumers(wal)).await?;
     with_answer_timeout(wal, Some(&control), wal.slot.choose(&wal.store)).await?;
     let (start, exported) = find_slot(wal, &mut walsender, system, past).await?;
@@ -181,9 +183,10 @@ async fn run_session(
     record_outcome(wal, past, outcome, undecodable_at, mapping.as_deref()).await
 }
 
-/// Gives the stream the time zone of an ordinary session if schema version 12 adopted the table,
-/// because that version formatted keys in that zone. Returns the statement that it ran. Call it
-/// before creating the slot: any later command would end the exported snapshot.
+/// Gives the stream the time zone of an ordinary session if the table was adopted under version 12
+/// of Postrider's schema, because that version formatted keys in that zone. Returns the statement
+/// that it ran. Call it before creating the slot: any later command would end the exported
+/// snapshot.
 async fn keep_time_zone(
     wal: &Wal,
     control: &Connection,
@@ -345,7 +348,7 @@ struct Stream<'a> {
     builder: ChunkBuilder,
     baselines: BaselineSampler,
     status_every: Duration,
-    /// The LSN and ordinal at which the last chunk ended.
+    /// The LSN and ordinal up to which the stream has been passed to the readers.
     pushed: (Lsn, u32),
     pushed_at: Instant,
     /// Whether events have arrived since the last baseline query began.
@@ -362,7 +365,8 @@ struct Stream<'a> {
 }
 
 impl<'a> Stream<'a> {
-    /// Receives the stream until no reader is left, or until the hub asks for a restart.
+    /// Receives the stream until no reader is left, or until the session must end, for example to
+    /// restart for a reader that fell behind.
     async fn run(&mut self, walsender: &mut SlotStream, backoff: &mut Backoff) -> Result<()> {
         let mut status = interval(self.status_every);
         status.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -421,8 +425,8 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// Handles the frames that have arrived, and passes their events to the hub. Returns whether it
-    /// passed any.
+    /// Handles the frames that have arrived, and passes their events to the readers. Returns
+    /// whether it passed any.
     async fn drain(&mut self, walsender: &mut SlotStream) -> Result<bool> {
         while self.builder.bytes() < CHUNK_BYTES {
             let Some(frame) = self.check_decoding(walsender.buffered())? else { break };
@@ -441,8 +445,8 @@ impl<'a> Stream<'a> {
         received.inspect_err(|error| self.builder.is_undecodable = is_decoding_error(error))
     }
 
-    /// Returns whether the chunk must wait for the rest of its transaction, which could show that
-    /// event ids were reused.
+    /// Returns whether the decoded events must wait for the rest of their transaction, which could
+    /// show that event ids were reused.
     fn is_chunk_held(&self) -> bool {
         self.builder.is_awaiting_ids() && self.builder.bytes() < CHUNK_BYTES
     }

@@ -20,7 +20,8 @@ pub(crate) struct Wal {
     pub(crate) options: WalConfig,
     pub(crate) slot: SlotName,
     pub(crate) hub: Hub,
-    /// The tracker of each consumer's newest reader.
+    /// For each consumer, what tracks which rows its newest reader has returned and which are
+    /// delivered.
     pub(crate) trackers: Mutex<HashMap<ConsumerName, Arc<SharedTracker>>>,
     pub(crate) counts: counts::Counters,
     pub(crate) mark: LogMark,
@@ -36,8 +37,8 @@ impl Wal {
         }
     }
 
-    /// Loads the adopted table. Returns `None` if Postrider created the outbox, or if messages are
-    /// read.
+    /// Loads the adopted table. Returns `None` if Postrider created the outbox, or if the setting
+    /// `messages` makes logical decoding messages the events.
     pub(crate) async fn load_adopted(&self) -> Result<Option<adopted::AdoptedTable>> {
         if self.options.messages.is_some() {
             return Ok(None);
@@ -58,7 +59,8 @@ impl Wal {
         if self.load_adopted().await?.is_none() {
             return Ok(None);
         }
-        // The check may change the table's version, so the table is loaded again.
+        // Checking the event ids may change the table's row in `adopted`, and so its `version`,
+        // which is why the table is loaded again.
         let id_state = self.check_event_ids(Some(0)).await?;
         let Some(mut adopted) = self.load_adopted().await? else { return Ok(None) };
         adopted.id_state = id_state;
@@ -93,7 +95,8 @@ impl Wal {
     }
 }
 
-/// A consumer's delivery tracker, shared by its reader and its checkpoints.
+/// Records which rows a consumer has received. Its reader and the code that stores its checkpoints
+/// share it.
 pub(crate) struct SharedTracker {
     pub(crate) delivery: Mutex<DeliveryTracker>,
     /// Notified after each stored checkpoint.

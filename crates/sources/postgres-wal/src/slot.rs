@@ -30,8 +30,8 @@ macro_rules! shows_all {
 /// publication leaves out rows of the outbox.
 ///
 /// It changes whenever the publication or the table's membership is recreated or altered. So if two
-/// readings are equal, no row was left out in between. Only a column list that `adopt_table`
-/// changed keeps the fingerprint, because that change leaves nothing out.
+/// readings are equal, no row was left out in between. The one exception is a change of the column
+/// list by `adopt_table`. It keeps the fingerprint, because it leaves nothing out.
 macro_rules! fingerprint {
     () => {
         concat!(
@@ -64,8 +64,8 @@ const BASELINE: &str = concat!(
         FROM pg_control_system() AS s"
 );
 
-/// Reads a [`Baseline`] if the events are messages. No publication filters messages, so the
-/// fingerprint holds only the publication's `oid`.
+/// Reads a [`Baseline`] if the events are logical decoding messages. No publication filters those,
+/// so the fingerprint, which shows changes of the publication, holds only the publication's `oid`.
 const BASELINE_OF_MESSAGES: &str =
     "SELECT pg_current_snapshot()::text, pg_current_wal_insert_lsn()::text, 0::bigint,
         s.system_identifier,
@@ -116,7 +116,8 @@ const EXPLAIN: &str = concat!(
     WHERE c.oid = {schema}.log_table({outbox_text})"
 );
 
-/// Returns the statement that creates the publication, for a table or for messages only.
+/// Returns the statement that creates the publication for `table`. Without a table, the publication
+/// is empty, which is enough for logical decoding messages.
 pub(crate) fn publication_sql(publication: &str, table: Option<&str>) -> String {
     let publication = quote_identifier(publication);
     let Some(table) = table else { return format!("CREATE PUBLICATION {publication}") };
@@ -131,7 +132,7 @@ pub(crate) struct Publication<'a> {
     pub(crate) connections: &'a Connections,
     pub(crate) names: &'a Names,
     pub(crate) name: &'a str,
-    /// Whether the events are messages, so that the publication needs no table.
+    /// Whether the events are logical decoding messages, so that the publication needs no table.
     pub(crate) reads_messages: bool,
 }
 
@@ -202,7 +203,8 @@ impl Publication<'_> {
         Ok(Some(if self.reads_messages {
             return Ok(None);
         } else if !is(2)? {
-            // Published updates and deletes fail on a table without a replica identity.
+            // If the publication includes updates and deletes, the application's UPDATE and DELETE
+            // would fail on a table without a replica identity. So it is limited to inserts first.
             let first = if is(8)? { format!("{inserts}; ") } else { String::new() };
             let statement = format!(
                 "{first}{alter} ADD TABLE ONLY {member}; the relay then reads the missed events \

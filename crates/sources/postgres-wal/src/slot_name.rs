@@ -17,9 +17,9 @@ use crate::{MAX_SLOT_NAME_BYTES, WalConfig};
 /// The longest default name before its suffix, which is `_db` and up to ten digits of an OID.
 const MAX_STEM_BYTES: usize = MAX_SLOT_NAME_BYTES - 13;
 
-/// Chooses between the plain name `$1` and the name `$2` with the database's suffix. An outbox from
-/// before schema version 20 keeps the plain name even while its slot is lost, because older relays
-/// know no other name.
+/// Chooses the slot's name: the plain name `$1`, such as `postrider_outbox`, or `$2` followed by
+/// `_db` and the database's OID. An outbox from before schema version 20 keeps the plain name even
+/// while its slot is lost, because older relays know no other name.
 const CHOOSE: &str = " AS suffix)
     SELECT CASE
         WHEN EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $2 || suffix)
@@ -35,8 +35,8 @@ const CHOOSE: &str = " AS suffix)
         ELSE $2 || suffix END
     FROM own";
 
-/// A list of the names chosen so far, oldest first. Old names stay, because callers may borrow
-/// them.
+/// A list of the names chosen so far, oldest first. Old names stay in the list, because callers may
+/// still hold a `&str` to them.
 struct Chosen {
     name: String,
     next: OnceLock<Box<Self>>,
@@ -44,7 +44,7 @@ struct Chosen {
 
 /// The name of an outbox's slot.
 pub(crate) struct SlotName {
-    /// The name from the settings, or the plain default.
+    /// The name from the setting `slot`, or else `postrider_` and the outbox's name.
     first: Chosen,
     is_default: bool,
 }
@@ -69,7 +69,8 @@ impl SlotName {
         &self.last().name
     }
 
-    /// Returns the default name up to the database's suffix; `None` if the settings give a name.
+    /// Returns the part of the default name before `_db` and the database's OID, shortened so that
+    /// the whole name fits; `None` if the settings give a name.
     pub(crate) fn format_stem(&self) -> Option<String> {
         let mut stem = self.is_default.then(|| self.first.name.clone())?;
         if stem.len() > MAX_STEM_BYTES {
@@ -95,7 +96,7 @@ impl SlotName {
     }
 }
 
-/// Returns the default name without the database's part.
+/// Returns the slot's default name without the suffix of `_db` and the database's OID.
 fn format_plain_name(outbox: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '_' };
     format!("postrider_{}", outbox.chars().map(plain).collect::<String>())

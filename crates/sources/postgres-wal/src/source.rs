@@ -46,7 +46,8 @@ impl PostgresWal {
         let slot = SlotName::new(&options, store.names().outbox());
         let trackers = Mutex::default();
         let counts = counts::Counters::default();
-        // No table has the messages, so the slot keeps them until their consumer is removed.
+        // With the setting `messages`, the events are only in the log. So the slot keeps an absent
+        // consumer's log until that consumer is removed, and not only for `HELD_FOR`.
         let hub = Hub::new(options.messages.is_none().then_some(hub::HELD_FOR));
         let mirrors = Arc::new(Mirrors::new(&options)?);
         let mark = LogMark::default();
@@ -70,7 +71,9 @@ impl Source for PostgresWal {
     }
 
     fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
-        // With `messages`, the table's rows are not this source's events.
+        // A delayed event is appended to the outbox's table when it is due. With the setting
+        // `messages`, this source reads only logical decoding messages, so it would never see such
+        // a row.
         if self.wal.options.messages.is_none() { self.store().later_events() } else { None }
     }
 

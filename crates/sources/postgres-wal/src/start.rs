@@ -15,16 +15,18 @@ pub(crate) enum FirstCheckpoint {
     /// The start is stored already, or a catch-up will give the first checkpoint.
     Skip,
     Immediately,
-    /// The slot must exist first. A checkpoint promises every later commit, and no catch-up could
-    /// supply those commits: the table may lack them, or `recover = "halt"` forbids reading it.
+    /// The first checkpoint waits until the slot exists. A consumer must get every commit after its
+    /// checkpoint, and no catch-up could supply those before the slot's start: the table may lack
+    /// them, or `recover = "halt"` forbids reading it.
     AfterSlot,
 }
 
 /// Where and how a reader starts.
 pub(crate) struct StartPosition {
     pub(crate) position: WalPosition,
-    /// The fingerprint of the publication under which the earlier events were read. `None` if the
-    /// consumer has no baseline, and so needs every row of the table.
+    /// The fingerprint of the publication under which the earlier events were read. It changes
+    /// whenever the publication is altered. `None` if the consumer has no baseline, and so needs
+    /// every row of the table.
     pub(crate) publication: Option<String>,
     /// Whether the consumer has read before, so that a gap means that it has missed events.
     pub(crate) is_known: bool,
@@ -40,7 +42,7 @@ fn copy_publication(state: &DeliveryState) -> Option<String> {
 
 impl Wal {
     /// Chooses a reader's start from the setting `from`, the state that is `stored` in the
-    /// database, and the `mode` that the mirrors call for.
+    /// database, and `mode`, the result of comparing that state with the mirrors.
     pub(crate) async fn start(
         &self,
         from: StartFrom,
@@ -60,8 +62,8 @@ impl Wal {
             };
             return Ok((DeliveryTracker::from_mirror(DeliveryState::clone(copy)), start));
         }
-        // With `messages`, only a new consumer catches up, and its catch-up has no rows. If that
-        // catch-up was interrupted, the consumer is still new and has missed nothing.
+        // With the setting `messages`, only a new consumer catches up, and its catch-up has no
+        // rows. If that catch-up was interrupted, the consumer is still new and has missed nothing.
         let is_in_first_catch_up = self.options.messages.is_some()
             && stored.partial_catch_ups.iter().map(|one| one.seq).max() == Some(i64::MIN);
         let mut is_known = stored.baseline.is_some() && !is_in_first_catch_up;

@@ -74,7 +74,8 @@ impl Checkpoints for PostgresWal {
             tracker.lock().finish_adoption();
         }
         let from = tracker.lock().delivered().checkpoint;
-        // The mirror's state may have brought the checkpoint to `to` already.
+        // The writes above, which copy a mirror's checkpoint into the database, may have reached
+        // `to` already.
         if adoption.is_empty() || from.is_none_or(|from| from.key() != to.key()) {
             let write = tracker.lock().plan(to)?;
             checkpoints::advance(store, lease, consumer, from, &write, tally, filtered).await?;
@@ -111,7 +112,8 @@ impl Checkpoints for PostgresWal {
     async fn progress(&self) -> Result<Vec<ConsumerProgress>> {
         let mut progress = checkpoints::read_progress(&self.wal.store).await?;
         if self.wal.options.messages.is_some() {
-            // The table's rows are not this source's events, and messages cannot be counted.
+            // With the setting `messages`, the events are logical decoding messages, which cannot
+            // be counted. The count of the table's rows does not apply.
             for one in &mut progress {
                 one.pending = 0;
                 one.oldest_pending_at = None;
@@ -120,8 +122,8 @@ impl Checkpoints for PostgresWal {
         Ok(progress)
     }
 
-    /// Also removes the consumer from the mirrors, or its next start would continue from their
-    /// copy.
+    /// Also removes the consumer from the mirrors, or its next start would continue from the
+    /// checkpoint that they hold.
     async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
         let known = self.store().remove_consumer(consumer).await?;
         Ok(self.mirrors.forget(&self.wal, consumer).await? || known)

@@ -19,7 +19,8 @@ const CHANGES: &str = "WITH day AS (
         extract(epoch FROM shift)::bigint
     FROM pair WHERE shift IS DISTINCT FROM before ORDER BY d";
 
-/// The local seconds since 1970 from which each offset holds, ascending. Empty for UTC.
+/// A time zone's UTC offsets, in ascending order of time. Each pair is the local time from which an
+/// offset holds, in seconds since 1970, and that offset in seconds. Empty for UTC.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ZoneOffsets(Vec<(i64, i64)>);
 

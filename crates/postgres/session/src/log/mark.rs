@@ -1,4 +1,5 @@
-//! The end of the log at the moment when a relay began to run once.
+//! The "mark": the end of the log at the moment when `postrider run --once` began. That run ends
+//! when its checkpoints have passed the mark.
 //!
 //! Invariant: every transaction that had committed by then has its commit record below the mark.
 
@@ -17,16 +18,19 @@ use crate::statement::{ReadCell, only_row};
 const END: &str =
     "SELECT s.system_identifier, pg_current_wal_insert_lsn()::text FROM pg_control_system() AS s";
 
-/// A stream moves its slot once a second, and less often while the server answers slowly.
+/// How long `run --once` waits for the slot to move. A stream moves its slot once a second, and
+/// less often while the server answers slowly.
 const SLOT_MOVES_WITHIN: Duration = Duration::from_secs(5);
 const SLOT_POLL: Duration = Duration::from_millis(100);
 
-/// The newest mark of a source.
+/// The LSN at which the log ended when `postrider run --once` last began. That run delivers the
+/// events up to this mark.
 #[derive(Default)]
 pub struct LogMark(AtomicU64);
 
 impl LogMark {
-    /// Marks the end of the log.
+    /// Reads the current end of the log, remembers it as the mark that `run --once` must reach, and
+    /// returns it as a position.
     pub async fn take(&self, connections: &Connections) -> Result<Position> {
         let rows = connections.query("find the end of the log", END, &[]).await?;
         let row = only_row(&rows)?;
@@ -36,8 +40,9 @@ impl LogMark {
         WalPosition { system, timeline: 0, lsn, ordinal: 0 }.encode()
     }
 
-    /// Returns whether a stream that moves from `from` to `to` passes the mark. A quiet stream must
-    /// then hand out its position at once, because a relay waits for that checkpoint.
+    /// Returns whether a stream that moves from `from` to `to` passes the mark, the LSN that
+    /// `run --once` must reach. A stream without events must then return its position at once,
+    /// because the relay waits for that checkpoint.
     pub fn is_between(&self, from: Lsn, to: Lsn) -> bool {
         let mark = self.0.load(Ordering::Relaxed);
         from.0 < mark && mark <= to.0
@@ -49,8 +54,9 @@ impl LogMark {
         Ok(checkpoint.system == mark.system && checkpoint.lsn >= mark.lsn)
     }
 
-    /// Gives a stream the time to move its slot past `mark`. If every run ended sooner, the server
-    /// would keep its log for ever. It gives up soon, because another sink may hold the slot back.
+    /// Waits until the stream has moved its slot past `mark`, the position at which `run --once`
+    /// ends. If every such run ended sooner, the server would keep its log for ever. It gives up
+    /// soon, because another sink may hold the slot back.
     pub async fn wait_for_slot(
         connections: &Connections,
         slot: &str,

@@ -13,17 +13,18 @@ use tokio::time::{Instant, sleep_until};
 
 /// The shortest time over which the event rate is measured.
 const WINDOW: Duration = Duration::from_millis(8);
-/// The least events per millisecond for each pause, and that pause. Several events arrive
-/// meanwhile.
+/// Pairs of a rate in events per millisecond, and the pause between two reads that applies from
+/// that rate on. Several events arrive during each pause.
 const PAUSES: [(u128, Duration); 2] =
     [(8, Duration::from_millis(4)), (4, Duration::from_millis(2))];
 /// The pause during a backlog. It lets TCP's window fill, so the server stops sending one packet
 /// for each row, which takes about a third of its time.
 const LONG_PAUSE: Duration = Duration::from_millis(40);
-/// The least events per millisecond for long pauses. Below this rate, the packets cost little.
+/// The lowest rate, in events per millisecond, at which `LONG_PAUSE` is used. Below it, one packet
+/// for each row costs the server little.
 const LONG_PAUSE_RATE: u128 = 20;
-/// How long a backlog's rate is measured. Each time that long pauses lower the rate, the wait
-/// before they are tried again doubles.
+/// How long the event rate of a backlog is measured, with or without `LONG_PAUSE` between reads.
+/// Each time that these pauses lower the rate, the wait before they are tried again doubles.
 const TRIAL: Duration = Duration::from_millis(250);
 const MAX_DOUBLINGS: u32 = 6;
 
@@ -38,8 +39,8 @@ pub enum Flow {
     ServerBehind,
 }
 
-/// Keeps long pauses only while they do not lower the rate. With small socket buffers, they stall
-/// the server.
+/// Decides whether a backlog is read with `LONG_PAUSE` between reads. It keeps these pauses only
+/// while they do not lower the event rate. With small socket buffers, they stall the server.
 struct PauseTrial {
     since: Instant,
     events: u128,
@@ -49,7 +50,7 @@ struct PauseTrial {
 }
 
 impl PauseTrial {
-    /// Counts a read. Returns whether to use long pauses.
+    /// Counts the events of one read. Returns whether to wait `LONG_PAUSE` before the next read.
     fn count(&mut self, events: usize, now: Instant) -> bool {
         self.events += events as u128;
         let elapsed = now - self.since;
@@ -89,7 +90,8 @@ impl ReadPacer {
     }
 
     /// Records that `events` events were read at once. Starts a pause if the rate is high, unless
-    /// the read was full.
+    /// more data is waiting: the read reached the caller's size limit (`was_full`), or the reader
+    /// is behind.
     pub fn read(&mut self, events: usize, was_full: bool, flow: Flow, now: Instant) {
         self.events += events as u128;
         let elapsed = now - self.since;

@@ -26,16 +26,17 @@ use crate::quote::quote_literal;
 use crate::server::Connection;
 use crate::statement::{PIN_LOCALLY, Param, ReadCell, only_row, query_pinned};
 
-/// The least time between two renewals. Each makes the server read some of its log again.
+/// The least time between two renewals, in which the stream reconnects so that SQL can move the
+/// slot. Each makes the server read some of its log again.
 const RENEW_EVERY: Duration = Duration::from_secs(10);
-/// If the check of the setting takes longer, the slot is not moved until the next call. The
-/// caller's own liveness check notices a server that is gone.
+/// The timeout for checking `synchronous_standby_names`. After it, the slot is not moved until the
+/// next call of `acknowledge`. The caller's own liveness check notices a server that is gone.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// How often the stream sends a status while that check runs, so that no `wal_sender_timeout`
-/// expires.
+/// How often the stream sends a status while `synchronous_standby_names` is being checked, so that
+/// no `wal_sender_timeout` expires.
 const PING_EVERY: Duration = Duration::from_millis(100);
-/// No frame is read while the setting is checked. So the next check waits this many times as long
-/// as the last check took.
+/// No frame is read while `synchronous_standby_names` is checked. So the next check waits this many
+/// times as long as the last check took.
 const CHECK_PAUSE_FACTOR: u32 = 5;
 /// A transaction that is sent more than this many microseconds after its commit is part of a
 /// backlog.
@@ -57,10 +58,10 @@ macro_rules! is_named {
 /// Returns whether the stream must not send a flush position, the current snapshot's `xmin`, and
 /// the id of this server process.
 ///
-/// The setting can change right after the answer. A flush position then still confirms no waiting
-/// commit: either no commit waited, or the checkpoint's own commit has waited for the real
-/// standbys. That fails if standbys are named but the relay's commits do not wait for their disks,
-/// so no position is sent in that case either.
+/// `synchronous_standby_names` can change right after the answer. A flush position then still
+/// confirms no waiting commit: either no commit waited, or the checkpoint's own commit has waited
+/// for the real standbys. That fails if standbys are named but the relay's commits do not wait for
+/// their disks, so no position is sent in that case either.
 const CHECK_STANDBY_NAMES: &str = concat!(
     "SELECT ",
     is_named!(),
@@ -100,19 +101,22 @@ pub struct StreamRequest {
     pub slot: String,
     /// The options for `pgoutput`.
     pub options: Vec<(&'static str, String)>,
-    /// A statement that the first connection has run, and that later ones must run too.
+    /// A statement that the first connection has run, such as one that sets the time zone. The
+    /// stream runs it again whenever it reconnects.
     pub setup: Option<String>,
 }
 
-/// A move of the slot that waits for the end of a transaction.
+/// A planned move of the slot by SQL, for which the stream must reconnect. It waits until the
+/// current transaction has been received completely.
 struct Renewal {
     to: Lsn,
-    /// The id of the oldest open transaction when the renewal was planned.
+    /// The id of the oldest open transaction when this move of the slot was planned.
     xmin: String,
     control_pid: i32,
 }
 
-/// The stream of a slot. Each `control` must be a connection to the same server.
+/// The stream of a slot. The argument `control` of its methods is an SQL connection, which must
+/// lead to the same server as the stream.
 pub struct SlotStream {
     walsender: Walsender,
     request: StreamRequest,
@@ -123,9 +127,10 @@ pub struct SlotStream {
     next_check: Instant,
     planned: Option<Renewal>,
     renewed_at: Option<Instant>,
-    /// The id of the oldest open transaction at each of the last two renewals.
+    /// The id of the oldest open transaction at each of the last two reconnections that moved the
+    /// slot.
     recent_xmins: [String; 2],
-    /// The bytes that were received before the last renewal.
+    /// The bytes that were received on the stream's earlier connections.
     earlier_bytes: u64,
     /// Whether the last transaction was part of a backlog.
     is_late: bool,
@@ -156,7 +161,8 @@ impl SlotStream {
         })
     }
 
-    /// Returns the id of the server process, which changes with each renewal.
+    /// Returns the id of the server process, which changes whenever the stream reconnects to move
+    /// its slot.
     pub fn pid(&self) -> i32 {
         self.walsender.pid().cast_signed()
     }
@@ -176,7 +182,8 @@ impl SlotStream {
         }
     }
 
-    /// As [`Walsender::limit_columns`]. After a renewal the server describes each table again.
+    /// As [`Walsender::limit_columns`]. The limits end when the stream reconnects to move its slot.
+    /// The server then describes each table again, so the caller can set them again.
     pub fn limit_columns(&mut self, relation: u32, max_bytes: Vec<usize>) {
         self.walsender.limit_columns(relation, max_bytes);
     }
@@ -192,7 +199,8 @@ impl SlotStream {
         frame
     }
 
-    /// Returns the next frame if it has arrived, unless a renewal is due.
+    /// Returns the next frame if it has arrived. Returns `None` while the stream must first
+    /// reconnect to move its slot (`is_renewal_due`).
     #[inline]
     pub fn buffered(&mut self) -> Result<Option<Frame>> {
         if self.is_renewal_due() {
@@ -234,7 +242,8 @@ impl SlotStream {
         self.walsender.ping(self.acknowledged, ask).await
     }
 
-    /// Moves the slot to `durable`, or plans a renewal that does. It costs a query, so call it
+    /// Moves the slot to `durable`. If that could make the stream a synchronous standby, it plans a
+    /// reconnection instead, in which `renew` moves the slot by SQL. It costs a query, so call it
     /// about once a second.
     pub async fn acknowledge(&mut self, control: &Connection, durable: Lsn) -> Result<()> {
         let began = Instant::now();
@@ -245,7 +254,8 @@ impl SlotStream {
         self.next_check = Instant::now() + began.elapsed() * CHECK_PAUSE_FACTOR;
         let Some(renewal) = needed else { return Ok(()) };
         // The server keeps and rereads the log from the start of the oldest open transaction. While
-        // that transaction stays open, more renewals would take ever longer and free nothing.
+        // that transaction stays open, more reconnections to move the slot would take ever longer
+        // and free no log.
         let is_held = self.recent_xmins.iter().all(|seen| *seen == renewal.xmin);
         if !is_held && self.renewed_at.is_none_or(|at| at.elapsed() >= RENEW_EVERY) {
             self.planned = Some(renewal);
@@ -253,8 +263,8 @@ impl SlotStream {
         Ok(())
     }
 
-    /// Moves the slot to `to` with a flush position. If the stream must not send one, it returns
-    /// the renewal that is needed instead.
+    /// Moves the slot to `to` with a flush position. If that could make the stream a synchronous
+    /// standby, it sends nothing, and returns the plan to move the slot by SQL instead.
     async fn acknowledge_in_stream(
         &mut self,
         control: &Connection,
@@ -289,7 +299,8 @@ impl SlotStream {
         !self.is_in_transaction && self.planned.is_some()
     }
 
-    /// Moves the slot and continues on a new connection, if that is due.
+    /// Ends the stream, moves the slot by SQL and continues on a new connection, if `acknowledge`
+    /// has planned that and no transaction is being received.
     ///
     /// # Errors
     /// `Transient`; the caller must then read the slot's state again. After an error or a dropped

@@ -1,7 +1,7 @@
 //! Reads the table while a new slot waits for an open transaction.
 //!
-//! Each such "early pass" reads under an ordinary snapshot. The tracker records it as a catch-up
-//! that never ends, with the snapshot's LSN in place of a consistent point.
+//! Each such "early pass" reads under an ordinary snapshot. The `DeliveryTracker` records it as a
+//! catch-up that never ends, with the snapshot's LSN in place of a consistent point.
 //!
 //! Invariant: a pass is made only if the slot still waits after the pass's snapshot was taken. The
 //! slot's snapshot then sees at least as much, so the stream repeats no row of the pass.
@@ -20,7 +20,8 @@ use tokio_postgres::types::Type;
 use super::{CatchUpTask, IMPORT_WITHIN};
 use crate::codes;
 
-/// The pause before each early pass. A slot that waits for no transaction is ready sooner.
+/// The pause before each read of the table while a new slot waits for open transactions. A slot
+/// that waits for no transaction is ready sooner.
 pub(crate) const EARLY_PASS_EVERY: Duration = Duration::from_millis(500);
 
 /// Returns a row if slot `$1` waits for a transaction that is still open. Waiting for the
@@ -33,8 +34,8 @@ const SLOT_WAITS: &str = "SELECT FROM pg_replication_slots AS s
         pg_xact_status((x::text::bigint + age(x::xid) - age(l.transactionid))::text::xid8)";
 
 impl CatchUpTask<'_> {
-    /// Waits for `creation`, which creates `slot`. Makes early passes meanwhile, if the plan
-    /// allows.
+    /// Waits for `creation`, which creates `slot`. Meanwhile it reads the table's new rows again
+    /// and again, if `plan.reads_early` is set.
     pub(super) async fn wait_for_slot<T>(
         &mut self,
         slot: &str,
@@ -55,7 +56,8 @@ impl CatchUpTask<'_> {
         Ok(creation.take_output().expect("the loop ends when it is done"))
     }
 
-    /// Reads the rows that were committed since the last pass, and waits until they are delivered.
+    /// Reads the rows that were committed since the last call, while `slot` still waits for open
+    /// transactions. Then waits until they are delivered.
     async fn read_early(&mut self, slot: &str) -> Result<()> {
         let (baseline, pid) = self.begin_transaction(None).await?;
         let params: [Param<'_>; 1] = [(&slot, Type::TEXT)];
@@ -77,7 +79,8 @@ impl CatchUpTask<'_> {
         }
         let mut scan = self.begin_scan(baseline.clone(), pid);
         scan.read_scope().await?;
-        // A pass without rows has sent nothing, so no checkpoint will come for it.
+        // A read that found no rows has sent nothing to the reader, so no checkpoint will come for
+        // it.
         let last = scan.start_item.is_none().then_some(scan.position);
         with_timeout(client.batch_execute("COMMIT")).await?;
         if let Some(last) = last {

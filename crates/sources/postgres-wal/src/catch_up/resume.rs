@@ -31,7 +31,8 @@ impl CatchUpTask<'_> {
     pub(super) async fn resume(&mut self) -> Result<Option<(Baseline, i32)>> {
         let catch_ups = &self.delivered.partial_catch_ups;
         let (last, checkpoint) = match (catch_ups.last(), self.delivered.checkpoint) {
-            // A full list may lack the latest catch-up.
+            // A full list may lack the latest catch-up, because no further one is stored. So
+            // nothing is resumed then.
             (Some(last), Some(at)) if catch_ups.len() < MAX_PARTIAL_CATCH_UPS => (last, at),
             _ => return Ok(None),
         };

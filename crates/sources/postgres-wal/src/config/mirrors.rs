@@ -12,7 +12,7 @@ use postrider_settings::{Setting, Shape, Value};
 use postrider_store_postgres::PostgresConfig;
 use postrider_store_postgres::tables::parse_address;
 
-/// The keys that give one mirror each. They are also the names of these mirrors.
+/// The settings that each add one mirror. They are also the names of these mirrors.
 pub(super) const SINGLE_KEYS: [&str; 2] = ["mirror_file", "mirror_url"];
 /// The longest name of a mirror. Names are limited because they become values of a metric's label.
 const MAX_NAME_BYTES: usize = 63;
@@ -96,7 +96,8 @@ impl MirrorTarget {
     }
 }
 
-/// Refuses an invalid name or target, and duplicates of either. The error starts with the key.
+/// Refuses an invalid name or target, and duplicates of either. The error starts with the setting's
+/// name.
 pub(super) fn check_mirrors(all: &[(String, MirrorTarget)]) -> Result<()> {
     for (at, (name, target)) in all.iter().enumerate() {
         let is_legal = |b: u8| b.is_ascii_alphanumeric() || b == b'_' || b == b'-';

@@ -1,4 +1,4 @@
-//! Copies the delivery state that a mirror holds into the database.
+//! Copies a consumer's checkpoint, and which rows it has received, from a mirror into the database.
 //!
 //! Invariant: these writes are stored before any new checkpoint, and none of them counts a row as
 //! delivered that the mirror's state does not.

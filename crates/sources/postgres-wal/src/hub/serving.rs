@@ -1,4 +1,4 @@
-//! The hub's methods that the replication session calls.
+//! The methods by which the replication session feeds the `Hub`, the buffer that all readers share.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, MutexGuard};
@@ -12,7 +12,8 @@ use crate::chunk_builder::Chunk;
 use crate::delivery::Baseline;
 
 impl Hub {
-    /// Makes every reader fail with `Fenced`, because another copy of the database answers.
+    /// Makes every reader fail with `Fenced`, because a failover or a restore has replaced the
+    /// database.
     fn fence_readers(&self, mut state: MutexGuard<'_, HubState>) {
         state.copy_number += 1;
         state.readers.clear();
@@ -78,7 +79,7 @@ impl Hub {
         state.candidate = None;
         state.creating_slot = None;
         if let Some(error) = problem {
-            // Each failed attempt is reported once.
+            // The new serial number makes each reader get this error once.
             state.problem = Some((state.next_number(), error.kind(), error.to_notice()));
         }
         drop(state);
@@ -92,7 +93,8 @@ impl Hub {
         self.wake_readers.notify_waiters();
     }
 
-    /// Reports to the readers what they are waiting for.
+    /// Gives each reader an error that says why there is no stream yet, for example that a new slot
+    /// waits for open transactions.
     pub(crate) fn report_problem(&self, problem: &Error) {
         let mut state = self.state();
         state.problem = Some((state.next_number(), problem.kind(), problem.to_notice()));
@@ -100,8 +102,9 @@ impl Hub {
         self.wake_readers.notify_waiters();
     }
 
-    /// Records which copy of the database answers. If the cluster or the timeline has changed, or
-    /// the log has become shorter, it fences the readers and returns true.
+    /// Records the server's cluster, timeline and LSN, to notice a failover or a restore. If the
+    /// cluster or the timeline has changed, or the log has become shorter, it fences the readers
+    /// and returns true.
     pub(crate) fn observe_server(&self, now: &System) -> bool {
         let mut state = self.state();
         let other = state.last_server.as_ref().is_some_and(|last| {
@@ -114,7 +117,8 @@ impl Hub {
         other
     }
 
-    /// Lists the checkpoints that the hub knows. Call it before reading them from the database.
+    /// Lists the checkpoints that readers have reported as stored, for `compare_checkpoints`. Call
+    /// it before reading the checkpoints from the database.
     pub(crate) fn list_checkpoints(&self) -> Vec<(ConsumerName, WalPosition)> {
         let state = self.state();
         let readers = state.readers.iter();
@@ -141,7 +145,7 @@ impl Hub {
     }
 
     /// Returns whether the stream may start: a reader wants it, and nobody is importing the
-    /// exported snapshot. Starting ends that snapshot, so after `true` it is no longer lent.
+    /// exported snapshot. Starting ends that snapshot, so after `true` no catch-up can borrow it.
     pub(crate) fn can_stream(&self) -> bool {
         let mut state = self.state();
         let wanted = state.readers.values().any(ReaderState::is_asking_for_stream);
@@ -212,7 +216,7 @@ impl Hub {
         true
     }
 
-    /// Hands a chunk to the readers.
+    /// Adds a piece of the stream to the buffer, and wakes the readers.
     pub(crate) fn push(&self, chunk: Chunk) {
         let mut state = self.state();
         if let Some(session) = &mut state.session {
@@ -237,7 +241,8 @@ impl Hub {
     pub(crate) fn lsn_to_acknowledge(&self) -> Lsn {
         let HubState { readers, session, .. } = &mut *self.state();
         let Some(Session { info, received, .. }) = session else { return Lsn(0) };
-        // A consumer that stays away stops holding the slot, but only if it can catch up later.
+        // A consumer that stays away stops holding the slot back, but only if it can catch up from
+        // the table later.
         if let Some(held_for) = self.held_for
             && info.table.allows_exact_catch_up
         {

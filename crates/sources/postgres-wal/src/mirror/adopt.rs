@@ -1,8 +1,8 @@
 //! Decides whether a consumer starts from a mirror's copy of its checkpoint, and from which mirror.
 //!
-//! Invariant: a copy is used only if the database has the same transactions as the copy's origin,
-//! up to the copy's position. Otherwise its transaction ids could mean other transactions, and
-//! events that nobody has received would count as delivered.
+//! Invariant: a copy is used only if the database has the same transactions as the database that
+//! the copy was made from, up to the copy's position. Otherwise its transaction ids could mean
+//! other transactions, and events that nobody has received would count as delivered.
 //!
 //! Only the copy's seal proves that. A seal is a random number, written to the database after the
 //! checkpoint and before the copy. Timelines prove nothing: an older data directory can continue on
@@ -34,7 +34,8 @@ pub(crate) enum StartMode {
     /// At this state from a mirror, which the database does not have yet.
     Copied(Box<DeliveryState>),
     /// At the oldest event, whatever `from` says, because a mirror shows that the consumer has read
-    /// before. `gap` is true if it may have missed events.
+    /// before. `gap` is true if the mirror's checkpoint had to be refused, so that the consumer may
+    /// have missed events.
     Oldest { gap: bool },
 }
 
@@ -42,21 +43,21 @@ pub(crate) enum StartMode {
 enum Finding {
     Unreadable(Error),
     Nothing,
-    /// A copy that is not ahead of the database's checkpoint. `is_proven` says whether the database
-    /// has the copy's seal.
+    /// The mirror's checkpoint is not ahead of the database's. `is_proven` says whether the
+    /// database has the seal of the mirror's checkpoint.
     Reached {
         seal: Uuid,
         is_proven: bool,
     },
-    /// A copy that is ahead of the database's checkpoint, and may be used.
+    /// The mirror's checkpoint is ahead of the database's, and the consumer may start from it.
     Ahead(Box<MirrorEntry>, WalPosition),
-    /// A copy that is ahead of the database's checkpoint, but must not be used.
+    /// The mirror's checkpoint is ahead of the database's, but the consumer must not start from it.
     Refused {
         seal: Uuid,
         position: WalPosition,
         why: String,
     },
-    /// A copy of an earlier outbox of the same name.
+    /// The mirror's checkpoint belongs to an earlier outbox of the same name.
     OutboxRecreated,
 }
 
@@ -77,14 +78,16 @@ pub(crate) struct StartDecision {
 struct OpenRequest<'a> {
     wal: &'a Wal,
     consumer: &'a ConsumerName,
-    /// The database's own checkpoint.
+    /// The consumer's checkpoint in the source's database, with which each mirror is compared;
+    /// `None` if the database has none.
     checkpoint: Option<WalPosition>,
     is_from_now: bool,
     facts: SourceInfo,
 }
 
-/// Finds the consumer's entry from this cluster, or else its newest entry for the same outbox in
-/// another cluster.
+/// Finds the consumer's checkpoint in a mirror's `list`. It prefers one that was written in the
+/// cluster that the relay is connected to. Otherwise it takes the newest for the same outbox from
+/// another cluster, as after the restore of a dump.
 fn find_own_entry(
     list: Vec<(String, MirrorEntry)>,
     consumer: &ConsumerName,
@@ -97,7 +100,8 @@ fn find_own_entry(
     found.pop()
 }
 
-/// Returns the reason if the mirror's entry must not be used in this database.
+/// Returns the reason if the consumer must not start from this mirrored checkpoint in the source's
+/// database.
 async fn find_objection(
     wal: &Wal,
     entry: &MirrorEntry,
@@ -178,8 +182,9 @@ impl OpenRequest<'_> {
 
     /// Returns whether the consumer can begin without the mirrors that were not read.
     ///
-    /// An unread mirror may be the only one that knows the consumer. Starting at "now" would then
-    /// skip the events since its copy, and lost messages would go unreported.
+    /// An unread mirror may be the only one that has a checkpoint of the consumer. Starting at
+    /// "now" would then skip the events since that checkpoint, and lost logical decoding messages
+    /// would go unreported.
     fn can_begin<'a>(&self, mut findings: impl Iterator<Item = &'a Finding>) -> bool {
         self.checkpoint.is_some()
             || findings.any(|finding| match finding {
@@ -190,8 +195,9 @@ impl OpenRequest<'_> {
             })
     }
 
-    /// Chooses the furthest usable copy. Without one, the consumer starts as usual, or at the
-    /// oldest event if only a mirror knows it.
+    /// Chooses the furthest usable checkpoint among the mirrors. Without one, the consumer starts
+    /// at the database's checkpoint or where `from` says. But if only a mirror shows that it has
+    /// read before, it starts at the oldest event.
     fn choose(&self, findings: &[(&Mirror, &Finding)]) -> Result<StartMode> {
         let ahead = findings.iter().filter_map(|(mirror, finding)| match finding {
             Finding::Ahead(entry, position) => Some((mirror, entry, position)),
@@ -232,7 +238,8 @@ impl OpenRequest<'_> {
         Ok(StartMode::Oldest { gap: refusal.is_some() })
     }
 
-    /// Decides from the findings of all mirrors, and logs the copies that can't be used.
+    /// Decides where the consumer starts, from what each mirror holds for it. Logs the mirrors that
+    /// can't be read, and those whose checkpoint is refused.
     fn decide(&self, mirrors: &Mirrors, findings: &[Finding]) -> Result<StartMode> {
         let can_begin = self.can_begin(findings.iter());
         let findings: Vec<_> = mirrors.iter().zip(findings).collect();
@@ -271,12 +278,12 @@ impl OpenRequest<'_> {
 }
 
 impl Mirrors {
-    /// Chooses where the consumer starts, by comparing each mirror's copy with the state that is
-    /// `known` to the database.
+    /// Chooses where the consumer starts, by comparing its checkpoint in each mirror with `known`,
+    /// its state in the source's database.
     ///
     /// # Errors
     /// The error of an unreadable mirror, if the consumer can't start without that mirror.
-    /// `Corrupt` if messages may have been lost.
+    /// `Corrupt` if logical decoding messages may have been lost.
     pub(crate) fn choose_start<'a>(
         &'a self,
         wal: &'a Wal,
@@ -335,7 +342,8 @@ impl Mirrors {
     }
 }
 
-/// Returns the error for a consumer of messages, which has no table to start again from.
+/// Returns the error for a consumer of logical decoding messages that has no usable checkpoint. No
+/// table holds these messages, so it can't read them again.
 fn lost_messages_error(consumer: &ConsumerName, why: &str) -> Error {
     Error::corrupt(format!(
         "messages for {consumer} may be lost: the database has no checkpoint, and the mirror \

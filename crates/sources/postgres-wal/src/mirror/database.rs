@@ -1,6 +1,7 @@
 //! Stores a mirror in a second database, with one row for each consumer.
 //!
-//! Invariant: a row never moves back, unless the write names its seal or the outbox was recreated.
+//! Invariant: the checkpoint in a row never moves back, unless the write names its seal or the
+//! outbox was recreated.
 
 use std::time::Duration;
 
@@ -161,8 +162,8 @@ impl MirrorDatabase {
         rows.iter().map(entry).collect()
     }
 
-    /// Writes the updates, and returns the indexes of those refused because the stored copy is
-    /// ahead.
+    /// Writes the updates, and returns the indexes of those refused because the mirror already has
+    /// a later checkpoint.
     pub(crate) async fn write(
         &self,
         owner: &Owner,

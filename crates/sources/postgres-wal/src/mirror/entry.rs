@@ -1,8 +1,8 @@
 //! One consumer's checkpoint as a mirror stores it, in JSON.
 //!
-//! Invariant: an entry reads back exactly as it was written, or gives an error. The field names are
-//! stored, so they keep the names of the tables: `base` is the baseline, `after` the complete
-//! transactions, `recoveries` the partial catch-ups, and `floor` the `restored_seq`.
+//! Invariant: a `MirrorEntry` reads back exactly as it was written, or gives an error. The field
+//! names are stored, so they keep the names of the tables: `base` is the baseline, `after` the
+//! complete transactions, `recoveries` the partial catch-ups, and `floor` the `restored_seq`.
 
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ use crate::xids::Xids;
 pub(crate) struct MirrorEntry {
     /// The outbox's `identity` in the table `feed`. A recreated outbox has another identity.
     pub(crate) identity: String,
-    /// The seal that was written to the source's database before this entry.
+    /// The seal that was written to the source's database before this checkpoint was written to the
+    /// mirror.
     pub(crate) seal: Uuid,
     /// When the seal was written, in milliseconds since 1970 by the source database's clock.
     pub(crate) written_ms: u64,
@@ -34,7 +35,7 @@ pub(crate) struct MirrorEntry {
     lsn: String,
     ordinal: u32,
     /// The end of the log when the seal was written. Earlier releases read it: after a failover
-    /// they use the copy only if the new primary has the log up to here.
+    /// they use the mirrored checkpoint only if the new primary has the log up to here.
     parked_by: String,
     base: Option<StoredBase>,
     after: Vec<StoredBlock>,
@@ -65,7 +66,7 @@ struct StoredBase {
 #[serde(deny_unknown_fields)]
 struct StoredBlock {
     block: u64,
-    /// The block's stored bytes, in hexadecimal.
+    /// One encoded block of the delivered transaction ids (`xids.rs`), in hexadecimal.
     xids: String,
 }
 
@@ -129,9 +130,9 @@ fn decode_hex(hex: &str) -> Result<Vec<u8>> {
 }
 
 impl MirrorEntry {
-    /// Copies the delivery state, or returns `None` if it has no checkpoint. The entry gets a new
-    /// seal: the mirror's tag, 58 random bits and a checksum. [`Self::complete`] fills in the other
-    /// fields.
+    /// Converts a consumer's state to the form that a mirror stores, or returns `None` if it has no
+    /// checkpoint. The result gets a new seal: the bytes that identify the mirror (`tag`), 58
+    /// random bits and a checksum. [`Self::complete`] fills in the other fields.
     pub(super) fn from_delivered(
         delivered: &DeliveryState,
         history: &[Branch],
@@ -183,7 +184,8 @@ impl MirrorEntry {
         hash(&serde_json::to_vec(&(position, rows)).expect("texts and numbers are valid JSON"))
     }
 
-    /// Returns whether the entry's values can be parsed, and match the checksum in its seal.
+    /// Returns whether this mirrored checkpoint's values can be parsed, and match the checksum in
+    /// its seal.
     pub(super) fn is_intact(&self) -> bool {
         let fits = self.seal.get_version_num() != WITH_CHECKSUM
             || self.seal.as_bytes().ends_with(&self.compute_checksum());
@@ -210,8 +212,9 @@ impl MirrorEntry {
         self.history.iter().map(branch).collect()
     }
 
-    /// Returns whether `other` may replace this entry. An entry never moves back on one timeline of
-    /// one cluster. An entry of another outbox is not compared.
+    /// Returns whether `other` may replace this checkpoint in a mirror. Within one outbox and
+    /// cluster, it must not have an earlier timeline or position. A checkpoint of another outbox or
+    /// cluster may always replace it.
     ///
     /// # Errors
     /// `Corrupt` for an invalid LSN.
@@ -223,12 +226,13 @@ impl MirrorEntry {
         Ok(key(self)? <= key(other)?)
     }
 
-    /// Returns the entry's age when the source database's clock shows `now_ms`.
+    /// Returns how long ago this checkpoint was mirrored, when the source database's clock shows
+    /// `now_ms`.
     pub(crate) fn age(&self, now_ms: u64) -> Duration {
         Duration::from_millis(now_ms.saturating_sub(self.written_ms))
     }
 
-    /// Returns the delivery state that the entry holds.
+    /// Returns the mirrored checkpoint, and the rows that are delivered up to it.
     ///
     /// # Errors
     /// `Corrupt` if a value can't be parsed.
@@ -277,12 +281,13 @@ impl StoredBase {
     }
 }
 
-/// A new entry for one consumer, and the stored entry that it may replace.
+/// One consumer's new checkpoint, to be written to a mirror.
 #[derive(Debug, Clone)]
 pub(crate) struct MirrorUpdate {
     pub(super) consumer: String,
     pub(super) entry: MirrorEntry,
-    /// The seal of a stored entry that may be replaced even if it is ahead.
+    /// The seal of a checkpoint in the mirror that may be replaced even if it is ahead of the new
+    /// one.
     pub(super) replaces: Option<Uuid>,
 }
 

@@ -72,7 +72,8 @@ impl MirrorFile {
 
     fn read_all(&self, owner: &Owner) -> Result<BTreeMap<String, MirrorEntry>> {
         match std::fs::metadata(&self.path) {
-            // A missing folder may be a volume that is not mounted, and that has a copy.
+            // A missing folder is an error and not an empty mirror: it may be an unmounted volume
+            // that holds checkpoints.
             Err(error) if error.kind() == ErrorKind::NotFound && self.folder().is_dir() => {
                 return Ok(BTreeMap::new());
             }
@@ -127,8 +128,8 @@ impl MirrorFile {
         removed.map_err(self.map_io_error("write"))
     }
 
-    /// Writes the updates, and returns the indexes of those refused because the stored copy is
-    /// ahead.
+    /// Writes the updates, and returns the indexes of those refused because the mirror already has
+    /// a later checkpoint.
     pub(crate) fn write(&self, owner: &Owner, updates: &[MirrorUpdate]) -> Result<Vec<usize>> {
         let mut consumers = self.read_all(owner)?;
         let mut refused = Vec::new();

@@ -22,8 +22,8 @@ const MAX_SEALS: usize = 8;
 
 /// Stores the seals `$6` of consumer `$5`, if the lease is held and the stored checkpoint is at or
 /// after `$7`. The lease alone is not enough: an older copy of the database may have the same lease
-/// without that checkpoint. All mirrors share the row, so the statement keeps the seals with the
-/// other mirrors' tags (`$8`), under the row's lock.
+/// without that checkpoint. All mirrors share the row, so the statement keeps the seals that begin
+/// with another mirror's prefix (`$8`), under the row's lock.
 const SEAL: &str = concat!(
     "WITH ",
     fence!(),
@@ -45,8 +45,8 @@ const SEAL: &str = concat!(
 );
 
 impl Mirror {
-    /// Writes the entry's seal to the source's database, and keeps the seals that the mirror's
-    /// current copy may have.
+    /// Writes the seal of the checkpoint in `entry` to the source's database. It keeps the earlier
+    /// seals that the mirror may still hold, because the write to the mirror can fail.
     pub(super) async fn write_seal(
         &self,
         wal: &Wal,
@@ -60,8 +60,8 @@ impl Mirror {
         if let Some(state) = find_state(&mut self.consumers(), consumer, tracker) {
             seals.extend(state.seals.iter().map(Uuid::to_string));
             if state.seals.len() == MAX_SEALS {
-                // The first seal stays, because it belongs to the last copy that is known to be
-                // written.
+                // The first seal stays, because it belongs to the last checkpoint that is known to
+                // be in the mirror.
                 state.seals.remove(1);
             }
             state.seals.push(seal);

@@ -20,9 +20,11 @@ use crate::codes;
 use crate::config::WalConfig;
 use crate::shared::{SharedTracker, Wal};
 
-/// How long to wait for the remaining mirrors once the answers suffice. It allows for a slow login.
+/// How long a start waits for the remaining mirrors once it could go on with those that have
+/// answered. It allows for a slow login.
 const GRACE: Duration = Duration::from_secs(3);
-/// The shorter wait that applies if the last call to each remaining mirror failed.
+/// Replaces `GRACE`, the wait for the mirrors that have not answered, if the last call to each of
+/// them failed.
 const GRACE_IF_FAILING: Duration = Duration::from_millis(250);
 
 /// The mirrors of an outbox; there may be none.
@@ -170,7 +172,7 @@ impl Mirrors {
         self.iter().for_each(|mirror| mirror.record_checkpoint(consumer, tracker, lease));
     }
 
-    /// Discards the pending writes, because another copy of the database answers.
+    /// Discards the pending writes, because a failover or a restore has replaced the database.
     pub(crate) async fn discard_pending(&self) {
         join_all(self.prepare_calls(Mirror::discard_pending)).await;
     }

@@ -25,7 +25,8 @@ pub(super) enum MirrorStorage {
 }
 
 impl MirrorStorage {
-    /// Returns the target, and its location without secrets. Does not connect.
+    /// Returns the mirror's file or database, and its location for messages, without secrets. Does
+    /// not connect.
     pub(super) fn new(config: MirrorTarget) -> Result<(Self, String)> {
         Ok(match config {
             MirrorTarget::File(path) => {
@@ -51,7 +52,7 @@ impl MirrorStorage {
         }
     }
 
-    /// Returns the copies of all consumers. Fails if a copy is damaged.
+    /// Returns each consumer's checkpoint in the mirror. Fails if one is damaged.
     pub(super) async fn list(&self, owner: &Owner) -> Result<Vec<(String, MirrorEntry)>> {
         let owner = owner.clone();
         match self {
@@ -60,8 +61,8 @@ impl MirrorStorage {
         }
     }
 
-    /// Writes the entries, and returns the indexes of those refused because the stored copy is
-    /// ahead.
+    /// Writes the checkpoints, and returns the indexes of those refused because the mirror already
+    /// has a later one.
     pub(super) async fn write(
         &self,
         owner: Owner,
@@ -73,7 +74,7 @@ impl MirrorStorage {
         }
     }
 
-    /// Removes a consumer's copy, and returns whether there was one.
+    /// Removes a consumer's checkpoint from the mirror, and returns whether there was one.
     pub(super) async fn forget(&self, owner: Owner, consumer: String) -> Result<bool> {
         match self {
             Self::File(file) => {

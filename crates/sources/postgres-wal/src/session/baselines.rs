@@ -1,5 +1,5 @@
-//! Takes candidate baselines while streaming, and checks that the publication and the mapping stay
-//! unchanged.
+//! Takes database snapshots while streaming, which may become the consumers' baselines. Also checks
+//! that the publication and an adopted table's mapping stay unchanged.
 //!
 //! Invariant: a baseline is offered only if the publication has left out no row since the stream
 //! began.
@@ -18,7 +18,7 @@ use crate::slot;
 /// This many baseline queries in a row may fail before the session ends.
 const MAX_FAILED_SAMPLES: u32 = 5;
 
-/// A baseline and the version of the mapping, read by one statement.
+/// A baseline and the version of an adopted table's mapping, read by one statement.
 pub(super) struct BaselineSample {
     /// `None` while the publication leaves out rows of the outbox.
     pub(super) baseline: Option<Baseline>,
@@ -33,7 +33,7 @@ impl BaselineSample {
     }
 }
 
-/// Takes a sample on the stream's control connection.
+/// Reads a baseline and the mapping's version on `control`, the stream's own SQL connection.
 pub(super) async fn sample_on_control(wal: &Wal, control: &Connection) -> Result<BaselineSample> {
     let sql = wal.baseline_sql();
     let params = [(&wal.options.publication.as_str() as _, Type::TEXT)];
@@ -42,7 +42,7 @@ pub(super) async fn sample_on_control(wal: &Wal, control: &Connection) -> Result
     BaselineSample::from_rows(&rows)
 }
 
-/// Takes a sample on a pooled connection.
+/// Reads a baseline and the mapping's version on a pooled connection.
 pub(super) fn sample_on_pool(wal: &Wal) -> BoxFuture<'_, Result<BaselineSample>> {
     Box::pin(async move {
         let sql = wal.baseline_sql();
@@ -52,7 +52,8 @@ pub(super) fn sample_on_pool(wal: &Wal) -> BoxFuture<'_, Result<BaselineSample>>
     })
 }
 
-/// Compares samples with the publication and the mapping at the stream's start.
+/// Checks with each new baseline that the publication and an adopted table's mapping are the same
+/// as at the stream's start.
 pub(super) struct BaselineSampler {
     publication: String,
     /// The version of the mapping with which the stream reads an adopted table.
@@ -67,7 +68,8 @@ impl BaselineSampler {
         Self { publication, mapping, has_new_events: false, failed_samples: 0 }
     }
 
-    /// Checks a sample, and offers its baseline to the readers if there were new events.
+    /// Checks that the publication and the mapping are unchanged, and offers the sample's baseline
+    /// to the readers if there were new events.
     pub(super) fn handle_sample(
         &mut self,
         wal: &Wal,
@@ -75,7 +77,7 @@ impl BaselineSampler {
     ) -> Result<()> {
         let is_transient = sample.as_ref().is_err_and(|error| error.kind() == ErrorKind::Transient);
         if is_transient && self.failed_samples < MAX_FAILED_SAMPLES {
-            // The stream itself works, so it continues until the next sample.
+            // The stream itself works, so it continues and the next baseline query tries again.
             self.failed_samples += 1;
             return Ok(());
         }
@@ -101,7 +103,7 @@ impl BaselineSampler {
         self.check_mapping(sample.mapping.as_ref()).map(|()| baseline)
     }
 
-    /// Fails if the adopted table has another version than at the stream's start.
+    /// Fails if the adopted table's mapping has another version than at the stream's start.
     pub(super) fn check_mapping(&self, version: Option<&String>) -> Result<()> {
         if version == self.mapping.as_ref() {
             Ok(())

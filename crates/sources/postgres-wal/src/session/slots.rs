@@ -158,8 +158,9 @@ async fn create_slot(wal: &Wal, walsender: &mut Walsender, system: System) -> Re
     Ok(exported)
 }
 
-/// Waits for a new slot, which waits for every open write transaction. Meanwhile readers use the
-/// table if it keeps its rows. Otherwise they get an error that names the blocking transaction.
+/// Waits for a new slot, which waits for every open write transaction. Meanwhile readers catch up
+/// from the table, if its rows stay until they are delivered. Otherwise they get an error that
+/// names the blocking transaction.
 async fn wait_for_slot<T>(
     wal: &Wal,
     system: System,

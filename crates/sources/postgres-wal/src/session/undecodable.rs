@@ -43,7 +43,7 @@ impl FailureCounter {
     }
 }
 
-/// What to do about a stuck stream.
+/// What to do about a stream that keeps failing at one position of the log.
 pub(super) enum Remedy {
     /// Replace the slot, so that every consumer catches up from the table.
     ReplaceSlot,
@@ -54,7 +54,8 @@ pub(super) enum Remedy {
     Ask(&'static str),
 }
 
-/// Chooses the remedy. `mapping` is the version that the stream used for an adopted table.
+/// Chooses what to do about a stream that keeps failing at one position. `mapping` is the version
+/// of the adopted table's mapping that the stream used.
 pub(super) async fn choose_remedy(wal: &Wal, mapping: Option<&str>) -> Result<Remedy> {
     if wal.options.messages.is_some() {
         return Ok(Remedy::Ask("its logical decoding messages are not stored in a table"));

@@ -1,4 +1,5 @@
-//! The model's checkpoint tables go back to a backup, and a mirror's copy restores their state.
+//! A step for the tests that simulate PostgreSQL (`model.rs`): the checkpoint tables are set back
+//! to a backup, and a mirror restores what they lost.
 
 use super::{DeliveryTracker, Model};
 

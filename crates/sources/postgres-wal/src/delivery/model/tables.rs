@@ -1,4 +1,6 @@
-//! The model's checkpoint tables. A write changes them as the statement in `checkpoints.rs` does.
+//! An in-memory stand-in for the database tables that store a consumer's checkpoint, for the tests
+//! that simulate PostgreSQL (`model.rs`). A write changes it as the SQL statement `ADVANCE` in
+//! `checkpoints.rs` changes the real tables.
 
 use std::collections::BTreeMap;
 
