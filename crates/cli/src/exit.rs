@@ -31,7 +31,8 @@ struct OperatorRequired;
 /// Marks an error of `run` as [`OperatorRequired`] if the source has a newer schema, or if the
 /// error's kind is `Unsupported`.
 ///
-/// Other `Corrupt` errors are not marked: one garbled answer must not prevent every restart.
+/// A newer schema is the only `Corrupt` error that is marked. Any other may come from one garbled
+/// answer of the database, and a restart may cure it.
 pub(crate) fn flag_if_operator_required(error: anyhow::Error) -> anyhow::Error {
     let needs_operator = error.downcast_ref::<Error>().is_some_and(|cause| {
         cause.code() == Some(codes::SOURCE_NEWER_SCHEMA) || cause.kind() == ErrorKind::Unsupported

@@ -1,6 +1,7 @@
 //! Prints results as text, tables or JSON on standard output, and progress on standard error.
 //!
-//! Invariant: no control character of a key, topic or reason reaches a terminal.
+//! Invariant: no control character in an event's key or topic, or in a dead letter's reason,
+//! reaches a terminal.
 
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;

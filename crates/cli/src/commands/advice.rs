@@ -8,7 +8,8 @@ use serde_json::{Value as Json, json};
 
 use crate::output::{Output, TextStyle};
 
-/// Prints the warnings and the advice, each with its code.
+/// Prints each of `warnings` as "attention:", and each of `weaker` (less urgent weaknesses of the
+/// setup) as "advice:". Each line ends with the notice's code, if it has one.
 pub(super) fn print_advice(warnings: &[Notice], weaker: &[Notice], output: Output) -> Result<()> {
     if !(warnings.is_empty() && weaker.is_empty()) {
         output.print_line("")?;

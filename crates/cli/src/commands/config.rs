@@ -1,6 +1,7 @@
 //! `config check`, `config schema` and `config upgrade`.
 //!
-//! Invariant: no server is contacted, except to find the row of a `--member`.
+//! Invariant: no server is contacted, except the control database when `--member` names a member of
+//! a fleet that a query lists.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -44,7 +45,8 @@ pub(super) fn run(global: &GlobalArgs, command: ConfigCommand, output: Output) -
     Ok(ExitCode::SUCCESS)
 }
 
-/// Loads and checks the file. Returns its deployment, and a short description of what it runs.
+/// Loads and checks the file. Returns the route, routes or fleet that it configures, and a short
+/// description of them.
 fn check(file: &Path, name: Option<&str>, lookup: Lookup) -> Result<(Deployment, String)> {
     let deployment = load_file(file, name, Requirement::SourceAndSinks, lookup)?;
     if lookup == Lookup::Resolve {

@@ -41,7 +41,8 @@ pub(super) fn run(
     output: Output,
 ) -> Result<ExitCode> {
     let deployment = load_selected(global, Requirement::Source)?;
-    // A fleet's relays coordinate through its control database, so commands about relays go there.
+    // A fleet's relays coordinate through a separate control database, so commands about relays go
+    // there and not to a member's database.
     let is_about_relays = matches!(
         command,
         ControlCommand::Drain { .. }
@@ -254,7 +255,8 @@ async fn reload(operator: &Operator<'_>, timeout: Duration, output: Output) -> R
     Ok(code)
 }
 
-/// Returns at most `limit` entries after number `after`, newest first, without their controls.
+/// Returns at most `limit` history entries whose number is above `after`, newest first. Each
+/// entry's list of controls is emptied.
 async fn read_history(
     operator: &Operator<'_>,
     after: u64,

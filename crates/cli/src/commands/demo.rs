@@ -139,7 +139,8 @@ impl Data<'_> {
         contacts::open(service).await.context("open the contacts service")
     }
 
-    /// Returns two lines for the greeting: where the data is, and whether it is removed at the end.
+    /// Returns two lines for the message that the demo prints at its start: where the data is, and
+    /// whether it is removed at the end.
     fn describe(&self) -> [String; 2] {
         match self.scratch {
             Some(scratch) => [scratch.describe(), "(removed at the end)".to_owned()],
@@ -211,8 +212,8 @@ fn build_relay_config(
     }
     let mut config =
         configuration::from_text(KINDS, &text, "demo", configuration::Requirement::SourceAndSinks)?;
-    // Warnings about weak settings would not help: the user cannot edit this configuration, and the
-    // receiver is this process.
+    // Warnings about unsafe settings such as `allow_plain` would not help: the user cannot edit
+    // this configuration, and the receiver is this process.
     config.weak.clear();
     Ok(config)
 }

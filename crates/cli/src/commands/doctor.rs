@@ -55,8 +55,8 @@ pub(super) fn run(global: &GlobalArgs, args: &DoctorArgs, output: Output) -> Res
         if fixed.is_empty() {
             return Ok((checklists, fixed));
         }
-        // Loading a fleet member starts a Tokio runtime, which this thread cannot do inside its
-        // own.
+        // Loading a fleet member starts a second Tokio runtime. A thread that already runs a
+        // runtime cannot do that, so the configuration is loaded on a blocking thread.
         let global = global.clone();
         let (deployment, problems) = spawn_blocking(move || load_config(&global)).await??;
         let config = deployment.map(require_single).transpose()?;
@@ -80,7 +80,8 @@ pub(super) fn run(global: &GlobalArgs, args: &DoctorArgs, output: Output) -> Res
     Ok(if is_ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Asks for confirmation, applies the safe remedies, and returns the remedies that worked.
+/// For `doctor --fix`: asks for confirmation, applies the remedies that are safe to automate, and
+/// returns those that worked.
 async fn apply_fixes(
     config: &Config,
     checklists: &[Checklist],

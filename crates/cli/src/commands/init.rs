@@ -77,8 +77,9 @@ pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Resul
     })
 }
 
-/// Returns a notice for each sink that needs a new setting after an upgrade. It loads the sinks'
-/// secrets too, if they are available.
+/// Returns a notice for each sink whose settings the first release accepted but `run` refuses, such
+/// as plain text to another host. To check that, it loads the sinks' secrets too, if they are
+/// available.
 fn list_refused_sinks(global: &GlobalArgs, config: &Config) -> Vec<Notice> {
     // Only a regular file is loaded again, because a pipe can't be read twice.
     let full = config.file.is_file().then(|| load_full_config(global).ok()).flatten();

@@ -1,4 +1,5 @@
-//! The steps of `init` for one database: migrate, repair, record the owner, and grant rights.
+//! The steps of `init` for one database: migrate, repair, record which route or member owns the
+//! outbox, and grant rights.
 
 use std::io::Write;
 
@@ -45,8 +46,9 @@ async fn migrate_as_configured(config: &Config, args: &InitArgs) -> Result<OpenS
         owner::take_over(&Operator::from_local_user(opened, config, None)).await
     };
     let mut former = None;
-    // Check or change the outbox's owner first, because the migration replaces the owner's captured
-    // tables with the tables of this configuration.
+    // First check or change which route or member owns the outbox. The migration replaces the
+    // stored `[[source.table]]` rules with those of this configuration, and must not overwrite
+    // another owner's.
     if !args.take_over {
         owner::check_before_init(config).await?;
     } else if let Ok(opened) = config.source.open(SchemaOnOpen::Require).await {
@@ -60,8 +62,9 @@ async fn migrate_as_configured(config: &Config, args: &InitArgs) -> Result<OpenS
     if config.route().is_some() {
         owner::claim(&opened, config, false).await?;
     }
-    // `run --init` leaves out the steps below, because a mere restart must neither approve tables
-    // nor accept that changes were missed.
+    // `run --init` leaves out the steps below, because they need a person's decision. A mere
+    // restart must neither approve new tables for capture, nor accept that changes were missed in a
+    // copy of the database that lacks the replication slots.
     if let Some(tables) = &opened.tables {
         let prefix = config.route().map(|name| format!("{name}: ")).unwrap_or_default();
         let name = |text: String| {

@@ -91,7 +91,8 @@ fn list_routes(routes: &[Config]) -> String {
 /// Returns the configuration for a command that works on one database.
 ///
 /// # Errors
-/// When the deployment has several databases, and none was selected.
+/// When the file has several routes or a fleet, and neither `--route` nor `--member` selects one
+/// database.
 pub(super) fn require_single(deployment: Deployment) -> Result<Config> {
     let remedy = match deployment {
         Deployment::Single(config) => return Ok(*config),
@@ -101,11 +102,12 @@ pub(super) fn require_single(deployment: Deployment) -> Result<Config> {
     bail!(Usage(format!("this command works on one database at a time; {remedy}")))
 }
 
-/// Returns the configuration of a fleet's control database, if there is one. Its `group` is set to
-/// the group in which the relays lease the fleet's slots.
+/// Returns the configuration of the database through which a fleet's relays coordinate, if there is
+/// one. Its `group` is set to the group in which the relays lease their shares of the members
+/// (`[fleet] slots`).
 ///
 /// # Errors
-/// When the name of the slots' group would be too long.
+/// When the name of the group in which the relays lease their shares would be too long.
 pub(super) fn find_control(deployment: &Deployment) -> Result<Option<Config>> {
     let Deployment::Fleet(fleet) = deployment else { return Ok(None) };
     let Some(mut control) = fleet.control.clone() else { return Ok(None) };

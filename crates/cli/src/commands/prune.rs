@@ -46,7 +46,8 @@ pub(super) fn run(global: &GlobalArgs, args: &PruneArgs, output: Output) -> Resu
         let horizon = horizon.map(|position| position.to_string());
         let document = json!({ "events": events, "horizon": horizon, "dryRun": args.dry_run });
         let verb = if args.dry_run { "could be pruned" } else { "pruned" };
-        // A store may make events unreadable before it deletes them, so report the horizon too.
+        // A store may move the retention horizon past events before it deletes them, so the count
+        // of deleted events alone could mislead. Report the horizon too.
         let unread = match horizon {
             Some(horizon) if args.dry_run => {
                 format!("; the oldest readable position would be {horizon}")
@@ -82,7 +83,8 @@ async fn prune(
             are kept for the first one";
         return Ok((pruned, reason));
     }
-    // An earlier `prune` that was killed may have left its stand-in consumer behind.
+    // A store prunes nothing without a consumer, so a temporary one (the stand-in) is moved past
+    // all events. An earlier `prune` that was killed may have left its stand-in behind.
     stand_in.remove().await.source_context("prepare to prune")?;
     let by_age = async {
         stand_in.pass_all().await.source_context("prepare to prune")?;

@@ -61,7 +61,8 @@ pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Resul
             // The application may have appended while the question was open.
             lost = check().await?;
         }
-        // This runs even without an outbox, because a remaining slot may need a warning.
+        // This runs even without an outbox, because a replication slot may be left that the user
+        // must be warned about.
         let warnings = remover.remove(append_state).await.source_context("nothing was removed")?;
         if output.json {
             output.print_json_line(&json!({
@@ -106,7 +107,8 @@ async fn check_losses(config: &Config, is_forced: bool) -> Result<Vec<String>> {
     let mut lost = Vec::new();
     for consumer in consumers {
         let own: Vec<_> = progress.iter().filter(|one| one.consumer == consumer).collect();
-        // A WAL checkpoint is not a position in the feed, so use the source's own count.
+        // A WAL checkpoint is not a position in the feed, so the feed cannot be read from it. Use
+        // the number of pending events that the source reports.
         let pending = if opened.log.is_some() && !own.is_empty() {
             own.iter().map(|one| one.pending).sum()
         } else {

@@ -21,7 +21,8 @@ use super::prepare::{block_on, load_full_config};
 use crate::args::{GlobalArgs, ReplayArgs};
 use crate::output::{Cell, Output, TextStyle};
 
-/// How many blocked keys the text output lists. The JSON output has all that the replay recorded.
+/// How many of the keys that a replay leaves out because they have dead letters are listed in the
+/// text output. The JSON output has all that the replay recorded.
 const SHOWN_KEYS: usize = 20;
 
 /// Replays, or counts with `--dry-run`.

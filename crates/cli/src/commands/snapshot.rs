@@ -73,7 +73,8 @@ pub(super) fn run(global: &GlobalArgs, args: &SnapshotArgs, output: Output) -> R
     })
 }
 
-/// Returns the request's state. With `is_waiting`, it first waits until the snapshots are finished.
+/// Returns the word to print for the snapshot request: `requested`, or with `is_waiting`,
+/// `finished` once the sinks have finished their snapshots.
 async fn follow_request(
     operator: &Operator<'_>,
     sinks: &[&str],

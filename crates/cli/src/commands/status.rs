@@ -95,10 +95,11 @@ struct StatusSnapshot {
     log: Option<LogStatus>,
     mirrors: Vec<LogMirror>,
     progress: Progress,
-    /// The same rows as `progress.consumers`, but without the pending events of successor
-    /// partitions.
+    /// The same rows as `progress.consumers`, but each counts only its own partition's pending
+    /// events, and not those of its successors.
     own: Vec<ConsumerProgress>,
-    /// Whether pending events and their age are known. The changes of tables can't be counted.
+    /// Whether the number of pending events and their age are known. They are not for a source that
+    /// reads the changes of tables, because it has no outbox to count.
     is_counted: bool,
 }
 
@@ -125,8 +126,8 @@ async fn wait_for_readers(opened: &OpenSource) -> Result<()> {
     Ok(())
 }
 
-/// Counts the events on the first page of each partition, including the partitions that `partitions
-/// raise` has added.
+/// Counts the events in each partition, up to `COUNT_LIMIT` for each. It includes the partitions
+/// that `partitions raise` has added.
 async fn count_first_pages(feed: &dyn Feed) -> Result<usize> {
     let mut count = 0;
     let mut all = feed.partitions(&ConsumerName::new("postrider-status")?).await?;
@@ -186,7 +187,8 @@ impl StatusSnapshot {
         } else {
             "start postrider run"
         };
-        // If each sink has its own slot, `describe_unread_slots` and other warnings report them.
+        // A source that reads the changes of tables has one slot for each sink.
+        // `describe_unread_slots` and other warnings report those slots, so they are left out here.
         (log.state == "idle" && self.is_counted).then(|| {
             format!("nobody reads slot {}, so the server retains all new WAL; {remedy}", log.slot)
                 .into()

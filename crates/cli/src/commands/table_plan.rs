@@ -17,7 +17,8 @@ use super::prepare::{block_on, load_source_config};
 use crate::args::GlobalArgs;
 use crate::output::{Cell, Output, TextStyle};
 
-/// Prints the plan.
+/// Prints the tables that `init` would capture, the SQL that it would run, and the size of the
+/// first snapshot.
 ///
 /// # Errors
 /// When the source captures no tables, or the database's tables do not match the configuration.
@@ -32,7 +33,8 @@ pub(super) fn run(global: &GlobalArgs, output: Output) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the plan, or `None` if the source reads no tables.
+/// Returns what `init` would do to capture the configured tables, or `None` if the source does not
+/// read the changes of tables.
 pub(super) async fn make_plan(config: &Config) -> Result<Option<TablePlan>> {
     let adapter = config.source.adapter;
     let section = &config.source.section;

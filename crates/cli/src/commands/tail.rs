@@ -51,8 +51,9 @@ pub(super) fn run(global: &GlobalArgs, args: &TailArgs, output: Output) -> Resul
 struct Tail<'a> {
     feed: &'a dyn Feed,
     partitions: Vec<Partition>,
-    /// Whether a partition's page has run out. The merge must then wait for that partition's next
-    /// page, which may begin below the entries that the other partitions still hold.
+    /// Whether all entries that were read from some partition have been printed. The merge must
+    /// then wait for that partition's next page, which may begin at a lower position than the
+    /// entries that the other partitions still hold.
     needs_fill: bool,
 }
 
@@ -67,8 +68,8 @@ impl<'a> Tail<'a> {
         let feed = &*opened.feed;
         let consumer = ConsumerName::new("postrider-tail")?;
         let ids = match from {
-            // Start in the open partitions. Reached from a closed partition, they would be read
-            // from their beginning.
+            // Start at the heads of the partitions that still take events. If they were reached as
+            // successors of an ended partition, they would be read from their beginning.
             StartFrom::Now if opened.log.is_none() => list_open(opened).await,
             _ => feed.partitions(&consumer).await,
         };

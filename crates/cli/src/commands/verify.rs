@@ -1,7 +1,7 @@
 //! `verify`: compare the outbox with the checkpoints and the dead letters.
 //!
 //! Invariant: it takes no lease and moves no checkpoint. Events that are appended or deleted during
-//! the count may hide a difference, but must never cause one.
+//! the count may hide missing events, but must never make events look missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
@@ -103,7 +103,8 @@ async fn count(
     if first.iter().any(|id| id.to_numbers().is_none()) {
         return Err(Usage(UNSUPPORTED.into()).into());
     }
-    // The initial partitions may have ended, so the head is also read from the open partitions.
+    // The initial partitions may have ended after `partitions raise`, so the head is also read from
+    // the partitions that still take events.
     let open = list_open(opened).await.source_context("list partitions")?;
     let later = open.iter().filter(|id| id.to_numbers().is_some() && !first.contains(id));
     let mut head = Position::START.to_ulid()?;
@@ -114,8 +115,9 @@ async fn count(
     let range = (from, to.unwrap_or(head).min(head));
     let mut counts = Counts::default();
     if opened.log.is_some() {
-        // A WAL position identifies no row, so every row that is not pending counts as passed. The
-        // smaller of two counts is used, in case rows are added or deleted meanwhile.
+        // A WAL checkpoint identifies no row of the table, so every row that is not pending counts
+        // as passed by the checkpoint. The table is counted twice and the smaller count is used, in
+        // case rows are added or deleted meanwhile.
         let before = count_table(opened, range).await?.ok_or_else(|| Usage(UNSUPPORTED.into()))?;
         bar.set_position(before);
         progress = read_standing(opened).await.source_context("read the checkpoints")?.whole;
@@ -144,8 +146,9 @@ async fn count(
         }
     }
     if let Some(later) = opened.source.later_events() {
-        // A role from an older installation may lack the right to count these events. The error is
-        // ignored, because the comparison does not need this count.
+        // A database role from an older installation may lack the right to count the events that
+        // are scheduled for later. The error is ignored, because the comparison does not need this
+        // count.
         counts.later = later.count_later().await.ok().map(|counted| counted.waiting);
     }
     Ok(counts)
@@ -163,8 +166,8 @@ async fn count_table(opened: &OpenSource, (from, to): (Ulid, Ulid)) -> Result<Op
     count.map(Some).source_context("count the table's rows")
 }
 
-/// Counts the feed's events in the range. It always reads the partition that is furthest behind,
-/// which keeps every cursor ahead of retention.
+/// Counts the feed's events in the range. It always reads the partition that is furthest behind, so
+/// that retention does not prune the events of one partition while another is being read.
 async fn count_feed(
     feed: &dyn Feed,
     first: Vec<PartitionId>,

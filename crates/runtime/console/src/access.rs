@@ -13,7 +13,7 @@ use postrider_host::config::AdminConfig;
 use postrider_http::read_bearer_token;
 use sha2::{Digest, Sha256};
 
-/// How long a browser stays signed in: one long shift.
+/// How long a browser stays signed in: as long as an operator's long work shift.
 pub(crate) const SESSION_LIFE: Duration = Duration::from_secs(12 * 60 * 60);
 
 /// What a request may do. Each role includes the rights of the roles listed before it.
@@ -21,7 +21,7 @@ pub(crate) const SESSION_LIFE: Duration = Duration::from_secs(12 * 60 * 60);
 pub(crate) enum Role {
     /// Sees whether the relay is alive and ready.
     Anonymous,
-    /// Also sees reasons, metrics, and the console without payloads.
+    /// Also sees why the relay is not ready, the metrics, and the console without payloads.
     Viewer,
     /// May do everything.
     Operator,

@@ -171,8 +171,9 @@ fn list_member_reasons(fleet: &FleetHandle, name: &str) -> Option<Vec<Reason>> {
     Some(live.unwrap_or_else(|| Vec::from_iter(member.problem.map(Reason::from))))
 }
 
-/// Answers 200 if events can flow, and 503 otherwise. A viewer also gets the reasons, one per line,
-/// each with its code. With `?format=json` the answer is JSON. `?member=` asks about one member.
+/// Answers 200 if events can flow, and 503 otherwise. A request with at least the viewer role also
+/// gets the reasons, one per line, each with its code. With `?format=json` the answer is JSON.
+/// `?member=` asks about one member.
 async fn answer_readiness(
     State(admin): State<Arc<Admin>>,
     unknown_host: Option<Extension<UnknownHost>>,
@@ -180,8 +181,9 @@ async fn answer_readiness(
     headers: HeaderMap,
 ) -> Response {
     let config = admin.config.borrow().clone();
-    // Without tokens, local users are viewers. A foreign web page whose host name resolves to
-    // loopback (DNS rebinding) looks like a local user, so an unknown host gets no reasons.
+    // Without tokens, local users get the viewer role. A foreign web page whose host name resolves
+    // to loopback (DNS rebinding) looks like a local user. So a request with an unknown `Host`
+    // header does not get the reasons why the relay is not ready.
     let may_be_other_site = unknown_host.is_some() && !config.admin.has_tokens();
     let is_viewer = !may_be_other_site && find_role(&config.admin, &headers) >= Role::Viewer;
     let is_fleet = matches!(admin.readiness, Readiness::Fleet(_));

@@ -1,4 +1,5 @@
-//! The context of one request to the console, which pages and changes work with.
+//! The context of one request to the console. It is passed to the code that reads a page or carries
+//! out an operator's action.
 //!
 //! Invariant: a request sees one configuration from its start to its end.
 
@@ -46,7 +47,8 @@ pub(crate) struct Call {
     pub(crate) role: Role,
     pub(crate) params: Params,
     pub(crate) is_api: bool,
-    /// The count that the menu shows beside each entry, with the entry's path.
+    /// The numbers that the menu shows beside its links, such as the number of dead letters, each
+    /// with the link's path.
     pub(crate) counts: Vec<(&'static str, u64)>,
 }
 
@@ -68,8 +70,9 @@ impl Call {
         self.handle.fleet().is_some() && self.member.is_none()
     }
 
-    /// Returns the request's member if this process runs no relay for it. In that case, `started`
-    /// can query the member's database, but has no live status.
+    /// Returns the request's member if this process runs no relay for it, for example because it is
+    /// asleep or on another relay. The field `started` then still gives access to the member's
+    /// database, but its live status is meaningless.
     pub(crate) fn find_inactive(&self) -> Option<&MemberSnapshot> {
         self.member.as_ref().filter(|one| !one.visit.is_running).map(|one| &one.snapshot)
     }
@@ -106,7 +109,8 @@ impl Call {
         Ok(&self.require_running()?.opened.store)
     }
 
-    /// Returns the operator that makes this request's changes and records them in the history.
+    /// Returns the `Operator` that carries out this request's action, such as a pause, and records
+    /// it in the history.
     pub(crate) fn build_operator(&self) -> Result<Operator<'_>> {
         Ok(Operator {
             opened: &self.require_running()?.opened,

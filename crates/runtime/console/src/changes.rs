@@ -1,6 +1,7 @@
-//! The changes that an operator can make in the console, and the forms that confirm them.
+//! The actions that an operator can take in the console, such as a pause or a requeue, and the
+//! forms that confirm them. Each is declared as a `Change`.
 //!
-//! Invariant: every change is recorded in the history.
+//! Invariant: every action is recorded in the history, except a dry run and stopping a replay.
 
 use anyhow::Result;
 use axum::http::StatusCode;
@@ -125,8 +126,8 @@ pub(crate) const CHANGES: &[Change] = &[
     replay::CANCEL,
 ];
 
-/// Renders the form of a change. If the change takes `dryRun` and `expected`, a dry run comes
-/// first, and the form shows its count.
+/// Renders the form that confirms an operator's action. If the action has the parameters `dryRun`
+/// and `expected`, a dry run comes first, and the form shows how many dead letters it would affect.
 pub(crate) async fn render_form(call: &Call, change: &Change) -> Result<Markup> {
     let has = |name: &str| change.params.iter().any(|param| param.name == name);
     let mut counted = None;
@@ -187,7 +188,8 @@ fn report(message: String, undo: Option<String>) -> Outcome {
 async fn pause(call: &Call) -> Result<Outcome> {
     let operator = call.build_operator()?;
     let scope = read_scope(call)?;
-    // Offer no undo if the scope has older pauses, because resuming would end them too.
+    // Offer no undo if the same sink, partition or key has older pauses, because resuming would end
+    // them too.
     let can_undo = !operator.list_controls().await?.iter().any(|old| scope.is_match(&old.control));
     let outcome = describe_controls(call, "Paused", &operator.pause(&scope).await?, "/resume");
     Ok(if can_undo { outcome } else { Outcome { undo: None, ..outcome } })
@@ -195,7 +197,8 @@ async fn pause(call: &Call) -> Result<Outcome> {
 
 async fn resume(call: &Call) -> Result<Outcome> {
     let ended = call.build_operator()?.resume(&read_scope(call)?).await?;
-    // Offer no undo, because pausing the same scope could stop more than was paused before.
+    // Offer no undo. Resuming a whole sink may have ended only the pause of one key, and pausing
+    // that sink again would stop more than was paused before.
     Ok(Outcome { undo: None, ..describe_controls(call, "Resumed", &ended, "") })
 }
 

@@ -18,7 +18,8 @@ const WIDTH: f64 = 720.0;
 const HEIGHT: f64 = 200.0;
 /// The most lines in one chart. The style sheet defines this many line styles.
 pub(crate) const MAX_LINES: usize = 6;
-/// The time axis spans at least this many steps, even if a new relay has fewer points.
+/// The time axis spans at least this many intervals between points, even if a new relay has fewer
+/// points.
 const MIN_STEPS: u64 = 6;
 
 /// A chart of one figure, such as the lag, over time.
@@ -110,7 +111,8 @@ impl Chart {
             let Some(value) = (self.select)(point) else { continue };
             let x = to_f64(point.at_ms - start) / to_f64((end - start).max(1)) * WIDTH;
             let y = HEIGHT - value / top * HEIGHT;
-            // Samples are not aligned with the steps, so one missing point does not break the line.
+            // Samples are not taken exactly once per `step_ms`, so a single point may be missing
+            // although the relay ran. Only a longer gap breaks the line.
             let _ = match previous.replace(point.at_ms) {
                 Some(at) if point.at_ms - at <= 2 * step_ms => write!(path, "L{x:.0} {y:.0}"),
                 _ => write!(path, "M{x:.0} {y:.0}m-4 0h4"),

@@ -67,7 +67,8 @@ impl Demo {
         Ok(())
     }
 
-    /// Renders the switches and the visitor's next step, and sets `is_watched`.
+    /// Renders the demo's buttons and a hint about what the visitor should try next. Sets
+    /// `is_watched`, which starts the demo's traffic.
     pub(crate) fn greet_visitor(&self, has_dead_letters: bool) -> Markup {
         self.is_watched.store(true, Relaxed);
         let is_failing = self.is_failing.load(Relaxed);

@@ -1,6 +1,7 @@
 //! Selects dead letters by cause, type and time, and groups them by key or by cause.
 //!
-//! Invariant: a scan reads no payload, is bounded in time and memory, and reports if it ends early.
+//! Invariant: reading through the dead letters (`scan`) loads no payload, is bounded in time and
+//! memory, and reports if it ends early.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -19,19 +20,20 @@ use crate::params::Params;
 pub(crate) const PAGE_SIZE: usize = 25;
 /// The number of dead letters that one query reads or changes.
 pub(crate) const CHUNK: usize = 1_000;
-/// The most chunks that a scan reads. A caller keeps 8 bytes for each dead letter, which adds up to
-/// a few megabytes.
+/// The most queries, of `CHUNK` dead letters each, that one call of `scan` makes. A caller keeps 8
+/// bytes for each dead letter, which adds up to a few megabytes.
 const MAX_CHUNKS: usize = 400;
-/// The time limit of a scan: a third of a request's timeout.
+/// The time limit for reading through the dead letters in `scan`: a third of a request's timeout.
 const BUDGET: Duration = Duration::from_secs(10);
-/// The most causes that are kept. A reason may contain a number, so every dead letter could have a
-/// different cause.
+/// The most groups that are kept when dead letters are grouped by the text of their reason. A
+/// reason may contain a number, so every dead letter could form its own group.
 const MAX_CAUSES: usize = 1_000;
 
 /// The criteria by which a request selects dead letters.
 #[derive(Default, PartialEq)]
 pub(crate) struct Selection {
-    /// The criteria that the store can apply in its query. The others need a scan.
+    /// The criteria that the store can apply in its query. For the others, the console must read
+    /// through the dead letters itself.
     pub(crate) filter: DeadLetterFilter,
     cause: Option<String>,
     event_type: Option<String>,
@@ -55,7 +57,8 @@ impl Selection {
         })
     }
 
-    /// Returns whether the selection has criteria beyond `filter`, which only a scan can apply.
+    /// Returns whether the selection has a cause, a type or a time range. The store cannot filter
+    /// by those, so the console must read through the dead letters itself.
     pub(crate) fn needs_scan(&self) -> bool {
         *self != Self { filter: self.filter.clone(), ..Self::default() }
     }
@@ -72,8 +75,8 @@ impl Selection {
     }
 }
 
-/// Calls `visit` for each dead letter that matches the filter, oldest first. Returns `false` if a
-/// limit ended the scan early.
+/// Calls `visit` for each dead letter that matches the filter, oldest first. Returns `false` if it
+/// stopped early because of its limit on time or on the number of queries.
 pub(crate) async fn scan(
     call: &Call,
     filter: &DeadLetterFilter,
@@ -113,7 +116,7 @@ impl Group {
     }
 }
 
-/// Collects one page of groups.
+/// Groups dead letters by key or by cause, and keeps the groups for one page of the list.
 #[derive(Default)]
 pub(crate) struct Groups {
     /// The hashes of all groups, including the groups on other pages.

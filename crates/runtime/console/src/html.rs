@@ -132,7 +132,7 @@ pub(crate) fn render_facts(pairs: &[(&str, Markup)]) -> Markup {
     html! { dl.facts { @for (name, value) in pairs { dt { (name) } dd { (value) } } } }
 }
 
-/// Shows a link to the form of a change, but only to an operator.
+/// Shows a link to the form of an action such as a pause, but only to an operator.
 pub(crate) fn render_action(
     call: &Call,
     label: &str,
@@ -174,8 +174,8 @@ pub(crate) fn render_field(call: &Call, param: &Param, relays: &[String]) -> Mar
         Input::Relay => relays.iter().map(String::as_str).collect(),
         Input::Text | Input::Time | Input::Switch | Input::Number | Input::Numbers => Vec::new(),
     };
-    // Add a value that is not among the choices. Otherwise the form would drop it, and select more
-    // than the link did.
+    // If the request's value is not among the choices, add it. Otherwise the form would lose that
+    // filter, and select more than the link that led here.
     choices.extend(value.filter(|value| !choices.is_empty() && !choices.contains(value)));
     let hint = (!param.doc.is_empty()).then(|| format!("{name}-hint"));
     html! {

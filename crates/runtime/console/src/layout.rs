@@ -32,7 +32,7 @@ static VERSION: LazyLock<String> = LazyLock::new(|| {
 /// The frame around a page's content.
 pub(crate) struct Frame<'a> {
     pub(crate) menu: &'a [(&'a str, &'a [&'a Page])],
-    /// The path of the menu's current entry.
+    /// The path of the menu's link that is marked as the current page.
     pub(crate) current: &'a str,
     pub(crate) title: &'a str,
     pub(crate) doc: &'a str,

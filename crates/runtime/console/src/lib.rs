@@ -39,7 +39,8 @@ pub use self::demo::{Demo, DemoButton};
 pub use self::handle::Handle;
 use self::site::Site;
 
-/// Serves the console, probes and metrics of a route or fleet on its admin listener, until `stop`.
+/// Serves the console, health checks and metrics of a route or fleet on its admin listener, until
+/// `stop`.
 pub fn spawn(
     tasks: &mut JoinSet<()>,
     listener: Listener,
@@ -62,7 +63,8 @@ pub fn spawn(
 /// The tokens and `hosts` of `[admin]` apply. TLS is the application's task.
 ///
 /// # Errors
-/// When `[admin]` has no token, because the console can't tell who reaches that server.
+/// When `[admin]` has no token. The console can't tell who can reach the application's server, so
+/// it requires one.
 pub fn router(handle: impl Into<Handle>, metrics: Metrics) -> Result<Router> {
     let handle: Handle = handle.into();
     let config = handle.config().clone();

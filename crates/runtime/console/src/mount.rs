@@ -1,7 +1,7 @@
 //! Serves a console under a path prefix: an embedding application's path, or `/members/NAME`.
 //!
-//! Invariant: pages escape every quote in their text, so the rewriting here changes only their
-//! links.
+//! Invariant: pages escape every quote in their text, so replacing `href="/` and the like changes
+//! only their links, and never the text of a payload.
 
 use std::sync::Arc;
 

@@ -33,7 +33,7 @@ pub(crate) enum Input {
     Numbers,
 }
 
-/// One parameter of a page or a change.
+/// One parameter of a page, or of an operator's action such as a pause.
 #[derive(Clone, Copy)]
 pub(crate) struct Param {
     pub(crate) name: &'static str,
@@ -149,7 +149,7 @@ impl Params {
         self.get(name) == Some("true")
     }
 
-    /// Returns a copy in which `name` is set to `value`, or is removed if `value` is `None`.
+    /// Returns these parameters with `name` set to `value`, or without `name` if `value` is `None`.
     pub(crate) fn with(&self, name: &'static str, value: Option<&str>) -> Self {
         let mut values = self.0.clone();
         values.retain(|(own, _)| *own != name);
@@ -193,8 +193,8 @@ impl Params {
     }
 }
 
-/// The members of a JSON object. Unlike a map, this list keeps duplicate names, so that they can be
-/// refused.
+/// The name and value pairs of a JSON object. Unlike a map, this list keeps duplicate names, so
+/// that they can be refused.
 struct Members(Vec<(String, Json)>);
 
 impl<'de> Deserialize<'de> for Members {

@@ -1,4 +1,4 @@
-//! How a page and a change are declared.
+//! How the console declares a `Page` to read, and a `Change`: an operator's action such as a pause.
 //!
 //! Invariant: one declaration produces the HTML at a path, the JSON at `/api/v1` plus that path,
 //! and the OpenAPI description.
@@ -48,7 +48,8 @@ pub(crate) struct Page {
     pub(crate) doc: &'static str,
     pub(crate) params: &'static [Param],
     pub(crate) shape: &'static Shape,
-    /// Whether reading the page may wait for the database, and so needs a database permit.
+    /// Whether reading the page may wait for the database. Only `DATABASE_PERMITS` such requests
+    /// run at once.
     pub(crate) needs_database: bool,
     pub(crate) read: for<'a> fn(&'a Call) -> BoxFuture<'a, ViewResult>,
 }
@@ -60,13 +61,14 @@ pub(crate) struct Change {
     pub(crate) path: &'static str,
     /// The title of the form, and the text of its button.
     pub(crate) title: &'static str,
-    /// The text above the form, which says what the change will do.
+    /// The text above the form, which says what the action will do.
     pub(crate) doc: &'static str,
-    /// The parameters. If they include `dryRun` and `expected`, the form shows a dry run's count.
+    /// The parameters. If they include `dryRun` and `expected`, the form first shows how many dead
+    /// letters a dry run has counted.
     pub(crate) params: &'static [Param],
     /// The path of the page that shows the result.
     pub(crate) back: &'static str,
-    /// Whether the change deletes something permanently.
+    /// Whether the action deletes something permanently.
     pub(crate) is_final: bool,
     pub(crate) run: for<'a> fn(&'a Call) -> BoxFuture<'a, Result<Outcome>>,
 }

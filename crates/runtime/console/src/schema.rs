@@ -1,9 +1,9 @@
-//! Declares a view once, for JSON and for OpenAPI.
+//! Declares the struct with a page's data (its view) once, for the JSON answer and for OpenAPI.
 //!
 //! Invariant: a field cannot be in an answer without being in the schema.
 
-/// The shape of a JSON value. It is data, because a schema library's derive would add code to the
-/// binary for every field.
+/// The type of a JSON value, for the OpenAPI document. It is a constant that is walked at run time,
+/// because a schema library's derive would add code to the binary for every field.
 pub(crate) enum Shape {
     /// A primitive type of JSON Schema, such as `string`.
     Plain(&'static str),

@@ -22,7 +22,8 @@ use crate::schema::views;
 /// The most events that a search returns.
 pub(crate) const MAX_FOUND: usize = 50;
 const PAGE: BatchLimit = BatchLimit { records: 512, bytes: 1024 * 1024 };
-/// The time windows that a search tries in turn: 2 s, 20 s, 5 min, an hour, a day, and all time.
+/// How far back a search for the newest events looks, in turn, until it has found enough: 2 s, 20
+/// s, 5 min, an hour, a day, and all time.
 const WINDOWS_MS: [u64; 6] = [2_000, 20_000, 300_000, 3_600_000, 86_400_000, u64::MAX];
 /// Without a filter, only this many partitions are read, because each partition costs queries.
 const MAX_UNFILTERED_PARTITIONS: usize = 16;
@@ -152,8 +153,9 @@ impl<'a> Search<'a> {
         Ok(Self { feed, sinks, filter, partitions, unread_partitions, deadline })
     }
 
-    /// Finds the newest events up to `to`. It searches ever wider windows that start before `near`,
-    /// by at most `max_age_ms`.
+    /// Finds the newest events that were appended up to `to`. It searches from ever earlier times
+    /// before `near`, at most `max_age_ms` before it, until it has `MAX_FOUND` events or the wanted
+    /// id.
     pub(crate) async fn find_newest(
         &self,
         near: Timestamp,
@@ -164,8 +166,8 @@ impl<'a> Search<'a> {
         for window in WINDOWS_MS.into_iter().filter(|window| *window <= max_age_ms) {
             let wider =
                 self.scan(&StartFrom::Time(subtract(near, window)), to, ResultEnd::Newest).await?;
-            // A scan that ran out of time lacks the newest events, so return the previous, narrower
-            // scan.
+            // A range is read from its oldest event, so a search that ran out of time lacks the
+            // newest events. Return the result for the previous, shorter range.
             if wider.is_cut
                 && !self.is_found(&wider)
                 && let Some(before) = found

@@ -33,7 +33,7 @@ pub(crate) struct Sample {
     pub(crate) at: Timestamp,
     pub(crate) published: f64,
     pub(crate) lag_seconds: f64,
-    /// The sum and the count of the histogram of delivery times.
+    /// The sum and the count of the histogram of delivery times, from append to confirmation.
     pub(crate) latency: (f64, f64),
 }
 

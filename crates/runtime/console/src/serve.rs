@@ -1,7 +1,8 @@
-//! Checks each HTTP request, passes it to a page or a change, and builds the response.
+//! Checks each HTTP request, passes it to a page or to an operator's action (a `Change`), and
+//! builds the response.
 //!
-//! Invariant: GET changes nothing. A change needs an operator's POST, from the console's own pages
-//! or from an API client.
+//! Invariant: GET changes nothing. An action such as a pause needs a POST with the operator role,
+//! from the console's own pages or from an API client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +43,8 @@ const SHARED: [&str; 4] = ["/console.", "/icon.", "/logout", MEMBERS];
 const COOKIE: &str = "postrider_session";
 /// The time after which a request is answered with 504 Gateway Timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// After a change, the redirect carries this parameter to identify the outcome to show.
+/// After an operator's action, the redirect carries this parameter. It holds the id of the result
+/// message that the next page shows.
 const DONE: Param = Param::new("done", "", Input::Text, "");
 const LOGIN: [Param; 2] = [Param { name: "token", ..DONE }, Param { name: "next", ..DONE }];
 
@@ -108,7 +110,7 @@ async fn route(site: &Site, call: &mut Call, head: &Parts, body: &[u8]) -> Resul
     dispatch(call, path, head, body).await
 }
 
-/// Refuses a POST with a query, and a GET with a body. No route reads parameters from there, and
+/// Refuses a POST with a query, and a GET with a body. No handler reads parameters from there, and
 /// silently ignoring `dryRun` or a filter would do harm.
 fn check_param_location(head: &Parts, body: &[u8]) -> Result<()> {
     let has_query = head.uri.query().is_some_and(|query| !query.is_empty());
@@ -124,7 +126,8 @@ fn check_param_location(head: &Parts, body: &[u8]) -> Result<()> {
     Ok(())
 }
 
-/// Serves the page or the change at `path`, which is relative to the route's or member's console.
+/// Serves the page or the operator's action at `path`, which is relative to the route's or member's
+/// console.
 async fn dispatch(call: &mut Call, path: &str, head: &Parts, body: &[u8]) -> Result<Response> {
     let is_post = head.method == Method::POST;
     let query = head.uri.query().unwrap_or_default().as_bytes();
@@ -254,7 +257,8 @@ async fn show_page(call: &mut Call, page: &Page, query: &[u8]) -> Result<Respons
     if call.is_api {
         return Ok(answer_json(&*view));
     }
-    // Right after a change, the cached counts are out of date, so they are read again.
+    // Right after an operator's action, the menu's cached counts are out of date, so they are read
+    // again.
     call.counts = count_for_menu(call, params.get(DONE.name).is_none()).await;
     let is_named = |(name, _): &&(String, Outcome)| Some(name.as_str()) == params.get(DONE.name);
     let outcome = call.console.lock().outcomes.iter().find(is_named).map(|(_, one)| one.clone());
@@ -276,7 +280,7 @@ async fn make_change(call: &mut Call, change: &'static Change, body: &[u8]) -> R
     call.params = read(body, change.params)?;
     let (sender, result) = oneshot::channel();
     let own = call.clone();
-    // Run the change in its own task, so that a closed connection cannot cancel it before it is
+    // Run the action in its own task, so that a closed connection cannot cancel it before it is
     // recorded in the history.
     call.console.spawn(Box::pin(async move {
         let outcome = (change.run)(&own).await;

@@ -17,10 +17,11 @@ use crate::handle::Handle;
 use crate::route::MEMBERS;
 use crate::state::Console;
 
-/// The number of fleet members whose consoles, with their charts and results, stay in memory. The
-/// consoles of routes all stay.
+/// The number of fleet members whose consoles, with their charts and the results of recent actions,
+/// stay in memory. If the file has routes instead of a fleet, all their consoles stay.
 const KEPT_MEMBERS: usize = 32;
-/// The interval for sampling the members. It matches how often a relay reads its progress.
+/// How often the members' figures are recorded for their charts. It matches how often a relay reads
+/// its checkpoints.
 const SAMPLE_EVERY: Duration = Duration::from_secs(10);
 
 pub(crate) struct Site {

@@ -26,20 +26,22 @@ use crate::series::{Sample, Series, find_latency};
 const DATABASE_PERMITS: usize = 2;
 /// The most concurrent requests. The listener needs its other connections for health checks.
 const REQUEST_PERMITS: usize = 32;
-/// The most concurrent requests for one member, so that a hanging database cannot block the others.
+/// The most concurrent requests for one member, so that requests for a member whose database hangs
+/// cannot use up all of `REQUEST_PERMITS`.
 const MEMBER_PERMITS: usize = 8;
-/// How long a [`GroupSnapshot`] is cached. It takes two queries, so a page that refreshes itself
-/// costs one query a minute.
+/// How long the leases and the count of parked dead letters ([`GroupSnapshot`]) are cached. Reading
+/// them takes two queries, so a page that refreshes itself costs one query a minute.
 const GROUP_MAX_AGE: Duration = Duration::from_secs(120);
 /// The timeout for the overview's queries. The overview must load even when the database hangs.
 const GROUP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a page waits for fresh progress before it shows the cached progress.
+/// How long a page waits for a new read of the consumers' checkpoints and counts before it shows
+/// the cached ones.
 const PROGRESS_WAIT: Duration = Duration::from_millis(100);
-/// The shortest time between two reads of progress that pages request.
+/// The shortest time between two reads of the consumers' checkpoints and counts that pages request.
 const PROGRESS_PAUSE: Duration = Duration::from_millis(500);
 /// The shortest time between two samples for the charts. Each sample copies all metrics.
 const READING_EVERY: Duration = Duration::from_secs(4);
-/// How many results of changes, and how many replays, are kept.
+/// How many results of operators' actions, and how many replays, are kept in memory.
 pub(crate) const MAX_KEPT: usize = 20;
 
 views! {
@@ -113,10 +115,10 @@ pub(crate) struct GroupSnapshot {
 pub(crate) struct MemoryState {
     pub(crate) series: Series,
     /// The replays, newest first. Each has its cancellation token, and its parameters with ages
-    /// turned into absolute times.
+    /// such as `2h` turned into absolute times.
     pub(crate) replays: VecDeque<(ReplayJob, CancellationToken, Params)>,
-    /// The results of recent changes, newest first. Each has a random id, by which a redirect names
-    /// it.
+    /// The results of operators' recent actions, newest first. Each has a random id, which the
+    /// redirect after the action carries, so that the next page can show the result.
     pub(crate) outcomes: VecDeque<(String, Outcome)>,
     tasks: JoinSet<()>,
 }
@@ -128,8 +130,8 @@ pub(crate) struct Console {
     pub(crate) requests: Arc<Semaphore>,
     memory: Mutex<MemoryState>,
     group: tokio::sync::Mutex<GroupSnapshot>,
-    /// Asks the background task to read progress. A member has no such task, because the task would
-    /// keep the member's connections open.
+    /// Asks the background task to read the consumers' checkpoints and counts. A member has no such
+    /// task, because the task would keep the member's connections open.
     wants_progress: Option<Notify>,
 }
 
@@ -161,8 +163,8 @@ impl Console {
         tasks.spawn(work);
     }
 
-    /// Records a sample for the charts after reads of progress, and reads progress when a page
-    /// asks.
+    /// Records samples for the charts when the relay has read the consumers' checkpoints and
+    /// counts. Also starts such a read when a page asks for one.
     pub(crate) async fn follow_progress(&self, route: &RouteHandle, metrics: &Metrics) {
         let mut started = route.started.clone();
         loop {
@@ -223,7 +225,8 @@ impl Console {
         self.lock().series.record(readings);
     }
 
-    /// Requests fresh progress. Returns it if it arrives in time, or else the cached progress.
+    /// Asks for a new read of the consumers' checkpoints and counts. Returns its result if it
+    /// arrives in time, or else the cached one.
     pub(crate) async fn refresh_progress(&self, running: &RunningRelay) -> ProgressSnapshot {
         let mut progress = running.progress.subscribe();
         if let Some(wanted) = &self.wants_progress {

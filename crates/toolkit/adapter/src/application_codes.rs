@@ -1,7 +1,8 @@
 //! The error codes that applications get from a database or from a client package.
 
 postrider_core::codes! {
-    /// No doctor looks for these, because no relay meets them.
+    /// The codes that only an application's own calls return, such as an append or an inbox call. A
+    /// relay never gets them, so `postrider doctor` does not check them.
     APPLICATIONS {
         Optional Problem APPEND_INVALID "append.invalid"
             "an event breaks a limit, so the call appended nothing"

@@ -1,7 +1,7 @@
 //! The results of the doctor's checks of one subject, such as a sink. Each code has one check.
 //!
-//! Invariant: a check passes only when its step has succeeded, and no message is dropped for having
-//! no code.
+//! Invariant: a check passes only when its `Step` (such as connecting) has succeeded. An error or
+//! notice without a code is still shown, under a general code.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use postrider_core::{Code, Error, Level, Notice, Result, Step, codes};
 
 use crate::kind::CodeGroups;
 
-/// The timeout of one step. The default timeouts of stores and sinks are shorter, so their more
-/// exact errors come first.
+/// The timeout of one step of the doctor, such as connecting. The default timeouts of stores and
+/// sinks are shorter, so their more exact errors come first.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs a step for at most 30 s.
+/// Runs one step of the doctor or the probe, such as connecting, for at most 30 s.
 ///
 /// # Errors
 /// The step's error, or `Transient` if the step times out.
@@ -39,8 +39,9 @@ impl Finding {
         Self { found: found.into(), remedy: remedy.into() }
     }
 
-    /// Creates a finding from a message with this code. If the code's remedy is general and the
-    /// message ends with its own remedy, the finding has the message's remedy.
+    /// Creates a finding from a message with this code. The finding has the code's remedy, unless
+    /// that remedy is only a fallback (`is_remedy_general`) and the message has the form "what is
+    /// wrong; what to do". The finding then has the message's own remedy.
     pub fn from_text(code: &Code, text: &str) -> Self {
         let own = if code.is_remedy_general { split_message(text) } else { None };
         let (found, remedy) = own.unwrap_or((text, code.remedy));
@@ -76,12 +77,14 @@ pub struct Checklist {
     pub subject: String,
     /// Each check's code and outcome. The outcome is `None` while the check is undecided.
     rows: Vec<(&'static Code, Option<Outcome>)>,
-    /// Placeholders in remedies, each with its value.
+    /// Placeholders in the texts of remedies, such as `'<relay role>'`, each with the value that
+    /// replaces it.
     values: Vec<(&'static str, String)>,
 }
 
 impl Checklist {
-    /// Lists the checks of these codes, all undecided.
+    /// Creates a checklist with one undecided check for each code. Codes of the steps `Delivery`
+    /// and `Optional` are left out until something is recorded for them.
     pub fn new(subject: impl Into<String>, groups: CodeGroups) -> Self {
         let own = groups.concat().into_iter();
         let own = own.filter(|code| !matches!(code.step, Step::Delivery | Step::Optional));
@@ -151,8 +154,9 @@ impl Checklist {
         result.map_err(|error| self.record_error(general, &error)).ok()
     }
 
-    /// Records an error under the check of its code, unless that check has a finding already. An
-    /// error without a problem's code is recorded under `general`.
+    /// Records an error under the check of its code, unless that check has a finding already. If
+    /// the error has no code, or its code is only a warning or a note, it is recorded under the
+    /// fallback code `general`.
     pub fn record_error(&mut self, general: &'static Code, error: &Error) {
         let code = error.code().filter(|code| code.level == Level::Problem).unwrap_or(general);
         if self.is_new(code, general) {
@@ -170,8 +174,9 @@ impl Checklist {
         }
     }
 
-    /// Returns whether the check of `code` accepts a finding. Only the general check accepts one
-    /// when it has a finding already.
+    /// Returns whether a finding may be added under `code`. Each check takes only its first
+    /// finding, except that of the fallback code `general`, which collects all messages without a
+    /// code.
     fn is_new(&self, code: &Code, general: &Code) -> bool {
         code == general || !self.has_finding(code)
     }

@@ -30,8 +30,8 @@ pub enum TlsPreamble {
 }
 
 impl TlsEndpoint {
-    /// Returns the servers in the keys `url` and `servers` that have this scheme. `port` is the
-    /// scheme's default port.
+    /// Returns the servers in the settings `url` and `servers` whose URLs have this scheme. `port`
+    /// is the scheme's default port.
     pub fn list(section: &Section, scheme: &str, port: u16, greeting: TlsPreamble) -> Vec<Self> {
         let urls = list_urls(section);
         let own = urls

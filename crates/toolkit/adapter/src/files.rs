@@ -11,9 +11,10 @@ use rustix::fs::{Access, access, statvfs};
 use crate::checklist::{Checklist, Finding, run_bounded};
 use crate::text::format_size;
 
-/// The free space to demand: enough for a few of the largest events, which SQLite writes twice.
+/// With less free disk space than this, the doctor reports a finding. It is enough for a few of the
+/// largest events, which SQLite writes twice.
 const MIN_FREE_BYTES: u64 = 256 * 1024 * 1024;
-/// tmpfs and ramfs, by their numbers in statfs(2).
+/// The file systems that are lost at a reboot: tmpfs and ramfs, by their numbers in statfs(2).
 const IN_MEMORY: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 /// Network file systems, by their numbers in statfs(2).
 const REMOTE: [(u32, &str); 6] = [
@@ -36,7 +37,8 @@ pub enum FileContent {
 
 type CheckResults = Vec<(&'static Code, Option<Finding>)>;
 
-/// Records the checks of one file. Returns whether the file can be used.
+/// Checks a file's folder, permissions, free space and file system, and records the results.
+/// Returns `false` if the folder is missing or does not respond, or the file cannot be written.
 pub async fn examine_file(checklist: &mut Checklist, path: PathBuf, content: FileContent) -> bool {
     // A network mount can hang, so the system calls run on a blocking thread.
     let inspected = tokio::task::spawn_blocking(move || inspect_file(&path, content));

@@ -24,7 +24,8 @@ pub struct Location {
 /// only for equality.
 pub type ActivityMark = u64;
 
-/// Watches all databases of one server, on at most one connection.
+/// Detects writes to the databases of one server, so that a fleet can wake its sleeping members. It
+/// uses at most one connection.
 #[async_trait]
 pub trait ServerWatch: Send {
     /// Returns the change token of each of `databases`, or `None` for a database that the server
@@ -35,7 +36,8 @@ pub trait ServerWatch: Send {
     async fn read_marks(&mut self, databases: &[&str]) -> Result<Vec<Option<ActivityMark>>>;
 }
 
-/// Checks a sleeping member for work. It holds no connection between calls.
+/// Checks whether a sleeping member (one whose relay is stopped while it has no events) must be
+/// started again. It holds no connection between calls.
 #[async_trait]
 pub trait WorkFinder: Send + Sync {
     /// Reads what a relay with these sinks would have to do. `keep` is the relay's retention
@@ -50,7 +52,8 @@ pub trait WorkFinder: Send + Sync {
     ) -> Result<Option<FoundWork>>;
 
     /// Returns the last holder of the lease with this group and partition, or `None` if no holder
-    /// is known.
+    /// is known. A fleet uses it to read the lease whose holder names the member that owns the
+    /// outbox.
     #[doc(hidden)]
     async fn read_holder(&self, _lease: (&str, &str)) -> Result<Option<String>> {
         Ok(None)
@@ -72,7 +75,7 @@ pub struct FoundWork {
     pub can_prune: bool,
     /// The number of the sinks' parked and waiting dead letters, counted up to 10,000.
     pub parked: u64,
-    /// The number of the history's newest entry, or 0.
+    /// The sequence number of the history's newest entry, or 0 if the history is empty.
     pub history: u64,
     /// The controls in force.
     pub controls: Vec<ActiveControl>,
@@ -125,14 +128,15 @@ pub struct IdleSlot {
 #[doc(hidden)]
 #[async_trait]
 pub trait ServerAdministration: Send + Sync {
-    /// Returns a copy of `section` that logs in as `user`, without the previous user's password.
+    /// Returns a clone of the source's settings that logs in as `user`, without the previous user's
+    /// password.
     fn replace_user(&self, section: &Section, user: &str) -> Result<Section>;
 
     /// Connects as `owner`, and grants a relay's rights to the login in `relay` and an
     /// application's rights to the role `writer`.
     async fn grant(&self, owner: &Section, relay: &Section, writer: Option<&str>) -> Result<()>;
 
-    /// Returns the idle slots of the whole server.
+    /// Returns the replication slots that nobody reads, in all databases of the server.
     async fn list_idle_slots(&self, section: &Section) -> Result<Vec<IdleSlot>>;
 
     /// Returns the holders of the lease with this group and partition in `database`, which is

@@ -6,8 +6,8 @@ use postrider_settings::{Key, Settings};
 /// Groups of codes, in the order in which the doctor shows them.
 pub type CodeGroups = &'static [&'static [&'static Code]];
 
-/// The adapter's assumptions about a hosted service that tests cannot reach. Each has an id and a
-/// sentence.
+/// What the adapter assumes about a hosted service that the project's tests cannot reach. Each
+/// assumption has an id and a sentence, such as `login` and "the service accepts the signature".
 pub type Assumptions = &'static [(&'static str, &'static str)];
 
 /// The constant facts of a kind of source or sink.
@@ -16,7 +16,8 @@ pub trait Declare: Sync {
     type Settings: Settings;
     /// Every code that the kind can report, besides the codes in [`postrider_core::codes::ANY`].
     const CODES: CodeGroups = &[];
-    /// The assumptions that `postrider probe` tests and reports.
+    /// What the adapter assumes about its hosted service. `postrider probe` tests these assumptions
+    /// against the real service, and reports the results.
     const ASSUMPTIONS: Assumptions = &[];
     /// The kind's settings whose meaning has changed since the first release.
     const DIFFERENCES: &[Difference] = &[];
@@ -39,7 +40,7 @@ pub trait Adapter: Sync {
     /// Returns the kind's constant facts.
     fn declared(&self) -> Declaration;
 
-    /// Returns the kind's own keys.
+    /// Returns the settings that this kind declares for its section of the configuration file.
     fn keys(&self) -> Vec<&'static Key>;
 }
 
@@ -58,19 +59,21 @@ impl<K: Declare> Adapter for K {
     }
 }
 
-/// A key whose default behaviour has changed since the first release.
+/// A setting whose default behaviour has changed since Postrider's first release. `config check`
+/// and `init` print a note about it.
 pub struct Difference {
-    /// The difference matters only in a section that sets this key.
+    /// The note is printed only for a section that has this other setting, such as `ca_file`.
     pub beside: &'static str,
-    /// The key whose default has changed. Setting it to any value ends the note.
+    /// The setting whose default has changed. Once the file gives it any value, the note is not
+    /// printed.
     pub key: &'static str,
     /// The note, with the setting that brings the former behaviour back.
     pub text: &'static str,
 }
 
 impl Difference {
-    /// The difference of adapters that, in the first release, trusted the system's certificate
-    /// authorities in addition to `ca_file`.
+    /// The note for adapters that trust only `ca_file` if it is set. In the first release they also
+    /// trusted the system's certificate authorities.
     pub const SYSTEM_ROOTS: Self = Self {
         beside: "ca_file",
         key: "system_roots",

@@ -10,13 +10,16 @@ use postrider_core::{Notice, RelayStore, Result};
 /// The log that a source reads.
 #[async_trait]
 pub trait Log: Send + Sync {
-    /// Describes what `init` has set up.
+    /// Describes the publication and the replication slot, for the message that `init` prints when
+    /// the database is ready.
     fn describe_setup(&self) -> String;
 
     /// Checks that the log can be read. An error names what is missing, with the remedy.
     async fn check_ready(&self) -> Result<()>;
 
-    /// Lets sinks continue that have stopped because the database is a copy of another one.
+    /// Lets sinks continue that have stopped because the database is a copy (a restore or a clone)
+    /// that lacks their replication slots. Each such sink gets a new slot and a snapshot of all
+    /// tables, unless snapshots are turned off.
     async fn repair_copy(&self) -> Result<()> {
         Ok(())
     }
@@ -24,8 +27,8 @@ pub trait Log: Send + Sync {
     /// Reads the current status. The first call may take a second, to see how fast the log grows.
     async fn read_status(&self) -> Result<LogStatus>;
 
-    /// Returns the store of the consumers that read the outbox's table instead of the log. `None`
-    /// if the source has no outbox.
+    /// Returns the store with the leases and checkpoints of those consumers that read the outbox's
+    /// table instead of the log. `None` if the source has no outbox.
     fn table_store(&self) -> Option<RelayStore> {
         None
     }
@@ -55,7 +58,8 @@ pub struct MirrorState {
     pub is_failing: bool,
 }
 
-/// A copy of the checkpoints outside of the database.
+/// What one mirror holds. A mirror is a copy of the log's checkpoints in a file or another
+/// database.
 #[derive(Debug, Clone)]
 pub struct LogMirror {
     /// The mirror's name.
@@ -85,7 +89,7 @@ pub struct MirrorConsumer {
 pub struct LogStatus {
     /// The name of the replication slot.
     pub slot: String,
-    /// The slot's state, in one word.
+    /// The slot's state: `active`, `idle`, `missing`, `forming`, `lost` or `foreign`.
     pub state: &'static str,
     /// The cause of the slot's state or its remedy, if `state` needs an explanation.
     pub detail: Option<String>,
@@ -119,15 +123,16 @@ pub struct LogStatus {
 /// What is wrong with the tables of a source.
 #[derive(Debug, Clone)]
 pub struct TableHealth {
-    /// The number of tables whose updates and deletes fail because the tables are in the
-    /// publication.
+    /// The number of tables on which the application's updates and deletes fail because the tables
+    /// are in the publication.
     pub blocked: usize,
-    /// The number of tables that match a `[[source.table]]` entry and could be captured, but are
-    /// not.
+    /// The number of tables that match a `[[source.table]]` rule and could be captured, but are not
+    /// published, or not as that rule asks (for example, without their updates and deletes).
     pub unpublished: usize,
-    /// The number of tables that match a `[[source.table]]` entry but cannot be captured.
+    /// The number of tables that match a `[[source.table]]` rule but cannot be captured.
     pub unsupported: usize,
-    /// Why the relay is not ready.
+    /// A notice for each table that must be captured but is not. While there is one, the relay is
+    /// not ready.
     pub problems: Vec<Notice>,
 }
 
@@ -160,7 +165,7 @@ impl LogConsumer {
 pub struct SinkSlot {
     /// The slot's name.
     pub name: String,
-    /// The slot's state, in one word.
+    /// The slot's state: `active`, `idle`, `missing`, `forming`, `lost` or `foreign`.
     pub state: &'static str,
     /// The amount of log that the server keeps for the slot.
     pub retained_bytes: Option<u64>,

@@ -1,4 +1,5 @@
-//! The answer of a control database to the query for a fleet's members.
+//! The result of the query that lists a fleet's members, which runs on the fleet's control
+//! database.
 //!
 //! Invariant: an answer is whole or an error, because a missing row would remove a member.
 

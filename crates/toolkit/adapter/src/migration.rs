@@ -7,7 +7,8 @@ use postrider_core::{Error, Result};
 pub struct Migration<'a> {
     /// The schema version that the database has, or 0 if it has no tables.
     pub from: u16,
-    /// Further statements for the same transaction, such as the statements of a `TablePlan`.
+    /// Further statements that the script runs in the same transaction, such as those that set up
+    /// the capture of tables (`TablePlan`).
     pub statements: &'a [String],
 }
 

@@ -41,7 +41,8 @@ pub trait RowCounter: Send + Sync {
     /// Counts the rows between two positions.
     async fn count_between(&self, after: Position, to: Position) -> Result<u64>;
 
-    /// Estimates how many rows cannot be read until an operator acts.
+    /// Estimates how many of the table's rows the feed cannot read until an operator acts, for
+    /// example after a restarted sequence or new row security.
     async fn count_unaccounted(&self) -> Result<u64>;
 }
 
@@ -85,12 +86,13 @@ pub struct OpenSource {
     /// Returns the time of a position. Set only if the source's positions cannot be compared, so
     /// that a replay must end at a time instead.
     pub position_time: Option<fn(&Position) -> Result<Timestamp>>,
-    /// Reads the advice of this kind of source.
+    /// Reads the source's warnings about its health and its settings.
     pub advise: AdviceFn,
 }
 
 impl OpenSource {
-    /// Wraps a store that is read as a feed. `advise` reads that store's advice.
+    /// Wraps a store that is read as a feed. `advise` reads that store's warnings about its health
+    /// and its settings.
     pub fn from_feed<S, F>(
         store: S,
         poll: PollInterval,
@@ -129,7 +131,7 @@ impl OpenSource {
         }
     }
 
-    /// Reads the source's advice.
+    /// Reads the source's warnings about its health and its settings.
     ///
     /// # Errors
     /// When the database fails.
@@ -137,8 +139,8 @@ impl OpenSource {
         (self.advise)().await
     }
 
-    /// Returns the source's advice. A failure to read it becomes a warning, so that the caller can
-    /// still show everything else.
+    /// Returns the source's warnings about its health and its settings. A failure to read them
+    /// becomes a warning itself, so that the caller can still show everything else.
     pub async fn collect_advice(&self) -> Advice {
         self.read_advice().await.unwrap_or_else(|error| Advice {
             attention: vec![error.to_notice().prefixed("cannot check the health of the source: ")],

@@ -14,12 +14,13 @@ pub const PROBE_PREFIX: &str = "pr_probe_";
 #[doc(hidden)]
 pub const DEMO_PREFIX: &str = "pr_demo_";
 
-/// The changes that turn a section of the user's configuration into the probe's section.
+/// The edits that point a `[source]` or `[[sink]]` section of the user's configuration at the
+/// temporary outbox or destination of `postrider probe`.
 #[derive(Default)]
 pub struct ScratchSettings {
-    /// Keys that get another value.
+    /// The settings that get another value, each with that value.
     pub set: Vec<(&'static str, toml::Value)>,
-    /// Keys that are left out.
+    /// The settings that are removed from the section.
     pub unset: &'static [&'static str],
     /// A folder that the probe creates and removes.
     pub folder: Option<PathBuf>,
@@ -28,14 +29,15 @@ pub struct ScratchSettings {
 }
 
 impl ScratchSettings {
-    /// Creates settings that give the keys in `set` new texts, and leave out the keys in `unset`.
+    /// Creates edits that give the settings in `set` new texts, and remove the settings in `unset`.
     pub fn new(set: &[(&'static str, &str)], unset: &'static [&'static str]) -> Self {
         let set = set.iter().map(|(key, text)| (*key, (*text).into())).collect();
         Self { set, unset, ..Self::default() }
     }
 
-    /// Notes that the destination `to` keeps the test events. The note does not advise deleting the
-    /// destination, because a template may send real events there too.
+    /// Adds a note for the probe's report that the destination `to` still holds the test events.
+    /// The note does not advise deleting the destination, because a sink's name template such as
+    /// `{topic}` may send real events there too.
     #[must_use]
     pub fn remaining_in(self, kind: &str, to: &str) -> Self {
         let remains = Some(format!("{kind} destination {to:?} still holds the test events"));
@@ -97,7 +99,8 @@ impl AbortReason {
     }
 }
 
-/// The result of testing one assumption, with a sentence of evidence.
+/// The result of testing one thing that an adapter assumes about its hosted service, with a
+/// sentence of evidence.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Observation {
     /// The assumption holds.
@@ -108,23 +111,26 @@ pub enum Observation {
     Inconclusive(String),
 }
 
-/// What the user asks of a probe's outbox.
+/// The name and the flags with which `postrider probe` asks a source for a temporary outbox.
 pub struct ProbeRequest<'a> {
     /// The name that the probe gives to everything that it creates.
     pub name: &'a str,
-    /// Existing containers for the events and for the leases, for a store in which the probe does
-    /// not create them.
+    /// For Cosmos DB, where the probe creates no containers: the existing containers for the events
+    /// and for the leases (`--container` and `--lease-container`).
     pub containers: Option<(&'a str, &'a str)>,
     /// Whether this run only cleans up after an earlier probe.
     pub is_removal: bool,
 }
 
-/// What a sink's adapter needs in order to test its own assumptions.
+/// What `postrider probe` gives a sink's adapter, so that the adapter can test its assumptions
+/// about the hosted service.
 pub struct Experiment<'a> {
-    /// The probe's sink. It has passed its start check.
+    /// The sink that sends to the probe's test destination. It has passed the check that a relay
+    /// runs at its start.
     pub sink: &'a dyn Sink,
     /// Builds a test event whose payload has the given number of bytes.
     pub build_record: &'a (dyn Fn(usize) -> Result<Record> + Sync),
-    /// Builds a copy of the sink in which the given key names a destination that does not exist.
+    /// Builds another sink with the same settings, except that the named setting points to a
+    /// destination that does not exist.
     pub build_misdirected: &'a (dyn Fn(&str) -> Option<Arc<dyn Sink>> + Sync),
 }

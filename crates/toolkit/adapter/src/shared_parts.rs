@@ -4,7 +4,8 @@ use std::any::Any;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
-/// The parts that sinks with the same settings share. A part lives as long as some sink holds it.
+/// The objects, such as connections, that sinks with the same settings share. Each is stored under
+/// a name, and lives as long as some sink holds it.
 #[derive(Default)]
 pub struct SharedParts(HashMap<String, Weak<dyn Any + Send + Sync>>);
 

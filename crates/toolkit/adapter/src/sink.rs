@@ -46,15 +46,15 @@ pub trait SinkAdapter: BuildSink {
         self.build_as_written(section, context)
     }
 
-    /// Returns the keys in which the sinks of several routes may differ and still share a client.
-    /// Returns `None` if each sink needs its own client, as when a producer numbers the events of a
-    /// partition.
+    /// Returns the settings, such as `topic`, in which the sinks of several routes may differ and
+    /// still share a client. Returns `None` if each sink needs its own client, as when a producer
+    /// numbers the events of a partition.
     fn list_unshared_keys(&self, _: &Section) -> Option<&'static [&'static str]> {
         None
     }
 
-    /// Like [`build`](Self::build), but shares parts with the sinks that differ only in the
-    /// [unshared keys](Self::list_unshared_keys).
+    /// Like [`build`](Self::build), but shares objects such as a connection with the sinks that
+    /// differ only in the [unshared settings](Self::list_unshared_keys).
     ///
     /// Only the last of those sinks is closed; the others are just dropped. Concurrent calls of
     /// those sinks may carry the same partitions, keys and event ids.
@@ -67,8 +67,9 @@ pub trait SinkAdapter: BuildSink {
         self.build(section, context)
     }
 
-    /// Returns the key of the switch that lets the start check create a destination. The doctor
-    /// turns the switch off by leaving the key out, so its default must be `false`.
+    /// Returns the name of the setting, such as `create_topics`, that lets the sink create a
+    /// missing destination at its start. The doctor must create nothing, and turns that setting off
+    /// by leaving it out, so its default must be `false`.
     fn creating_key(&self) -> Option<&'static str> {
         None
     }
@@ -79,13 +80,14 @@ pub trait SinkAdapter: BuildSink {
         urls.iter().filter_map(|url| describe_host(url.expose())).map(str::to_owned).collect()
     }
 
-    /// Describes which events the sink drops as duplicates, if it may drop any. Such events are
-    /// lost to a replay that keeps their ids.
+    /// Describes which events the sink or its broker discards as duplicates, if it may discard any.
+    /// A replay that keeps the event ids does not get such events to the receivers.
     fn describe_dropping(&self, _: &Section) -> Option<String> {
         None
     }
 
-    /// Returns whether the broker confirms a duplicate like a new event.
+    /// Returns whether the broker confirms a discarded duplicate like a new event, so that a replay
+    /// cannot count the duplicates.
     fn is_dropping_silent(&self) -> bool {
         false
     }
@@ -102,7 +104,8 @@ pub trait SinkAdapter: BuildSink {
         Vec::new()
     }
 
-    /// Returns whether the start check verifies the server's certificate. If not, the doctor does.
+    /// Returns whether the sink verifies the server's TLS certificate in the check that it runs at
+    /// its start. If not, the doctor verifies the certificate itself.
     fn has_handshake_in_check(&self) -> bool {
         true
     }
@@ -126,8 +129,9 @@ pub trait SinkAdapter: BuildSink {
             .with_remedy("remove the flag"))
     }
 
-    /// Returns a stream that receives both this section's test events and the events of the `real`
-    /// sections, if there is one. The probe then refuses to run.
+    /// Returns the name of a broker's stream that would receive both this section's test events and
+    /// the events of the configured sinks in `real`, if there is one. The probe then refuses to
+    /// run.
     async fn find_real_stream(&self, _: &Section, _real: &[Section]) -> Result<Option<String>> {
         Ok(None)
     }
@@ -148,8 +152,8 @@ pub trait SinkAdapter: BuildSink {
     }
 }
 
-/// Skips the check of a destination whose name has placeholders. Returns the reason if the check
-/// was skipped.
+/// Skips the doctor's check that a destination exists, if its name has placeholders such as
+/// `{topic}` and so depends on the event. Returns the reason if the check was skipped.
 pub fn skip_varying_destination(checklist: &mut Checklist, name: &str) -> Option<&'static str> {
     let reason = name.contains('{').then_some("the destination depends on the event");
     reason.inspect(|reason| checklist.skip(codes::SINK_DESTINATION, reason))

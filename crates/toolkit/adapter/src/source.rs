@@ -55,20 +55,21 @@ pub trait SourceAdapter: Adapter {
     /// Names the source for messages, without secrets.
     fn describe(&self, section: &Section) -> String;
 
-    /// Checks the rules between the source's settings. An error names the wrong key with
-    /// `Error::with_key`, or starts with that key.
+    /// Checks that the source's settings fit together. An error names the wrong setting with
+    /// `Error::with_key`, or starts with that setting's name.
     ///
-    /// If the key is in a list of tables, the message must start with the key's path, as in
-    /// `table[2].name: `. The host parses that path to find the line in the file.
+    /// If the setting is in a list of TOML tables, the message must start with its path, as in
+    /// `table[2].name: `. `postrider-host` parses that path to find the line in the file.
     fn check(&self, section: &Section) -> Result<()>;
 
-    /// Returns a notice for each weak setting that only this kind can recognise. Each notice starts
-    /// with the setting's key.
+    /// Returns a notice for each setting of this kind that is allowed but unsafe, such as a URL
+    /// that accepts any certificate. Each notice starts with the setting's name.
     fn list_weak_settings(&self, _section: &Section) -> Vec<Notice> {
         Vec::new()
     }
 
-    /// Checks a sink's `from`, which is `None` if the file leaves it out.
+    /// Checks that this source can start a sink where the sink's setting `from` says. `from` is
+    /// `None` if the file leaves it out.
     fn check_start(&self, _from: Option<&StartFrom>) -> Result<(), &'static str> {
         Ok(())
     }
@@ -98,8 +99,9 @@ pub trait SourceAdapter: Adapter {
         true
     }
 
-    /// Describes the harm that a consumer does which has a checkpoint but is not in the
-    /// configuration. `pending` counts that consumer's pending events.
+    /// Describes the harm done by a consumer that has a checkpoint but is not in the configuration:
+    /// by default, it keeps events from being pruned. `pending` counts that consumer's pending
+    /// events.
     fn describe_stray(&self, pending: u64) -> (&'static Code, String) {
         let text = format!("its checkpoint keeps events from being pruned ({pending} pending)");
         (codes::CONSUMER_STRAY, text)
@@ -149,7 +151,8 @@ pub trait SourceAdapter: Adapter {
         None
     }
 
-    /// Returns the keys whose default is lower for a fleet's member, with their values.
+    /// Returns the settings whose default is lower for a fleet's member than for a single route,
+    /// each with the member's default.
     fn list_member_defaults(&self) -> &'static [(&'static str, i64)] {
         &[]
     }
@@ -159,8 +162,8 @@ pub trait SourceAdapter: Adapter {
         section.find("connections").unwrap_or(1)
     }
 
-    /// Returns the [`WorkFinder`] that checks a sleeping member for work. With `None`, the member
-    /// never sleeps.
+    /// Returns the [`WorkFinder`] that checks a fleet's member for new events while its relay is
+    /// stopped (asleep). With `None`, the member's relay always runs.
     fn prepare_sleep(&self, _: &Section) -> Result<Option<Arc<dyn WorkFinder>>> {
         Ok(None)
     }
@@ -205,8 +208,8 @@ pub trait SourceAdapter: Adapter {
         None
     }
 
-    /// Describes what `init` would do about the doctor's findings, if `doctor --fix` may do that
-    /// without a review.
+    /// Describes what `init` would do about the doctor's findings, such as creating a missing
+    /// publication. Returns `None` unless that is safe enough for `doctor --fix` to do it.
     fn describe_safe_init(&self, _: &Checklist) -> Option<&'static str> {
         None
     }
@@ -228,7 +231,8 @@ pub trait SourceAdapter: Adapter {
         Ok(())
     }
 
-    /// Returns why creating the probe's outbox would harm this database, if it would.
+    /// Returns why creating the probe's outbox would harm this database, if it would. For example,
+    /// a publication `FOR ALL TABLES` would include the probe's tables and break its subscribers.
     async fn find_probe_harm(&self, _: &Section) -> Result<Option<Finding>> {
         Ok(None)
     }

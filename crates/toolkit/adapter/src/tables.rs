@@ -6,32 +6,35 @@ use async_trait::async_trait;
 use postrider_core::{ConsumerName, Notice, Result};
 use postrider_settings::Section;
 
-/// The key of `[[source.table]]`, which a reload can change.
+/// The name of the setting in `[source]` that holds the `[[source.table]]` rules. A reload can
+/// change these rules.
 pub const TABLE_KEY: &str = "table";
 
-/// The keys of `[source]` that `init` and `reload` store in the database.
+/// The settings of `[source]` that `init` and `reload` store in the database.
 pub const STORED_KEYS: [&str; 2] = [TABLE_KEY, "exclude"];
 
 /// The captured tables of an open source.
 #[async_trait]
 pub trait Tables: Send + Sync {
-    /// Stores the `[[source.table]]` entries of `section`, and returns once the running relay
-    /// follows them.
+    /// Stores the `[[source.table]]` rules of `section` in the database, and returns once the
+    /// running relay follows them.
     async fn replace(&self, section: &Section) -> Result<()>;
 
-    /// Stores `[[source.table]]` entries that the running relay cannot apply before a restart. That
-    /// relay then waits if its own entries are less strict than the stored ones.
+    /// Stores `[[source.table]]` rules that the running relay cannot apply before a restart. If
+    /// that relay's own rules are less strict than the stored ones, it waits instead of delivering
+    /// rows under its own rules.
     async fn store(&self, section: &Section) -> Result<()>;
 
-    /// Publishes and approves the tables and columns that a relay holds back until a person
-    /// approves them. Before that, calls `name` with a sentence about each table.
+    /// Approves the tables and columns that a relay does not capture until a person runs `init`,
+    /// and adds them to the publication. Before that, calls `name` with a sentence about each
+    /// table.
     #[doc(hidden)]
     async fn approve(&self, _name: &(dyn Fn(String) + Sync)) -> Result<()> {
         Ok(())
     }
 
-    /// Returns whether the relay's `[[source.table]]` entries equal the entries that the last
-    /// `init` or `reload` stored.
+    /// Returns whether the relay's `[[source.table]]` rules equal the rules that the last `init` or
+    /// `reload` stored in the database.
     async fn has_stored_entries(&self) -> Result<bool>;
 
     /// Checks that a snapshot is possible, and estimates its cost.
@@ -52,7 +55,7 @@ pub struct SnapshotScope<'a> {
     pub table: &'a str,
     /// An SQL condition that selects the rows. `None` means all rows.
     pub filter: Option<&'a str>,
-    /// The sink that gets the rows. `None` means every sink that has run.
+    /// The sink that gets the rows. `None` means every sink that has run at least once.
     pub sink: Option<&'a ConsumerName>,
 }
 
@@ -72,7 +75,7 @@ pub struct Estimate {
 pub struct TablePlan {
     /// The SQL to run.
     pub statements: Vec<String>,
-    /// The tables that the `[[source.table]]` entries match.
+    /// The tables that the `[[source.table]]` rules match.
     pub tables: Vec<PlannedTable>,
     /// A notice, with its remedy, for each table that matches a pattern but cannot be captured.
     pub skipped: Vec<Notice>,
@@ -80,11 +83,12 @@ pub struct TablePlan {
     pub snapshot: Option<Estimate>,
 }
 
-/// One table that matches a `[[source.table]]` entry.
+/// One table that matches a `[[source.table]]` rule.
 pub struct PlannedTable {
     /// The table's name, with its schema.
     pub name: String,
-    /// The columns of the table's key.
+    /// The columns from which the key of the table's events is built. Empty if the table has no
+    /// key.
     pub key: Vec<String>,
     /// The server's estimate of the number of rows.
     pub rows: u64,

@@ -53,7 +53,7 @@ pub fn format_time(at: Timestamp) -> String {
     if ms < YEAR_10000_MS { at.to_string() } else { format!("{ms} ms") }
 }
 
-/// Formats a size with two or three digits.
+/// Formats a size roughly, in its largest unit: `17 B`, `1.5 KiB`, `16 MiB`.
 pub fn format_size(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let unit = bytes.checked_ilog(1024).unwrap_or(0) as usize;

@@ -46,7 +46,7 @@ impl Encoder {
         Self { encoding, source }
     }
 
-    /// Returns the encoder for a sink's keys `encoding` and `source`.
+    /// Returns the encoder for a sink's settings `encoding` and `source`.
     ///
     /// # Errors
     /// `Permanent` if `source` is not a URI reference.

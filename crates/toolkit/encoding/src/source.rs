@@ -11,7 +11,7 @@ use postrider_core::{Error, Result};
 pub struct EventSource(String);
 
 impl EventSource {
-    /// Creates a source from a URI reference.
+    /// Creates the value of the CloudEvents attribute `source` from a URI reference.
     ///
     /// # Errors
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) with the offset of the first

@@ -31,8 +31,9 @@ pub enum Escape {
     Url,
     /// Percent-encoded, for one part of a file's name.
     FileName,
-    /// Percent-encoded, for levels of a subject or routing key, which dots separate. A topic and a
-    /// type keep the dots between their own parts; any other value is one level.
+    /// Percent-encoded, for a subject or routing key, whose levels are separated by dots. The dots
+    /// in a topic or type such as `order.placed` are kept. In a key or header they are encoded, so
+    /// that the value is one level.
     Subject,
 }
 

@@ -1,4 +1,5 @@
-//! Reads `#[setting(..)]` on one field, and generates the field's key and builder method.
+//! Reads `#[setting(..)]` on one field, and generates the field's `Key` (the declaration of the
+//! setting) and its builder method.
 //!
 //! Invariant: an unknown attribute or a missing doc comment is a compile error at the field.
 
@@ -61,8 +62,9 @@ impl<'a> Field<'a> {
                 Ok(())
             })?;
         }
-        // Programs build `Key` with a struct literal, so `Key` cannot get a field for this flag.
-        // The phrase in the key's text is the flag, and is added if the doc comment lacks it.
+        // Other programs build `Key` with a struct literal, so a new field for `comma_separated`
+        // would break them. Instead, the phrase "separated by commas" in the setting's description
+        // marks it. The phrase is added if the doc comment lacks it.
         if options.is_comma_separated && !summary.contains("separated by commas") {
             summary += " Several values may be separated by commas.";
         }

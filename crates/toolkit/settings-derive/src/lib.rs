@@ -1,6 +1,7 @@
 //! `#[derive(Settings)]`. Use it through `postrider-settings`, which documents and tests it.
 //!
-//! Invariant: the table of keys, the reader and the builder come from the same list of fields.
+//! Invariant: the list of settings, the code that reads them and the builder methods all come from
+//! the same list of fields.
 
 mod field;
 

@@ -1,6 +1,6 @@
-//! The keys for signing in to Microsoft Entra ID, which the adapters for Azure share.
+//! The settings for signing in to Microsoft Entra ID, which the adapters for Azure share.
 //!
-//! Invariant: a key that would have no effect without `auth = "entra"` is refused.
+//! Invariant: a setting that would have no effect without `auth = "entra"` is refused.
 
 use postrider_core::{EntraCredential, Error, Result, Secret};
 
@@ -22,19 +22,20 @@ pub struct EntraConfig {
 }
 
 impl EntraConfig {
-    /// Returns the identity that the keys describe.
+    /// Returns the identity that the settings describe.
     ///
     /// # Errors
-    /// `Permanent` if a key is missing or would have no effect. The message starts with that key.
+    /// `Permanent` if a setting is missing or would have no effect. The message starts with that
+    /// setting's name.
     pub fn to_credential(&self) -> Result<EntraCredential> {
         let Self { credential, tenant_id, client_id, client_secret } = self.clone();
         EntraCredential::from_settings(credential.as_deref(), tenant_id, client_id, client_secret)
     }
 
-    /// Checks that the keys describe an identity if Entra ID is used, and are absent otherwise.
+    /// Checks that the settings describe an identity if Entra ID is used, and are absent otherwise.
     ///
     /// # Errors
-    /// `Permanent`. The message starts with the wrong key.
+    /// `Permanent`. The message starts with the name of the wrong setting.
     pub fn check(&self, is_used: bool) -> Result<()> {
         if is_used {
             return self.to_credential().map(drop);

@@ -1,6 +1,7 @@
-//! Declares a key of the configuration file, and parses a text as that key's value.
+//! Declares a setting of the configuration file (a TOML key), and parses a text as that setting's
+//! value.
 //!
-//! Invariant: an error never repeats a value whose shape is a text or a secret.
+//! Invariant: an error never repeats the value of a setting that takes a free text or a secret.
 
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -14,24 +15,25 @@ use crate::units::{
 };
 use crate::words::{find_choice, parse_switch};
 
-/// How a key's value is written.
+/// How a setting's value is written in the configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shape {
     /// A text that is not empty.
     Text,
     /// A text that may be empty.
     TextOrEmpty,
-    /// A path. A relative one starts at the folder of the file; `-` is kept as it is.
+    /// A path. A relative path starts at the folder of the configuration file; `-` is kept as it
+    /// is.
     Path,
-    /// A text that is never shown.
+    /// A text that is never shown in messages, logs or the console.
     Secret,
     /// A list of texts that are not empty.
     Texts,
-    /// A list of tables with these keys, each written as `[[section.key]]`.
+    /// A list of TOML tables with these settings. Each table is written like `[[source.table]]`.
     Tables(TableKeys),
-    /// A list of texts that are never shown.
+    /// A list of texts that are never shown in messages, logs or the console.
     Secrets,
-    /// A table of names and texts that are never shown.
+    /// A TOML table that maps names to secret texts, such as HTTP headers with tokens.
     SecretTable,
     /// One of these words.
     Choice(&'static [&'static str]),
@@ -49,7 +51,7 @@ pub enum Shape {
     Switch,
 }
 
-/// Lists the keys of a nested table.
+/// A function that lists the settings of a nested TOML table, such as `[[source.table]]`.
 #[derive(Debug, Clone, Copy)]
 pub struct TableKeys(pub fn() -> Vec<&'static Key>);
 
@@ -61,7 +63,8 @@ impl PartialEq for TableKeys {
 
 impl Eq for TableKeys {}
 
-/// A parsed value of the shape that its key declares. It may hold secrets, so it has no `Debug`.
+/// A setting's parsed value, of the `Shape` that the setting declares. It may hold secrets, so it
+/// has no `Debug`.
 #[derive(Clone, PartialEq)]
 pub enum Value {
     /// No value: left out without a default, or `"off"`.
@@ -70,7 +73,7 @@ pub enum Value {
     Text(String),
     /// A secret, with the path of its file if it came from one.
     Secret(Secret),
-    /// A path, already joined to the folder of the file.
+    /// A path, already joined to the folder of the configuration file.
     Path(PathBuf),
     /// A list of texts.
     Texts(Vec<String>),
@@ -88,22 +91,22 @@ pub enum Value {
     Switch(bool),
 }
 
-/// One key, as `#[derive(Settings)]` declares it.
+/// The declaration of one setting of the configuration file, as `#[derive(Settings)]` generates it.
 #[derive(Debug)]
 pub struct Key {
     /// The name in the file.
     pub name: &'static str,
-    /// The key's description, as one line of Markdown.
+    /// The setting's description, as one line of Markdown.
     pub doc: &'static str,
-    /// How the key's value is written.
+    /// How the setting's value is written.
     pub shape: Shape,
-    /// Whether the file must set the key.
+    /// Whether the file must give this setting a value.
     pub required: bool,
     /// The default, as in the file but without quotes.
     pub default: Option<&'static str>,
-    /// The bounds of a count, of milliseconds or of bytes.
+    /// The allowed values of a number: a count, a duration in milliseconds, or a size in bytes.
     pub range: RangeInclusive<u64>,
-    /// The key's former name, which is still accepted.
+    /// The setting's former name, which is still accepted.
     pub was: Option<&'static str>,
 }
 
@@ -155,10 +158,11 @@ impl Key {
         self.parse(text).expect("a declared default fits its key")
     }
 
-    /// Returns the key as it is written under its former name, if it has one.
+    /// Returns the declaration that applies when the file uses the setting's former name, if it has
+    /// one.
     ///
-    /// If the former name of a duration ends in `_ms` or `_seconds`, the returned key takes a whole
-    /// number of that unit.
+    /// If the former name of a duration ends in `_ms` or `_seconds`, the returned declaration takes
+    /// a whole number of that unit: `timeout_ms = 5000` in place of `timeout = "5s"`.
     pub fn to_former(&self) -> Option<Self> {
         let (least, most) = self.range.clone().into_inner();
         let (shape, range) = match self.find_former_unit() {
@@ -179,7 +183,7 @@ impl Key {
         }
     }
 
-    /// Returns whether a single value of this key is written in quotes.
+    /// Returns whether a single value of this setting is written in quotes.
     pub fn is_quoted(&self) -> bool {
         !matches!(self.shape, Shape::Integer | Shape::Fraction | Shape::Switch)
     }
@@ -190,8 +194,8 @@ impl Key {
         self.shape == Shape::Text && self.has_comma_separator()
     }
 
-    /// Returns whether the key is `comma_separated`. The derive marks such a key by putting this
-    /// phrase into its description.
+    /// Returns whether the setting is declared `comma_separated`. The derive marks such a setting
+    /// by putting the phrase "separated by commas" into its description.
     pub(crate) fn has_comma_separator(&self) -> bool {
         self.doc.contains("separated by commas")
     }

@@ -1,8 +1,10 @@
-//! Settings that are declared once: for Rust callers, `postrider.toml`, its schema and its page.
+//! Settings that are declared once: for Rust callers, for `postrider.toml`, for its JSON Schema and
+//! for its reference page.
 //!
-//! Invariant: a key has the same default and the same range in Rust and in the file.
+//! Invariant: a setting has the same default and the same range in Rust and in the file.
 
-// The derive's output names this crate.
+// The code that `#[derive(Settings)]` generates refers to `::postrider_settings`, so that name must
+// also work inside this crate.
 extern crate self as postrider_settings;
 
 mod entra;

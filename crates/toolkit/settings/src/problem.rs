@@ -1,6 +1,7 @@
 //! The problems of a configuration, with their locations in the file.
 //!
-//! Invariant: every problem names file, line and column where there is one, the key, and a remedy.
+//! Invariant: every problem names the file, the line and column if there are any, the setting, and
+//! a remedy.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -42,14 +43,15 @@ impl Place {
 pub struct Problem {
     /// The location in the file. `None` if there is no line to point at, as in an unreadable file.
     pub place: Option<Place>,
-    /// The key's full name, such as `sink[0].url`. Empty if the problem concerns no key.
+    /// The setting's full name, such as `sink[0].url`. Empty if the problem concerns no setting.
     pub key: String,
     /// What is wrong and what to do.
     pub text: String,
 }
 
 impl Problem {
-    /// Returns the environment variable that sets this problem's key, if `file` is [`ENVIRONMENT`].
+    /// Returns the name of the environment variable for this problem's setting, such as
+    /// `POSTRIDER_SOURCE__URL`, if `file` is [`ENVIRONMENT`].
     pub fn find_variable(&self, file: &Path) -> Option<String> {
         let path = self.key.replace(['.', '['], "__").replace(']', "").to_uppercase();
         (file == Path::new(ENVIRONMENT) && !path.is_empty()).then(|| format!("POSTRIDER_{path}"))
@@ -61,8 +63,8 @@ impl Problem {
 pub struct Problems {
     file: PathBuf,
     list: Vec<Problem>,
-    /// The problems that have a code. [`Problem`] cannot get a field for the code, because programs
-    /// build it with a struct literal.
+    /// The problems that have a code. [`Problem`] cannot get a field for the code, because that
+    /// would break other programs that build it with a struct literal.
     pub(crate) codes: Vec<(Problem, &'static Code)>,
 }
 

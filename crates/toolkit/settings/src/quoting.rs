@@ -1,4 +1,5 @@
-//! Escapes a variable's value for its position in a URL or a connection string.
+//! Escapes the value of a `${NAME}` variable for the part of a URL or connection string in which it
+//! stands.
 //!
 //! Invariant: a user name, password or parameter value can neither end its own part of the address
 //! nor add another part.
@@ -39,7 +40,8 @@ fn quote_in_pair(whole: &str, start: &str, value: &str, after: &str) -> Option<S
         // libpq separates its pairs with spaces, and escapes with backslashes.
         ('\'', '\'', value.replace('\\', r"\\").replace('\'', r"\'"))
     } else if whole.starts_with("sqlserver://") {
-        // Prisma takes a closing brace only outside of braces.
+        // Prisma has no escape for `}` inside braces. So the braces are closed before it, and
+        // opened again after it.
         ('{', '}', value.replace('}', "}}{"))
     } else if is_odbc || whole.starts_with("jdbc:") {
         ('{', '}', value.replace('}', "}}"))
@@ -60,6 +62,7 @@ fn quote_in_pair(whole: &str, start: &str, value: &str, after: &str) -> Option<S
     if is_whole && (!is_plain || value.is_empty()) {
         return Some(format!("{open}{escaped}{close}"));
     }
-    // If a separator comes before the variable, the variable holds whole pairs and stays unquoted.
+    // If a separator comes between the last `=` and the variable, as in `Server=h;${REST}`, the
+    // variable holds whole `name=value` pairs and stays unquoted.
     (is_plain || start.contains(separator)).then(|| value.to_owned())
 }

@@ -1,4 +1,5 @@
-//! Reads a TOML table into a [`Section`], and reports wrong syntax, keys and types.
+//! Reads a TOML table into a [`Section`], and reports wrong syntax, unknown settings and wrong
+//! types.
 //!
 //! Invariant: reading continues after a problem, so that all problems are reported at once.
 
@@ -14,11 +15,11 @@ use crate::setting::split_at_commas;
 use crate::value_file::is_url;
 use crate::{Key, Place, Problem, Problems, Section, Settings, Shape, TableKeys, Value, nearest};
 
-/// Reads settings from TOML that holds their keys and nothing else.
+/// Reads the struct `T` from a TOML text that holds its settings and nothing else.
 ///
 /// `env:` and `file:` values are looked up, so the text must come from a trusted source. Relative
-/// paths start at the current folder. Rules between keys are left to the struct's own `check`.
-/// A key's former name is accepted, and a warning with the new one is logged.
+/// paths start at the current folder. Whether the settings fit together is left to the struct's own
+/// `check`. A setting's former name is accepted, and a warning with the new name is logged.
 ///
 /// # Errors
 /// All problems, each with its line and column.
@@ -42,7 +43,7 @@ pub struct Reader<'a> {
     /// The problems found so far.
     pub problems: Vec<Problem>,
     codes: Vec<(Problem, &'static Code)>,
-    /// The keys that were given under their former names, each with what to write instead.
+    /// The settings that the file gives under their former names, each with what to write instead.
     former_keys: BTreeMap<Place, String>,
 }
 
@@ -56,7 +57,7 @@ impl<'a> Reader<'a> {
     /// Parses the text.
     ///
     /// # Errors
-    /// All syntax errors. The keys of such a file are not checked, because that would add false
+    /// All syntax errors. The settings of such a file are not checked, because that would add false
     /// problems.
     pub fn parse(&mut self) -> Result<DeTable<'a>, Problems> {
         let (table, errors) = DeTable::parse_recoverable(self.text);
@@ -80,7 +81,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Returns a warning for each key that was read under its former name, in the file's order.
+    /// Returns a warning for each setting that was read under its former name, in the file's order.
     pub fn describe_former_keys(&self) -> Vec<String> {
         let file = self.file.display();
         let describe = |(Place { line, column }, text): (&Place, &String)| {
@@ -89,7 +90,7 @@ impl<'a> Reader<'a> {
         self.former_keys.iter().map(describe).collect()
     }
 
-    /// Returns where a key or value starts.
+    /// Returns the line and column at which a TOML key or value starts.
     pub fn place_of<T>(&self, item: &Spanned<T>) -> Place {
         Place::of(self.text, item.span().start)
     }
@@ -115,7 +116,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads the table `name`, which starts at `place`. A refused value counts as left out.
+    /// Reads the TOML table `name`, which starts at `place`. An invalid value is reported as a
+    /// problem, and its setting then reads as its default.
     pub fn read_section(
         &mut self,
         name: &str,
@@ -177,8 +179,8 @@ impl<'a> Reader<'a> {
         Section { keys, ..section }
     }
 
-    /// Reads a list of tables. Returns `None` if one of the tables has a problem, or has a
-    /// reference that is not looked up.
+    /// Reads a list of TOML tables. Returns `None` if one of the tables has a problem, or has a
+    /// reference (`env:`, `file:` or `${NAME}`) that is not looked up because of `Lookup::Leave`.
     fn read_tables(
         &mut self,
         name: &str,
@@ -200,7 +202,8 @@ impl<'a> Reader<'a> {
         Ok((is_whole && problems == self.problems.len()).then_some(Value::Tables(tables)))
     }
 
-    /// Reads a value that is given under the key's former name, and converts it.
+    /// Reads a value that is given under the setting's former name. A number in the former name's
+    /// unit, as in `timeout_seconds = 5`, is converted to milliseconds.
     fn read_former(
         &self,
         key: &Key,
@@ -221,7 +224,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads the value of `key`. Returns `None` if the value has a reference that is not looked up.
+    /// Reads the value of the setting `key`. Returns `None` if the value has a reference (`env:`,
+    /// `file:` or `${NAME}`) that is not looked up because of `Lookup::Leave`.
     fn read_value(
         &self,
         key: &Key,
@@ -278,8 +282,8 @@ impl<'a> Reader<'a> {
             _ => return Err(refuse(&format!("found {}", describe_type(value)))),
         };
         let value = key.parse(&text).map_err(|problem| match value.as_str() {
-            // A wrong reference may resolve to a secret, so the message shows the reference instead
-            // of its value.
+            // A mistyped `env:` or `file:` reference may lead to a secret, so the message shows the
+            // reference instead of its value.
             Some(written) if has_reference(written) => {
                 problem.replace(&format!("{text:?}"), &format!("the value of {written:?}"))
             }
@@ -357,9 +361,11 @@ fn describe_unknown_key(given: &str, keys: &[&Key]) -> String {
     }
 }
 
-/// Converts the number of a key's former name to a TOML text with a unit: `5000` to `"5s"`.
+/// Converts a number that was given under a setting's former name to a TOML text with a unit: the
+/// `5000` of `timeout_ms` becomes `"5s"`.
 ///
-/// The former name's ending gives the unit. Returns `None` if there is nothing to convert.
+/// The former name's ending (`_ms`, `_seconds` or `_bytes`) gives the unit. Returns `None` if there
+/// is nothing to convert.
 pub fn upgrade_value(key: &Key, value: &DeValue<'_>) -> Option<String> {
     let is_size = key.shape == Shape::Size && key.was?.ends_with("_bytes");
     let unit = if is_size { 1 } else { key.find_former_unit()? };

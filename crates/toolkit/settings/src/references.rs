@@ -9,7 +9,7 @@ use postrider_core::Secret;
 use crate::value_file::{is_url, read_value_file};
 use crate::variables::{fill_in, has_variable};
 
-/// Whether references are looked up.
+/// Whether the references `env:NAME`, `file:PATH` and `${NAME}` are replaced with their values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lookup {
     /// References are looked up, and a missing variable or file is a problem.
@@ -23,8 +23,9 @@ pub fn has_reference(text: &str) -> bool {
     text.starts_with("env:") || text.starts_with("file:") || has_variable(text)
 }
 
-/// Looks up a text of the setting `key`; `folder` is where relative `file:` paths begin.
-/// Returns `None` for a reference that is not looked up.
+/// Replaces the references (`env:`, `file:` and `${NAME}`) in a text of the setting `key` with
+/// their values. `folder` is where relative `file:` paths begin. With `Lookup::Leave`, returns
+/// `None` for a text that has a reference.
 ///
 /// # Errors
 /// A message that says what is missing and what to do.
@@ -57,10 +58,11 @@ pub fn resolve(
     }
 }
 
-/// Returns whether `env:` or `file:` stands inside a text, where a password or token belongs.
+/// Returns whether `env:` or `file:` stands in place of a password or token inside a longer text,
+/// as in `Bearer env:TOKEN`. It is not looked up there, and would be sent as it is.
 ///
-/// Elsewhere, `app:env:PROD` is an ordinary name. A real password may also begin with `env:` or
-/// `file:`, so the named variable or file must exist.
+/// In any other place, as in `app:env:PROD`, it is ordinary text. A real password may also begin
+/// with `env:` or `file:`, so this returns `true` only if the named variable or file exists.
 fn has_misplaced_reference(text: &str, folder: &Path) -> bool {
     let lower = text.to_ascii_lowercase();
     lower.match_indices("env:").chain(lower.match_indices("file:")).any(|(at, prefix)| {

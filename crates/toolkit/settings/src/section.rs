@@ -1,6 +1,6 @@
-//! The values of one table of the configuration file.
+//! The values of one TOML table of the configuration file, such as `[source]`.
 //!
-//! Invariant: every value fits the shape and the range of its key.
+//! Invariant: every value has the type and lies in the range that its setting declares.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,8 @@ use postrider_core::{Error, Secret};
 
 use crate::{Key, Place, Problem, Setting, Shape, Value};
 
-/// One table of the configuration file, after it was read. The default is a table without values.
+/// One TOML table of the configuration file, such as `[source]`, after it was read. The default is
+/// a table without values.
 #[derive(Clone, Default)]
 pub struct Section {
     /// The name in messages, such as `sink[0]`.
@@ -17,7 +18,8 @@ pub struct Section {
     pub place: Option<Place>,
     /// The folder at which relative paths start.
     pub folder: PathBuf,
-    /// The keys whose value was refused or not looked up. They read as their defaults.
+    /// The settings whose value was invalid, or is an `env:`, `file:` or `${NAME}` reference that
+    /// was not looked up. They read as their defaults.
     pub unresolved: Vec<&'static str>,
     pub(crate) route: Option<String>,
     pub(crate) is_member: bool,
@@ -34,10 +36,10 @@ impl Section {
         values.map(|values| Self { values, ..Self::default() }).collect()
     }
 
-    /// Returns the key's value, or its default.
+    /// Returns the setting's value, or its default.
     ///
     /// # Panics
-    /// If the key's declared default does not fit the key's own shape or range.
+    /// If the setting's declared default does not fit its own type or range.
     pub fn get<T: Setting>(&self, key: &Key) -> T {
         T::from_value(self.get_value(key))
     }
@@ -47,12 +49,14 @@ impl Section {
         given.map_or_else(|| key.parse_default(), |(_, value, _)| value.clone())
     }
 
-    /// Returns the value or default of a key that only some kinds have, such as `partitions`.
+    /// Returns the value or default of a setting that only some kinds have, such as `partitions`.
+    /// Returns `None` if this section's kind lacks the setting, or the setting has neither a value
+    /// nor a default.
     pub fn find<T: Setting>(&self, name: &str) -> Option<T> {
         self.get(self.keys.iter().find(|key| key.name == name)?)
     }
 
-    /// Returns every key with its value or default. The values may hold secrets.
+    /// Returns every setting with its value or default. The values may hold secrets.
     pub fn list_values(&self) -> impl Iterator<Item = (&'static Key, Value)> {
         self.keys.iter().map(|key| (*key, self.get_value(key)))
     }
@@ -81,10 +85,11 @@ impl Section {
         self.is_member = true;
     }
 
-    /// Sets a key that takes a single value. The text is not searched for references.
+    /// Gives a value to a setting that is not a list. `env:`, `file:` and `${NAME}` in the text are
+    /// not looked up.
     ///
     /// # Errors
-    /// A message that says why the text does not fit the key.
+    /// A message that says why the text is not a valid value of the setting.
     pub fn set(&mut self, key: &Key, text: Secret, place: Place) -> Result<(), String> {
         let parsed = key.parse(text.expose())?;
         let value = if key.shape == Shape::Secret { Value::Secret(text) } else { parsed };
@@ -102,28 +107,30 @@ impl Section {
         })
     }
 
-    /// Returns the table as if the file had left out this key.
+    /// Returns the section as if the file had left out this setting.
     #[must_use]
     pub fn without(mut self, key: &str) -> Self {
         self.values.retain(|(name, ..)| *name != key);
         self
     }
 
-    /// Returns where the file gives a value for the key, if it does.
+    /// Returns the line and column at which the file gives the setting a value, if it does.
     pub fn place_of(&self, key: &str) -> Option<Place> {
         self.values.iter().find(|(name, ..)| *name == key).map(|(.., place)| *place)
     }
 
-    /// Builds a problem at the key's value, or at the table if the key was left out.
+    /// Builds a problem that points at the setting's value in the file, or at the start of the
+    /// section if the setting was left out.
     pub fn refuse(&self, key: &str, text: &str) -> Problem {
         let place = self.place_of(key).or(self.place);
         Problem { place, key: format!("{}.{key}", self.name), text: text.to_owned() }
     }
 
-    /// Turns an adapter's error into a problem at the line of the error's [key](Error::key).
+    /// Turns an adapter's error into a problem at the line of the [setting](Error::key) that the
+    /// error blames.
     ///
-    /// Adapters that were written for an earlier release set no key. Their error is reported at the
-    /// first word of its message that is one of `keys`.
+    /// Adapters that were written for an earlier release do not call `Error::with_key`. Their error
+    /// is reported at the first setting in `keys` whose name appears as a word in the message.
     pub fn locate(&self, keys: &[&Key], error: &Error) -> Problem {
         let text = error.chain();
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');

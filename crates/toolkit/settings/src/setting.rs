@@ -1,6 +1,7 @@
 //! The Rust types that a setting can have.
 //!
-//! Invariant: a conversion never fails, because the key has checked the value before.
+//! Invariant: a conversion from `Value` never fails, because the value was checked when it was
+//! parsed.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -22,15 +23,16 @@ pub trait Setting: Sized {
     /// type's empty value.
     fn from_value(value: Value) -> Self;
 
-    /// Returns the count, milliseconds or bytes to which a range applies.
+    /// Returns the number that is compared with the setting's allowed range: a count, milliseconds
+    /// or bytes. Returns `None` for a value that is not a number.
     fn to_number(&self) -> Option<u64> {
         None
     }
 
-    /// Checks a value that was set in Rust against the key's range.
+    /// Checks a value that was set in Rust against the setting's allowed range.
     ///
     /// # Errors
-    /// `Permanent` if the value is out of range. The message starts with the key.
+    /// `Permanent` if the value is out of range. The message starts with the setting's name.
     fn check(&self, key: &Key) -> Result<()> {
         self.to_number().map_or(Ok(()), |number| check_range(key, number))
     }

@@ -50,16 +50,17 @@ pub trait Settings: Sized {
     /// The first paragraph of the struct's doc comment.
     const DOC: &'static str;
 
-    /// Returns the keys in the order of the fields.
+    /// Returns the declaration of each setting, in the order of the fields.
     fn keys() -> Vec<&'static Key>;
 
-    /// Builds the struct. A key without a value in the section gets its default, or stays empty.
+    /// Builds the struct. A setting without a value in the section gets its default, or stays
+    /// empty.
     fn read(section: &Section) -> Self;
 
     /// Checks every field against its `range`.
     ///
     /// # Errors
-    /// `Permanent` if a field is out of range. The message starts with the key.
+    /// `Permanent` if a field is out of range. The message starts with the setting's name.
     fn check_ranges(&self) -> Result<()>;
 }
 
@@ -73,9 +74,9 @@ pub struct SinkContext {
 
 /// The settings of one kind of `[[sink]]`.
 ///
-/// An error of these methods should name its key with `Error::with_key`, or start with the key. The
-/// binary then reports the error at that key's line. A key named `timeout` is checked against the
-/// relay's `publish_timeout`.
+/// An error of these methods should name the wrong setting with `Error::with_key`, or start with
+/// that setting's name. The binary then reports the error at that setting's line. A setting named
+/// `timeout` is checked against the relay's `publish_timeout`.
 pub trait SinkSettings: Settings {
     /// Builds the sink without connecting.
     ///

@@ -1,6 +1,7 @@
 //! Replaces each `${NAME}` in a text with the value of that environment variable.
 //!
-//! Invariant: a variable's value is never searched for references, and never part of an error.
+//! Invariant: a `${NAME}` inside a variable's value is not replaced in turn, and the value is never
+//! part of an error.
 
 use crate::quoting::quote;
 

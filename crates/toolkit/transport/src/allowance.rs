@@ -10,7 +10,8 @@ const INITIAL_BYTES: usize = 256 << 10;
 /// The bytes that a server may send for each byte of requests. An error's text can be longer than
 /// the small event that it refuses.
 const ANSWER_RATIO: usize = 8;
-/// The upper limit of the allowance, in bytes. It exceeds the answers to all events in flight.
+/// The most unused bytes that a server can save up for later answers. It exceeds the answers to all
+/// events in flight.
 const MAX_BYTES: usize = 16 << 20;
 
 /// The bytes that a server may still send: 256 KiB at first, and never more than 16 MiB.

@@ -1,15 +1,18 @@
 //! Limits how much a database may send in answer to one statement.
 //!
-//! Invariant: the answers to a call are bounded unless its caller lifts the limit.
+//! Invariant: the answers to a store's call may have at most `MAX_ANSWER_BYTES`, unless the caller
+//! chooses another `AnswerSize`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use tokio::task::futures::TaskLocalFuture;
 
-/// The most bytes in a bounded answer: room for a page and one event of the largest size.
+/// The most bytes that a database may send with `AnswerSize::Bounded`: room for a page of events
+/// and one more event of the largest size.
 pub const MAX_ANSWER_BYTES: usize = 32 << 20;
-/// The largest page that is sure to fit into a bounded answer. The relay asks for 1 MiB.
+/// The largest page of events that is sure to fit into `MAX_ANSWER_BYTES`. The relay asks for 1
+/// MiB.
 const MAX_PAGE_BYTES: usize = 2 << 20;
 
 tokio::task_local! {
@@ -45,7 +48,8 @@ impl AnswerSize {
     }
 }
 
-/// The [`AnswerSize`] of one connection, shared with its scanner. It starts as `Bounded`.
+/// The [`AnswerSize`] of one connection, shared with the `Scanner` that checks the connection's
+/// incoming bytes. It starts as `Bounded`.
 #[derive(Debug, Clone, Default)]
 pub struct AnswerLimit(Arc<AtomicU8>);
 

@@ -25,8 +25,8 @@ struct State<C> {
 }
 
 impl<C> SharedConnection<C> {
-    /// Starts without a connection. `broker` is the name in errors; `is_up` tells whether a
-    /// connection takes new events.
+    /// Starts without a connection. `broker` is the broker's name in errors. `is_up` returns
+    /// whether a connection can still be used to publish events.
     pub fn new(broker: &'static str, is_up: fn(&C) -> bool) -> Self {
         let state = Mutex::new(State { current: None, failure: None });
         Self { broker, is_up, state, is_closed: AtomicBool::new(false) }

@@ -7,15 +7,17 @@ use postrider_core::Error;
 
 use crate::error::setting_error;
 
-/// Keys as they are written, with their values, in the order of the string.
+/// The `name=value` pairs of a connection string, in their order. The names are as they were
+/// written.
 pub type Pairs = Vec<(String, String)>;
 
-/// The keys whose values appear in messages: servers, users, databases and files.
+/// The names in a connection string whose values appear in messages: servers, users, databases and
+/// files.
 const SHOWN_KEYS: &str = "server servername host datasource address addr networkaddress socket \
     socketpath unixsocket user userid username uid database databasename initialcatalog sslca \
     sslcert sslkey certificate servercertificate trustservercertificateca hostnameincertificate";
 
-/// The driver whose rules for values apply.
+/// The driver whose rules for quoting a connection string's values apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dialect {
     /// A value may be enclosed in `'` or `"`. That quote is doubled inside the value.

@@ -1,4 +1,5 @@
-//! Takes fields from the front of a frame, for scanners of binary protocols.
+//! Takes fields from the front of a binary protocol's frame, for the code that checks a server's
+//! bytes (`Scanner`).
 //!
 //! Invariant: nothing is allocated, and nothing is read beyond the input's end.
 

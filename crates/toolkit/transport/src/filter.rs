@@ -1,6 +1,7 @@
 //! A stream that checks incoming bytes before a client library reads them.
 //!
-//! Invariant: the library gets no byte of a refused read, and every later read fails too.
+//! Invariant: if the bytes of a read break a limit or rule, the library gets none of them, and
+//! every later read fails too.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,8 +17,8 @@ use crate::scanner::{Scanner, Violation};
 /// The most bytes that a server may send until the login is complete. Real logins take a few KiB.
 pub const MAX_LOGIN_BYTES: usize = 256 << 10;
 
-/// Checks the bytes that a connection receives, after TLS has decrypted them. A refused read fails
-/// with `ErrorKind::Other`.
+/// Checks the bytes that a connection receives, after TLS has decrypted them. A read whose bytes
+/// break a limit or a rule of the `Scanner` fails with `ErrorKind::Other`.
 pub struct Filter<Io> {
     stream: Io,
     scanner: Box<dyn Scanner>,
@@ -36,17 +37,20 @@ struct State {
 }
 
 impl FilterHandle {
-    /// Lifts [`MAX_LOGIN_BYTES`]. The scanner's limits stay.
+    /// Records that the login is complete, which lifts the limit [`MAX_LOGIN_BYTES`]. The limits of
+    /// the filter's `Scanner` stay.
     pub fn finish_login(&self) {
         self.0.is_logged_in.store(true, Ordering::Release);
     }
 
-    /// Returns why the filter refused a read, if it did. Libraries often drop that reason.
+    /// Returns which limit or rule the server's bytes broke, if they broke one. Client libraries
+    /// often leave that reason out of their own errors.
     pub fn error(&self) -> Option<io::Error> {
         self.0.violation.get().copied().map(describe_violation)
     }
 
-    /// Makes the filter's reason the source of `error`, if the filter refused a read.
+    /// Attaches the limit or rule that the server's bytes broke, if they broke one, to `error` as
+    /// its cause.
     pub fn explain(&self, error: Error) -> Error {
         match self.error() {
             Some(cause) => error.with_source(cause),
@@ -73,7 +77,8 @@ impl<Io> Filter<Io> {
         &self.stream
     }
 
-    /// Removes the filter, for a protocol that switches to TLS. The filter holds back no bytes.
+    /// Removes the filter, for a protocol that switches to TLS. The filter buffers nothing, so no
+    /// bytes are lost.
     pub fn into_inner(self) -> Io {
         self.stream
     }

@@ -1,4 +1,5 @@
-//! Tracks the state of a connection that a background task drives: up, retired or down.
+//! Tracks the state of a connection that a background task drives: up, retired (open, but not used
+//! for new events) or down.
 //!
 //! Invariant: a connection that is retired or down never comes up again.
 
@@ -8,11 +9,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The state of one connection. It starts as up.
+/// Whether a connection is up, retired (open, but not used for new events) or down. It starts as
+/// up.
 #[derive(Debug)]
 pub struct Liveness {
     down: CancellationToken,
-    /// A child of `down`: a connection that is down is retired too.
+    /// Is cancelled when the connection must not be used for new events. It is a child of `down`,
+    /// so a connection that is down is retired too.
     retired: CancellationToken,
     answered_at: Mutex<Instant>,
 }
@@ -50,7 +53,7 @@ impl Liveness {
         *self.answered_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
-    /// Retires the connection if the server has answered nothing at all for `time`.
+    /// Closes the connection to new events if the server has answered nothing at all for `time`.
     pub fn retire_if_silent_for(&self, time: Duration) {
         if self.answered_at.lock().unwrap_or_else(PoisonError::into_inner).elapsed() >= time {
             self.retire();

@@ -1,16 +1,18 @@
 //! Builds the result of `Sink::publish`: an outcome for each record.
 //!
-//! Invariant: after a record that was not delivered, the later records of its key are held back.
+//! Invariant: after a record that was not delivered, the later records of its key are not sent, and
+//! get `Outcome::HeldBack`.
 
 use std::collections::HashSet;
 
 use postrider_core::{Error, Outcome, Record, by_key};
 use tokio::time::Instant;
 
-/// A record's index in its call, and its outcome.
+/// A record's index in the slice that was passed to `Sink::publish`, and its outcome.
 pub type Settled = (usize, Outcome);
 
-/// Returns the outcomes of a call that sent nothing: each key's first record fails with `error`.
+/// Returns the outcomes of a `publish` call that sent nothing: each key's first record fails with
+/// `error`, and its later records are `HeldBack`.
 pub fn fail_call(records: &[Record], error: &Error) -> Vec<Outcome> {
     let mut keys = HashSet::new();
     let firsts = records.iter().map(|record| keys.insert(record.event.key()));

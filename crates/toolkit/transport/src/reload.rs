@@ -1,5 +1,6 @@
-//! Reloads `file:` secrets and certificate files that are replaced while the process runs. Open
-//! connections keep the login that they were made with.
+//! Reloads `file:` secrets and certificate files that are replaced while the process runs. A login
+//! is what an adapter builds from them in order to connect. Open connections keep the login that
+//! they were made with.
 //!
 //! Invariant: a new login must pass the same checks as the first login and name the same server.
 //! Otherwise the last good login stays in use.
@@ -39,7 +40,8 @@ pub trait Reload: Sized {
     fn has_same_address(&self, other: &Self) -> bool;
 }
 
-/// Holds a login, and builds it again when one of its files has changed.
+/// Holds what an adapter builds from secrets and certificate files in order to connect (its login),
+/// and builds it again when one of those files has changed.
 pub struct Reloading<T: Reload> {
     certificates: Vec<PathBuf>,
     /// Boxed, because settings are large.
@@ -58,7 +60,8 @@ struct State<T: Reload> {
 }
 
 impl<T: Reload> Reloading<T> {
-    /// Builds the first login. `tls` names the certificate files to follow.
+    /// Builds the first login from `config`. `tls` names the certificate files whose changes cause
+    /// a reload.
     ///
     /// # Errors
     /// The errors of [`Reload::build`].

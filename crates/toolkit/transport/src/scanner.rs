@@ -1,6 +1,6 @@
 //! Checks a server's bytes before a client library decodes them.
 //!
-//! Invariant: the result does not depend on how the bytes are split into reads.
+//! Invariant: whether bytes are accepted does not depend on how they are split into reads.
 
 /// The reason for refusing a server's bytes. It completes the sentence "the server sent …".
 pub type Violation = &'static str;
@@ -17,7 +17,7 @@ pub trait Scanner: Send + Sync + 'static {
     fn record_sent(&mut self, _bytes: usize) {}
 }
 
-/// What to do with the bytes between a frame's head and the next frame.
+/// What to do with the bytes between a frame's header and the next frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrameBody {
     /// Let this many bytes pass without a check.
@@ -26,12 +26,13 @@ pub enum FrameBody {
     Inspect(usize),
 }
 
-/// The rules of a protocol whose frames start with a head of fixed size.
+/// The rules of a protocol whose frames start with a header of fixed size.
 pub trait FrameRules: Send + Sync + 'static {
-    /// The size of a head, in bytes; at least 1.
+    /// The size of a frame's header, in bytes; at least 1.
     const HEAD_BYTES: usize;
 
-    /// Checks a head of exactly [`HEAD_BYTES`](Self::HEAD_BYTES) bytes.
+    /// Checks a frame's header of exactly [`HEAD_BYTES`](Self::HEAD_BYTES) bytes. Returns the
+    /// length of the frame's body, and whether to inspect it.
     ///
     /// # Errors
     /// The limit or rule that the frame breaks.
@@ -53,11 +54,11 @@ pub trait FrameRules: Send + Sync + 'static {
 /// A [`Scanner`] that splits bytes into frames and applies [`FrameRules`] to each.
 pub struct FrameScanner<R> {
     rules: R,
-    /// The current frame's head and inspected body, as far as they have arrived.
+    /// The current frame's header and inspected body, as far as they have arrived.
     frame: Vec<u8>,
-    /// What to do with the current frame's body, or `None` while its head is incomplete.
+    /// What to do with the current frame's body, or `None` while its header is incomplete.
     body: Option<FrameBody>,
-    /// Bytes until the end of the head or body.
+    /// The number of bytes that have yet to arrive of the current frame's header or body.
     missing: usize,
 }
 

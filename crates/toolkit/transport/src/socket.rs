@@ -26,21 +26,23 @@ pub trait AsyncStream: AsyncRead + AsyncWrite + fmt::Debug + Send + Sync + Unpin
 
 impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Sync + Unpin> AsyncStream for T {}
 
-/// Reads and writes until it is cut. Dropping it closes the connection in the usual way.
+/// A TCP connection that reads and writes until its `Cutter` resets it. Dropping it closes the
+/// connection in the usual way, without a reset.
 #[derive(Debug)]
 pub struct Socket(Arc<Shared>);
 
-/// Cuts a [`Socket`] and watches for its end.
+/// Resets (cuts) a [`Socket`] that a client library owns, and watches for its end.
 #[derive(Debug, Clone)]
 pub struct Cutter(Arc<Shared>);
 
-/// A [`Cutter`] that also cuts when it is dropped, so that no connection outlives its owner.
+/// A [`Cutter`] that also resets the connection when it is dropped, so that no connection outlives
+/// its owner.
 #[derive(Debug)]
 pub struct CutOnDrop(Cutter);
 
 #[derive(Debug)]
 struct Shared {
-    /// `None` once the socket is cut or dropped.
+    /// `None` once the socket is reset or dropped.
     stream: Mutex<Option<TcpStream>>,
     reader: AtomicWaker,
     writer: AtomicWaker,
@@ -59,8 +61,8 @@ impl Shared {
         context: &mut Context<'_>,
         poll: impl FnOnce(Pin<&mut TcpStream>, &mut Context<'_>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        // Register the waker before polling, so that a cut right after the poll still wakes this
-        // task.
+        // Register the waker before polling, so that a call of `cut` right after the poll still
+        // wakes this task.
         waker.register(context.waker());
         let polled = match self.lock().as_mut() {
             Some(stream) => poll(Pin::new(stream), context),
@@ -77,7 +79,7 @@ impl Shared {
 }
 
 impl Socket {
-    /// Wraps a connection, and returns the handle that cuts it.
+    /// Wraps a connection, and returns the handle that resets it.
     pub fn new(stream: TcpStream) -> (Self, CutOnDrop) {
         let shared = Arc::new(Shared {
             stream: Mutex::new(Some(stream)),
@@ -89,8 +91,8 @@ impl Socket {
         (Self(Arc::clone(&shared)), CutOnDrop(Cutter(shared)))
     }
 
-    /// Returns the socket as a stream, after a handshake with `host` if `tls` is given. A cut also
-    /// drops what TLS has buffered.
+    /// Returns the socket as a stream, after a handshake with `host` if `tls` is given. After a
+    /// reset with `cut`, the bytes that TLS has buffered are not sent either.
     ///
     /// # Errors
     /// The socket's I/O error, or `InvalidData` if the handshake fails or `host` is not a valid
@@ -127,7 +129,7 @@ impl Cutter {
         self.0.cut.cancelled().await;
     }
 
-    /// Returns a token that is cancelled once the socket is cut, dropped, or closed by its peer.
+    /// Returns a token that is cancelled once the socket is reset, dropped, or closed by its peer.
     pub fn end_token(&self) -> &CancellationToken {
         &self.0.ended
     }

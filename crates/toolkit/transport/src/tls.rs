@@ -1,7 +1,7 @@
 //! Turns a [`TlsConfig`] into what TLS libraries take.
 //!
-//! Invariant: with `ca_file`, the system's authorities count only if `system_roots` is set. No
-//! error repeats the content of a file.
+//! Invariant: with `ca_file`, the system's certificate authorities are trusted only if
+//! `system_roots` is set. No error repeats the content of a file.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ pub fn has_files(config: &TlsConfig) -> bool {
 /// Reads the files and returns the settings for rustls. X.509 v1 client certificates work.
 ///
 /// # Errors
-/// `Permanent`, naming the key and the file that cannot be used, or if no authority is trusted.
+/// `Permanent`, naming the setting and the file that cannot be used, or if no authority is trusted.
 pub fn load(config: &TlsConfig, verify: Verify) -> Result<ClientConfig> {
     config.check()?;
     let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()))

@@ -134,12 +134,12 @@ impl Scratch {
         }
     }
 
-    /// Checks that `--remove` finds an outbox. If there is none, the URL may name the wrong
-    /// database.
+    /// Checks that the schema or database that `--remove` names has an outbox. If it has none, the
+    /// URL may name the wrong database.
     ///
     /// # Errors
-    /// When there is no outbox. It first removes whatever a demo may have created before its
-    /// outbox.
+    /// When there is no outbox. A demo may have been killed before it created its outbox, so
+    /// anything else with the demo's name is removed before the error is returned.
     pub(super) async fn require_found(&self) -> Result<()> {
         if !self.is_found().await? {
             self.remove().await?;

@@ -44,7 +44,8 @@ pub(super) fn list_buttons(args: &DemoArgs) -> Vec<DemoButton> {
     offered.map(|(_, name, label)| DemoButton { name, label, pressed: Notify::new() }).collect()
 }
 
-/// Runs the relay, and starts a new one after each kill. One handle shows the current relay.
+/// Runs the demo's relay, and starts a new relay each time the visitor kills it with a button. The
+/// console's `RouteHandle` always refers to the current relay.
 pub(super) struct Relays {
     config: Config,
     started: watch::Sender<StartResult>,
@@ -52,7 +53,8 @@ pub(super) struct Relays {
 }
 
 impl Relays {
-    /// Returns the runner, and a handle that always shows the current relay.
+    /// Returns `Self`, and a handle for the console that always refers to the current relay, also
+    /// after a kill.
     pub(super) fn new(config: Config, first: &Route) -> (Self, RouteHandle) {
         let mut handle = first.handle();
         let started = watch::Sender::new(handle.started.borrow().clone());
@@ -172,7 +174,8 @@ impl Relays {
     }
 }
 
-/// Asks the emulator of Cosmos DB to split the first of `ranges`, and adds its two halves.
+/// Asks the emulator of Cosmos DB to split the first partition key range in `ranges`. Removes that
+/// range from the list, and appends its two halves.
 async fn split(scratch: &Scratch, ranges: &mut VecDeque<u64>) -> Result<String> {
     let mut parts = scratch.url.expose().split(';');
     let endpoint = parts.find_map(|part| part.strip_prefix("AccountEndpoint="));

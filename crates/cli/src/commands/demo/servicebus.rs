@@ -1,7 +1,7 @@
 //! `demo --servicebus`: runs a Service Bus emulator, and checks what its session receivers get.
 //!
-//! Invariant: a message is queued for printing before it is completed, and a session is released
-//! long before its lock expires.
+//! Invariant: a message is queued for printing before it is completed (acknowledged to Service
+//! Bus), and a session is released long before its lock expires.
 
 mod appended;
 
@@ -108,7 +108,8 @@ impl Bus {
         Ok(Self { emulator, receivers, arrivals, seen: HashMap::new(), is_topic, appended: None })
     }
 
-    /// Starts to track the feed's events. Events that exist already belong to an earlier demo.
+    /// Starts to track the feed's events, to compare them with the received ones. Events that exist
+    /// already belong to an earlier demo, and are never shown as missing.
     ///
     /// # Errors
     /// When the feed can't be read.
@@ -117,7 +118,8 @@ impl Bus {
         Ok(())
     }
 
-    /// Returns the emulator's addresses for the greeting, as pairs of a label and a text.
+    /// Returns the emulator's addresses for the message that the demo prints at its start, as pairs
+    /// of a label and a text.
     pub(super) fn list_addresses(&self) -> Vec<(&'static str, String)> {
         let topic = ("topic", format!("{QUEUE} (subscription \"{USERS_SUBSCRIPTION}\" is yours)"));
         let bus = ("bus", self.emulator.connection_string());
@@ -145,8 +147,8 @@ impl Bus {
                 event = self.arrivals.recv() => event,
                 () = sleep_until(count_at) => {
                     demo.figures.send_replace(appended.describe(&self.seen));
-                    // Read the feed after updating the figures, so that new events have time to
-                    // arrive before they count as missing.
+                    // Read the feed after updating the counts that the console shows, so that new
+                    // events have time to arrive before they are shown as missing.
                     appended.read_new().await.unwrap_or_else(|error| log_failure(&error));
                     count_at = Instant::now() + COUNT_EVERY;
                     continue;

@@ -9,7 +9,8 @@ use postrider_settings::{Lookup, Problem, Problems};
 use super::members::Members;
 use crate::commands::prepare::block_on;
 
-/// Checks the members' files, if the fleet has a folder, and describes what the deployment runs.
+/// Checks the members' files, if the fleet lists its members in a folder. Returns a short
+/// description, such as `routes a, b` or `a fleet of 40 members`.
 ///
 /// # Errors
 /// When the folder can't be read, or any member is invalid.
@@ -33,8 +34,8 @@ pub(crate) fn check_members(deployment: &Deployment, lookup: Lookup) -> Result<S
         match config.and_then(|one| one.build_sinks().map_err(|all| summarize_problems(&all))) {
             Ok(sinks) => first = first.or(Some(sinks)),
             Err(why) => {
-                // The key is empty, because a configuration from the environment would show any key
-                // as the name of a variable.
+                // The problem names no setting. If the configuration comes from the environment,
+                // any name would be shown as an environment variable, and a member has none.
                 let text = format!("member {name:?}: {}", why.text);
                 problems.push(Problem { place: None, key: String::new(), text });
             }

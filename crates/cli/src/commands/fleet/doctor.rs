@@ -69,8 +69,8 @@ impl Report {
         }
     }
 
-    /// Records an error that prevented an examination. It counts as a problem, whatever the level
-    /// of its code. `general` is the code for an error that has none.
+    /// Records an error that kept the doctor from checking `subject`. It counts as a problem, even
+    /// if its code is only a warning or a note. `general` is the code for an error that has none.
     fn add_error(&mut self, subject: &str, general: &'static Code, why: &Notice) {
         let check = why.code.unwrap_or(general);
         let findings = vec![Finding::from_text(check, why)];

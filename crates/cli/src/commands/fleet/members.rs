@@ -1,7 +1,8 @@
 //! Lists the routes or members, and runs a command on their databases in parallel.
 //!
-//! Invariant: a task takes its server's permits before it takes the fleet-wide permits, so a server
-//! that hangs holds no more than its own share of them.
+//! Invariant: a task reserves connections within its server's limit before it reserves them within
+//! the fleet's limit. So a server that hangs can use up no more of the fleet's connections than its
+//! own limit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,7 +48,7 @@ impl Entry<'_> {
 /// All routes or members, by name.
 pub(super) struct Members<'a> {
     pub(super) entries: BTreeMap<String, Entry<'a>>,
-    /// The word for an entry in messages: `route` or `member`.
+    /// The word that messages use for each of `entries`: `route` or `member`.
     pub(super) noun: &'static str,
     settings: FleetConfig,
 }
@@ -69,24 +70,27 @@ impl<'a> Members<'a> {
         Ok(Self { entries, noun: "member", settings: fleet.settings.clone() })
     }
 
-    /// Returns the number of entries with its noun: `1 route`, `40 members`.
+    /// Returns the number of routes or members with its noun: `1 route`, `40 members`.
     pub(super) fn describe_count(&self) -> String {
         let count = self.entries.len();
         format!("{count} {}{}", self.noun, if count == 1 { "" } else { "s" })
     }
 
-    /// Returns what is wrong with the list as a whole.
+    /// Returns the problems that belong to no single member: an empty list, and replication slots
+    /// that removed members have left.
     pub(super) async fn list_problems(&self, timeout: Duration) -> Vec<Notice> {
         let mut problems = Vec::from_iter(describe_empty_list(self.entries.len()));
         let members = self.entries.values().filter_map(|entry| entry.configure().ok());
-        // An invalid entry may be a member whose name is unreadable, so it could own any slot.
+        // An invalid file or row in the list may be a member whose name is unreadable. It could own
+        // any replication slot, so no slot is reported as orphaned then.
         let has_refused = self.entries.values().any(|entry| matches!(entry, Entry::Refused(_)));
         let is_listed = |name: &str| has_refused || self.entries.contains_key(name);
         problems.extend(find_orphaned_slots(members, is_listed, timeout).await);
         problems
     }
 
-    /// Runs `work` for each entry in parallel, and passes each result to `report` when it is ready.
+    /// Runs `work` for each route or member in parallel, and passes each result to `report` when it
+    /// is ready.
     pub(super) async fn visit<T>(
         &self,
         args: &VisitArgs,
@@ -106,7 +110,8 @@ impl<'a> Members<'a> {
                 let server = source.adapter.locate(&source.section).map(|location| location.server);
                 let limits = servers.entry(server);
                 let limits = limits.or_insert_with(|| Arc::new(of_server.map(Limit::new)));
-                // Reserve one extra connection, which advice and the doctor's checks open.
+                // Reserve one extra connection, which is opened to read the source's warnings and
+                // to run the doctor's checks.
                 (Arc::clone(limits), source.adapter.count_connections(&source.section, 0) + 1)
             });
             let visit = async move {

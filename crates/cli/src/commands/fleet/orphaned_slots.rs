@@ -1,9 +1,9 @@
 //! Finds the replication slots that removed members have left on the servers of the current
 //! members.
 //!
-//! Invariant: a slot is reported only if its database records an owner, and the member list has no
-//! entry of that name, valid or not. The remedy is to drop the slot, which would lose the events of
-//! a member that still needs it.
+//! Invariant: a slot is reported only if its database records which member owns it, and the member
+//! list has no member of that name, valid or not. The remedy is to drop the slot, which would lose
+//! the events of a member that still needs it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +25,8 @@ struct Server {
     databases: Vec<String>,
 }
 
-/// Returns a notice for each idle Postrider slot in a database whose owner `is_listed` rejects.
+/// Returns a notice for each Postrider replication slot that nobody reads, if its database belongs
+/// to a member for whose name `is_listed` returns `false`.
 pub(super) async fn find_orphaned_slots(
     members: impl Iterator<Item = Config>,
     is_listed: impl Fn(&str) -> bool,

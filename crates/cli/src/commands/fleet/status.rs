@@ -131,7 +131,8 @@ pub(crate) fn run(
     Ok(if args.check && !is_well { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// Returns each live relay with the number of fleet slots that it holds.
+/// Returns each live relay with the number of fleet slots that it holds. A fleet slot is a share of
+/// the members that a relay leases (`[fleet] slots`), not a replication slot.
 async fn read_relays(control: &Config) -> Result<Vec<Json>> {
     let store = open(control).await?.store;
     let relays = store.leases.relays(&control.group).await.source_context("list relays")?;

@@ -1,6 +1,7 @@
 //! Failed attempts, with what the receiver answered.
 //!
-//! Invariant: an answer may quote a payload, so only an operator's request gets it.
+//! Invariant: a receiver's answer may quote a payload, so only a request with the operator role
+//! gets it.
 
 use anyhow::Result;
 use maud::{Markup, html};
@@ -68,8 +69,8 @@ pub(super) async fn read_attempts(call: &Call, id: u64) -> Result<Vec<Attempt>> 
     Ok(log.as_slice().iter().map(|attempt| Attempt::new(call, attempt)).collect())
 }
 
-/// Shows a list of attempts, each with its extra markup. Only the first receiver's answer is
-/// expanded.
+/// Shows a list of failed attempts, each with its extra markup. The first attempt that has an
+/// answer from the receiver shows it, and the later answers are collapsed.
 pub(super) fn render_attempts(call: &Call, all: &[(&Attempt, Markup)], empty: &str) -> Markup {
     let first = all.iter().position(|(one, _)| one.answer.is_some());
     html! {

@@ -1,6 +1,7 @@
 //! The page that lists problems, warnings and pauses, with the doctor's codes and remedies.
 //!
-//! Invariant: a relay that is not ready always has a finding.
+//! Invariant: if the relay is not ready, the page always lists at least one problem or warning that
+//! says why.
 
 use std::collections::BTreeSet;
 
@@ -78,8 +79,9 @@ async fn read(call: &Call) -> ViewResult {
     Ok(Box::new(Attention { findings, pauses }))
 }
 
-/// Returns the same progress that `postrider status` reads. With `may_be_old`, it uses the relay's
-/// last read of progress, and cached leases that may be two minutes old.
+/// Returns the same checkpoints, leases and controls that `postrider status` reads. With
+/// `may_be_old`, it uses the checkpoints that the relay read last, and cached leases that may be
+/// two minutes old.
 pub(super) async fn read_progress(call: &Call, may_be_old: bool) -> anyhow::Result<Progress> {
     let running = call.require_running()?;
     let group = call.config.group.clone();
@@ -102,8 +104,8 @@ pub(super) async fn read_progress(call: &Call, may_be_old: bool) -> anyhow::Resu
         later: progress.later,
         consumers: progress.rows.to_vec(),
         controls,
-        // The relays are left out, because listing them costs a query. Each relay reports its own
-        // drain.
+        // The group's relays are left out, because listing them costs a query. So this page does
+        // not warn about other relays that are drained; each relay reports its own drain.
         relays: Vec::new(),
         any_parked: known.parked > 0 && progress.rows.iter().any(|row| row.parked > 0),
     })

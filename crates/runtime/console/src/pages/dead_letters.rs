@@ -17,7 +17,7 @@ use crate::params::{DRY_RUN, FROM, Input, KEY, Param, REASON, SINK, TO};
 use crate::route::Change;
 use crate::state::Outcome;
 
-/// The most keys that a confirmation names.
+/// The most event keys that the confirmation form of a requeue, skip or drop names.
 const NAMED_KEYS: usize = 3;
 pub(super) const LIST_PATH: &str = "/dead-letters";
 const REQUEUE_PATH: &str = "/dead-letters/requeue";

@@ -1,7 +1,8 @@
 //! Derives an event's delivery state at each sink, and renders the event's details.
 //!
-//! Invariant: the state is "confirmed" only if nothing but a confirmation can explain why the
-//! checkpoint has passed the event.
+//! Invariant: an event that a sink's checkpoint has passed is shown as "confirmed" only if the sink
+//! cannot have left it out. If the sink may have started after it, an earlier filter may have left
+//! it out, or it may have been dropped as a dead letter, it is shown as "passed".
 
 use std::collections::HashMap;
 
@@ -158,8 +159,9 @@ pub(super) async fn find_deliveries(
             };
             let state = match state {
                 "confirmed" | "passed" | "unknown" if !event.is_wanted[index] => "filtered",
-                // The sink has filtered some events, and nothing records whether it filtered this
-                // one.
+                // The sink's filter has left out some events, and an earlier filter may have left
+                // out this one too. Nothing records that, so the event cannot be shown as
+                // confirmed.
                 "confirmed" if filtered.contains_key(&sink.options.name) => "passed",
                 state => state,
             };

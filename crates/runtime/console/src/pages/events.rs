@@ -1,6 +1,7 @@
 //! The pages that show the feed's newest events, and the delivery of one event.
 //!
-//! Invariant: the tail reads the database again only while somebody has switched on `live`.
+//! Invariant: the page with the newest events (the tail) refreshes itself, and so reads the
+//! database again, only while its switch `live` is on.
 
 use std::time::Duration;
 
@@ -154,9 +155,9 @@ async fn read_life(call: &Call) -> ViewResult {
     }
     let trimmed = call.params.with("id", call.params.get("id").map(str::trim));
     let id: EventId = trimmed.require("id")?;
-    // Search the events for later before the feed, so that an event that becomes due meanwhile is
-    // still found. An error is ignored: a role from an older installation may lack the right to
-    // read these events, and must still be able to search the feed.
+    // Search the events that are scheduled for later before the feed, so that an event that becomes
+    // due meanwhile is still found. An error is ignored: a database role from an older installation
+    // may lack the right to read these events, and must still be able to search the feed.
     if let Some(later) = call.require_running()?.opened.source.later_events()
         && let Ok(Some(one)) = later.find_later(id).await
     {

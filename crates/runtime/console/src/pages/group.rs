@@ -1,6 +1,7 @@
 //! The pages that list partitions with their leases, relays, and consumers.
 //!
-//! Invariant: leases and controls are read for each request; only progress may be seconds old.
+//! Invariant: leases and controls are read for each request. Only checkpoints and counts of events
+//! may come from a read some seconds ago.
 
 use std::collections::{BTreeMap, BTreeSet};
 

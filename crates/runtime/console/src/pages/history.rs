@@ -1,6 +1,6 @@
 //! The history: who did what, and when.
 //!
-//! Invariant: one request reads one page of entries.
+//! Invariant: one request reads at most `PAGE_SIZE` entries of the history.
 
 use maud::{Markup, html};
 use postrider_adapter::text::format_time;

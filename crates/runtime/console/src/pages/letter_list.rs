@@ -1,7 +1,8 @@
 //! The list of dead letters: by key, by cause, or one by one.
 //!
-//! Invariant: grouped by key, each blocked key has one row. The "Requeue all", "Skip all" and "Drop
-//! all" buttons use the same filter as the count in the heading.
+//! Invariant: when the list is grouped by key, each key that has dead letters has one row for each
+//! sink. The "Requeue all", "Skip all" and "Drop all" buttons use the same filter as the count in
+//! the heading.
 
 use anyhow::Result;
 use maud::{Markup, html};
@@ -124,7 +125,8 @@ async fn list_groups(call: &Call, selection: &Selection, after: u64) -> Result<L
     let is_by_key = read_tab(call) == "key";
     let mut list = Letters::default();
     let mut groups = Groups::default();
-    // A parked key's row also counts its waiting events, so the scan must include every state.
+    // The row of a key with a parked dead letter also counts the dead letters that wait behind it.
+    // So even with the filter `state=parked`, dead letters of every state must be read.
     let state = selection.filter.state.filter(|state| !is_by_key || *state != Parked);
     let filter = DeadLetterFilter { state, ..selection.filter.clone() };
     let is_whole = scan(call, &filter, |head| {

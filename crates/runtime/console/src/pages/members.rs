@@ -157,8 +157,8 @@ fn is_match(one: &MemberSnapshot, search: &str) -> bool {
 
 fn describe(one: &MemberSnapshot) -> Member {
     let here = (one.state != MemberState::Elsewhere).then_some(one);
-    // A failing member's count may never have been read. Show its zero as unknown, because a zero
-    // would claim that no event is pending.
+    // A failing member's number of pending events may never have been read. Show its zero as
+    // unknown, because a zero would claim that no event is pending.
     let counted = here.filter(|one| one.state != MemberState::Failing || one.pending > 0);
     Member {
         name: one.name.clone(),
@@ -177,7 +177,7 @@ fn describe(one: &MemberSnapshot) -> Member {
 
 impl Member {
     fn render_row(&self) -> Markup {
-        // An invalid entry may have any name, and only a valid name has a page.
+        // An invalid member's file or row may give it any name, and only a valid name has a page.
         let has_page = self.name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
         html! {
             th scope="row" {

@@ -40,7 +40,8 @@ pub(super) fn find_page(call: &Call, path: &str) -> Option<&'static Page> {
     list_pages().find(|page| page.path == path)
 }
 
-/// Returns the path of the menu's entry that a page belongs to.
+/// Returns the path of the menu's link to mark for a page. For example, the page of one dead letter
+/// marks the link to the list of dead letters.
 pub(super) fn find_menu_entry(page: &Page) -> &'static str {
     match page.path {
         path if path == letter::PAGE.path => letter_list::PAGE.path,

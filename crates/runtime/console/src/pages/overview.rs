@@ -1,4 +1,4 @@
-//! The overview: one verdict, the sinks, and their charts.
+//! The overview page: one sentence about the relay's health, the sinks, and their charts.
 //!
 //! Invariant: the page loads even if the database is down, and a refresh rarely needs a query.
 
@@ -29,9 +29,11 @@ use crate::series::{Point, Span};
 const REFRESH_SECONDS: u32 = 5;
 /// The demo refreshes faster, because its visitor is waiting to see the effect of a switch.
 const DEMO_REFRESH_SECONDS: u32 = 2;
-/// A member that does not run here refreshes slowly, because each refresh connects to its database.
+/// The page of a member whose relay does not run in this process refreshes slowly, because each
+/// refresh connects to the member's database.
 const INACTIVE_REFRESH_SECONDS: u32 = 30;
-/// Progress is read every 10 s. Three missing reads mean that the database does not answer.
+/// The age at which the page calls its figures out of date. The relay reads the checkpoints every
+/// 10 s, and three missing reads mean that the database does not answer.
 const STALE_AFTER: Duration = Duration::from_secs(35);
 /// The timeout for reading the controls. The overview must load even when the database hangs.
 const CONTROLS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -481,8 +483,8 @@ impl View for Overview {
                 @if style == "bad" { a.button href="/attention" { "Show remedies" } }
             }
             @for one in problems {
-                // Cut a suggested `postrider` command from the text, because the button replaces
-                // it.
+                // Cut a suggested `postrider` command from the text, because the button beside the
+                // text leads to the page for that action.
                 @let found = one.found.split(": postrider ").next().unwrap_or_default();
                 .card.line {
                     (render_badge(one.level))

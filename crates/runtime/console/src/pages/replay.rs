@@ -24,9 +24,9 @@ use crate::schema::{Schema, views};
 use crate::state::{BlockedKey, MAX_KEPT, Outcome, ReplayJob};
 
 const RUNNING: &str = "running";
-/// How many error messages a job keeps.
+/// How many error messages are kept for one replay.
 const MAX_ERRORS: usize = 5;
-/// How many blocked keys a job names.
+/// How many of the keys that a replay leaves out because they have dead letters are shown by name.
 const MAX_BLOCKED: usize = 20;
 
 pub(super) const PAGE: Page = Page {
@@ -144,7 +144,7 @@ async fn start(call: &Call) -> Result<Outcome> {
     Ok(outcome)
 }
 
-/// Changes the running job, which is always the newest.
+/// Applies `change` to the state of the running replay, which is always the newest.
 fn update(call: &Call, change: &dyn Fn(&mut ReplayJob)) {
     if let Some((job, ..)) = call.console.lock().replays.front_mut() {
         change(job);
@@ -194,7 +194,8 @@ async fn run(call: &Call, job: &ReplayJob, range: Range) -> Result<u64> {
 
 fn record_details(job: &mut ReplayJob, details: &ReplayDetails) {
     let mut failed: Vec<_> = details.report.failed.iter().zip(&details.failed_keys).collect();
-    // Blocked keys have a list of their own, so other failures come first.
+    // The keys that were left out because of their dead letters have a list of their own, so other
+    // failures come first.
     failed.sort_by_key(|(_, key)| details.blocked.contains_key(*key));
     let errors = failed.iter().map(|((at, why), key)| format!("{at}: key {key}: {why}"));
     let blocked = details.blocked.iter().take(MAX_BLOCKED);
@@ -248,7 +249,8 @@ fn render_left_out(job: &ReplayJob) -> Markup {
 
 fn render_job(call: &Call, job: &ReplayJob) -> Markup {
     let memory = call.console.lock();
-    // Only the newest job has a "Publish" button, so that nobody publishes twice by mistake.
+    // Only the newest dry run has a "Publish" button, and only until another replay starts, so that
+    // nobody publishes twice by mistake.
     let newest = memory.replays.front().filter(|(own, ..)| own.id == job.id);
     let free = job.matching.saturating_sub(job.blocked_events);
     let can_publish = job.dry_run && job.state == "done" && free > 0 && call.is_operator();

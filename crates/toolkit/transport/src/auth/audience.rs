@@ -42,8 +42,9 @@ pub enum Audience {
 }
 
 impl Audience {
-    /// Gives a failed fetch the error kind that the adapter's callers need. For a sink the kind is
-    /// never `Permanent`, because the relay would then park an event that is not at fault.
+    /// Gives the error of a failed token fetch the `ErrorKind` that the adapter's callers need. For
+    /// a sink it is never `Permanent`, because the relay would then park an event that is not at
+    /// fault.
     pub(super) fn convert_error(&self, error: &Error) -> Error {
         let kind = match (self, error.kind()) {
             (Self::Postgres { .. } | Self::Cosmos | Self::SqlServer, ErrorKind::Permanent)

@@ -44,7 +44,8 @@ type Cause = Box<dyn StdError + Send + Sync>;
 const LIFETIME: Duration = Duration::from_secs(900);
 const MSK: &str = "kafka-cluster";
 
-/// Checks that the settings say what to sign.
+/// Checks that the region's name is valid, and that the settings have all that the signed request
+/// needs, such as a user and a cache name for Redis.
 pub(super) fn check(config: &AuthConfig, audience: &Audience) -> Result<()> {
     let is_legal = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     if config.region.as_ref().is_some_and(|region| !region.chars().all(is_legal)) {

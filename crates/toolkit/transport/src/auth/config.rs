@@ -1,6 +1,6 @@
 //! The settings for a login with a token.
 //!
-//! Invariant: a key that would have no effect with the chosen `auth` is refused.
+//! Invariant: a setting that would have no effect with the chosen `auth` is refused.
 
 use std::path::PathBuf;
 
@@ -103,14 +103,14 @@ impl AuthConfig {
         self.auth != AuthMethod::Password
     }
 
-    /// Checks that the keys fit together, and that this build supports them. Reads no file.
+    /// Checks that the settings fit together, and that this build supports them. Reads no file.
     ///
     /// # Errors
     /// `Permanent`, with a message that starts with the setting's name.
     pub fn check(&self) -> Result<()> {
         use AuthMethod::{AwsIam, Entra, OAuth, TokenCommand, TokenFile};
 
-        // Each row has a key, whether the key is set, the methods that use the key, and the method
+        // Each row has a setting's name, whether it is set, the methods that use it, and the method
         // that requires it.
         let keys: [(_, _, &[AuthMethod], _); 11] = [
             ("credential", self.credential.is_some(), &[Entra], None),

@@ -27,18 +27,20 @@ const RENEWAL_WAIT: Duration = Duration::from_secs(1);
 /// The age at which a token without a known expiry is renewed. Also the longest pause after a
 /// failed renewal.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The age at which every token is renewed: half the lifetime of an Azure managed identity's token.
+/// The age at which a token is renewed at the latest, however long it is valid. It is half the
+/// lifetime of an Azure managed identity's token.
 const MAX_AGE: Duration = Duration::from_secs(12 * 3_600);
 /// How often `next_token` polls the cache.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How far `next_token` backs off while there is no valid token.
+/// The longest pause between two polls of `next_token`, which backs off while there is no valid
+/// token.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// All credentials of the process, keyed by their settings. This is `None` until
 /// [`Credential::share_tokens`] is called.
 static SHARED: Mutex<Option<HashMap<String, Credential>>> = Mutex::new(None);
 
-/// The source of a login's tokens. Clones share one cache.
+/// Fetches, caches and renews the tokens for a login. Clones share one cache.
 #[derive(Clone)]
 pub struct Credential {
     cache: Arc<Cache>,
@@ -54,7 +56,8 @@ struct Cache {
 }
 
 // Public types that hold a credential were released as unwind safe, and must stay so. Only the
-// fetching task calls the source, so a caller that panics cannot leave the source half changed.
+// fetching task calls the closure in `source`, so a caller that panics cannot leave that closure's
+// state half changed.
 impl std::panic::RefUnwindSafe for Cache {}
 
 #[derive(Default)]
@@ -107,7 +110,7 @@ impl Credential {
         lock(&SHARED).get_or_insert_default();
     }
 
-    /// Returns whether this entry of `SHARED` must be kept: a clone is still in use, or its token
+    /// Returns whether this credential must stay in `SHARED`: a clone is still in use, or its token
     /// is not yet due for renewal.
     fn is_needed(&self) -> bool {
         Arc::strong_count(&self.task) > 1 || lock(&self.cache.state).renew_at > Some(Instant::now())
@@ -121,8 +124,9 @@ impl Credential {
     /// Returns a valid token, and renews it after half of its life.
     ///
     /// # Errors
-    /// Only if no valid token is left. An outage has the code `token.unavailable`, and can be
-    /// retried. A refusal has `token.refused`; it is `Permanent` for a store, but not for a sink.
+    /// Only if no valid token is left. If the token service is unavailable, the code is
+    /// `token.unavailable`, and the call can be retried. If it refuses, the code is
+    /// `token.refused`; that error is `Permanent` for a store, but not for a sink.
     ///
     /// # Cancellation
     /// The fetch continues, and a later call gets its token.

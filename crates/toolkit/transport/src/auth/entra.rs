@@ -29,10 +29,12 @@ use super::exchange::Exchange;
 use super::token::{AccessToken, from_unix_time};
 use crate::error::setting_error;
 
-/// The Azure CLI has one exit code for all failures. These words mean that a retry won't help.
+/// The Azure CLI has one exit code for all failures. These words in its message mean that a retry
+/// won't help.
 const CLI_REFUSALS: [&str; 4] = ["az login", "AADSTS", "found on PATH", "invalid scope"];
 
-/// Checks the ids and the environment's variables, without a request.
+/// Checks the tenant id, the client id and the environment variables that the identity needs,
+/// without sending a request.
 pub(super) fn check(config: &AuthConfig, audience: &Audience) -> Result<()> {
     build_credential(config, Exchange::new(config, audience)).map(drop)
 }

@@ -1,10 +1,13 @@
-//! Builds the two errors of a failed token fetch, and quotes other programs without their secrets.
+//! Builds the errors of a failed token fetch (refused or unavailable), and quotes other programs'
+//! messages without their secrets.
 
 use postrider_core::{Error, codes};
 
-/// The most characters that are quoted. Entra ID's messages have about 300, with their trace ids.
+/// The most characters of another program's message that an error quotes. Entra ID's messages have
+/// about 300, with their trace ids.
 const MAX_QUOTED_CHARS: usize = 500;
-/// The longest word that is quoted. A longer word is more likely a token than a name.
+/// The longest word of another program's message that an error quotes. A longer word is more likely
+/// a token than a name.
 const MAX_WORD_BYTES: usize = 160;
 
 /// Returns the error for a failure that lasts until somebody corrects it.

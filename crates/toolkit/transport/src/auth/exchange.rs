@@ -27,11 +27,12 @@ pub(crate) const MAX_BODY_BYTES: usize = 1 << 20;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The wait after status 429 or 503. Azure's clients back off as long when a service is busy.
 const BUSY_WAIT: Duration = Duration::from_secs(10);
-/// The error names with which OAuth services and AWS STS report an outage despite the status 400.
+/// The error names with which OAuth services and AWS STS report a temporary failure, although the
+/// status is 400.
 const TEMPORARY: [&str; 4] =
     ["temporarily_unavailable", "server_error", "Throttling", "IDPCommunicationError"];
 
-/// Sends requests, and remembers why the last one failed.
+/// Sends the HTTP requests of one token fetch, and remembers why the last request failed.
 #[derive(Debug, Clone)]
 pub(super) struct Exchange {
     pub(super) timeout: Duration,

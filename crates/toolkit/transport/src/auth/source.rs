@@ -1,4 +1,5 @@
-//! Fetches one token from the source that the settings name.
+//! Fetches one token in the way that the setting `auth` names: from a token service, a file or a
+//! program.
 //!
 //! Invariant: a fetch ends within `FETCH_TIMEOUT`, and returns no token that is known to have
 //! expired.
@@ -23,7 +24,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// A function that starts one fetch of a token.
 pub(super) type Source = Box<dyn Fn() -> BoxFuture<'static, Result<AccessToken>> + Send + Sync>;
 
-/// The settings with their current client secret.
+/// The settings of a login with a token. They are built again when the file behind `client_secret`
+/// changes.
 struct CurrentConfig(AuthConfig);
 
 impl Reload for CurrentConfig {

@@ -35,7 +35,7 @@ impl AccessToken {
         self.expires_at
     }
 
-    /// Returns the claim `oid` of an Entra ID token: the user name at Azure's Redis.
+    /// Returns the claim `oid` of an Entra ID token. Azure's Redis takes it as the user name.
     pub fn object_id(&self) -> Option<String> {
         read_claims(self.secret.expose())?["oid"].as_str().map(str::to_owned)
     }

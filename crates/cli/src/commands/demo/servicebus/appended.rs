@@ -51,7 +51,8 @@ impl AppendedEvents {
         let unseen = self.ids.values().flatten().filter(|id| !distinct.contains(id));
         let missing = unseen.filter(is_new).count();
         let repeated = received - distinct.len();
-        // An event may arrive before the next read of the feed finds it.
+        // An event may arrive from Service Bus before the next read of the feed finds it. So every
+        // received event counts as appended, even if it is not in `self.ids` yet.
         let appended = missing + distinct.into_iter().filter(is_new).count();
         format!("Appended {appended}, received {received}, missing {missing}, repeated {repeated}.")
     }
