@@ -138,7 +138,7 @@ impl Call<'_> {
         let error = match (answer.unwrap_or(Err(RequestError::TimedOut)), run.guard) {
             (Ok(pending), Guard::PreviousId) => return self.receive_each(run, pending).await,
             (Ok(mut pending), Guard::AtomicBatch) => {
-                let commit = self.connection.receive_commit(&mut pending);
+                let commit = self.connection.receive_commit(&mut pending, self.sink.stream_name());
                 match timeout_at(self.ack_deadline(), commit).await {
                     Ok(Ok(())) => {
                         self.connection.liveness().record_answer();
@@ -160,7 +160,8 @@ impl Call<'_> {
         let mut outcomes = Vec::with_capacity(pending.len());
         for (event, mut pending) in run.events.iter().zip(pending) {
             let deadline = self.ack_deadline();
-            let answer = finish_by(deadline, self.connection.receive_ack(&mut pending)).await;
+            let ack = self.connection.receive_ack(&mut pending, self.sink.stream_name());
+            let answer = finish_by(deadline, ack).await;
             let goes_again = match &answer {
                 Ok(answer) => matches!(answer, Err(RequestError::Refused(_))),
                 // The stream is slow and the call has run out of time, so the event goes again

@@ -34,7 +34,7 @@ const MAX_ACK_BYTES: usize = 4 << 10;
 /// The most API calls in flight. Their answers take at most 16 MiB together.
 const MAX_API_CALLS: usize = 32;
 
-/// A connection to one server.
+/// A connection to one server. Sinks with different subjects and streams may share it.
 pub(crate) struct Connection {
     session: Session,
     /// The JetStream domain in the settings, and the one that the server belongs to.
@@ -42,8 +42,6 @@ pub(crate) struct Connection {
     pub(crate) server_domain: Option<String>,
     pub(crate) server_name: String,
     pub(crate) server_version: String,
-    /// The only stream whose acknowledgements count, if the settings name one.
-    stream: Option<String>,
     timeout: Duration,
     api_permits: Semaphore,
     opened_at: Instant,
@@ -87,6 +85,17 @@ fn parse_answer(payload: &[u8]) -> Result<PublishAck, RequestError> {
     }
 }
 
+/// If the sink names a `stream`, an acknowledgement from any other stream counts as a refusal.
+fn parse_ack(payload: &[u8], stream: Option<&str>) -> Result<PublishAck, RequestError> {
+    let ack = parse_answer(payload)?;
+    match (stream, &ack.stream) {
+        (Some(named), Some(found)) if named != found => {
+            Err(RequestError::Refused(ApiError::from_other_stream()))
+        }
+        _ => Ok(ack),
+    }
+}
+
 impl Connection {
     /// Connects and logs in to a configured or an announced server.
     ///
@@ -108,7 +117,6 @@ impl Connection {
     fn start(handshake: Handshake, login: &Login, announced: &Arc<AnnouncedServers>) -> Self {
         let timeout = login.config.timeout;
         Self {
-            stream: login.config.stream.clone(),
             server_name: handshake.info.server_name.clone(),
             domain: login.config.domain.clone(),
             server_domain: handshake.info.domain.clone().filter(|name| is_stream_name(name)),
@@ -155,8 +163,9 @@ impl Connection {
     pub(crate) async fn receive_ack(
         &self,
         pending: &mut PendingRequest<'_>,
+        stream: Option<&str>,
     ) -> Result<bool, RequestError> {
-        match self.parse_ack(&pending.receive().await?)? {
+        match parse_ack(&pending.receive().await?, stream)? {
             PublishAck { seq: Some(0), duplicate: true, .. } if self.records_ids_early => {
                 Err(RequestError::NotStored)
             }
@@ -169,21 +178,12 @@ impl Connection {
     pub(crate) async fn receive_commit(
         &self,
         batch: &mut [PendingRequest<'_>],
+        stream: Option<&str>,
     ) -> Result<(), RequestError> {
         let last = batch.last_mut().expect("a batch has messages");
-        match self.parse_ack(&last.receive().await?)? {
+        match parse_ack(&last.receive().await?, stream)? {
             PublishAck { seq: Some(1..), count, .. } if count == Some(batch.len()) => Ok(()),
             _ => Err(RequestError::Malformed),
-        }
-    }
-
-    fn parse_ack(&self, payload: &[u8]) -> Result<PublishAck, RequestError> {
-        let ack = parse_answer(payload)?;
-        match (&self.stream, &ack.stream) {
-            (Some(named), Some(found)) if named != found => {
-                Err(RequestError::Refused(ApiError::from_other_stream()))
-            }
-            _ => Ok(ack),
         }
     }
 

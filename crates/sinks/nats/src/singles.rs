@@ -32,6 +32,7 @@ impl Call<'_> {
     /// they are pipelined and their answers are awaited in order.
     pub(crate) async fn send_singles(&self, indexes: Vec<usize>) -> Vec<Settled> {
         let Self { connection, permits, until, .. } = *self;
+        let stream = self.sink.stream_name();
         let mut settled = Vec::with_capacity(indexes.len());
         let mut sent: VecDeque<InFlightEvent<'_>> = VecDeque::with_capacity(indexes.len());
         let mut headers = String::new();
@@ -45,7 +46,8 @@ impl Call<'_> {
                 let Some(first) = sent.front_mut() else {
                     break timeout_at(until, permits.acquire()).await.ok().flatten();
                 };
-                let answer = timeout_at(first.deadline, connection.receive_ack(&mut first.answer));
+                let answer =
+                    timeout_at(first.deadline, connection.receive_ack(&mut first.answer, stream));
                 tokio::select! {
                     biased;
                     () = sleep_until(until) => break None,
@@ -67,7 +69,8 @@ impl Call<'_> {
             }
         }
         for mut one in sent {
-            let answer = finish_by(one.deadline, connection.receive_ack(&mut one.answer)).await;
+            let answer =
+                finish_by(one.deadline, connection.receive_ack(&mut one.answer, stream)).await;
             settled.push(self.settle_single(one, answer).await);
         }
         settled

@@ -87,7 +87,7 @@ impl Nats {
         })
     }
 
-    fn stream_name(&self) -> Option<&str> {
+    pub(crate) fn stream_name(&self) -> Option<&str> {
         self.stream.as_ref().map(|stream| stream.name.as_str())
     }
 
@@ -149,7 +149,8 @@ impl Nats {
         let mut headers = String::new();
         let (subject, publish) = self.build_message(connection, record, &mut headers)?;
         let ack = async {
-            connection.receive_ack(&mut connection.publish(&subject, publish).await?).await
+            let mut pending = connection.publish(&subject, publish).await?;
+            connection.receive_ack(&mut pending, self.stream_name()).await
         };
         self.interpret_ack(connection, timeout(self.timeout, ack).await, &subject).await
     }

@@ -269,6 +269,42 @@ async fn a_subject_that_moves_to_another_stream_confirms_nothing_there() {
     assert_eq!(other.get_info().await.expect("its state").state.messages, 0);
 }
 
+/// The members of a fleet share a connection, also when each has a stream of its own.
+#[cfg(feature = "kind")]
+#[tokio::test(flavor = "multi_thread")]
+async fn sinks_on_one_connection_each_expect_their_own_stream() {
+    use std::sync::Arc;
+
+    use postrider_adapter::{SharedParts, SinkAdapter};
+    use postrider_conformance::clock::TokioClock;
+    use postrider_core::{PartitionId, Publish, RetryPolicy};
+    use postrider_settings::{Lookup, Place, Reader, Settings, SinkContext};
+    use postrider_sink_nats::kind::NatsKind;
+
+    let server = start_server_with(Version::New, "").await;
+    let context = connect_admin(&server.url()).await;
+    let mut parts = SharedParts::default();
+    let mut sinks = Vec::new();
+    for name in ["FIRST", "SECOND"] {
+        let subjects = vec![name.to_owned()];
+        let stream = stream::Config { name: name.into(), subjects, ..Default::default() };
+        context.create_stream(stream).await.expect("a stream");
+        let text = format!("servers = ['{}']\nsubject = '{name}'\nstream = '{name}'", server.url());
+        let mut reader = Reader::new(&text, "a.toml".as_ref(), Lookup::Leave);
+        let table = reader.parse().expect("TOML");
+        let section = reader.read_section("sink", Place::START, &table, NatsConfig::keys());
+        let given =
+            SinkContext { clock: Arc::new(TokioClock::default()), retry: RetryPolicy::default() };
+        sinks.push(NatsKind.build_shared(&section, given, &mut parts).expect("valid settings"));
+    }
+    let partition = PartitionId::numbered(0, 1);
+    let records = [build_chain("a", 3), build_chain("b", 1)].concat();
+    for sink in &sinks {
+        let outcomes = sink.publish(Publish::new(&partition, &records)).await;
+        assert!(outcomes.iter().all(|one| matches!(one, Outcome::Confirmed)), "{outcomes:?}");
+    }
+}
+
 /// The account has no room for the large event, but for the small ones behind it.
 async fn check_full_account(version: Version) {
     let account = "no_auth_user: a\naccounts { A { jetstream { max_file: 30000 }, \
