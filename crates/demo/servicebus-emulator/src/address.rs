@@ -1,6 +1,7 @@
 //! Parses link addresses, which clients spell in several ways.
 //!
-//! Invariant: a client always gets its own spelling of an address back.
+//! Invariant: an answer repeats an address as the client spelled it, for example as `orders` or as
+//! `sb://host/Orders`.
 
 /// What a link is attached to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,7 +25,7 @@ pub(crate) fn parse_destination(address: &str) -> Destination {
     }
     match lower.strip_suffix(MANAGEMENT) {
         // Keep the client's spelling of the path. Lower-casing can change a text's length, so fall
-        // back to the lower-case path if the cut is not valid.
+        // back to the lower-case path if the original can't be cut at that byte offset.
         Some(entity) => {
             Destination::Management(path.get(..entity.len()).unwrap_or(entity).to_owned())
         }

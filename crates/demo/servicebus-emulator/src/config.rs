@@ -42,7 +42,8 @@ pub struct Config {
 }
 
 impl Default for Config {
-    /// Returns a free loopback port, a publicly known key, and no entities.
+    /// Returns a configuration with a free loopback port, a publicly known access key, and no
+    /// entities.
     fn default() -> Self {
         Self {
             listen: (Ipv4Addr::LOCALHOST, 0).into(),
@@ -70,12 +71,13 @@ impl std::fmt::Debug for Config {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Entity {
-    /// Whether every message needs a session, and every receiver locks one.
+    /// Whether every message needs a session id, and every receiver must lock a session.
     pub requires_session: bool,
     /// How long duplicate detection remembers a message id. `None` turns duplicate detection off.
     #[serde(deserialize_with = "optional_duration")]
     pub duplicate_detection_window: Option<Duration>,
-    /// Whether the rules of a partitioned entity apply to batches and duplicate detection.
+    /// Whether the entity acts as a partitioned one. Duplicate detection then also compares the
+    /// partition key. With sessions or duplicate detection, a batch must have one such key.
     pub enable_partitioning: bool,
     /// The largest message, in bytes.
     pub max_message_bytes: u64,
@@ -117,7 +119,8 @@ pub struct Topic {
     /// How long duplicate detection remembers a message id. `None` turns duplicate detection off.
     #[serde(deserialize_with = "optional_duration")]
     pub duplicate_detection_window: Option<Duration>,
-    /// Whether the rules of a partitioned entity apply to batches and duplicate detection.
+    /// Whether the entity acts as a partitioned one. Duplicate detection then also compares the
+    /// partition key. With sessions or duplicate detection, a batch must have one such key.
     pub enable_partitioning: bool,
     /// The largest message, in bytes.
     pub max_message_bytes: u64,

@@ -23,15 +23,15 @@ use crate::shared::Shared;
 
 /// How many clients may be connected at once.
 const CONNECTIONS_MAX: usize = 1_000;
-/// How long connections have to close in order when the emulator stops.
+/// How long connections have to close cleanly when the emulator stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause after a failed accept.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The longest sleep of the task that runs the timers.
 const SLEEP_MAX: Duration = Duration::from_secs(3_600);
 
-/// A running emulator. Dropping it cuts all connections at once; [`Emulator::stop`] closes them in
-/// order.
+/// A running emulator. Dropping it cuts all connections at once; [`Emulator::stop`] closes them
+/// cleanly, with an AMQP close frame.
 #[derive(Debug)]
 pub struct Emulator {
     address: SocketAddr,

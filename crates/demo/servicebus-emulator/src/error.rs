@@ -1,6 +1,6 @@
 //! The errors of configuring and starting the emulator.
 //!
-//! Invariant: no message holds a key or a payload.
+//! Invariant: no error message holds an access key or a payload.
 
 /// Why an emulator was not started.
 #[derive(Debug, thiserror::Error)]

@@ -34,9 +34,9 @@ pub enum Status {
 pub(crate) enum Command {
     /// Detach all links to an entity.
     DetachLinks { key: String, refusal: Refusal },
-    /// Give an entity's senders the credit that was withheld.
+    /// Give an entity's senders the link credit that `Faults::withhold_credit` has held back.
     GiveCredit { key: String },
-    /// Forget all tokens.
+    /// Treat the connection's tokens as expired, and detach its links to entities.
     ExpireTokens,
     /// Close the connection with this error.
     Close(Refusal),
@@ -108,7 +108,8 @@ impl FaultState {
         self.lock().token_lifetime
     }
 
-    /// Returns whether to refuse this put-token request, and counts it against the fault.
+    /// Returns whether to refuse this put-token request. Uses up one of the refusals that
+    /// `Faults::refuse_tokens` has set.
     pub(crate) fn take_token_refusal(&self) -> bool {
         let mut state = self.lock();
         let refuses = state.refuse_tokens > 0;
@@ -116,8 +117,8 @@ impl FaultState {
         refuses
     }
 
-    /// Returns whether to hold back the reply to this put-token request, and counts it against the
-    /// fault.
+    /// Returns whether to hold back the reply to this put-token request. Uses up one of the delays
+    /// that `Faults::answer_tokens_late` has set.
     pub(crate) fn is_token_answer_late(&self) -> bool {
         let mut state = self.lock();
         let late = state.late_token_answers > 0;
@@ -258,7 +259,8 @@ impl Faults<'_> {
         self.update_entity(path, |faults| faults.full = full);
     }
 
-    /// Sets whether senders get no more credit. Turning it off gives every sender its credit.
+    /// Sets whether the entity's senders get no more link credit, so that they stall once theirs is
+    /// used up. Turning it off gives credit again.
     pub fn withhold_credit(&self, path: &str, withheld: bool) {
         self.update_entity(path, |faults| faults.withholds_credit = withheld);
         if !withheld {
@@ -323,7 +325,8 @@ impl Faults<'_> {
         self.state.lock().latency = latency;
     }
 
-    /// Removes all faults. Their past effects stay.
+    /// Removes all faults. Their past effects stay: a detached link, for example, is not attached
+    /// again.
     pub fn clear(&self) {
         *self.state.lock() = State::default();
     }

@@ -21,7 +21,8 @@ use crate::refusal::Refusal;
 use crate::shared::Shared;
 use crate::wire::frame::{self, Kind};
 
-/// Returns the frames that precede every input: a link of every kind, each with credit.
+/// Returns the frames that a connection gets before the fuzzer's input. They log in, attach a link
+/// of every kind with credit, and send a few messages.
 #[must_use]
 pub fn prelude() -> Vec<Bytes> {
     fn amqp<T: Serialize>(performative: &T) -> Bytes {
@@ -53,7 +54,7 @@ pub fn prelude() -> Vec<Bytes> {
     frames
 }
 
-/// Feeds raw bytes to a connection that has received the prelude.
+/// Feeds raw bytes to a connection that has already received the frames of `prelude`.
 ///
 /// # Panics
 /// If the connection breaks an invariant. A fuzzer reports that panic as a finding.

@@ -126,7 +126,7 @@ pub(crate) fn binary(bytes: &[u8]) -> Value {
 /// An answer to a request.
 #[derive(Debug)]
 pub(crate) struct Reply {
-    /// The key of the entity for a `$management` request; `None` for a `$cbs` request.
+    /// The lower-case path of the entity for a `$management` request; `None` for a `$cbs` request.
     pub node: Option<String>,
     /// The `reply-to` address of the request, if it has one.
     pub reply_to: Option<String>,

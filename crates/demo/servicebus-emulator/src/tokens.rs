@@ -46,7 +46,8 @@ impl Tokens {
         self.open.clear();
     }
 
-    /// Checks that the connection has an unexpired token for the entity `key`.
+    /// Checks that the connection has an unexpired token for the entity whose lower-case path is
+    /// `key`.
     pub(crate) fn check(&self, key: &str, now_ms: i64) -> Result<(), Refusal> {
         let mut until = None;
         for (audience, one) in &self.open {

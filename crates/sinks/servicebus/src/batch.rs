@@ -1,7 +1,8 @@
-//! Fills one AMQP transfer with as many messages of a session as the link's limits allow.
+//! Fills one AMQP transfer with as many messages of one Service Bus session (one key) as the link's
+//! limits allow.
 //!
-//! Invariant: a batch encodes to exactly the number of bytes that were counted, and fits the
-//! limits.
+//! Invariant: the size that `fill` computes for a batch is exactly its encoded size, and is within
+//! the link's limits.
 //!
 //! The batch format is Service Bus's own. An envelope carries the first message's id, session id
 //! and partition key. It has one data section for each message, which holds the whole encoded
@@ -23,8 +24,8 @@ pub(crate) const MAX_BATCH_MESSAGES: usize = 4_500;
 /// premium tier allows large messages, and never in batches.
 const LARGE_ENTITY_BATCH_BYTES: usize = 1024 * 1024;
 /// The bytes of a message that are reserved for its id, properties and framing. The payload limit,
-/// which the relay also checks, is the message limit minus this number. If the metadata is larger,
-/// the encoded message's exact size decides.
+/// which the relay also checks, is the message limit minus this number. A message with more
+/// metadata is still sent if its encoded size is within the message limit.
 const METADATA_BYTES: usize = 512;
 
 /// The size limits of the link.
@@ -79,7 +80,8 @@ pub(crate) struct PreparedTransfer {
 ///
 /// # Errors
 /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) if the first record is too large
-/// for the link or can't be encoded. A later record with such a fault only ends the batch.
+/// for the link or can't be encoded. If a later record has such a fault, the batch ends before it,
+/// without an error.
 pub(crate) fn fill(
     encoder: &MessageEncoder,
     records: &[&Record],

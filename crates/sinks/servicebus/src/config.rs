@@ -10,8 +10,7 @@ use postrider_settings::units::{DAY, SECOND, TIMEOUTS};
 use postrider_settings::{EntraConfig, Settings, choices};
 use postrider_transport::TlsConfig;
 
-/// The service's limit on the name of a queue or topic. The sink never sends to a subscription's
-/// path.
+/// The service's limit on the length of a queue's or topic's name.
 const MAX_ENTITY_BYTES: usize = 260;
 
 /// What becomes of an event whose key is longer than a session id may be (128 characters).
@@ -126,7 +125,7 @@ pub struct ServiceBusConfig {
 }
 
 impl ServiceBusConfig {
-    /// Refuses impossible values, naming the key and the remedy.
+    /// Refuses invalid values. The error names the setting and the remedy.
     ///
     /// # Errors
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent).
@@ -189,7 +188,8 @@ impl ServiceBusConfig {
         }
     }
 
-    /// Returns the entity to send to, from the setting or the connection string's `EntityPath`.
+    /// Returns the queue or topic to send to, from the `entity` setting or the connection string's
+    /// `EntityPath`.
     pub(crate) fn resolve_entity(&self, path: Option<&str>) -> Result<String> {
         let entity = match (self.entity.as_deref(), path) {
             (Some(entity), Some(path)) if !entity.eq_ignore_ascii_case(path) => {

@@ -35,7 +35,8 @@ use crate::login::Login;
 use crate::token::TokenSource;
 use crate::websocket;
 
-/// The peer counts as gone after this much silence. It must send a frame within half of this time.
+/// The connection fails if the service sends nothing for this long. The service is asked to send a
+/// frame, at least a heartbeat, within half of this time.
 const IDLE_TIMEOUT_MS: u32 = 60_000;
 /// The link property in which the service announces the size limit of a batch.
 const BATCH_SIZE_PROPERTY: &str = "com.microsoft:max-message-batch-size";

@@ -42,7 +42,9 @@ pub(crate) enum Credential {
 }
 
 impl ConnectionString {
-    /// Checks that an emulator on another host is allowed, and that it gets no real credential.
+    /// Checks a connection to an emulator on another host, which has no TLS. It needs
+    /// `allow_plain`, and the access key must be the emulator's published one, so that no real
+    /// credential leaks.
     pub(crate) fn check_emulator(&self, allow_plain: bool) -> Result<()> {
         if !self.emulator || is_loopback(&self.host) {
             return Ok(());
@@ -126,7 +128,8 @@ struct ConnectionStringParts {
 }
 
 impl ConnectionStringParts {
-    /// Sets one part. Parts with unknown names are for other clients, and are ignored.
+    /// Stores one `Name=Value` part of the connection string. Parts with unknown names are for
+    /// other clients, and are ignored.
     fn set(&mut self, name: &str, value: &str) -> Result<()> {
         let text = || (!value.is_empty()).then(|| value.to_owned());
         match name.to_ascii_lowercase().as_str() {

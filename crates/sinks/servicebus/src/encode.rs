@@ -19,8 +19,8 @@ use crate::timing::TimingHeaders;
 pub const TOPIC_PROPERTY: &str = "postrider-topic";
 /// Application property with the event's key. It is set only if the session id is the key's hash.
 pub const KEY_PROPERTY: &str = "postrider-key";
-/// Application property with the event's id. It is set only for a fleet's member, whose message ids
-/// are hashes.
+/// Application property with the event's id. It is set only for a fleet's member, whose message id
+/// is a hash of the event's id and the member's name.
 const ID_PROPERTY: &str = "postrider-id";
 /// Application property with the time of the append.
 const TIME_PROPERTY: &str = "postrider-time";
@@ -105,7 +105,8 @@ impl MessageEncoder {
         })
     }
 
-    /// Builds the envelope of a batch, which carries only the first message's identity.
+    /// Builds the outer message of a batch. Besides `body`, it has only the first message's id,
+    /// session id and partition key.
     ///
     /// # Errors
     /// As [`encode_message`](Self::encode_message).

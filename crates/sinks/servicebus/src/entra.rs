@@ -14,7 +14,7 @@ struct EntraTokens {
     timeout: std::time::Duration,
 }
 
-/// Returns the source of tokens that the settings ask for.
+/// Returns a `TokenSource` that gets tokens from Entra ID, for the identity in the settings.
 ///
 /// # Errors
 /// `Permanent` for invalid settings or environment variables.

@@ -63,7 +63,8 @@ pub(crate) struct Failure {
     evidence: Option<Arc<Evidence>>,
 }
 
-/// The source of a permanent error that came from the service, and not from the sink's own checks.
+/// Marks a permanent error as the service's answer, and not a result of the sink's own checks. The
+/// probe looks for this type in the error's `source()`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the service's answer is final")]
 pub(crate) struct Rejection;
@@ -85,8 +86,8 @@ impl Failure {
         Self::new(ErrorKind::Transient, text)
     }
 
-    /// Converts an error of the token source. No event is to blame for it: the secret may have
-    /// expired, and delivery resumes once it is replaced.
+    /// Converts an error of the `TokenSource` to a failure that is retried, so that no event is
+    /// parked. The secret may have expired, and delivery resumes once it is replaced.
     pub(crate) fn from_token_error(error: &Error) -> Self {
         let kind = match error.kind() {
             kind @ ErrorKind::Throttled { .. } => kind,
@@ -135,7 +136,8 @@ pub(crate) enum TransferOutcome {
 }
 
 impl TransferOutcome {
-    /// Turns `Failed` into `Unknown`. Use it for a transfer that was already written to the link.
+    /// Turns `Failed` into `Unknown`. Use it for a transfer that was already written to the link,
+    /// because the service may have stored its messages.
     pub(crate) fn into_unknown(self) -> Self {
         match self {
             Self::Failed(failure) => Self::Unknown(failure),
@@ -246,12 +248,14 @@ fn condition_name(condition: &ErrorCondition) -> String {
     clean(symbol.as_str())
 }
 
-/// Drops a description that may hold a token, which must be neither logged nor stored.
+/// Returns the service's description of an error, or an empty text if it may hold a token. A token
+/// must be neither logged nor stored.
 fn drop_tokens(description: Option<&str>) -> &str {
     description.filter(|text| !text.contains("sig=") && !text.contains("Bearer ")).unwrap_or("")
 }
 
-/// Formats the service's description, which holds tracking ids for Microsoft's support.
+/// Formats the service's description as the end of an error message, unless it may hold a token.
+/// The description is shown because it has tracking ids for Microsoft's support.
 fn sanitize_description(description: &str) -> String {
     if drop_tokens(Some(description)).is_empty() {
         return String::new();
@@ -294,7 +298,7 @@ pub(crate) fn from_outcome(outcome: &Outcome) -> TransferOutcome {
     }
 }
 
-/// Returns the outcome of a transfer that was not settled.
+/// Converts the AMQP library's error from sending a transfer to the transfer's outcome.
 pub(crate) fn from_send_error(error: &SendError) -> TransferOutcome {
     match error {
         // The link's limit may have changed since the batch was filled.
@@ -350,7 +354,8 @@ pub(crate) fn no_link_failure(after: Duration) -> Failure {
         .with_code(codes::NET_CONNECT)
 }
 
-/// Returns the failure of a transfer whose link the sink abandoned.
+/// Returns the failure of a transfer whose connection the sink itself has cut, for example after a
+/// timeout.
 pub(crate) fn abandoned_failure() -> Failure {
     Failure::transient("the sink closed the connection; the events may or may not be stored")
 }
@@ -420,9 +425,9 @@ fn from_connection_stop(reason: &ConnectionStopReason) -> Failure {
 /// Why a token was not accepted.
 pub(crate) struct TokenFailure {
     pub(crate) failure: Failure,
-    /// Whether the link can send another token. It can't while a response is outstanding: the token
-    /// links match responses to requests by order alone, so a late response would be taken for the
-    /// next token's.
+    /// Whether the same connection can send another token. It can't while a response is
+    /// outstanding: the `$cbs` links match responses to requests by order alone, so a late response
+    /// would be taken for the next token's.
     pub(crate) may_ask_again: bool,
 }
 
@@ -479,7 +484,7 @@ pub(crate) fn from_attach_error(error: &SenderAttachError) -> Failure {
     }
 }
 
-/// Converts the error of attaching the links for tokens.
+/// Converts the error of attaching the links to `$cbs`, over which the sink sends its tokens.
 pub(crate) fn from_token_link_error(error: &AttachError) -> Failure {
     match error {
         AttachError::Sender(error) => from_attach_error(error),

@@ -10,21 +10,22 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use postrider_transport::fields::{take, take_number, take_sized};
 use postrider_transport::{Allowance, FrameBody, FrameRules, Violation};
 
-/// The largest frame that is accepted. A sender receives nothing longer than an error's text.
+/// The largest frame that is accepted from the service. The sink receives no events, so the longest
+/// frame that it expects holds an error's text.
 const MAX_FRAME_BYTES: usize = 64 << 10;
 /// The length of a frame with only a header (size, offset, type and channel), which is a heartbeat.
 /// A protocol header has the same length.
 const SMALLEST_FRAME_BYTES: usize = 8;
-/// The deepest nesting of values. A descriptor counts as a level, so the details of a rejection are
-/// at level 7.
+/// The deepest nesting of AMQP values that is accepted in a frame. A descriptor counts as a level,
+/// so the error details of a `rejected` outcome are at level 7.
 const MAX_DEPTH: usize = 16;
-/// Most values in a frame. An `attach` has about 50.
+/// The most AMQP values that are accepted in one frame. An `attach` frame has about 50.
 const MAX_VALUES: usize = 1_024;
-/// The bytes charged to the allowance for each value, in addition to its encoding. This is about
-/// half of the memory that a decoded value takes.
+/// The extra bytes that each AMQP value costs of the `Allowance`, which limits how much the service
+/// may send. This is about half of the memory that a decoded value takes.
 const VALUE_BYTES: usize = 32;
-/// The most frames that open or close a connection, session or link. The sink needs about 15 on one
-/// connection.
+/// The most frames that the service may send on one connection to open or close that connection, a
+/// session or a link. The sink needs about 15.
 const MAX_SETUP_FRAMES: usize = 64;
 
 /// The descriptors of the AMQP frames `flow` and `disposition`.
@@ -52,8 +53,8 @@ pub(crate) struct FrameLimits {
 }
 
 impl FrameRules for FrameLimits {
-    /// The head is only the size field, because the library acts on the size before the rest of the
-    /// frame header arrives.
+    /// `check_head` gets only the frame's size field, because the AMQP library acts on the size
+    /// before the rest of the frame header arrives.
     const HEAD_BYTES: usize = 4;
 
     fn check_head(&mut self, mut head: &[u8]) -> Result<FrameBody, Violation> {
@@ -89,7 +90,8 @@ impl FrameRules for FrameLimits {
         let mut bytes = body.len() + walk.values * VALUE_BYTES;
         match *descriptor {
             FLOW => {}
-            // The library copies the outcome for each delivery id in the disposition's range.
+            // The library copies the outcome for each delivery id in the disposition's range, so
+            // count the frame's bytes once for each id.
             DISPOSITION => bytes = bytes.saturating_mul(count_deliveries(fields)?),
             _ => self.queued_frames += 1,
         }
@@ -163,8 +165,8 @@ impl ValueScanner {
     }
 
     fn check_array(&mut self, content: &mut &[u8], count: usize) -> Result<(), Violation> {
-        // The library does not read the element type of an empty array. That leftover byte is
-        // harmless only at the very end of the frame.
+        // The library does not read the element type of an empty array. It would decode that byte
+        // as the next value, so accept the byte only at the very end of the frame.
         let is_last = content.len() == 1 && content.as_ptr_range().end == self.frame_end;
         if count == 0 && !is_last {
             return Ok(());

@@ -46,8 +46,8 @@ impl SinkAdapter for ServiceBusKind {
     }
 
     fn describe_dropping(&self, section: &Section) -> Option<String> {
-        // A sender cannot read the entity's settings, so duplicate detection may be on although
-        // `dedup_window` is not set.
+        // The sink cannot read the settings of the queue or topic, so duplicate detection may be on
+        // although `dedup_window` is not set.
         let window = ServiceBusConfig::read(section).dedup_window.filter(|time| !time.is_zero());
         let drops = "Service Bus silently drops events that it got";
         Some(match window.map(text::format_duration) {

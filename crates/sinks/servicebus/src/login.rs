@@ -1,6 +1,8 @@
-//! Builds the credential and the TLS settings that the sink connects with, also after a rotation.
+//! Builds the credential and the TLS settings that the sink connects with, at the start and again
+//! when a secret or a certificate changes.
 //!
-//! Invariant: a changed connection string cannot send a real key to an emulator on another host.
+//! Invariant: a changed connection string cannot make the sink use a real access key with an
+//! emulator on another host.
 
 use std::sync::Arc;
 

@@ -35,18 +35,20 @@ use crate::worker::{Command, SharedLimits, Worker};
 /// The most bytes in one `publish` call: enough for several batches, and a fraction of the relay's
 /// memory budget.
 const CALL_BYTES: usize = 4 * 1024 * 1024;
-/// The most concurrent `publish` calls for one partition. While one call waits for its last key,
-/// the other calls keep the link busy.
+/// The most concurrent `publish` calls for one partition. While one call waits for the confirmation
+/// of its slowest key, the other calls keep the link busy.
 const CALLS_IN_FLIGHT: usize = 4;
-/// A refused batch is split into this many parts. Each step costs one round trip: 4,500 events need
-/// five steps, where halving would need thirteen.
+/// A batch that the service refused is split into this many parts, repeatedly, to find the event at
+/// fault. Each step costs one round trip: 4,500 events need five steps, where halving would need
+/// thirteen.
 const SPLIT_INTO: usize = 8;
 /// The capacity of the worker's command queue. When it is full, callers wait.
 const QUEUED_COMMANDS: usize = 64;
 /// How long `close` waits for the worker. This is longer than the worker's own timeout for closing.
 const WORKER_WAIT: Duration = Duration::from_secs(6);
 
-/// Sends events to a queue or topic, batched by session.
+/// Sends events to a Service Bus queue or topic. Each key is one session, and a batch holds events
+/// of one key.
 ///
 /// # Ordering
 /// A key's events share one session and are sent in order. Each batch is sent after the previous
@@ -199,7 +201,7 @@ impl ServiceBus {
     }
 
     /// Sends one transfer and waits until it is settled. After a timeout, or if this future is
-    /// dropped, the link is abandoned.
+    /// dropped, the connection is cut, so that the transfer can't go out later.
     async fn send(&self, transfer: Transfer, longest: Duration) -> TransferOutcome {
         let sent = async {
             let worker = self.ensure_worker().map_err(TransferOutcome::Failed)?;
@@ -215,8 +217,8 @@ impl ServiceBus {
         }
     }
 
-    /// Sends a key's events in order until time is up. Returns how many were accepted, and the
-    /// error that stopped the rest.
+    /// Sends a key's events in order, and starts no transfer after `deadlines.begin_until`. Returns
+    /// how many were accepted, and the error that stopped the rest.
     async fn send_chain(
         &self,
         records: &[&Record],
@@ -253,8 +255,8 @@ impl ServiceBus {
                 TransferOutcome::Unknown(failure) => return (accepted, Some(failure.to_error())),
             }
         }
-        // All events are sent, or time ran out. Unsent events behind an accepted event are held
-        // back without an error.
+        // All events are sent, or time ran out. Running out of time is an error only if no event of
+        // the key was accepted. Otherwise the unsent events are just held back.
         let not_started = || error::not_started_failure(deadlines.sending).to_error();
         (accepted, (accepted == 0).then(not_started))
     }
@@ -291,7 +293,7 @@ impl ServiceBus {
     }
 }
 
-/// The deadlines of a call.
+/// The deadlines of one `publish` call.
 #[derive(Debug, Clone, Copy)]
 struct Deadlines {
     sending: Duration,

@@ -1,7 +1,8 @@
 //! Reads a message's scheduled enqueue time and time to live from the headers of its event.
 //!
-//! Invariant: only a header that the configuration names has an effect. Both values change what a
-//! key's receivers get, so a writer must not be able to turn them on alone.
+//! Invariant: only a header that the configuration names has an effect. A scheduled event is
+//! overtaken by later events of its key, and when a message expires, all messages of its session
+//! do. So an application must not cause either just by writing a header.
 
 use std::time::Duration;
 

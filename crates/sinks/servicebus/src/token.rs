@@ -47,7 +47,7 @@ impl fmt::Debug for Token {
     }
 }
 
-/// Supplies tokens in place of the connection string's key, for example from Entra ID.
+/// Supplies tokens in place of the connection string's access key, for example from Entra ID.
 #[async_trait]
 pub trait TokenSource: Send + Sync {
     /// Returns a token that allows sending to `audience`, such as
@@ -61,7 +61,7 @@ pub trait TokenSource: Send + Sync {
     fn reject_token(&self, _token: &Token) {}
 }
 
-/// Makes tokens from the key or the signature in the connection string.
+/// Makes tokens from the access key or the signature in the connection string.
 pub(crate) struct SharedAccess {
     pub(crate) credential: Credential,
     pub(crate) ttl: Duration,

@@ -1,5 +1,5 @@
-//! Tracks events with an unknown outcome, and warns when they outlast the duplicate detection
-//! window.
+//! Tracks events that the service may or may not have stored. Warns when they stay unconfirmed
+//! beyond its duplicate detection window, because a retry can then deliver them twice.
 //!
 //! Invariant: an event is listed from its first send with an unknown outcome until it is confirmed.
 //! The list and each log line have a size limit, and a log line says how many events it leaves out.
@@ -22,15 +22,16 @@ use postrider_core::{Clock, EventId, Record};
 
 /// The service's default duplicate detection window.
 const SERVICE_DEFAULT: Duration = Duration::from_secs(600);
-/// The most events in the list. Together they take about half a megabyte.
+/// The most unconfirmed events that are tracked. Together they take about half a megabyte.
 const MAX_LISTED: usize = 10_000;
-/// Most ids in one line of the log.
+/// The most event ids that one warning shows.
 const MAX_SHOWN: usize = 20;
-/// The shortest time between two warnings that a window is about to end.
+/// The shortest time between two warnings that the duplicate detection window of unconfirmed events
+/// is about to end.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
-/// A full list drops events of this age, which is twice the longest duplicate detection window.
-/// They would stay forever if another relay has delivered them, because they are never confirmed
-/// here.
+/// When the list of unconfirmed events is full, it forgets events of this age, which is twice the
+/// longest duplicate detection window. An event that another relay has delivered is never confirmed
+/// here, and would otherwise stay forever.
 const FORGET_AFTER: Duration = Duration::from_secs(14 * 86_400);
 
 /// The events that were sent without a known outcome, and when each was first sent.
@@ -38,8 +39,8 @@ pub(crate) struct UnconfirmedEvents {
     entity: String,
     /// The `route` label of the metrics, in a process with several routes.
     pub(crate) route: Option<String>,
-    /// Whether the sink belongs to a fleet's member. All members add to one series, with
-    /// `entity="*"`.
+    /// Whether the sink belongs to a fleet's member. All members add to one series of each metric,
+    /// with `entity="*"`.
     pub(crate) is_member: bool,
     window: Duration,
     clock: Arc<dyn Clock>,
@@ -49,13 +50,17 @@ pub(crate) struct UnconfirmedEvents {
 #[derive(Default)]
 struct State {
     listed: HashMap<EventId, UnconfirmedEvent>,
-    /// How many events did not fit into the list since the last warning about late confirmations.
+    /// How many unconfirmed events did not fit into `listed` since the last warning about late
+    /// confirmations.
     unlisted: u64,
-    /// When to check next for events whose window ends soon.
+    /// When to check next for events whose duplicate detection window ends soon, as a value of
+    /// `Clock::elapsed`.
     check_at: Option<Duration>,
-    /// Events that were confirmed after the window and are not reported yet.
+    /// Events that were confirmed only after the duplicate detection window, and are not logged
+    /// yet.
     late: IdSample,
-    /// The number of listed events that was last reported to the gauge.
+    /// The length of `listed` that was last reported to the gauge
+    /// `postrider_servicebus_unknown_events`.
     exported: usize,
 }
 
@@ -63,11 +68,11 @@ struct State {
 struct UnconfirmedEvent {
     /// When the event was first sent with an unknown outcome, as a value of `Clock::elapsed`.
     since: Duration,
-    /// Whether the sink has warned that the event's window is about to end.
+    /// Whether the sink has warned that the event's duplicate detection window is about to end.
     warned: bool,
 }
 
-/// The first few ids of a set, and the size of the set.
+/// The events that one warning is about: their number, and the first `MAX_SHOWN` of their ids.
 #[derive(Default)]
 struct IdSample {
     shown: Vec<EventId>,
@@ -91,8 +96,8 @@ impl IdSample {
     }
 }
 
-/// Guards events in flight. If the guard is dropped before their outcome is known, the events are
-/// listed as unconfirmed.
+/// Stands for the events of one transfer in flight. If it is dropped before their outcome is known,
+/// the events are added to `UnconfirmedEvents`.
 pub(crate) struct InFlightGuard<'a> {
     unconfirmed: &'a UnconfirmedEvents,
     records: &'a [&'a Record],
@@ -109,7 +114,8 @@ impl Drop for UnconfirmedEvents {
 }
 
 impl UnconfirmedEvents {
-    /// Creates the tracker for an entity with this window, or with the service's default window.
+    /// Creates the tracker for a queue or topic. `window` is its duplicate detection window; `None`
+    /// means the service's default.
     pub(crate) fn new(entity: &str, window: Option<Duration>, clock: Arc<dyn Clock>) -> Self {
         let window = window.unwrap_or(SERVICE_DEFAULT);
         Self {
@@ -122,7 +128,8 @@ impl UnconfirmedEvents {
         }
     }
 
-    /// Starts tracking events. Call it before they are sent.
+    /// Returns a guard that lists the events as unconfirmed unless it is given their outcome. Call
+    /// it before they are sent.
     pub(crate) fn track<'a>(&'a self, records: &'a [&'a Record]) -> InFlightGuard<'a> {
         let since = self.clock.elapsed();
         InFlightGuard { unconfirmed: self, records, since, is_outcome_known: false }
@@ -187,7 +194,8 @@ impl UnconfirmedEvents {
         }
     }
 
-    /// Logs the warnings that are due. Call it after each `publish`.
+    /// Updates the metrics, and warns of events that are near or past the end of their duplicate
+    /// detection window. Call it after each `publish`.
     pub(crate) fn report(&self) {
         let now = self.clock.elapsed();
         let mut state = self.lock();
@@ -204,7 +212,7 @@ impl UnconfirmedEvents {
         }
     }
 
-    /// Warns of unconfirmed events whose window ends soon or has ended.
+    /// Warns of unconfirmed events whose duplicate detection window ends soon or has ended.
     fn report_expiring(&self, state: &mut State, now: Duration) {
         let mut near = IdSample::default();
         let mut next = None;

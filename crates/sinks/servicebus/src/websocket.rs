@@ -1,7 +1,7 @@
 //! Carries AMQP over a WebSocket, as a stream of bytes.
 //!
 //! Invariant: the server may send only in proportion to the AMQP bytes that the sink has sent.
-//! Every byte counts against that allowance, including pings and empty fragments.
+//! Every byte from the server counts against that limit, including pings and empty fragments.
 
 use std::io;
 use std::pin::Pin;
@@ -21,9 +21,9 @@ use crate::error::{self, Failure, clean};
 
 const PATH: &str = "/$servicebus/websocket";
 const SUBPROTOCOL: &str = "AMQPWSB10";
-/// The largest message from the server: room for sixteen of its largest AMQP frames.
+/// The largest WebSocket message from the server: room for sixteen of its largest AMQP frames.
 const MAX_READ_BYTES: usize = 1 << 20;
-/// The largest message to the server, which is one AMQP frame of the usual size.
+/// The largest WebSocket message to the server, which is one AMQP frame of the usual size.
 const MAX_WRITE_BYTES: usize = 64 << 10;
 /// The size limit of the write buffer, which holds one message and the answers to pings.
 const MAX_QUEUED_BYTES: usize = 4 * MAX_WRITE_BYTES;
@@ -37,8 +37,8 @@ struct WebSocket {
     sent_bytes: Arc<AtomicUsize>,
 }
 
-/// Limits what the server sends. Pongs do not raise the allowance, or a flood of pings would never
-/// end.
+/// Limits the server's bytes in proportion to the AMQP bytes that the sink has sent. The sink's
+/// pongs do not raise that limit, or a flood of pings would never end.
 struct FloodScanner {
     allowance: Allowance,
     sent_bytes: Arc<AtomicUsize>,
@@ -66,7 +66,8 @@ pub(crate) async fn upgrade(stream: Stream, authority: &str) -> Result<Stream, F
     let scanner =
         FloodScanner { allowance: Allowance::default(), sent_bytes: Arc::clone(&sent_bytes) };
     let (stream, filter) = Filter::new(stream, scanner);
-    // Turn off this filter's limit for the login. The filter of AMQP frames applies that limit.
+    // Turn off this filter's limit on the bytes received before the login (`MAX_LOGIN_BYTES`). The
+    // filter of AMQP frames applies that limit.
     filter.finish_login();
     match client_async_with_config(request, stream, Some(limits)).await {
         Ok((messages, _)) => Ok(Box::new(WebSocket { messages, unread: Bytes::new(), sent_bytes })),

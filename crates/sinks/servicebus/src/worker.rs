@@ -1,7 +1,7 @@
 //! The task that owns the connection: it connects on demand, sends transfers in order, and renews
 //! the token.
 //!
-//! Invariant: a transfer is written whole, or the link is abandoned, because its frames would
+//! Invariant: a transfer is written whole, or the link is given up, because its frames would
 //! otherwise mix with those of the next transfer. If a caller stops waiting for a transfer, the
 //! socket is cut before a new link opens. So that transfer can't leave this host later, behind
 //! newer events of its key.
@@ -32,23 +32,25 @@ use crate::error::{self, Failure, TransferOutcome};
 
 /// The pause after the first failed connection. It doubles with each further failure.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
-/// The longest pause between two connections. The relay adds its own backoff.
+/// The longest pause between two attempts to connect. The relay adds its own backoff.
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
-/// A link that is lost within this time, without an accepted transfer, counts as a failed
-/// connection.
+/// A link that is lost within this time, without an accepted transfer, lengthens the pause before
+/// the next attempt, as a failed connection does.
 const MIN_LINK_LIFETIME: Duration = Duration::from_secs(1);
-/// How long a check watches the link after the attach. Some refusals arrive only after the attach.
+/// How long `Command::Check` waits to see that a link stays open. The service can accept a link's
+/// attach, and refuse the link just afterwards.
 const REFUSAL_WAIT: Duration = Duration::from_millis(250);
-/// How long closing may take.
+/// How long closing the link and the connection may take.
 const CLOSE_WAIT: Duration = Duration::from_secs(5);
 
-/// A transfer that was written to the link. Dropping it before it is settled abandons the link.
+/// A transfer that was written to the link. Dropping it before it is settled cuts the connection.
 pub(crate) struct PendingTransfer {
     guard: DisconnectGuard,
     settlement: DeliveryFut<Result<Outcome, SendError>>,
     /// Why the transfer's link ended. `None` while the link is open.
     end: watch::Receiver<Option<Failure>>,
-    /// Set once the service has accepted any transfer on this link. That resets the backoff.
+    /// Set once the service has accepted any transfer on this link. The worker then resets its
+    /// backoff for reconnecting.
     has_accepted: Arc<AtomicBool>,
 }
 
@@ -68,7 +70,7 @@ impl Drop for DisconnectGuard {
 
 impl PendingTransfer {
     /// Waits for the transfer's outcome, or for the end of its link. When a connection breaks
-    /// during many transfers, the library does not resolve every settlement.
+    /// during many transfers, the AMQP library never reports the outcome of some of them.
     pub(crate) async fn wait_for_outcome(self) -> TransferOutcome {
         let Self { mut guard, settlement, mut end, has_accepted } = self;
         let settled = tokio::select! {
@@ -334,7 +336,7 @@ impl Pump<'_> {
     }
 }
 
-/// Waits until the service ends the link or a caller abandons it.
+/// Waits until the service ends the link or a caller cuts the connection.
 async fn wait_for_link_end(sender: &mut Sender, cutter: &Cutter) -> Failure {
     tokio::select! {
         biased;
@@ -364,7 +366,7 @@ async fn renew(dialer: &Dialer, link: &mut TokenLink) {
     }
 }
 
-/// The pause before the next connection.
+/// The pause before the next attempt to connect.
 #[derive(Default)]
 struct Backoff {
     length: Duration,

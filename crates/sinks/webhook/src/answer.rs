@@ -1,4 +1,5 @@
-//! Reads the body of a response, and turns the body of a failure into evidence for the dead letter.
+//! Reads the body of a response, and turns a failed response into `Evidence`: the status and text
+//! that are stored with a dead letter.
 //!
 //! Invariant: reading a body takes limited memory and time. Only the status decides the outcome.
 
@@ -17,15 +18,17 @@ use crate::credentials::Credentials;
 
 /// A body up to this size is read to its end, so that its connection can be used again.
 const MAX_READ_BYTES: usize = 64 * 1024;
-/// How much of a failure's body is decoded. The evidence keeps less, but the text shrinks when
-/// UTF-16 is decoded and long secrets are redacted.
+/// How much of a failed response's body is decoded. This is more than a dead letter stores, because
+/// the text shrinks when UTF-16 is decoded and long secrets are redacted.
 const MAX_KEPT_BYTES: usize = 16 * 1024;
-/// How long to wait for the body of a success. A new connection costs less than a longer wait.
+/// How long to wait for the body of a 2xx response, which is read only to reuse the connection. A
+/// new connection costs less than a longer wait.
 const SUCCESS_WAIT: Duration = Duration::from_millis(250);
-/// How long to wait for the body of a failure: long enough for a lost packet to be sent again.
+/// How long to wait for the body of a response that is not 2xx: long enough for a lost packet to be
+/// sent again.
 const FAILURE_WAIT: Duration = Duration::from_secs(1);
 
-/// Reads and discards the body of a success, so that the connection can be used again.
+/// Reads and discards the body of a 2xx response, so that the connection can be used again.
 pub(crate) async fn discard_body(mut body: Incoming, deadline: Instant) {
     if body.size_hint().exact() != Some(0) {
         let deadline = deadline.min(Instant::now() + SUCCESS_WAIT);
@@ -33,7 +36,8 @@ pub(crate) async fn discard_body(mut body: Incoming, deadline: Instant) {
     }
 }
 
-/// Returns the status, and as much of the body as came in time.
+/// Returns a failed response's status, and the part of its body that arrives in time, with the
+/// sink's credentials redacted.
 pub(crate) async fn read_evidence(
     mut response: Response<Incoming>,
     credentials: &Credentials,

@@ -22,8 +22,8 @@ use crate::pool::{Connection, Pool};
 use crate::resolve::GuardedResolver;
 use crate::target::{encode_login, parse_proxy};
 
-/// How often a request that an HTTP/2 server refused is repeated at once. This is enough to get
-/// past a server's restart. After that the relay retries, with backoff.
+/// How many times a request is repeated at once if an HTTP/2 server says that it has not handled
+/// it. This is enough to get past a server's restart. After that the relay retries, with backoff.
 const MAX_REFUSALS: u32 = 2;
 
 /// The HTTP client for one receiver. It follows no redirect.

@@ -1,7 +1,7 @@
 //! Limits the concurrent requests that this process sends to one host.
 //!
-//! Invariant: all sinks that send to the same host and port share one limit. The first sink sets
-//! it.
+//! Invariant: all sinks that send to the same host and port share one limit. The `concurrency`
+//! setting of the first sink decides it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};

@@ -52,7 +52,7 @@ pub struct WebhookConfig {
 }
 
 impl WebhookConfig {
-    /// Refuses impossible values, naming the key and the remedy.
+    /// Refuses invalid values. The error names the setting and the remedy.
     ///
     /// # Errors
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent).

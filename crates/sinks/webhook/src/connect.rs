@@ -1,7 +1,7 @@
 //! Opens a connection to the receiver: TCP, a proxy's tunnel, TLS, and HTTP's handshake.
 //!
-//! Invariant: only the configured proxy is used. The environment's proxies would see every event,
-//! and connect to private addresses.
+//! Invariant: only the configured proxy is used. A proxy from a variable such as `HTTPS_PROXY`
+//! would see every event, and could connect to private addresses.
 
 use std::error::Error as StdError;
 use std::io;
@@ -39,7 +39,7 @@ pub(crate) const AGENT: HeaderValue =
 const KEEPALIVE: Duration = Duration::from_secs(15);
 const KEEPALIVE_PROBES: u32 = 3;
 
-/// The sending end of a connection. The connection ends with its last sender.
+/// The sending end of a connection. The connection closes when its last sender is dropped.
 pub(crate) enum Sender {
     Http1(http1::SendRequest<Full<Bytes>>),
     Http2(http2::SendRequest<Full<Bytes>>),

@@ -15,10 +15,11 @@ use crate::config::WebhookConfig;
 /// The shortest value that is redacted. A shorter value, as in `?v=2`, is no secret and occurs in
 /// any text.
 const MIN_SECRET_BYTES: usize = 4;
-/// A match of this many bytes is always redacted, even inside a word or without the secret's end.
+/// Text that matches this many bytes from a secret's start is always redacted, even if letters
+/// follow or the rest of the secret is missing.
 const SURE_MATCH_BYTES: usize = 12;
 
-/// The secrets to remove from a response before it is kept as evidence.
+/// The secrets to remove from a response before its text is stored with a dead letter.
 #[derive(Clone, Default)]
 pub(crate) struct Credentials(Vec<String>);
 
@@ -41,8 +42,8 @@ impl Credentials {
         all
     }
 
-    /// Adds a header's value, and also the parts of a value such as `Bearer TOKEN` or
-    /// `a=TOKEN; b=TOKEN`.
+    /// Adds a header's value to the secrets, and also the parts of a value such as `Bearer TOKEN`
+    /// or `a=TOKEN; b=TOKEN`.
     pub(crate) fn add_header(&mut self, value: &str) {
         self.add(value);
         for part in value.split([' ', ',', ';', '=', '"']).skip(1) {
@@ -65,7 +66,8 @@ impl Credentials {
             let value = pair.split_once('=').map(|(_, value)| value);
             self.add(&decode(value.filter(|value| value.len() > 1).unwrap_or(pair)));
         }
-        // Many services put a token into the path. A word such as `orders` must stay readable.
+        // Many services put a token into the path. Treat only long segments and those with a digit
+        // as secrets, so that a word such as `orders` stays readable.
         for segment in url.path().split('/') {
             if segment.len() >= 16 || segment.contains(|c: char| c.is_ascii_digit()) {
                 self.add(&decode(segment));
@@ -104,7 +106,8 @@ impl Credentials {
     }
 }
 
-/// Returns how many bytes at the start of the text spell the secret.
+/// Returns how many bytes to redact at the start of the text, if the secret or enough of its
+/// beginning is there. `is_whole` is false if the text was cut off, perhaps inside the secret.
 fn match_secret(text: &[u8], secret: &str, is_whole: bool) -> Option<usize> {
     let mut rest = text;
     let mut matched = 0;

@@ -18,9 +18,10 @@ use crate::signature::{SIGNATURE_HEADER, SigningKey, TIMESTAMP_HEADER, WEBHOOK_I
 /// The number of headers that the sink adds: five describe the event, three sign it, and the other
 /// two are `Content-Length` and `Host`.
 const OWN_HEADERS: usize = 10;
-/// The header that holds a copy of those event headers that some web servers drop.
+/// The header that repeats, as JSON, the event headers whose names some web servers drop, such as
+/// names with an underscore.
 const COPIES_HEADER: &str = "postrider-headers";
-/// The size limit of `COPIES_HEADER`. A longer copy is left out, because it could make a server
+/// The size limit of `COPIES_HEADER`. A longer value is left out, because it could make a server
 /// refuse a request that it would otherwise accept.
 const MAX_COPIES_BYTES: usize = 2_048;
 /// The initial capacity of the buffer for header values. It is enough for a usual request.
@@ -28,7 +29,8 @@ const USUAL_VALUE_BYTES: usize = 384;
 /// The length of the longer kind of signature, ed25519, with its version prefix and a space.
 const SIGNATURE_BYTES: usize = 93;
 
-/// Headers that the sink or HTTP itself sets.
+/// Headers that the sink or HTTP itself sets, and that the `headers` setting therefore must not
+/// have.
 const RESERVED: [&str; 9] = [
     "connection",
     "content-encoding",
@@ -84,7 +86,7 @@ pub(crate) struct RequestHeaders {
 }
 
 impl RequestHeaders {
-    /// Returns the fixed headers and those that describe the event.
+    /// Returns the headers that every request has (`fixed`), and those that describe the event.
     pub(crate) fn new(fixed: &HeaderMap, record: &Record, message: &Message) -> Result<Self> {
         let mut headers = Self {
             map: HeaderMap::with_capacity(fixed.len() + OWN_HEADERS + message.attributes.len()),

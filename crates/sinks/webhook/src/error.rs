@@ -127,8 +127,8 @@ pub(crate) fn transport_error(error: Failure) -> Error {
     Error::transient(format!("webhook got no answer: {meaning}")).with_code(code).with_source(error)
 }
 
-/// Returns the error for a failed lookup in the start check. A private address is a permanent
-/// error, because only a change of the configuration helps.
+/// Returns the error for a failed lookup of the host in `Sink::check`. A private address is a
+/// permanent error, because only a change of the configuration helps.
 pub(crate) fn resolve_error(error: ResolveError) -> Error {
     match error {
         ResolveError::Refused(address) => {

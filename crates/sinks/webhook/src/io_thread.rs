@@ -10,8 +10,8 @@ use postrider_core::{Error, Result};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-/// Enough for 16 sinks to have a thread each, even during a reload, when old and new sinks exist
-/// together.
+/// The most threads for webhook connections. This is enough for 16 sinks to have a thread each,
+/// even during a reload, when old and new sinks exist together.
 const MAX_THREADS: usize = 32;
 
 /// The running threads. The references are weak, so a thread ends when its last sink is dropped.
@@ -35,7 +35,7 @@ impl IoThread {
         Ok(thread)
     }
 
-    /// Starts the thread. Fails if the system gives no more threads or files.
+    /// Starts the thread. Fails if the system gives no more threads or file descriptors.
     fn start() -> Result<Self> {
         let explain = |cause| Error::transient("start the webhook's thread").with_source(cause);
         let (alive, dropped) = oneshot::channel();

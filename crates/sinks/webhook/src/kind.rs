@@ -31,8 +31,8 @@ impl SinkAdapter for WebhookKind {
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
         let config = WebhookConfig::read(section);
         let mut sink = Webhook::new(&config, context.clock)?;
-        // Each member of a fleet gets its own limit. With the host's shared limit, one member whose
-        // requests hang would take all permits.
+        // Each member of a fleet gets its own limit on concurrent requests. If all shared the limit
+        // for the host, one member whose requests hang would take all permits.
         if section.member().is_some() {
             sink.permits = Arc::new(Semaphore::new(config.concurrency));
         }

@@ -99,8 +99,8 @@ impl Pool {
             {
                 return drop(grant.send(Err(failure)));
             }
-            // The oldest waiting request arrived during this attempt, so it gets a full attempt of
-            // its own.
+            // The oldest waiting request arrived after this failed attempt to connect had begun.
+            // Connect again instead of giving it this failure.
             state.opening += 1;
         }
     }

@@ -155,8 +155,8 @@ impl Webhook {
             let is_shared =
                 status == StatusCode::TOO_MANY_REQUESTS && endpoint.target.is_constant();
             let error = error.over_quota(is_shared);
-            // Redact the signatures too. With them, a reader of the evidence could replay the
-            // request.
+            // Redact the signatures too. Otherwise whoever reads the stored response could send the
+            // signed request again.
             let mut credentials = endpoint.credentials.clone();
             credentials.add_header(&signatures);
             Err(error.with_evidence(read_evidence(response, &credentials, deadline).await))
@@ -242,8 +242,8 @@ impl Sink for Webhook {
     }
 }
 
-/// Parses `signing_keys`. An error names the setting and the entry's number, but never shows the
-/// key.
+/// Parses `signing_keys`. An error names the setting and the signing key's number in the list, but
+/// never shows that key.
 fn parse_signing_keys(config: &WebhookConfig) -> Result<Vec<SigningKey>> {
     let parse = |(index, text)| {
         SigningKey::parse(text).map_err(|error| {

@@ -26,7 +26,8 @@ const ED25519_PREFIX: &str = "whsk_";
 /// Bounds of a symmetric key, from the specification: 192 to 512 bits.
 const HMAC_KEY_BYTES: std::ops::RangeInclusive<usize> = 24..=64;
 
-/// Keys are accepted with or without padding, as tools write them both ways.
+/// The base64 decoder for keys and signatures. It accepts them with or without padding, as tools
+/// write them both ways.
 const LENIENT: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),

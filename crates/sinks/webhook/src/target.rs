@@ -20,7 +20,7 @@ use crate::address::is_public;
 use crate::codes;
 use crate::config::WebhookConfig;
 
-/// A checked URL or template of URLs.
+/// The checked `url` setting, which may have placeholders such as `{topic}`.
 #[derive(Clone)]
 pub(crate) struct Target {
     template: Template,
@@ -62,7 +62,8 @@ impl Target {
         self.constant.is_some()
     }
 
-    /// Checks a literal IP address. Host names are checked each time they are resolved.
+    /// Refuses a URL whose host is a private IP address. Host names are checked each time they are
+    /// resolved.
     fn check_address(&self) -> Result<()> {
         match self.address() {
             Some(address) if !is_public(address) => {

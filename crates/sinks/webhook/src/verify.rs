@@ -56,7 +56,8 @@ pub enum VerifyError {
     /// The timestamp is not a number of seconds.
     #[error("webhook-timestamp is not a number of seconds")]
     MalformedTimestamp,
-    /// The timestamp is older than the tolerance allows. The request may be a replay.
+    /// The timestamp is older than the tolerance allows. Somebody may have recorded the request and
+    /// sent it again.
     #[error("webhook-timestamp is too old")]
     TooOld,
     /// The timestamp is further in the future than the tolerance allows.

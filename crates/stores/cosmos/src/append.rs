@@ -17,12 +17,14 @@ use crate::{CosmosStore, Inner};
 /// Where the sequence numbers of a batch's events start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Numbering {
-    /// The numbers continue after this value: the entity's `lastSeq`, or 0 for a new entity. The
-    /// batch must write the entity, require the ETag of the version that the value was read from,
-    /// and set `lastSeq` to the last event's number.
+    /// The numbers continue after this value: the entity's `lastSeq` property, which is the number
+    /// of its latest event, or 0 for a new entity. The batch must write the entity, require the
+    /// ETag of the version that the value was read from, and set `lastSeq` to the last event's
+    /// number.
     After(u64),
-    /// The batch writes no entity. The numbers are negative and only order the events of this
-    /// batch. If such an event expires unsent, no gap in the numbers shows the loss.
+    /// The batch writes no entity that counts its events. The numbers are negative and only order
+    /// the events of this batch. If such an event expires unsent, the relay can't detect the loss,
+    /// which it otherwise sees as a gap in the numbers.
     WithoutEntity,
 }
 
@@ -116,7 +118,7 @@ impl CosmosTransaction {
     }
 }
 
-/// Returns an event's document, not yet numbered.
+/// Returns an event's document. Its sequence number `seq` is 0 until the batch is built.
 pub(crate) fn to_document(inner: &Inner, event: &Event) -> Result<Value> {
     if event.not_before().is_some() {
         return Err(Error::unsupported(

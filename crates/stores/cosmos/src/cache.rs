@@ -1,6 +1,7 @@
-//! Caches document versions, lease observations and change feed pages between requests.
+//! Caches between requests: documents with their ETags, the times at which lease renewals were
+//! seen, and change feed pages.
 //!
-//! Invariant: losing an entry costs a request or a wait, but never an event.
+//! Invariant: losing a cached value costs a request or a wait, but never an event.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,7 +20,8 @@ impl<T> WriteCache<T> {
         Self(Mutex::default())
     }
 
-    /// Removes the entry, so that a write with an unknown outcome leaves no stale version behind.
+    /// Removes and returns a cached document and its ETag, so that a write with an unknown outcome
+    /// leaves no stale version behind.
     pub(crate) fn take(&self, id: &str) -> Option<(T, String)> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(id)
     }
@@ -32,7 +34,8 @@ impl<T> WriteCache<T> {
 /// The cached version of a lease that this process holds. The mutex admits one writer at a time.
 pub(crate) type LeaseSlot = Arc<tokio::sync::Mutex<Option<Versioned<Lease>>>>;
 
-/// What this process has observed of leases and relay documents.
+/// When this process first saw each version of a lease or a relay's document, from which their
+/// expiry is counted. Also caches the leases that this process holds.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseObservations {
     /// For each document id: the last version seen, and when this process first saw that version.
@@ -72,19 +75,19 @@ const MAX_AHEAD_BYTES: usize = 16 << 20;
 /// One page of the change feed, as the SDK returned it.
 #[derive(Debug, Clone)]
 pub(crate) struct Page {
-    /// The documents, with each key's events in order. Empty if the service only advanced the
-    /// token.
+    /// The documents, with each key's events in order. Empty if the service returned only a new
+    /// continuation token.
     pub(crate) documents: Vec<Value>,
-    /// The token that reads this page again.
+    /// The continuation token that reads this page again.
     pub(crate) before: String,
-    /// The token that reads the next page.
+    /// The continuation token that reads the next page.
     pub(crate) after: String,
     /// Whether the page has at least `max_items` documents, so that more may follow.
     pub(crate) full: bool,
 }
 
-/// Pages that were read ahead. Each has a cache key, made of its range and token, and its size in
-/// bytes.
+/// Pages that were read ahead. Each has a cache key, made of its feed range and continuation token,
+/// and its size in bytes.
 #[derive(Debug, Default)]
 pub(crate) struct PageCache(Mutex<VecDeque<(String, Page, usize)>>);
 

@@ -1,7 +1,8 @@
 //! Implements `Checkpoints` on documents in the lease container.
 //!
 //! Invariant: a checkpoint is written in the same batch that checks its lease, and it never moves
-//! back. The positions of one range are ordered by their ordinals.
+//! back. Positions in one partition are compared by the number of events read up to them
+//! (`FeedPosition::ordinal`).
 
 pub(crate) mod document;
 mod progress;
@@ -22,14 +23,14 @@ use crate::checkpoints::document::{
 use crate::control::{MAX_BATCH_OPERATIONS, Write, WriteOutcome};
 use crate::feed::position::FeedPosition;
 
-/// How often the removal of a consumer is tried when its writes conflict.
+/// How many times the removal of a consumer is tried when its writes conflict.
 const TRIES: u32 = 20;
 
 impl CosmosStore {
     /// Stores and returns the successors of a consumer's partition, before any dead letter moves to
-    /// them. If successors are already stored, returns those even if the service has split the
-    /// range again, because dead letters may have moved already. A successor that was split then
-    /// ends too.
+    /// them. If successors are already stored, returns those even if the service has split the feed
+    /// range further, because dead letters may have moved to them already. A stored successor that
+    /// was split ends when it is read, and gets its own successors.
     async fn decide_successors(
         &self,
         lease: &HeldLease,
@@ -100,8 +101,8 @@ impl Checkpoints for CosmosStore {
             };
             let checkpoint = &mut change.checkpoint;
             match checkpoint.decode_position()? {
-                // This call repeats a write whose response was lost, so the totals are not added
-                // again.
+                // This call repeats a write whose response was lost, so don't add to `published`
+                // and `filtered` again.
                 Some(current) if current == *to => {}
                 Some(current) if FeedPosition::read(&current)?.ordinal() > new_ordinal => {
                     return Err(moved_back_error(consumer.as_str(), lease.partition(), to));
@@ -112,8 +113,9 @@ impl Checkpoints for CosmosStore {
                 }
             }
             checkpoint.position = Some(encode(to));
-            // If a split range is merged again before it has ended, reading continues in that
-            // range. Its stored successors must then start at the new checkpoint.
+            // If the service splits a feed range and merges it again before the consumer has
+            // finished it, reading continues in that range. Its stored successors must then start
+            // at the new checkpoint.
             checkpoint.successors.iter_mut().for_each(|successor| successor.from = encode(to));
             checkpoint.group = Some(lease.group().as_str().to_owned());
             let next = checkpoint.clone();
@@ -191,9 +193,10 @@ impl Checkpoints for CosmosStore {
         }
         let letters = self.discard_dead_letters(consumer).await?;
         for _ in 0..TRIES {
-            // Delete the checkpoints of ended ranges last: without them, a consumer of the same
-            // name would read those ranges again. They must go in the end, or such a consumer would
-            // never read the ranges' successors.
+            // Delete the checkpoints of ended partitions last. Otherwise, after an interrupted
+            // removal, a consumer of the same name would read those partitions again besides their
+            // successors. They can't stay either: such a consumer would skip the ended partitions,
+            // and so never reach their successors.
             let mut left = list_checkpoints(control, Some(consumer)).await?;
             left.sort_by_key(|checkpoint| checkpoint.body.ended);
             if left.is_empty() {

@@ -97,12 +97,13 @@ pub(crate) struct Account {
 }
 
 impl CosmosConfig {
-    /// Returns the waits for a `FeedSource`: 50 ms after an event, doubling up to `poll_interval`.
+    /// Returns how long a `FeedSource` waits between polls: 50 ms after an event, doubling up to
+    /// `poll_interval` while no event comes.
     pub fn to_poll_interval(&self) -> PollInterval {
         PollInterval { busy: Duration::from_millis(50), idle: self.poll_interval }
     }
 
-    /// Refuses impossible values, naming the key and the remedy.
+    /// Refuses invalid values. The error names the setting and the remedy.
     ///
     /// # Errors
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent).
@@ -192,7 +193,8 @@ fn check_name(key: &'static str, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Checks the address. Without TLS, an eavesdropper could replay signed requests.
+/// Checks the account's address. Plain `http` needs a loopback host or `allow_plain`, because an
+/// eavesdropper could send the signed requests again.
 fn check_endpoint(endpoint: &str, allow_plain: bool) -> Result<()> {
     if endpoint.is_empty() {
         return Err(Error::permanent("url: is missing")

@@ -1,8 +1,8 @@
 //! Reads, queries and writes the documents of the lease container.
 //!
-//! Invariant: all documents that belong to one container of events share one logical partition, so
-//! any of them can be written in one transactional batch. A document is replaced only in the
-//! version that was read.
+//! Invariant: the leases, checkpoints and dead letters for one container of events share one
+//! logical partition of the lease container, so any of them can be written in one transactional
+//! batch. A document is replaced only in the version that was read.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -79,7 +79,8 @@ pub(crate) struct ControlContainer {
     partition_key: String,
 }
 
-/// Builds a document id from its kind and a digest of its names, so that any name is allowed.
+/// Builds a document id from the document's kind, such as `lease`, and a hash of the names that
+/// identify it, such as group and partition. So a name may have characters that an id can't.
 pub(crate) fn build_id(kind: &str, names: &[&[u8]]) -> String {
     format!("{kind}-{:032x}", u128::from_be_bytes(hash_parts(names)))
 }
@@ -96,8 +97,8 @@ pub(crate) fn hash_parts<const N: usize>(parts: &[impl AsRef<[u8]>]) -> [u8; N] 
 }
 
 impl ControlContainer {
-    /// `partition_key` names the container of events, so that several can share one lease
-    /// container.
+    /// Creates the handle for one logical partition of the lease container. `partition_key` names
+    /// the container of events, so that several such containers can share one lease container.
     pub(crate) fn new(connection: Arc<Connection>, partition_key: String) -> Self {
         Self { connection, partition_key }
     }
@@ -136,8 +137,8 @@ impl ControlContainer {
         }
     }
 
-    /// Returns at most `limit` documents of a kind that match `clause`. The clause starts with AND
-    /// or ORDER BY, and may use the given parameters.
+    /// Returns at most `limit` documents whose property `kind` has the given value, and that match
+    /// `clause`. The clause starts with AND or ORDER BY, and may use the given parameters.
     pub(crate) async fn query<T: DeserializeOwned>(
         &self,
         kind: &str,
@@ -270,7 +271,7 @@ impl ControlContainer {
     }
 }
 
-/// Adds the kind to a query's parameters.
+/// Adds `@kind`, the value of the documents' `kind` property, to a query's parameters.
 fn add_kind_parameter<'a>(kind: &str, values: &[(&'a str, Value)]) -> Vec<(&'a str, Value)> {
     [&[("@kind", json!(kind))], values].concat()
 }

@@ -1,7 +1,8 @@
 //! Implements `DeadLetters` on documents in the lease container. Each dead letter holds a copy of
 //! its event, because the original expires.
 //!
-//! Invariant: the dead letters of one key leave in the order of their numbers.
+//! Invariant: the dead letters of one key are sent again in the order of their numbers, which is
+//! the order of parking.
 
 pub(crate) mod document;
 mod parts;
@@ -27,17 +28,18 @@ use crate::dead_letters::document::{
 use crate::dead_letters::parts::{load_content, plan_removal};
 use crate::feed::position::FeedPosition;
 
-/// The number of dead letter headers or keys in one query.
+/// The most dead letters that one query lists without their content, and the most event keys that
+/// one query asks about.
 const PAGE: usize = 100;
 /// The most dead letters that one query loads with their content.
 const MAX_LOADED: usize = 16;
-/// The most dead letters that one batch writes. Together with the lease, the counter and the
-/// checkpoint, the batch stays within the service's 100 operations.
+/// The most dead letters that one batch writes. With the lease, the checkpoint and the counter that
+/// numbers dead letters, the batch stays within the service's 100 operations.
 const MAX_BATCH_LETTERS: usize = 90;
-/// The most dead letters that one batch removes. Each has up to three parts to delete as well, and
-/// a batch has at most 100 operations.
+/// The most dead letters that one batch removes. A large dead letter has up to three extra
+/// documents for its content, and a batch has at most 100 operations.
 const MAX_RESOLVED: usize = 22;
-/// How often an operator's change is retried after a conflict.
+/// How many times a requeue, skip or drop of one dead letter is tried when its write conflicts.
 const TRIES: u32 = 20;
 
 /// The query clause that selects one consumer and partition.
@@ -166,8 +168,8 @@ impl CosmosStore {
     }
 
     /// Moves a finished partition's dead letters to the successor that now has their key. Nobody
-    /// leases the old partition any more, and the key's later events must find them. A dead letter
-    /// without a readable key goes to the first successor.
+    /// leases the finished partition, and the key's later events in the successor must still wait
+    /// behind them. A dead letter without a readable key goes to the first successor.
     pub(crate) async fn move_dead_letters_to_successors(
         &self,
         lease: &HeldLease,
@@ -203,8 +205,8 @@ impl CosmosStore {
         }
     }
 
-    /// Loads the dead letters that these headers name, without their parts. Deleted ones are left
-    /// out.
+    /// Loads the whole documents of these dead letters, but not the extra documents that hold large
+    /// content. Dead letters that were deleted meanwhile are left out.
     async fn load_dead_letters(
         &self,
         heads: &[Versioned<DeadLetterHeader>],

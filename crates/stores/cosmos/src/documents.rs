@@ -2,7 +2,8 @@
 //!
 //! Invariant: a commit is one transactional batch in one logical partition. If the batch was saved
 //! but its response was lost, the commit finds its events in the container and succeeds. A commit
-//! is never refused because of a read from a replica that may lag.
+//! is refused for a stale ETag or a missing document only if the primary replica shows that,
+//! because other replicas may lag.
 
 mod batch;
 pub(crate) mod event;
@@ -35,12 +36,13 @@ use crate::{CosmosStore, Replica};
 
 const READ: &str = "read the document";
 const NOT_MODIFIED: u16 = 304;
-/// How often a commit is tried when it conflicts on a document for which the caller gave no ETag.
+/// How many times a commit is tried when it conflicts on a document for which the caller gave no
+/// ETag.
 const TRIES: u32 = 10;
 /// The pause before a retry, so that other writers can finish.
 const PAUSE: Duration = Duration::from_millis(10);
-/// An ETag that no document has. A commit returns it for a document that changed again before the
-/// commit's outcome was known.
+/// An ETag that no document has. A commit that finds its batch already saved returns it for each
+/// document that another writer has changed since.
 const SUPERSEDED: &str = "\"superseded\"";
 
 /// The answer to a point read.
@@ -73,8 +75,8 @@ impl CosmosStore {
         self.accept_document(key, id, found.into_model().ok()).map(PointRead::Found)
     }
 
-    /// Converts a document that was read, and caches its `lastSeq`. Fails if `wire` is `None`,
-    /// which means that the document could not be parsed.
+    /// Converts a document that was read, and caches its `lastSeq`, the number of its latest event.
+    /// Fails if `wire` is `None`, which means that the document could not be parsed.
     fn accept_document(
         &self,
         key: &str,
@@ -142,8 +144,9 @@ impl CosmosStore {
         })
     }
 
-    /// Returns the expected version for each operation. Two documents may have to be read for that:
-    /// the entity that numbers the events, and a document that is deleted without an ETag.
+    /// Returns the expected version for each operation. Two kinds of document may have to be read
+    /// for that: the entity whose `lastSeq` the events' numbers continue, and a document that is
+    /// deleted without an ETag.
     async fn look_up_versions(
         &self,
         work: &PendingCommit,
@@ -357,8 +360,9 @@ impl DocumentStore for CosmosStore {
                     continue;
                 }
                 CommitOutcome::Refused(error) => (error, Replica::Primary),
-                // A read from the primary replica is a batch too, and a batch has just failed. So
-                // ask the nearest replica. If it lags, the caller only has to retry.
+                // Look for the commit's events on the nearest replica, because reading the primary
+                // needs a batch, and a batch has just failed. If that replica lags, the caller gets
+                // the error and can retry.
                 CommitOutcome::Unknown(error) => (error.into(), Replica::Nearest),
             };
             return match self.find_earlier_commit(&work, from).await {

@@ -2,8 +2,8 @@
 //!
 //! Invariant: a position holds a continuation token of the SDK, and identifies the events after
 //! that token that were already returned. Reading from the position returns all other events, even
-//! if the page size has changed or the range was split. Within a page, a key's events come in the
-//! order of their numbers.
+//! if the page size has changed or the feed range was split. Within a page, a key's events come in
+//! the order of their sequence numbers (`seq`).
 
 mod advice;
 mod batch_order;
@@ -39,13 +39,15 @@ use crate::{CosmosStore, Inner};
 
 const READ: &str = "read the change feed";
 
-/// How often `pin_current_token` tries while the container is being split.
+/// How many times `pin_current_token` tries to find the end of the change feed while the service is
+/// splitting the container's ranges.
 const MAX_PIN_ATTEMPTS: usize = 5;
 /// After this many pages without documents, a read returns its position without events.
 const MAX_EMPTY_PAGES: usize = 8;
 /// After this time without an event, a read returns its position so that it can be checkpointed.
 const MAX_SCAN_TIME: Duration = Duration::from_secs(60);
-/// The name of the LSN in the emulator's ETag.
+/// The property that holds the log sequence number in the change feed's ETag, which is a JSON
+/// object in the Cosmos DB emulator.
 const EMULATED_LSN: &str = "lsn";
 
 /// Whether a read checks for events that expired before they were read.
@@ -53,8 +55,8 @@ const EMULATED_LSN: &str = "lsn";
 pub(crate) enum ExpiryCheck {
     /// A relay or a replay reads, so missing events are reported.
     Yes,
-    /// The read only counts pending events. It must not change the event numbers that are tracked
-    /// for a relay.
+    /// The read only counts pending events. It must not change `ExpiryTracker`, which remembers the
+    /// last event number that a relay has read for each key.
     No,
 }
 
@@ -84,7 +86,8 @@ impl CosmosStore {
         pages.map_err(map_error(READ))
     }
 
-    /// Parses a range and a position, and checks that they belong to this container.
+    /// Parses a partition's feed range and a position. Refuses a position from a deleted container
+    /// of the same name.
     fn parse_range_and_position(
         &self,
         partition: &PartitionId,
@@ -105,7 +108,8 @@ impl CosmosStore {
         Ok((range, position))
     }
 
-    /// Reads the page after a token, or the range's first page. Returns `None` if nothing follows.
+    /// Reads the change feed's page after a continuation token, or the feed range's first page.
+    /// Returns `None` if nothing follows.
     async fn read_changes(&self, range: &FeedRange, token: Option<&str>) -> Result<Option<Page>> {
         let cache_key = build_cache_key(range, token);
         if let Some(page) = self.inner.read_ahead.take(&cache_key) {
@@ -151,8 +155,9 @@ impl CosmosStore {
         Ok(Some(Page { documents, before, after, full }))
     }
 
-    /// Reads ahead to the end of the batch that a full page ends in, because only a whole batch can
-    /// be sorted. The pages that are read ahead are cached.
+    /// Returns the documents of later pages that may belong to a full page's last transactional
+    /// batch. The change feed gives a batch's events in any order, so only a whole batch can be
+    /// sorted. The pages that are read ahead are cached.
     async fn read_rest_of_batch(&self, range: &FeedRange, page: &Page) -> Result<Vec<Value>> {
         let mut rest: Vec<Value> = Vec::new();
         let key = page.documents.last().and_then(|last| read_text(last, "partitionKey"));
@@ -174,7 +179,8 @@ impl CosmosStore {
                 break;
             }
         }
-        // A position holds a fingerprint for each of these documents, and has no room for more.
+        // A position stores a hash of each of these documents, to mark it as read, and has no room
+        // for more.
         rest.truncate(MAX_BATCH_OPERATIONS);
         Ok(rest)
     }
@@ -226,14 +232,16 @@ impl CosmosStore {
         let (at, read) = builder.take(&page, &whole, &rest, &from)?;
         let position = at.write()?;
         if at.is_in_large_page() {
-            // Cache the large page. Otherwise the service would send and charge for the whole page
-            // again for each part that the relay reads.
+            // The relay has stopped inside a page with very many events, so cache the page.
+            // Otherwise the service would send and charge for the whole page again for each part
+            // that the relay reads.
             self.inner.read_ahead.store(build_cache_key(&range, Some(&at.token)), page);
         }
-        // Leave out the events that an earlier read returned. Their numbers are scattered over
-        // their batch, and would look like gaps.
+        // Leave out the events that an earlier read returned. They can be any of their batch's
+        // events, so the numbers between theirs would look like expired events.
         whole.retain(|document| !is_event(document) || !read.has(compute_fingerprint(document)));
-        // Nothing below can fail, so the reader's state is always stored again after it was taken.
+        // `take_or_create` removes the reader's event numbers from the tracker. Nothing below can
+        // fail, so they are always put back.
         if let Some(now) = now {
             let Inner { expiry, labels, .. } = &*self.inner;
             let mut state = expiry.take_or_create(partition, after);
@@ -244,8 +252,9 @@ impl CosmosStore {
         Ok((FeedPage { entries: builder.entries, position, ended: None }, is_empty))
     }
 
-    /// Reads pages until one has events, the head is reached, or a limit applies. A container of
-    /// long-lived documents has many pages without events.
+    /// Reads pages until one has events, the head is reached, or `MAX_EMPTY_PAGES` or
+    /// `MAX_SCAN_TIME` is reached. A container of long-lived documents has many pages without
+    /// events.
     pub(crate) async fn read_until_events(
         &self,
         partition: &PartitionId,
@@ -275,9 +284,9 @@ impl CosmosStore {
         }
     }
 
-    /// Returns a token that is fixed at the current end of the change feed. Each physical range
-    /// within `range` is read once, because "now" becomes a fixed position only through the
-    /// service's response.
+    /// Returns a continuation token that is fixed at the current end of the change feed. Each
+    /// physical range within `range` is read once, because "now" becomes a fixed position only
+    /// through the service's response.
     async fn pin_current_token(&self, range: &FeedRange) -> Result<String> {
         let parts = async |refresh| {
             let ranges = self.list_ranges(refresh).await?;
@@ -314,8 +323,9 @@ fn extract_document(item: &ChangeFeedItem<Value>) -> Option<Value> {
     Some(document)
 }
 
-/// Returns the parts of a token. There is one part, unless the range was split or merged. The token
-/// has the SDK's own format; an unknown format gives no parts.
+/// Returns the parts of a continuation token, one for each physical range that it covers. There is
+/// one part, unless the range was split or merged. The token has the SDK's own format; an unknown
+/// format gives no parts.
 fn parse_token_parts(token: &str) -> Vec<Value> {
     let encoded = token.split_once('.').map_or("", |(_, rest)| rest);
     let decoded = URL_SAFE_NO_PAD.decode(encoded).unwrap_or_default();
@@ -349,7 +359,7 @@ fn describe_token_position(at: &TokenPosition) -> String {
     }
 }
 
-/// Builds the page cache's key for a range and a token.
+/// Builds the page cache's key for a feed range and a continuation token.
 fn build_cache_key(range: &FeedRange, token: Option<&str>) -> String {
     format!("{range} {}", token.unwrap_or_default())
 }
@@ -359,7 +369,7 @@ fn read_token(pages: &Pages) -> Result<String> {
     Ok(pages.to_continuation_token().map_err(map_error(action))?.as_str().to_owned())
 }
 
-/// Collects a page's unread events, up to the batch limit.
+/// Collects the unread events of a change feed page, up to the reader's `BatchLimit`.
 struct PageBuilder<'a> {
     store: &'a CosmosStore,
     limit: BatchLimit,
@@ -368,9 +378,9 @@ struct PageBuilder<'a> {
 }
 
 impl PageBuilder<'_> {
-    /// Collects the unread events of `whole`, which is a page followed by the `rest` of its last
-    /// batch, sorted. Returns the position to continue at, and the events that an earlier read had
-    /// returned.
+    /// Collects the unread events of `whole`, up to the limit. `whole` is the sorted documents of
+    /// `page` and of `rest`, which continues the page's last transactional batch. Returns the
+    /// position to continue at, and hashes of the events that an earlier read had returned.
     fn take(
         &mut self,
         page: &Page,
@@ -463,8 +473,9 @@ impl Feed for CosmosStore {
             .write()
     }
 
-    /// Tokens have no order, so the mark is the database's time in seconds. One second is added,
-    /// because the estimate of that time may be a second behind.
+    /// Returns a mark that follows every event committed so far. Continuation tokens have no order,
+    /// so the mark is the database's time in seconds. One second is added, because the estimate of
+    /// that time may be a second behind.
     async fn mark(&self, _: &PartitionId) -> Result<Position> {
         Position::from_bytes(&(self.estimate_now().await?.as_millis() / 1_000 + 1).to_be_bytes())
     }

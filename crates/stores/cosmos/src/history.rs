@@ -1,7 +1,8 @@
-//! Stores the history of operators' actions: one document for each entry, and one document with the
-//! newest entry's number.
+//! Stores the history of operators' actions: one numbered document for each action, and one
+//! document with the newest number.
 //!
-//! Invariant: an entry and the newest number are written in one batch. Each number is written once.
+//! Invariant: an action's document and the newest number are written in one batch. Each number is
+//! written once.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::control::{MAX_BATCH_OPERATIONS, Versioned, Write, WriteOutcome, build
 use crate::leases::{TRIES, contention_error};
 
 const ENTRY: &str = "history";
-/// The kind of the one document that holds the newest number.
+/// The `kind` property of the one document that holds the number of the history's newest action.
 pub(crate) const NEWEST: &str = "history-newest";
 
 /// How often a relay without a lease polls the history. Each poll costs request units.
@@ -41,8 +42,8 @@ fn build_entry_id(number: u64) -> String {
 }
 
 impl CosmosStore {
-    /// Returns the writes that delete the entries beyond the history's limit once entry `number` is
-    /// added. Usually there is one such entry, or none.
+    /// Returns the writes that delete the oldest history documents, so that `HISTORY_ENTRIES`
+    /// remain once document `number` is added. Usually there is one to delete, or none.
     async fn list_expired_entries(&self, number: u64) -> Result<Vec<Write>> {
         let Some(expired) = number.checked_sub(HISTORY_ENTRIES) else { return Ok(Vec::new()) };
         let values = [("@expired", json!(expired))];
@@ -81,7 +82,7 @@ impl History for CosmosStore {
         if limit == 0 {
             return Ok(Vec::new());
         }
-        // Without TOP, the service would send and charge for a whole page of entries.
+        // Without TOP, the service would send and charge for a whole page of history documents.
         let top = format!("TOP {} *", HISTORY_ENTRIES.min(limit as u64));
         let values = [("@before", json!(before.unwrap_or(u64::MAX).min(MAX_NUMBER)))];
         let clause = "AND c.number < @before ORDER BY c.number DESC";

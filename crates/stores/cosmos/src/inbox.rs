@@ -41,7 +41,8 @@ impl CosmosInbox {
     /// handler.
     ///
     /// # Errors
-    /// If the key has too few parts, or the container can't be read.
+    /// If `partition_key` lacks a value for one of `partition_key_paths`, or the container can't be
+    /// read.
     pub async fn handled(
         &self,
         partition_key: &str,
@@ -63,7 +64,8 @@ impl CosmosInbox {
     /// as success.
     ///
     /// # Errors
-    /// `Permanent` if the key has too few parts, or the SDK refuses the note.
+    /// `Permanent` if `partition_key` lacks a value for one of `partition_key_paths`, or the SDK
+    /// refuses the note.
     pub fn note(
         &self,
         batch: TransactionalBatch,
@@ -82,8 +84,8 @@ impl CosmosInbox {
     }
 }
 
-/// Builds the id of an inbox entry. It escapes characters of the consumer's name that an id can't
-/// have.
+/// Builds the id of the document which notes that `consumer` has handled the event. It escapes
+/// characters of the consumer's name that an id can't have.
 fn build_inbox_id(consumer: &ConsumerName, id: EventId) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     let encode = |byte| if plain(byte) { char::from(byte).into() } else { format!("%{byte:02x}") };

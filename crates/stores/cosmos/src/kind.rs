@@ -92,8 +92,8 @@ impl SourceAdapter for CosmosKind {
     }
 
     /// Keeps the SDK from calling the cloud's metadata address, unless `credential` is a managed
-    /// identity. A managed identity also works without that call, so a `credential` that comes from
-    /// `env:` need not be resolved here.
+    /// identity. A `credential` that comes from `env:` is not resolved here, so the call is turned
+    /// off for it. That does no harm, because a managed identity also works without the call.
     fn prepare_process(&self, table: Option<&toml::Table>) -> Result<()> {
         let credential = table.and_then(|table| table.get("credential")?.as_str());
         if credential == Some("managed-identity") { Ok(()) } else { restart_without_imds() }
@@ -126,7 +126,8 @@ impl SourceAdapter for CosmosKind {
                 "the probe left test events in container {events:?} (they expire after an hour) \
                  and leases in {leases:?}; delete both containers"
             )),
-            // Reset `partition_key_paths`, because the probe's keys have only one level.
+            // Reset `partition_key_paths`, because the keys of the probe's events have no values
+            // for a hierarchical partition key.
             ..ScratchSettings::new(&set, &["partition_key_paths"])
         })
     }
@@ -135,8 +136,8 @@ impl SourceAdapter for CosmosKind {
         Ok(wrap_writer(CosmosStore::open(read_config(section)).await?, commit_batch))
     }
 
-    /// Deletes the database if it is called `name`, which is the case only for a demo. The user
-    /// deletes a probe's containers.
+    /// Deletes the database if it is called `name`, which is true only of a demo's own database. A
+    /// probe uses containers that the user created, and the user deletes those.
     async fn remove_probe(&self, section: &Section, name: &str) -> Result<()> {
         let config = read_config(section);
         if config.database == name {
@@ -151,8 +152,8 @@ fn read_config(section: &Section) -> CosmosConfig {
     CosmosConfig { route: section.route().map(str::to_owned), ..CosmosConfig::read(section) }
 }
 
-/// Saves events in one batch. A batch has no rollback, so a rollback is simulated: the batch also
-/// deletes a missing document, which makes it fail.
+/// Saves events in one batch. A batch has no rollback, so a rollback is simulated: the commit also
+/// deletes a missing document, which makes the store refuse it.
 async fn commit_batch(
     store: CosmosStore,
     events: Vec<NewEvent>,

@@ -25,15 +25,17 @@ use crate::cache::LeaseSlot;
 use crate::control::{ControlContainer, MAX_BATCH_OPERATIONS, Versioned, Write, WriteOutcome};
 use crate::leases::document::{LEASE, Lease, RELAY, build_lease_id, to_ms};
 
-/// A heartbeat waits for the group's state for the lease's time to live divided by this number.
+/// After renewing, a heartbeat reads the group's state (`News`). The timeout of that read is the
+/// lease's time to live divided by this number.
 const NEWS_TIMEOUT_DIVISOR: u32 = 10;
-/// How often a write is retried after a conflict before the caller gets an error.
+/// How many times a write that conflicts is tried before the caller gets an error.
 pub(crate) const TRIES: u32 = 20;
 /// The time between two polls of other relays' leases. An expired lease is noticed after at most
 /// two intervals plus its time to live, so the extra delay stays below a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Writes under a lease. The caller reads, writes, and starts again after a conflict.
+/// Writes documents only while a lease is held, by replacing the lease's document in the same
+/// batch. After a conflict, the caller reads its documents again and repeats the write.
 pub(crate) struct FencedWriter<'a> {
     control: &'a ControlContainer,
     lease: &'a HeldLease,
@@ -52,7 +54,8 @@ impl FencedWriter<'_> {
         Ok(self.write_returning_etags(writes).await?.is_some())
     }
 
-    /// Works like [`write`](Self::write), but returns the new versions in order.
+    /// Works like [`write`](Self::write), but returns the new ETags in the order of `writes`, or
+    /// `None` after a conflict.
     pub(crate) async fn write_returning_etags(
         &mut self,
         mut writes: Vec<Write>,
@@ -105,13 +108,14 @@ impl CosmosStore {
         &self.inner.control
     }
 
-    /// Returns the lease's remaining time, as this process has observed it.
+    /// Returns the lease's remaining time, counted from when this process first saw its latest
+    /// renewal. A released lease has none.
     pub(crate) fn compute_lease_remaining(&self, id: &str, lease: &Versioned<Lease>) -> Duration {
         if lease.body.released { Duration::ZERO } else { self.observe_lease(id, &lease.body) }
     }
 
-    /// Starts the lease's time to live if this renewal is new to the process, and returns the time
-    /// that is left.
+    /// Returns the lease's remaining time. If this process sees the lease's latest renewal for the
+    /// first time, the time to live counts from now.
     fn observe_lease(&self, id: &str, lease: &Lease) -> Duration {
         self.inner.observations.compute_remaining(id, &lease.format_renewal_id(), lease.ttl())
     }
@@ -132,7 +136,7 @@ impl CosmosStore {
         Ok(true)
     }
 
-    /// Renews one lease, and caches the version that this process may write under.
+    /// Renews one lease, and caches its document and ETag for the next write under the lease.
     async fn renew_one(&self, lease: &HeldLease, ttl: Duration) -> Result<Renewal> {
         let lease_id = build_held_id(lease);
         let slot = self.inner.observations.get_slot(&lease_id);
@@ -250,7 +254,8 @@ impl Leases for CosmosStore {
         Err(contention_error("acquire a lease"))
     }
 
-    /// Renews the leases and reads the group's state. A failed read does not affect the renewals.
+    /// Renews the leases, and reads the group's state (`News`), such as its live relays. A failed
+    /// read does not affect the renewals.
     async fn heartbeat(
         &self,
         group: &GroupName,
@@ -263,8 +268,8 @@ impl Leases for CosmosStore {
         let timeout = ttl / NEWS_TIMEOUT_DIVISOR;
         let news = match tokio::time::timeout(timeout, self.read_news(group, leases, ttl)).await {
             Ok(Ok(news)) => Some(news),
-            // Without news, the caller reads the state itself when it needs it, and then sees the
-            // error.
+            // If `news` is `None`, the caller reads the group's state itself when it needs it, and
+            // then sees the error.
             Ok(Err(error)) => {
                 tracing::debug!(
                     event = "cosmos_group_read_failed",
@@ -293,7 +298,8 @@ impl Leases for CosmosStore {
         Ok(answers)
     }
 
-    /// Each poll is a query, and costs request units.
+    /// Returns the time between two polls of other relays' leases. Each poll is a query, and costs
+    /// request units.
     fn poll_interval(&self) -> Duration {
         POLL_INTERVAL
     }
@@ -316,8 +322,8 @@ impl Leases for CosmosStore {
 
     async fn leases(&self, group: &GroupName) -> Result<Vec<LeaseInfo>> {
         let mut leases = Vec::new();
-        // Read the relays too. That starts observing them, so a relay that has died is noticed as
-        // soon as its leases expire.
+        // Read the relays' documents too. Their times to live count from when this process first
+        // sees them, so a relay that has died is noticed as soon as its leases expire.
         for found in self.read_group(group, &[LEASE, RELAY]).await?.leases {
             let id = build_lease_id(&found.body.group, &found.body.partition);
             leases.push(LeaseInfo {

@@ -82,7 +82,7 @@ struct Inner {
     container_name: String,
     /// The container's resource id. A recreated container of the same name has a different one.
     container_rid: String,
-    /// How keys become partition keys of the container.
+    /// How event keys become partition keys of the container.
     keys: KeyLayout,
     /// The topic for events whose documents name none.
     default_topic: Topic,
@@ -92,9 +92,10 @@ struct Inner {
     max_items: u32,
     /// The lease container.
     control: control::ControlContainer,
-    /// The `lastSeq` of the documents that this process has read or written.
+    /// The number of the latest event (`lastSeq`) of the documents that this process has read or
+    /// written.
     sequences: SequenceCache,
-    /// The observed versions of leases.
+    /// When this process first saw each lease renewal, and the leases that it holds.
     observations: cache::LeaseObservations,
     /// The checkpoint documents as this process last wrote them.
     checkpoints: cache::WriteCache<CheckpointDocument>,
@@ -114,8 +115,8 @@ impl CosmosStore {
     /// Connects to the account and looks the container up.
     ///
     /// # Errors
-    /// `Permanent` for invalid settings, a key that is refused, or a container that does not exist.
-    /// `Transient` if the account can't be reached.
+    /// `Permanent` for invalid settings, an account key that is refused, or a container that does
+    /// not exist. `Transient` if the account can't be reached.
     #[inline(never)]
     pub fn open(config: CosmosConfig) -> BoxFuture<'static, Result<Self>> {
         // The future is boxed, so that it is compiled here and not in each calling crate.
@@ -152,7 +153,7 @@ impl CosmosStore {
     /// Returns the SDK's partition key for a key, with a value for each of `partition_key_paths`.
     ///
     /// # Errors
-    /// `Permanent` if the key has too few parts.
+    /// `Permanent` if the key has fewer `:`-separated values than there are paths.
     pub fn to_partition_key(&self, key: &str) -> Result<PartitionKey> {
         self.inner.keys.to_partition_key(key)
     }

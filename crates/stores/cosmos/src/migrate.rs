@@ -26,8 +26,8 @@ const INDEXED: [&str; 3] = ["/type/?", "/deleted/?", "/data/deleted/?"];
 /// way.
 ///
 /// # Errors
-/// `Permanent` for invalid settings or a key that is refused. `Transient` if the account can't be
-/// reached.
+/// `Permanent` for invalid settings or an account key that is refused. `Transient` if the account
+/// can't be reached.
 pub async fn create_containers(config: &CosmosConfig) -> Result<Vec<String>> {
     config.check()?;
     let client = create_client(config, &Arc::default()).await?;

@@ -1,8 +1,8 @@
 //! Tracks a queue's unsaved changes, and restores a queue from the data file.
 //!
-//! Invariant: every change to a message, a session's state, a remembered id or the next sequence
-//! number is tracked until it is saved. Locks are not saved: after a restart, locked messages are
-//! as if they had not been delivered.
+//! Invariant: every change to a message, a session's state, a message id for duplicate detection or
+//! the next sequence number is tracked until it is saved. Locks are not saved: after a restart,
+//! locked messages are as if they had not been delivered.
 
 use bytes::Bytes;
 
@@ -11,7 +11,7 @@ use super::states::UnsavedChanges;
 use super::timers::TimerEvent;
 
 impl Queue {
-    /// Starts tracking changes until they are saved.
+    /// Makes the queue track its changes, so that they can be saved to the data file.
     pub(crate) fn make_durable(&mut self) {
         self.unsaved = Some(UnsavedChanges::default());
     }
@@ -40,7 +40,8 @@ impl Queue {
         }
     }
 
-    /// Returns the state in which a message would be if the emulator ended now.
+    /// Returns the state to save for a message. Locks do not survive a restart, so a locked message
+    /// is saved as ready, or as deferred if it was that before.
     pub(crate) fn durable_state(&self, stored: &QueuedMessage) -> State {
         match stored.state {
             State::Locked { token } => match self.locks.get(&token) {

@@ -17,7 +17,7 @@ use serde_amqp::primitives::{Symbol, Timestamp};
 use crate::refusal::{Refusal, condition};
 use crate::wire::{self, Malformed, scan};
 
-/// The longest id of a message, a session or a partition key.
+/// The longest message id, session id or partition key, in characters.
 const ID_CHARS_MAX: usize = 128;
 /// The most messages of one batch.
 pub(crate) const BATCH_MESSAGES_MAX: usize = 4_500;
@@ -281,7 +281,8 @@ impl Message {
         data
     }
 
-    /// Writes a receiver's changes into the application properties.
+    /// Sets the application properties that a receiver passed when it abandoned, deferred or
+    /// dead-lettered the message.
     pub(crate) fn change_properties(
         &mut self,
         changes: impl IntoIterator<Item = (String, SimpleValue)>,

@@ -1,8 +1,8 @@
 //! The namespace: all entities, and the moves of messages between them.
 //!
-//! Invariant: a change to an entity first runs its due timers and then forwards its outgoing
-//! messages, all under one lock. With a data file, the change is saved before any client is
-//! notified.
+//! Invariant: under one lock, an entity first runs its due timers, then is changed, and then passes
+//! messages on to its dead-letter queue or subscriptions. With a data file, the change is saved
+//! before any client is notified.
 
 mod durable;
 pub(crate) mod message;
@@ -56,7 +56,7 @@ pub(crate) struct Broker {
 #[derive(Debug)]
 struct Entities {
     queues: HashMap<String, Queue>,
-    /// The keys of each topic's subscriptions, by the topic's key.
+    /// The lower-case paths of each topic's subscriptions, by the topic's lower-case path.
     subscriptions: HashMap<String, Vec<String>>,
     store: Option<Store>,
 }
@@ -225,7 +225,7 @@ impl Entities {
     }
 
     /// Saves the changes, if there is a data file. What could not be saved is retried with the next
-    /// change; until then its sender gets an error.
+    /// change; until that succeeds, clients' requests get an error.
     fn save(&mut self, now_ms: i64) -> Result<(), Refusal> {
         let Some(store) = &mut self.store else { return Ok(()) };
         let changed = |(_, queue): &(&String, &Queue)| queue.unsaved().is_some();
@@ -268,8 +268,8 @@ impl Entities {
         Ok(())
     }
 
-    /// Moves an entity's outgoing messages to its dead-letter queue, or from a topic to its
-    /// subscriptions.
+    /// Moves the messages in an entity's `outgoing` list: dead letters to its dead-letter queue,
+    /// and a topic's messages to its subscriptions.
     fn forward_outgoing(&mut self, key: &str, now_ms: i64) {
         let Some(queue) = self.queues.get_mut(key) else { return };
         for outgoing in std::mem::take(&mut queue.outgoing) {

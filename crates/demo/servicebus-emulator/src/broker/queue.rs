@@ -181,7 +181,8 @@ impl Queue {
                 let session = session.to_owned();
                 self.sessions.entry(session).or_default().ready.insert(sequence_number);
             }
-            // Only a topic's copy can lack the session id: a direct send without one is refused.
+            // A message without a session id gets here from a topic, or from the data file. A
+            // direct send without one is refused.
             None => self.move_to_dead_letters(
                 sequence_number,
                 "Session id is null.",
@@ -273,8 +274,8 @@ impl Queue {
         if !matches!(stored.state, State::Ready | State::Deferred) {
             return None;
         }
-        // A message that was decoded can be encoded. If encoding fails anyway, the message is never
-        // delivered.
+        // Encoding should not fail, because the message was decoded before. If it does fail, the
+        // message is never delivered.
         let bytes = stored.message.encode(&stored.envelope(locked)).ok()?;
         if mode == ReceiveMode::Delete {
             self.remove(sequence_number);

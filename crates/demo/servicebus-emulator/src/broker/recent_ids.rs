@@ -16,7 +16,7 @@ pub(crate) struct RecentIds {
 }
 
 impl RecentIds {
-    /// Forgets the ids whose window has ended.
+    /// Forgets the ids whose duplicate detection window has ended.
     pub(crate) fn forget(&mut self, now_ms: i64) {
         while self.order.front().is_some_and(|(until, _)| *until <= now_ms) {
             if let Some((_, id)) = self.order.pop_front() {
@@ -25,7 +25,7 @@ impl RecentIds {
         }
     }
 
-    /// Returns whether the id is new; if so, it is remembered for the window.
+    /// Returns whether the id is new; if so, it is remembered until `until_ms`.
     pub(crate) fn is_new(&mut self, id: String, until_ms: i64) -> bool {
         if !self.ids.insert(id.clone()) {
             return false;

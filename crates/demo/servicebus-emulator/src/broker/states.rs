@@ -142,7 +142,8 @@ pub(crate) struct UnsavedChanges {
     pub messages: BTreeSet<i64>,
     /// The ids of sessions whose state has changed.
     pub sessions: BTreeSet<String>,
-    /// The new message ids for duplicate detection, each with the end of its window.
+    /// The new message ids for duplicate detection, each with the time until which it is
+    /// remembered.
     pub seen: Vec<(String, i64)>,
 }
 

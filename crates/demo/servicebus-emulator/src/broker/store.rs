@@ -76,7 +76,8 @@ impl Store {
             problem: "open it",
             source: Some(source),
         };
-        // SQLite would create it with mode 0644. If this fails, SQLite reports the reason.
+        // Create the file for its owner only; SQLite would create it with mode 0644. Ignore an
+        // error: either the file exists, or SQLite reports the reason below.
         let _ = File::options().write(true).create_new(true).mode(0o600).open(path);
         let mut connection = Connection::open(path).map_err(failed)?;
         connection.busy_timeout(BUSY_TIMEOUT).map_err(failed)?;

@@ -108,7 +108,8 @@ impl Session {
         self.pump_link(handle, context)
     }
 
-    /// Refuses a link: an attach without the missing terminus, then a detach with the reason.
+    /// Refuses a link as AMQP prescribes: sends an attach without the requested target or source,
+    /// then a detach with the reason.
     pub(super) fn refuse(
         &mut self,
         attach: &Attach,

@@ -1,6 +1,7 @@
 //! The state of a connection that its sessions and links use.
 //!
-//! Invariant: replies to put-token requests keep their order, even when a fault delays them.
+//! Invariant: replies to put-token requests keep their order, even when an injected fault delays
+//! them.
 
 use std::sync::Arc;
 
@@ -16,8 +17,8 @@ pub(crate) struct ConnectionContext {
     pub out: FrameQueue,
     pub tokens: Tokens,
     pub replies: Vec<Reply>,
-    /// Replies to put-token requests that a fault holds back until the next such request is
-    /// answered.
+    /// Replies to put-token requests that `Faults::answer_tokens_late` holds back until the next
+    /// such request is answered.
     pub late_replies: Vec<Reply>,
     /// The largest frame that the peer accepts, in bytes.
     pub frame_bytes_max: usize,
@@ -26,7 +27,8 @@ pub(crate) struct ConnectionContext {
 }
 
 impl ConnectionContext {
-    /// Queues the reply to a request. A fault may hold back a put-token reply until the next one.
+    /// Queues the reply to a request. An injected fault may hold back the reply to a put-token
+    /// request until the next such request is answered.
     pub(crate) fn reply(&mut self, reply: Reply) {
         if reply.node.is_none() {
             if self.shared.faults.is_token_answer_late() {

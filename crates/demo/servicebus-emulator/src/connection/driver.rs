@@ -1,6 +1,7 @@
 //! Runs a connection on a socket: reading, writing, timeouts and heartbeats.
 //!
-//! Invariant: the connection's session locks in the broker are released however the socket ends.
+//! Invariant: the locks that the connection's receivers hold on Service Bus sessions are released
+//! however the socket ends.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,14 +25,15 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The buffer space for one read from the socket.
 const READ_BYTES: usize = 64 * 1024;
-/// The longest sleep, which is also used when no timer is set.
+/// The longest that a connection's task sleeps. It sleeps this long if no timer is set.
 const SLEEP_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Serves one client until the connection ends or the emulator stops.
 pub(crate) async fn serve(stream: TcpStream, shared: Arc<Shared>, stop: CancellationToken) {
     // Replies are small and the client waits for them, so send them without delay.
     let _ = stream.set_nodelay(true);
-    // Subscribe before reading the first byte, so that every later fault reaches this connection.
+    // Subscribe before reading the first byte, so that every fault that a test injects later
+    // reaches this connection.
     let commands = shared.faults.commands();
     let accepted = stop.run_until_cancelled(timeout(OPEN_TIMEOUT, Socket::accept(stream))).await;
     let Some(Ok(Ok(mut socket))) = accepted else { return };
@@ -87,8 +89,8 @@ async fn run(
                 if read? == 0 {
                     return Ok(());
                 }
-                // A fault must apply to the next frame, so handle waiting commands before the bytes
-                // that were just read.
+                // An injected fault must apply to the next frame, so handle the waiting fault
+                // commands before the bytes that were just read.
                 while !commands.is_empty() {
                     connection.handle_command(&receive_command(&mut commands).await);
                 }
@@ -119,8 +121,8 @@ async fn run(
     }
 }
 
-/// Waits for the next command. If the connection has fallen behind and missed commands, it returns
-/// `Command::Drop`.
+/// Waits for the next command of an injected fault. If the connection has fallen behind and missed
+/// commands, it returns `Command::Drop`.
 async fn receive_command(commands: &mut Receiver<Command>) -> Command {
     commands.recv().await.unwrap_or(Command::Drop)
 }

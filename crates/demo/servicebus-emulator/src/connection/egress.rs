@@ -1,7 +1,7 @@
 //! Delivers messages and replies to receivers' links.
 //!
-//! Invariant: a message is locked before its first frame is written. A drain is answered only after
-//! every available message has been sent.
+//! Invariant: a message is locked before its first frame is written. A receiver's request to drain
+//! its link credit is answered only after every available message has been sent.
 
 use bytes::Bytes;
 use fe2o3_amqp_types::definitions::{Handle, Role};
@@ -21,7 +21,7 @@ use crate::broker::sessions::{SessionGrant, session_lost};
 use crate::refusal::{Refusal, condition};
 use crate::wire;
 
-/// How long a receiver waits for a session if its attach sets no timeout.
+/// How long a receiver waits for a Service Bus session if its attach sets no timeout.
 pub(super) const WAIT_DEFAULT_MS: i64 = 60_000;
 const LOCKED_UNTIL: &str = "com.microsoft:locked-until-utc";
 /// The start of 1970 in .NET ticks: units of 100 ns since the start of the year 1.
@@ -65,8 +65,9 @@ impl Egress {
         }
     }
 
-    /// Releases the link's session, if it holds one. Messages without a session stay locked until
-    /// their locks expire, so that a receiver can settle them by lock token after its link is gone.
+    /// Releases the link's lock on a Service Bus session, if it holds one. Messages without a
+    /// session stay locked until their locks expire, so that a receiver can settle them by lock
+    /// token after its link is gone.
     pub(super) fn release(&self, link: LinkId, context: &ConnectionContext) {
         let Some(id) = self.session() else { return };
         let broker = &context.shared.broker;
@@ -99,7 +100,8 @@ impl Egress {
 }
 
 impl Session {
-    /// Sends as many messages or replies on a link as its credit and the session's window allow.
+    /// Sends as many messages or replies on a link as its credit and the AMQP session's window
+    /// allow.
     pub(super) fn pump_link(
         &mut self,
         handle: u32,
@@ -121,8 +123,8 @@ impl Session {
         self.answer_drain(handle, context)
     }
 
-    /// Tries to lock a session for a link that waits for one, and returns whether the link now has
-    /// it.
+    /// Tries to lock a Service Bus session for a link that waits for one, and returns whether the
+    /// link now has it.
     fn wait(&mut self, handle: u32, context: &mut ConnectionContext) -> Result<bool, Refusal> {
         let Some(link) = self.links.get_mut(&handle) else { return Ok(false) };
         let Node::Egress(egress) = &mut link.node else { return Ok(false) };
@@ -229,7 +231,8 @@ impl Session {
         }
     }
 
-    /// Answers a drain request by using up the link's credit, unless the session is blocked.
+    /// Answers a receiver's AMQP drain request by using up the link's credit. Does nothing while
+    /// the peer's window or the write queue is full, because messages may still wait.
     fn answer_drain(
         &mut self,
         handle: u32,
@@ -255,7 +258,8 @@ fn is_session_holder(key: &str, id: &str, link: LinkId, context: &ConnectionCont
     holds.unwrap_or(false)
 }
 
-/// Returns the answer to an attach whose session was found.
+/// Returns the answer to a receiver's attach, with the Service Bus session that it was granted and
+/// the end of that session's lock.
 fn with_session(attach: &Attach, granted: &SessionGrant) -> Attach {
     let mut answer = mirror_attach(attach, Role::Sender);
     let source = answer.source.get_or_insert_with(|| Box::new(Source::default()));

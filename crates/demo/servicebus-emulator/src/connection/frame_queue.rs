@@ -1,6 +1,7 @@
 //! Frames that wait to be written.
 //!
-//! Invariant: frames are written in the order in which they were queued, and none before it is due.
+//! Invariant: frames are written in the order in which they were queued, and none before its
+//! injected latency has passed.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -16,7 +17,8 @@ use crate::wire::frame::{self, Kind};
 /// messages.
 pub(crate) const WAITING_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// An encoded frame, the time at which it is due, and how many transfers of which link it answers.
+/// An encoded frame and the earliest time to write it. For a disposition, `answers` has the link
+/// and the number of transfers that it settles.
 #[derive(Debug)]
 struct QueuedFrame {
     bytes: Bytes,
@@ -24,7 +26,8 @@ struct QueuedFrame {
     answers: Option<(LinkId, u32)>,
 }
 
-/// The frames that wait to be written, each with the time at which it is due.
+/// The frames that wait to be written, each with the earliest time to write it. That time is in the
+/// future only if a test has injected latency.
 #[derive(Debug, Default)]
 pub(crate) struct FrameQueue {
     frames: VecDeque<QueuedFrame>,
@@ -86,7 +89,7 @@ impl FrameQueue {
         self.frames.push_back(QueuedFrame { bytes, due, answers });
     }
 
-    /// Returns the next frame whose time has come.
+    /// Removes and returns the next frame, once its injected latency has passed.
     pub(crate) fn pop_due(&mut self, now: Instant) -> Option<Bytes> {
         if self.frames.front()?.due > now {
             return None;
@@ -116,15 +119,15 @@ impl FrameQueue {
         self.frames.is_empty()
     }
 
-    /// Counts a transfer as unanswered. Returns whether all earlier transfers of its link were
-    /// answered.
+    /// Counts an incoming transfer as unanswered. Returns whether all earlier transfers of its link
+    /// were answered, which makes it a new round trip in `Counts::round_trips`.
     pub(crate) fn record_transfer(&mut self, link: LinkId) -> bool {
         let unanswered = self.unanswered.entry(link).or_default();
         *unanswered += 1;
         *unanswered == 1
     }
 
-    /// Records that a transfer will never be answered.
+    /// Stops counting a transfer as unanswered, because it will get no disposition.
     pub(crate) fn forget_transfer(&mut self, link: LinkId) {
         if let Some(unanswered) = self.unanswered.get_mut(&link) {
             *unanswered = unanswered.saturating_sub(1);

@@ -1,4 +1,4 @@
-//! Receives transfers: messages from senders, and requests.
+//! Receives transfers: messages from senders, and requests to `$cbs` or `$management`.
 //!
 //! Invariant: an accepted transfer is in the broker before its answer is written. A delivery never
 //! takes more memory than its link's size limit; a larger one is discarded, and rejected after its
@@ -21,7 +21,7 @@ use crate::refusal::{Refusal, condition};
 
 /// The message format of a batch: a transfer whose data sections each hold a message.
 const BATCH_FORMAT: u32 = 0x8001_3700;
-/// The largest request, in bytes.
+/// The largest request to a `$management` or `$cbs` node, in bytes.
 const REQUEST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// A delivery whose frames have all arrived.
@@ -91,7 +91,7 @@ impl Session {
         self.send_flow(handle, context)
     }
 
-    /// Gives the senders of an entity the credit that was withheld.
+    /// Gives the senders of an entity the link credit that `Faults::withhold_credit` has held back.
     pub(super) fn give_credit(
         &mut self,
         key: &str,

@@ -1,6 +1,6 @@
-//! The state of a link, for each purpose that it can have.
+//! The state of a link, which carries messages to or from an entity, requests, or replies.
 //!
-//! Invariant: a link keeps its purpose until it is detached.
+//! Invariant: a link's `Node` keeps its variant until the link is detached.
 
 use std::collections::VecDeque;
 
@@ -43,7 +43,7 @@ pub(super) enum Node {
 }
 
 impl Link {
-    /// Returns the key of the entity whose messages this link sends or receives.
+    /// Returns the lower-case path of the entity whose messages this link sends or receives.
     pub(super) fn key(&self) -> Option<&str> {
         match &self.node {
             Node::Ingress(ingress) => Some(&ingress.key),
@@ -53,7 +53,7 @@ impl Link {
     }
 }
 
-/// Where a sender's messages go.
+/// The state of a link on which a client sends messages to an entity.
 #[derive(Debug)]
 pub(super) struct Ingress {
     pub key: String,
@@ -61,7 +61,7 @@ pub(super) struct Ingress {
     pub partial: Option<PartialDelivery>,
 }
 
-/// A link on which requests arrive.
+/// A link on which requests to `$cbs` or `$management` arrive.
 #[derive(Debug)]
 pub(super) struct RequestLink {
     /// The path of the entity for a `$management` link; `None` for a `$cbs` link.
@@ -96,7 +96,7 @@ impl RequestLink {
     }
 }
 
-/// Where a receiver's messages come from.
+/// The state of a link on which a client receives messages from an entity.
 #[derive(Debug)]
 pub(super) struct Egress {
     pub key: String,
@@ -115,7 +115,7 @@ pub(super) enum SessionHold {
     Held(String),
 }
 
-/// A link on which answers go out.
+/// A link on which the replies to `$cbs` or `$management` requests go out.
 #[derive(Debug)]
 pub(super) struct ReplyLink {
     pub node: Option<String>,

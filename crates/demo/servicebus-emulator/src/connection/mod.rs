@@ -291,8 +291,8 @@ impl Connection {
         self.visit_sessions(|session, context| session.detach_where(refusal, &affected, context));
     }
 
-    /// Handles timers: detaches links with expired tokens, and ends waits for a session that have
-    /// timed out.
+    /// Handles timers: detaches links with expired tokens, and refuses receivers that have waited
+    /// too long for a Service Bus session.
     pub(crate) fn tick(&mut self) {
         self.detach_expired();
         self.pump();
@@ -343,7 +343,8 @@ impl Connection {
         let _ = self.context.out.push_frame(0, &open, &[]);
     }
 
-    /// Ends all AMQP sessions, and releases the session locks that their links hold in the broker.
+    /// Ends all AMQP sessions, and releases the locks that their links hold on Service Bus
+    /// sessions.
     pub(crate) fn release(&mut self) {
         for session in self.sessions.values_mut() {
             session.release_links(&mut self.context);

@@ -1,7 +1,7 @@
 //! Finds the link on which the reply to a request is sent.
 //!
-//! Invariant: a reply goes to a link of the same connection and the same node. If no such link has
-//! room, the reply is dropped.
+//! Invariant: a reply goes to a link of the same connection and the same node (`$cbs`, or one
+//! entity's `$management`). If no such link has room in its queue, the reply is dropped.
 
 use super::link::{Node, ReplyLink};
 use super::session::Session;

@@ -229,7 +229,8 @@ impl Session {
         Ok(())
     }
 
-    /// Forgets a link's unsettled deliveries and queued frames, and releases its session lock.
+    /// Forgets a link's unsettled deliveries and queued frames, and releases its lock on a Service
+    /// Bus session.
     fn release(&mut self, handle: u32, link: &Link, context: &mut ConnectionContext) {
         self.unsettled.retain(|_, unsettled| unsettled.handle != handle);
         self.waiting.retain(|(transfer, _)| transfer.handle.0 != handle);
@@ -239,14 +240,14 @@ impl Session {
         }
     }
 
-    /// Removes all links, and releases what they hold.
+    /// Removes all links, and releases their locks on Service Bus sessions.
     pub(super) fn release_links(&mut self, context: &mut ConnectionContext) {
         for (handle, link) in std::mem::take(&mut self.links) {
             self.release(handle, &link, context);
         }
     }
 
-    /// Detaches a link from this side.
+    /// Detaches a link on the emulator's initiative, and sends `refusal` as the reason.
     pub(super) fn detach_with(
         &mut self,
         handle: u32,
@@ -263,7 +264,7 @@ impl Session {
         context.out.push_frame(self.channel, &detach, &[])
     }
 
-    /// Detaches the links whose entity key matches `affected`.
+    /// Detaches the links to each entity for whose lower-case path `affected` returns true.
     pub(super) fn detach_where(
         &mut self,
         refusal: &Refusal,
@@ -278,7 +279,7 @@ impl Session {
         Ok(())
     }
 
-    /// Ends the session from this side.
+    /// Ends the AMQP session on the emulator's initiative, and sends `refusal` as the reason.
     pub(super) fn end_with(
         &mut self,
         refusal: &Refusal,
@@ -291,7 +292,7 @@ impl Session {
         context.out.push_frame(self.channel, &End { error: Some(refusal.to_error()) }, &[])
     }
 
-    /// Returns the keys of the entities that the session's links use.
+    /// Returns the lower-case paths of the entities that the session's links use.
     pub(super) fn keys(&self) -> impl Iterator<Item = &str> {
         self.links.values().filter_map(Link::key)
     }

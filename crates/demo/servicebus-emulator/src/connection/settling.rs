@@ -81,7 +81,8 @@ impl Session {
     }
 }
 
-/// Returns the outcome to confirm, without its error: an error would mean that settling failed.
+/// Returns a receiver's outcome as the emulator echoes it back. A `rejected` outcome loses its
+/// error, because the client would take an error to mean that settling failed.
 fn to_confirmed_state(state: DeliveryState) -> DeliveryState {
     match state {
         DeliveryState::Rejected(_) => DeliveryState::Rejected(Rejected { error: None }),

@@ -100,7 +100,7 @@ enum Width {
     Variable(usize),
     /// A size field and a count field of this many bytes each, then the elements.
     Compound(usize),
-    /// Like `Compound`, but with one constructor for all elements before them.
+    /// Like `Compound`, but the elements share one constructor, which precedes them.
     Array(usize),
 }
 

@@ -1,7 +1,8 @@
 //! The probe's experiments with Service Bus: a repeated id, the largest message, and a missing
-//! entity.
+//! queue or topic.
 //!
-//! Invariant: a failure that may have another cause is reported as inconclusive.
+//! Invariant: a failure that does not disprove an assumption, such as a timeout, is reported as
+//! inconclusive.
 
 use std::error::Error as _;
 
@@ -12,7 +13,8 @@ use postrider_core::{Outcome, PartitionId, Publish, Record, Result, Sink};
 use crate::codes;
 use crate::error::Rejection;
 
-/// What our emulator assumes about the service.
+/// What Postrider's Service Bus emulator assumes about the real service, each with an id for the
+/// probe's report.
 pub(super) const ASSUMPTIONS: Assumptions = &[
     ("login", "the service accepts the token, and opens a link for sending"),
     ("accepted", "the service accepts messages that have a session id and a partition key"),
@@ -75,7 +77,8 @@ async fn send(sink: &dyn Sink, record: &Record) -> Result<Observation> {
         Some(Outcome::Confirmed | Outcome::Duplicate) => {
             AsAssumed(format!("a payload of {} bytes was accepted", record.event.payload().len()))
         }
-        // Only a rejection by the service counts. The sink's own refusal says nothing about it.
+        // Only a rejection by the service disproves the assumption. If the sink itself refused the
+        // event, the service never saw it.
         Some(Outcome::Failed(error)) if error.source().is_some_and(|it| it.is::<Rejection>()) => {
             Otherwise(error.chain())
         }

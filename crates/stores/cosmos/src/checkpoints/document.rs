@@ -1,4 +1,5 @@
-//! The document that holds a consumer's checkpoint and totals in one partition.
+//! The document that holds a consumer's checkpoint in one partition, and its counts of published,
+//! filtered and dropped events.
 //!
 //! Invariant: a write replaces only the version of the document that was read.
 
@@ -12,7 +13,8 @@ use crate::control::{ControlContainer, Versioned, Write, build_id};
 
 const CHECKPOINT: &str = "checkpoint";
 
-/// A consumer's checkpoint and totals in one partition.
+/// A consumer's checkpoint in one partition, and its counts of published, filtered and dropped
+/// events.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct CheckpointDocument {
     pub(crate) consumer: String,
@@ -20,8 +22,8 @@ pub(crate) struct CheckpointDocument {
     /// The position in base64. `None` if the consumer has dead letters here but no checkpoint yet.
     pub(crate) position: Option<String>,
     pub(crate) published: u64,
-    /// The number of events that the sink's filter left out. An older relay drops this field when
-    /// it writes the document, so no decision may depend on it.
+    /// The number of events that the sink's filter left out. A relay of an older release drops this
+    /// field when it writes the document, so no decision may depend on it.
     #[serde(default)]
     pub(crate) filtered: u64,
     pub(crate) dropped: u64,
@@ -29,8 +31,8 @@ pub(crate) struct CheckpointDocument {
     /// The group whose lease last moved the checkpoint.
     pub(crate) group: Option<String>,
     /// The partitions that continue this one. They are stored before `ended` is set, because dead
-    /// letters move to them first. Existing documents and older programs use the field's stored
-    /// name.
+    /// letters move to them first. The name in the JSON must not change, because existing documents
+    /// and older releases use it.
     #[serde(default, rename = "heirs")]
     pub(crate) successors: Vec<StoredSuccessor>,
 }

@@ -1,7 +1,8 @@
 //! Computes how far a consumer is behind, and whether a lease is still being renewed.
 //!
-//! Invariant: a consumer at the head has no pending events. About one page of a backlog is counted
-//! exactly; the rest is estimated from the second in which each event was written.
+//! Invariant: a consumer at the head has no pending events. About the first 100 pending events are
+//! counted exactly. The rest is an estimate: a query counts the events that were written in a later
+//! second than those.
 
 use std::time::Duration;
 
@@ -27,11 +28,12 @@ use crate::leases::document::Lease;
 
 /// How many pending events are counted by reading the change feed. A query counts the rest.
 const READ_LIMIT: BatchLimit = BatchLimit { records: 100, bytes: 16 * 1024 * 1024 };
-/// The query stops counting at this number, because each counted event costs request units.
+/// The query for a consumer's pending events stops counting at this number, because each counted
+/// event costs request units.
 const MAX_COUNTED: u64 = 10_000;
 /// The longest wait to see whether a lease is renewed. A lease with more time left counts as alive.
 const MAX_LEASE_WAIT: Duration = Duration::from_secs(45);
-/// Extra waiting time, so that a renewal that is in flight can arrive.
+/// How long `is_lease_alive` waits beyond a lease's expiry, so that a renewal in flight can arrive.
 const RENEWAL_MARGIN: Duration = Duration::from_millis(100);
 
 impl CosmosStore {
@@ -86,10 +88,12 @@ impl CosmosStore {
         }
     }
 
-    /// Counts a range's events that were written after a given second.
+    /// Counts a partition's events that were written after `seconds` since 1970, up to
+    /// `MAX_COUNTED`.
     async fn count_written_since(&self, partition: &PartitionId, seconds: u64) -> Result<u64> {
         let action = "count the pending events";
-        // Select one row for each event and count them here: the SDK cannot aggregate over a range.
+        // Select one row for each event and count them here: the SDK cannot run `COUNT` over a feed
+        // range.
         let query = Query::from("SELECT VALUE 1 FROM c WHERE c.type = @type AND c._ts > @seconds")
             .with_parameter("@type", json!(EVENT_TYPE))
             .and_then(|query| query.with_parameter("@seconds", json!(seconds)))
@@ -104,8 +108,8 @@ impl CosmosStore {
         Ok(count)
     }
 
-    /// Returns whether a lease is still being renewed. A process that never saw the lease must
-    /// watch it for its whole time to live.
+    /// Returns whether a lease is still being renewed. A process that has not seen the lease before
+    /// can't know its age, so this call may wait for the lease's whole time to live.
     pub(crate) async fn is_lease_alive(&self, group: &str, partition: &str) -> Result<bool> {
         let id = crate::leases::document::build_lease_id(group, partition);
         let control = &self.inner.control;

@@ -1,4 +1,5 @@
-//! Checks that an account's settings allow safe leases.
+//! Checks that an account's settings keep leases safe: one write region, and a consistency level of
+//! Session or stronger.
 //!
 //! Invariant: an account is refused only for what its settings say. If the settings can't be read,
 //! the check passes: an identity may have access to the containers but not to the account.

@@ -29,7 +29,8 @@ const MILLIUNITS: f64 = 1_000.0;
 /// The SDK's name for a batch operation. The store writes only in batches.
 const BATCH: &str = "execute_batch";
 
-/// The handler that the SDK calls after each operation. The labels are added to both counters.
+/// The handler that the SDK calls after each operation. It counts the operation's requests and
+/// their charge, under the given extra labels, and reports failing writes to `AccountHealth`.
 pub(crate) struct ChargeObserver(pub(crate) Arc<AccountHealth>, pub(crate) Vec<Label>);
 
 impl DiagnosticsHandler for ChargeObserver {

@@ -29,7 +29,8 @@ const CONNECT: &str = "connect to the account";
 /// limit for a batch. Without a timeout, the SDK keeps retrying for most of a minute.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Looks up and checks both containers. Also returns the settings of the documents' container.
+/// Looks up and checks the documents' container and the lease container. Also returns the settings
+/// of the documents' container.
 pub(crate) async fn open(
     config: &CosmosConfig,
     health: &Arc<AccountHealth>,
@@ -60,7 +61,8 @@ pub(crate) fn parse_host(config: &CosmosConfig) -> Result<String> {
     })
 }
 
-/// Opens both containers with a new client, which reads the account's regions again.
+/// Opens the documents' container and the lease container with a new client, which reads the
+/// account's regions again.
 pub(crate) async fn reopen_containers(
     config: &CosmosConfig,
     health: &Arc<AccountHealth>,
@@ -82,7 +84,8 @@ async fn find_containers(client: CosmosClient, config: &CosmosConfig) -> Result<
     Ok(Containers { documents, leases })
 }
 
-/// Checks the lease container: its partition key, and a time to live without a default.
+/// Checks the lease container: its partition key, and that time to live is on but has no default
+/// (`defaultTtl` -1).
 async fn check_leases(config: &CosmosConfig, container: &ContainerClient) -> Result<()> {
     let read = sdk::read_properties(container).await;
     let properties = read.map_err(map_error("look up the lease container"))?;
@@ -176,7 +179,7 @@ fn build_account_reference(
     }
 }
 
-/// The SDK's clients for both containers.
+/// The SDK's clients for the documents' container and the lease container.
 #[derive(Clone)]
 pub(crate) struct Containers {
     pub(crate) documents: ContainerClient,

@@ -1,4 +1,5 @@
-//! Holds the clients of both containers, and recreates them after a failover or a key change.
+//! Holds the SDK's clients for the documents' container and the lease container. Recreates them
+//! after a failover, or when the account key changes.
 //!
 //! Invariant: only the call that starts a reconnect waits for it. If the reconnect fails, the old
 //! clients stay in use.
@@ -20,7 +21,8 @@ use crate::config::CosmosConfig;
 
 /// The timeout for one attempt to reconnect.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The wait between two attempts with a new key that the account does not accept yet.
+/// The wait between two attempts to connect with a new account key that the account does not accept
+/// yet.
 const NEW_KEY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The store's settings, with the current content of the files that hold `url` and `key`.
@@ -49,7 +51,7 @@ impl Reload for Login {
 pub(crate) struct Connection {
     login: Reloading<Login>,
     health: Arc<AccountHealth>,
-    /// The clients, and the login that they were created with.
+    /// The clients, and the `url` and `key` settings that they were created with.
     current: RwLock<(Containers, Arc<Login>)>,
     new_key_tried_at: Mutex<Option<Instant>>,
 }
@@ -70,7 +72,8 @@ impl Connection {
         self.current.read().unwrap_or_else(PoisonError::into_inner).0.clone()
     }
 
-    /// Recreates the clients if writes keep failing or the key has changed. Call it before a write.
+    /// Recreates the clients if writes keep failing or the account key has changed. Call it before
+    /// a write.
     pub(crate) async fn refresh_if_needed(&self) {
         if !self.health.is_reconnect_due() {
             return self.follow_key().await;
@@ -89,8 +92,8 @@ impl Connection {
         }
     }
 
-    /// Recreates the clients if the key file has changed. The old ones stay in use until the
-    /// account accepts the new key.
+    /// Recreates the clients if the file with the account key has changed. The old clients stay in
+    /// use until the account accepts the new key.
     pub(crate) async fn follow_key(&self) {
         let login = self.login.get_recent();
         if self.is_new_key_due(&login)

@@ -44,7 +44,7 @@ impl TokenCredential for SdkCredential {
         // Our error becomes the source of the SDK's error, so that `cosmos_error` can find it.
         let failed = |error| azure_core::Error::with_error(ErrorKind::Credential, error, "sign in");
         let token = self.0.token().await.map_err(failed)?;
-        // The SDK keeps no token, so it ignores the expiry.
+        // The SDK does not cache tokens and ignores their expiry, so any time will do.
         Ok(AccessToken::new(token.secret().expose().to_owned(), OffsetDateTime::UNIX_EPOCH))
     }
 }

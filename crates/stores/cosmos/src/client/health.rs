@@ -40,8 +40,8 @@ impl AccountHealth {
         }
     }
 
-    /// Drops the cached token after the account refused it, so that the next request gets a new
-    /// one.
+    /// Drops the cached Entra ID token after the account refused it, so that the next request gets
+    /// a new one.
     pub(crate) fn record_refusal(&self) {
         if let Some(credential) = self.credential.get()
             && let Some(token) = credential.last_token()

@@ -57,11 +57,11 @@ pub(crate) struct DeadLetterDocument {
     /// The number of extra documents that hold the content, if it does not fit into this one.
     #[serde(default)]
     pub(crate) parts: u32,
-    /// The entry's size, as batch limits count it.
+    /// The event's size as `BatchLimit::bytes` counts it (`Entry::cost_bytes`).
     #[serde(default)]
     pub(crate) bytes: usize,
-    /// The event's id, so that a list need not load the content. An older relay writes neither this
-    /// field nor `event_type` and `attempt_log`.
+    /// The event's id, so that a list need not load the content. A relay of an older release writes
+    /// neither this field nor `event_type` and `attempt_log`.
     pub(crate) event_id: Option<EventId>,
     pub(crate) event_type: Option<EventType>,
     pub(crate) attempt_log: Option<String>,
@@ -72,7 +72,8 @@ pub(crate) const SUMMARY: &str = "c.id, c.number, c.consumer, c.partition, c.pos
     c.reason, c.attempts, c.parked_ms, c.at_ms, c.key, c.malformed, c.event_id, c.event_type, \
     c._etag, c._ts";
 
-/// The properties of a dead letter that decide whether it is loaded in full.
+/// A dead letter's number, state, key and size, without its content. Queries read these first, to
+/// choose which dead letters to load in full.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct DeadLetterHeader {
     pub(crate) id: String,
@@ -169,7 +170,8 @@ impl DeadLetterDocument {
         PreparedDeadLetter { letter: Self { parts, ..letter }, overflow: Some(content) }
     }
 
-    /// Returns the dead letter with its content inline.
+    /// Returns the dead letter with `content` in its own document: in `event`, or in `raw` if the
+    /// event is malformed.
     pub(crate) fn with_content(self, content: &[u8]) -> Self {
         if self.malformed.is_some() {
             return Self { raw: Some(BASE64.encode(content)), ..self };
@@ -206,7 +208,7 @@ impl DeadLetterDocument {
     }
 }
 
-/// Decodes a dead letter whose content is inline.
+/// Decodes a dead letter. If extra documents hold its content, call `load_content` first.
 pub(crate) fn decode_dead_letter(stored: &Versioned<DeadLetterDocument>) -> Result<DeadLetter> {
     let body = &stored.body;
     Ok(DeadLetter {
@@ -222,8 +224,8 @@ pub(crate) fn decode_dead_letter(stored: &Versioned<DeadLetterDocument>) -> Resu
     })
 }
 
-/// Decodes a document that was selected with [`SUMMARY`]. Returns `None` if an older relay wrote
-/// the document, so that the event's id and type are only in its content.
+/// Decodes a document that was selected with [`SUMMARY`]. Returns `None` if a relay of an older
+/// release wrote the document, so that the event's id and type are only in its content.
 pub(crate) fn decode_head(stored: Versioned<DeadLetterDocument>) -> Result<Option<DeadLetterHead>> {
     let head = DeadLetterHead::from(&decode_dead_letter(&stored)?);
     let DeadLetterDocument { event_id, event_type, malformed, .. } = stored.body;
@@ -246,7 +248,7 @@ pub(crate) fn plan_update(
     // An update overwrites `_ts`, so the first update saves it as the time of parking.
     let parked_ms = next.parked_ms.or(Some(stored.written_at.as_millis()));
     let id = next.id.clone();
-    // Content that is stored in parts must not be written into the document.
+    // Large content has its own documents (`parts`), and must not be written into this one.
     let next = match next.parts {
         0 => next,
         _ => DeadLetterDocument { event: None, raw: None, ..next },
@@ -256,9 +258,9 @@ pub(crate) fn plan_update(
     Ok(Write::Replace(document, stored.etag.clone()))
 }
 
-/// Returns the writes that park dead letters, and the number of dead letters that are new. An
-/// existing dead letter gets the new position, because it is released only after the checkpoint has
-/// passed its position.
+/// Returns the writes that park dead letters, and the number of dead letters that are new. If an
+/// event is already parked under another position, its dead letter gets the new one, because a dead
+/// letter is sent again only after the checkpoint has reached its position.
 pub(crate) async fn park(
     control: &ControlContainer,
     lease: &HeldLease,

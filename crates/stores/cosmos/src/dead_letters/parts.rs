@@ -1,4 +1,4 @@
-//! Stores the content of a large dead letter in several documents.
+//! Stores the content of a large dead letter in several extra documents, its parts.
 //!
 //! Invariant: all parts are written before their dead letter and removed with it. So every event
 //! that fits into the container can also become a dead letter.
@@ -28,7 +28,8 @@ fn build_part_id(letter: &str, index: u32) -> String {
     build_id(PART, &[letter.as_bytes(), &index.to_be_bytes()])
 }
 
-/// Writes the parts of a dead letter's content that are not there yet.
+/// Writes a large dead letter's content as several documents. Skips those that an earlier attempt
+/// has already written.
 pub(crate) async fn write(
     control: &ControlContainer,
     writer: &mut FencedWriter<'_>,
@@ -53,7 +54,8 @@ pub(crate) async fn write(
     Ok(())
 }
 
-/// Returns the dead letter with its content, loaded from its parts if it has any.
+/// Returns the dead letter with its content, which is loaded from extra documents if it was too
+/// large for one.
 pub(crate) async fn load_content(
     control: &ControlContainer,
     stored: Versioned<DeadLetterDocument>,
@@ -78,7 +80,7 @@ pub(crate) async fn load_content(
     Ok(Versioned { body: body.with_content(&content), etag, written_at })
 }
 
-/// Returns the writes that remove the parts of a dead letter.
+/// Returns the writes that delete the extra documents with a large dead letter's content.
 pub(crate) async fn plan_removal(
     control: &ControlContainer,
     letter: &str,

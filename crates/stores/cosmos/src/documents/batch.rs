@@ -1,7 +1,8 @@
 //! Checks, builds and sends the transactional batch of a commit, and reads its outcome.
 //!
-//! Invariant: status 207 is a failure, however the SDK reports it. The first operation that failed
-//! with a status other than 424 (failed dependency) decides the outcome.
+//! Invariant: status 207 (multi-status) means that the batch failed, even if the SDK reports
+//! success. The first operation that failed with a status other than 424 (failed dependency)
+//! decides the outcome.
 
 use azure_core::http::Etag;
 use azure_data_cosmos::TransactionalBatch;
@@ -81,7 +82,7 @@ fn count_json_bytes(document: &Value) -> usize {
 pub(crate) struct Batch {
     batch: TransactionalBatch,
     operations: usize,
-    /// The entity's `lastSeq` after this batch is saved.
+    /// The entity's `lastSeq`, the number of its latest event, after this batch is saved.
     pub(crate) last_seq: Option<u64>,
     /// The indexes of the operations whose ETag the store looked up, because the caller gave none.
     /// A conflict on one of these operations is retried.
@@ -143,7 +144,8 @@ fn add(
 pub(crate) enum BatchOutcome {
     /// The whole batch is saved. Holds the new ETags, in the order of the operations.
     Saved(Vec<String>),
-    /// Nothing is saved, because an ETag that the store looked up is no longer current.
+    /// Nothing is saved. The caller gave no ETag for a document, so the store read one, and another
+    /// writer changed the document after that read.
     Raced,
     /// Nothing is saved, because one operation was refused.
     Refused { at: usize, status: u16 },

@@ -79,7 +79,7 @@ fn insert_payload(document: &mut Map<String, Value>, payload: &Bytes) -> Option<
 }
 
 /// The deepest nesting of a payload that is stored as JSON. The service and its clients read about
-/// 120 levels, and a document that they can't read stops the change feed of its range.
+/// 120 levels, and a document that they can't read stops the change feed of its partition.
 const MAX_DEPTH: usize = 64;
 
 /// The SDK's JSON parser reserves property names with this prefix, and fails if such a property has
@@ -117,8 +117,8 @@ pub(crate) fn is_event(document: &Value) -> bool {
     document.get("type").and_then(Value::as_str) == Some(EVENT_TYPE)
 }
 
-/// Returns an event's number within its logical partition, if it has one. Without an entity the
-/// number is negative and valid only within its batch.
+/// Returns an event's sequence number within its key (`seq`), if it has one. If the event's batch
+/// wrote no entity, the number is negative and orders only the events of that batch.
 pub(crate) fn read_seq(document: &Value) -> Option<i64> {
     document.get("seq").and_then(Value::as_i64)
 }

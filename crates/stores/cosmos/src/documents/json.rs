@@ -10,11 +10,12 @@ use serde_json::{Map, Value, json};
 
 use crate::documents::event::{EVENT_TYPE, PARSER_PREFIX, has_exact_numbers, is_readable};
 
-/// The document type of the inbox's notes.
+/// The type of the documents in which the inbox notes that an event was handled.
 pub(crate) const NOTE_TYPE: &str = "inboxNote";
-/// A note's id is this prefix, the event's id, a dash and the consumer.
+/// The id of an inbox document is this prefix, the handled event's id, a dash and the consumer.
 pub(crate) const NOTE_PREFIX: &str = "inbox-";
-/// Deepest nesting of a document's data. The SDK reads 127 levels, and a page adds four.
+/// Deepest nesting of a document's data. The SDK reads 127 levels, and a page of results wraps the
+/// data in four more.
 const MAX_DATA_LEVELS: usize = 120;
 /// The characters that the service does not allow in an id.
 const ILLEGAL_IN_ID: [char; 4] = ['/', '\\', '?', '#'];
@@ -87,7 +88,8 @@ impl StoredDocument {
     }
 }
 
-/// Returns the JSON to write.
+/// Returns the JSON that is stored for a business document. `last_seq` is the number of its latest
+/// event.
 ///
 /// # Errors
 /// `Permanent` for an id, a time to live or a content that the service can't keep.

@@ -1,4 +1,4 @@
-//! Maps a key to the container's partition key, which may be hierarchical.
+//! Maps an event's key to the container's partition key, which may be hierarchical.
 //!
 //! Invariant: a key names exactly one logical partition, so its events have one order. The property
 //! `partitionKey` always holds the whole key.
@@ -10,10 +10,10 @@ use serde_json::Value;
 
 use crate::error::map_error;
 
-/// The property that holds the whole key.
+/// The property that holds the whole event key, even if the partition key has several levels.
 const WHOLE_KEY: &str = "partitionKey";
-/// Separates the levels in a key. Document ids may contain this character, so an entity's id can
-/// equal its key.
+/// Separates the values of a hierarchical partition key within an event's key, as in `tenant:user`.
+/// Document ids may contain this character, so an entity's id can equal its key.
 const SEPARATOR: char = ':';
 /// The service's limit on the levels of a hierarchical partition key.
 const MAX_LEVELS: usize = 3;
@@ -70,7 +70,8 @@ impl KeyLayout {
         self.0.iter().map(|name| format!("/{name}")).collect()
     }
 
-    /// Returns each level's property name and value. The last level takes the rest of the key.
+    /// Splits an event's key into a property name and a value for each level of the partition key.
+    /// The last level takes the rest of the key, including any `:`.
     fn split<'a>(&'a self, key: &'a str) -> Result<Vec<(&'a str, &'a str)>> {
         let levels = self.0.iter().zip(key.splitn(self.0.len(), SEPARATOR));
         let levels: Vec<_> = levels
@@ -93,7 +94,8 @@ impl KeyLayout {
         PartitionKey::try_from(values).map_err(map_error("build the partition key"))
     }
 
-    /// Sets the property of each level in a document, with the values taken from `key`.
+    /// Sets a document's partition key properties, such as `tenantId` and `userId`, to the
+    /// `:`-separated values in `key`.
     pub(crate) fn add_levels(&self, mut document: Value, key: &str) -> Result<Value> {
         for (name, value) in self.split(key)? {
             document[name] = value.into();
@@ -101,9 +103,9 @@ impl KeyLayout {
         Ok(document)
     }
 
-    /// Sets `partitionKey` to the joined values of the document's levels. An entity from another
-    /// writer may lack this property, and would then seem to belong to another batch than its
-    /// events.
+    /// Sets `partitionKey` to the values of the document's partition key properties, joined by `:`.
+    /// An entity that was not written through Postrider may lack `partitionKey`, and would then
+    /// seem to belong to another batch than its events.
     pub(crate) fn add_whole_key(&self, document: &mut Value) {
         if self.0.iter().any(|name| name == WHOLE_KEY) {
             return;
@@ -114,7 +116,8 @@ impl KeyLayout {
         }
     }
 
-    /// Checks that another writer's document is in the logical partition that its key names.
+    /// Checks that a document's partition key properties match the `:`-separated values in `key`.
+    /// They may differ in a document that was not written through Postrider.
     pub(crate) fn check_levels(&self, document: &Value, key: &str) -> Result<()> {
         match self.split(key)?.into_iter().find(|(name, value)| document[*name] != *value) {
             None => Ok(()),

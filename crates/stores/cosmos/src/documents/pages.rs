@@ -1,7 +1,7 @@
 //! Lists the documents of one type, page by page.
 //!
 //! Invariant: a continuation token is valid only for the container and the type that it came from.
-//! The next page shows what a query without paging would show there at that time.
+//! Each page shows the documents as they are when it is read.
 
 use std::num::NonZeroU32;
 
@@ -21,8 +21,8 @@ use crate::documents::json::{StoredDocument, WireDocument};
 use crate::error::map_error;
 
 const READ_PAGE: &str = "read a page of documents";
-/// The most requests for one page. A range without documents of the type costs a request and
-/// returns nothing.
+/// The most requests for one page. A feed range without documents of the requested type costs a
+/// request and returns nothing.
 const MAX_REQUESTS: usize = 16;
 
 /// Selects the documents of a type that are not deleted. If a document has no `deleted` property,

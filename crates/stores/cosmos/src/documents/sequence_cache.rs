@@ -8,11 +8,11 @@ use std::sync::{Mutex, PoisonError};
 
 use postrider_core::ETag;
 
-/// The most versions in the cache. Together they take a few hundred kilobytes.
+/// The most document versions in the cache. Together they take a few hundred kilobytes.
 const MAX_VERSIONS: usize = 4_096;
 
-/// The `lastSeq` of the document versions that this process has read or written, so that most
-/// commits need no extra read.
+/// The number of the latest event (`lastSeq`) in each document version that this process has read
+/// or written, so that most commits need no extra read.
 #[derive(Debug, Default)]
 pub(crate) struct SequenceCache(Mutex<Versions>);
 
@@ -24,7 +24,7 @@ struct Versions {
 }
 
 impl SequenceCache {
-    /// Caches the `lastSeq` of a document's version, and evicts the oldest entry if the cache is
+    /// Caches the `lastSeq` of a document's version, and evicts the oldest version if the cache is
     /// full.
     pub(crate) fn insert(&self, partition_key: &str, etag: &ETag, last_seq: Option<u64>) {
         let version = (partition_key.to_owned(), etag.clone());
@@ -39,8 +39,8 @@ impl SequenceCache {
         }
     }
 
-    /// Returns `None` if the version is not cached, and `Some(None)` if the version has no
-    /// `lastSeq`.
+    /// Returns the `lastSeq` of the document version with this ETag: `None` if the version is not
+    /// cached, and `Some(None)` if it has no `lastSeq`.
     pub(crate) fn get(&self, partition_key: &str, etag: &ETag) -> Option<Option<u64>> {
         let versions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         versions.known.get(&(partition_key.to_owned(), etag.clone())).copied()

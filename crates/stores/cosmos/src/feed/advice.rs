@@ -18,11 +18,12 @@ use crate::CosmosStore;
 use crate::control::{Write, WriteOutcome, build_id};
 
 const CLOCK: &str = "clock";
-/// How often to retry writing the clock document after a conflict.
+/// How many times to try writing the document whose `_ts` shows the database's time, if other
+/// processes write it too.
 const TRIES: u32 = 20;
 /// How long the database's time is extrapolated from its last reading before it is read again.
 const CLOCK_MAX_AGE: Duration = Duration::from_secs(60);
-/// `advice` warns once an unsent event's age, multiplied by this number, reaches its time to live.
+/// `advice` warns once an unsent event's age reaches its time to live divided by this number.
 const TTL_TO_LAG: u32 = 4;
 
 impl CosmosStore {

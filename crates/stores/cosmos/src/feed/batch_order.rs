@@ -1,7 +1,7 @@
-//! Restores the order of the events within each batch of a change feed page.
+//! Restores the order of the events within each transactional batch of a change feed page.
 //!
-//! Invariant: the events of one batch are sorted by their numbers. Events of different batches keep
-//! the order that they have in the page.
+//! Invariant: the events of one batch are sorted by their sequence numbers (`seq`). Events of
+//! different batches keep the order that they have in the page.
 
 use std::collections::HashMap;
 
@@ -17,8 +17,9 @@ fn read_write_order(document: &Value) -> Option<u64> {
     document.get(LSN).or_else(|| document.get("_ts")).and_then(Value::as_u64)
 }
 
-/// Returns whether two neighbours may belong to one batch although their timestamps differ.
-/// Timestamps are whole seconds, and a batch can be written across two seconds.
+/// Returns whether two consecutive events of a key may belong to one transactional batch although
+/// their timestamps differ. Timestamps are whole seconds, and a batch can be written across two
+/// seconds.
 fn may_share_batch(one: &Value, other: &Value) -> bool {
     let second = |document: &Value| {
         let has_entity = read_seq(document).is_some_and(|number| number > 0);
@@ -27,10 +28,11 @@ fn may_share_batch(one: &Value, other: &Value) -> bool {
     matches!((second(one), second(other)), (Some(one), Some(other)) if one.abs_diff(other) <= 1)
 }
 
-/// Sorts the events of each batch by their numbers, because the service gives them no order. Events
-/// of different batches keep their order: numbers without an entity are negative and valid only
-/// within their batch, and a recreated entity starts counting again. After a merge of ranges,
-/// documents of another key may lie between those of one batch.
+/// Sorts the events of each transactional batch by their sequence numbers (`seq`), because the
+/// service gives them no order. Events of different batches keep their order, because their numbers
+/// may not be comparable. A batch that writes no entity has its own negative numbers, and a
+/// recreated entity starts counting again. After a merge of ranges, documents of another key may
+/// lie between those of one batch.
 ///
 /// If the service gives no LSN, only the second of each write is known. A key's batches within one
 /// second then differ only by the sign of their numbers. A batch can span two seconds, so events of
@@ -71,7 +73,8 @@ struct EventLocation {
     run: usize,
 }
 
-/// Groups a key's events by batch, as far as the documents show it.
+/// Groups a key's events by the transactional batch that wrote them, and returns their indexes in
+/// the page. Without an LSN, the batch is inferred from timestamps and sequence numbers.
 fn group_by_batch(documents: &[Value], locations: &[EventLocation]) -> Vec<Vec<usize>> {
     let document = |location: &EventLocation| &documents[location.at];
     let is_negative =

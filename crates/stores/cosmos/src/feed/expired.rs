@@ -1,4 +1,5 @@
-//! Detects events that expired before they were read, by gaps in the numbers of a key.
+//! Detects events that expired before they were read, by gaps in the sequence numbers (`seq`) of a
+//! key's events.
 //!
 //! Invariant: a gap is reported once, and only if the missing events can neither come later nor
 //! have been read by another relay. That holds in two cases. One reader, which always continued at
@@ -19,13 +20,15 @@ use serde_json::Value;
 
 use crate::documents::event::{is_event, read_text, read_written_seconds};
 
-/// The most keys tracked across all readers. Above this limit the least recent readers are
-/// forgotten, and a single reader that reaches it forgets its own keys. Gaps can then go unnoticed.
+/// The most keys whose last event number is remembered, over all readers of the feed. Above this
+/// limit the least recent readers are forgotten, and a single reader that reaches it forgets its
+/// own keys. Expired events can then go unnoticed.
 const MAX_KEYS: usize = 100_000;
-/// The most readers that are tracked. At this limit, the least recent reader is forgotten.
+/// The most readers of the feed, each a partition and a position, whose event numbers are
+/// remembered. At this limit, the least recent reader is forgotten.
 const MAX_READERS: usize = 1_024;
 
-/// Tracks each key's event numbers to find gaps.
+/// Tracks each key's event numbers. A gap in them shows that events expired before they were read.
 #[derive(Debug, Default)]
 pub(crate) struct ExpiryTracker {
     readers: Mutex<VecDeque<(PartitionId, Position, ReaderState)>>,
@@ -64,7 +67,8 @@ impl ExpiryTracker {
     }
 
     /// Removes and returns the state of the reader at this position, or returns an empty state. If
-    /// another relay has read the range in between, the position differs, so its events are no gap.
+    /// another relay has read the partition in between, the position differs and the state is
+    /// empty. So the events that it read are not reported as missing.
     pub(crate) fn take_or_create(&self, partition: &PartitionId, at: &Position) -> ReaderState {
         let empty = || ReaderState { resumed: *at != Position::START, ..ReaderState::default() };
         self.take_state(partition, at).unwrap_or_else(empty)
@@ -91,7 +95,8 @@ impl ExpiryTracker {
         readers.push_back((partition.clone(), at.clone(), state));
     }
 
-    /// Copies the state of a split range's reader to its successors, which start at its position.
+    /// Copies the event numbers that a reader has seen in a split partition to the successors, so
+    /// that a gap across the split is noticed.
     pub(crate) fn copy_to_successors(
         &self,
         partition: &PartitionId,
@@ -154,8 +159,9 @@ impl ExpiryTracker {
 }
 
 impl ReaderState {
-    /// Finds the gaps in a page whose documents are in delivery order. Events that were written
-    /// before `expired_before`, in seconds since 1970, have expired by now.
+    /// Finds the missing event numbers of each key in a page whose documents are in delivery order.
+    /// Events that were written before `expired_before`, in seconds since 1970, have expired by
+    /// now.
     pub(crate) fn find_gaps(&mut self, documents: &[Value], expired_before: u64) -> Vec<Gap> {
         let mut gaps = Vec::new();
         let last = &mut self.last;
@@ -184,8 +190,9 @@ impl ReaderState {
                 continue;
             }
             // This reader has seen no event of the key, so the events may have been delivered
-            // before it started. A resumed reader reports a possible gap. A reader from the start
-            // of the feed reports nothing, because all old events have expired for it.
+            // before it started. A reader that started at a saved position reports a possible gap.
+            // A reader from the start of the feed reports nothing, because it can't expect events
+            // that expired before it began.
             let Some(known) = last.get_mut(key) else {
                 insert(last, key, number);
                 if self.resumed {

@@ -1,8 +1,8 @@
 //! Encodes positions in the change feed, and tracks which events of a page were already read.
 //!
 //! Invariant: a position covers only events that were provably read, and its size does not depend
-//! on the page's size. A consumer's ordinal grows with every event that it reads from a range and
-//! from that range's successors.
+//! on the page's size. A position's `ordinal` grows with every event that the consumer reads from a
+//! partition and from that partition's successors.
 
 use std::collections::BTreeSet;
 
@@ -16,11 +16,12 @@ use crate::control::hash_parts;
 
 /// The format version. A position with another version is refused.
 const VERSION: u8 = 1;
-/// The most fingerprints in a position: 50 for a full page and 100 for a batch. In base64 they take
-/// 1,600 bytes.
+/// The most fingerprints (hashes of events already read) in a position: 50 for a full page, and 100
+/// for a transactional batch that continues after it. In base64 they take 1,600 bytes.
 const MAX_FINGERPRINTS: usize = 150;
-/// The most fingerprints that are carried over to a later page. The limit is needed because a
-/// document that was changed or deleted never appears again, so its fingerprint would stay forever.
+/// The most hashes of events already read that a position keeps in case those events come again in
+/// a later page. The limit is needed because a document that was changed or deleted never appears
+/// again, so its fingerprint would stay forever.
 const MAX_CARRIED: usize = 50;
 
 /// A position in a range's change feed.
@@ -37,7 +38,8 @@ pub(crate) enum FeedPosition {
 pub(crate) struct TokenPosition {
     #[serde(rename = "v")]
     version: u8,
-    /// The number of events read since the consumer started. It orders the positions of one range.
+    /// The number of events read since the consumer started. It orders the positions of one
+    /// partition.
     #[serde(rename = "n")]
     pub(crate) ordinal: u64,
     /// When the newest event that was read was written, in seconds since 1970 by the database's
@@ -50,26 +52,27 @@ pub(crate) struct TokenPosition {
     /// The container's resource id. A recreated container of the same name has a different one.
     #[serde(rename = "r")]
     pub(crate) container: String,
-    /// The SDK's token, from which the page is read again.
+    /// The SDK's continuation token, from which the page is read again.
     #[serde(rename = "t")]
     pub(crate) token: String,
-    /// The events after the token that were already read.
+    /// The hashes of the events after `token` that were already read.
     #[serde(rename = "p", default, skip_serializing_if = "Fingerprints::is_empty")]
     passed: Fingerprints,
-    /// The events that were read after `passed` was full. An older program ignores this field, and
-    /// delivers these events again.
+    /// A count and checksum of the events that were read after `passed` had reached
+    /// `MAX_FINGERPRINTS`. An older release ignores this field, and delivers these events again.
     #[serde(rename = "m", default, skip_serializing_if = "ReadRun::is_empty")]
     run: ReadRun,
 }
 
-/// A summary of the events that were read from a page after a position's fingerprints were full. A
-/// stored procedure can fill one page with thousands of events.
+/// A count and checksum of the events that were read from a page after the position had no room for
+/// more of their hashes (`MAX_FINGERPRINTS`). A stored procedure can fill one page with thousands
+/// of events.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ReadRun {
     #[serde(rename = "n")]
     count: usize,
-    /// The wrapping sum of the events' fingerprints. When the page is read again, the sum shows
-    /// whether it still has the same events at these indexes.
+    /// The wrapping sum of the events' hashes. When the page is read again, the sum shows whether
+    /// these `count` events are still the same.
     #[serde(rename = "s")]
     sum: u64,
 }
@@ -88,8 +91,8 @@ fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// The fingerprints of the events that were already read from an unfinished page. A count would not
-/// be enough: when events are read again, their order and their page can differ.
+/// The hashes (`compute_fingerprint`) of the events that were already read from an unfinished page.
+/// A count would not be enough: when events are read again, their order and their page can differ.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Fingerprints(BTreeSet<u64>);
 
@@ -110,7 +113,8 @@ impl Fingerprints {
     }
 }
 
-/// Writes eight bytes for each fingerprint, in base64, so that a whole page's fit into a position.
+/// Writes eight bytes for each fingerprint, in base64, so that the fingerprints of a whole page fit
+/// into a position.
 impl Serialize for Fingerprints {
     fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
         let bytes: Vec<u8> =
@@ -134,7 +138,7 @@ impl<'de> Deserialize<'de> for Fingerprints {
 }
 
 impl TokenPosition {
-    /// Creates the position at a token.
+    /// Creates the position at a continuation token, with no event after it read yet.
     pub(crate) fn from_token(container: &str, token: String) -> Self {
         Self { version: VERSION, container: container.to_owned(), token, ..Self::default() }
     }
@@ -161,15 +165,15 @@ impl TokenPosition {
         !self.run.is_empty()
     }
 
-    /// Prepares to read a page. Records the fingerprints of the page's events that are in `read`,
-    /// up to `MAX_FINGERPRINTS`.
+    /// Prepares to read a page. `page` has the hashes of its events, and `read` those of the events
+    /// already read. Marks the events that are in both as read, up to `MAX_FINGERPRINTS`.
     pub(crate) fn enter_page(&mut self, page: &[u64], read: &Fingerprints) {
         self.carry_fingerprints(page, read);
         let room = MAX_FINGERPRINTS - self.passed.0.len();
         self.passed.0.extend(page.iter().filter(|fingerprint| read.has(**fingerprint)).take(room));
     }
 
-    /// Moves past an event. Call it for each event of the page, in their order.
+    /// Marks the event with this hash as read. Call it for each event of the page, in their order.
     pub(crate) fn pass(&mut self, fingerprint: u64) {
         if self.passed.0.len() < MAX_FINGERPRINTS {
             self.passed.0.insert(fingerprint);
@@ -178,8 +182,8 @@ impl TokenPosition {
         }
     }
 
-    /// Moves to the token after a page. `ahead` has the fingerprints of the events that were
-    /// already read from later pages.
+    /// Moves to the continuation token after a page. `page` has the hashes of that page's events,
+    /// and `ahead` those of the events that were already read from later pages.
     pub(crate) fn leave_page(&mut self, token: String, page: &[u64], ahead: &[u64]) {
         let read = std::mem::take(&mut self.passed);
         self.carry_fingerprints(page, &read);
@@ -187,8 +191,8 @@ impl TokenPosition {
         self.token = token;
     }
 
-    /// Keeps only the fingerprints in `read` that are not in this page. Their events may come in a
-    /// later page, because pages can be smaller when they are read again.
+    /// Keeps as read only the event hashes in `read` that are not in `page`. Those events may come
+    /// in a later page, because pages can be smaller when they are read again.
     fn carry_fingerprints(&mut self, page: &[u64], read: &Fingerprints) {
         let mut carried = read.0.clone();
         for fingerprint in page {
@@ -229,19 +233,21 @@ impl FeedPosition {
         Ok(Self::At(at))
     }
 
-    /// Returns the position's token and counters, or `None` at the start of the feed.
+    /// Returns the position's continuation token with what was read after it, or `None` at the
+    /// start of the feed.
     pub(crate) fn as_token(&self) -> Option<&TokenPosition> {
         if let Self::At(at) = self { Some(at) } else { None }
     }
 
-    /// Returns the number that orders one consumer's positions in a range.
+    /// Returns how many events the consumer has read up to here, which orders its positions in a
+    /// partition.
     pub(crate) fn ordinal(&self) -> u64 {
         self.as_token().map_or(0, |at| at.ordinal)
     }
 
-    /// Returns the fingerprints of the events that were already read. `page` has the fingerprints
-    /// of the page after the token. If the page no longer matches the position's [`ReadRun`], the
-    /// events of that run count as unread and are delivered again.
+    /// Returns the hashes of the events that were already read. `page` has the hashes of the page
+    /// after the token. For a very large page, the position has only a checksum of some events
+    /// ([`ReadRun`]). If the page does not match it, those events are delivered again.
     pub(crate) fn find_read(&self, page: &[u64]) -> Fingerprints {
         let Self::At(at) = self else { return Fingerprints::default() };
         let mut read = at.passed.clone();

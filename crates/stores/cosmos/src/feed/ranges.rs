@@ -24,14 +24,15 @@ const LOWEST: &str = "00";
 /// Separates the two ends of a range in its name.
 const TO: char = '-';
 
-/// The ranges that consumers begin with.
+/// The container's feed ranges when it was first read. Every consumer starts with these as its
+/// partitions.
 #[derive(Debug, Serialize, Deserialize)]
 struct InitialRanges {
     ranges: Vec<String>,
 }
 
-/// Every range that was ever listed, with the index of its parent. Ranges are only appended, so an
-/// index always names the same range.
+/// Every feed range that the container is known to have had, with the index of the range that it
+/// was split from. Ranges are only appended, so an index always names the same range.
 #[derive(Debug, Serialize, Deserialize)]
 struct SplitHistory {
     ranges: Vec<(String, Option<u32>)>,
@@ -88,7 +89,8 @@ fn intersect(whole: &FeedRange, part: &FeedRange) -> Result<Option<FeedRange>> {
 }
 
 impl CosmosStore {
-    /// Returns the container's cached ranges; `refresh` asks the service first.
+    /// Returns the container's feed ranges from the SDK's cache. With `refresh`, the SDK first
+    /// reads them from the service.
     pub(crate) async fn list_ranges(&self, refresh: bool) -> Result<Vec<FeedRange>> {
         let ranges = sdk::read_ranges(&self.container(), refresh).await;
         ranges.map_err(map_error("read the container's ranges"))
@@ -132,7 +134,8 @@ impl CosmosStore {
         Ok(partitions)
     }
 
-    /// Records the splits since the last call of any process, and returns all ranges.
+    /// Stores in the lease container which feed ranges the service has split since any process last
+    /// checked. Returns all ranges, including the split ones.
     pub(crate) async fn record_splits(&self) -> Result<Vec<ListedPartition>> {
         let control = &self.inner.control;
         let id = build_id(SPLITS, &[self.inner.container_rid.as_bytes()]);

@@ -40,7 +40,8 @@ impl Lease {
             && self.epoch == lease.epoch().get()
     }
 
-    /// Returns the same lease with a changed `beat`.
+    /// Returns the same lease with a raised `beat` counter. Writing it changes the ETag, but does
+    /// not extend the lease.
     pub(crate) fn with_next_version(&self) -> Self {
         Self { beat: self.beat.wrapping_add(1), ..self.clone() }
     }

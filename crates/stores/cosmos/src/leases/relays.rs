@@ -30,7 +30,8 @@ pub(crate) struct GroupSnapshot {
     pub(crate) leases: Vec<Versioned<Lease>>,
     /// The relays that are alive.
     relays: Vec<Versioned<RelayDocument>>,
-    /// The number of the history's newest entry. It is 0 unless the kind `NEWEST` was read.
+    /// The number of the history's newest action. It is 0 unless the `kinds` of `read_group`
+    /// include `NEWEST`.
     history: u64,
 }
 
@@ -54,7 +55,7 @@ impl CosmosStore {
         Ok(true)
     }
 
-    /// Adds a relay to the list, or restarts its time to live.
+    /// Adds a relay to the group's list of live relays, or restarts its time to live.
     pub(crate) async fn register_relay(
         &self,
         group: &GroupName,
@@ -76,7 +77,8 @@ impl CosmosStore {
         Err(contention_error("join the group"))
     }
 
-    /// Extends a relay's entry, if it is on the list.
+    /// Restarts the time to live of a relay's document. Does nothing if the relay has no document,
+    /// for example because it has left the group.
     async fn renew_relay(&self, group: &GroupName, relay: &RelayId, ttl: Duration) -> Result<()> {
         let id = build_relay_id(group.as_str(), relay.as_str());
         for _ in 0..TRIES {
@@ -96,7 +98,7 @@ impl CosmosStore {
         Err(contention_error("renew the group membership"))
     }
 
-    /// Takes a relay off the list.
+    /// Deletes a relay's document, which takes it off the group's list of live relays.
     pub(crate) async fn deregister_relay(&self, group: &GroupName, relay: &RelayId) -> Result<()> {
         let id = build_relay_id(group.as_str(), relay.as_str());
         for _ in 0..TRIES {
@@ -113,8 +115,8 @@ impl CosmosStore {
         Err(contention_error("leave the group"))
     }
 
-    /// Reads a group's leases and relays. Their times to live count from when this process first
-    /// sees a version.
+    /// Reads a group's documents of the given `kinds`, such as leases and relays. A relay is left
+    /// out once this process has seen its document unchanged for its whole time to live.
     pub(crate) async fn read_group(
         &self,
         group: &GroupName,
@@ -172,8 +174,8 @@ impl CosmosStore {
         found.list_relays()
     }
 
-    /// Renews the list entries of the leases' holders, and returns the group's state: its live
-    /// relays, whether a dead letter is requeued, and the history's newest number.
+    /// Renews the documents that list the leases' holders as live relays, and returns the group's
+    /// state: its live relays, whether a dead letter is requeued, and the history's newest number.
     pub(crate) async fn read_news(
         &self,
         group: &GroupName,
