@@ -146,8 +146,9 @@ async fn find_cursor(
     if ancestor.state == PartitionState::Split {
         return Ok(start(after.position.clone()));
     }
-    // The cursor belongs to a closed ancestor. Unlike `_first`, the parent's last cursor shows
-    // whether events were deleted meanwhile.
+    // The cursor belongs to a closed ancestor of the requested partition. Read from there instead
+    // of starting at the partition's oldest event, so that the reader learns if retention has
+    // deleted events that it has not seen.
     let last = database.read(after, ONE_ENTRY).await?;
     match last.ended.iter().flatten().find(|next| next.partition == listed.id) {
         Some(next) if last.entries.is_empty() => {

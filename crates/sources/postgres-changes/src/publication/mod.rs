@@ -432,9 +432,8 @@ impl<'a> PublicationSetup<'a> {
         let has_list = present.iter().any(|one| one.columns.is_some());
         let has_filter = present.iter().any(|one| one.has_filter);
         let is_on_server = rule.apply_on == ApplyOn::Server;
-        // While a relay of release 1516d68 is connected, column lists and row filters stay in the
-        // publication. Otherwise it would send what the filter excludes, or read the whole table
-        // again.
+        // While a relay of release 1516d68 is connected, the publication keeps its column lists and
+        // row filters. Otherwise that relay would send excluded rows, or read the table again.
         let waits = selection.has_former_relay;
         // Once a filter has moved to the relay, release 1516d68 can never read this source again.
         // So with `edition = 1` the filter stays on the server until the owner changes the edition.

@@ -44,8 +44,9 @@ pub(super) struct TableBuilder {
     /// The parents, former names and approved columns of the published tables, as of the last
     /// catalog poll.
     histories: HashMap<u32, TableHistory>,
-    /// The tables whose events lack values that a snapshot would send, because `strict` could not
-    /// match them to approved columns. The value is true if whole changes were left out.
+    /// The tables whose events were sent with values missing. With the setting `strict`, a column
+    /// of the log is left out unless it can be matched to a column that `init` has approved. A new
+    /// snapshot would send those values. The flag is true if whole changes were left out.
     incomplete: HashMap<u32, bool>,
 }
 

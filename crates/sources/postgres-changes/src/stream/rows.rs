@@ -126,8 +126,7 @@ pub(super) fn encode(
     encoded.is_cut = sent.any(|(_, value)| matches!(value, Value::Oversize { .. }));
     let Some(new) = &new else { return Ok(encoded) };
     encoded.unchanged = append(out, |out| write_unchanged(table, new, out));
-    // Debezium's envelope writes some unchanged values as null, which erases them in a consumer's
-    // copy of the table.
+    // Debezium's envelope writes some unchanged values as null, so a consumer would erase them.
     let is_erased = |(column, value): (&TableColumn, &Value<'_>)| {
         *value == Value::Unchanged && column.kind.find_debezium_placeholder().is_none()
     };
