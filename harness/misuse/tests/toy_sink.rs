@@ -20,8 +20,8 @@ fn outside_its_folder_it_adds_one_row_and_its_features() {
     let table = run_shell(ROOT, &format!("{APPLY} --check --numstat"), Path::new(""));
     let rows: Vec<_> = table.lines().filter(|row| !row.contains("crates/sinks/toy/")).collect();
     let expected = [
-        "1\t0\tcrates/kinds/src/lib.rs",
-        "2\t0\tcrates/kinds/Cargo.toml",
+        "1\t0\tcrates/runtime/kinds/src/lib.rs",
+        "2\t0\tcrates/runtime/kinds/Cargo.toml",
         "1\t0\tcrates/cli/Cargo.toml",
     ];
     assert_eq!(rows, expected);
