@@ -70,16 +70,21 @@ fn ask(names: &str) -> Result<bool> {
     Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }
 
-/// Returns the links by which systemd or init starts services at boot.
+/// Returns the links by which systemd or init starts services at boot, and the aliases of units.
+/// systemd reports a unit as enabled for as long as it has an alias.
 fn list_enabled_services(etc: &Path) -> BTreeSet<PathBuf> {
     let list = |folder: PathBuf| {
         std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
     };
     let targets = ["systemd/system", "systemd/user"].into_iter().flat_map(|at| list(etc.join(at)));
-    let units = targets.filter(|folder| folder.extension().is_some_and(|end| end == "wants"));
+    let (units, others): (Vec<_>, Vec<_>) =
+        targets.partition(|folder| folder.extension().is_some_and(|end| end == "wants"));
+    // A link to /dev/null masks a unit, and must stay.
+    let is_alias = |link: &PathBuf| link.read_link().is_ok_and(|to| to != Path::new("/dev/null"));
+    let aliases = others.into_iter().filter(is_alias);
     let levels = ["rc2.d", "rc3.d", "rc4.d", "rc5.d", "rcS.d"].map(|level| etc.join(level));
     let scripts = levels.into_iter().flat_map(list).filter(|link| name_script(link).is_some());
-    units.flat_map(list).chain(scripts).collect()
+    units.into_iter().flat_map(list).chain(aliases).chain(scripts).collect()
 }
 
 /// Returns the name of the init script that a link such as `S01redis-server` starts.
@@ -116,7 +121,20 @@ fn run_as_root(words: &[&str]) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::symlink;
+
     use super::*;
+
+    #[test]
+    fn an_alias_is_listed_and_a_mask_is_not() {
+        let etc = tempfile::tempdir().expect("a folder");
+        let units = etc.path().join("systemd/system");
+        std::fs::create_dir_all(&units).expect("a folder");
+        let alias = units.join("redis.service");
+        symlink("/lib/systemd/system/redis-server.service", &alias).expect("a link");
+        symlink("/dev/null", units.join("masked.service")).expect("a link");
+        assert_eq!(list_enabled_services(etc.path()), BTreeSet::from([alias]));
+    }
 
     #[test]
     fn only_links_that_start_a_service_at_boot_are_listed() {
