@@ -313,8 +313,9 @@ async fn accept_next_session(
         .await;
     match attached {
         Ok(receiver) => Ok(Some(receiver)),
-        // The broker detaches the link when no session is available.
-        Err(ReceiverAttachError::RemoteClosedWithError(_)) => {
+        // The broker detaches the link when no session is available. The client library reports a
+        // failure of this link alone as `IllegalState`, and the next link may still succeed.
+        Err(ReceiverAttachError::RemoteClosedWithError(_) | ReceiverAttachError::IllegalState) => {
             sleep(Duration::from_millis(10)).await;
             Ok(None)
         }
