@@ -348,24 +348,18 @@ fn run_doctests(workspace: &Workspace) -> Result<Outcome> {
 }
 
 /// No SQL Server can be installed here: whoever has one names it; its tests are run again alone.
-fn run_sqlserver_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
+fn run_sqlserver_tests(workspace: &Workspace, _: &Plan) -> Result<Outcome> {
     if std::env::var_os("POSTRIDER_TEST_SQLSERVER").is_none_or(|text| text.is_empty()) {
         let reason = "POSTRIDER_TEST_SQLSERVER names no server; nothing was tried on SQL Server";
         return Ok(Outcome::NotRun(reason.to_owned()));
     }
     let mut command = workspace.cargo();
-    command.args(["test", "--no-fail-fast"]).args(&plan.packages);
-    command.args(["--test", "it", "--", "--include-ignored"]);
-    run_and_tally(
-        "sqlserver",
-        command.args([
-            "sql::behaviour::",
-            "server::suites::",
-            "server::guards::",
-            "sqlserver_outbox",
-            "the_feed_in_sql_server",
-        ]),
-    )
+    command.args(["test", "--locked", "--no-fail-fast", "--package=postrider-store-sqlserver"]);
+    for package in ["postrider", "postrider-cli"] {
+        command.args([format!("--package={package}"), format!("--features={package}/sqlserver")]);
+    }
+    command.args(["--", "--include-ignored", "sql::behaviour::", "server::suites::"]);
+    run_and_tally("sqlserver", command.args(["server::guards::", "sqlserver_outbox", "sql_server"]))
 }
 
 fn run_faults(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {

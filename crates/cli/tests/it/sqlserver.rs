@@ -86,7 +86,7 @@ fn event(key: usize, number: usize) -> NewEvent {
 /// nobody here may take it away: its name begins with `pc_`.
 #[test]
 #[ignore = "needs the server that POSTRIDER_TEST_SQLSERVER names"]
-fn what_was_appended_arrives_once_and_in_order() {
+fn what_was_appended_in_sql_server_arrives_once_and_in_order() {
     let url = std::env::var(SERVER).expect("it names a server");
     let unique = Uuid::now_v7().simple().to_string();
     let schema = format!("pc_{}", &unique[unique.len() - 12..]);

@@ -28,23 +28,31 @@ drop procedure if exists [changefeed].[save_inbox_cursor];
 go
 
 -- Returns the cursor that a consumer has saved, or an empty text.
-create procedure [changefeed].[read_inbox_cursor] @consumer nvarchar(255)
+create procedure [changefeed].[read_inbox_cursor]
+    @consumer nvarchar(max), @cursor nvarchar(max) = null output
 as
 begin
     set nocount on;
-    select isnull((select feed_cursor from [changefeed].[inbox_cursor]
-        where consumer = @consumer), N'') as result;
+    set @cursor = isnull((select feed_cursor from [changefeed].[inbox_cursor]
+        where consumer = @consumer), N'');
+    select @cursor as result;
 end;
 go
 
 -- Saves a consumer's cursor, unless another reader has moved it from @previous. Returns whether it
 -- did. Other readers wait until the caller's transaction ends.
 create procedure [changefeed].[save_inbox_cursor]
-    @consumer nvarchar(255), @next nvarchar(max), @previous nvarchar(max)
+    @consumer nvarchar(max), @next nvarchar(max), @previous nvarchar(max),
+    @is_saved bit = null output
 as
 begin
     set nocount on;
     set rowcount 0;
+    -- Comparisons ignore a space at the end, so two consumers would share their cursor.
+    if isnull(len(@consumer), 0) not between 1 and 255 or unicode(right(@consumer, 1)) = 32
+        or datalength(@consumer) > 510 or @next is null
+        throw 77102, N'changefeed: pass a valid consumer and its next cursor [inbox.invalid]', 1;
+    set @previous = isnull(@previous, N'');
     declare @count int, @granted int, @hash varbinary(32) = hashbytes('SHA2_256', @consumer);
     declare @name nvarchar(32) = convert(nvarchar(20), convert(bigint, substring(@hash, 1, 8)));
     -- With implicit transactions, reading a table begins one.
@@ -62,8 +70,8 @@ begin
         where consumer = @consumer);
     update [changefeed].[inbox_cursor] set feed_cursor = @next
     where consumer = @consumer and feed_cursor = @previous;
-    set @count = @@rowcount;
-    select case @count when 1 then N'true' else N'false' end as result;
+    set @is_saved = @@rowcount;
+    select case @is_saved when 1 then N'true' else N'false' end as result;
 end;
 go
 

@@ -16,13 +16,14 @@ use crate::sql;
 
 /// The scripts in the order in which they run, each with the schema version that last changed it.
 /// They create feeds on any table, the relay's tables, the procedures for applications, readers'
-/// cursors, and the current procedures for appending.
-const SCRIPTS: [(i64, &str); 5] = [
+/// cursors, and the current procedures for feeds and for appending.
+const SCRIPTS: [(i64, &str); 6] = [
     (5, include_str!("../migrations/0001_changefeed.sql")),
     (5, include_str!("../migrations/0002_relay.sql")),
     (6, include_str!("../migrations/0003_applications.sql")),
     (8, include_str!("../migrations/0004_checks.sql")),
-    (8, include_str!("../migrations/0005_transactions.sql")),
+    (8, include_str!("../migrations/0005_feeds.sql")),
+    (8, include_str!("../migrations/0006_transactions.sql")),
 ];
 
 /// The version of the tables that this program writes and reads, for `status`.
@@ -157,7 +158,7 @@ mod tests {
     #[test]
     fn no_script_drops_a_procedure_before_its_name_is_checked() {
         assert!(select_scripts(5).starts_with(sql::CHECK_NAMES));
-        let dropped = [SCRIPTS[2].1, SCRIPTS[4].1].concat();
+        let dropped = [SCRIPTS[2].1, SCRIPTS[5].1].concat();
         let dropped = dropped.split(" if exists [changefeed].[").skip(1);
         let names = Vec::from_iter(dropped.filter_map(|rest| rest.split(']').next()));
         assert!(names.contains(&"cancel") && names.contains(&"append_event"));

@@ -240,6 +240,7 @@ fn collect_tables() -> BTreeMap<String, Vec<String>> {
         ("checkpoint", "filtered"),
         ("dead_letter", "attempt_log"),
         ("relay", "ttl_ms"),
+        ("event_id", "is_made"),
     ] {
         let columns: &mut Vec<String> = tables.get_mut(table).expect(table);
         columns.push(column.to_owned());

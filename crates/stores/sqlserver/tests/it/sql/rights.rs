@@ -87,7 +87,7 @@ pub(super) fn read_grants(role: &str) -> Rights {
             }
         }
     }
-    let lists = [FILES[2].1, FILES[4].1].map(|it| cut_between(it, "into @grants", "\nwhile"));
+    let lists = [FILES[2].1, FILES[5].1].map(|it| cut_between(it, "into @grants", "\nwhile"));
     let rows = lists.map(find_literals).concat();
     for row in rows.chunks(3).filter(|row| row[0] == role) {
         rights.extend(row[1].split(", ").map(|verb| (verb.to_owned(), row[2].clone())));

@@ -4,12 +4,13 @@
 use sha2::{Digest, Sha256};
 
 /// Every file of `migrations/`, in order.
-pub(crate) const FILES: [(&str, &str); 5] = [
+pub(crate) const FILES: [(&str, &str); 6] = [
     ("0001_changefeed.sql", include_str!("../../../migrations/0001_changefeed.sql")),
     ("0002_relay.sql", include_str!("../../../migrations/0002_relay.sql")),
     ("0003_applications.sql", include_str!("../../../migrations/0003_applications.sql")),
     ("0004_checks.sql", include_str!("../../../migrations/0004_checks.sql")),
-    ("0005_transactions.sql", include_str!("../../../migrations/0005_transactions.sql")),
+    ("0005_feeds.sql", include_str!("../../../migrations/0005_feeds.sql")),
+    ("0006_transactions.sql", include_str!("../../../migrations/0006_transactions.sql")),
 ];
 
 /// The guide's pages that have SQL, in the order in which their blocks run.

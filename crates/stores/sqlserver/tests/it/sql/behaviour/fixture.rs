@@ -37,7 +37,9 @@ where
     let runtime = runtime.worker_threads(2).enable_all().build().expect("a runtime");
     runtime.block_on(async {
         let fixture = Arc::new(Fixture::new().await);
+        // These two are all that feeds need.
         fixture.migrate(FILES[0].1).await;
+        fixture.migrate(FILES[4].1).await;
         let ended = tokio::spawn(test(fixture.clone())).await;
         fixture.clean_up().await;
         if let Err(panicked) = ended {

@@ -9,7 +9,7 @@ const ID: &str = "018f0000-0000-7000-8000-00000000000a";
 const EVENTS: &str =
     "(select count(*) from changefeed.[outbox]) + (select count(*) from changefeed.later)";
 const ROWS: &str = "select count(*) from myservice.orders";
-const WRITE: &str = "insert into myservice.orders (entry) values (1)";
+const WRITE: &str = "insert into myservice.orders (entry) select count(*) from myservice.orders";
 /// Each way to append one event. Further arguments may follow.
 const APPENDS: [&str; 3] = [
     "exec changefeed.append N'k', N't', N'T', 0x01",
@@ -21,7 +21,8 @@ async fn install(fixture: &Arc<Fixture>) -> Session {
     fixture.migrate_relay().await;
     let mut session = fixture.open_session().await;
     session.run("create schema myservice").await;
-    session.run("create table myservice.orders (entry int not null)").await;
+    session.run("create table myservice.orders (entry int not null primary key)").await;
+    session.run("exec changefeed.setup_feed N'myservice.orders', @serialize_writers = 1").await;
     session.run("exec changefeed.create_partitions 1").await;
     session
 }
@@ -36,7 +37,8 @@ async fn check_reused_variables(session: &mut Session) {
     let before = session.query_number(EVENTS).await;
     for (first, second) in [(0, 0), (1, 1), (2, 2), (0, 2), (2, 1)] {
         let [first, second] = [first, second].map(|at| APPENDS[at]);
-        for (between, choice) in [("", "fail"), ("", "ignore"), (first, "fail")] {
+        let other = format!("declare @other uniqueidentifier; {first}, @id = @other output;");
+        for (between, choice) in [("", "fail"), ("", "ignore"), (&other, "ignore")] {
             let batch = format!(
                 "begin transaction; declare @id uniqueidentifier; {first}, @id = @id output;
                  {between}
@@ -44,7 +46,7 @@ async fn check_reused_variables(session: &mut Session) {
             );
             let refusal = session.expect_refusal(&batch, 77201).await;
             assert!(refusal.text.ends_with("[append.duplicate]"), "{refusal:?}");
-            assert_eq!(session.query_number("@@trancount").await, 0, "it rolls back");
+            session.run("rollback transaction").await;
         }
     }
     assert_eq!(session.query_number(EVENTS).await, before);
@@ -64,6 +66,11 @@ fn a_reused_variable_neither_repeats_an_id_nor_drops_an_event() {
         );
         session.run(&moved).await;
         assert_eq!(session.query_number(EVENTS).await, 1, "a cancel frees the id");
+        for call in [APPENDS[0], APPENDS[0], later] {
+            let retry = format!("{call}, @id = '{ID}', @on_duplicate = 'ignore'");
+            session.run(&format!("begin transaction; {retry}; commit transaction")).await;
+        }
+        assert_eq!(session.query_number(EVENTS).await, 2, "the caller's own id may be repeated");
     });
 }
 
@@ -81,10 +88,18 @@ fn a_refusal_never_lets_half_a_transaction_commit() {
             (append_many(&[r#","not_before":"2999-01-01T00:00:00""#]), 77102),
             (append_many(&[r#","not_before":"2999-02-30T00:00:00Z""#]), 77102),
             ("exec changefeed.append_many N'[{'".to_owned(), 77102),
+            (append_many(&[""]).replace("N'[", r#"N'{"2":"#).replace("]'", "}'"), 77102),
             ("exec changefeed.cancel N'42'".to_owned(), 77102),
+            ("exec changefeed.save_inbox_cursor N'c', null, N''".to_owned(), 77102),
+            ("exec changefeed.save_inbox_cursor N'c ', N'1', N''".to_owned(), 77102),
+            ("exec changefeed.[read_page:outbox] 0, 0x00".to_owned(), 77100),
+            ("exec changefeed.[read_feed:outbox] 0, 0x00".to_owned(), 77100),
+            ("exec changefeed.[backfill_feed:outbox]".to_owned(), 77100),
+            ("exec changefeed.[lock_feed:myservice.orders] null".to_owned(), 77102),
             (format!("exec changefeed.first_time N'', N'{ID}'"), 77102),
             ("exec changefeed.prune_inbox N'c', -1".to_owned(), 77102),
         ];
+        refused.extend(APPENDS.map(|call| (format!("{call}, @id = '{ID}'"), 77201)));
         for start in ["begin transaction", "set implicit_transactions on"] {
             for (call, number) in &refused {
                 session.run(&format!("{start}; delete from myservice.orders; {WRITE}")).await;
@@ -92,8 +107,6 @@ fn a_refusal_never_lets_half_a_transaction_commit() {
                 session.run(&format!("{WRITE}; commit; set implicit_transactions off")).await;
                 assert_eq!(session.query_number(ROWS).await, 2, "{start}: {call}");
             }
-            // In an explicit transaction these roll back, and the commit fails.
-            refused.extend(APPENDS.map(|call| (format!("{call}, @id = '{ID}'"), 77201)));
         }
         assert_eq!(session.query_number(EVENTS).await, 1, "no part of a batch stays");
         session.run(&format!("set xact_abort on; begin transaction; {WRITE}")).await;
@@ -110,6 +123,7 @@ fn each_call_may_be_the_first_of_an_implicit_transaction() {
         let others = [
             append_many(&[""]),
             "exec changefeed.lock_key N'k'".to_owned(),
+            "exec changefeed.[lock_feed:myservice.orders] 0".to_owned(),
             format!("exec changefeed.first_time N'c', N'{ID}'"),
             "exec changefeed.save_inbox_cursor N'c', N'1', N''".to_owned(),
         ];
@@ -121,6 +135,19 @@ fn each_call_may_be_the_first_of_an_implicit_transaction() {
             session.run("rollback transaction; set implicit_transactions off").await;
         }
         assert_eq!(session.query_number(EVENTS).await, 0);
+    });
+}
+
+#[test]
+#[cfg_attr(not(sqlserver_named), ignore = "POSTRIDER_TEST_SQLSERVER names no server")]
+fn headers_may_begin_with_a_line_break() {
+    run(|fixture| async move {
+        let session = &mut install(&fixture).await;
+        let append =
+            |headers| format!("begin transaction; {}, @headers = N'{headers}'", APPENDS[0]);
+        session.run(&append("\n{\"a\": \"b\"}")).await;
+        session.expect_refusal(&append("\n[{\"a\": \"b\"}]"), 77102).await;
+        assert_eq!(session.query_number(EVENTS).await, 1);
     });
 }
 
@@ -157,7 +184,7 @@ fn answers_come_as_output_parameters_and_a_cursor_moves_once() {
         }
         for (call, answer) in [
             ("read_inbox_cursor N'c'", ""),
-            ("save_inbox_cursor N'c', N'1', N''", "true"),
+            ("save_inbox_cursor N'c', N'1', null", "true"),
             ("save_inbox_cursor N'c', N'2', N''", "false"),
             ("read_inbox_cursor N'c'", "1"),
         ] {
@@ -202,9 +229,12 @@ fn running_an_older_file_again_undoes_nothing() {
         };
         let before = read_texts().await;
         assert!(before.len() > 30, "{before:?}");
-        for at in [1, 2, 1, 3, 0, 4] {
-            fixture.migrate(FILES[at].1).await;
-            assert_eq!(read_texts().await, before, "{}", FILES[at].0);
+        // The first file brings back its procedures for feeds, until the fifth has run again.
+        for files in [&[1][..], &[2], &[1], &[3], &[4], &[0, 4], &[5]] {
+            for at in files {
+                fixture.migrate(FILES[*at].1).await;
+            }
+            assert_eq!(read_texts().await, before, "{files:?}");
         }
         fixture.migrate(FILES[1].1).await;
         check_reused_variables(session).await;

@@ -1,4 +1,4 @@
--- Today's procedures for applications. Run it behind 0004_checks.sql, with the same schema in place
+-- Today's procedures for applications. Run it behind 0005_feeds.sql, with the same schema in place
 -- of [changefeed]. Running it or an older file again keeps all data, and these procedures.
 --
 -- A procedure first checks and locks, and only then sets XACT_ABORT and writes. So a refusal has
@@ -26,6 +26,26 @@ if object_id(N'[changefeed].[procedure_text]', N'U') is null
         text    nvarchar(max) not null,
         primary key (name, version)
     );
+go
+
+-- Marks the ids that an append has made. No row is rewritten. As in 0003_applications.sql, each try
+-- gives up after half a second, and lets the statements behind it through.
+declare @timeouts int = 0;
+while col_length(N'[changefeed].[event_id]', N'is_made') is null
+begin
+    begin try
+        exec (N'set lock_timeout 500; alter table [changefeed].[event_id] add is_made bit null');
+        break;
+    end try
+    begin catch
+        if error_number() <> 1222 or @@trancount > 0
+            throw;
+        set @timeouts = @timeouts + 1;
+        if @timeouts >= 20
+            throw 77103, N'changefeed: an open transaction blocks the upgrade; try again later', 1;
+        exec (N'waitfor delay ''00:00:00.500''');
+    end catch;
+end;
 go
 
 -- The rest of this file is one transaction, as in 0001_changefeed.sql.
@@ -193,6 +213,8 @@ create procedure [changefeed].[begin_append] @first int output, @count int outpu
 as
 begin
     set nocount on;
+    -- Otherwise lock_name would give the lock another name than it has in other sessions.
+    set concat_null_yields_null on;
     -- ODBC and JDBC begin their transaction with the first statement that reads a table.
     if @@trancount = 0
         select @count = count(*) from [changefeed].[store];
@@ -219,9 +241,15 @@ begin
     -- As in begin_append.
     if @@trancount = 0
         select @count = count(*) from [changefeed].[store];
-    if @@trancount = 0
-        throw 77101, N'changefeed: append was called outside a transaction; begin one', 1;
-    exec [changefeed].[lock_name] N'key', @key, 'Exclusive';
+    begin try
+        if @@trancount = 0
+            throw 77101, N'changefeed: lock_key was called outside a transaction; begin one', 1;
+        exec [changefeed].[lock_name] N'key', @key, 'Exclusive';
+    end try
+    begin catch
+        exec [changefeed].[rethrow_with_code];
+        throw;
+    end catch;
 end;
 go
 
@@ -262,6 +290,10 @@ begin
         set @problem = [changefeed].[text_problem](N'type', @type, 255, 0);
     if @problem is null
         set @problem = [changefeed].[text_problem](N'content_type', @content_type, 255, 0);
+    -- JSON may begin with a line break, but headers_problem skips only spaces.
+    declare @brace int = charindex(N'{', left(@headers, 100));
+    if @brace > 1 and isjson(@headers) = 1 and charindex(N'[', left(@headers, @brace)) = 0
+        set @headers = substring(@headers, @brace, len(@headers));
     if @problem is null and @headers is not null
         set @problem = [changefeed].[headers_problem](@headers);
     if @problem is null and (@payload is null or datalength(@payload) > 16777216)
@@ -306,13 +338,14 @@ begin
     set xact_abort on;
     set rowcount 0;
     declare @now datetime2(3) = sysutcdatetime(), @hash bigint = [changefeed].[key_hash](@key);
-    declare @records_id bit = case when @id is null then @records_new_id else 1 end, @mine bigint;
-    if @id is null
+    declare @is_made bit = case when @id is null then 1 else 0 end, @mine bigint;
+    if @is_made = 1
         set @id = [changefeed].[uuid7]([changefeed].[time_ms](@now), newid());
     if @due is null
     begin
-        if @records_id = 1
-            insert into [changefeed].[event_id] (id, appended_at) values (@id, @now);
+        if @is_made = 0 or @records_new_id = 1
+            insert into [changefeed].[event_id] (id, appended_at, is_made)
+            values (@id, @now, @is_made);
         insert into [changefeed].[outbox] (shard_id, time_hint, id, [key], topic, type,
             content_type, headers, payload, appended_at)
         values (@first + convert(int, @hash % @count), @now, @id, @key, @topic, @type,
@@ -321,7 +354,8 @@ begin
     end;
     if serverproperty(N'BabelfishVersion') is null
         set @mine = current_transaction_id();
-    insert into [changefeed].[event_id] (id, appended_at) values (@id, '9999-12-31T00:00:00');
+    insert into [changefeed].[event_id] (id, appended_at, is_made)
+    values (@id, '9999-12-31T00:00:00', @is_made);
     insert into [changefeed].[later] (key_hash, not_before, id, [key], topic, type, content_type,
         headers, payload, transaction_id)
     values (@hash, @due, @id, @key, @topic, @type, @content_type, @headers, @payload, @mine);
@@ -337,14 +371,7 @@ create procedure [changefeed].[append_event]
 as
 begin
     set nocount on;
-    set rowcount 0;
-    -- Their callers rely on a refusal to roll back, and a commit after it fails. But ODBC and
-    -- IMPLICIT_TRANSACTIONS (bit 2) begin anew, so their commit would save half of the work.
-    if @@options & 2 = 0 and not exists (select 1 from sys.dm_exec_sessions as s
-        where s.session_id = @@spid and s.client_interface_name = N'ODBC')
-        set xact_abort on;
-    declare @first int, @count int, @is_known bit, @is_new bit = 0, @text nvarchar(36);
-    declare @due datetime2(7);
+    declare @first int, @count int, @is_known bit, @due datetime2(7);
     begin try
         if @problem is not null
             throw 77102, @problem, 1;
@@ -357,10 +384,10 @@ begin
             @id, @due, @is_known output;
         if @is_known = 1
         begin
-            -- This is no retry, so ignoring it would lose an event.
-            set @text = convert(nvarchar(36), session_context(N'[changefeed]/id'));
-            if @text = convert(nvarchar(36), @id)
-                throw 77201, N'changefeed: @id still has the last event''s id; set it to null', 1;
+            -- A retry brings the caller's own id. Ignoring one of ours would lose an event.
+            if exists (select 1 from [changefeed].[event_id] with (readcommittedlock)
+                where id = @id and is_made = 1)
+                throw 77201, N'changefeed: @id still has an earlier call''s id; set it to null', 1;
             if @on_duplicate = 'fail'
                 throw 77201, N'changefeed: an event with this id was already appended', 1;
         end;
@@ -369,15 +396,9 @@ begin
         exec [changefeed].[rethrow_with_code];
         throw;
     end catch;
-    if @is_known = 1
-        return;
-    if @id is null
-        set @is_new = 1;
-    exec [changefeed].[write_event] @key, @topic, @type, @payload, @content_type, @headers,
-        @id output, @due, @first, @count, 1;
-    set @text = convert(nvarchar(36), @id);
-    if @is_new = 1
-        exec sp_set_session_context N'[changefeed]/id', @text;
+    if @is_known = 0
+        exec [changefeed].[write_event] @key, @topic, @type, @payload, @content_type, @headers,
+            @id output, @due, @first, @count, 1;
 end;
 go
 
@@ -458,8 +479,9 @@ begin
         exec [changefeed].[begin_append] @first output, @count output;
         if isnull(@on_duplicate, N'') not in (N'fail', N'ignore')
             throw 77102, N'changefeed: @on_duplicate must be fail or ignore', 1;
-        -- An error of openjson could end the transaction.
+        -- An error of openjson could end the transaction. It would also take an object for a list.
         if isnull(isjson(@events), 0) = 0
+            or charindex(N'[', @events) not between 1 and charindex(N'{', @events + N'{')
             throw 77102, N'changefeed: @events must be a JSON array of at most 100000 objects', 1;
         if exists (select 1 from openjson(@events) as j
             where j.type <> 5 or isnull(try_convert(int, j.[key]), 100000) >= 100000)
