@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::fixture::{Fixture, Session, run};
+use super::fixture::{Fixture, Refusal, Session, run};
 use crate::sql::text::FILES;
 
 const ID: &str = "018f0000-0000-7000-8000-00000000000a";
@@ -31,6 +31,13 @@ fn append_many(members: &[&str]) -> String {
     let event = |more: &&str| format!(r#"{{"key":"k","topic":"t","type":"T","base64":""{more}}}"#);
     let events = Vec::from_iter(members.iter().map(event)).join(",");
     format!("exec changefeed.append_many N'[{events}]'")
+}
+
+/// Runs a transaction's last call, and rolls back. Until then, others wait for its locks.
+async fn try_last(session: &mut Session, call: String) -> Result<(), Refusal> {
+    let end = session.try_run(&call).await.map(drop);
+    session.run("rollback transaction").await;
+    end
 }
 
 async fn check_reused_variables(session: &mut Session) {
@@ -161,8 +168,7 @@ fn the_loser_of_a_deadlock_gets_the_code_to_retry() {
             session.run(&format!("begin transaction; {}", append(key))).await;
         }
         let [one, other] = &mut sessions;
-        let [to_a, to_b] = ["a", "b"].map(append);
-        let ends = tokio::join!(one.try_run(&to_b), other.try_run(&to_a));
+        let ends = tokio::join!(try_last(one, append("b")), try_last(other, append("a")));
         let refusals = Vec::from_iter([ends.0, ends.1].into_iter().filter_map(Result::err));
         assert_eq!(refusals.len(), 1, "{refusals:?}");
         assert!(refusals[0].text.ends_with("[append.locked]"), "{refusals:?}");
