@@ -20,7 +20,7 @@ const HELD_WAIT: Duration = Duration::from_millis(250);
 /// about a new event that is due before the known events.
 const ACTIVE_WAIT: Duration = Duration::from_secs(1);
 /// The wait while no delayed events are in use. It is long enough to keep an idle relay within two
-/// statements a second in total.
+/// statements a second, besides its probes for new events.
 const IDLE_WAIT: Duration = Duration::from_secs(6);
 /// For how long after its start the task polls at `ACTIVE_WAIT`, even if it sees no delayed event.
 const ACTIVE_AFTER_START: Duration = Duration::from_secs(10);

@@ -275,6 +275,35 @@ impl Connections {
         self.query_on(SearchPath::PinnedWithPolicies, action, None, sql, params, Frequency::Seldom)
     }
 
+    /// Runs one statement without the transaction that [`Self::query`] wraps around it behind a
+    /// pooler, which would cost the server more than a small statement does.
+    ///
+    /// The search path may be the role's, so `sql` must name the schema of every function, operator
+    /// and type. A pooler may have moved to another server, so the answer is only a hint.
+    #[doc(hidden)]
+    pub fn query_bare<'a>(
+        &'a self,
+        action: &'static str,
+        sql: &'a str,
+        params: &'a [Param<'_>],
+    ) -> BoxFuture<'a, Result<Vec<Row>>> {
+        Box::pin(async move {
+            let connection = self.take(action, None, Frequency::Often).await?;
+            let within = self.timeout + GRACE;
+            let answer = if connection.pooled {
+                timeout(within, query_rows(&connection.client, sql, params)).await
+            } else {
+                timeout(within, connection.query_prepared(sql, params)).await
+            };
+            let classify = |error| CallError::Failed(failed(action)(error));
+            match self.finish_call(action, connection, answer.map(|rows| rows.map_err(classify))) {
+                Ok(rows) => Ok(rows),
+                Err(CallError::Moved) => Err(self.server_changed_error(action)),
+                Err(CallError::Failed(error)) => Err(error),
+            }
+        })
+    }
+
     #[inline(never)]
     fn query_on<'a>(
         &'a self,

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex as StdMutex, PoisonError};
 use std::time::Duration;
 
+use postrider_core::store::choose_probe_interval;
 use postrider_core::{Error, Notice, Result};
 use postrider_postgres_session::{CopyNumber, Frequency, Param, ReadCell, only_row};
 use tokio::sync::{Mutex, Notify, watch};
@@ -15,10 +16,14 @@ use tokio::time::Instant;
 use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
+use crate::commit_probe::CommitProbe;
 use crate::stall::{StallCause, StallMonitor};
 
-/// The shortest and the longest pause between two polls for a new tick. The pause starts at the
-/// tick interval, and grows by half after each poll that finds nothing.
+/// The default of the setting `tick_interval`.
+const DEFAULT_INTERVAL: Duration = Duration::from_millis(20);
+/// The shortest and the longest pause between two polls for a new tick. While probes watch for
+/// commits, the pause is the longest. Otherwise it starts at the tick interval, and grows by half
+/// after each poll that finds nothing.
 const MIN_POLL_PAUSE: Duration = Duration::from_millis(5);
 const MAX_POLL_PAUSE: Duration = Duration::from_secs(1);
 /// The pause before another attempt while a different session creates a tick. That session usually
@@ -48,6 +53,14 @@ async fn sleep_exactly_until(due: Instant) {
     }
 }
 
+/// The state of the waiting reader that polls for all readers.
+#[derive(Default)]
+struct Poller {
+    /// The current pause between polls, for when probes cannot replace them.
+    pause: Duration,
+    probe: CommitProbe,
+}
+
 #[derive(Default)]
 pub(crate) struct FeedHead {
     interval: Duration,
@@ -68,9 +81,8 @@ pub(crate) struct FeedHead {
     is_quiet: AtomicBool,
     /// Held during a refresh. Its value is the time and the error of the last slow failure.
     refresh_lock: Mutex<Option<(Instant, Notice)>>,
-    /// The current pause between polls. The waiting reader that holds this lock polls for all
-    /// readers.
-    poll_pause: Mutex<Duration>,
+    /// The waiting reader that holds this lock polls for all readers.
+    poller: Mutex<Poller>,
     /// Notified when this process commits an append, so that the next poll happens at once.
     wakeup: Notify,
     stall: StallMonitor,
@@ -79,7 +91,9 @@ pub(crate) struct FeedHead {
 impl FeedHead {
     pub(crate) fn new(interval: Duration) -> Self {
         let interval_ms = i32::try_from(interval.as_millis()).unwrap_or(i32::MAX);
-        Self { interval, interval_ms, poll_pause: Mutex::new(MIN_POLL_PAUSE), ..Self::default() }
+        let probe = CommitProbe::new(choose_probe_interval(interval, DEFAULT_INTERVAL));
+        let poller = Mutex::new(Poller { pause: MIN_POLL_PAUSE, probe });
+        Self { interval, interval_ms, poller, ..Self::default() }
     }
 
     /// Creates a tick if there may be new events, and returns the newest tick's stamp. Calls that
@@ -197,24 +211,29 @@ impl FeedHead {
         Err(Error::transient("create a tick: other sessions kept holding the tick lock; retrying"))
     }
 
-    /// Waits until there is a tick after `stamp`. One waiting reader polls for all, with a pause
-    /// that grows while nothing arrives. Returns early if a poll fails; the caller's next read then
+    /// Waits until there is a tick after `stamp`. One waiting reader polls for all, and probes for
+    /// commits between the polls. Returns early if a poll fails; the caller's next read then
     /// reports the error.
     pub(crate) async fn wait_beyond(&self, stamp: i64, store: &PostgresStore) {
         let mut newest = self.newest.subscribe();
-        let mut pause = tokio::select! {
+        let mut poller = tokio::select! {
             biased;
             _ = newest.wait_for(|(_, newest)| *newest > stamp) => return,
-            pause = self.poll_pause.lock() => pause,
+            poller = self.poller.lock() => poller,
         };
+        let Poller { pause, probe } = &mut *poller;
         *pause = self.interval.clamp(*pause, MAX_POLL_PAUSE);
+        probe.restart();
         loop {
+            // An adopted table's next tick may wait for writers that no snapshot lists.
+            let can_rely_on_probes = probe.is_usable() && self.is_quiet.load(Ordering::SeqCst);
+            let longest = if can_rely_on_probes { MAX_POLL_PAUSE } else { *pause };
             tokio::select! {
                 biased;
                 // Another reader's refresh has found a newer tick.
                 _ = newest.wait_for(|(_, newest)| *newest > stamp) => break,
                 () = self.wakeup.notified() => *pause = MIN_POLL_PAUSE,
-                () = tokio::time::sleep(*pause) => {}
+                () = probe.wait_for_commit(longest, store) => {}
             }
             let found = self.refresh(store).await;
             if found.as_ref().is_ok_and(|found| *found > stamp) {

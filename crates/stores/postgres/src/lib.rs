@@ -10,6 +10,7 @@ mod append;
 mod append_sqlx;
 mod checkpoints;
 mod chunks;
+mod commit_probe;
 mod compat;
 mod config;
 mod count;

@@ -1,6 +1,7 @@
 //! Counts the statements and writes of an idle relay.
 //!
 //! Invariant: the server records the statements itself, so every statement of the relay counts.
+//! Only the probes for new events are left out; the benchmark `latency` measures their cost.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,6 +19,9 @@ const RENEW_EVERY_S: f64 = 1.5;
 
 /// What a statement that renews leases has in it.
 const RENEWAL: &str = "UPDATE \"postrider\".lease";
+
+/// What a probe for new events has in it.
+const PROBE: &str = "pg_catalog.pg_sequence_last_value($1)";
 
 /// Rows written to any table of the schema but those of the leases.
 const WRITTEN: &str = "SELECT sum(n_tup_ins + n_tup_upd + n_tup_del)::bigint
@@ -65,7 +69,7 @@ pub(crate) async fn measure(
     Ok(())
 }
 
-/// Returns the statements of Postrider's sessions during the next `window`.
+/// Returns the statements of Postrider's sessions during the next `window`, except for probes.
 pub(crate) async fn record_statements(
     measured: &BenchServer,
     session: &Session,
@@ -78,8 +82,9 @@ pub(crate) async fn record_statements(
     session.run("ALTER SYSTEM RESET log_statement").await?;
     session.run("SELECT pg_reload_conf()").await?;
     let log = std::fs::read_to_string(measured.log())?;
-    let asked = extract_statements(log.get(before..).context("the log was cut")?);
+    let mut asked = extract_statements(log.get(before..).context("the log was cut")?);
     print_statements(&asked);
+    asked.retain(|statement| !statement.contains(PROBE));
     Ok(asked)
 }
 

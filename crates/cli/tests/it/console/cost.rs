@@ -51,13 +51,14 @@ fn refreshing_the_overview_adds_at_most_two_queries_a_minute() {
         send_http(address, "GET /", "").1.contains("data-url=\"/?cached=true\" data-seconds=\"5\"")
     );
     assert!(send_http(address, "GET /dead-letters", "").1.contains("0 dead letters"));
-    // Returns the first line of each statement.
+    // Returns the first line of each statement, except for the relay's probes for new events.
     let list = || -> Vec<String> {
         let log = std::fs::read_to_string(server.data().join("log/all")).expect("a log");
         let is_statement =
             |text: &&str| text.starts_with("execute") || text.starts_with("statement");
         let texts = log.lines().filter_map(|line| Some(line.split_once("LOG:  ")?.1));
         let texts = texts.filter(is_statement).filter_map(|text| text.split_once(": "));
+        let texts = texts.filter(|(_, sql)| !sql.contains("pg_catalog.pg_sequence_last_value($1)"));
         texts.map(|(_, sql)| sql.to_owned()).collect()
     };
     let measure = |refreshes: usize, pause: Duration, is_open: bool| {

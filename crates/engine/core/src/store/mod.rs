@@ -7,6 +7,7 @@ mod advice;
 mod documents;
 mod headers;
 mod numbers;
+mod probes;
 mod row;
 mod rules;
 mod sizes;
@@ -17,6 +18,8 @@ pub use advice::Advice;
 pub use documents::{Pager, check_version, format_etag};
 pub use headers::{HeaderValues, encode_headers};
 pub use numbers::{to_duration, to_i64, to_timestamp};
+#[doc(hidden)]
+pub use probes::{PROBE_INTERVAL, choose_probe_interval, choose_probe_pause};
 pub use row::{Cells, EventColumns, RowDecoder};
 pub use rules::{
     LeaseKey, StateChange, check_raise, fenced_error, find_successor, moved_back_error,
