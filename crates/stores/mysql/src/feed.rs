@@ -90,6 +90,11 @@ impl MySqlStore {
         let state = State::from_row(&summary)?;
         let is_lost = last_head > state.horizon && !summary.read_flag(5)?;
         self.losses().record_head(state.head, is_lost.then_some(last_head));
+        self.inner.commit_probe.record_head(state.head);
+        if is_lost {
+            // Waiting readers are at lost positions too, and later heads may sort below those.
+            self.ring();
+        }
         self.check_position(after, &state, &summary)?;
         let newest = summary.number(3, "number")?;
         let backlog = newest.map(|newest| Backlog { newest, seen_at: Instant::now() });
@@ -190,6 +195,10 @@ impl MySqlStore {
         }
         let PagePlan { state, events, .. } = plan;
         let ended = if id.as_str() == WHOLE { None } else { state.find_successors(&id)? };
+        if ended.is_some() && events.is_empty() {
+            // The other partitions have ended too, which no probe shows their waiting readers.
+            self.ring();
+        }
         Ok(FeedPage {
             entries: self.fetch_entries(&id, after, &events).await?,
             position: events.last().map_or(state.head.max(after), |(last, _)| *last).into(),
@@ -263,6 +272,16 @@ impl Feed for MySqlStore {
 
     async fn changed(&self) {
         self.inner.new_events.notified().await;
+    }
+
+    async fn changed_after(&self, after: &Position) {
+        // A position of another form is refused by the next read.
+        let Ok(after) = after.to_ulid() else { return };
+        self.inner.commit_probe.wait_beyond(after, self).await;
+    }
+
+    fn watches(&self) -> bool {
+        true
     }
 
     fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {

@@ -10,6 +10,7 @@ mod bounds;
 mod bridge;
 mod checkpoints;
 pub mod codes;
+mod commit_probe;
 mod config;
 mod connections;
 mod dead_letters;

@@ -9,6 +9,7 @@ use postrider_transport::{AnswerSize, Reloading};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::commit_probe::CommitProbe;
 use crate::config::MySqlConfig;
 use crate::connections::{Pool, Session};
 use crate::losses::LossDetector;
@@ -39,6 +40,7 @@ pub(crate) struct Inner {
     /// moment.
     pub(crate) large_read: tokio::sync::Mutex<()>,
     pub(crate) new_events: Notify,
+    pub(crate) commit_probe: CommitProbe,
 }
 
 /// One transaction that has moved events from the outbox to the feed.
@@ -80,6 +82,7 @@ impl MySqlStore {
                 tail: Mutex::default(),
                 large_read: tokio::sync::Mutex::default(),
                 new_events: Notify::new(),
+                commit_probe: CommitProbe::new(config.poll_interval),
             };
             Ok(Self { inner: Arc::new(inner) })
         })

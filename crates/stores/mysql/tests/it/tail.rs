@@ -3,6 +3,7 @@
 use postrider_conformance::samples::{WHOLE, event};
 use postrider_core::{BatchLimit, ErrorKind, Feed, Position};
 use postrider_servers::mysql::Version;
+use postrider_servers::wait::DEADLINE;
 use postrider_store_mysql::{MySqlConfig, MySqlStore};
 
 use crate::support::{Fixture, only};
@@ -11,6 +12,7 @@ on_all_servers! {
     the_round_of_another_relay_is_not_skipped
     a_page_keeps_its_limit_and_equals_the_table
     a_position_from_a_lost_round_is_fenced
+    a_waiting_reader_is_woken_for_a_commit_of_another_process
 }
 
 /// Returns the position of a reader that has just taken event 1 from a round.
@@ -39,6 +41,13 @@ async fn a_page_keeps_its_limit_and_equals_the_table(version: Version) {
     let page = fixture.store.read(&only(), &head, limit).await.unwrap();
     assert_eq!(fixture.read_numbers(&page.position).await, [4]);
     assert_eq!(page.entries, fixture.read_after(&head).await[..2]);
+}
+
+async fn a_waiting_reader_is_woken_for_a_commit_of_another_process(version: Version) {
+    let (fixture, head) = reach_head(version).await;
+    fixture.append(&[event("a", 2)]).await;
+    tokio::time::timeout(DEADLINE, fixture.store.changed_after(&head)).await.unwrap();
+    assert_eq!(fixture.read_numbers(&head).await, [2]);
 }
 
 async fn a_position_from_a_lost_round_is_fenced(version: Version) {
