@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 use std::time::Duration;
 
 use postrider_core::Result;
+use postrider_core::store::PROBE_INTERVAL;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::Instant;
 
@@ -14,9 +15,8 @@ use crate::connections::ReadConnection;
 use crate::file_watch::FileWatch;
 use crate::row_position::read_head;
 
-/// The poller's first and longest pause. Each poll without a change doubles it.
+/// The poller's first pause. Each poll without a change doubles it, up to [`PROBE_INTERVAL`].
 const MIN_POLL_PAUSE: Duration = Duration::from_millis(4);
-const MAX_POLL_PAUSE: Duration = Duration::from_millis(32);
 /// A reader that starts to wait within this time after a notification may have missed it. Such a
 /// reader waits only this long, and then polls again.
 const REPOLL_WINDOW: Duration = Duration::from_millis(4);
@@ -109,7 +109,7 @@ impl Wakeup {
         let mut guard = self.poller.lock().await;
         loop {
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(MAX_POLL_PAUSE);
+            pause = (pause * 2).min(PROBE_INTERVAL);
             let is_current =
                 guard.as_ref().is_some_and(|poller| poller.reader.is_current(&self.file));
             if is_current && guard.as_mut().is_some_and(|poller| !poller.has_new_commit()) {
