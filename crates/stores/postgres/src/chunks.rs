@@ -381,11 +381,17 @@ impl ChunkCache {
         end == Some((self.query.connections.copies().number(), position))
     }
 
-    fn find(&self, copy: CopyNumber, position: FeedPosition) -> Option<Arc<Chunk>> {
+    /// Frees the chunks that are older than [`CACHE_TTL`].
+    pub(crate) fn drop_expired(&self) {
         let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
         while cached.front().is_some_and(|(read_at, ..)| read_at.elapsed() > CACHE_TTL) {
             cached.pop_front();
         }
+    }
+
+    fn find(&self, copy: CopyNumber, position: FeedPosition) -> Option<Arc<Chunk>> {
+        self.drop_expired();
+        let cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
         // Most readers are near the newest chunk, so the search starts there.
         let mut newest_first = cached.iter().rev();
         let found =

@@ -235,6 +235,8 @@ impl FeedHead {
                 () = self.wakeup.notified() => *pause = MIN_POLL_PAUSE,
                 () = probe.wait_for_commit(longest, store) => {}
             }
+            // Readers at the head read no chunk, so nothing else frees those of a backlog.
+            store.inner.chunks.drop_expired();
             let found = self.refresh(store).await;
             if found.as_ref().is_ok_and(|found| *found > stamp) {
                 break;

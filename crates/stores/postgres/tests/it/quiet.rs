@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use postrider_core::{Feed, Position};
 use postrider_servers::postgres::{Options, Version, shared};
-use postrider_servers::wait::{DEADLINE, Wait};
+use postrider_servers::wait::{DEADLINE, Wait, until};
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
-use crate::support::{LIMIT, on_both_versions, open_session, p};
+use crate::support::{Fixture, LIMIT, event, on_both_versions, open_session, p, record};
 
 /// The sequence of a fresh outbox was never drawn from; that is no news.
 async fn a_fresh_outbox_makes_no_ticks_while_nothing_happens(version: Version) {
@@ -59,7 +59,22 @@ async fn a_waiting_reader_probes_and_unrelated_commits_cause_no_polls(version: V
     assert!(polls <= began.elapsed().as_secs() + 5, "{polls} polls");
 }
 
+async fn a_waiting_reader_frees_the_cached_events(version: Version) {
+    let fixture = Fixture::new(version, 1).await;
+    fixture.append(vec![event("k", "1")]).await;
+    let page = fixture.read_page(&p(0, 1), &Position::START).await;
+    let payload = record(&page.entries[0]).event.payload().clone();
+    drop(page.entries);
+    assert!(!payload.is_unique(), "the cache has the event");
+    let head = fixture.store.head(&p(0, 1)).await.expect("the head");
+    tokio::select! {
+        () = fixture.store.changed_after(&head) => panic!("no event was appended"),
+        () = until("the cache has dropped it", async || payload.is_unique()) => {}
+    }
+}
+
 on_both_versions! {
+    a_waiting_reader_frees_the_cached_events
     a_fresh_outbox_makes_no_ticks_while_nothing_happens
     a_waiting_reader_probes_and_unrelated_commits_cause_no_polls
 }
