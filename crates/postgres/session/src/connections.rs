@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use deadpool::Runtime;
-use deadpool::managed::{Object, Pool, PoolError, TimeoutType, Timeouts};
+use deadpool::managed::{Object, Pool, PoolError, QueueMode, TimeoutType, Timeouts};
 use futures_util::TryFutureExt;
 use futures_util::future::{BoxFuture, join, join3};
 use postrider_core::{Error, HeldLease, Result};
@@ -32,6 +32,11 @@ const GRACE: Duration = Duration::from_secs(1);
 /// How often a busy pool reads the server's LSN. If the database is then restored to a state from
 /// before the last reading, its lower LSN reveals that, even on the same timeline.
 const OBSERVE_EVERY: Duration = Duration::from_secs(5);
+/// How many connections a quiet pool keeps: for a probe, a lease renewal and one other call.
+const KEPT_CONNECTIONS: usize = 3;
+/// Any further connection is closed once it was unused for this long. A workload with shorter
+/// pauses causes no new logins.
+const CLOSE_AFTER: Duration = Duration::from_secs(30);
 
 /// A pool of connections to one database.
 pub struct Connections {
@@ -70,6 +75,8 @@ impl Connections {
         let servers = Connector::new(&options, Arc::clone(&copies))?;
         let pool = Pool::builder(servers)
             .max_size(options.connections)
+            // Calls that took turns on all connections would keep each of them in use.
+            .queue_mode(QueueMode::Lifo)
             .runtime(Runtime::Tokio1)
             .wait_timeout(Some(options.statement_timeout))
             .build()
@@ -375,8 +382,18 @@ impl Connections {
         Ok(rows)
     }
 
-    /// Reads the server's identity and LSN, at most once in [`OBSERVE_EVERY`]. A failure is
-    /// ignored.
+    /// Closes the connections that a burst of calls has left unused.
+    fn close_unused(&self) {
+        let mut spare = self.pool.status().size.saturating_sub(KEPT_CONNECTIONS);
+        drop(self.pool.retain(|_, metrics| {
+            let is_unused = spare > 0 && metrics.last_used() >= CLOSE_AFTER;
+            spare -= usize::from(is_unused);
+            !is_unused
+        }));
+    }
+
+    /// Reads the server's identity and LSN and closes unused connections, at most once in
+    /// [`OBSERVE_EVERY`]. A failure is ignored.
     async fn observe(&self, connection: &mut Connection) {
         {
             let Ok(mut last) = self.observed.try_lock() else { return };
@@ -385,6 +402,7 @@ impl Connections {
             }
             *last = Instant::now();
         }
+        self.close_unused();
         let before = self.copies.last_observation();
         // The functions that the server refused on this connection are not called again, because
         // the server logs each refusal. New connections still try them.

@@ -32,6 +32,7 @@ pub struct MySqlConfig {
     #[setting(default = "8", range = PARTITIONS)]
     pub partitions: u32,
     /// The maximum number of connections for reads and writes. Renewing leases takes two more.
+    /// All but three of these are closed after 30 s without use.
     ///
     /// [`MySqlStore::transaction`](crate::MySqlStore::transaction) has as many of its own.
     #[setting(default = "8", range = 1..=1_000)]

@@ -30,6 +30,9 @@ const IDLE_SECONDS: usize = 600;
 const TRANSACTION_IDLE_SECONDS: usize = 5;
 /// A connection that was idle for longer is pinged before it is used. Also the ping's timeout.
 const PING_AFTER: Duration = Duration::from_secs(2);
+/// A connection beyond those that a pool keeps is closed once it was unused for this long. A
+/// workload with shorter pauses causes no new logins.
+const CLOSE_AFTER: Duration = Duration::from_secs(30);
 /// Asks whether the server accepts writes. An account with administrator's privileges can write
 /// despite `read_only`, and would make a replica diverge from its primary.
 const IS_WRITABLE: &str =
@@ -103,6 +106,9 @@ pub(crate) struct Pool {
     connect_timeout: Duration,
     statement_timeout: Duration,
     permits: Semaphore,
+    /// How many connections stay open however long they are unused.
+    kept: usize,
+    /// The unused connections, the one that was used last at the end.
     idle: Mutex<Vec<(Connection, Instant)>>,
 }
 
@@ -113,8 +119,14 @@ impl Pool {
             connect_timeout: config.connect_timeout,
             statement_timeout: config.statement_timeout,
             permits: Semaphore::new(size),
+            kept: size,
             idle: Mutex::default(),
         }
+    }
+
+    /// Makes the pool close all but `kept` connections when they are no longer used.
+    pub(crate) fn keep(self, kept: usize) -> Self {
+        Self { kept, ..self }
     }
 
     /// Returns a pool of one connection, for commands that do not open a `MySqlStore`.
@@ -126,6 +138,15 @@ impl Pool {
 
     fn lock_idle(&self) -> MutexGuard<'_, Vec<(Connection, Instant)>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes a connection back, and closes those that a burst of calls has left unused.
+    fn put_idle(&self, connection: Connection, now: Instant) {
+        let mut idle = self.lock_idle();
+        idle.push((connection, now));
+        let unused = idle.partition_point(|(_, since)| now.duration_since(*since) >= CLOSE_AFTER);
+        let spare = idle.len().saturating_sub(self.kept);
+        idle.drain(..unused.min(spare));
     }
 
     async fn take_idle(&self) -> Option<Connection> {
@@ -288,7 +309,7 @@ impl Drop for Session<'_> {
         {
             connection.is_idle.store(true, Ordering::Release);
             if self.is_reusable {
-                self.pool.lock_idle().push((connection, Instant::now()));
+                self.pool.put_idle(connection, Instant::now());
             }
         }
     }
@@ -311,4 +332,25 @@ pub(crate) async fn fetch(
     }
     results.drop_result().await?;
     Ok(rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::try_join_all;
+    use postrider_servers::mysql::{Version, shared};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_pool_closes_spare_connections_only_after_they_were_unused_for_long() {
+        let database = shared(Version::V9).unwrap();
+        let config = MySqlConfig::new(database.url());
+        let login = Reloading::new(config.clone(), &config.parse_address().unwrap().tls).unwrap();
+        let pool = Pool::new(&Arc::new(login), &config, 4).keep(2);
+        drop(try_join_all((0..4).map(|_| pool.take("connect"))).await.unwrap());
+        assert_eq!(pool.lock_idle().len(), 4);
+        let connection = pool.take_idle().await.unwrap();
+        pool.put_idle(connection, Instant::now() + CLOSE_AFTER);
+        assert_eq!(pool.lock_idle().len(), 2);
+    }
 }

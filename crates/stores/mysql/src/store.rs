@@ -68,12 +68,13 @@ impl MySqlStore {
         Box::pin(async move {
             config.check()?;
             let login = Arc::new(Reloading::new(config.clone(), &config.parse_address()?.tls)?);
-            let pool = Pool::new(&login, &config, config.connections);
+            // An idle relay keeps three connections: for probes, for other calls, and for leases.
+            let pool = Pool::new(&login, &config, config.connections).keep(2);
             let (identity, repairs) =
                 migrate::open(&mut pool.take("open the outbox").await?, &config).await?;
             let inner = Inner {
                 pool,
-                lease_pool: Pool::new(&login, &config, LEASE_CONNECTIONS),
+                lease_pool: Pool::new(&login, &config, LEASE_CONNECTIONS).keep(1),
                 application_pool: Pool::new(&login, &config, config.connections),
                 identity,
                 repairs,

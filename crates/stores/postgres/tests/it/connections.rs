@@ -6,10 +6,10 @@ use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use postrider_core::{ErrorKind, Result};
+use postrider_core::{ErrorKind, Feed, Result};
 use postrider_servers::postgres::{Database, Options, Server, Shutdown, Version, shared};
 use postrider_servers::proxy::Proxy;
-use postrider_servers::wait::Wait;
+use postrider_servers::wait::{DEADLINE, Wait};
 use postrider_store_postgres::tokio_postgres::types::Type;
 use postrider_store_postgres::tokio_postgres::{NoTls, Transaction};
 use postrider_store_postgres::{PostgresConfig, PostgresStore, postgres_error};
@@ -229,6 +229,22 @@ async fn a_statement_that_waits_for_long_ends_soon_after_its_caller_has_gone() {
         and query like 'select pg_sleep(25)%' and state = 'active'";
     wait_for_value(&database, running, "0");
     assert!(begun.elapsed() < Duration::from_secs(20), "the server noticed by itself");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn a_quiet_store_keeps_three_connections() {
+    let database = shared(Version::V15).expect("a server");
+    let store = open(&database.url()).await;
+    list_backends(&store, 8).await;
+    let count = "select count(*) from pg_stat_activity where datname = current_database()
+        and application_name = 'postrider'";
+    assert_eq!(database.psql(count).expect("psql"), "8");
+    let wait = Wait::new("five are closed", DEADLINE).every(Duration::from_secs(1));
+    while database.psql(count).expect("psql") != "3" {
+        store.list_partitions().await.expect("a call");
+        wait.pause_async().await.expect("in time");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
