@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::figure::{Figure, Options, Size};
 
-const BENCHMARKS: [&str; 12] = [
+const BENCHMARKS: [&str; 13] = [
     "end-to-end",
     "sinks",
     "servicebus",
@@ -21,6 +21,7 @@ const BENCHMARKS: [&str; 12] = [
     "postgres-feed",
     "mysql",
     "routing",
+    "latency",
     "relay",
     "cosmos",
     "serve",

@@ -63,6 +63,30 @@ impl Process {
     }
 }
 
+/// Returns the processor time of the live descendants of `process`, an id or `self`. It asks the
+/// scheduler, because ticks are too coarse for a server that is almost idle.
+pub(crate) fn read_descendants_cpu(process: &str) -> Duration {
+    let mut used = Duration::ZERO;
+    for children in read_of_threads(process, "children") {
+        for child in children.split_whitespace() {
+            let lines = read_of_threads(child, "schedstat");
+            let parse = |line: &String| line.split(' ').next()?.parse::<u64>().ok();
+            used += Duration::from_nanos(lines.iter().filter_map(parse).sum());
+            used += read_descendants_cpu(child);
+        }
+    }
+    used
+}
+
+/// Reads this file of each thread of a process. A thread that has ended meanwhile is left out.
+fn read_of_threads(process: &str, file: &str) -> Vec<String> {
+    let threads = std::fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten();
+    threads
+        .flatten()
+        .filter_map(|one| std::fs::read_to_string(one.path().join(file)).ok())
+        .collect()
+}
+
 /// The ticks of all processors since the machine started.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CpuUsage {

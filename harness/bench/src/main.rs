@@ -10,6 +10,7 @@ mod end_to_end;
 mod figure;
 mod fixtures;
 mod fleet;
+mod latency;
 mod machine;
 mod mysql;
 mod postgres;
@@ -72,6 +73,9 @@ enum Bench {
     /// Draining beside a million events for later, and through a filter that passes 1 %; on SQLite,
     /// PostgreSQL and MySQL.
     Routing,
+    /// Latency at 2 and 1,000 events a second, and an idle relay's cost, against a loop that polls
+    /// every 20 ms; on PostgreSQL, MySQL and SQLite.
+    Latency,
     /// Azure Cosmos DB as a source, against Microsoft's emulator: draining against the SDK's change
     /// feed by itself, and the request charges of draining, idling and saving an event.
     Cosmos,
@@ -143,6 +147,7 @@ fn main() -> Result<ExitCode> {
         }
         Bench::Mysql(args) => measure("mysql", &|report| mysql::run(report, &args, runs)),
         Bench::Routing => measure("routing", &|report| routing::run(report, runs)),
+        Bench::Latency => measure("latency", &|report| latency::run(report, runs)),
         Bench::Cosmos => measure("cosmos", &|report| cosmos::run(report, runs, smoke)),
         Bench::Servicebus => measure("servicebus", &|report| servicebus::run(report, runs, smoke)),
         Bench::Sinks => measure("sinks", &|report| sinks::run(report, runs, smoke)),

@@ -26,7 +26,7 @@ pub(crate) fn launch(version: Version, size: Size) -> Result<Server> {
 }
 
 /// Connects over TCP, as the relay does.
-pub(super) async fn connect(database: &Database) -> Result<Conn> {
+pub(crate) async fn connect(database: &Database) -> Result<Conn> {
     let options = OptsBuilder::from_opts(Opts::from_url(&database.url())?).prefer_socket(false);
     Conn::new(options).await.context("connect")
 }

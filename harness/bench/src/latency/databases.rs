@@ -1,0 +1,233 @@
+//! What the writers, the relay and the poller do in each of the three databases.
+//!
+//! Invariant: the poller has a plain table of its own, and prepared statements. It hands its rows
+//! on before it deletes them, so the delete is no part of its latency.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
+
+use anyhow::{Context, Result};
+use postrider_core::EventId;
+use postrider_servers::{mysql, postgres};
+use postrider_store_mysql::mysql_async::prelude::Queryable;
+use postrider_store_mysql::mysql_async::{Conn, TxOpts};
+use postrider_store_mysql::{MySqlConfig, MySqlStore};
+use postrider_store_postgres::tokio_postgres::Statement;
+use postrider_store_sqlite::{SqliteConfig, SqliteStore};
+use rusqlite::TransactionBehavior::Immediate;
+use uuid::Uuid;
+
+use crate::fixtures::{EventFactory, PAYLOAD_BYTES, build_named_relay};
+use crate::postgres::paced::{APPEND, RunningRelay};
+use crate::postgres::server::{Session, store};
+
+const SELECT: &str = "SELECT number, id, payload FROM plain_outbox ORDER BY number LIMIT 1000";
+const INSERT: &str = "INSERT INTO plain_outbox (id, payload) VALUES (?, ?)";
+
+/// A row of the poller's table: its number, its id and its payload.
+type PlainRow = (i64, Vec<u8>, Vec<u8>);
+
+pub(super) enum Database {
+    Postgres(postgres::Database),
+    MySql(mysql::Database),
+    Sqlite(PathBuf),
+}
+
+impl Database {
+    /// Creates the outbox and the poller's table.
+    pub(super) async fn install(&self) -> Result<()> {
+        self.start_relay().await?.end().await?;
+        let (number, bytes) = match self {
+            Self::Postgres(_) => ("bigserial", "bytea"),
+            Self::MySql(_) => ("BIGINT AUTO_INCREMENT", "BLOB"),
+            Self::Sqlite(_) => ("INTEGER", "BLOB"),
+        };
+        let columns = format!("number {number} PRIMARY KEY, id {bytes}, payload {bytes}");
+        let sql = format!("CREATE TABLE plain_outbox ({columns})");
+        match self {
+            Self::Postgres(database) => drop(database.psql(&sql)?),
+            Self::MySql(database) => drop(database.sql(&sql)?),
+            Self::Sqlite(path) => rusqlite::Connection::open(path)?.execute_batch(&sql)?,
+        }
+        Ok(())
+    }
+
+    /// Starts a relay with the default settings. It has a store of its own, so it learns of a
+    /// commit only from the database.
+    pub(super) async fn start_relay(&self) -> Result<RunningRelay> {
+        match self {
+            Self::Postgres(database) => RunningRelay::to(&store(database).await?),
+            Self::MySql(database) => {
+                let store = MySqlStore::open(MySqlConfig::new(database.url())).await?;
+                RunningRelay::with(|sink| build_named_relay("paced", Arc::new(store), sink))
+            }
+            Self::Sqlite(path) => {
+                let store = SqliteStore::open(SqliteConfig::new(path)).await?;
+                RunningRelay::with(|sink| build_named_relay("paced", Arc::new(store), sink))
+            }
+        }
+    }
+
+    /// Returns how many writers append 1,000 events a second. SQLite's would only take turns.
+    pub(super) fn count_writers(&self) -> usize {
+        if matches!(self, Self::Sqlite(_)) { 1 } else { 16 }
+    }
+
+    pub(super) async fn connect(&self) -> Result<Connection> {
+        Ok(match self {
+            Self::Postgres(database) => {
+                let session = Session::open(database).await?;
+                let insert = "INSERT INTO plain_outbox (id, payload) VALUES ($1, $2)";
+                Connection::Postgres(Box::new(PostgresSession {
+                    append: session.prepare(APPEND).await?,
+                    insert: session.prepare(insert).await?,
+                    claim: session.prepare(&format_claim()).await?,
+                    session,
+                }))
+            }
+            Self::MySql(database) => {
+                let mut session = crate::mysql::tables::connect(database).await?;
+                // Otherwise the poller would lock the gap into which the writers insert.
+                let isolate = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED";
+                session.query_drop(isolate).await?;
+                Connection::MySql(session)
+            }
+            Self::Sqlite(path) => {
+                let session = rusqlite::Connection::open(path)?;
+                // One writer that waits for the disk may not reach the rate.
+                session.pragma_update(None, "synchronous", "NORMAL")?;
+                Connection::Sqlite(Arc::new(Mutex::new(session)))
+            }
+        })
+    }
+}
+
+fn format_claim() -> String {
+    format!("{SELECT} FOR UPDATE SKIP LOCKED")
+}
+
+pub(super) struct PostgresSession {
+    session: Session,
+    append: Statement,
+    insert: Statement,
+    claim: Statement,
+}
+
+pub(super) enum Connection {
+    Postgres(Box<PostgresSession>),
+    MySql(Conn),
+    Sqlite(Arc<Mutex<rusqlite::Connection>>),
+}
+
+impl Connection {
+    /// Commits one event to Postrider's outbox.
+    pub(super) async fn append(&mut self, factory: &EventFactory, key: &str) -> Result<EventId> {
+        let event = factory.event(key)?;
+        let ids = match self {
+            Self::Postgres(own) => {
+                let payload = vec![b'x'; PAYLOAD_BYTES];
+                let row = own.session.query_one(&own.append, &[&key, &payload]).await?;
+                vec![EventId::from_uuid(row.get(0))]
+            }
+            Self::MySql(session) => {
+                let mut tx = session.start_transaction(TxOpts::default()).await?;
+                let ids =
+                    postrider_store_mysql::Outbox::default().append(&mut tx, &[event]).await?;
+                tx.commit().await?;
+                ids
+            }
+            Self::Sqlite(session) => {
+                run_blocking(session, move |session| {
+                    let tx = session.transaction_with_behavior(Immediate)?;
+                    let ids = postrider_store_sqlite::Outbox::default().append(&tx, &[event])?;
+                    tx.commit()?;
+                    Ok(ids)
+                })
+                .await?
+            }
+        };
+        ids.first().copied().context("the append returned no id")
+    }
+
+    /// Commits one event to the poller's table.
+    pub(super) async fn insert(&mut self) -> Result<EventId> {
+        let id = Uuid::new_v4();
+        let row = (id.as_bytes().to_vec(), vec![b'x'; PAYLOAD_BYTES]);
+        match self {
+            Self::Postgres(own) => {
+                own.session.execute(&own.insert, &[&row.0, &row.1]).await?;
+            }
+            Self::MySql(session) => session.exec_drop(INSERT, row).await?,
+            Self::Sqlite(session) => {
+                run_blocking(session, move |session| {
+                    Ok(session.prepare_cached(INSERT)?.execute(row)?)
+                })
+                .await?;
+            }
+        }
+        Ok(EventId::from_uuid(id))
+    }
+
+    /// Takes the waiting rows from the poller's table. Returns their ids, and when it had them.
+    pub(super) async fn poll(&mut self) -> Result<(Vec<EventId>, Instant)> {
+        let rows = self.claim().await?;
+        let at = Instant::now();
+        let numbers = Vec::from_iter(rows.iter().map(|row| row.0.to_string())).join(",");
+        let delete = if rows.is_empty() {
+            String::new()
+        } else {
+            format!("DELETE FROM plain_outbox WHERE number IN ({numbers}); ")
+        };
+        match self {
+            Self::Postgres(own) => own.session.run(&format!("{delete}COMMIT")).await?,
+            Self::MySql(session) => session.query_drop(format!("{delete}COMMIT")).await?,
+            Self::Sqlite(_) if rows.is_empty() => {}
+            Self::Sqlite(session) => {
+                run_blocking(session, move |session| Ok(session.execute_batch(&delete)?)).await?;
+            }
+        }
+        let mut ids = Vec::new();
+        for (_, id, _) in rows {
+            ids.push(EventId::from_uuid(Uuid::from_slice(&id)?));
+        }
+        Ok((ids, at))
+    }
+
+    /// Reads the waiting rows. On a server, it begins a transaction and locks them.
+    async fn claim(&mut self) -> Result<Vec<PlainRow>> {
+        match self {
+            Self::Postgres(own) => {
+                own.session.run("BEGIN").await?;
+                let rows = own.session.query(&own.claim, &[]).await?;
+                Ok(rows.iter().map(|row| (row.get(0), row.get(1), row.get(2))).collect())
+            }
+            Self::MySql(session) => {
+                session.query_drop("BEGIN").await?;
+                Ok(session.exec::<PlainRow, _, _>(format_claim(), ()).await?)
+            }
+            Self::Sqlite(session) => select_in_sqlite(session),
+        }
+    }
+}
+
+/// Reads without another thread, because a reader never waits for a writer.
+fn select_in_sqlite(session: &Mutex<rusqlite::Connection>) -> Result<Vec<PlainRow>> {
+    let session = session.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut statement = session.prepare_cached(SELECT)?;
+    let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)))?;
+    let rows: rusqlite::Result<Vec<PlainRow>> = rows.collect();
+    Ok(rows?)
+}
+
+async fn run_blocking<T: Send + 'static>(
+    session: &Arc<Mutex<rusqlite::Connection>>,
+    work: impl FnOnce(&mut rusqlite::Connection) -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let session = Arc::clone(session);
+    let run = move || {
+        let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
+        work(&mut session)
+    };
+    tokio::task::spawn_blocking(run).await?
+}
