@@ -41,6 +41,8 @@ pub use replay::{Replay, ReplayDetails, ReplayProgress, ReplayReport};
 pub use rules::{RateLimit, SinkRules};
 pub use shared::Shared;
 pub use sinks::RelaySinks;
+#[doc(hidden)]
+pub use status::AttemptCounts;
 pub use status::{Fault, RecentFailure, RelayStatus, SinkSnapshot, SinkState, Snapshot};
 pub use store::retention::RETENTION_LEASE;
 pub use subscription::{Delivery, Subscription, SubscriptionOptions};

@@ -90,6 +90,7 @@ impl RelayWork {
             limiter: entry.limiter.clone(),
             partitions,
             failures: self.status.failures(&options.name),
+            outcomes: self.status.outcomes(&options.name),
             labels: Labels::new(&self.options),
             budget: Budget::claim(share, self.options.shared.clone()),
             reserve,

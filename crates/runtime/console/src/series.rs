@@ -1,10 +1,11 @@
-//! Keeps each sink's rate, lag and latency of the last hour and the last day in two ring buffers.
+//! Keeps each sink's figures of the last hour and the last day in two ring buffers.
 //!
 //! Invariant: a ring buffer has at most [`POINTS`] points, and a period without data has no point.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use postrider_core::Timestamp;
+use postrider_host::to_f64;
 use postrider_telemetry::metrics;
 
 use crate::schema::views;
@@ -48,6 +49,11 @@ views! {
         lag_seconds: f64,
         /// The mean time from append to confirmation at this relay; null without deliveries.
         latency_seconds: Option<f64>,
+        /// Attempts per second at this relay that failed with an error that no retry can cure.
+        /// This and the next figure are null where they are not counted.
+        refusal_rate: Option<f64>,
+        /// Attempts per second at this relay that failed with an error that is worth a retry.
+        retry_rate: Option<f64>,
     }
 }
 
@@ -58,11 +64,22 @@ struct Bucket {
     events: f64,
     lag_seconds: f64,
     latency: (f64, f64),
+    /// The refusals and the retries, if they were recorded.
+    failures: Option<(f64, f64)>,
 }
 
-/// For each sink's name, its latest sample and its two ring buffers.
+/// What is kept of one sink.
 #[derive(Default)]
-pub(crate) struct Series(BTreeMap<String, (Sample, [VecDeque<Bucket>; 2])>);
+struct Track {
+    latest: Sample,
+    /// The latest totals of refusals and retries.
+    failures: (u64, u64),
+    rings: [VecDeque<Bucket>; 2],
+}
+
+/// The figures of each sink, by its name.
+#[derive(Default)]
+pub(crate) struct Series(BTreeMap<String, Track>);
 
 impl Series {
     /// Records the difference to each sink's previous sample. Forgets the sinks that are not in
@@ -70,7 +87,8 @@ impl Series {
     pub(crate) fn record(&mut self, readings: BTreeMap<String, Sample>) {
         self.0.retain(|sink, _| readings.contains_key(sink));
         for (sink, new) in readings {
-            let (latest, rings) = self.0.entry(sink).or_insert_with(|| (new, Default::default()));
+            let Track { latest, rings, .. } =
+                self.0.entry(sink).or_insert_with(|| Track { latest: new, ..Track::default() });
             let old = std::mem::replace(latest, new);
             let seconds = new.at.since(old.at).as_secs_f64();
             if seconds <= 0.0 {
@@ -93,14 +111,30 @@ impl Series {
         }
     }
 
+    /// Adds to a sink's newest points how much its totals of refusals and retries have grown. Call
+    /// it after [`record`](Self::record).
+    pub(crate) fn record_failures(&mut self, sink: &str, refusals: u64, retries: u64) {
+        let Some(track) = self.0.get_mut(sink) else { return };
+        let old = std::mem::replace(&mut track.failures, (refusals, retries));
+        // A total that has shrunk has begun again, as it does whenever a member wakes.
+        let measure_growth = |new: u64, old: u64| to_f64(new.checked_sub(old).unwrap_or(new));
+        for bucket in track.rings.iter_mut().filter_map(VecDeque::back_mut) {
+            let sums = bucket.failures.get_or_insert_default();
+            sums.0 += measure_growth(refusals, old.0);
+            sums.1 += measure_growth(retries, old.1);
+        }
+    }
+
     /// Returns a sink's points, oldest first.
     pub(crate) fn list_points(&self, sink: &str, span: Span) -> Vec<Point> {
-        let ring = self.0.get(sink).into_iter().flat_map(|(_, rings)| &rings[span as usize]);
+        let ring = self.0.get(sink).into_iter().flat_map(|track| &track.rings[span as usize]);
         let to_point = |one: &Bucket| Point {
             at_ms: one.at_ms,
             rate: one.events / one.seconds,
             lag_seconds: one.lag_seconds,
             latency_seconds: (one.latency.1 > 0.0).then(|| one.latency.0 / one.latency.1),
+            refusal_rate: one.failures.map(|(refusals, _)| refusals / one.seconds),
+            retry_rate: one.failures.map(|(_, retries)| retries / one.seconds),
         };
         ring.map(to_point).collect()
     }
@@ -113,7 +147,7 @@ pub(crate) fn find_latency(all: &[metrics::Series], route: Option<&str>, sink: &
         label("sink") == Some(sink) && label("route") == route
     });
     match own.map(|one| &one.value) {
-        Some(metrics::Value::Histogram(times)) => (times.sum, postrider_host::to_f64(times.count)),
+        Some(metrics::Value::Histogram(times)) => (times.sum, to_f64(times.count)),
         _ => (0.0, 0.0),
     }
 }
@@ -121,6 +155,19 @@ pub(crate) fn find_latency(all: &[metrics::Series], route: Option<&str>, sink: &
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn refusals_and_retries_become_rates_also_after_their_totals_begin_again() {
+        let mut series = Series::default();
+        for (second, refusals, retries) in [(0, 7, 7), (10, 27, 17), (20, 10, 0)] {
+            let sample = Sample { at: Timestamp::from_millis(second * 1_000), ..Sample::default() };
+            series.record([("a".to_owned(), sample)].into());
+            series.record_failures("a", refusals, retries);
+        }
+        let points = series.list_points("a", Span::Hour);
+        let rates = Vec::from_iter(points.iter().map(|one| (one.refusal_rate, one.retry_rate)));
+        assert_eq!(rates, [(Some(2.0), Some(1.0)), (Some(1.0), Some(0.0))]);
+    }
 
     #[test]
     fn two_days_fill_both_rings_and_no_more() {

@@ -222,7 +222,14 @@ impl Console {
             let latency = find_latency(series, config.route(), name);
             readings.insert(name.to_owned(), Sample { at, published, lag_seconds, latency });
         }
-        self.lock().series.record(readings);
+        let started = route.started.borrow().clone();
+        let mut memory = self.lock();
+        memory.series.record(readings);
+        let Ok(running) = started else { return };
+        for name in config.sinks.iter().map(|sink| &sink.options.name) {
+            let counts = running.status.count_attempts(name);
+            memory.series.record_failures(name.as_str(), counts.refusals, counts.retries);
+        }
     }
 
     /// Asks for a new read of the consumers' checkpoints and counts. Returns its result if it

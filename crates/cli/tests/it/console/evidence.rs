@@ -88,3 +88,30 @@ fn an_outage_is_one_problem_and_its_sink_shows_the_answer_and_the_next_retry() {
     assert_eq!(fixture.get("sink?sink=archive")["failures"], json!([]));
     assert_eq!(fixture.get("sink?sink=other")["status"], 404);
 }
+
+#[test]
+fn a_sink_that_mostly_refuses_is_not_green_and_its_chart_shows_the_refusals() {
+    // Skipped events raise no problem, so only the outcomes can show that the sink refuses.
+    let fixture = Fixture::start_with("on_failure = 'skip'");
+    eventually("a refusal is in the chart", || {
+        fixture.home.append(&[("a", "Refund")]);
+        std::thread::sleep(std::time::Duration::from_millis(500));
+        let point = fixture.get("overview")["sinks"][1]["points"].as_array()?.last()?.clone();
+        (point["refusalRate"].as_f64()? > 0.0 && point["retryRate"] == 0.0).then_some(())
+    });
+    let overview = fixture.get("overview");
+    assert_eq!([0, 1].map(|at| &overview["sinks"][at]["isFailing"]), [false, true]);
+    assert_eq!(overview["sinks"][1]["state"], "flowing");
+    let (_, page) = fixture.call(VIEWER, "GET /", "");
+    assert!(page.contains("badge bad\">failing<") && !page.contains("verdict good"), "{page}");
+}
+
+#[test]
+fn a_sink_that_refuses_one_event_of_several_stays_green() {
+    let fixture = Fixture::start();
+    fixture.home.append(&[("a", "Placed"), ("a", "Paid"), ("a", "Refund")]);
+    fixture.wait_for_dead_letters("", 1);
+    let sink = fixture.get("sink?sink=billing")["sink"].clone();
+    assert_eq!([&sink["recentFailures"], &sink["recentAttempts"]], [1, 3]);
+    assert_eq!(sink["isFailing"], false);
+}

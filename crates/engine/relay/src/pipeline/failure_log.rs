@@ -35,6 +35,7 @@ impl FailureLog {
         let key = lanes.key(lane).clone();
         let event_id = lanes.head(lane).entry.event().map(Event::id);
         context.failures.push(RecentFailure { at, key, event_id, error: error.clone() });
+        context.outcomes.record_failure(error, now);
         let pause = describe_pause(error, at);
         if let Some(pause) = &pause
             && self.pauses.is_due(now)

@@ -45,7 +45,7 @@ use crate::metrics::Labels;
 use crate::options::SinkOptions;
 use crate::reading::{PAGE, Page};
 use crate::shared::Budget;
-use crate::status::{PipelineStatus, RecentFailures, SinkState};
+use crate::status::{PipelineStatus, RecentFailures, RecentOutcomes, SinkState};
 use crate::store::ops::{StoreOps, StoreWriter};
 use crate::window::Window;
 use backoffs::Backoffs;
@@ -80,6 +80,7 @@ pub(crate) struct PipelineContext {
     /// How many partitions the source has.
     pub(crate) partitions: usize,
     pub(crate) failures: RecentFailures,
+    pub(crate) outcomes: RecentOutcomes,
     pub(crate) labels: Labels,
     /// This partition's share of the sink's memory budget.
     pub(crate) budget: Budget,

@@ -66,6 +66,7 @@ impl Pipeline {
         // A failure in a call where other events succeeded says nothing about the sink.
         let successes_before = (confirmed == 0).then_some(self.outage.circuit.successes());
         if confirmed > 0 {
+            self.context.outcomes.record_confirmed(confirmed, now);
             self.record_confirmed(confirmed, recovered, now);
         }
         // Throttled events of one call wait equally long, so that they stay one batch.

@@ -8,6 +8,7 @@ mod counters;
 mod failures;
 mod faults;
 pub(crate) mod log_limit;
+mod outcomes;
 pub(crate) mod parked_alarm;
 pub(crate) mod pause;
 
@@ -29,6 +30,8 @@ pub use failures::RecentFailure;
 pub(crate) use failures::RecentFailures;
 pub use faults::Fault;
 use faults::{Pipelines, UNREAD, add_pipeline_faults};
+pub use outcomes::AttemptCounts;
+pub(crate) use outcomes::RecentOutcomes;
 
 /// A handle to a relay's status. It can be cloned and read at any time.
 #[derive(Clone)]
@@ -41,6 +44,7 @@ struct Inner {
     pipelines: Mutex<Pipelines>,
     sinks: Mutex<Vec<ConsumerName>>,
     failures: Mutex<BTreeMap<ConsumerName, RecentFailures>>,
+    outcomes: Mutex<BTreeMap<ConsumerName, RecentOutcomes>>,
     controls: SharedControls,
     /// Since when and why the relay can't reach its database or share the partitions.
     group_problem: Mutex<Option<(Duration, Notice)>>,
@@ -112,6 +116,7 @@ impl RelayStatus {
                 pipelines: Mutex::new(Pipelines::new()),
                 sinks: Mutex::new(sinks),
                 failures: Mutex::default(),
+                outcomes: Mutex::default(),
                 controls: SharedControls::default(),
                 group_problem: Mutex::new(None),
                 source_problems: Mutex::default(),
@@ -138,6 +143,17 @@ impl RelayStatus {
     pub fn list_failures(&self, sink: &ConsumerName) -> Vec<RecentFailure> {
         let failures = self.inner.failures.lock().unwrap_or_else(PoisonError::into_inner);
         failures.get(sink).map(RecentFailures::list).unwrap_or_default()
+    }
+
+    pub(crate) fn outcomes(&self, sink: &ConsumerName) -> RecentOutcomes {
+        let mut outcomes = self.inner.outcomes.lock().unwrap_or_else(PoisonError::into_inner);
+        outcomes.entry(sink.clone()).or_default().clone()
+    }
+
+    /// Returns how this relay's attempts at a sink have ended.
+    #[doc(hidden)]
+    pub fn count_attempts(&self, sink: &ConsumerName) -> AttemptCounts {
+        self.outcomes(sink).count(self.inner.clock.elapsed())
     }
 
     pub(crate) fn controls(&self) -> &SharedControls {

@@ -69,3 +69,23 @@ async fn the_end_of_an_outage_is_logged_for_a_single_key_and_after_a_reload() {
         assert_eq!((log.count(line), log.count("_recovered")), (1, 1));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn refusals_stay_recent_until_the_sink_confirms_an_event_again() {
+    let fixture = Fixture::new(1);
+    fixture.sink.fail_key(key("bad"), Fault::Refuse(ErrorKind::Permanent));
+    fixture.append(&[event("bad", 0)]);
+    let relay = fixture.start_relay("a");
+    let count = || {
+        let counts = relay.status.count_attempts(&consumer(SINK));
+        [counts.refusals, counts.retries, counts.recent_failures, counts.recent]
+    };
+    fixture.wait_for_letters(1).await;
+    sleep(SECOND * 600).await;
+    assert_eq!(count(), [1, 0, 1, 1]);
+    fixture.append(&[event("good", 1), event("good", 2)]);
+    sleep(SECOND * 20).await;
+    assert_eq!(count(), [1, 0, 0, 2]);
+    sleep(SECOND * 70).await;
+    assert_eq!(count(), [1, 0, 0, 0]);
+}

@@ -11,7 +11,7 @@ use postrider_adapter::text::{format_size, format_time};
 use postrider_core::Clock;
 use postrider_host::fleet::MemberState;
 use postrider_host::progress::{LIST_PARKED_HINT, Progress};
-use postrider_relay::{SinkState, SystemClock};
+use postrider_relay::{RelayStatus, SinkState, SystemClock};
 
 use super::attention::{Finding, Pause, list_findings, list_pauses, read_progress, render_pauses};
 use crate::call::Call;
@@ -65,6 +65,18 @@ const RATE: Chart = Chart {
     select: |point| Some(point.rate),
     format: format_rate,
     tops: &[1.0, 2.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1e3, 2e3, 5e3, 1e4],
+};
+const REFUSALS: Chart = Chart {
+    title: "Refusals",
+    note: "events refused per second, at this relay",
+    select: |point| point.refusal_rate,
+    ..RATE
+};
+const RETRIES: Chart = Chart {
+    title: "Retries",
+    note: "other failed attempts per second, at this relay",
+    select: |point| point.retry_rate,
+    ..RATE
 };
 const LAG: Chart = Chart {
     title: "Lag",
@@ -122,6 +134,13 @@ views! {
         state: &'static str,
         /// Whether events wait for its rate limit at this relay. That is no failure.
         is_rate_limited: bool,
+        /// Whether most of the recent attempts failed. The state may be flowing all the same,
+        /// because a sink that refuses events still answers.
+        is_failing: bool,
+        /// This relay's attempts of the last minute. If the latest failed, the minute ends there.
+        recent_attempts: u64,
+        /// How many of those failed.
+        recent_failures: u64,
         published: u64,
         /// Events that its filter has left out.
         filtered: u64,
@@ -188,10 +207,15 @@ async fn read(call: &Call) -> ViewResult {
         inactive.map_or(snapshot.ready, |state| state != MemberState::Failing)
     });
     let problems = findings.iter().filter(|one| one.level == "problem").count() as u64;
+    let sinks = list_sinks(call, progress.as_ref(), &pauses);
+    let failing = sinks.iter().filter(|sink| sink.is_failing).count() as u64;
     let summary = match (ready, problems, pauses.len() as u64) {
         (false, ..) if call.member.is_some() => "This member is not ready.".to_owned(),
         (false, ..) => "This relay is not ready.".to_owned(),
         _ if is_stale => "The database cannot be read; the figures are out of date.".to_owned(),
+        (_, 0, 0) if failing > 0 => {
+            format!("Most attempts fail at {}.", format_count(failing, "sink"))
+        }
         (_, 0, 0) => describe_health(inactive).to_owned(),
         (_, 0, pauses) => format!("{} in force.", format_count(pauses, "pause")),
         (_, problems, _) => format!("{} to look at.", format_count(problems, "problem")),
@@ -213,7 +237,7 @@ async fn read(call: &Call) -> ViewResult {
         relays_at_work: holders.len() as u64,
         partitions_held: own,
         read_at: read_at.map(format_time),
-        sinks: list_sinks(call, progress.as_ref(), &pauses),
+        sinks,
         later_events: later.map(|later| later.waiting),
         next_due_at: later.and_then(|later| later.next_due_at).map(format_time),
         mirrors: list_mirrors(call),
@@ -266,7 +290,11 @@ fn list_slots(call: &Call) -> Vec<Slot> {
 }
 
 pub(super) fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pause]) -> Vec<Sink> {
-    let live = call.started.as_ref().map(|one| one.status.snapshot().sinks).unwrap_or_default();
+    let status = call.started.as_ref().ok().map(|running| &running.status);
+    let snapshot = status.map(RelayStatus::snapshot);
+    // A relay without partitions makes no attempts, so its last ones say nothing about the sink.
+    let working = status.filter(|_| snapshot.iter().any(|one| !one.partitions.is_empty()));
+    let live = snapshot.map(|snapshot| snapshot.sinks).unwrap_or_default();
     let mut totals = progress.map(Progress::sum_by_consumer).unwrap_or_default();
     let mut sinks = Vec::new();
     let is_counted = call.config.source.adapter.has_outbox();
@@ -289,6 +317,8 @@ pub(super) fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pau
         };
         let total = totals.remove(&config.options.name).unwrap_or_default();
         let lag = progress.map_or(0.0, |progress| total.lag(progress.now).as_secs_f64());
+        let attempts = working.map(|one| one.count_attempts(&config.options.name));
+        let attempts = attempts.unwrap_or_default();
         sinks.push(Sink {
             name: name.to_owned(),
             kind: config.chosen.kind,
@@ -297,6 +327,9 @@ pub(super) fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pau
             filtered: total.filtered,
             destination: call.config.describe_destination(config),
             is_rate_limited: own.is_some_and(|own| own.is_rate_limited),
+            is_failing: attempts.recent_failures * 2 > attempts.recent,
+            recent_attempts: attempts.recent,
+            recent_failures: attempts.recent_failures,
             pending: is_counted.then_some(total.pending),
             dead_letters: total.parked,
             lag_seconds: is_counted.then_some(lag),
@@ -354,7 +387,14 @@ impl Overview {
                 if sink.state == "paused" { ("Resume", "/resume") } else { ("Pause", "/pause") };
             html! {
                 th scope="row" { (render_sink(call, &sink.name)) small { (sink.kind) } }
-                td { (sink.render_state()) }
+                td {
+                    (sink.render_state())
+                    @if sink.is_failing && sink.state != "paused" {
+                        a.more.wraps href={ (build_link("/sink", &own)) "#failures" } {
+                            (sink.describe_failures())
+                        }
+                    }
+                }
                 td.n {
                     (count(sink.published))
                     @if sink.filtered > 0 { small { (count(sink.filtered)) " filtered" } }
@@ -410,8 +450,17 @@ impl Overview {
 
 impl Sink {
     pub(super) fn render_state(&self) -> Markup {
-        let is_limited = self.is_rate_limited && self.state == "flowing";
-        render_badge(if is_limited { "at its rate limit" } else { self.state })
+        render_badge(match self.state {
+            "flowing" if self.is_failing => "failing",
+            "flowing" if self.is_rate_limited => "at its rate limit",
+            state => state,
+        })
+    }
+
+    /// Says how many of the recent attempts failed.
+    pub(super) fn describe_failures(&self) -> String {
+        let attempts = format_count(self.recent_attempts, "recent attempt");
+        format!("{} of {attempts} failed", count(self.recent_failures))
     }
 }
 
@@ -433,7 +482,9 @@ pub(super) fn render_charts(call: &Call, path: &str, sinks: &[Sink]) -> Markup {
     let has_lag = sinks.iter().all(|sink| sink.lag_seconds.is_some());
     // A fleet's members share one latency histogram, so a single member has no latency chart.
     let has_latency = call.handle.fleet().is_none_or(|fleet| !fleet.is_fleet());
-    let charts = [Some(RATE), has_lag.then_some(LAG), has_latency.then_some(LATENCY)];
+    let mut charts = vec![RATE, REFUSALS, RETRIES];
+    charts.extend(has_lag.then_some(LAG));
+    charts.extend(has_latency.then_some(LATENCY));
     let tabs = [("Last hour", None, Span::Hour), ("Last day", Some("day"), Span::Day)];
     html! {
         .heading {
@@ -443,7 +494,7 @@ pub(super) fn render_charts(call: &Call, path: &str, sinks: &[Sink]) -> Markup {
                 a href=(url) aria-current=[(own == span).then_some("true")] { (label) }
             } }
         }
-        .charts { @for chart in charts.iter().flatten() { (chart.draw(&lines, span.step_ms())) } }
+        .charts { @for chart in &charts { (chart.draw(&lines, span.step_ms())) } }
         @if sinks.len() > MAX_LINES {
             p.note { "The charts show the first " (MAX_LINES) " sinks." }
         }
@@ -454,6 +505,7 @@ impl View for Overview {
     fn render(&self, call: &Call) -> Markup {
         let problems = self.findings.iter().filter(|one| one.level == "problem");
         let style = match (self.needs_attention, problems.clone().count()) {
+            (false, _) if self.sinks.iter().any(|sink| sink.is_failing) => "warn",
             (false, _) => "good",
             (true, 0) => "warn",
             (true, _) => "bad",

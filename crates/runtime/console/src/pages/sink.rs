@@ -124,6 +124,7 @@ impl OpenSink {
             .card { (render_facts(&[
                 ("Destination", html! { (sink.kind) " " (render_code(&sink.destination)) }),
                 ("Published", render_text(&count(sink.published))),
+                ("Failures", render_text(&sink.describe_failures())),
                 ("Filter", filter),
                 ("Rate limit", render_text(self.rate_limit.as_deref().unwrap_or("none"))),
                 ("Next retry", retry),

@@ -1,0 +1,95 @@
+//! How one sink's attempts have ended lately, in all partitions of this relay.
+//!
+//! Invariant: the record has a fixed greatest size, and a call's confirmed events take its lock
+//! once.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use postrider_core::Error;
+
+/// Recent attempts are counted in this many steps of [`STEP_SECONDS`], which make a minute.
+const STEPS: u64 = 6;
+const STEP_SECONDS: u64 = 10;
+
+/// The attempts of one sink at this relay.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AttemptCounts {
+    /// Attempts since the relay's start that failed with an error that no retry can cure.
+    pub refusals: u64,
+    /// Attempts since the relay's start that failed with an error that is worth a retry.
+    pub retries: u64,
+    /// The attempts of the last minute. If the latest attempt failed, the minute ends with that
+    /// attempt, because a sink does not recover by getting no events.
+    pub recent: u64,
+    /// How many of the recent attempts failed.
+    pub recent_failures: u64,
+}
+
+#[derive(Default)]
+struct Step {
+    number: u64,
+    attempts: u64,
+    failures: u64,
+}
+
+#[derive(Default)]
+struct Outcomes {
+    refusals: u64,
+    retries: u64,
+    /// The steps that had attempts, oldest first.
+    steps: VecDeque<Step>,
+    has_latest_failed: bool,
+}
+
+impl Outcomes {
+    fn add_attempts(&mut self, attempts: u64, failures: u64, now: Duration) {
+        let number = now.as_secs() / STEP_SECONDS;
+        while self.steps.pop_front_if(|first| first.number + STEPS <= number).is_some() {}
+        // Partitions read the clock before they take the lock, so `now` may be slightly old.
+        let current = self.steps.pop_back_if(|last| last.number >= number);
+        let mut step = current.unwrap_or(Step { number, ..Step::default() });
+        step.attempts += attempts;
+        step.failures += failures;
+        self.steps.push_back(step);
+        self.has_latest_failed = failures > 0;
+    }
+}
+
+/// One sink's recent outcomes. Clones share the record. Each `now` is from `Clock::elapsed`.
+#[derive(Clone, Default)]
+pub(crate) struct RecentOutcomes(Arc<Mutex<Outcomes>>);
+
+impl RecentOutcomes {
+    fn lock(&self) -> MutexGuard<'_, Outcomes> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records the events that one call has confirmed.
+    pub(crate) fn record_confirmed(&self, events: u64, now: Duration) {
+        self.lock().add_attempts(events, 0, now);
+    }
+
+    pub(crate) fn record_failure(&self, error: &Error, now: Duration) {
+        let mut outcomes = self.lock();
+        outcomes.retries += u64::from(error.is_retryable());
+        outcomes.refusals += u64::from(!error.is_retryable());
+        outcomes.add_attempts(1, 1, now);
+    }
+
+    pub(super) fn count(&self, now: Duration) -> AttemptCounts {
+        let outcomes = self.lock();
+        let number = now.as_secs() / STEP_SECONDS;
+        let is_recent = |step: &&Step| outcomes.has_latest_failed || step.number + STEPS > number;
+        let recent = || outcomes.steps.iter().filter(is_recent);
+        AttemptCounts {
+            refusals: outcomes.refusals,
+            retries: outcomes.retries,
+            recent: recent().map(|step| step.attempts).sum(),
+            recent_failures: recent().map(|step| step.failures).sum(),
+        }
+    }
+}
