@@ -8,6 +8,7 @@ use maud::{Markup, html};
 use postrider_adapter::text::format_time;
 use postrider_core::{DeadLetterId, Evidence, FailedAttempt};
 use postrider_host::error::SourceContext;
+use serde_json::Value as Json;
 
 use crate::body::render_body;
 use crate::call::Call;
@@ -45,7 +46,8 @@ impl Attempt {
     /// Shows the start of the answer, for a table.
     pub(super) fn render_excerpt(&self) -> Markup {
         html! { @if let Some(answer) = &self.answer {
-            .excerpt { (render_code(&Vec::from_iter(answer.split_whitespace()).join(" "))) }
+            @let text = describe_problem(answer).unwrap_or_else(|| answer.clone());
+            .excerpt { (render_code(&Vec::from_iter(text.split_whitespace()).join(" "))) }
         } }
     }
 
@@ -60,6 +62,17 @@ impl Attempt {
             html! { details { summary { "Show the answer" } (body) } }
         }
     }
+}
+
+/// Returns what a problem document (RFC 9457) says to people: its title, its detail and its
+/// `errors`. The document itself begins with a URL, which would fill an excerpt. Returns `None` for
+/// any other answer.
+fn describe_problem(answer: &str) -> Option<String> {
+    let problem: Json = serde_json::from_str(answer).ok()?;
+    let texts = ["title", "detail"].into_iter().filter_map(|name| problem[name].as_str());
+    let text = Vec::from_iter(texts).join(": ");
+    let errors = problem.get("errors").map(|errors| format!(" {errors}")).unwrap_or_default();
+    (!text.is_empty()).then(|| format!("{text}{errors}"))
 }
 
 /// Returns the failed attempts that are stored with a dead letter, oldest first.
@@ -89,6 +102,32 @@ pub(super) fn render_attempts(call: &Call, all: &[(&Attempt, Markup)], empty: &s
                 (one.render_answer(first == Some(index)))
             } } }
             @if !call.is_operator() { p.note { "Only operators see the receiver's answers." } }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn render_excerpt(answer: &str) -> String {
+        let answer = Some(answer.to_owned());
+        let attempt =
+            Attempt { at: String::new(), code: None, status: None, answer, is_cut: false };
+        attempt.render_excerpt().into_string()
+    }
+
+    #[test]
+    fn the_excerpt_of_a_problem_document_is_its_title_and_detail() {
+        let problem = r#"{"type":"https://example.com/p","detail":"<b> is due","title":"Late"}"#;
+        assert!(render_excerpt(problem).contains("<bdi>Late: &lt;b&gt; is due</bdi>"));
+        assert!(render_excerpt(r#"{"title":"Bad","errors":[1]}"#).contains("<bdi>Bad [1]</bdi>"));
+    }
+
+    #[test]
+    fn the_excerpt_of_any_other_answer_is_its_start() {
+        for answer in [r#"{"title":7}"#, r#"{"title":"cut"#, r#"["title"]"#, "no title"] {
+            assert!(render_excerpt(answer).contains(&answer.replace('"', "&quot;")), "{answer}");
         }
     }
 }
