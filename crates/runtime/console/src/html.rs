@@ -12,6 +12,8 @@ use crate::params::{Input, Param, build_link};
 
 /// The most characters of untrusted text that a list shows.
 const BRIEF_CHARS: usize = 160;
+/// The most fields that a phone shows in one row.
+const MAX_UNFOLDED_FIELDS: usize = 2;
 
 /// Shows untrusted text so that it can't hide characters or reverse the direction of nearby text.
 pub(crate) fn render_text(value: &str) -> Markup {
@@ -142,9 +144,9 @@ pub(crate) fn render_action(
     html! { @if call.is_operator() { a.button href=(build_link(path, pairs)) { (label) } } }
 }
 
-/// Shows the parameters of a page as a form.
+/// Shows the parameters of a page as a form. On a phone, `console.js` folds a long form away.
 pub(crate) fn render_filters(call: &Call, path: &str, params: &[Param], button: &str) -> Markup {
-    html! {
+    let form = html! {
         form.card.filters action=(path) role="search" {
             @for param in params {
                 @if !param.label.is_empty() {
@@ -160,7 +162,13 @@ pub(crate) fn render_filters(call: &Call, path: &str, params: &[Param], button: 
                 @if call.params.iter().next().is_some() { a.button href=(path) { "Clear" } }
             }
         }
+    };
+    let fields = Vec::from_iter(params.iter().filter(|param| !param.label.is_empty()));
+    let set = fields.iter().filter(|param| call.params.get(param.name).is_some()).count();
+    if fields.len() <= MAX_UNFOLDED_FIELDS {
+        return form;
     }
+    html! { details.fold open { summary { "Filters" @if set > 0 { " (" (set) " set)" } } (form) } }
 }
 
 /// Shows one form field with the request's value. A relay's field offers `relays` as choices, or is

@@ -84,6 +84,7 @@ pub(crate) fn answer_html(
                     p #offline.banner.bad role="alert" hidden {}
                     (content)
                 }
+                @if is_known { (render_session(call)) }
             }
         }
     };
@@ -113,7 +114,12 @@ fn render_menu(call: &Call, current: &str) -> Markup {
                 }
             }
         }
-        .session {
+    }
+}
+
+fn render_session(call: &Call) -> Markup {
+    html! {
+        footer.session {
             span { (if call.is_operator() { "Operator" } else { "Viewer" }) }
             @if !call.is_operator() && call.config.admin.keys.operator_token.is_none() {
                 span { "To make changes, set operator_token in [admin]." }

@@ -123,3 +123,23 @@ fn an_operator_finds_the_worst_member_of_a_fleet_and_pauses_a_sleeping_one() {
     browser.click("Sign out");
     browser.wait_for_text("This console needs a token.");
 }
+
+#[test]
+#[ignore = "slow, needs: browser, node"]
+fn a_phones_first_screen_shows_a_dead_letter() {
+    let fixture = Fixture::start();
+    fixture.home.append(&[("order-42", "Refund")]);
+    fixture.wait_for_dead_letters("", 1);
+    let browser = sign_in(&fixture);
+    browser.emulate(390, "light");
+    browser.click("Dead letters");
+    browser.check("dead-letters-light-390");
+    let top = browser.run("return document.querySelector('tbody tr').getBoundingClientRect().top");
+    let top = top.expect("a row").as_f64().expect("a number");
+    // A phone's browser shows about 660 px of a page, and the row needs some of them.
+    assert!(top < 500.0, "the first row begins at {top} px");
+    browser.act("//summary[. = 'Filters']", "click", &json!({}));
+    browser.fill("Key", "order-7");
+    browser.click("Filter");
+    browser.wait_for_text("Filters (1 set) 0 dead letters");
+}
