@@ -8,11 +8,12 @@ use std::time::Duration;
 use anyhow::Result;
 use postrider_adapter::text::format_time;
 use postrider_core::{
-    BatchLimit, ConsumerName, Entry, ErrorKind, EventId, Feed, Key, PartitionId, Position,
+    BatchLimit, Clock, ConsumerName, Entry, ErrorKind, EventId, Feed, Key, PartitionId, Position,
     StartFrom, Timestamp, key_hash,
 };
 use postrider_host::config::SinkConfig;
 use postrider_host::error::SourceContext;
+use postrider_relay::SystemClock;
 use tokio::time::Instant;
 
 use crate::call::Call;
@@ -27,6 +28,13 @@ const PAGE: BatchLimit = BatchLimit { records: 512, bytes: 1024 * 1024 };
 const WINDOWS_MS: [u64; 6] = [2_000, 20_000, 300_000, 3_600_000, 86_400_000, u64::MAX];
 /// Without a filter, only this many partitions are read, because each partition costs queries.
 const MAX_UNFILTERED_PARTITIONS: usize = 16;
+/// How long a search may read the feed.
+pub(crate) const BUDGET: Duration = Duration::from_secs(5);
+/// How far an event's append time may differ from the timestamp in its id.
+const ID_SLACK: Duration = Duration::from_secs(5);
+/// An end time beyond every event, so that a search reaches the head whatever the database's clock
+/// says.
+pub(crate) const NO_END: Timestamp = Timestamp::from_millis(u64::MAX);
 
 views! {
     /// An event without its payload. An unreadable event has no id, topic or type.
@@ -183,6 +191,18 @@ impl<'a> Search<'a> {
         Ok(found.unwrap_or_default())
     }
 
+    /// Finds the wanted id among the events that were appended at about `at`, or else at about the
+    /// time in the id. If neither time is known, it finds nothing.
+    pub(crate) async fn find_near(&self, at: Option<Timestamp>) -> Result<SearchResult> {
+        let of_id = self.filter.id.and_then(|id| id.as_uuid().get_timestamp());
+        let of_id = of_id.map(|time| time.to_unix().0.saturating_mul(1_000));
+        let Some(near) = at.or(of_id.map(Timestamp::from_millis)) else {
+            return Ok(SearchResult::default());
+        };
+        let from = StartFrom::Time(subtract(near, ID_SLACK.as_secs() * 1_000));
+        self.scan(&from, near.plus(ID_SLACK), ResultEnd::Oldest).await
+    }
+
     fn is_found(&self, found: &SearchResult) -> bool {
         self.filter.id.is_some() && !found.matches.is_empty()
     }
@@ -277,6 +297,20 @@ impl<'a> Search<'a> {
             after = page.position;
         }
     }
+}
+
+/// Finds the event with this id. `at`, the time when it was appended, shortens the search.
+pub(crate) async fn find_event(
+    call: &Call,
+    id: EventId,
+    at: Option<Timestamp>,
+) -> Result<SearchResult> {
+    let search = Search::new(call, Filter { id: Some(id), ..Filter::default() }, BUDGET).await?;
+    let found = search.find_near(at).await?;
+    if !found.matches.is_empty() {
+        return Ok(found);
+    }
+    search.find_newest(SystemClock.now(), NO_END, u64::MAX).await
 }
 
 /// Which events are kept if a search finds more than [`MAX_FOUND`].

@@ -18,22 +18,17 @@ use crate::html::{
     format_count, render_action, render_badge, render_brief, render_code, render_facts,
     render_filters, render_live, render_sink, render_table, render_text, render_time,
 };
-use crate::params::{FROM, Input, KEY, PARTITION, Param, TO, build_link, subtract};
+use crate::params::{FROM, Input, KEY, PARTITION, Param, TO, build_link};
 use crate::route::{Page, View, ViewResult};
 use crate::schema::{Schema, views};
-use crate::search::{EventHead, Filter, MAX_FOUND, ResultEnd, Search, SearchResult};
+use crate::search::{
+    BUDGET, EventHead, Filter, MAX_FOUND, NO_END, ResultEnd, Search, SearchResult, find_event,
+};
 
-/// How long a search may read the feed.
-const BUDGET: Duration = Duration::from_secs(5);
 const LIVE_BUDGET: Duration = Duration::from_secs(1);
 const LIVE_SECONDS: u32 = 3;
 /// The live tail shows the last five minutes.
 const LIVE_AGE_MS: u64 = 300_000;
-/// How far an event's append time may differ from the timestamp in its id.
-const ID_SLACK: Duration = Duration::from_secs(5);
-/// An end time beyond every event, so that a search reaches the head whatever the database's clock
-/// says.
-const NO_END: Timestamp = Timestamp::from_millis(u64::MAX);
 
 /// The end of a sentence that lists the other reasons why a checkpoint may have passed an event.
 const UNLESS: &str =
@@ -169,17 +164,7 @@ async fn read_life(call: &Call) -> ViewResult {
         });
         return Ok(Box::new(life));
     }
-    let of_id = id.as_uuid().get_timestamp().map(|time| time.to_unix().0.saturating_mul(1_000));
-    let filter = Filter { id: Some(id), ..Filter::default() };
-    let search = Search::new(call, filter, BUDGET).await?;
-    let mut found = SearchResult::default();
-    if let Some(near) = parse_time(call, "at")?.or(of_id.map(Timestamp::from_millis)) {
-        let from = StartFrom::Time(subtract(near, ID_SLACK.as_secs() * 1_000));
-        found = search.scan(&from, near.plus(ID_SLACK), ResultEnd::Oldest).await?;
-    }
-    if found.matches.is_empty() {
-        found = search.find_newest(SystemClock.now(), NO_END, u64::MAX).await?;
-    }
+    let mut found = find_event(call, id, parse_time(call, "at")?).await?;
     life.is_cut = found.is_cut;
     if let Some(entry) = found.matches.last().and_then(|one| one.entry.as_ref()) {
         life.payload = read_payload(call, entry);
