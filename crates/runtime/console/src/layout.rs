@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 use crate::access::Role;
 use crate::call::Call;
 use crate::html::{count, render_text};
-use crate::pages::MENU;
+use crate::pages::{MENU, find};
 use crate::route::{API, MEMBERS};
 use crate::state::Outcome;
 
@@ -79,6 +79,7 @@ pub(crate) fn answer_html(
                             }
                             p { (doc) }
                         }
+                        @if is_known { (find::render_box(call)) }
                         button #hold hidden type="button" { "Stop updates" }
                     }
                     p #offline.banner.bad role="alert" hidden {}

@@ -104,12 +104,19 @@ pub(crate) struct Filter<'a> {
     pub(crate) topic: Option<&'a str>,
     pub(crate) event_type: Option<&'a str>,
     pub(crate) partition: Option<&'a str>,
+    /// A text that is the event's key, its type or its id, and the id that the text stands for.
+    pub(crate) any: Option<(&'a str, Option<EventId>)>,
 }
 
 impl Filter<'_> {
     fn is_match(&self, entry: &Entry) -> bool {
         let event = entry.event();
+        let has_text = |(text, id): (&str, Option<EventId>)| {
+            entry.key().is_some_and(|key| key.as_str() == text)
+                || event.is_some_and(|e| e.event_type().as_str() == text || Some(e.id()) == id)
+        };
         self.id.is_none_or(|id| event.is_some_and(|event| event.id() == id))
+            && self.any.is_none_or(has_text)
             && self.key.as_ref().is_none_or(|key| entry.key() == Some(key))
             && self.topic.is_none_or(|topic| event.is_some_and(|e| e.topic().as_str() == topic))
             && self.event_type.is_none_or(|t| event.is_some_and(|e| e.event_type().as_str() == t))

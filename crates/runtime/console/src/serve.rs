@@ -29,7 +29,7 @@ use crate::demo;
 use crate::layout::{ASSETS, answer_html, render_error, render_login, render_outcome};
 use crate::mount::add_prefix;
 use crate::openapi::describe_api;
-use crate::pages::{count_for_menu, find_menu_entry, find_page, list_pages, members};
+use crate::pages::{FLEET_PAGES, count_for_menu, find_menu_entry, find_page, list_pages};
 use crate::params::{Input, Param, Params, build_link};
 use crate::route::{API, Change, MEMBERS, Page, ToJson};
 use crate::site::Site;
@@ -135,7 +135,7 @@ async fn dispatch(call: &mut Call, path: &str, head: &Parts, body: &[u8]) -> Res
         Some("/openapi.json") => {
             Params::from_form(query, &[])?;
             if call.is_for_fleet() {
-                return Ok(answer_json(&describe_api([&members::PAGE].into_iter(), &[])));
+                return Ok(answer_json(&describe_api(FLEET_PAGES.iter().copied(), &[])));
             }
             return Ok(answer_json(&describe_api(list_pages(), CHANGES)));
         }

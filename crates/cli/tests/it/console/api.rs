@@ -48,6 +48,7 @@ fn every_answer_fits_the_document_and_hides_secrets_and_a_viewers_payloads() {
             "event" => (format!("event?id={}", id.as_str().expect("an id")), true),
             "dead-letter" => ("dead-letter?id=1".to_owned(), true),
             "sink" => ("sink?sink=billing".to_owned(), false),
+            "search" => ("search?q=a".to_owned(), false),
             "tail" => ("tail?key=a".to_owned(), false),
             path => (path.to_owned(), false),
         };

@@ -12,7 +12,8 @@ fn park(fixture: &Fixture) -> (String, Vec<String>) {
     let id = fixture.get("dead-letters")["letters"][0]["event"]["id"].clone();
     let id = id.as_str().expect("an id");
     let pages = format!(
-        "sink?sink=billing dead-letters?by=key dead-letters?by=cause dead-letter?id=1 event?id={id}"
+        "sink?sink=billing dead-letters?by=key dead-letters?by=cause dead-letter?id=1 \
+         event?id={id} search?q=a"
     );
     let both = |page| [format!("GET /{page}"), format!("GET /api/v1/{page}")];
     (id.to_owned(), pages.split(' ').flat_map(both).collect())

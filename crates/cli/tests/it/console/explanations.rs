@@ -60,8 +60,9 @@ fn every_page_is_accessible_in_an_outage_with_10_000_dead_letters_and_long_value
         read_menu().filter(|menu| menu.to_string().contains("letters 10,000"))
     });
     let pages = format!(
-        "overview attention consumers sink?sink=billing tail event?id={} dead-letters \
-         dead-letters?by=cause dead-letter?id=1 replays partitions relays history configuration",
+        "overview attention consumers sink?sink=billing tail search?q=key-1 event?id={} \
+         dead-letters dead-letters?by=cause dead-letter?id=1 replays partitions relays history \
+         configuration",
         id.as_str().expect("an id")
     );
     for (number, page) in pages.split(' ').enumerate() {

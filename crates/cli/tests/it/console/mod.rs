@@ -9,4 +9,5 @@ mod explanations;
 mod fixture;
 mod groups;
 mod rules;
+mod search;
 mod tasks;

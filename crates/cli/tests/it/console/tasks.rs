@@ -40,9 +40,9 @@ fn an_operator_follows_a_stuck_key_and_frees_it() {
     browser.check("task-03-last-confirmed");
 
     let id = fixture.get("dead-letters")["letters"][0]["event"]["id"].clone();
-    browser.click("Find an event");
-    browser.fill("Event id", id.as_str().expect("an id"));
+    browser.fill("Find an event", id.as_str().expect("an id"));
     browser.click("Find");
+    browser.click("RefundAsked");
     for text in [
         "archive confirmed",
         "billing parked Not delivered after 1 attempt",

@@ -56,8 +56,8 @@ pub(super) const TAIL: Page = Page {
 pub(super) const EVENT: Page = Page {
     id: "findAnEvent",
     path: "/event",
-    title: "Find an event",
-    doc: "Finds an event by its id, and shows its delivery state at each sink.",
+    title: "Event",
+    doc: "When an event was appended, and what happened to it at each sink.",
     params: &[
         Param::new("id", "Event id", Input::Text, "").required(),
         Param::new("at", "Appended at", Input::Time, "Optional; it shortens the search."),
@@ -121,7 +121,7 @@ async fn read_tail(call: &Call) -> ViewResult {
     let topic = params.get("topic");
     let event_type = params.get("type");
     let partition = params.get("partition");
-    let filter = Filter { id: None, key: key.clone(), topic, event_type, partition };
+    let filter = Filter { id: None, key: key.clone(), topic, event_type, partition, any: None };
     let (budget, max_age) = if is_live { (LIVE_BUDGET, LIVE_AGE_MS) } else { (BUDGET, u64::MAX) };
     let from = params.parse_start("from")?;
     let to = parse_time(call, "to")?;
@@ -291,7 +291,9 @@ impl View for Tail {
 impl View for Life {
     fn render(&self, call: &Call) -> Markup {
         html! {
-            (render_filters(call, EVENT.path, EVENT.params, "Find"))
+            @if self.event.is_none() && self.later.is_none() {
+                (render_filters(call, EVENT.path, EVENT.params, "Look up"))
+            }
             @if let Some(event) = &self.event {
                 @let rows = self.deliveries.iter().map(|one| html! {
                     th scope="row" { (render_sink(call, &one.sink)) }

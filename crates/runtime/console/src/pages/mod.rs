@@ -7,6 +7,7 @@ mod attention;
 pub(super) mod dead_letters;
 mod delivery;
 mod events;
+pub(super) mod find;
 mod group;
 mod history;
 mod letter;
@@ -22,20 +23,25 @@ use super::route::Page;
 
 pub(super) const MENU: &[(&str, &[&Page])] = &[
     ("Health", &[&overview::PAGE, &attention::PAGE, &group::CONSUMERS]),
-    ("Events", &[&events::TAIL, &events::EVENT, &letter_list::PAGE, &replay::PAGE]),
+    ("Events", &[&events::TAIL, &letter_list::PAGE, &replay::PAGE]),
     ("Group", &[&group::PARTITIONS, &group::RELAYS]),
     ("Records", &[&history::PAGE, &settings::PAGE]),
 ];
 
+/// The pages about all routes or members.
+pub(super) const FLEET_PAGES: &[&Page] = &[&members::PAGE, &find::PAGE];
+
 /// Returns all pages, including the pages that are not in the menu.
 pub(super) fn list_pages() -> impl Iterator<Item = &'static Page> {
-    MENU.iter().flat_map(|(_, pages)| pages.iter().copied()).chain([&letter::PAGE, &sink::PAGE])
+    let others = [&find::PAGE, &events::EVENT, &letter::PAGE, &sink::PAGE];
+    MENU.iter().flat_map(|(_, pages)| pages.iter().copied()).chain(others)
 }
 
 /// Returns the page at a path. The overview of a fleet is its list of members.
 pub(super) fn find_page(call: &Call, path: &str) -> Option<&'static Page> {
     if call.is_for_fleet() {
-        return [members::PAGE.path, overview::PAGE.path].contains(&path).then_some(&members::PAGE);
+        let path = if path == overview::PAGE.path { members::PAGE.path } else { path };
+        return FLEET_PAGES.iter().copied().find(|page| page.path == path);
     }
     list_pages().find(|page| page.path == path)
 }

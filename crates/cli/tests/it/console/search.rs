@@ -1,0 +1,80 @@
+//! The search box, for one route and across a fleet.
+
+use serde_json::{Value, json};
+
+use super::browser::Browser;
+use super::fixture::{ANSWER, Fixture};
+use crate::operate::fixture::{OPERATOR, Tenants, VIEWER};
+
+/// Returns the value at `pointer` of each item of a list.
+fn list_values(items: &Value, pointer: &str) -> Vec<Value> {
+    let items = items.as_array().expect("a list").iter();
+    items.map(|item| item.pointer(pointer).expect("a field").clone()).collect()
+}
+
+#[test]
+fn one_text_finds_an_id_a_key_or_a_type() {
+    const UUID_KEY: &str = "018f3c1e-7b2a-7c4d-9e5f-0123456789ab";
+    let fixture = Fixture::start();
+    fixture.home.append(&[("a", "Placed"), ("a", "Refund"), (UUID_KEY, "Paid")]);
+    fixture.wait_for_dead_letters("", 1);
+    let search = |text: &str| fixture.get(&format!("search?q={text}"));
+    let list_types = |text: &str| list_values(&search(text)["events"], "/event/type");
+    assert_eq!(list_types("a"), ["Refund", "Placed"]);
+    assert_eq!(list_types("Placed"), ["Placed"]);
+    assert_eq!(list_types(UUID_KEY), ["Paid"]);
+    let id = search("Refund")["events"][0]["event"]["id"].clone();
+    assert_eq!(list_types(&format!("+{}+", id.as_str().expect("an id"))), ["Refund"]);
+    assert_eq!(list_values(&search("a")["deadLetters"], "/lastAttempt/answer"), [ANSWER]);
+    let nothing = search("Place");
+    assert!(nothing["events"] == json!([]) && nothing["gaps"] == json!([]), "{nothing}");
+    assert_eq!(search("")["status"], 400);
+}
+
+#[test]
+fn a_search_of_a_fleet_finds_sleeping_members_and_names_those_that_it_cannot_read() {
+    let fleet = Tenants::new(3, "");
+    fleet.add_damaged("broken");
+    let relay = fleet.start();
+    for member in ["t00", "t02"] {
+        fleet.append(member, "Refund");
+        relay.wait_for_sample(&format!("postrider_member_dead_letters{{member=\"{member}\"}} 1\n"));
+    }
+    relay.wait_for_state("asleep", 3);
+    let found = relay.get("/api/v1/search?q=Refund");
+    assert_eq!(list_values(&found["events"], "/member"), ["t02", "t00"]);
+    assert_eq!(list_values(&found["deadLetters"], "/member"), ["t00", "t02"]);
+    assert_eq!(list_values(&found["gaps"], "/member"), ["broken"]);
+    assert!(found["membersTried"] == 4 && found["next"].is_null(), "{found}");
+    let rest = relay.get("/api/v1/search?q=Refund&start=t01");
+    assert_eq!(list_values(&rest["events"], "/member"), ["t02"]);
+    assert_eq!(relay.get("/members/t01/api/v1/search?q=Refund")["events"], json!([]));
+
+    let (_, page) = relay.call(VIEWER, "GET /search?q=Refund", "");
+    assert!(page.contains("href=\"/members/t02/event?id="), "{page}");
+    assert_eq!(relay.call("", "GET /api/v1/search?q=Refund", "").0, 401);
+    assert!(relay.get("/api/v1/openapi.json")["paths"]["/api/v1/search"]["get"].is_object());
+}
+
+#[test]
+#[ignore = "slow, needs: browser, node"]
+fn a_key_leads_to_the_receivers_answer_in_two_clicks_on_a_phone() {
+    let fleet = Tenants::new(3, "");
+    fleet.receiver.set_answer(422, r#"{"type":"about:blank","title":"Late","detail":"pay first"}"#);
+    let relay = fleet.start();
+    fleet.append("t01", "Refund");
+    relay.wait_for_sample("postrider_member_dead_letters{member=\"t01\"} 1\n");
+    let browser = Browser::start(format!("http://{}", relay.address));
+    browser.emulate(390, "light");
+    browser.open("/");
+    browser.fill("Token", OPERATOR);
+    browser.click("Sign in");
+    browser.fill("Find an event", "Refund");
+    browser.click("Find");
+    browser.wait_for_text("Late: pay first");
+    browser.check("search-light-390");
+    browser.click("Refund");
+    browser.wait_for_text("t01: Event");
+    browser.wait_for_text("pay first");
+    browser.check("event-light-390");
+}
