@@ -10,4 +10,5 @@ mod fixture;
 mod groups;
 mod rules;
 mod search;
+mod story;
 mod tasks;

@@ -25,7 +25,7 @@ fn a_filtered_event_balances_and_is_never_called_confirmed() {
     let id = newest["event"]["id"].as_str().expect("an id");
     let (_, page) = fixture.call(VIEWER, &format!("GET /event?id={id}"), "");
     assert!(page.contains("filter leaves this event out"), "{page}");
-    assert_eq!(page.matches("<time").count(), 1, "only the append's time is known: {page}");
+    assert_eq!(page.matches("Delivered in").count(), 1, "only the archive has it: {page}");
 }
 
 #[test]

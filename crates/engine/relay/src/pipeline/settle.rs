@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use postrider_core::{
     Attempt, AttemptLog, Control, DeadLetterState, Error, ErrorKind, Jitter, Key, NewDeadLetter,
-    Reaction, Result, react,
+    Reaction, Result, Timestamp, react,
 };
 
 use super::failure_log::find_trace_id;
@@ -18,7 +18,7 @@ use crate::call::settle_chain;
 use crate::flow::circuit::Failure;
 use crate::lanes::{CallKind, Item, LaneId, Origin};
 use crate::metrics::count_failures;
-use crate::status::SinkState;
+use crate::status::{RecentDelivery, SinkState};
 use crate::store::ops::StoreOp;
 use crate::window::RecordState;
 
@@ -31,6 +31,8 @@ impl Pipeline {
     pub(super) fn settle(&mut self, published: CallResult) {
         let CallResult { kind, chains, outcomes, successes } = published;
         let now = self.context.writer.clock.elapsed();
+        let at = self.context.writer.clock.now();
+        let mut deliveries = Vec::with_capacity(outcomes.len());
         let mut outcomes = outcomes.into_iter();
         let mut failures: Vec<(LaneId, Error)> = Vec::new();
         let mut confirmed = 0u64;
@@ -43,7 +45,7 @@ impl Pipeline {
                 if is_duplicate {
                     self.context.status.duplicates.fetch_add(1, Ordering::Relaxed);
                 }
-                left = self.confirm_head(lane);
+                left = self.confirm_head(lane, at, &mut deliveries);
                 confirmed += 1;
             });
             if let Some(error) = failure {
@@ -66,7 +68,7 @@ impl Pipeline {
         // A failure in a call where other events succeeded says nothing about the sink.
         let successes_before = (confirmed == 0).then_some(self.outage.circuit.successes());
         if confirmed > 0 {
-            self.context.outcomes.record_confirmed(confirmed, now);
+            self.context.outcomes.record_confirmed(&deliveries, now);
             self.record_confirmed(confirmed, recovered, now);
         }
         // Throttled events of one call wait equally long, so that they stay one batch.
@@ -105,9 +107,14 @@ impl Pipeline {
         status.set_state(SinkState::Flowing);
     }
 
-    /// Removes a lane's first event, which the sink has confirmed. Returns whether the lane has
-    /// more items.
-    fn confirm_head(&mut self, lane: LaneId) -> bool {
+    /// Removes a lane's first event, which the sink has confirmed, and adds it to `deliveries`.
+    /// Returns whether the lane has more items.
+    fn confirm_head(
+        &mut self,
+        lane: LaneId,
+        at: Timestamp,
+        deliveries: &mut Vec<RecentDelivery>,
+    ) -> bool {
         if self.lanes.attempts(lane).is_reported && !self.outage.circuit.is_outage() {
             tracing::info!(
                 event = "delivery_recovered",
@@ -116,7 +123,12 @@ impl Pipeline {
                 "an event that kept failing is delivered"
             );
         }
+        let failures = self.lanes.attempts(lane).all;
         let (item, left) = self.lanes.pop(lane);
+        if let Some(event) = item.entry.event() {
+            let attempts = item.earlier_attempts.saturating_add(failures).saturating_add(1);
+            deliveries.push(RecentDelivery { event_id: event.id(), at, attempts });
+        }
         match item.origin {
             Origin::Feed(seq) => self.window.finish(seq, RecordState::Published),
             Origin::DeadLetter(id) => {

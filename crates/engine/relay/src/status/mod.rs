@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use postrider_core::{
-    ActiveControl, Clock, ConsumerName, ConsumerProgress, Control, Notice, PartitionId,
+    ActiveControl, Clock, ConsumerName, ConsumerProgress, Control, EventId, Notice, PartitionId,
 };
 use tokio::sync::watch;
 
@@ -30,8 +30,8 @@ pub use failures::RecentFailure;
 pub(crate) use failures::RecentFailures;
 pub use faults::Fault;
 use faults::{Pipelines, UNREAD, add_pipeline_faults};
-pub use outcomes::AttemptCounts;
 pub(crate) use outcomes::RecentOutcomes;
+pub use outcomes::{AttemptCounts, RecentDelivery};
 
 /// A handle to a relay's status. It can be cloned and read at any time.
 #[derive(Clone)]
@@ -154,6 +154,13 @@ impl RelayStatus {
     #[doc(hidden)]
     pub fn count_attempts(&self, sink: &ConsumerName) -> AttemptCounts {
         self.outcomes(sink).count(self.inner.clock.elapsed())
+    }
+
+    /// Returns when a sink confirmed an event, if it is among this relay's last 8,192 deliveries to
+    /// that sink.
+    #[doc(hidden)]
+    pub fn find_delivery(&self, sink: &ConsumerName, id: EventId) -> Option<RecentDelivery> {
+        self.outcomes(sink).find_delivery(id)
     }
 
     pub(crate) fn controls(&self) -> &SharedControls {

@@ -7,11 +7,26 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use postrider_core::Error;
+use postrider_core::{Error, EventId, Timestamp};
 
 /// Recent attempts are counted in this many steps of [`STEP_SECONDS`], which make a minute.
 const STEPS: u64 = 6;
 const STEP_SECONDS: u64 = 10;
+/// How many deliveries are kept for each sink. Each takes 32 bytes.
+const MAX_DELIVERIES: usize = 8_192;
+
+/// An event that a sink has confirmed to this relay.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecentDelivery {
+    /// The event's id.
+    pub event_id: EventId,
+    /// When the confirmation came, by the relay's clock.
+    pub at: Timestamp,
+    /// The attempts that the relay has counted for the event, including the last one.
+    pub attempts: u32,
+}
 
 /// The attempts of one sink at this relay.
 #[doc(hidden)]
@@ -43,6 +58,8 @@ struct Outcomes {
     /// The steps that had attempts, oldest first.
     steps: VecDeque<Step>,
     has_latest_failed: bool,
+    /// The latest deliveries, oldest first.
+    deliveries: VecDeque<RecentDelivery>,
 }
 
 impl Outcomes {
@@ -69,8 +86,18 @@ impl RecentOutcomes {
     }
 
     /// Records the events that one call has confirmed.
-    pub(crate) fn record_confirmed(&self, events: u64, now: Duration) {
-        self.lock().add_attempts(events, 0, now);
+    pub(crate) fn record_confirmed(&self, events: &[RecentDelivery], now: Duration) {
+        let mut outcomes = self.lock();
+        outcomes.add_attempts(events.len() as u64, 0, now);
+        let newest = &events[events.len().saturating_sub(MAX_DELIVERIES)..];
+        let excess = (outcomes.deliveries.len() + newest.len()).saturating_sub(MAX_DELIVERIES);
+        outcomes.deliveries.drain(..excess);
+        outcomes.deliveries.extend(newest);
+    }
+
+    /// Returns the latest delivery of an event. There is no index, because only people ask.
+    pub(super) fn find_delivery(&self, id: EventId) -> Option<RecentDelivery> {
+        self.lock().deliveries.iter().rfind(|one| one.event_id == id).copied()
     }
 
     pub(crate) fn record_failure(&self, error: &Error, now: Duration) {

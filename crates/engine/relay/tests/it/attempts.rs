@@ -89,3 +89,25 @@ async fn refusals_stay_recent_until_the_sink_confirms_an_event_again() {
     sleep(SECOND * 70).await;
     assert_eq!(count(), [1, 0, 0, 0]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_delivery_is_remembered_with_its_attempts_until_8192_others_follow() {
+    let fixture = Fixture::new(1);
+    let throttled = ErrorKind::Throttled { retry_after: Some(SECOND * 10) };
+    fixture.sink.set_outage(Some(Fault::Refuse(throttled)));
+    let ids = fixture.store.append(&[event("k", 0), event("k", 1)]).expect("appends");
+    let relay = fixture.start_relay("a");
+    let find = |index: usize| relay.status.find_delivery(&consumer(SINK), ids[index]);
+    sleep(SECOND * 4).await;
+    assert_eq!(find(0), None);
+    let repaired_at = fixture.clock.now();
+    fixture.sink.set_outage(None);
+    sleep(SECOND * 60).await;
+    assert_eq!([0, 1].map(|index| find(index).map(|one| one.attempts)), [Some(2), Some(1)]);
+    assert!(find(0).is_some_and(|one| one.at > repaired_at));
+
+    fixture.append_dealt(8_191, 100);
+    fixture.wait_for_delivered(8_193).await;
+    sleep(SECOND).await;
+    assert_eq!([0, 1].map(|index| find(index).is_some()), [false, true]);
+}

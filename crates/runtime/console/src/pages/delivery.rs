@@ -43,11 +43,25 @@ views! {
         /// When the checkpoint was last written. This is not the time of the delivery.
         checkpoint_at: Option<String>,
         letter_id: Option<u64>,
-        /// Only dead letters keep their attempts.
+        /// The attempts of a dead letter.
         attempts: Option<u64>,
         reason: Option<String>,
         /// A dead letter's latest failure. The tail leaves it null.
         last_attempt: Option<Attempt>,
+        /// The failed attempts that a dead letter keeps or this relay remembers, newest first. The
+        /// tail leaves them out.
+        failures: Vec<Attempt>,
+        /// Set if this relay remembers the delivery, even before the checkpoint passes the event.
+        /// The tail leaves it null.
+        confirmation: Option<Confirmation>,
+    }
+
+    #[derive(Clone)]
+    struct Confirmation {
+        /// When the sink confirmed the event, by this relay's clock.
+        at: String,
+        /// The attempts that the relay has counted, including the last one.
+        attempts: u64,
     }
 
     struct Letter {
@@ -173,6 +187,8 @@ pub(super) async fn find_deliveries(
                 attempts: letter.as_ref().map(|letter| letter.attempts),
                 reason: letter.map(|letter| letter.reason),
                 last_attempt: None,
+                failures: Vec::new(),
+                confirmation: None,
             });
         }
     }

@@ -11,12 +11,12 @@ use postrider_adapter::text::{format_size, format_time};
 use postrider_core::{Clock, EventId, Key, StartFrom, Timestamp};
 use postrider_relay::SystemClock;
 
-use super::attempts::read_attempts;
 use super::delivery::{Delivery, Payload, find_deliveries, read_payload};
+use super::story::{UNLESS, read_story, render_story};
 use crate::call::Call;
 use crate::html::{
-    format_count, render_action, render_badge, render_brief, render_code, render_facts,
-    render_filters, render_live, render_sink, render_table, render_text, render_time,
+    format_count, render_badge, render_brief, render_code, render_facts, render_filters,
+    render_live, render_table, render_text, render_time,
 };
 use crate::params::{FROM, Input, KEY, PARTITION, Param, TO, build_link};
 use crate::route::{Page, View, ViewResult};
@@ -29,10 +29,6 @@ const LIVE_BUDGET: Duration = Duration::from_secs(1);
 const LIVE_SECONDS: u32 = 3;
 /// The live tail shows the last five minutes.
 const LIVE_AGE_MS: u64 = 300_000;
-
-/// The end of a sentence that lists the other reasons why a checkpoint may have passed an event.
-const UNLESS: &str =
-    ", unless it was dropped as a dead letter, or the sink's start or an old filter left it out";
 
 pub(super) const TAIL: Page = Page {
     id: "tail",
@@ -168,14 +164,8 @@ async fn read_life(call: &Call) -> ViewResult {
     life.is_cut = found.is_cut;
     if let Some(entry) = found.matches.last().and_then(|one| one.entry.as_ref()) {
         life.payload = read_payload(call, entry);
-        let deliveries = find_deliveries(call, entry.key(), &found.matches).await?.pop();
-        life.deliveries = deliveries.unwrap_or_default();
     }
-    for delivery in &mut life.deliveries {
-        if let Some(id) = delivery.letter_id {
-            delivery.last_attempt = read_attempts(call, id).await?.pop();
-        }
-    }
+    life.deliveries = read_story(call, &found.matches).await?;
     life.event = found.matches.pop().map(|one| one.head);
     Ok(Box::new(life))
 }
@@ -188,30 +178,6 @@ impl Delivery {
                     (render_badge(self.state))
                 },
                 None => (render_badge(self.state)),
-            }
-        }
-    }
-
-    fn explain(&self) -> Markup {
-        html! {
-            @if let Some(reason) = &self.reason {
-                @if let Some(attempts) = self.attempts.filter(|attempts| *attempts > 0) {
-                    div { "Not delivered after " (format_count(attempts, "attempt")) "." }
-                }
-                (render_brief(reason))
-                @if let Some(attempt) = &self.last_attempt { (attempt.render_excerpt()) }
-            } @else if self.state == "filtered" {
-                "The sink's filter leaves this event out. It was delivered only if the filter was \
-                 different then."
-            } @else if self.state == "pending" {
-                "The sink has not processed this event yet."
-            } @else if self.state == "unknown" {
-                "The delivery state is unknown: the sink has a backlog, or the event cannot be \
-                 read."
-            } @else if self.state == "passed" {
-                "Delivered" (UNLESS) "."
-            } @else {
-                "The sink has confirmed this event."
             }
         }
     }
@@ -295,21 +261,7 @@ impl View for Life {
                 (render_filters(call, EVENT.path, EVENT.params, "Look up"))
             }
             @if let Some(event) = &self.event {
-                @let rows = self.deliveries.iter().map(|one| html! {
-                    th scope="row" { (render_sink(call, &one.sink)) }
-                    td { (one.render_state()) }
-                    td.wide { (one.explain()) }
-                    td.n { @if one.state == "pending" && one.checkpoint_at.is_some() {
-                        (render_action(call, "Skip", "/skip", &[
-                            ("sink", &one.sink),
-                            ("partition", &event.partition),
-                            ("position", &event.position),
-                        ]))
-                    } }
-                });
-                h2 { "Delivery" }
-                @let headings = ["Sink", "State", "What happened", "#Action"];
-                (render_table("sinks", &headings, rows.collect(), ""))
+                (render_story(call, event, &self.deliveries))
                 (event.render_details(self.payload.as_ref()))
             } @else if let Some(later) = &self.later {
                 p.banner.plain { "This event waits for its time. No sink has seen it yet." }

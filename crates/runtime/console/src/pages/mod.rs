@@ -17,6 +17,7 @@ mod overview;
 pub(super) mod replay;
 mod settings;
 mod sink;
+mod story;
 
 use super::call::Call;
 use super::route::Page;
