@@ -283,36 +283,53 @@ impl Replay {
                         past_the_end = true;
                         break;
                     }
-                    details.report.progress.read += 1;
-                    details.report.progress.at = record.appended_at;
-                    if self.key.as_ref().is_some_and(|key| key != record.event.key()) {
-                        continue;
-                    }
-                    if self.filter.is_match(&record.event) {
-                        details.report.progress.matched += 1;
-                        records.push(self.prepare_record(record));
-                    } else {
-                        details.filtered += 1;
-                    }
+                    records.push(record);
                 }
-                if let Some(letters) = &self.letters {
-                    blocked.extend(letters.find_blocked_keys(partition, &records).await?);
-                }
-                for held in records.extract_if(.., |record| blocked.contains(record.event.key())) {
-                    details.record_blocked(held.event.key());
-                    if self.sink.is_some() {
-                        details.record_failure(&held.position, held.event.key(), KEY_IS_BLOCKED);
-                    }
-                }
-                if let Some(sink) = &self.sink {
-                    self.send(&**sink, partition, records, details, progress).await?;
-                }
-                progress(&details.report.progress);
+                self.replay_records(partition, records, blocked, details, progress).await?;
                 if past_the_end {
                     return Ok(Vec::new());
                 }
             }
         })
+    }
+
+    /// Counts records that lie in the range, and sends those that match and are not blocked.
+    async fn replay_records(
+        &self,
+        partition: &PartitionId,
+        read: Vec<Record>,
+        blocked: &mut HashSet<Key>,
+        details: &mut ReplayDetails,
+        progress: &mut (dyn FnMut(&ReplayProgress) + Send),
+    ) -> Result<()> {
+        let mut records = Vec::new();
+        for record in read {
+            details.report.progress.read += 1;
+            details.report.progress.at = record.appended_at;
+            if self.key.as_ref().is_some_and(|key| key != record.event.key()) {
+                continue;
+            }
+            if self.filter.is_match(&record.event) {
+                details.report.progress.matched += 1;
+                records.push(self.prepare_record(record));
+            } else {
+                details.filtered += 1;
+            }
+        }
+        if let Some(letters) = &self.letters {
+            blocked.extend(letters.find_blocked_keys(partition, &records).await?);
+        }
+        for held in records.extract_if(.., |record| blocked.contains(record.event.key())) {
+            details.record_blocked(held.event.key());
+            if self.sink.is_some() {
+                details.record_failure(&held.position, held.event.key(), KEY_IS_BLOCKED);
+            }
+        }
+        if let Some(sink) = &self.sink {
+            self.send(&**sink, partition, records, details, progress).await?;
+        }
+        progress(&details.report.progress);
+        Ok(())
     }
 
     fn is_past(&self, record: &Record) -> bool {

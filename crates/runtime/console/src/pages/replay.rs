@@ -8,6 +8,7 @@ use axum::http::StatusCode;
 use maud::{Markup, html};
 use postrider_adapter::text::format_time;
 use postrider_core::{Clock, ConsumerName, StartFrom};
+use postrider_host::config::SinkConfig;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::replay::{Range, warn_of_dropping};
 use postrider_relay::{ReplayDetails, ReplayProgress, SystemClock};
@@ -28,6 +29,13 @@ const RUNNING: &str = "running";
 const MAX_ERRORS: usize = 5;
 /// How many of the keys that a replay leaves out because they have dead letters are shown by name.
 const MAX_BLOCKED: usize = 20;
+
+pub(super) const NEW_IDS: Param = Param::new(
+    "newIds",
+    "Assign new event ids",
+    Input::Switch,
+    "Without new ids, receivers may discard the events as duplicates.",
+);
 
 pub(super) const PAGE: Page = Page {
     id: "replay",
@@ -50,12 +58,7 @@ pub(crate) const START: Change = Change {
         FROM.required(),
         Param { doc: "By default, now.", ..TO },
         Param { doc: "By default, all keys.", ..KEY },
-        Param::new(
-            "newIds",
-            "Assign new event ids",
-            Input::Switch,
-            "Without new ids, receivers may discard the events as duplicates.",
-        ),
+        NEW_IDS,
         DRY_RUN,
         REASON,
     ],
@@ -97,28 +100,44 @@ fn format_bound(bound: &StartFrom) -> String {
     }
 }
 
-async fn start(call: &Call) -> Result<Outcome> {
+/// Returns the sink that the request names, if a replay to it is possible now.
+pub(super) fn require_sink(call: &Call) -> Result<&SinkConfig> {
     call.config.require_outbox("a replay")?;
     let name: ConsumerName = call.params.require("sink")?;
     let Some(sink) = call.find_sink(name.as_str()) else {
         return Err(Usage(format!("sink: there is no sink {name}")).into());
     };
     call.require_running()?;
+    Ok(sink)
+}
+
+async fn start(call: &Call) -> Result<Outcome> {
+    let sink = require_sink(call)?;
     let from = call.params.parse_start("from")?.ok_or(Usage("from: is missing".to_owned()))?;
     // Limit the end to now. A later end would publish events that the dry run has not counted.
     let is_past = |to: &StartFrom| !matches!(to, StartFrom::Time(at) if *at > SystemClock.now());
     let to = call.params.parse_start("to")?.filter(is_past).unwrap_or(StartFrom::Now);
-    let mut job = ReplayJob {
-        sink: name.to_string(),
+    let job = ReplayJob {
         from: format_bound(&from),
         to: format_bound(&to),
         key: call.params.get("key").map(str::to_owned),
-        new_ids: call.params.is_on("newIds"),
         dry_run: call.params.is_on("dryRun"),
-        state: RUNNING,
         ..ReplayJob::default()
     };
     let range = Range::new(from, to, call.params.parse("key")?)?;
+    launch(call, sink, job, range)
+}
+
+/// Starts a replay in the background, unless another one runs. `job` describes its events.
+pub(super) fn launch(
+    call: &Call,
+    sink: &SinkConfig,
+    mut job: ReplayJob,
+    range: Range,
+) -> Result<Outcome> {
+    job.sink = sink.options.name.to_string();
+    job.new_ids = call.params.is_on(NEW_IDS.name);
+    job.state = RUNNING;
     let params = call.params.with("from", Some(&job.from)).with("to", Some(&job.to));
     if !job.new_ids {
         job.warning = warn_of_dropping(sink, "to deliver them all the same, assign new event ids");
