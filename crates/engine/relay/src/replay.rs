@@ -253,6 +253,26 @@ impl Replay {
         Ok(details)
     }
 
+    /// Sends one record that the caller has read from `partition`, whatever the range is. The
+    /// filter, the blocked keys and the rate limit apply as in [`run`](Self::run).
+    ///
+    /// # Errors
+    /// Fails if the dead letters or the rate limit can't be read.
+    #[doc(hidden)]
+    pub async fn run_one(
+        &self,
+        partition: &PartitionId,
+        record: Record,
+        mut progress: impl FnMut(&ReplayProgress) + Send,
+    ) -> Result<ReplayDetails> {
+        let mut details = ReplayDetails::default();
+        let mut blocked = HashSet::new();
+        self.replay_records(partition, vec![record], &mut blocked, &mut details, &mut progress)
+            .await?;
+        details.blocked_keys = blocked.len() as u64;
+        Ok(details)
+    }
+
     /// Sends a partition's records after a position, and returns its successors.
     #[inline(never)]
     fn replay_partition<'a>(

@@ -12,7 +12,7 @@ use postrider_host::error::SourceContext;
 
 use crate::call::{Call, refuse};
 use crate::html::{render_code, render_field, render_text};
-use crate::pages::{dead_letters, replay};
+use crate::pages::{dead_letters, replay, resend};
 use crate::params::{Input, KEY, PARTITION, Param, REASON, RELAY, SINK, build_link};
 use crate::route::Change;
 use crate::state::Outcome;
@@ -124,6 +124,7 @@ pub(crate) const CHANGES: &[Change] = &[
     dead_letters::DROP,
     replay::START,
     replay::CANCEL,
+    resend::RESEND,
 ];
 
 /// Renders the form that confirms an operator's action. If the action has the parameters `dryRun`

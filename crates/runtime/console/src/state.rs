@@ -64,6 +64,8 @@ views! {
         from: String,
         to: String,
         key: Option<String>,
+        /// Set if only this event is sent again.
+        event_id: Option<String>,
         new_ids: bool,
         dry_run: bool,
         /// One of running, done, failed and cancelled.

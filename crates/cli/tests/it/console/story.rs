@@ -37,3 +37,41 @@ fn an_events_page_has_its_refusal_and_then_the_time_and_attempts_of_its_delivery
     let (_, page) = fixture.call(OPERATOR, &format!("GET /event?id={id}"), "");
     assert!(page.contains("Delivered in 2 attempts: <time"), "{page}");
 }
+
+#[test]
+fn one_event_is_sent_again_without_its_neighbours_and_the_history_says_so() {
+    let fixture = Fixture::start();
+    fixture.home.append(&[("a", "Placed"), ("a", "Paid"), ("a", "Closed")]);
+    wait_for_delivery(&fixture, &find_id(&fixture, "Closed"));
+    let id = find_id(&fixture, "Paid");
+    let (_, page) = fixture.call(OPERATOR, &format!("GET /event?id={id}"), "");
+    assert!(page.contains(&format!("/event/resend?sink=billing&amp;id={id}")), "{page}");
+    let (_, form) = fixture.call(OPERATOR, &format!("GET /event/resend?sink=billing&id={id}"), "");
+    assert!(form.contains("It will arrive out of order"), "{form}");
+
+    assert_eq!(fixture.post("event/resend", json!({"sink": "billing", "id": id})).0, 200);
+    let job = eventually("the replay ends", || {
+        Some(fixture.get("replays")["replays"][0].clone()).filter(|job| job["state"] != "running")
+    });
+    assert!(job["state"] == "done" && job["published"] == 1 && job["eventId"] == *id, "{job}");
+    let accepted = fixture.receiver.accepted();
+    assert!(accepted.len() == 4 && accepted[3].body.contains("Paid"));
+    assert!(fixture.get("history").to_string().contains(&format!("sink billing, event {id}")));
+}
+
+#[test]
+fn an_event_that_the_sink_has_not_had_is_not_sent_ahead_of_its_turn() {
+    let fixture = Fixture::start();
+    fixture.home.append(&[("a", "Refund"), ("a", "Waiting")]);
+    fixture.wait_for_dead_letters("", 2);
+    fixture.post("pause", json!({"sink": "billing"}));
+    let is_obeyed = || fixture.get("overview?cached=true")["sinks"][1]["state"] == "paused";
+    eventually("the relay knows", || is_obeyed().then_some(()));
+    fixture.home.append(&[("a", "Pending")]);
+    let resend = |id: &str| fixture.post("event/resend", json!({"sink": "billing", "id": id})).0;
+    for event_type in ["Refund", "Waiting", "Pending"] {
+        assert_eq!(resend(&find_id(&fixture, event_type)), 409, "{event_type}");
+    }
+    assert_eq!(resend("018f3c1e-7b2a-7c4d-9e5f-0123456789ab"), 404);
+    assert_eq!(fixture.get("replays")["replays"], json!([]));
+}

@@ -15,6 +15,7 @@ mod letter_list;
 pub(super) mod members;
 mod overview;
 pub(super) mod replay;
+pub(super) mod resend;
 mod settings;
 mod sink;
 mod story;

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use axum::http::StatusCode;
 use maud::{Markup, html};
 use postrider_adapter::text::format_time;
-use postrider_core::{Clock, ConsumerName, StartFrom};
+use postrider_core::{Clock, ConsumerName, PartitionId, Record, StartFrom};
 use postrider_host::config::SinkConfig;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::replay::{Range, warn_of_dropping};
@@ -125,15 +125,17 @@ async fn start(call: &Call) -> Result<Outcome> {
         ..ReplayJob::default()
     };
     let range = Range::new(from, to, call.params.parse("key")?)?;
-    launch(call, sink, job, range)
+    launch(call, sink, job, range, None)
 }
 
-/// Starts a replay in the background, unless another one runs. `job` describes its events.
+/// Starts a replay in the background, unless another one runs. `job` describes its events. If
+/// `only` is set, the replay sends that event instead of the range.
 pub(super) fn launch(
     call: &Call,
     sink: &SinkConfig,
     mut job: ReplayJob,
     range: Range,
+    only: Option<(PartitionId, Record)>,
 ) -> Result<Outcome> {
     job.sink = sink.options.name.to_string();
     job.new_ids = call.params.is_on(NEW_IDS.name);
@@ -150,6 +152,7 @@ pub(super) fn launch(
         }
         let is_same = |old: &&ReplayJob| {
             (&old.sink, &old.from, &old.to, &old.key) == (&job.sink, &job.from, &job.to, &job.key)
+                && old.event_id == job.event_id
         };
         let counted = replays.iter().map(|(old, ..)| old).find(is_same);
         job.expected = counted.filter(|old| old.state == "done").map(|old| old.matching);
@@ -159,7 +162,7 @@ pub(super) fn launch(
     }
     let message = if job.dry_run { "The dry run has started." } else { "The replay has started." };
     let outcome = Outcome { message: message.to_owned(), count: job.id, undo: None };
-    call.console.spawn(Box::pin(follow(call.clone(), job, range, stop)));
+    call.console.spawn(Box::pin(follow(call.clone(), job, range, only, stop)));
     Ok(outcome)
 }
 
@@ -170,8 +173,14 @@ fn update(call: &Call, change: &dyn Fn(&mut ReplayJob)) {
     }
 }
 
-async fn follow(call: Call, job: ReplayJob, range: Range, stop: CancellationToken) {
-    let state = match stop.run_until_cancelled(run(&call, &job, range)).await {
+async fn follow(
+    call: Call,
+    job: ReplayJob,
+    range: Range,
+    only: Option<(PartitionId, Record)>,
+    stop: CancellationToken,
+) {
+    let state = match stop.run_until_cancelled(run(&call, &job, range, only)).await {
         None => "cancelled",
         Some(Ok(0)) => "done",
         Some(Ok(_)) => "failed",
@@ -184,7 +193,12 @@ async fn follow(call: Call, job: ReplayJob, range: Range, stop: CancellationToke
 }
 
 /// Runs the replay, and returns the number of events that could not be published.
-async fn run(call: &Call, job: &ReplayJob, range: Range) -> Result<u64> {
+async fn run(
+    call: &Call,
+    job: &ReplayJob,
+    range: Range,
+    only: Option<(PartitionId, Record)>,
+) -> Result<u64> {
     let config = std::sync::Arc::clone(&call.config);
     // Build a separate sink, as `postrider replay` does. The relay's sink may be paused, or be
     // closed by a reload.
@@ -202,7 +216,10 @@ async fn run(call: &Call, job: &ReplayJob, range: Range) -> Result<u64> {
             (job.published, job.duplicates) = (now.published, now.duplicates);
         });
     };
-    let details = replay.run_with_details(&ConsumerName::new("postrider-replay")?, show).await;
+    let details = match only {
+        Some((partition, record)) => replay.run_one(&partition, record, show).await,
+        None => replay.run_with_details(&ConsumerName::new("postrider-replay")?, show).await,
+    };
     let details = details.source_context("replay")?;
     update(call, &|job| record_details(job, &details));
     sink.close().await.context("close the sink")?;
@@ -226,6 +243,9 @@ fn record_details(job: &mut ReplayJob, details: &ReplayDetails) {
 }
 
 fn describe_range(job: &ReplayJob) -> String {
+    if let Some(id) = &job.event_id {
+        return format!("sink {}, event {id}", job.sink);
+    }
     let key = job.key.as_ref().map(|key| format!(", key {key:?}")).unwrap_or_default();
     format!("sink {}, from {} to {}{key}", job.sink, job.from, job.to)
 }
@@ -297,8 +317,13 @@ fn render_job(call: &Call, job: &ReplayJob) -> Markup {
                 (job.id)
             }
             p {
-                "To " strong { (render_text(&job.sink)) } ", from " (render_bound(&job.from))
-                " to " (render_bound(&job.to))
+                "To " strong { (render_text(&job.sink)) }
+                @if let Some(id) = job.event_id.as_deref() {
+                    @let url = build_link("/event", &[("id", id), ("at", job.from.as_str())]);
+                    ", only the event " a href=(url) { (render_code(id)) }
+                } @else {
+                    ", from " (render_bound(&job.from)) " to " (render_bound(&job.to))
+                }
                 @if let Some(key) = &job.key { ", key " (render_code(key)) }
                 @if job.new_ids { ", with new ids" }
             }

@@ -10,6 +10,7 @@ use postrider_core::Event;
 
 use super::attempts::{Attempt, read_attempts, render_attempts};
 use super::delivery::{Confirmation, Delivery, find_deliveries};
+use super::resend::RESEND;
 use crate::call::Call;
 use crate::html::{
     format_count, render_action, render_badge, render_brief, render_code, render_sink, render_time,
@@ -87,6 +88,12 @@ impl Delivery {
                 @if !failures.is_empty() { (render_attempts(call, &failures, "")) }
                 @if let Some(id) = self.letter_id {
                     a.button href={ "/dead-letter?id=" (id) } { "Show the dead letter" }
+                } @else if self.can_resend() {
+                    (render_action(call, "Send again", RESEND.path, &[
+                        ("sink", &self.sink),
+                        ("id", event.id.as_deref().unwrap_or("")),
+                        ("at", &event.appended_at),
+                    ]))
                 } @else if state == "pending" && self.checkpoint_at.is_some() {
                     (render_action(call, "Skip", "/skip", &[
                         ("sink", &self.sink),

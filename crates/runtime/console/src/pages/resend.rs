@@ -1,0 +1,75 @@
+//! Sends one event to one sink again, as a replay.
+//!
+//! Invariant: only an event that the sink has passed is sent, because any other could overtake
+//! earlier events of its key.
+
+use anyhow::Result;
+use axum::http::StatusCode;
+use postrider_core::{Entry, EventId, StartFrom};
+use postrider_host::replay::Range;
+
+use super::delivery::Delivery;
+use super::replay::{NEW_IDS, PAGE, launch, require_sink};
+use super::story::read_story;
+use crate::call::{Call, refuse};
+use crate::params::{Input, Param, REASON, SINK};
+use crate::route::Change;
+use crate::search::{Match, find_event};
+use crate::state::{Outcome, ReplayJob};
+
+pub(crate) const RESEND: Change = Change {
+    id: "resendAnEvent",
+    path: "/event/resend",
+    title: "Send the event again",
+    doc: "The sink gets this one event again. It will arrive out of order, after any later events \
+          of its key that were delivered. This cannot be undone.",
+    params: &[
+        SINK.required(),
+        Param::new("id", "Event id", Input::Text, "").required(),
+        Param::new("at", "", Input::Time, "When it was appended; this shortens the search."),
+        NEW_IDS,
+        REASON,
+    ],
+    back: PAGE.path,
+    is_final: false,
+    run: |call| Box::pin(resend(call)),
+};
+
+impl Delivery {
+    pub(super) fn can_resend(&self) -> bool {
+        self.confirmation.is_some() || ["confirmed", "passed"].contains(&self.state)
+    }
+}
+
+async fn resend(call: &Call) -> Result<Outcome> {
+    let sink = require_sink(call)?;
+    let id: EventId = call.params.require("id")?;
+    let at = call.params.parse_time("at")?;
+    let _permit = call.console.database.acquire().await?;
+    let mut found = find_event(call, id, at).await?;
+    let story = read_story(call, &found.matches).await?;
+    let Some(Match { head, partition, entry: Some(Entry::Record(record)), .. }) =
+        found.matches.pop()
+    else {
+        let why = if found.is_cut { "the search ran out of time" } else { "it may be pruned" };
+        return refuse(StatusCode::NOT_FOUND, format!("event {id} was not found: {why}"));
+    };
+    let name = sink.options.name.as_str();
+    if let Some(own) = story.iter().find(|one| one.sink == name && !one.can_resend()) {
+        let text = format!(
+            "only a delivered event can be sent again, but its state at sink {name} is {}; wait \
+             for its delivery, or requeue it if it is a dead letter",
+            own.state
+        );
+        return refuse(StatusCode::CONFLICT, text);
+    }
+    let job = ReplayJob {
+        from: head.appended_at.clone(),
+        to: head.appended_at,
+        key: head.key,
+        event_id: head.id,
+        ..ReplayJob::default()
+    };
+    let everything = Range::new(StartFrom::Oldest, StartFrom::Now, None)?;
+    launch(call, sink, job, everything, Some((partition, record)))
+}
