@@ -15,7 +15,7 @@ use axum::{Extension, Router};
 use postrider_adapter::text::{escape, escape_json};
 use postrider_core::Error;
 use postrider_host::config::{AdminConfig, Config, Listen, USUAL};
-use postrider_host::fleet::{FleetHandle, MemberState};
+use postrider_host::fleet::FleetHandle;
 use postrider_host::{Reason, RouteHandle, tls};
 use postrider_http::{Handshake, ServerOptions, UnknownHost};
 use postrider_serve::FeedServer;
@@ -159,11 +159,11 @@ async fn render(State(admin): State<Arc<Admin>>, uri: Uri, headers: HeaderMap) -
     postrider_telemetry::metrics::answer_scrape(&admin.metrics, route, &headers)
 }
 
-/// Returns why a member is failing, or `None` if there is no such member. The list is empty for a
-/// member that is healthy, asleep or on another relay.
+/// Returns why a member is failing on any relay, or `None` if there is no such member. The list is
+/// empty for a member that is healthy or asleep, or that no relay has reported.
 fn list_member_reasons(fleet: &FleetHandle, name: &str) -> Option<Vec<Reason>> {
-    let member = fleet.find_member(name)?;
-    if member.state != MemberState::Failing {
+    let member = fleet.view_member(name)?;
+    if member.problem.is_none() {
         return Some(Vec::new());
     }
     let live = fleet.find_route(name).map(|route| route.list_reasons());

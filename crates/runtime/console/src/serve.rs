@@ -29,6 +29,7 @@ use crate::demo;
 use crate::layout::{ASSETS, answer_html, render_error, render_login, render_outcome};
 use crate::mount::add_prefix;
 use crate::openapi::describe_api;
+use crate::pages::fleet_relays::render_place;
 use crate::pages::{FLEET_PAGES, count_for_menu, find_menu_entry, find_page, list_pages};
 use crate::params::{Input, Param, Params, build_link};
 use crate::route::{API, Change, MEMBERS, Page, ToJson};
@@ -262,8 +263,11 @@ async fn show_page(call: &mut Call, page: &Page, query: &[u8]) -> Result<Respons
     call.counts = count_for_menu(call, params.get(DONE.name).is_none()).await;
     let is_named = |(name, _): &&(String, Outcome)| Some(name.as_str()) == params.get(DONE.name);
     let outcome = call.console.lock().outcomes.iter().find(is_named).map(|(_, one)| one.clone());
-    let content =
-        html! { @if let Some(one) = &outcome { (render_outcome(one)) } (view.render(call)) };
+    let content = html! {
+        (render_place(call))
+        @if let Some(one) = &outcome { (render_outcome(one)) }
+        (view.render(call))
+    };
     Ok(answer_html(call, find_menu_entry(page), page.title, page.doc, content))
 }
 

@@ -9,11 +9,13 @@ use std::time::Duration;
 use anyhow::Result;
 use axum::http::StatusCode;
 use postrider_host::FleetHandle;
+use postrider_host::fleet::MemberState;
 use postrider_telemetry::metrics::Metrics;
 
 use crate::call::{Call, OpenMember, refuse};
 use crate::demo::Demo;
 use crate::handle::Handle;
+use crate::pages::fleet_charts;
 use crate::route::MEMBERS;
 use crate::state::Console;
 
@@ -52,10 +54,16 @@ impl Site {
     /// Directs the request to a member's console. This may connect to the member's database, so
     /// check the request's role first.
     pub(crate) async fn enter_member(&self, call: &mut Call, name: &str) -> Result<()> {
-        let found = self.handle.fleet().and_then(|fleet| Some((fleet, fleet.find_member(name)?)));
-        let Some((fleet, snapshot)) = found else {
+        let found = self.handle.fleet().and_then(|fleet| Some((fleet, fleet.view_member(name)?)));
+        let Some((fleet, view)) = found else {
             return refuse(StatusCode::NOT_FOUND, format!("there is no route or member {name:?}"));
         };
+        // The member's pages show its failure on another relay too.
+        let mut snapshot = view.local;
+        if view.problem.is_some() {
+            snapshot.state = MemberState::Failing;
+            snapshot.problem = view.problem;
+        }
         let console = self.find_or_add(fleet, name);
         let Ok(_permit) = Arc::clone(&console.requests).try_acquire_owned() else {
             let text = format!("the console of {name} is busy; try again");
@@ -89,6 +97,7 @@ impl Site {
             Handle::Route(route) => self.console.follow_progress(route, &metrics).await,
             Handle::Fleet(fleet) => loop {
                 self.sample_members(fleet, &metrics);
+                fleet_charts::record_sample(&self.console, fleet);
                 tokio::time::sleep(SAMPLE_EVERY).await;
             },
         }

@@ -5,6 +5,7 @@
 
 #[doc(hidden)]
 pub mod build;
+mod bulletin;
 pub mod config;
 pub mod control;
 pub mod error;

@@ -178,7 +178,9 @@ pub(crate) fn print(document: &Json, shows_all: bool, output: Output) -> Result<
     output.print_styled(style, escape(&text(&document["summary"])))?;
     let total = document["total"].as_u64().unwrap_or_default();
     let mut states = vec![format!("{total} in all")];
-    let present = list("states").filter(|one| one["members"] != 0);
+    // A relay's `states` call the members of other relays `elsewhere`.
+    let field = if document["fleetStates"].is_array() { "fleetStates" } else { "states" };
+    let present = list(field).filter(|one| one["members"] != 0);
     states.extend(present.map(|one| format!("{} {}", one["members"], text(&one["state"]))));
     output.print_line(format!("{}\n", escape(&states.join(", "))))?;
     let shown: Vec<_> =
@@ -220,9 +222,11 @@ pub(crate) fn format_row(one: &Json) -> Vec<Cell> {
     let number = |name: &str| Cell::number_or_dash(one[name].as_u64());
     let lag = one["lagSeconds"].as_f64().and_then(|lag| Duration::try_from_secs_f64(lag).ok());
     let paused = if one["pauses"].as_u64() > Some(0) { ", paused" } else { "" };
+    let old = if one["isOld"] == true { ", old" } else { "" };
+    let state = one["fleetState"].as_str().or(one["state"].as_str()).unwrap_or("-");
     vec![
         Cell::plain(one["name"].as_str().unwrap_or("(all)")),
-        Cell::plain(format!("{}{paused}", one["state"].as_str().unwrap_or("-"))),
+        Cell::plain(format!("{state}{paused}{old}")),
         number("published"),
         number("deadLetters"),
         number("pending"),

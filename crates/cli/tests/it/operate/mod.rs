@@ -6,6 +6,7 @@ mod fleet;
 mod list;
 mod listener;
 mod owner;
+mod picture;
 mod secrets;
 mod servers;
 mod waking;

@@ -8,6 +8,8 @@ pub(super) mod dead_letters;
 mod delivery;
 mod events;
 pub(super) mod find;
+pub(super) mod fleet_charts;
+pub(super) mod fleet_relays;
 mod group;
 mod history;
 mod letter;
@@ -31,7 +33,7 @@ pub(super) const MENU: &[(&str, &[&Page])] = &[
 ];
 
 /// The pages about all routes or members.
-pub(super) const FLEET_PAGES: &[&Page] = &[&members::PAGE, &find::PAGE];
+pub(super) const FLEET_PAGES: &[&Page] = &[&members::PAGE, &fleet_relays::PAGE, &find::PAGE];
 
 /// Returns all pages, including the pages that are not in the menu.
 pub(super) fn list_pages() -> impl Iterator<Item = &'static Page> {

@@ -97,6 +97,7 @@ impl AwakeRelay {
             row.slots = list_slots(log);
         }
         show_progress(&mut row.snapshot, &progress, &snapshot.sinks);
+        row.counted_at = progress.at.or(row.counted_at);
         let faults = status.list_faults();
         let lasting = faults.iter().find(|fault| fault.lasted >= REPORT_AFTER);
         if let Some(Fault { code, cause, text, .. }) = lasting {

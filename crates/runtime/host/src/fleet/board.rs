@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_core::{Clock, Notice, Timestamp};
-use postrider_relay::SystemClock;
+use postrider_core::{Clock, Notice, RelayId, Timestamp};
+use postrider_relay::{Slots, SystemClock};
 
+use super::picture::{Peers, SharedReport};
 use super::spec::Spec;
 use crate::handle::RouteHandle;
 
@@ -132,6 +133,10 @@ pub(super) struct Row {
     /// Each [`Visit`](super::Visit), such as a request of the console, holds a clone while it uses
     /// the member's running relay. The relay is not put to sleep meanwhile.
     pub(super) visits: Arc<()>,
+    /// When this relay last read the counts in `snapshot`. `None` if it has not read them since it
+    /// got the member.
+    pub(super) counted_at: Option<Timestamp>,
+    pub(super) shared: Option<SharedReport>,
 }
 
 impl Row {
@@ -158,6 +163,10 @@ impl Row {
         }
         let state = problem.map_or(state, |_| MemberState::Failing);
         self.snapshot.problem = problem.cloned();
+        // A member sleeps only after a check has found that its counts are still right.
+        if state == MemberState::Asleep {
+            self.counted_at = Some(SystemClock.now());
+        }
         if state != self.snapshot.state || self.snapshot.since == Timestamp::default() {
             self.snapshot.state = state;
             self.snapshot.since = SystemClock.now();
@@ -179,6 +188,7 @@ impl Row {
     /// Shows that another relay serves the member, and clears the figures that only that relay
     /// knows.
     pub(super) fn show_elsewhere(&mut self) {
+        self.keep_last_report();
         self.failure = None;
         self.clear_backlog();
         self.snapshot.dead_letters = 0;
@@ -216,8 +226,12 @@ pub(super) struct Board {
     pub(super) problems: BTreeMap<Concern, Notice>,
     /// Why the process is not ready.
     pub(super) unready: Option<&'static str>,
-    pub(super) slots_held: Option<usize>,
-    pub(super) is_drained: bool,
+    /// This relay's id in the control database, and its slots. `None` without that database.
+    pub(super) relay: Option<RelayId>,
+    pub(super) slots: Option<Slots>,
+    pub(super) peers: Peers,
+    /// Events that this relay has delivered for members that have left the list.
+    pub(super) published_of_removed: u64,
     pub(super) connections: usize,
     pub(super) wakes: u64,
     pub(super) checks: u64,
@@ -242,7 +256,7 @@ impl Board {
         let mut sum = FleetSummary {
             members: self.rows.len(),
             connections: self.connections,
-            slots_held: self.slots_held,
+            slots_held: self.slots.as_ref().map(|slots| slots.held.len()),
             ..FleetSummary::default()
         };
         for Row { snapshot, .. } in self.rows.values() {

@@ -1,5 +1,5 @@
 //! A relay's work in the database of `[fleet.control]`: it leases slots (sets of members),
-//! answers requests to reload, and records its version and configuration.
+//! answers requests to reload, records its version and configuration, and shares its summary.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::board::Concern;
 use super::context::{Context, Message, ReloadResult};
 use super::roster::ConfigWatcher;
+use super::sharing::Sharing;
 use crate::config::{Config, FleetTemplate};
 use crate::history_format::{STARTED, format_detail, format_request_reason};
 use crate::reload::{RECORD_TIMEOUT, find_request};
@@ -38,6 +39,13 @@ pub(super) fn join(
         relay: options.relay,
         slots: placement.subscribe(),
     };
+    let sharing = Sharing {
+        context: Arc::clone(&context),
+        group: responder.group.clone(),
+        relay: responder.relay.clone(),
+        codes: control.kinds.list_codes(),
+    };
+    context.board().relay = Some(responder.relay.clone());
     let setup = format_detail(&fleet.template, &[]);
     let route = watcher.options.clone();
     let mut slots = placement.subscribe();
@@ -48,12 +56,14 @@ pub(super) fn join(
         let show = |problem| context.board().set_problem(Concern::OpeningControl, problem);
         let report = |why: Notice| show(Some(why.prefixed("cannot use the control database: ")));
         let (sender, history) = oneshot::channel();
+        let (lease_sender, leases) = oneshot::channel();
         let open = wait_for_source(&control, &route, &report).then(async |opened| {
             show(None);
             // If reading the history fails, an old request looks new and causes one needless
             // reload.
             let latest = opened.store.history.latest().await.unwrap_or_default();
             let _ = sender.send((Arc::clone(&opened.store.history), latest.1));
+            let _ = lease_sender.send(Arc::clone(&opened.store.leases));
             opened.store
         });
         let follow = async {
@@ -66,7 +76,12 @@ pub(super) fn join(
             let handled = find_request(&controls, &responder.group);
             responder.run(&history, setup, handled).await;
         };
-        tokio::join!(placement.run(open, stop.clone()), follow, stop.run_until_cancelled(answer));
+        let share = async {
+            let Some(Ok(leases)) = stop.run_until_cancelled(leases).await else { return };
+            sharing.run(leases, &stop).await;
+        };
+        let answer = stop.run_until_cancelled(answer);
+        tokio::join!(placement.run(open, stop.clone()), follow, answer, share);
     }))
 }
 

@@ -9,6 +9,7 @@ use tokio::sync::watch;
 
 use super::board::{FleetSummary, MemberSnapshot, MemberState, Row};
 use super::context::{Context, Message};
+use super::picture::{MemberView, Picture};
 use super::spec::Spec;
 use crate::config::Config;
 use crate::error::to_notice;
@@ -87,6 +88,19 @@ impl FleetHandle {
     /// Returns the member with this name.
     pub fn find_member(&self, name: &str) -> Option<MemberSnapshot> {
         self.context.board().rows.get(name).map(Row::take_snapshot)
+    }
+
+    /// Returns all members and relays of the fleet, from memory. Not public API.
+    #[doc(hidden)]
+    pub fn take_picture(&self) -> Picture {
+        self.context.board().take_picture()
+    }
+
+    /// Returns the member with this name, whichever relay serves it. Not public API.
+    #[doc(hidden)]
+    pub fn view_member(&self, name: &str) -> Option<MemberView> {
+        let board = self.context.board();
+        board.rows.get(name).map(|row| board.view_member(row))
     }
 
     /// Returns the member's route while its relay runs in this process. Holding the route does not

@@ -125,9 +125,9 @@ pub(super) fn export_board(board: &Board, longest_wait: Duration) {
     gauge!("postrider_fleet_connections").set(to_f64(sum.connections as u64));
     gauge!("postrider_fleet_waiting_seconds").set(longest_wait);
     gauge!("postrider_fleet_problems").set(to_f64(board.problems.len() as u64));
-    if let Some(held) = sum.slots_held {
-        gauge!("postrider_fleet_slots_held").set(to_f64(held as u64));
-        gauge!("postrider_drained").set(f64::from(board.is_drained));
+    if let Some(slots) = &board.slots {
+        gauge!("postrider_fleet_slots_held").set(to_f64(slots.held.len() as u64));
+        gauge!("postrider_drained").set(f64::from(slots.is_drained));
     }
     if board.is_fleet {
         gauge!("postrider_ready").set(f64::from(board.unready.is_none()));

@@ -11,11 +11,14 @@ mod control;
 mod handle;
 mod member;
 mod metrics;
+mod picture;
 mod roster;
 mod schedule;
 mod servers;
+mod sharing;
 mod size;
 mod spec;
+mod summary;
 mod supervisor;
 #[cfg(test)]
 mod tests;
@@ -42,9 +45,13 @@ use board::Board;
 pub use board::{FleetSummary, MemberSnapshot, MemberState};
 use context::{Context, Message};
 pub use handle::{FleetHandle, Visit};
+#[doc(hidden)]
+pub use picture::{MemberView, Picture, RelayView};
 use roster::ConfigWatcher;
 use schedule::Limits;
 pub use size::describe_empty_list;
+#[doc(hidden)]
+pub use summary::{Counts, RelayFacts};
 use supervisor::Supervisor;
 
 /// The limits for a file with `[[route]]`. They are so high that routes never take turns, and

@@ -150,8 +150,7 @@ impl Supervisor {
             Message::RosterChanged(roster) => self.take_roster(roster),
             Message::SlotsChanged(slots) => {
                 let mut board = self.context.board();
-                board.slots_held = Some(slots.held.len());
-                board.is_drained = slots.is_drained;
+                board.slots = Some(slots.clone());
                 board.set_problem(Concern::Placement, slots.problem.clone());
                 self.unreconciled.extend(self.roster.specs.keys().cloned());
                 self.slots = Some(slots);
@@ -287,8 +286,10 @@ impl Supervisor {
         }
         let admitted = spec.map(|spec| self.admit(&name, spec));
         let mut board = self.context.board();
-        if !self.roster.has_entry(&name) {
-            board.rows.remove(&name);
+        if !self.roster.has_entry(&name)
+            && let Some(row) = board.rows.remove(&name)
+        {
+            board.published_of_removed += row.snapshot.published;
         }
         let Some(row) = board.rows.get_mut(&name) else { return };
         row.snapshot.slot = self.slots.as_ref().map(|slots| find_slot(&name, slots.count));

@@ -1,0 +1,129 @@
+//! Every relay shows the same figures, whichever of them does the work.
+
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::fixture::{CONTROL, Relay, Tenants, VIEWER, list_field};
+use crate::harness::eventually;
+
+/// Waits until the relay's front page has current figures of which `is_wanted` approves.
+#[track_caller]
+fn wait_for_page(relay: &Relay, is_wanted: impl Fn(&Value) -> bool) -> Value {
+    eventually("the front page has the figures", || {
+        let page = relay.get("/api/v1/members");
+        (page["outdated"] == 0 && is_wanted(&page)).then_some(page)
+    })
+}
+
+/// Starts a fleet of six members on two relays, and waits until both show that all is well.
+fn start_pair(fleet: &Tenants) -> [Relay; 2] {
+    let relays = [fleet.start(), Relay::start(&fleet.home)];
+    for relay in &relays {
+        relay.wait_for_sample("postrider_fleet_slots_held 8\n");
+    }
+    for relay in &relays {
+        wait_for_page(relay, |page| {
+            list_field(page, "fleetState") == ["asleep"; 6] && page["needsAttention"] == false
+        });
+    }
+    relays
+}
+
+fn open_control(fleet: &Tenants) -> rusqlite::Connection {
+    let control = rusqlite::Connection::open(fleet.home.path("control.db")).expect("opened");
+    control.busy_timeout(Duration::from_secs(60)).expect("set");
+    control
+}
+
+#[test]
+fn every_relay_shows_a_failing_member_and_the_dead_letters_of_all() {
+    let fleet = Tenants::new(6, CONTROL);
+    let relays = start_pair(&fleet);
+    (0..6).for_each(|number| fleet.append(&format!("t{number:02}"), "Refund"));
+    fleet.add_damaged("zeta");
+    let pages = relays.each_ref().map(|relay| {
+        let is_complete =
+            |page: &Value| page["deadLetters"] == 6 && page["members"][0]["code"].is_string();
+        wait_for_page(relay, is_complete)
+    });
+    assert_eq!(pages[0]["members"][0]["relay"], pages[1]["members"][0]["relay"]);
+    for (relay, page) in relays.iter().zip(&pages) {
+        assert_eq!(page["summary"], "7 of 7 members to look at.");
+        assert_eq!(page["members"][0]["fleetState"], "failing");
+        assert_eq!(relay.call(VIEWER, "GET /readyz?member=zeta", "").0, 503);
+        assert_eq!(relay.call(VIEWER, "GET /readyz?member=t00", "").0, 200);
+
+        let id = page["members"][1]["relay"].as_str().expect("a relay");
+        let name = page["members"][1]["name"].as_str().expect("a name");
+        let (_, html) = relay.call(VIEWER, &format!("GET /members/{name}"), "");
+        assert!(html.contains(id) && html.contains(&format!("{name}.db")), "{html}");
+        assert!(relay.call(VIEWER, "GET /relays", "").1.contains(id));
+        let listed = relay.get("/api/v1/relays");
+        assert_eq!([0, 1].map(|at| &listed["relays"][at]["slots"]), [8, 8]);
+
+        let mut status =
+            fleet.home.command(&["status", "--url", &format!("http://{}", relay.address)]);
+        let status = status.env("POSTRIDER_TOKEN", VIEWER).output().expect("run").stdout;
+        let status = String::from_utf8_lossy(&status);
+        assert!(status.contains("7 in all, 1 failing"), "{status}");
+    }
+
+    let sql = "SELECT group_concat(relay) FROM postrider_relay";
+    let stored: String = open_control(&fleet).query_row(sql, [], |row| row.get(0)).expect("rows");
+    assert!(stored.contains("sqlite.damaged") && !stored.contains("zeta.db"), "{stored}");
+    assert!(!stored.contains("not a database"), "{stored}");
+}
+
+#[test]
+fn figures_are_old_while_the_control_database_fails_and_outlive_a_killed_relay() {
+    let fleet = Tenants::new(6, CONTROL);
+    let [first, second] = start_pair(&fleet);
+    (0..6).for_each(|number| fleet.append(&format!("t{number:02}"), "Refund"));
+    for relay in [&first, &second] {
+        wait_for_page(relay, |page| page["deadLetters"] == 6);
+    }
+    let has_others = |relay: &Relay| relay.get("/api/v1/members?state=elsewhere")["matching"] != 0;
+    let [survivor, killed] = if has_others(&first) { [first, second] } else { [second, first] };
+
+    let control = open_control(&fleet);
+    control.execute_batch("BEGIN IMMEDIATE").expect("locked");
+    let page = eventually("the figures are old", || {
+        Some(survivor.get("/api/v1/members")).filter(|page| page["outdated"] != 0)
+    });
+    assert!(list_field(&page, "isOld").contains(&json!(true)), "{page}");
+    assert_eq!(page["deadLetters"], 6);
+    drop(control);
+
+    killed.process.send_signal(Signal::KILL);
+    eventually("the survivor has counted all members", || {
+        let page = survivor.get("/api/v1/members");
+        assert_eq!(page["deadLetters"], 6, "{page}");
+        (page["slotsHeld"] == 16 && page["outdated"] == 0).then_some(())
+    });
+}
+
+#[test]
+fn the_members_of_a_relay_that_shares_no_summary_are_unknown() {
+    let fleet = Tenants::new(2, CONTROL);
+    fleet.run("init").expect(0);
+    // A relay of an older release only joins the group and leases slots. The prolonged rows of a
+    // relay that ran alone look the same.
+    let first = Relay::start(&fleet.home);
+    first.wait_for_sample("postrider_fleet_slots_held 16\n");
+    first.process.send_signal(Signal::KILL);
+    first.process.wait_for_exit();
+    let sql = "UPDATE postrider_relay SET expires_ms = expires_ms + 3600000, ttl_ms = 7200000;
+        UPDATE postrider_lease SET expires_ms = expires_ms + 3600000";
+    open_control(&fleet).execute_batch(sql).expect("prolonged");
+
+    let second = Relay::start(&fleet.home);
+    let page = eventually("it names the other relay", || {
+        let page = second.get("/api/v1/members");
+        let is_unknown = list_field(&page, "fleetState") == ["unknown"; 2];
+        (is_unknown && page["members"][0]["relay"].is_string()).then_some(page)
+    });
+    assert_eq!(page["summary"], "The figures of 2 members are old or missing.");
+    assert!(page["needsAttention"] == true && page["members"][0]["pending"].is_null(), "{page}");
+}

@@ -1,0 +1,201 @@
+//! Lets the relays of a group post short texts for each other in the database that they share.
+//!
+//! Every store keeps lists of live relays: names of up to 255 bytes that expire. A text is such a
+//! name, in a group of its own that relays of older releases never read. So this needs no table
+//! and no right of its own.
+//!
+//! Invariant: a relay's details count only while its head exists. The head is written after the
+//! details, and expires soon after its last renewal.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use postrider_core::{Code, GroupName, Leases, Notice, RelayId, Result, codes};
+use sha2::{Digest, Sha256};
+use tokio::time::{Instant, Interval, MissedTickBehavior};
+
+/// The time between two rounds of posting and reading. A change reaches the other relays within
+/// two rounds. Three rounds fit between two samples of a chart, so its rates are even.
+const ROUND: Duration = Duration::from_millis(3_333);
+/// How long a head lasts. PostgreSQL renews a name once half of its time is over, which is in every
+/// second round.
+const HEAD_TTL: Duration = Duration::from_secs(12);
+/// How long a detail lasts. The time is long, so that details that do not change cost little.
+const DETAIL_TTL: Duration = Duration::from_secs(600);
+/// How often all details are renewed. One renewal falls into the second half of [`DETAIL_TTL`].
+const RENEW_DETAILS_EVERY: Duration = Duration::from_secs(240);
+/// How long a relay tries to delete its texts. What is left expires by itself.
+const WITHDRAW_WITHIN: Duration = Duration::from_secs(2);
+/// The marks of a head and of a detail. They are a stored format.
+const HEAD: &str = "head";
+const DETAIL: &str = "detail";
+
+/// The texts of one relay. Each may have about 230 bytes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Posting {
+    pub(crate) head: String,
+    /// While a detail is being replaced, a reader may get both the old and the new one.
+    pub(crate) details: Vec<String>,
+}
+
+/// The postings of all relays, by the [`hash_text`] of each relay's id.
+pub(crate) type Postings = BTreeMap<u32, Posting>;
+
+/// One relay's access to the postings of a group.
+pub(crate) struct Bulletin {
+    leases: Arc<dyn Leases>,
+    group: GroupName,
+    /// The start of each name that this relay writes.
+    prefix: String,
+    /// This relay's names that the database is known to have.
+    stored: BTreeSet<RelayId>,
+    renew_at: Instant,
+}
+
+impl Bulletin {
+    /// Prepares the postings about `subject`. A new format of the texts needs a new subject.
+    /// Returns `None` if the group's name leaves no room for the subject.
+    pub(crate) fn new(
+        leases: Arc<dyn Leases>,
+        group: &GroupName,
+        subject: &str,
+        relay: &RelayId,
+    ) -> Option<Self> {
+        Some(Self {
+            leases,
+            group: GroupName::new(format!("{group}/{subject}")).ok()?,
+            prefix: format!("{} ", hash_text(relay.as_str())),
+            stored: BTreeSet::new(),
+            renew_at: Instant::now(),
+        })
+    }
+
+    /// Replaces this relay's posting, and returns the postings of the other relays. If nothing has
+    /// changed, that takes one call of the store.
+    pub(crate) async fn exchange(&mut self, own: &Posting) -> Result<Postings> {
+        let head = self.build_name(HEAD, &own.head)?;
+        let details: BTreeSet<RelayId> =
+            own.details.iter().map(|text| self.build_name(DETAIL, text)).collect::<Result<_>>()?;
+        let began = Instant::now();
+        let is_due = began >= self.renew_at;
+        for detail in &details {
+            if is_due || !self.stored.contains(detail) {
+                self.leases.join(&self.group, detail, DETAIL_TTL).await?;
+                self.stored.insert(detail.clone());
+            }
+        }
+        if is_due {
+            self.renew_at = began + RENEW_DETAILS_EVERY;
+        }
+        let all = self.leases.join(&self.group, &head, HEAD_TTL).await?;
+        // The database's own list also has the writes whose outcome was unknown.
+        self.stored = all.iter().filter(|name| self.is_own(name)).cloned().collect();
+        for name in &all {
+            if self.is_own(name) && *name != head && !details.contains(name) {
+                self.leases.leave(&self.group, name).await?;
+                self.stored.remove(name);
+            }
+        }
+        Ok(self.parse_names(&all))
+    }
+
+    /// Returns the postings of the other relays, and writes nothing.
+    pub(crate) async fn read(&self) -> Result<Postings> {
+        Ok(self.parse_names(&self.leases.relays(&self.group).await?))
+    }
+
+    /// Tries to delete this relay's posting. Calls the store only if there is one.
+    pub(crate) async fn withdraw(&mut self) {
+        let delete = async {
+            // The head sorts after the details, and must go first.
+            while let Some(name) = self.stored.pop_last() {
+                if self.leases.leave(&self.group, &name).await.is_err() {
+                    break;
+                }
+            }
+        };
+        let _ = tokio::time::timeout(WITHDRAW_WITHIN, delete).await;
+    }
+
+    fn build_name(&self, mark: &str, text: &str) -> Result<RelayId> {
+        RelayId::new(format!("{}{mark} {text}", self.prefix))
+    }
+
+    fn is_own(&self, name: &RelayId) -> bool {
+        name.as_str().starts_with(&self.prefix)
+    }
+
+    fn parse_names(&self, names: &[RelayId]) -> Postings {
+        let mut postings = Postings::new();
+        for name in names.iter().filter(|name| !self.is_own(name)) {
+            let Some((author, rest)) = name.as_str().split_once(' ') else { continue };
+            let Ok(author) = author.parse::<u32>() else { continue };
+            let posting = postings.entry(author).or_default();
+            match rest.split_once(' ') {
+                Some((HEAD, text)) => posting.head = text.to_owned(),
+                Some((DETAIL, text)) => posting.details.push(text.to_owned()),
+                _ => {}
+            }
+        }
+        postings.retain(|_, posting| !posting.head.is_empty());
+        postings
+    }
+}
+
+/// Returns the timer of the rounds. Its first tick comes after one round.
+pub(crate) fn start_rounds() -> Interval {
+    let mut rounds = tokio::time::interval_at(Instant::now() + ROUND, ROUND);
+    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    rounds
+}
+
+/// Returns a hash that is the same in every process and every release.
+pub(crate) fn hash_text(text: &str) -> u32 {
+    let digest = Sha256::digest(text.as_bytes());
+    u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]])
+}
+
+/// Describes a failure on another relay. Relays post only a failure's code, because its text can
+/// quote a server's answer or a command's output, and so a secret.
+pub(crate) fn describe_failure(relay: &str, code: Option<&'static Code>) -> Notice {
+    let cause = code.filter(|code| *code != codes::RELAY_READY);
+    let cause = cause.map(|code| format!(" ({}: {})", code.id, code.why)).unwrap_or_default();
+    let text = format!("relay {relay} reports a failure{cause}; see that relay's console or log");
+    Notice { code, text }
+}
+
+#[cfg(test)]
+mod tests {
+    use postrider_core::SchemaOnOpen;
+    use postrider_kinds::KINDS;
+    use postrider_settings::Lookup;
+
+    use super::*;
+    use crate::config::{Requirement, load};
+
+    #[tokio::test]
+    async fn a_posting_is_replaced_whole_and_ends_with_its_head() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("postrider.toml");
+        std::fs::write(&file, "[source]\nkind = 'sqlite'\nurl = 'app.db'").unwrap();
+        let config = load(KINDS, &file, Requirement::Source, Lookup::Resolve).unwrap();
+        let leases = crate::open_with(&config, SchemaOnOpen::Migrate).await.unwrap().store.leases;
+        let [mut writer, reader] = ["a", "b"].map(|name| {
+            let relay = RelayId::new(name).unwrap();
+            Bulletin::new(Arc::clone(&leases), &config.group, "test", &relay).unwrap()
+        });
+        for (head, details) in [("1", ["x", "y"]), ("2", ["y", "z"])] {
+            let posting = Posting { head: head.into(), details: details.map(String::from).into() };
+            assert!(writer.exchange(&posting).await.unwrap().is_empty());
+            assert_eq!(reader.read().await.unwrap(), Postings::from([(hash_text("a"), posting)]));
+            assert_eq!(leases.relays(&writer.group).await.unwrap().len(), 3);
+        }
+        assert!(leases.relays(&config.group).await.unwrap().is_empty());
+
+        leases.leave(&writer.group, writer.stored.last().unwrap()).await.unwrap();
+        assert!(reader.read().await.unwrap().is_empty());
+        writer.withdraw().await;
+        assert!(leases.relays(&writer.group).await.unwrap().is_empty());
+    }
+}

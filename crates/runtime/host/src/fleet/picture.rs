@@ -1,0 +1,258 @@
+//! The whole fleet as this relay knows it: its own members, and the summaries of the other relays.
+//!
+//! Invariant: the figures of another relay's member are current, marked as old, or absent. Nothing
+//! here affects the schedule or the metrics.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use postrider_core::{Clock, LeaseInfo, Notice, RelayId, codes};
+use postrider_relay::SystemClock;
+use tokio::time::Instant;
+
+use super::board::{Board, MemberSnapshot, MemberState, Row};
+use super::summary::{Counts, RelayFacts, Report, Summary, hash_names};
+use crate::build::describe_version;
+use crate::bulletin::describe_failure;
+
+/// The age at which a summary is old. Three rounds of reading have failed by then.
+const OLD_AFTER: Duration = Duration::from_secs(10);
+/// The age at which a failing member's counts are old. A running relay counts every 10 s, and a
+/// member backs off for 30 s by default.
+const COUNTS_OLD_AFTER: Duration = Duration::from_secs(35);
+
+/// All members and relays of a fleet at one moment. Not public API.
+#[doc(hidden)]
+pub struct Picture {
+    /// The members, worst first.
+    pub members: Vec<MemberView>,
+    /// The live relays. The list is empty without `[fleet.control]`.
+    pub relays: Vec<RelayView>,
+    /// A count that grows with each event that any relay delivers. Only its growth has a meaning.
+    pub published: u64,
+}
+
+/// One member, whichever relay serves it. Not public API.
+#[doc(hidden)]
+pub struct MemberView {
+    /// The member on this relay alone.
+    pub local: MemberSnapshot,
+    /// What the member is doing on its relay. `None` if no relay has reported it.
+    pub state: Option<MemberState>,
+    /// The live relay that serves the member, if that is known.
+    pub relay: Option<RelayId>,
+    /// Why the member fails, if it does.
+    pub problem: Option<Notice>,
+    /// `None` if no relay is known to have read the member's database.
+    pub counts: Option<Counts>,
+    /// Whether the state and the counts are the last known ones, and may have changed since.
+    pub is_old: bool,
+}
+
+/// One live relay. Not public API.
+#[doc(hidden)]
+pub struct RelayView {
+    /// The relay's id in the control database.
+    pub id: RelayId,
+    /// Whether this is the relay of this process.
+    pub is_this: bool,
+    /// `None` if the relay shares no summary, as those of older releases don't.
+    pub facts: Option<RelayFacts>,
+    /// The problem of [`RelayFacts::problem`], if the relay is another one.
+    pub problem: Option<Notice>,
+    /// Whether `facts` may have changed since they were read.
+    pub is_old: bool,
+}
+
+/// The last report about a member from before this relay served it, or while it does not.
+pub(super) struct SharedReport {
+    report: Report,
+    /// `None` for this relay's own last report.
+    author: Option<RelayId>,
+    read_at: Instant,
+}
+
+/// What this relay has learnt about the other relays.
+#[derive(Default)]
+pub(super) struct Peers {
+    /// The holder of each slot, as of the last read of the leases.
+    holders: BTreeMap<u32, RelayId>,
+    facts: BTreeMap<RelayId, (RelayFacts, Instant)>,
+    /// Events that the other relays have delivered since this relay first read their summaries.
+    published: u64,
+}
+
+impl Peers {
+    pub(super) fn take_leases(&mut self, leases: Vec<LeaseInfo>) {
+        let held = leases.into_iter().filter(|lease| !lease.remaining.is_zero());
+        self.holders =
+            held.filter_map(|one| Some((one.partition.to_numbers()?.0, one.holder))).collect();
+    }
+
+    fn take_facts(&mut self, relay: &RelayId, mut facts: RelayFacts, now: Instant) {
+        if let Some((known, _)) = self.facts.get(relay) {
+            // A read during the relay's write may return its previous summary.
+            facts.published = facts.published.max(known.published);
+            self.published = self.published.saturating_add(facts.published - known.published);
+        }
+        self.facts.insert(relay.clone(), (facts, now));
+    }
+}
+
+impl Row {
+    /// Returns the report of a member that this relay serves. Until this relay has read the
+    /// member's database, the counts are those of the member's former relay.
+    fn build_report(&self) -> Report {
+        let MemberSnapshot { state, pending, lag, dead_letters, pauses, .. } = self.snapshot;
+        let own = self.counted_at.map(|_| Counts { pending, lag, dead_letters, pauses });
+        let counts = own.or_else(|| self.shared.as_ref()?.report.counts);
+        let is_old = self.counted_at.map_or(counts.is_some(), |at| {
+            state == MemberState::Failing && SystemClock.now().since(at) > COUNTS_OLD_AFTER
+        });
+        let state = if state == MemberState::Elsewhere { MemberState::Waiting } else { state };
+        let code = self.snapshot.problem.as_ref().and_then(|problem| problem.code);
+        Report { state, code, counts, is_old }
+    }
+
+    /// Keeps this relay's figures as old ones, until the member's next relay reports its own.
+    pub(super) fn keep_last_report(&mut self) {
+        if self.counted_at.is_some() {
+            let report = Report { is_old: true, ..self.build_report() };
+            self.shared = Some(SharedReport { report, author: None, read_at: Instant::now() });
+            self.counted_at = None;
+        }
+    }
+}
+
+impl Board {
+    fn is_served_here(&self, row: &Row) -> bool {
+        let slots = self.slots.as_ref().zip(row.snapshot.slot);
+        slots.is_none_or(|(slots, slot)| slots.held.contains(&slot))
+    }
+
+    fn list_live(&self) -> &[RelayId] {
+        self.slots.as_ref().map(|slots| slots.relays.as_slice()).unwrap_or_default()
+    }
+
+    /// Returns the live relays other than this one.
+    pub(super) fn list_peers(&self) -> Vec<RelayId> {
+        let live = self.list_live().iter();
+        live.filter(|relay| Some(*relay) != self.relay.as_ref()).cloned().collect()
+    }
+
+    /// Returns the other relay that holds the member's slot.
+    fn find_holder(&self, row: &Row) -> Option<&RelayId> {
+        let holder = self.peers.holders.get(&row.snapshot.slot?)?;
+        (Some(holder) != self.relay.as_ref() && self.list_live().contains(holder)).then_some(holder)
+    }
+
+    pub(super) fn collect_facts(&self) -> RelayFacts {
+        let problem = self.problems.values().next();
+        RelayFacts {
+            slots: self.slots.as_ref().map_or(0, |slots| slots.held.len() as u64),
+            is_drained: self.slots.as_ref().is_some_and(|slots| slots.is_drained),
+            published: self.summarize().published + self.published_of_removed,
+            problem: problem.map(|problem| problem.code.unwrap_or(codes::RELAY_READY)),
+            version: describe_version(),
+        }
+    }
+
+    /// Returns the reports of the members that this relay serves. A refused entry is left out,
+    /// because every relay sees it in the list, and its name may be any text.
+    pub(super) fn list_reports(&self) -> Vec<(String, Report)> {
+        let rows = self.rows.iter();
+        let own = rows.filter(|(_, row)| row.spec.is_some() && self.is_served_here(row));
+        own.map(|(name, row)| (name.clone(), row.build_report())).collect()
+    }
+
+    /// Takes in the summaries of the other relays. Returns whether they cover all members of other
+    /// relays; if not, a slot may have a new holder.
+    pub(super) fn take_summaries(&mut self, summaries: &[(RelayId, Summary)]) -> bool {
+        let now = Instant::now();
+        let mut by_holder = BTreeMap::<Option<RelayId>, Vec<String>>::new();
+        for (name, row) in &self.rows {
+            if row.spec.is_some() && !self.is_served_here(row) {
+                by_holder.entry(self.find_holder(row).cloned()).or_default().push(name.clone());
+            }
+        }
+        let mut is_complete = true;
+        for (relay, summary) in summaries {
+            self.peers.take_facts(relay, summary.facts.clone(), now);
+            let names = by_holder.remove(&Some(relay.clone())).unwrap_or_default();
+            // A relay with another list of members, or with other slots, may not serve a member
+            // that its summary leaves out.
+            let has_same_names = summary.names == hash_names(names.iter().map(String::as_str));
+            is_complete &= has_same_names;
+            for name in &names {
+                let usual = has_same_names.then_some(summary.usual);
+                let report = summary.unusual.get(name).copied().or(usual);
+                if let Some((row, report)) = self.rows.get_mut(name).zip(report) {
+                    let author = Some(relay.clone());
+                    row.shared = Some(SharedReport { report, author, read_at: now });
+                }
+            }
+        }
+        let live = self.list_peers();
+        self.peers.facts.retain(|relay, _| live.contains(relay));
+        is_complete && by_holder.is_empty()
+    }
+
+    pub(super) fn view_member(&self, row: &Row) -> MemberView {
+        let mut problem = row.snapshot.problem.clone();
+        let mut relay = self.relay.as_ref();
+        let mut report = None;
+        if self.is_served_here(row) {
+            report = Some(row.build_report());
+        } else {
+            relay = self.find_holder(row);
+            if let Some(shared) = &row.shared {
+                let author = shared.author.as_ref().or(self.relay.as_ref());
+                let is_current = author == relay && shared.read_at.elapsed() < OLD_AFTER;
+                let is_old = shared.report.is_old || !is_current;
+                report = Some(Report { is_old, ..shared.report });
+                if problem.is_none() && shared.report.state == MemberState::Failing {
+                    problem = author.map(|one| describe_failure(one.as_str(), shared.report.code));
+                }
+            }
+        }
+        let failing = problem.is_some().then_some(MemberState::Failing);
+        MemberView {
+            local: row.take_snapshot(),
+            state: failing.or(report.map(|report| report.state)),
+            relay: relay.cloned(),
+            problem,
+            counts: report.and_then(|report| report.counts),
+            is_old: report.is_some_and(|report| report.is_old),
+        }
+    }
+
+    fn view_relay(&self, id: &RelayId) -> RelayView {
+        let is_this = Some(id) == self.relay.as_ref();
+        let known = self.peers.facts.get(id);
+        let problem = known.and_then(|(facts, _)| facts.problem);
+        RelayView {
+            id: id.clone(),
+            is_this,
+            facts: is_this.then(|| self.collect_facts()).or(known.map(|(facts, _)| facts.clone())),
+            problem: problem.map(|code| describe_failure(id.as_str(), Some(code))),
+            is_old: known.is_some_and(|(_, read_at)| read_at.elapsed() >= OLD_AFTER),
+        }
+    }
+
+    pub(super) fn take_picture(&self) -> Picture {
+        let mut members = Vec::from_iter(self.rows.values().map(|row| self.view_member(row)));
+        members.sort_by_key(|one| {
+            let Counts { lag, dead_letters, pauses, .. } = one.counts.unwrap_or_default();
+            (Reverse((one.problem.is_some(), lag.as_secs(), dead_letters, pauses)), one.state)
+        });
+        let mut ids = self.list_peers();
+        ids.extend(self.relay.clone());
+        ids.sort();
+        Picture {
+            members,
+            relays: ids.iter().map(|id| self.view_relay(id)).collect(),
+            published: self.collect_facts().published.saturating_add(self.peers.published),
+        }
+    }
+}

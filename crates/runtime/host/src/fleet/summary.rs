@@ -1,0 +1,162 @@
+//! What a relay of a fleet shares about itself and its members, and how that is stored.
+//!
+//! Invariant: a summary holds names, states, numbers and error codes, and never an error's text, a
+//! label or an address. Relays of other releases read it, so a new format needs a new [`SUBJECT`].
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use postrider_core::Code;
+use serde_json::json;
+
+use super::board::MemberState;
+use crate::bulletin::{Posting, hash_text};
+
+/// The subject under which summaries are posted.
+pub(super) const SUBJECT: &str = "summaries-1";
+
+/// A stored [`Report`]: the state, the code, the counts, and whether the counts are old.
+type StoredReport = (String, Option<String>, Option<[u64; 4]>, bool);
+/// A stored [`RelayFacts`], in the order of its fields.
+type StoredFacts = (u64, bool, u64, Option<String>, String);
+
+/// The counts from a member's database. Not public API.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// The number of events beyond the checkpoints.
+    pub pending: u64,
+    /// The age of the oldest pending event. Relays share it in whole seconds.
+    pub lag: Duration,
+    /// Dead letters that are kept.
+    pub dead_letters: u64,
+    /// Pauses in force.
+    pub pauses: u64,
+}
+
+/// What the relay that serves a member knows about it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Report {
+    /// Never `Elsewhere`.
+    pub(super) state: MemberState,
+    /// The code of the problem, if the member fails.
+    pub(super) code: Option<&'static Code>,
+    /// `None` until a relay has read the member's database.
+    pub(super) counts: Option<Counts>,
+    pub(super) is_old: bool,
+}
+
+/// What a relay says about itself. Not public API.
+#[doc(hidden)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RelayFacts {
+    /// The number of slots (sets of members) whose lease the relay holds.
+    pub slots: u64,
+    /// Whether an operator has drained the relay.
+    pub is_drained: bool,
+    /// Events that the relay has delivered since its start.
+    pub published: u64,
+    /// The code of its first problem that concerns no single member.
+    pub problem: Option<&'static Code>,
+    /// The program's version.
+    pub version: String,
+}
+
+/// The summary of another relay. It names only the members that differ from most, so its size does
+/// not grow with the number of idle members.
+#[derive(Debug)]
+pub(super) struct Summary {
+    pub(super) facts: RelayFacts,
+    /// The [`hash_names`] of all members that the relay serves.
+    pub(super) names: u32,
+    /// The report of each of those members that is not in `unusual`.
+    pub(super) usual: Report,
+    pub(super) unusual: BTreeMap<String, Report>,
+}
+
+/// Returns a hash of a set of names, in any order.
+pub(super) fn hash_names<'a>(names: impl Iterator<Item = &'a str>) -> u32 {
+    names.map(hash_text).fold(0, u32::wrapping_add)
+}
+
+/// Returns the posting of a relay that serves the members in `reports`.
+pub(super) fn format_summary(facts: &RelayFacts, reports: &[(String, Report)]) -> Posting {
+    let stored = Vec::from_iter(reports.iter().map(|(name, one)| (name, format_report(*one))));
+    let mut frequencies = BTreeMap::<&StoredReport, usize>::new();
+    for (_, report) in &stored {
+        *frequencies.entry(report).or_default() += 1;
+    }
+    let usual = frequencies.into_iter().max_by_key(|(_, count)| *count);
+    let usual = usual.map_or_else(|| format_report(Report::default()), |(one, _)| one.clone());
+    let names = hash_names(reports.iter().map(|(name, _)| name.as_str()));
+    let problem = facts.problem.map(|code| code.id.to_owned());
+    let facts: StoredFacts =
+        (facts.slots, facts.is_drained, facts.published, problem, facts.version.clone());
+    let unusual = stored.iter().filter(|(_, report)| *report != usual);
+    Posting {
+        head: json!([facts, names, usual]).to_string(),
+        details: unusual.map(|pair| json!(pair).to_string()).collect(),
+    }
+}
+
+/// Reads a relay's posting. Returns `None` if any part is unreadable, because a member whose report
+/// was skipped would look like most members. `codes` are the codes that this build knows.
+pub(super) fn parse_summary(posting: &Posting, codes: &[&'static Code]) -> Option<Summary> {
+    let (facts, names, usual): (StoredFacts, u32, StoredReport) =
+        serde_json::from_str(&posting.head).ok()?;
+    let (slots, is_drained, published, problem, version) = facts;
+    let problem = find_code(problem.as_deref(), codes);
+    let mut unusual = BTreeMap::new();
+    for detail in &posting.details {
+        let (name, report): (String, StoredReport) = serde_json::from_str(detail).ok()?;
+        unusual.insert(name, parse_report(report, codes)?);
+    }
+    let facts = RelayFacts { slots, is_drained, published, problem, version };
+    Some(Summary { facts, names, usual: parse_report(usual, codes)?, unusual })
+}
+
+fn format_report(Report { state, code, counts, is_old }: Report) -> StoredReport {
+    let counts = counts.map(|one| [one.pending, one.lag.as_secs(), one.dead_letters, one.pauses]);
+    (state.as_str().to_owned(), code.map(|code| code.id.to_owned()), counts, is_old)
+}
+
+fn parse_report(stored: StoredReport, codes: &[&'static Code]) -> Option<Report> {
+    let (state, code, counts, is_old) = stored;
+    let state = MemberState::ALL.into_iter().find(|one| one.as_str() == state)?;
+    let counts = counts.map(|[pending, seconds, dead_letters, pauses]| Counts {
+        pending,
+        lag: Duration::from_secs(seconds),
+        dead_letters,
+        pauses,
+    });
+    Some(Report { state, code: find_code(code.as_deref(), codes), counts, is_old })
+}
+
+fn find_code(id: Option<&str>, codes: &[&'static Code]) -> Option<&'static Code> {
+    codes.iter().copied().find(|code| Some(code.id) == id)
+}
+
+#[cfg(test)]
+mod tests {
+    use postrider_core::codes::NET_CONNECT;
+
+    use super::*;
+
+    #[test]
+    fn only_members_that_differ_from_most_are_stored() {
+        let counts = Some(Counts::default());
+        let idle = Report { state: MemberState::Asleep, counts, ..Report::default() };
+        let counts = Some(Counts { pending: 40, lag: Duration::from_secs(7), ..Counts::default() });
+        let stuck = Report { state: MemberState::Failing, code: Some(NET_CONNECT), counts, ..idle };
+        let mut reports = Vec::from_iter((0..500).map(|number| (format!("t{number}"), idle)));
+        reports.push(("acme".to_owned(), stuck));
+        let facts = RelayFacts { slots: 8, version: "1.2.3".to_owned(), ..RelayFacts::default() };
+        let mut posting = format_summary(&facts, &reports);
+        assert_eq!(posting.details, [r#"["acme",["failing","net.connect",[40,7,0,0],false]]"#]);
+
+        let summary = parse_summary(&posting, &[NET_CONNECT]).unwrap();
+        assert_eq!((summary.facts, summary.usual, summary.unusual["acme"]), (facts, idle, stuck));
+        posting.details.push("[\"cut".to_owned());
+        assert!(parse_summary(&posting, &[NET_CONNECT]).is_none());
+    }
+}
