@@ -77,7 +77,7 @@ impl Call {
         self.member.as_ref().filter(|one| !one.visit.is_running).map(|one| &one.snapshot)
     }
 
-    /// Returns the reasons why events are not being delivered.
+    /// Returns the reasons why events are not being delivered, on this relay or another one.
     pub(crate) fn list_reasons(&self) -> Vec<Reason> {
         match (&self.member, &self.handle) {
             (Some(one), _) => {
@@ -85,9 +85,19 @@ impl Call {
                 let known = || Vec::from_iter(one.snapshot.problem.clone().map(Reason::from));
                 live.filter(|all| !all.is_empty()).unwrap_or_else(known)
             }
-            (None, Handle::Route(route)) => route.list_reasons(),
+            (None, Handle::Route(route)) => {
+                let others = self.started.iter().flat_map(RunningRelay::list_peer_faults);
+                route.list_reasons().into_iter().chain(others.map(|one| one.reason)).collect()
+            }
             (None, Handle::Fleet(fleet)) => fleet.list_reasons(),
         }
+    }
+
+    /// Returns the state of a sink that fails on another relay.
+    pub(crate) fn find_peer_state(&self, sink: &str) -> Option<&'static str> {
+        let mut faults = self.started.iter().flat_map(RunningRelay::list_peer_faults);
+        let own = faults.find(|one| one.reason.sink.as_ref().is_some_and(|it| it.as_str() == sink));
+        own.map(|one| one.state)
     }
 
     pub(crate) fn is_operator(&self) -> bool {

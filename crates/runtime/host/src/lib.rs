@@ -19,6 +19,7 @@ mod local_metrics;
 #[doc(hidden)]
 pub mod owner;
 pub mod partitions;
+mod peer_faults;
 pub mod progress;
 pub mod reload;
 pub mod replay;
@@ -32,6 +33,8 @@ pub mod tls;
 pub use fleet::{Fleet, FleetHandle};
 pub use gauges::to_f64;
 pub use handle::{Reason, RouteHandle};
+#[doc(hidden)]
+pub use peer_faults::PeerFault;
 pub use route::{Route, run_routes};
 pub use running::{ProgressSnapshot, RunningRelay, StartResult};
 pub use start::{Observer, RouteOptions, build_relay, open, open_unchecked, open_with};

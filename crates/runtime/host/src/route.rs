@@ -23,6 +23,7 @@ use crate::error::{NotReady, Usage, find_code, to_notice};
 use crate::gauges::watch_progress;
 use crate::handle::RouteHandle;
 use crate::local_metrics::capture;
+use crate::peer_faults::share_faults;
 use crate::reload::{Reloader, find_request, watch_file};
 use crate::running::{RunningRelay, StartResult};
 use crate::serve;
@@ -220,6 +221,12 @@ impl Route {
         if running.opened.tables.is_some() && !is_member {
             tasks.spawn(watch_file(current.subscribe()).in_current_span());
         }
+        // A fleet's relays share the failures of their members in the control database instead.
+        let mut sharing = JoinSet::new();
+        if !is_member {
+            let codes = config.kinds.list_codes();
+            sharing.spawn(share_faults(running.clone(), config.group.clone(), codes, stop.clone()));
+        }
         let handle = relay.sinks();
         let reloader = Reloader { running, config: current, options, handle, sinks, observer };
         tasks.spawn(capture(metrics, reloader.run(reload, handled).boxed()).in_current_span());
@@ -230,6 +237,7 @@ impl Route {
         };
         stop.cancel();
         feed.join_all().await;
+        sharing.join_all().await;
         tasks.shutdown().await;
         result
     }

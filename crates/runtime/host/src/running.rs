@@ -14,6 +14,7 @@ use postrider_relay::{Relay, RelayStatus, SystemClock};
 use tokio::sync::watch;
 
 use crate::partitions::add_successors;
+use crate::peer_faults::PeerFault;
 use crate::progress::count_later;
 
 /// How long events in successor partitions are counted. The time is short, because delivery uses
@@ -35,6 +36,8 @@ pub struct RunningRelay {
     pub log: watch::Sender<Option<LogStatus>>,
     /// The labels that all metrics of the relay's route have.
     pub(crate) labels: Vec<Label>,
+    /// The sinks that fail on other relays of the group.
+    pub(crate) peer_faults: watch::Sender<Vec<PeerFault>>,
 }
 
 type Label = (&'static str, String);
@@ -61,8 +64,15 @@ pub struct ProgressSnapshot {
 impl RunningRelay {
     pub(crate) fn new(relay: &Relay, opened: Arc<OpenSource>, route: Option<&str>) -> Self {
         let labels = Vec::from_iter(route.map(|route| ("route", route.to_owned())));
-        let (progress, log) = Default::default();
-        Self { id: relay.id().clone(), status: relay.status(), opened, progress, log, labels }
+        let (progress, log, peer_faults) = Default::default();
+        let id = relay.id().clone();
+        Self { id, status: relay.status(), opened, progress, log, labels, peer_faults }
+    }
+
+    /// Returns the sinks that fail on other relays of the group, from memory. Not public API.
+    #[doc(hidden)]
+    pub fn list_peer_faults(&self) -> Vec<PeerFault> {
+        self.peer_faults.borrow().clone()
     }
 
     pub(crate) fn add_labels(&self, own: &[Label]) -> Vec<Label> {

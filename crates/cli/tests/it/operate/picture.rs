@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::fixture::{CONTROL, Relay, Tenants, VIEWER, list_field};
-use crate::harness::eventually;
+use crate::harness::{Home, Receiver, eventually};
 
 /// Waits until the relay's front page has current figures of which `is_wanted` approves.
 #[track_caller]
@@ -126,4 +126,41 @@ fn the_members_of_a_relay_that_shares_no_summary_are_unknown() {
     });
     assert_eq!(page["summary"], "The figures of 2 members are old or missing.");
     assert!(page["needsAttention"] == true && page["members"][0]["pending"].is_null(), "{page}");
+}
+
+#[test]
+fn a_standby_relay_of_a_route_shows_the_outage_of_a_sink_until_it_ends() {
+    let home = Home::new();
+    let receiver = Receiver::start();
+    receiver.refuse_bodies_with(Some("Placed"));
+    receiver.set_answer(503, "");
+    let config = format!(
+        "[source]\nkind = 'sqlite'\nurl = 'app.db'\npartitions = 1\n\
+         [admin]\nlisten = '127.0.0.1:0'\nviewer_token = '{VIEWER}'\n\
+         [[sink]]\nkind = 'webhook'\nurl = 'http://{}/'\nallow_private = true\n\
+         unsigned = true\nfrom = 'oldest'\n",
+        receiver.address
+    );
+    home.write("postrider.toml", config);
+    home.postrider(&["init"]).expect(0);
+    let relays = [Relay::start(&home), Relay::start(&home)];
+    // The failures of a single key would not count as an outage.
+    home.append(&["a", "b", "c", "d", "e", "f", "g", "h"].map(|key| (key, "Placed")));
+    let read = |relay: &Relay| relay.get("/api/v1/overview");
+    let standby = eventually("the standby relay names the failing one", || {
+        let [first, second] = relays.each_ref().map(read);
+        let names = |page: &Value, other: &Value| {
+            let id = other["relay"].as_str().unwrap_or("none");
+            page["findings"].to_string().contains(&format!("relay {id} reports"))
+                && page["sinks"][0]["state"] == "outage"
+                && page["needsAttention"] == true
+        };
+        [names(&first, &second), names(&second, &first)].iter().position(|is_named| *is_named)
+    });
+    assert_eq!(relays[standby].call(VIEWER, "GET /readyz", "").0, 200);
+
+    receiver.refuse_bodies_with(None);
+    for relay in &relays {
+        eventually("all is well", || (read(relay)["needsAttention"] == false).then_some(()));
+    }
 }

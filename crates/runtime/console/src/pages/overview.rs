@@ -129,7 +129,7 @@ views! {
         kind: &'static str,
         /// Where it delivers, without secrets.
         destination: String,
-        /// At this relay: flowing, paused, stalled, outage, halted or starting. For a member that
+        /// On any relay: flowing, paused, stalled, outage, halted or starting. For a member that
         /// does not run here: paused, or the member's state.
         state: &'static str,
         /// Whether events wait for its rate limit at this relay. That is no failure.
@@ -315,6 +315,7 @@ pub(super) fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pau
                 _ => "flowing",
             },
         };
+        let state = call.find_peer_state(name).filter(|_| state == "flowing").unwrap_or(state);
         let total = totals.remove(&config.options.name).unwrap_or_default();
         let lag = progress.map_or(0.0, |progress| total.lag(progress.now).as_secs_f64());
         let attempts = working.map(|one| one.count_attempts(&config.options.name));

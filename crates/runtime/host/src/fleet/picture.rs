@@ -115,6 +115,12 @@ impl Row {
         Report { state, code, counts, is_old }
     }
 
+    /// Returns a failure of a `[[route]]` on another relay. Every relay runs every such route.
+    fn find_peer_fault(&self) -> Option<Notice> {
+        let faults = self.route.as_ref()?.started.borrow().as_ref().ok()?.list_peer_faults();
+        faults.into_iter().next().map(|fault| fault.reason.code.notice(fault.reason.text))
+    }
+
     /// Keeps this relay's figures as old ones, until the member's next relay reports its own.
     pub(super) fn keep_last_report(&mut self) {
         if self.counted_at.is_some() {
@@ -204,6 +210,7 @@ impl Board {
         let mut report = None;
         if self.is_served_here(row) {
             report = Some(row.build_report());
+            problem = problem.or_else(|| row.find_peer_fault());
         } else {
             relay = self.find_holder(row);
             if let Some(shared) = &row.shared {
