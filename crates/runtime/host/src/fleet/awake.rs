@@ -15,6 +15,7 @@ use postrider_relay::{Fault, RelayStatus, SinkSnapshot, SinkState};
 use tokio_util::sync::CancellationToken;
 
 use super::board::{MemberSnapshot, Row};
+use super::recount::recount_after_bursts;
 use super::schedule::Activity;
 use crate::error::to_notice;
 use crate::handle::RouteHandle;
@@ -184,7 +185,9 @@ async fn deliver(mut route: Route, stop: CancellationToken) -> Result<(), Notice
     let limit = route.handle().config.borrow().relay.drain_timeout + CLOSE_WITHIN;
     let Some(prepared) = stop.run_until_cancelled(route.prepare()).await else { return Ok(()) };
     prepared.map_err(|error| to_notice(&error))?;
+    let recount = recount_after_bursts(route.handle());
     tokio::select! {
+        never = recount => match never {},
         result = route.run(stop.clone()) => result.map_err(|error| to_notice(&error)),
         // Dropping the relay acts like a crash: its leases expire, and the next run starts at the
         // checkpoints.

@@ -12,6 +12,7 @@ mod handle;
 mod member;
 mod metrics;
 mod picture;
+mod recount;
 mod roster;
 mod schedule;
 mod servers;
