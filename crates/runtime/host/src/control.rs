@@ -50,6 +50,19 @@ pub enum SettleAction {
     Drop,
 }
 
+impl SettleAction {
+    /// Returns the states of the dead letters that the action changes.
+    #[doc(hidden)]
+    pub fn list_states(self) -> &'static [DeadLetterState] {
+        use DeadLetterState::{Parked, Requeued, Skipped, Waiting};
+        match self {
+            Self::Requeue => &[Parked, Skipped],
+            Self::Skip => &[Parked, Requeued],
+            Self::Drop => &[Parked, Waiting, Requeued, Skipped],
+        }
+    }
+}
+
 /// Makes one operator's changes at one source. An invalid change fails with [`Usage`].
 pub struct Operator<'a> {
     /// The source that keeps the controls.
@@ -77,6 +90,14 @@ impl<'a> Operator<'a> {
 
     /// Pauses everything in `scope`, and returns the controls that were set.
     pub async fn pause(&self, scope: &Scope) -> Result<Vec<Control>> {
+        let controls = self.plan_pause(scope).await?;
+        self.change("pause", describe_all(&controls), &|_| false, &controls).await?;
+        Ok(controls)
+    }
+
+    /// Returns the controls that [`pause`](Self::pause) would set.
+    #[doc(hidden)]
+    pub async fn plan_pause(&self, scope: &Scope) -> Result<Vec<Control>> {
         let mut controls = Vec::new();
         for sink in self.select_sinks(scope.sink.as_ref()).await? {
             controls.push(match (scope.key.clone(), scope.partition.clone()) {
@@ -88,16 +109,20 @@ impl<'a> Operator<'a> {
         if let Some(partition) = &scope.partition {
             self.check_partition(scope.sink.as_ref(), partition).await?;
         }
-        self.change("pause", describe_all(&controls), &|_| false, &controls).await?;
         Ok(controls)
+    }
+
+    /// Returns the pauses that [`resume`](Self::resume) would remove.
+    #[doc(hidden)]
+    pub async fn plan_resume(&self, scope: &Scope) -> Result<Vec<Control>> {
+        let controls = self.list_controls().await?.into_iter().map(|active| active.control);
+        Ok(controls.filter(|control| scope.is_match(control)).collect())
     }
 
     /// Removes the pauses that match `scope`, and requeues the events that were parked for a paused
     /// key. Returns the removed pauses.
     pub async fn resume(&self, scope: &Scope) -> Result<Vec<Control>> {
-        let mut ended: Vec<_> =
-            self.list_controls().await?.into_iter().map(|a| a.control).collect();
-        ended.retain(|control| scope.is_match(control));
+        let ended = self.plan_resume(scope).await?;
         if !ended.is_empty() {
             self.change("resume", describe_all(&ended), &|one| ended.contains(one), &[]).await?;
         }
@@ -232,6 +257,24 @@ impl<'a> Operator<'a> {
         let count = count.source_context(verb)?;
         if count > 0 {
             self.record_done(verb, describe_dead_letters(count, filter)).await;
+        }
+        Ok(count)
+    }
+
+    /// Returns how many dead letters [`settle`](Self::settle) would change.
+    #[doc(hidden)]
+    pub async fn plan_settle(
+        &self,
+        settle: SettleAction,
+        filter: &DeadLetterFilter,
+    ) -> Result<u64> {
+        let mut count = 0;
+        for &state in settle.list_states() {
+            if filter.state.is_none_or(|own| own == state) {
+                let filter = DeadLetterFilter { state: Some(state), ..filter.clone() };
+                let counted = self.opened.store.dead_letters.count(&filter).await;
+                count += counted.source_context("count dead letters")?;
+            }
         }
         Ok(count)
     }

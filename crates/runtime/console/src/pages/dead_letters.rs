@@ -5,7 +5,7 @@
 
 use anyhow::Result;
 use axum::http::StatusCode;
-use postrider_core::DeadLetterState::{Parked, Requeued, Skipped, Waiting};
+use postrider_core::DeadLetterState::Skipped;
 use postrider_core::{DeadLetterFilter, DeadLetterId, DeadLetterState};
 use postrider_host::control::SettleAction;
 use postrider_host::error::SourceContext;
@@ -88,15 +88,6 @@ pub(super) const VERBS: [(&str, &Change, SettleAction); 3] = [
     ("Drop", &DROP, SettleAction::Drop),
 ];
 
-/// Returns the states of the dead letters that an action changes.
-pub(super) fn list_states(verb: SettleAction) -> &'static [DeadLetterState] {
-    match verb {
-        SettleAction::Requeue => &[Parked, Skipped],
-        SettleAction::Skip => &[Parked, Requeued],
-        SettleAction::Drop => &[Parked, Waiting, Requeued, Skipped],
-    }
-}
-
 pub(super) async fn count_dead_letters(call: &Call, filter: &DeadLetterFilter) -> Result<u64> {
     call.store()?.dead_letters.count(filter).await.source_context("count dead letters")
 }
@@ -113,17 +104,13 @@ async fn settle(call: &Call, verb: SettleAction) -> Result<Outcome> {
         SettleAction::Skip => ("skip", "skipped"),
         SettleAction::Drop => ("drop", "dropped"),
     };
-    let states = list_states(verb);
     let in_state = |state| DeadLetterFilter { state: Some(state), ..filter.clone() };
-    let mut count = 0;
     let mut ids = None;
-    if selection.needs_scan() {
-        count = ids.insert(find_ids(call, &selection, states).await?).len() as u64;
+    let count = if selection.needs_scan() {
+        ids.insert(find_ids(call, &selection, verb.list_states()).await?).len() as u64
     } else {
-        for state in states.iter().filter(|state| filter.state.is_none_or(|own| own == **state)) {
-            count += count_dead_letters(call, &in_state(*state)).await?;
-        }
-    }
+        call.build_operator()?.plan_settle(verb, filter).await?
+    };
     let letters = format_count(count, "dead letter");
     if call.params.is_on("dryRun") {
         let message = format!("{letters} will be {done}.{}", name_keys(call, filter).await?);

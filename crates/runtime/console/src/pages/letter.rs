@@ -5,7 +5,7 @@ use maud::{Markup, html};
 use postrider_host::error::SourceContext;
 
 use super::attempts::{Attempt, read_attempts, render_attempts};
-use super::dead_letters::{LIST_PATH, VERBS, list_states};
+use super::dead_letters::{LIST_PATH, VERBS};
 use super::delivery::{Letter, Payload, read_payload};
 use crate::call::{Call, refuse};
 use crate::grouping::Selection;
@@ -54,7 +54,7 @@ impl View for OpenLetter {
         let id = letter.id.to_string();
         let attempts: Vec<_> = self.attempt_log.iter().rev().map(|one| (one, html! {})).collect();
         let verbs = VERBS.iter().filter(|(.., verb)| {
-            call.is_operator() && list_states(*verb).iter().any(|one| one.as_str() == letter.state)
+            call.is_operator() && verb.list_states().iter().any(|one| one.as_str() == letter.state)
         });
         html! {
             .heading {
