@@ -25,6 +25,8 @@ const GAP: usize = 2;
 pub(crate) struct Output {
     /// Whether to print JSON instead of text.
     pub(crate) json: bool,
+    /// Whether to leave out progress.
+    pub(crate) is_quiet: bool,
     color: bool,
     progress: bool,
 }
@@ -53,7 +55,7 @@ impl Output {
             Color::Auto => is_color_enabled() && io::stdout().is_terminal(),
         };
         let progress = !global.quiet && io::stderr().is_terminal();
-        Self { json: global.json, color: color && !global.json, progress }
+        Self { json: global.json, is_quiet: global.quiet, color: color && !global.json, progress }
     }
 
     /// Returns the text in a style, if colours are on.

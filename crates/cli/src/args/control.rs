@@ -9,6 +9,8 @@ use postrider_core::{ConsumerName, Key, PartitionId, Position, RelayId};
 use postrider_host::control::Scope;
 use postrider_settings::units::parse_duration;
 
+use super::SelectionArgs;
+
 /// The commands that change what running relays do.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ControlCommand {
@@ -21,12 +23,7 @@ Examples:
   postrider pause --sink audit --reason 'broker upgrade'
   postrider pause --partition 3/8     every sink, in this partition
   postrider pause --key order-17      its events are stored as dead letters until you resume")]
-    Pause {
-        #[command(flatten)]
-        scope: ScopeArgs,
-        #[command(flatten)]
-        why: ReasonArgs,
-    },
+    Pause(PauseArgs),
     /// Resume paused delivery, or let a drained relay work again
     #[command(after_help = "\
 Examples:
@@ -34,13 +31,12 @@ Examples:
   postrider resume --key order-17     send its waiting events, in order
   postrider resume --relay web-1-812-3fa94c1e")]
     Resume {
-        #[command(flatten)]
-        scope: ScopeArgs,
         /// Let this drained relay take partitions again; pauses stay in force
         #[arg(long, conflicts_with_all = ["sink", "partition", "key"])]
+        #[arg(conflicts_with_all = ["dry_run", "all_members", "labels"])]
         relay: Option<RelayId>,
         #[command(flatten)]
-        why: ReasonArgs,
+        args: PauseArgs,
     },
     /// Skip one event that blocks its key; the event is kept as a skipped dead letter
     #[command(after_help = "\
@@ -135,6 +131,19 @@ pub(crate) enum PartitionsCommand {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct PauseArgs {
+    #[command(flatten)]
+    pub(crate) scope: ScopeArgs,
+    #[command(flatten)]
+    pub(crate) why: ReasonArgs,
+    /// Show the pauses without changing them
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    #[command(flatten)]
+    pub(crate) selection: SelectionArgs,
+}
+
+#[derive(Debug, Clone, Args)]
 pub(crate) struct ScopeArgs {
     /// Only this sink (default: every sink)
     #[arg(long)]

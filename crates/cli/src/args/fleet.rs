@@ -19,7 +19,44 @@ pub(crate) struct VisitArgs {
         value_parser = clap::value_parser!(u16).range(1..)
     )]
     pub(crate) parallel: u16,
-    /// Give up on a database after this long (default: init 10m, doctor 2m, status 30s)
+    /// Give up on a database after this long (default: status 30s, init 10m, verify and replay 1h,
+    /// others 2m)
     #[arg(long, help_heading = HEADING, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) timeout: Option<Duration>,
+}
+
+/// The flags that select several routes or members.
+#[derive(Debug, Args)]
+pub(crate) struct SelectionArgs {
+    /// Work on every route or member
+    #[arg(long, help_heading = HEADING)]
+    pub(crate) all_members: bool,
+    /// Work on the members with this label; if you give several, a member must have them all
+    #[arg(
+        long = "label",
+        help_heading = HEADING,
+        value_name = "NAME=VALUE",
+        value_parser = parse_label,
+        conflicts_with = "all_members"
+    )]
+    pub(crate) labels: Vec<(String, String)>,
+    #[command(flatten)]
+    pub(crate) visit: VisitArgs,
+}
+
+impl SelectionArgs {
+    /// Returns whether the user has asked for several routes or members.
+    pub(crate) fn is_given(&self) -> bool {
+        self.all_members || !self.labels.is_empty()
+    }
+}
+
+/// Refuses an empty name or value, which is usually a script's unset variable.
+fn parse_label(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=').map(|(name, value)| (name.trim(), value.trim())) {
+        Some((name, value)) if !name.is_empty() && !value.is_empty() => {
+            Ok((name.to_owned(), value.to_owned()))
+        }
+        _ => Err("write a label as NAME=VALUE, such as region=eu".to_owned()),
+    }
 }

@@ -27,7 +27,7 @@ use postrider_settings::units::parse_duration;
 
 use self::control::ControlCommand;
 
-pub(crate) use self::fleet::VisitArgs;
+pub(crate) use self::fleet::{SelectionArgs, VisitArgs};
 pub(crate) use self::script::{Database, ScriptArgs};
 pub(crate) use self::serve::ServeArgs;
 
@@ -352,16 +352,19 @@ Examples:
   postrider dead-letters list --state parked     list events that need an operator
   postrider dead-letters show 17 --payload       show one, with its payload
   postrider dead-letters requeue --state parked  send parked events again, in order
-  postrider dead-letters skip --id 17 --yes      skip one, which unblocks its key")]
+  postrider dead-letters skip --id 17 --yes      skip one, which unblocks its key
+  postrider dead-letters requeue --state parked --label region=eu --dry-run")]
 pub(crate) enum DeadLettersCommand {
     /// List dead letters, oldest first
     List {
         /// The filter.
         #[command(flatten)]
         filter: FilterArgs,
-        /// List at most this many
+        /// List at most this many of each database
         #[arg(long, value_name = "N", default_value_t = 100)]
         limit: usize,
+        #[command(flatten)]
+        selection: SelectionArgs,
     },
     /// Show one dead letter and its reason; add --payload to see the payload
     Show {
@@ -391,9 +394,14 @@ pub(crate) struct SettleArgs {
     /// The reason to record in the history
     #[arg(long, value_name = "TEXT")]
     pub(crate) reason: Option<String>,
+    /// Count the dead letters without changing them
+    #[arg(long)]
+    pub(crate) dry_run: bool,
     /// Do not ask for confirmation
     #[arg(long, short)]
     pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) selection: SelectionArgs,
 }
 
 /// The flags that select dead letters. A dead letter must match every flag that is given.
@@ -468,6 +476,11 @@ pub(crate) struct ReplayArgs {
     /// Give events new ids, so that receivers do not discard them as duplicates
     #[arg(long)]
     pub(crate) new_ids: bool,
+    /// Do not ask for confirmation
+    #[arg(long, short, help_heading = fleet::HEADING)]
+    pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) selection: SelectionArgs,
 }
 
 /// The flags of `verify`.
@@ -479,20 +492,27 @@ pub(crate) struct VerifyArgs {
     /// Where to end: now, a time (exclusive) or an age
     #[arg(long, value_name = "TIME", default_value = "now", value_parser = parse_start)]
     pub(crate) to: StartFrom,
+    #[command(flatten)]
+    pub(crate) selection: SelectionArgs,
 }
 
 /// The subcommands of `consumers`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConsumersCommand {
     /// List the consumers and their checkpoints
-    List,
+    List(SelectionArgs),
     /// Remove a consumer, with its checkpoints and dead letters
     Remove {
         /// The consumer's name
         name: ConsumerName,
+        /// Look for the consumer without removing it
+        #[arg(long)]
+        dry_run: bool,
         /// Do not ask for confirmation
         #[arg(long, short)]
         yes: bool,
+        #[command(flatten)]
+        selection: SelectionArgs,
     },
 }
 

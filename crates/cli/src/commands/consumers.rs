@@ -2,61 +2,80 @@
 //!
 //! Invariant: `remove` asks for confirmation, and warns that the removal is permanent.
 
+use std::process::ExitCode;
+
 use anyhow::{Result, bail};
-use postrider_adapter::OpenSource;
 use postrider_adapter::text::{escape, format_time};
 use postrider_core::ConsumerName;
+use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::control::Operator;
-use postrider_host::error::SourceContext;
+use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
-use postrider_host::partitions::{Standing, read_standing};
+use postrider_host::partitions::read_standing;
 use serde_json::json;
 
 use super::dead_letters::confirm;
-use super::prepare::{block_on, load_source_config};
+use super::fleet::action::{Action, Effect, Mode, TIMEOUT};
+use super::fleet::outcome::Outcome;
+use super::prepare::{block_on, load_members};
 use super::status::progress_to_json;
-use crate::args::{ConsumersCommand, GlobalArgs};
+use crate::args::{ConsumersCommand, GlobalArgs, SelectionArgs};
 use crate::output::{Cell, Output};
+
+const HEADING: [&str; 6] = ["CONSUMER", "PARTITION", "CHECKPOINT", "WRITTEN", "PENDING", ""];
 
 /// Runs the subcommand.
 ///
 /// # Errors
 /// When the database fails, or the consumer is unknown or in use.
-pub(super) fn run(global: &GlobalArgs, command: ConsumersCommand, output: Output) -> Result<()> {
-    let config = load_source_config(global)?;
-    block_on(async {
-        match command {
-            ConsumersCommand::List => {
-                let opened = open(&config).await?;
-                let standing = read_standing(&opened).await.source_context("read checkpoints")?;
-                list(&standing, &opened, output)
-            }
-            ConsumersCommand::Remove { name, yes } => {
-                let question = format!(
-                    "permanently remove consumer {} with its checkpoints and dead letters?",
-                    escape(name.as_str())
-                );
-                confirm(&question, yes)?;
-                let opened = open(&config).await?;
-                remove(&Operator::from_local_user(&opened, &config, None), &name, output).await
-            }
+pub(super) fn run(
+    global: &GlobalArgs,
+    command: ConsumersCommand,
+    output: Output,
+) -> Result<ExitCode> {
+    match command {
+        ConsumersCommand::List(selection) => run_list(global, &selection, output),
+        ConsumersCommand::Remove { name, dry_run, yes, selection } => {
+            run_remove(global, &selection, &name, Mode::from_flag(dry_run), yes, output)
         }
-    })
+    }
 }
 
-fn list(standing: &Standing, opened: &OpenSource, output: Output) -> Result<()> {
+fn run_list(global: &GlobalArgs, selection: &SelectionArgs, output: Output) -> Result<ExitCode> {
+    let deployment = load_members(global, selection, Requirement::Source)?;
+    let Deployment::Single(config) = &deployment else {
+        let action = Action {
+            selection,
+            effect: Effect::Reading,
+            mode: Mode::Apply,
+            timeout: TIMEOUT,
+            verb: ["list", "listed"],
+            noun: "checkpoint",
+            heading: &HEADING,
+        };
+        let work = async |config: &Config, _: Mode| list(config).await;
+        return action.run(&deployment, output, work);
+    };
+    let Outcome { rows, document, .. } = block_on(list(config))?;
+    if output.json {
+        output.print_json(&document)?;
+    } else if rows.is_empty() {
+        let text = "there are no consumers yet; a sink is listed after its first checkpoint";
+        output.print_line(text)?;
+    } else {
+        output.print_table(&HEADING, &rows)?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn list(config: &Config) -> Result<Outcome> {
+    let opened = open(config).await?;
+    let standing = read_standing(&opened).await.source_context("read checkpoints")?;
     let progress = &standing.whole;
     let is_counted = opened.tables.is_none();
-    if output.json {
-        let rows = standing.own.iter().zip(progress);
-        let list = Vec::from_iter(rows.map(|row| progress_to_json(row, is_counted)));
-        return Ok(output.print_json(&json!({ "consumers": list }))?);
-    }
-    if progress.is_empty() {
-        let text = "there are no consumers yet; a sink is listed after its first checkpoint";
-        return Ok(output.print_line(text)?);
-    }
-    let rows = progress.iter().map(|one| {
+    let pairs = standing.own.iter().zip(progress);
+    let list = Vec::from_iter(pairs.map(|pair| progress_to_json(pair, is_counted)));
+    let rows = Vec::from_iter(progress.iter().map(|one| {
         vec![
             Cell::plain(one.consumer.as_str()),
             Cell::plain(one.partition.as_str()),
@@ -65,17 +84,73 @@ fn list(standing: &Standing, opened: &OpenSource, output: Output) -> Result<()> 
             Cell::number_or_dash(is_counted.then_some(one.pending)),
             Cell::plain(if one.ended { "ended" } else { "" }),
         ]
-    });
-    let heading = ["CONSUMER", "PARTITION", "CHECKPOINT", "WRITTEN", "PENDING", ""];
-    Ok(output.print_table(&heading, &rows.collect::<Vec<_>>())?)
+    }));
+    let document = json!({ "consumers": list });
+    Ok(Outcome { count: rows.len() as u64, rows, document, ..Outcome::default() })
 }
 
-async fn remove(operator: &Operator<'_>, name: &ConsumerName, output: Output) -> Result<()> {
-    let removed = operator.opened.store.checkpoints.remove_consumer(name).await;
-    if !removed.source_context("remove the consumer")? {
-        bail!("there is no consumer {}; see postrider consumers list", escape(name.as_str()));
+fn run_remove(
+    global: &GlobalArgs,
+    selection: &SelectionArgs,
+    name: &ConsumerName,
+    mode: Mode,
+    yes: bool,
+    output: Output,
+) -> Result<ExitCode> {
+    let deployment = load_members(global, selection, Requirement::Source)?;
+    let shown = escape(name.as_str());
+    if let Deployment::Single(config) = &deployment {
+        let question =
+            format!("permanently remove consumer {shown} with its checkpoints and dead letters?");
+        confirm(&question, yes || mode == Mode::DryRun)?;
+        let outcome = block_on(remove(config, name, mode))?;
+        if outcome.count == 0 {
+            bail!("there is no consumer {shown}; see postrider consumers list");
+        }
+        return outcome.print(output);
     }
-    operator.record_done("remove", format!("consumer {name}")).await;
-    let text = format!("removed consumer {}", escape(name.as_str()));
-    Ok(output.print_result(&json!({ "removed": name.as_str() }), &text)?)
+    // The store refuses to remove a consumer only while it runs, and a sleeping member's sinks do
+    // not run.
+    if deployment.configs().iter().any(|config| config.has_consumer(name)) {
+        bail!(Usage(format!(
+            "{shown} is still in the configuration; remove it there first, or add --member or \
+             --route"
+        )));
+    }
+    let action = Action {
+        selection,
+        effect: Effect::Drastic { yes },
+        mode,
+        timeout: TIMEOUT,
+        verb: ["permanently remove", "removed"],
+        noun: "consumer",
+        heading: &[],
+    };
+    let work = async |config: &Config, mode: Mode| remove(config, name, mode).await;
+    action.run(&deployment, output, work)
+}
+
+/// Removes the consumer. The outcome's count is 0 if the database has no such consumer.
+async fn remove(config: &Config, name: &ConsumerName, mode: Mode) -> Result<Outcome> {
+    let opened = open(config).await?;
+    let checkpoints = &opened.store.checkpoints;
+    let is_found = match mode {
+        Mode::DryRun => {
+            let rows = checkpoints.progress().await.source_context("read checkpoints")?;
+            rows.iter().any(|row| row.consumer == *name)
+        }
+        Mode::Apply => {
+            checkpoints.remove_consumer(name).await.source_context("remove the consumer")?
+        }
+    };
+    let mut document = json!({ "removed": is_found.then_some(name.as_str()) });
+    let mut summary = format!("removed consumer {name}");
+    if mode == Mode::DryRun {
+        document["dryRun"] = true.into();
+        summary = format!("would remove consumer {name} with its checkpoints and dead letters");
+    } else if is_found {
+        let operator = Operator::from_local_user(&opened, config, None);
+        operator.record_done("remove", format!("consumer {name}")).await;
+    }
+    Ok(Outcome { count: u64::from(is_found), summary, document, ..Outcome::default() })
 }

@@ -1,4 +1,4 @@
-//! `pause`, `resume`, `skip`, `drain`, `partitions`, `reload` and `history`.
+//! `skip`, `drain`, `partitions`, `reload` and `history`, and the start of `pause` and `resume`.
 //!
 //! Invariant: a control is stored in the database before the command waits for the relays, so
 //! Ctrl-C does not undo it.
@@ -10,8 +10,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use postrider_adapter::text::{escape, format_duration, format_time};
 use postrider_core::{Control, HistoryEntry, LeaseInfo, RelayId};
-use postrider_host::config::Requirement;
-use postrider_host::control::{Operator, Scope, describe_control};
+use postrider_host::config::{Config, Deployment, Requirement};
+use postrider_host::control::Operator;
 use postrider_host::error::SourceContext;
 use postrider_host::open;
 use postrider_host::reload::{RELOADED, format_request_reason};
@@ -21,7 +21,10 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::dead_letters::confirm;
-use super::prepare::{block_on, find_control, load_file, load_selected, require_single};
+use super::pause::{self, Verb};
+use super::prepare::{
+    block_on, find_control, load_file, load_members, load_selected, require_single,
+};
 use crate::args::GlobalArgs;
 use crate::args::control::{ControlCommand, PartitionsCommand};
 use crate::output::{Cell, Output, TextStyle};
@@ -40,6 +43,18 @@ pub(super) fn run(
     command: ControlCommand,
     output: Output,
 ) -> Result<ExitCode> {
+    let (verb, args) = match &command {
+        ControlCommand::Pause(args) => (Verb::Pause, args),
+        ControlCommand::Resume { relay: None, args } => (Verb::Resume, args),
+        _ => return run_on_one(choose_database(global, &command)?, command, output),
+    };
+    match load_members(global, &args.selection, Requirement::Source)? {
+        Deployment::Single(config) => run_on_one(*config, command, output),
+        several => pause::run_on_members(verb, &several, args, output),
+    }
+}
+
+fn choose_database(global: &GlobalArgs, command: &ControlCommand) -> Result<Config> {
     let deployment = load_selected(global, Requirement::Source)?;
     // A fleet's relays coordinate through a separate control database, so commands about relays go
     // there and not to a member's database.
@@ -50,10 +65,13 @@ pub(super) fn run(
             | ControlCommand::Reload { .. }
             | ControlCommand::History { .. }
     );
-    let config = match find_control(&deployment)? {
-        Some(control) if is_about_relays => control,
-        _ => require_single(deployment)?,
-    };
+    match find_control(&deployment)? {
+        Some(control) if is_about_relays => Ok(control),
+        _ => require_single(deployment),
+    }
+}
+
+fn run_on_one(config: Config, command: ControlCommand, output: Output) -> Result<ExitCode> {
     // All members share one configuration file. A reload for one member is therefore also requested
     // in the control database, where it reaches every relay.
     let is_reload = matches!(command, ControlCommand::Reload { .. });
@@ -67,17 +85,17 @@ pub(super) fn run(
         let by =
             |reason: Option<String>| Operator::from_local_user(&opened, &config, reason.as_deref());
         match command {
-            ControlCommand::Pause { scope, why } => {
-                print_controls("paused", &by(why.reason).pause(&scope.into()).await?, output)?;
+            ControlCommand::Pause(args) => {
+                pause::run(Verb::Pause, &opened, &config, &args, output).await?;
             }
-            ControlCommand::Resume { relay: Some(relay), why, .. } => {
-                let was_drained = by(why.reason).resume_relay(&relay).await?;
+            ControlCommand::Resume { relay: Some(relay), args } => {
+                let was_drained = by(args.why.reason).resume_relay(&relay).await?;
                 let ended =
                     was_drained.then_some(Control::Drain { group: config.group.clone(), relay });
                 print_controls("resumed", ended.as_slice(), output)?;
             }
-            ControlCommand::Resume { scope, why, .. } => {
-                resume(&by(why.reason), &scope.into(), output).await?;
+            ControlCommand::Resume { args, .. } => {
+                pause::run(Verb::Resume, &opened, &config, &args, output).await?;
             }
             ControlCommand::Skip { sink, partition, position, reason } => {
                 let skip = by(Some(reason)).skip(sink.as_ref(), &partition, &position).await?;
@@ -101,7 +119,7 @@ pub(super) fn run(
     })
 }
 
-fn print_controls(verb: &str, controls: &[Control], output: Output) -> Result<()> {
+pub(super) fn print_controls(verb: &str, controls: &[Control], output: Output) -> Result<()> {
     if output.json {
         return Ok(output.print_json_line(&json!({ verb: controls }))?);
     }
@@ -114,16 +132,6 @@ fn print_controls(verb: &str, controls: &[Control], output: Output) -> Result<()
         output.print_line(format!("{verb}: {}", escape(&control.to_string())))?;
     }
     Ok(())
-}
-
-async fn resume(operator: &Operator<'_>, scope: &Scope, output: Output) -> Result<()> {
-    print_controls("resumed", &operator.resume(scope).await?, output)?;
-    if output.json {
-        return Ok(());
-    }
-    let left: Vec<_> =
-        operator.list_controls().await?.iter().filter_map(describe_control).collect();
-    super::advice::print_advice(&left, &[], output)
 }
 
 async fn drain(

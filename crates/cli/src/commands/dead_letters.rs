@@ -10,15 +10,17 @@ use postrider_adapter::text::{escape, format_time};
 use postrider_core::{
     DeadLetter, DeadLetterFilter, DeadLetterId, DeadLetterState, Entry, Evidence, FailedAttempt,
 };
-use postrider_host::config::Config;
+use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::control::{Operator, SettleAction};
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
 use serde_json::{Value as Json, json};
 
-use super::prepare::{block_on, load_source_config};
+use super::fleet::action::{Action, Effect, Mode, TIMEOUT};
+use super::fleet::outcome::Outcome;
+use super::prepare::{block_on, load_members, load_source_config};
 use super::tail::{headers_to_json, insert_payload};
-use crate::args::{DeadLettersCommand, GlobalArgs, SettleArgs};
+use crate::args::{DeadLettersCommand, GlobalArgs, SelectionArgs, SettleArgs};
 use crate::output::{Cell, Output, TextStyle};
 
 /// Runs the subcommand.
@@ -30,42 +32,71 @@ pub(super) fn run(
     command: DeadLettersCommand,
     output: Output,
 ) -> Result<ExitCode> {
-    let config = load_source_config(global)?;
-    let (verb, args) = match command {
-        DeadLettersCommand::List { filter, limit } => {
-            block_on(list(&config, &filter.filter(), limit, output))?;
-            return Ok(ExitCode::SUCCESS);
+    match command {
+        DeadLettersCommand::List { filter, limit, selection } => {
+            run_list(global, &selection, &filter.filter(), limit, output)
         }
         DeadLettersCommand::Show { id, payload } => {
+            let config = load_source_config(global)?;
             block_on(show(&config, DeadLetterId::new(id), payload, output))?;
-            return Ok(ExitCode::SUCCESS);
+            Ok(ExitCode::SUCCESS)
         }
-        DeadLettersCommand::Requeue(args) => (SettleAction::Requeue, args),
-        DeadLettersCommand::Skip(args) => (SettleAction::Skip, args),
-        DeadLettersCommand::Drop(args) => (SettleAction::Drop, args),
-    };
-    let filter = confirm_selection(verb, &args)?;
-    block_on(async {
-        let opened = open(&config).await?;
-        let operator = Operator::from_local_user(&opened, &config, args.reason.as_deref());
-        settle(&operator, verb, &filter, output).await
-    })
+        DeadLettersCommand::Requeue(args) => {
+            run_settle(global, SettleAction::Requeue, &args, output)
+        }
+        DeadLettersCommand::Skip(args) => run_settle(global, SettleAction::Skip, &args, output),
+        DeadLettersCommand::Drop(args) => run_settle(global, SettleAction::Drop, &args, output),
+    }
 }
 
-/// Checks the selection, and asks for confirmation where the action needs it.
-fn confirm_selection(verb: SettleAction, args: &SettleArgs) -> Result<DeadLetterFilter> {
+fn run_settle(
+    global: &GlobalArgs,
+    verb: SettleAction,
+    args: &SettleArgs,
+    output: Output,
+) -> Result<ExitCode> {
+    let deployment = load_members(global, &args.selection, Requirement::Source)?;
     let filter = args.filter.filter();
     if filter == DeadLetterFilter::default() && !args.all {
         let text = "no dead letter is selected; add a filter (--id, --sink, --key or \
             --state), or add --all to select every dead letter";
         return Err(Usage(text.to_owned()).into());
     }
-    match verb {
-        SettleAction::Requeue => {}
-        SettleAction::Skip => confirm("skip the matching dead letters?", args.yes)?,
-        SettleAction::Drop => confirm("permanently delete the matching dead letters?", args.yes)?,
+    let drastic = Effect::Drastic { yes: args.yes };
+    let (words, effect) = match verb {
+        SettleAction::Requeue => (["requeue", "requeued"], Effect::Harmless),
+        SettleAction::Skip => (["skip", "skipped"], drastic),
+        SettleAction::Drop => (["permanently delete", "dropped"], drastic),
+    };
+    let mode = Mode::from_flag(args.dry_run);
+    let reason = args.reason.as_deref();
+    if let Deployment::Single(config) = &deployment {
+        if effect == drastic && mode == Mode::Apply {
+            confirm(&format!("{} the matching dead letters?", words[0]), args.yes)?;
+        }
+        return block_on(settle(config, verb, &filter, reason, mode))?.print(output);
     }
-    Ok(filter)
+    if !filter.ids.is_empty() {
+        let text = "each database numbers its own dead letters, so --id needs --member or --route";
+        return Err(Usage(text.to_owned()).into());
+    }
+    let action = Action {
+        selection: &args.selection,
+        effect,
+        mode,
+        timeout: TIMEOUT,
+        verb: words,
+        noun: "dead letter",
+        heading: &[],
+    };
+    action.run(&deployment, output, async |config: &Config, mode: Mode| {
+        settle(config, verb, &filter, reason, mode).await
+    })
+}
+
+/// Returns whether there is a terminal on which a person can be asked.
+pub(super) fn has_terminal() -> bool {
+    std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
 }
 
 /// Asks for confirmation, unless `yes` is set. Without a terminal, `yes` is required.
@@ -76,7 +107,7 @@ pub(super) fn confirm(question: &str, yes: bool) -> Result<()> {
     if yes {
         return Ok(());
     }
-    if !(std::io::stdin().is_terminal() && std::io::stderr().is_terminal()) {
+    if !has_terminal() {
         let text = format!(
             "cannot ask for confirmation without a terminal; add --yes to confirm this: {question}"
         );
@@ -95,46 +126,97 @@ pub(super) fn confirm(question: &str, yes: bool) -> Result<()> {
 /// The number of dead letters in one read. It is small, because each includes its payload.
 const PAGE: usize = 16;
 
-async fn list(
-    config: &Config,
+const HEADING: [&str; 8] = ["ID", "STATE", "SINK", "KEY", "TYPE", "PARKED", "TRIES", "REASON"];
+const MORE: &str = "there are more dead letters; raise --limit to see them";
+
+fn run_list(
+    global: &GlobalArgs,
+    selection: &SelectionArgs,
     filter: &DeadLetterFilter,
     limit: usize,
     output: Output,
-) -> Result<()> {
+) -> Result<ExitCode> {
+    let deployment = load_members(global, selection, Requirement::Source)?;
+    if let Deployment::Single(config) = &deployment {
+        block_on(list(config, filter, limit, output))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let action = Action {
+        selection,
+        effect: Effect::Reading,
+        mode: Mode::Apply,
+        timeout: TIMEOUT,
+        verb: ["list", "listed"],
+        noun: "dead letter",
+        heading: &HEADING,
+    };
+    action.run(&deployment, output, async |config: &Config, _: Mode| {
+        let mut rows = Vec::new();
+        let mut letters = Vec::new();
+        let collect = |letter: &DeadLetter| -> Result<()> {
+            rows.push(build_row(letter));
+            letters.extend(output.json.then(|| dead_letter_to_json(letter, false)));
+            Ok(())
+        };
+        let has_more = read_letters(config, filter, limit, collect).await?;
+        Ok(Outcome {
+            count: rows.len() as u64,
+            warnings: Vec::from_iter(has_more.then(|| MORE.to_owned())),
+            rows,
+            document: json!({ "deadLetters": letters }),
+            ..Outcome::default()
+        })
+    })
+}
+
+/// Passes at most `limit` dead letters to `each`, oldest first. Returns whether there are more.
+async fn read_letters(
+    config: &Config,
+    filter: &DeadLetterFilter,
+    limit: usize,
+    mut each: impl FnMut(&DeadLetter) -> Result<()>,
+) -> Result<bool> {
     let store = &open(config).await?.store;
     let read_page = async |after, limit| {
         store.dead_letters.list(filter, after, limit).await.source_context("list dead letters")
     };
     let mut shown = 0;
     let mut after = None;
-    let mut rows = Vec::new();
     while shown < limit {
-        let want = PAGE.min(limit - shown);
-        let page = read_page(after, want).await?;
-        let Some(last) = page.last() else { break };
+        let page = read_page(after, PAGE.min(limit - shown)).await?;
+        let Some(last) = page.last() else { return Ok(false) };
         after = Some(last.id);
         shown += page.len();
-        for letter in &page {
-            if output.json {
-                output.print_json_line(&dead_letter_to_json(letter, false))?;
-            } else {
-                rows.push(build_row(letter));
-            }
-        }
+        page.iter().try_for_each(&mut each)?;
     }
+    Ok(!read_page(after, 1).await?.is_empty())
+}
+
+async fn list(
+    config: &Config,
+    filter: &DeadLetterFilter,
+    limit: usize,
+    output: Output,
+) -> Result<()> {
+    let mut rows = Vec::new();
+    let print = |letter: &DeadLetter| -> Result<()> {
+        if output.json {
+            output.print_json_line(&dead_letter_to_json(letter, false))?;
+        } else {
+            rows.push(build_row(letter));
+        }
+        Ok(())
+    };
+    let has_more = read_letters(config, filter, limit, print).await?;
     if output.json {
         return Ok(());
     }
     if rows.is_empty() {
         return Ok(output.print_line("no dead letters")?);
     }
-    let heading = ["ID", "STATE", "SINK", "KEY", "TYPE", "PARKED", "TRIES", "REASON"];
-    output.print_table(&heading, &rows)?;
-    if shown == limit && !read_page(after, 1).await?.is_empty() {
-        output.print_styled(
-            TextStyle::Faint,
-            "there are more dead letters; raise --limit to see them",
-        )?;
+    output.print_table(&HEADING, &rows)?;
+    if has_more {
+        output.print_styled(TextStyle::Faint, MORE)?;
     }
     Ok(())
 }
@@ -219,37 +301,47 @@ fn print_attempt(attempt: &FailedAttempt, payload: bool, output: Output) -> Resu
 }
 
 async fn settle(
-    operator: &Operator<'_>,
+    config: &Config,
     verb: SettleAction,
     filter: &DeadLetterFilter,
-    output: Output,
-) -> Result<ExitCode> {
+    reason: Option<&str>,
+    mode: Mode,
+) -> Result<Outcome> {
+    let opened = open(config).await?;
+    let operator = Operator::from_local_user(&opened, config, reason);
     let mut skipped = 0;
     if verb == SettleAction::Requeue && filter.state.is_none() {
         let filter = DeadLetterFilter { state: Some(DeadLetterState::Skipped), ..filter.clone() };
-        let letters = &operator.opened.store.dead_letters;
-        skipped = letters.count(&filter).await.source_context("count dead letters")?;
+        skipped = operator.plan_settle(verb, &filter).await?;
     }
-    let count = operator.settle(verb, filter).await?;
     let (name, which) = match verb {
         SettleAction::Requeue => ("requeued", "is parked or skipped"),
         SettleAction::Skip => ("skipped", "is parked or requeued"),
         SettleAction::Drop => ("dropped", "exists"),
     };
-    let text = match count {
-        0 => format!("0 {name}: the filter selects no dead letter that {which}"),
-        _ => format!("{count} {name}"),
+    let (count, mut summary, document) = match mode {
+        Mode::DryRun => {
+            let count = operator.plan_settle(verb, filter).await?;
+            (count, format!("{count} would be {name}"), json!({ name: count, "dryRun": true }))
+        }
+        Mode::Apply => {
+            let count = operator.settle(verb, filter).await?;
+            (count, format!("{count} {name}"), json!({ name: count }))
+        }
     };
-    output.print_result(&json!({ name: count }), &text)?;
-    if skipped > 0 {
-        eprintln!(
-            "warning: {skipped} had been skipped, and may arrive after later events of the same \
-             key; --state parked leaves skipped events out"
-        );
+    if count == 0 {
+        summary += &format!(": the filter selects no dead letter that {which}");
     }
+    let warning = (skipped > 0).then(|| {
+        format!(
+            "{skipped} had been skipped, and may arrive after later events of the same key; \
+             --state parked leaves skipped events out"
+        )
+    });
     // If `--id` was given and nothing changed, the user has made a mistake, so the command fails.
-    let named = !filter.ids.is_empty();
-    Ok(if named && count == 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    let has_failed = !filter.ids.is_empty() && count == 0;
+    let warnings = Vec::from_iter(warning);
+    Ok(Outcome { count, has_failed, summary, warnings, document, rows: Vec::new() })
 }
 
 fn dead_letter_to_json(letter: &DeadLetter, payload: bool) -> Json {

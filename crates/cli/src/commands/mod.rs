@@ -16,6 +16,7 @@ mod fleet;
 mod init;
 mod log_status;
 mod migrate;
+mod pause;
 mod prepare;
 mod probe;
 mod prune;
@@ -68,7 +69,7 @@ pub(crate) fn run(cli: Cli, output: Output) -> Result<ExitCode> {
         Command::Replay(args) => return replay::run(&global, &args, output),
         Command::Snapshot(args) => snapshot::run(&global, &args, output)?,
         Command::Verify(args) => return verify::run(&global, &args, output),
-        Command::Consumers(command) => consumers::run(&global, command, output)?,
+        Command::Consumers(command) => return consumers::run(&global, command, output),
         Command::Prune(args) => prune::run(&global, &args, output)?,
         Command::Config(command) => return config::run(&global, command, output),
         Command::Explain { code } => explain::run(code.as_deref(), output)?,

@@ -13,7 +13,7 @@ use postrider_relay::Placement;
 use postrider_settings::Lookup;
 use postrider_telemetry::logging::{self, Tracing};
 
-use crate::args::GlobalArgs;
+use crate::args::{GlobalArgs, SelectionArgs};
 use crate::exit::flag_if_operator_required;
 
 /// Returns the value of `--route` or `--member`. Either flag may name a route or a member.
@@ -44,6 +44,24 @@ pub(super) fn load_selected(global: &GlobalArgs, requirement: Requirement) -> Re
     }
     let config = configuration::from_source_path(KINDS, FILE_KIND, path)?;
     select(Deployment::Single(Box::new(config)), name)
+}
+
+/// As [`load_selected`], for a command that also takes `--all-members` and `--label`.
+///
+/// # Errors
+/// As [`load_selected`], and when those flags are given for a single database.
+pub(super) fn load_members(
+    global: &GlobalArgs,
+    selection: &SelectionArgs,
+    requirement: Requirement,
+) -> Result<Deployment> {
+    let deployment = load_selected(global, requirement)?;
+    if selection.is_given() && matches!(deployment, Deployment::Single(_)) {
+        let text = "--all-members and --label need a file with [[route]] or [fleet], and do not go \
+            with --route or --member";
+        return Err(Usage(text.to_owned()).into());
+    }
+    Ok(deployment)
 }
 
 /// Loads a configuration file. With `name`, returns only that route or member.
@@ -94,12 +112,19 @@ fn list_routes(routes: &[Config]) -> String {
 /// When the file has several routes or a fleet, and neither `--route` nor `--member` selects one
 /// database.
 pub(super) fn require_single(deployment: Deployment) -> Result<Config> {
-    let remedy = match deployment {
-        Deployment::Single(config) => return Ok(*config),
-        Deployment::Routes(routes) => format!("add --route with one of {}", list_routes(&routes)),
-        Deployment::Fleet(_) => "add --member NAME; postrider status --all lists them".to_owned(),
-    };
+    if let Deployment::Single(config) = deployment {
+        return Ok(*config);
+    }
+    let remedy = describe_selection(&deployment);
     bail!(Usage(format!("this command works on one database at a time; {remedy}")))
+}
+
+/// Says how to select one of several routes or members.
+pub(super) fn describe_selection(deployment: &Deployment) -> String {
+    if let Deployment::Routes(routes) = deployment {
+        return format!("add --route with one of {}", list_routes(routes));
+    }
+    "add --member NAME; postrider status --all lists them".to_owned()
 }
 
 /// Returns the configuration of the database through which a fleet's relays coordinate, if there is

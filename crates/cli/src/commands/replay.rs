@@ -6,64 +6,122 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
+use indicatif::ProgressBar;
 use postrider_adapter::text::escape;
-use postrider_core::ConsumerName;
-use postrider_host::config::{Config, SinkConfig};
+use postrider_core::{ConsumerName, StartFrom};
+use postrider_host::config::{Config, Deployment, Requirement, SinkConfig};
 use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
 use postrider_host::owner;
 use postrider_host::replay::{Range, warn_of_dropping};
 use postrider_relay::ReplayDetails;
-use serde_json::json;
+use serde_json::{Value as Json, json};
 
-use super::prepare::{block_on, load_full_config};
+use super::fleet::action::{Action, Effect, FEED_TIMEOUT, Mode};
+use super::fleet::outcome::Outcome;
+use super::prepare::{block_on, load_members};
 use crate::args::{GlobalArgs, ReplayArgs};
 use crate::output::{Cell, Output, TextStyle};
 
 /// How many of the keys that a replay leaves out because they have dead letters are listed in the
 /// text output. The JSON output has all that the replay recorded.
 const SHOWN_KEYS: usize = 20;
+/// How many of each member's failed events are listed in the text output for several members.
+const SHOWN_FAILURES: usize = 3;
 
 /// Replays, or counts with `--dry-run`.
 ///
 /// # Errors
 /// When the range is refused or the database fails. Exit code 1 when an event was not sent.
 pub(super) fn run(global: &GlobalArgs, args: &ReplayArgs, output: Output) -> Result<ExitCode> {
-    let config = load_full_config(global)?;
-    config.require_outbox("replay")?;
+    let deployment = load_members(global, &args.selection, Requirement::SourceAndSinks)?;
+    // One range serves all members, so that `now` is the same moment for each, and for the dry run.
     let range = Range::new(args.from.clone(), args.to.clone(), args.key.clone())?;
-    let chosen = choose_sink(&config, args.sink.as_ref())?;
-    let name = &chosen.options.name;
-    let found = config.build_sinks()?.into_iter().find(|(config, _)| config.name == *name);
-    let (_, sink) = found.expect("the name was chosen among these sinks");
+    let Deployment::Single(config) = &deployment else {
+        return run_on_members(&deployment, &range, args, output);
+    };
+    let mode = Mode::from_flag(args.dry_run);
     block_on(async {
-        let opened = open(&config).await?;
-        owner::check(&opened, &config).await?;
-        let mut replay = range.prepare(&opened, chosen, args.new_ids).await?;
-        replay.sink = (!args.dry_run).then(|| Arc::clone(&sink));
-        let remedy = "to deliver them all the same, use --new-ids";
-        let warning = if args.new_ids { None } else { warn_of_dropping(chosen, remedy) };
         let bar =
             output.start_progress(if args.dry_run { "events counted" } else { "events published" });
-        let consumer = ConsumerName::new("postrider-replay")?;
-        let details = tokio::select! {
-            details = replay.run_with_details(&consumer, |progress| {
-                bar.set_position(if args.dry_run { progress.matched } else { progress.published });
-            }) => details.source_context("replay")?,
+        let replayed = tokio::select! {
+            replayed = replay(config, &range, args, mode, &bar) => replayed,
             interrupted = tokio::signal::ctrl_c() => {
                 interrupted.context("listen for SIGINT")?;
                 anyhow::bail!("the replay was interrupted; some events may already be published");
             }
         };
         bar.finish_and_clear();
-        if !args.dry_run {
-            let detail = format!("sink {name}, {} events", details.report.progress.published);
-            Operator::from_local_user(&opened, &config, None).record_done("replay", detail).await;
-        }
-        sink.close().await.context("close the sink")?;
-        print(&details, chosen, warning.as_deref(), args, output)
+        replayed?.print(output)
     })
+}
+
+fn run_on_members(
+    deployment: &Deployment,
+    range: &Range,
+    args: &ReplayArgs,
+    output: Output,
+) -> Result<ExitCode> {
+    if matches!(args.from, StartFrom::After(_)) || matches!(args.to, StartFrom::After(_)) {
+        let text = "a position belongs to one database; give a time, or add --member or --route";
+        return Err(Usage(text.to_owned()).into());
+    }
+    let action = Action {
+        selection: &args.selection,
+        effect: Effect::Drastic { yes: args.yes },
+        mode: Mode::from_flag(args.dry_run),
+        timeout: FEED_TIMEOUT,
+        verb: ["replay", "replayed"],
+        noun: "event",
+        heading: &[],
+    };
+    action.run(deployment, output, async |config: &Config, mode: Mode| {
+        let bar = ProgressBar::hidden();
+        let replayed = replay(config, range, args, mode, &bar).await?;
+        Ok(replayed.to_outcome())
+    })
+}
+
+/// A replay that has ended.
+struct Replayed<'a> {
+    details: ReplayDetails,
+    sink: &'a SinkConfig,
+    /// Why the sink may drop the events as duplicates, if it may.
+    warning: Option<String>,
+    mode: Mode,
+}
+
+async fn replay<'a>(
+    config: &'a Config,
+    range: &Range,
+    args: &ReplayArgs,
+    mode: Mode,
+    bar: &ProgressBar,
+) -> Result<Replayed<'a>> {
+    config.require_outbox("replay")?;
+    let chosen = choose_sink(config, args.sink.as_ref())?;
+    let name = &chosen.options.name;
+    let found = config.build_sinks()?.into_iter().find(|(config, _)| config.name == *name);
+    let (_, sink) = found.expect("the name was chosen among these sinks");
+    let opened = open(config).await?;
+    owner::check(&opened, config).await?;
+    let is_real = mode == Mode::Apply;
+    let mut replay = range.clone().prepare(&opened, chosen, args.new_ids).await?;
+    replay.sink = is_real.then(|| Arc::clone(&sink));
+    let remedy = "to deliver them all the same, use --new-ids";
+    let warning = if args.new_ids { None } else { warn_of_dropping(chosen, remedy) };
+    let consumer = ConsumerName::new("postrider-replay")?;
+    let running = replay.run_with_details(&consumer, |progress| {
+        bar.set_position(if is_real { progress.published } else { progress.matched });
+    });
+    let details = running.await.source_context("replay")?;
+    if is_real {
+        let detail = format!("sink {name}, {} events", details.report.progress.published);
+        Operator::from_local_user(&opened, config, None).record_done("replay", detail).await;
+    }
+    sink.close().await.context("close the sink")?;
+    Ok(Replayed { details, sink: chosen, warning, mode })
 }
 
 fn choose_sink<'a>(config: &'a Config, asked: Option<&ConsumerName>) -> Result<&'a SinkConfig> {
@@ -79,24 +137,45 @@ fn choose_sink<'a>(config: &'a Config, asked: Option<&ConsumerName>) -> Result<&
     }
 }
 
-fn print(
-    details: &ReplayDetails,
-    sink: &SinkConfig,
-    warning: Option<&str>,
-    args: &ReplayArgs,
-    output: Output,
-) -> Result<ExitCode> {
-    let name = &sink.options.name;
-    let report = &details.report;
-    let failed = report.failed.iter().zip(&details.failed_keys);
-    let progress = &report.progress;
-    if output.json {
+impl Replayed<'_> {
+    fn print(&self, output: Output) -> Result<ExitCode> {
+        if output.json {
+            output.print_json_line(&self.to_json())?;
+        } else {
+            for text in self.list_failures() {
+                output.print_styled(TextStyle::Bad, escape(&text))?;
+            }
+            output.print_line(escape(&self.summarize()))?;
+            print_left_out(&self.details, output)?;
+        }
+        Ok(if self.details.report.failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    }
+
+    fn to_outcome(&self) -> Outcome {
+        let report = &self.details.report;
+        let progress = &report.progress;
+        let failures = self.list_failures().into_iter().take(SHOWN_FAILURES);
+        Outcome {
+            count: if self.mode == Mode::Apply { progress.published } else { progress.matched },
+            has_failed: report.failures > 0,
+            summary: self.summarize(),
+            warnings: failures.chain(describe_blocked(&self.details)).collect(),
+            rows: Vec::new(),
+            document: self.to_json(),
+        }
+    }
+
+    fn to_json(&self) -> Json {
+        let details = &self.details;
+        let report = &details.report;
+        let progress = &report.progress;
+        let failed = report.failed.iter().zip(&details.failed_keys);
         let failed = failed.map(|((position, reason), key)| {
             json!({ "position": position.to_string(), "key": key, "reason": reason })
         });
         let blocked = details.blocked.iter().map(|(key, n)| json!({ "key": key, "events": n }));
-        output.print_json_line(&json!({
-            "sink": name.as_str(),
+        json!({
+            "sink": self.sink.options.name.as_str(),
             "read": progress.read,
             "matching": progress.matched,
             "published": progress.published,
@@ -107,23 +186,31 @@ fn print(
             "blockedEvents": details.blocked_events,
             "blockedKeys": details.blocked_keys,
             "blocked": blocked.collect::<Vec<_>>(),
-            "dryRun": args.dry_run,
-            "warning": warning,
-        }))?;
-    } else if args.dry_run {
-        output.print_line(format!(
-            "{} of {} events match; nothing was published",
-            progress.matched, progress.read
-        ))?;
-    } else {
-        for ((position, reason), key) in failed {
-            let text = format!("not published: {position}: key {key}: {reason}");
-            output.print_styled(TextStyle::Bad, escape(&text))?;
+            "dryRun": self.mode == Mode::DryRun,
+            "warning": self.warning,
+        })
+    }
+
+    fn list_failures(&self) -> Vec<String> {
+        let failed = self.details.report.failed.iter().zip(&self.details.failed_keys);
+        let texts = failed.map(|((position, reason), key)| {
+            format!("not published: {position}: key {key}: {reason}")
+        });
+        texts.collect()
+    }
+
+    fn summarize(&self) -> String {
+        let progress = &self.details.report.progress;
+        if self.mode == Mode::DryRun {
+            return format!(
+                "{} of {} events match; nothing was published",
+                progress.matched, progress.read
+            );
         }
         let had = match progress.duplicates {
-            0 if warning.is_some()
+            0 if self.warning.is_some()
                 && progress.published > 0
-                && sink.chosen.adapter.is_dropping_silent() =>
+                && self.sink.chosen.adapter.is_dropping_silent() =>
             {
                 "; the broker does not say how many of them it discarded as duplicates; \
                  --new-ids sends them again"
@@ -134,31 +221,28 @@ fn print(
                 "; the broker discarded {some} of them as duplicates; --new-ids sends them again"
             ),
         };
-        output.print_line(format!(
+        format!(
             "{} of {} matching events published to {}{had}",
-            progress.published,
-            progress.matched,
-            escape(name.as_str())
-        ))?;
+            progress.published, progress.matched, self.sink.options.name
+        )
     }
-    if !output.json {
-        print_left_out(details, output)?;
-    }
-    Ok(if report.failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn describe_blocked(ReplayDetails { blocked_events, .. }: &ReplayDetails) -> Option<String> {
+    (*blocked_events > 0).then(|| {
+        format!(
+            "a replay leaves out {blocked_events} of the matching events, because their keys have \
+             dead letters; requeue, skip or drop those, then replay with --key"
+        )
+    })
 }
 
 fn print_left_out(details: &ReplayDetails, output: Output) -> Result<()> {
-    let ReplayDetails { filtered, blocked, blocked_keys, blocked_events, .. } = details;
+    let ReplayDetails { filtered, blocked, blocked_keys, .. } = details;
     if *filtered > 0 {
         output.print_line(format!("events that the sink's filter leaves out: {filtered}"))?;
     }
-    if *blocked_events == 0 {
-        return Ok(());
-    }
-    let text = format!(
-        "a replay leaves out {blocked_events} of the matching events, because their keys have dead \
-         letters; requeue, skip or drop those, then replay with --key"
-    );
+    let Some(text) = describe_blocked(details) else { return Ok(()) };
     output.print_styled(TextStyle::Warn, text)?;
     let rows = blocked.iter().map(|(key, events)| vec![Cell::number(*events), Cell::plain(key)]);
     let rows: Vec<_> = rows.take(SHOWN_KEYS).collect();

@@ -14,13 +14,15 @@ use postrider_core::ulid::Ulid;
 use postrider_core::{
     BatchLimit, ConsumerName, ConsumerProgress, Feed, PartitionId, Position, StartFrom,
 };
-use postrider_host::config::Config;
+use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
 use postrider_host::partitions::{list_open, read_standing};
-use serde_json::json;
+use serde_json::{Value as Json, json};
 
-use super::prepare::{block_on, load_full_config, load_source_config};
+use super::fleet::action::{Action, Effect, FEED_TIMEOUT, Mode};
+use super::fleet::outcome::Outcome;
+use super::prepare::{block_on, load_members};
 use crate::args::{GlobalArgs, VerifyArgs};
 use crate::output::{Cell, Output, TextStyle};
 
@@ -75,17 +77,47 @@ pub(super) fn run(global: &GlobalArgs, args: &VerifyArgs, output: Output) -> Res
         StartFrom::Time(time) if Ulid::from_time(time) > from => Some(Ulid::from_time(time)),
         _ => return Err(Usage("--to must be `now` or a time after --from".into()).into()),
     };
-    let config = match global.source {
-        Some(_) => load_source_config(global)?,
-        None => load_full_config(global)?,
+    let requirement =
+        if global.source.is_some() { Requirement::Source } else { Requirement::SourceAndSinks };
+    let deployment = load_members(global, &args.selection, requirement)?;
+    let Deployment::Single(config) = &deployment else {
+        let action = Action {
+            selection: &args.selection,
+            effect: Effect::Reading,
+            mode: Mode::Apply,
+            timeout: FEED_TIMEOUT,
+            verb: ["count", "counted"],
+            noun: "event",
+            heading: &[],
+        };
+        let work = async |config: &Config, _: Mode| verify_member(config, from, to).await;
+        return action.run(&deployment, output, work);
     };
     config.require_outbox("verify")?;
     block_on(async {
-        let opened = open(&config).await?;
+        let opened = open(config).await?;
         let bar = output.start_progress("events counted");
         let counts = count(&opened, from, to, &bar).await;
         bar.finish_and_clear();
-        report(&counts?, &config, output)
+        print(&counts?, config, output)
+    })
+}
+
+async fn verify_member(config: &Config, from: Ulid, to: Option<Ulid>) -> Result<Outcome> {
+    config.require_outbox("verify")?;
+    let opened = open(config).await?;
+    let counts = count(&opened, from, to, &ProgressBar::hidden()).await?;
+    let Report { problems, results, document, .. } = judge(&counts, config);
+    let events = counts.table.max(counts.feed).unwrap_or_default();
+    let results =
+        if results.is_empty() { "no sink has run".to_owned() } else { results.join(", ") };
+    Ok(Outcome {
+        count: events,
+        has_failed: !problems.is_empty(),
+        summary: format!("events: {events}; {results}"),
+        warnings: problems,
+        rows: Vec::new(),
+        document,
     })
 }
 
@@ -263,10 +295,21 @@ fn compare_table(counts: &Counts) -> (Vec<String>, Vec<String>) {
     (problems, unchecked)
 }
 
-fn report(counts: &Counts, config: &Config, output: Output) -> Result<ExitCode> {
+/// The conclusions from one database's counts.
+struct Report {
+    problems: Vec<String>,
+    unchecked: Vec<String>,
+    /// Each consumer's name with its result, such as `audit balanced`.
+    results: Vec<String>,
+    rows: Vec<Vec<Cell>>,
+    document: Json,
+}
+
+fn judge(counts: &Counts, config: &Config) -> Report {
     let (mut problems, mut unchecked) = compare_table(counts);
     unchecked.extend(list_pending(counts, config));
     let mut rows = Vec::new();
+    let mut results = Vec::new();
     let mut consumers = Vec::new();
     for (name, account) in &counts.accounts {
         let starts_at_oldest = config.sinks.iter().any(|sink| {
@@ -290,16 +333,23 @@ fn report(counts: &Counts, config: &Config, output: Output) -> Result<ExitCode> 
         let ConsumerCounts { passed, recorded, pending, filtered, .. } = *account;
         let numbers = [passed, recorded, pending, filtered].map(Cell::number);
         rows.push([&[name.as_str(), result].map(Cell::plain)[..], &numbers].concat());
+        results.push(format!("{name} {result}"));
         consumers.push(json!({
             "name": name, "result": result, "passed": passed, "recorded": recorded,
             "pending": pending, "filtered": filtered,
         }));
     }
+    let document = json!({
+        "feedEvents": counts.feed, "tableRows": counts.table, "consumers": consumers,
+        "problems": problems, "unchecked": unchecked, "laterEvents": counts.later,
+    });
+    Report { problems, unchecked, results, rows, document }
+}
+
+fn print(counts: &Counts, config: &Config, output: Output) -> Result<ExitCode> {
+    let Report { problems, unchecked, rows, document, .. } = judge(counts, config);
     if output.json {
-        output.print_json_line(&json!({
-            "feedEvents": counts.feed, "tableRows": counts.table, "consumers": consumers,
-            "problems": problems, "unchecked": unchecked, "laterEvents": counts.later,
-        }))?;
+        output.print_json_line(&document)?;
     } else {
         let later = ("waiting for later", counts.later.filter(|events| *events > 0));
         for (what, number) in [("in the table", counts.table), ("in the feed", counts.feed), later]

@@ -23,6 +23,7 @@ pub fn warn_of_dropping(sink: &SinkConfig, remedy: &str) -> Option<String> {
 }
 
 /// Which events to publish again.
+#[derive(Clone)]
 pub struct Range {
     from: StartFrom,
     to_time: Option<Timestamp>,

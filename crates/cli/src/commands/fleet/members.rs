@@ -16,7 +16,7 @@ use postrider_core::Notice;
 use postrider_host::config::{
     Config, Deployment, FleetConfig, FleetTemplate, Member, MemberList, summarize_problems,
 };
-use postrider_host::error::{NotReady, find_code};
+use postrider_host::error::{NotReady, Usage, find_code};
 use postrider_host::fleet::describe_empty_list;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -71,6 +71,27 @@ impl<'a> Members<'a> {
         let entries = usable.chain(refused).collect();
         let settings = fleet.settings.clone();
         Ok(Self { entries, mistakes: list.mistakes, noun: "member", settings })
+    }
+
+    /// Keeps the members that have all these labels. A refused member stays too and fails, because
+    /// its labels are unknown and it may be meant.
+    ///
+    /// # Errors
+    /// When no route or member is selected.
+    pub(super) fn select(&mut self, labels: &[(String, String)]) -> Result<(), Usage> {
+        let is_match = |entry: &Entry<'_>| match entry {
+            Entry::Member(_, member) => labels.iter().all(|(name, it)| member.has_label(name, it)),
+            Entry::Route(_) | Entry::Refused(_) => labels.is_empty(),
+        };
+        if !self.entries.values().any(is_match) {
+            let names = Vec::from_iter(labels.iter().map(|(name, it)| format!("{name}={it}")));
+            return Err(Usage(match names.as_slice() {
+                [] => "the fleet has no member; check its folder or its query".to_owned(),
+                _ => format!("no {} has the label {}", self.noun, names.join(" and ")),
+            }));
+        }
+        self.entries.retain(|_, entry| is_match(entry) || matches!(entry, Entry::Refused(_)));
+        Ok(())
     }
 
     /// Returns the number of routes or members with its noun: `1 route`, `40 members`.

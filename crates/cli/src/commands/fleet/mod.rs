@@ -2,9 +2,11 @@
 //!
 //! Invariant: a member's failure is reported as that member's result, and never ends the command.
 
+pub(super) mod action;
 pub(super) mod check;
 pub(super) mod doctor;
 pub(super) mod init;
 mod members;
 mod orphaned_slots;
+pub(super) mod outcome;
 pub(super) mod status;

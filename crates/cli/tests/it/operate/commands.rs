@@ -99,13 +99,8 @@ fn a_command_for_one_database_asks_for_the_member_and_then_works() {
     let probe = format!("probe --events 10 --to webhook=http://{}/test", fleet.receiver.address);
     for command in [
         "tail --no-follow",
-        "dead-letters list",
-        "pause",
-        "resume",
         "history",
         "replay --from oldest",
-        "verify",
-        "consumers list",
         "prune",
         "doctor --fix --yes",
         &probe,

@@ -44,6 +44,17 @@ impl Tenants {
         Self { home, receiver }
     }
 
+    /// Prepares the members, and parks one event in each of `parked`. No relay is left running.
+    pub(crate) fn with_parked(count: usize, parked: &[&str]) -> Self {
+        let fleet = Self::new(count, "");
+        fleet.run("init").expect(0);
+        for member in parked {
+            fleet.append(member, "Refund");
+            fleet.run(&format!("run --once --member {member}")).expect(6);
+        }
+        fleet
+    }
+
     pub(crate) fn run(&self, words: &str) -> ProcessOutput {
         self.home.postrider(&Vec::from_iter(words.split(' ')))
     }

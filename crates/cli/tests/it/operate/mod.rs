@@ -9,4 +9,5 @@ mod owner;
 mod picture;
 mod secrets;
 mod servers;
+mod several;
 mod waking;

@@ -100,6 +100,12 @@ impl Member {
         })
     }
 
+    /// Returns whether the member has this label with this value, even if the value is hidden.
+    #[doc(hidden)]
+    pub fn has_label(&self, name: &str, value: &str) -> bool {
+        self.find(&format!("labels.{name}")).is_some_and(|own| own.text.expose() == value)
+    }
+
     /// Returns the value with a name such as `source.url`. Letter case is ignored, because SQL may
     /// change the case of a column's name.
     pub(super) fn find(&self, key: &str) -> Option<&MemberValue> {
