@@ -6,7 +6,7 @@ use anyhow::Result;
 use postrider_adapter::OpenSource;
 use postrider_core::Control;
 use postrider_host::config::{Config, Deployment};
-use postrider_host::control::{Operator, Scope, describe_control};
+use postrider_host::control::{Operator, Scope, describe_pause};
 use postrider_host::open;
 use serde_json::json;
 
@@ -51,8 +51,9 @@ pub(super) async fn run(
     if verb == Verb::Pause || output.json {
         return Ok(());
     }
-    let left: Vec<_> =
-        operator.list_controls().await?.iter().filter_map(describe_control).collect();
+    let selection = config.format_selection();
+    let left = operator.list_controls().await?;
+    let left = Vec::from_iter(left.iter().filter_map(|one| describe_pause(one, &selection)));
     print_advice(&left, &[], output)
 }
 

@@ -309,6 +309,7 @@ fn judge(counts: &Counts, config: &Config) -> Report {
     let (mut problems, mut unchecked) = compare_table(counts);
     unchecked.extend(list_pending(counts, config));
     let mut rows = Vec::new();
+    let selection = config.format_selection();
     let mut results = Vec::new();
     let mut consumers = Vec::new();
     for (name, account) in &counts.accounts {
@@ -321,7 +322,7 @@ fn judge(counts: &Counts, config: &Config) -> Report {
                 problems.push(format!(
                     "{missing} events before the checkpoint of {name} were not published, parked \
                      or dropped; to send all events again, run postrider replay --from oldest \
-                     --sink {name}"
+                     --sink {name}{selection}"
                 ));
                 "missing"
             }

@@ -78,7 +78,8 @@ fn diagnose_dead_letter(config: &Config, letter: &DeadLetter) -> Option<Refusal>
         _ => format!("skip --id {number}"),
     };
     let found = format!("dead letter {number} is {state}: {}", letter.reason_text());
-    let remedy = format!("{}; then run postrider dead-letters {command}", code.remedy);
+    let selection = config.format_selection();
+    let remedy = format!("{}; then run postrider dead-letters {command}{selection}", code.remedy);
     Some(Refusal { sink, code, finding: Finding::new(found, remedy), state: Some(letter.state) })
 }
 

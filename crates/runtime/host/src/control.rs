@@ -390,9 +390,15 @@ pub fn read_host_name() -> String {
 
 /// Describes an active pause, and how to end it.
 pub fn describe_control(active: &ActiveControl) -> Option<Notice> {
+    describe_pause(active, "")
+}
+
+/// As [`describe_control`], for the route or member that [`Config::format_selection`] names.
+#[doc(hidden)]
+pub fn describe_pause(active: &ActiveControl, selection: &str) -> Option<Notice> {
     let control = &active.control;
     let origin = active.describe_origin();
-    let text = format!("{control} was paused {origin}; postrider resume ends the pause");
+    let text = format!("{control} was paused {origin}; postrider resume{selection} ends the pause");
     split_pause(control).map(|_| codes::CONTROLS_PAUSED.notice(text))
 }
 

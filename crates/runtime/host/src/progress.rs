@@ -15,7 +15,7 @@ use postrider_core::{
 use postrider_relay::SystemClock;
 
 use crate::config::Config;
-use crate::control::describe_control;
+use crate::control::describe_pause;
 use crate::error::SourceContext;
 use crate::partitions::{Standing, read_standing};
 
@@ -86,12 +86,13 @@ pub(crate) fn describe_unknown_consumers(
     config: &Config,
 ) -> Vec<Notice> {
     let file = config.file.display();
+    let selection = config.format_selection();
     let describe = |(name, total): (&ConsumerName, Total)| {
         let name = name.as_str();
         let (code, harm) = config.source.adapter.describe_stray(total.pending);
         code.notice(format!(
             "consumer {name:?} is not a sink in {file}: {harm}; if the consumer is no longer \
-             used, remove it: postrider consumers remove {name:?}"
+             used, remove it: postrider consumers remove {name:?}{selection}"
         ))
     };
     let totals = sum_by_consumer(progress).into_iter();
@@ -215,8 +216,11 @@ impl Progress {
     /// Returns the warnings, one sentence each, with the remedy. The sinks in `failing` get no
     /// warning about a stall, because the caller reports the cause.
     pub fn list_warnings(&self, config: &Config, failing: &[ConsumerName]) -> Vec<Notice> {
-        let mut warnings: Vec<_> = self.controls.iter().filter_map(describe_control).collect();
-        warnings.extend(self.controls.iter().filter_map(|active| self.describe_drain(active)));
+        let selection = config.format_selection();
+        let controls = || self.controls.iter();
+        let mut warnings =
+            Vec::from_iter(controls().filter_map(|it| describe_pause(it, &selection)));
+        warnings.extend(controls().filter_map(|it| self.describe_drain(it, &selection)));
         let totals = self.sum_by_consumer();
         // A sleeping member normally has no relay and an old checkpoint. So its pending events
         // cause a warning only once they are older than `STALE_AFTER`.
@@ -246,7 +250,7 @@ impl Progress {
                 let dead = if still > DEAD_AFTER {
                     format!(
                         "; the events cannot be pruned; if the consumer is no longer used, run \
-                         postrider consumers remove {name:?}"
+                         postrider consumers remove {name:?}{selection}"
                     )
                 } else {
                     String::new()
@@ -291,13 +295,13 @@ impl Progress {
         })
     }
 
-    fn describe_drain(&self, active: &ActiveControl) -> Option<Notice> {
+    fn describe_drain(&self, active: &ActiveControl, selection: &str) -> Option<Notice> {
         let Control::Drain { relay, .. } = &active.control else { return None };
         let origin = active.describe_origin();
         self.relays.contains(relay).then(|| {
             Notice::from(format!(
                 "relay {relay} was drained {origin}; stop it, or run postrider resume --relay \
-                 {relay}"
+                 {relay}{selection}"
             ))
         })
     }

@@ -123,6 +123,11 @@ pub(crate) async fn run(
         let limit = if args.all { usize::MAX } else { MAX_ROWS };
         print_summary(&reports, &examined, limit, output)?;
         LEVELS.into_iter().try_for_each(|level| print_failures(&reports, level, limit, output))?;
+        if reports[1..].iter().filter(|one| !one.failures.is_empty()).count() > 1 {
+            let hint = "to use a remedy's command on many members, replace its --member or --route \
+                with --all-members or --label";
+            output.print_styled(TextStyle::Faint, format!("\n{hint}"))?;
+        }
     }
     Ok(if is_ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -129,7 +129,10 @@ fn verify_names_the_member_that_misses_events_and_a_replay_sends_each_members_ow
     assert!(fleet.run("verify").expect(0).out.contains("t01: events: 1; webhook balanced"));
     let database = Connection::open(fleet.home.path("t01.db")).expect("opened");
     database.execute("UPDATE postrider_checkpoint SET published = 0", []).expect("changed");
-    assert_eq!(list_field(&fleet.run("verify --json").expect(1).json(), "ok"), [true, false, true]);
+    let verified = fleet.run("verify --json").expect(1).json();
+    assert_eq!(list_field(&verified, "ok"), [true, false, true]);
+    let problem = verified["members"][1]["warnings"][0].as_str().expect("a problem");
+    assert!(problem.ends_with("--sink webhook --member t01"), "{problem}");
 
     let dry = fleet.run("replay --from oldest --all-members --dry-run --json").expect(0).json();
     assert_eq!(list_field(&dry, "count"), [1, 1, 0]);
@@ -147,4 +150,23 @@ fn a_former_sink_is_removed_from_every_member_that_has_it() {
     assert_eq!(count("consumers list --json"), [1, 0, 1]);
     assert_eq!(count("consumers remove webhook --all-members --yes --json"), [1, 0, 1]);
     assert_eq!(count("consumers list --json"), [0, 0, 0]);
+}
+
+#[test]
+fn the_remedies_for_one_member_run_as_printed_and_leave_the_others_alone() {
+    let fleet = Tenants::with_parked(2, &["t00", "t01"]);
+    assert!(fleet.run("doctor").out.contains("with --all-members or --label"));
+    let doctor = fleet.run("doctor --json").json();
+    let checks = doctor["checks"].as_array().expect("checks");
+    let refused = checks.iter().find(|it| it["member"] == "t01" && it["id"] == "webhook.refused");
+    let remedy = refused.and_then(|it| it["remedy"].as_str()).expect("a remedy");
+    fleet.run(remedy.rsplit_once("postrider ").expect("a command").1).expect(0);
+    assert_eq!(count_letters(&fleet, "parked"), [1, 0]);
+
+    fleet.run("pause --all-members").expect(0);
+    let status = fleet.run("status").out;
+    assert!(status.contains("postrider resume --member t01 ends the pause"), "{status}");
+    fleet.edit("kind = 'webhook'", "name = 'new'\nkind = 'webhook'");
+    let status = fleet.run("status --member t00").out;
+    assert!(status.contains("postrider consumers remove \"webhook\" --member t00"), "{status}");
 }

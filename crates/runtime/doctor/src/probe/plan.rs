@@ -156,8 +156,7 @@ impl Plan {
         let config = parse(&table, real)?;
         let real_sinks = real.sinks.clone();
         let args = args.clone();
-        let flag = if real.member().is_some() { "member" } else { "route" };
-        let selection = real.route().map(|own| format!(" --{flag} {own}")).unwrap_or_default();
+        let selection = real.format_selection();
         Ok(Self { name, selection, args, config, table, source, sinks, left_out, real_sinks })
     }
 

@@ -195,6 +195,18 @@ impl Config {
         if let Origin::Member(member) = &self.origin { Some(member) } else { None }
     }
 
+    /// Returns the flag that limits a command to this route or member, with a space before it. It
+    /// is empty for a file's single route. Every remedy that is built for one database ends its
+    /// command with it.
+    #[doc(hidden)]
+    pub fn format_selection(&self) -> String {
+        match (&self.origin, self.route()) {
+            (Origin::Route, Some(name)) => format!(" --route {name}"),
+            (Origin::Member(_), Some(name)) => format!(" --member {name}"),
+            (Origin::File, _) | (_, None) => String::new(),
+        }
+    }
+
     /// Names the route of a file that has only one. A `[[route]]` or a member keeps its name,
     /// because its sinks use that name in their producer names at the broker.
     pub(crate) fn set_route(&mut self, name: Option<&str>) {
