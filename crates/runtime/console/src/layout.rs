@@ -101,6 +101,7 @@ fn render_menu(call: &Call, current: &str) -> Markup {
                     "All members"
                 }
             }
+            (crate::pages::causes::render_menu_link(call, current))
             @for (group, pages) in menu {
                 span.group aria-hidden="true" { (group) }
                 @for page in *pages {

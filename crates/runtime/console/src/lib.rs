@@ -24,6 +24,7 @@ mod series;
 mod serve;
 mod site;
 mod state;
+mod sweep;
 
 use std::sync::Arc;
 

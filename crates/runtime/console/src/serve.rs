@@ -30,7 +30,7 @@ use crate::layout::{ASSETS, answer_html, render_error, render_login, render_outc
 use crate::mount::add_prefix;
 use crate::openapi::describe_api;
 use crate::pages::fleet_relays::render_place;
-use crate::pages::{FLEET_PAGES, count_for_menu, find_menu_entry, find_page, list_pages};
+use crate::pages::{FLEET_PAGES, causes, count_for_menu, find_menu_entry, find_page, list_pages};
 use crate::params::{Input, Param, Params, build_link};
 use crate::route::{API, Change, MEMBERS, Page, ToJson};
 use crate::site::Site;
@@ -132,11 +132,12 @@ fn check_param_location(head: &Parts, body: &[u8]) -> Result<()> {
 async fn dispatch(call: &mut Call, path: &str, head: &Parts, body: &[u8]) -> Result<Response> {
     let is_post = head.method == Method::POST;
     let query = head.uri.query().unwrap_or_default().as_bytes();
+    let changes = if call.is_for_fleet() { causes::CHANGES } else { CHANGES };
     let path = match path.strip_prefix(API) {
         Some("/openapi.json") => {
             Params::from_form(query, &[])?;
             if call.is_for_fleet() {
-                return Ok(answer_json(&describe_api(FLEET_PAGES.iter().copied(), &[])));
+                return Ok(answer_json(&describe_api(FLEET_PAGES.iter().copied(), changes)));
             }
             return Ok(answer_json(&describe_api(list_pages(), CHANGES)));
         }
@@ -144,8 +145,8 @@ async fn dispatch(call: &mut Call, path: &str, head: &Parts, body: &[u8]) -> Res
         _ if path == "/" => "/overview",
         _ => path,
     };
-    match (find_page(call, path), CHANGES.iter().find(|change| change.path == path)) {
-        (None, _) if call.is_for_fleet() => {
+    match (find_page(call, path), changes.iter().find(|change| change.path == path)) {
+        (None, None) if call.is_for_fleet() => {
             let text = "there is nothing at this address; for one route or member, put \
                  /members/NAME before it";
             refuse(StatusCode::NOT_FOUND, text)

@@ -144,3 +144,29 @@ fn a_phones_first_screen_shows_a_dead_letter() {
     browser.click("Filter");
     browser.wait_for_text("Filters (1 set) 0 dead letters");
 }
+
+#[test]
+#[ignore = "slow, needs: browser, node"]
+fn an_operator_requeues_one_cause_in_all_members_with_three_clicks() {
+    let fleet = Tenants::with_parked(3, &["t00", "t02"]);
+    fleet.add_damaged("globex");
+    fleet.receiver.refuse_bodies_with(None);
+    let relay = fleet.start();
+    relay.wait_for_state("asleep", 3);
+    let browser = Browser::start(format!("http://{}", relay.address));
+    browser.open("/");
+    browser.fill("Token", OPERATOR);
+    browser.click("Sign in");
+
+    browser.click("Dead letters by cause");
+    browser.wait_for_text("2 parked dead letters, 1 cause");
+    browser.check("causes");
+    browser.emulate(390, "dark");
+    browser.check("causes-narrow");
+    browser.click_in("webhook.refused", "Requeue");
+    browser.wait_for_text("2 dead letters will be requeued in 2 members");
+    browser.check("causes-requeue");
+    browser.click("Requeue in all members");
+    browser.wait_for_text("2 dead letters requeued in 2 members");
+    fleet.wait_for_deliveries(2);
+}

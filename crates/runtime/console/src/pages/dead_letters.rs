@@ -168,7 +168,7 @@ async fn find_ids(
 }
 
 /// Changes the dead letters in chunks, with one entry in the history even if a chunk fails.
-async fn settle_ids(
+pub(crate) async fn settle_ids(
     call: &Call,
     (verb, name): (SettleAction, &str),
     filter: &DeadLetterFilter,

@@ -4,6 +4,7 @@
 
 mod attempts;
 mod attention;
+pub(super) mod causes;
 pub(super) mod dead_letters;
 mod delivery;
 mod events;
@@ -33,7 +34,8 @@ pub(super) const MENU: &[(&str, &[&Page])] = &[
 ];
 
 /// The pages about all routes or members.
-pub(super) const FLEET_PAGES: &[&Page] = &[&members::PAGE, &fleet_relays::PAGE, &find::PAGE];
+pub(super) const FLEET_PAGES: &[&Page] =
+    &[&members::PAGE, &fleet_relays::PAGE, &causes::PAGE, &find::PAGE];
 
 /// Returns all pages, including the pages that are not in the menu.
 pub(super) fn list_pages() -> impl Iterator<Item = &'static Page> {
