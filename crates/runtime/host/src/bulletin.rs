@@ -2,7 +2,8 @@
 //!
 //! Every store keeps lists of live relays: names of up to 255 bytes that expire. A text is such a
 //! name, in a group of its own that relays of older releases never read. So this needs no table
-//! and no right of its own.
+//! and no right of its own. Only a store's removal reads the lists of all groups. It skips those
+//! that begin with [`GROUP_PREFIX`], and older releases refuse to remove this version's tables.
 //!
 //! Invariant: a relay's details count only while its head exists. The head is written after the
 //! details, and expires soon after its last renewal.
@@ -27,6 +28,8 @@ const DETAIL_TTL: Duration = Duration::from_secs(600);
 const RENEW_DETAILS_EVERY: Duration = Duration::from_secs(240);
 /// How long a relay tries to delete its texts. What is left expires by itself.
 const WITHDRAW_WITHIN: Duration = Duration::from_secs(2);
+/// Begins the name of each group of postings. It is a stored format, which the stores know too.
+const GROUP_PREFIX: &str = "postrider/postings/";
 /// The marks of a head and of a detail. They are a stored format.
 const HEAD: &str = "head";
 const DETAIL: &str = "detail";
@@ -64,7 +67,7 @@ impl Bulletin {
     ) -> Option<Self> {
         Some(Self {
             leases,
-            group: GroupName::new(format!("{group}/{subject}")).ok()?,
+            group: GroupName::new(format!("{GROUP_PREFIX}{group}/{subject}")).ok()?,
             prefix: format!("{} ", hash_text(relay.as_str())),
             stored: BTreeSet::new(),
             renew_at: Instant::now(),

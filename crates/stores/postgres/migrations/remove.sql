@@ -21,8 +21,10 @@ BEGIN
             names, {version}, CASE WHEN names::integer < {version} THEN 'run postrider init first'
                 ELSE 'install the newer program' END USING ERRCODE = 'PR007';
     END IF;
+    -- Postings are texts that relays share, and they outlast a relay that has crashed.
     SELECT string_agg(r.relay, ', ') INTO obstacle FROM {schema}.relay AS r
-        WHERE r.outbox = {outbox_text} AND r.expires_at > clock_timestamp();
+        WHERE r.outbox = {outbox_text} AND r.expires_at > clock_timestamp()
+            AND NOT starts_with(r.group_name, 'postrider/postings/');
     IF obstacle IS NOT NULL THEN
         RAISE EXCEPTION 'relays are running: %; stop them first', obstacle USING ERRCODE = 'PR007';
     END IF;

@@ -60,7 +60,9 @@ fn check_dependants(tx: &Transaction<'_>) -> Result<()> {
 }
 
 fn check_unused(tx: &Transaction<'_>, now_ms: i64, boot_id: &str) -> Result<()> {
-    let sql = "SELECT relay FROM main.postrider_relay WHERE expires_ms > ?1 AND boot_id = ?2";
+    // Postings are texts that relays share, and they outlast a relay that has crashed.
+    let sql = "SELECT relay FROM main.postrider_relay
+        WHERE expires_ms > ?1 AND boot_id = ?2 AND group_name NOT GLOB 'postrider/postings/*'";
     let relay = tx.query_row(sql, (now_ms, boot_id), |row| row.get::<_, String>(0)).optional();
     if let Some(relay) = relay.map_err(map_error(ACTION))? {
         return Err(Error::permanent(format!("relays are running: {relay}; stop them first")));

@@ -105,6 +105,30 @@ fn figures_are_old_while_the_control_database_fails_and_outlive_a_killed_relay()
 }
 
 #[test]
+fn the_summaries_of_crashed_relays_do_not_forbid_a_removal() {
+    let fleet = Tenants::new(6, CONTROL);
+    let relays = start_pair(&fleet);
+    // The members get different counts, so some of them need a detail of their own.
+    for number in 0..6 {
+        (0..=number).for_each(|_| fleet.append(&format!("t{number:02}"), "Refund"));
+    }
+    for relay in &relays {
+        wait_for_page(relay, |page| page["deadLetters"] == 21);
+    }
+    let remove = ["init", "--remove", "--yes", "--force", "--source", "control.db"];
+    fleet.home.postrider(&remove).expect(1).expect_stderr(&["relays are running"]);
+    for relay in relays {
+        relay.process.send_signal(Signal::KILL);
+        relay.process.wait_for_exit();
+    }
+    let control = open_control(&fleet);
+    control.execute("DELETE FROM postrider_relay WHERE ttl_ms < 60000", []).expect("expired");
+    let sql = "SELECT count(*) FROM postrider_relay";
+    assert_ne!(control.query_row(sql, [], |row| row.get::<_, i64>(0)).expect("counted"), 0);
+    fleet.home.postrider(&remove).expect(0);
+}
+
+#[test]
 fn the_members_of_a_relay_that_shares_no_summary_are_unknown() {
     let fleet = Tenants::new(2, CONTROL);
     fleet.run("init").expect(0);
