@@ -1,4 +1,5 @@
-//! Reads the parked dead letters of many routes or members, and requeues them.
+//! Visits many routes or members for one request. Reads their parked dead letters, and requeues
+//! them.
 //!
 //! Invariant: each member's result is its own, and all connections are reserved within the fleet's
 //! limits. A member that was not read is reported, and never counts as having no dead letters.
@@ -7,15 +8,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use postrider_adapter::text::format_duration;
 use postrider_core::{
     ConsumerName, DeadLetterFilter, DeadLetterHead, DeadLetterId, DeadLetterState,
 };
 use postrider_host::control::SettleAction;
 use postrider_host::error::Usage;
-use postrider_host::fleet::{MemberSnapshot, MemberState, Visit};
-use tokio::sync::Semaphore;
+use postrider_host::fleet::{MemberSnapshot, MemberState};
 use tokio::time::{Instant, timeout};
 
 use crate::call::Call;
@@ -29,12 +29,26 @@ pub(crate) const LABEL: Param =
 pub(crate) const NO_CODE: &str = "none";
 /// How many members one request uses at once. The command line has the same default.
 const PARALLEL: usize = 8;
-/// No member's read begins later than this. With `READ_TIMEOUT`, that leaves a third of a request's
-/// timeout for the requeue.
-const READ_BUDGET: Duration = Duration::from_secs(15);
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for one member's requeue, which goes on after its request has timed out.
-const REQUEUE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The limits for reading. They leave a third of a request's timeout for the requeue.
+const READ: Limits = Limits { start: Duration::from_secs(15), each: Duration::from_secs(5) };
+/// The limits for a requeue, which goes on after its request has timed out.
+const REQUEUE: Limits = Limits { start: Duration::MAX, each: Duration::from_secs(120) };
+
+/// The time limits of [`visit_members`].
+#[derive(Clone, Copy)]
+pub(crate) struct Limits {
+    /// No member is begun after this time.
+    pub(crate) start: Duration,
+    /// How long one member may take, including the wait for its connections.
+    pub(crate) each: Duration,
+}
+
+/// What [`visit_members`] has found.
+pub(crate) struct Visits<T> {
+    pub(crate) results: BTreeMap<String, Result<T>>,
+    /// The members for which no time was left, in the order in which they were given.
+    pub(crate) left: Vec<String>,
+}
 
 /// A sink, and the code of a cause. The reason's text is no part of it, because a text may name a
 /// member's own topic or address.
@@ -48,26 +62,60 @@ pub(crate) struct Parked {
 
 pub(crate) type ByCause = BTreeMap<CauseKey, Parked>;
 
+/// Runs `work` for the members in `names`, [`PARALLEL`] at a time, and wakes none. `work` gets the
+/// request as if it were made at the member's own console, and the member's name.
+pub(crate) async fn visit_members<T, F: Future<Output = Result<T>>>(
+    call: &Call,
+    names: Vec<String>,
+    limits: Limits,
+    work: impl Fn(Call, String) -> F,
+) -> Visits<T> {
+    let began = Instant::now();
+    let work = &work;
+    let mut waiting = names.into_iter();
+    let mut running = FuturesUnordered::new();
+    let mut results = BTreeMap::new();
+    loop {
+        while running.len() < PARALLEL && began.elapsed() < limits.start {
+            let Some(name) = waiting.next() else { break };
+            running.push(async move {
+                let done = timeout(limits.each, visit_member(call, name.clone(), work)).await;
+                (name, done.unwrap_or_else(|_| Err(describe_timeout(limits.each))))
+            });
+        }
+        let Some((name, result)) = running.next().await else { break };
+        results.insert(name, result);
+    }
+    Visits { results, left: waiting.collect() }
+}
+
+async fn visit_member<T, F: Future<Output = Result<T>>>(
+    call: &Call,
+    name: String,
+    work: &impl Fn(Call, String) -> F,
+) -> Result<T> {
+    let fleet = call.handle.fleet().context("visit a member")?;
+    // The member's connections stay reserved until this is dropped.
+    let visit = Box::pin(fleet.visit(&name)).await.map_err(|why| anyhow!(why.text))?;
+    let config = visit.route.config.borrow().clone();
+    let started = visit.route.started.borrow().clone();
+    if let Err(why) = &started {
+        bail!("{why}");
+    }
+    Box::pin(work(Call { config, started, ..call.clone() }, name)).await
+}
+
 /// Reads the parked dead letters of each member that the request selects.
 ///
 /// # Errors
 /// When the request's label matches no member.
 pub(crate) async fn read_members(call: &Call) -> Result<BTreeMap<String, Result<ByCause>>> {
-    let turns = &Semaphore::new(PARALLEL);
-    let deadline = Instant::now() + READ_BUDGET;
-    let mut reads = Vec::new();
-    for name in select_members(call)? {
-        reads.push(async move {
-            let _turn = turns.acquire().await;
-            if Instant::now() >= deadline {
-                return (name, Err(anyhow!("no time was left for it; select fewer members")));
-            }
-            // The future is large, so it is created only when its turn has come.
-            let read = timeout(READ_TIMEOUT, Box::pin(read_member(call, &name))).await;
-            (name, read.unwrap_or_else(|_| Err(describe_timeout(READ_TIMEOUT))))
-        });
+    let names = select_members(call)?;
+    let Visits { mut results, left } = visit_members(call, names, READ, read_member).await;
+    for name in left {
+        results.insert(name, Err(anyhow!("no time was left for it; select fewer members")));
     }
-    Ok(BTreeMap::from_iter(join_all(reads).await))
+    Ok(results)
 }
 
 /// Requeues the given dead letters of each member, and returns how many have changed there.
@@ -75,16 +123,12 @@ pub(crate) async fn requeue_members(
     call: &Call,
     all: BTreeMap<String, Vec<DeadLetterId>>,
 ) -> BTreeMap<String, Result<u64>> {
-    let turns = &Semaphore::new(PARALLEL);
-    let mut changes = Vec::new();
-    for (name, ids) in all {
-        changes.push(async move {
-            let _turn = turns.acquire().await;
-            let done = timeout(REQUEUE_TIMEOUT, Box::pin(requeue_member(call, &name, ids))).await;
-            (name, done.unwrap_or_else(|_| Err(describe_timeout(REQUEUE_TIMEOUT))))
-        });
-    }
-    BTreeMap::from_iter(join_all(changes).await)
+    let names = Vec::from_iter(all.keys().cloned());
+    let requeue = |own: Call, name: String| {
+        let ids = all[&name].clone();
+        requeue_member(own, name, ids)
+    };
+    visit_members(call, names, REQUEUE, requeue).await.results
 }
 
 /// Returns the names of the selected members. Those that are known to have dead letters come first
@@ -105,28 +149,17 @@ fn select_members(call: &Call) -> Result<Vec<String>> {
 }
 
 fn describe_timeout(limit: Duration) -> anyhow::Error {
-    anyhow!("its database gave no result within {}", format_duration(limit))
-}
-
-/// Returns the request as if it were made at the member's own console. The member's connections
-/// stay reserved until the `Visit` is dropped.
-async fn enter(call: &Call, name: &str) -> Result<(Visit, Call)> {
-    let fleet = call.handle.fleet().context("visit a member")?;
-    let visit = fleet.visit(name).await.map_err(|why| anyhow!(why.text))?;
-    let config = visit.route.config.borrow().clone();
-    let started = visit.route.started.borrow().clone();
-    if let Err(why) = &started {
-        bail!("{why}");
-    }
-    Ok((visit, Call { config, started, ..call.clone() }))
+    anyhow!(
+        "its database gave no result within {}, or no connection was free",
+        format_duration(limit)
+    )
 }
 
 fn select_parked() -> DeadLetterFilter {
     DeadLetterFilter { state: Some(DeadLetterState::Parked), ..DeadLetterFilter::default() }
 }
 
-async fn read_member(call: &Call, name: &str) -> Result<ByCause> {
-    let (_visit, own) = enter(call, name).await?;
+async fn read_member(own: Call, _name: String) -> Result<ByCause> {
     let filter = select_parked();
     let mut causes = ByCause::new();
     let is_whole = scan(&own, &filter, |head| {
@@ -141,12 +174,11 @@ async fn read_member(call: &Call, name: &str) -> Result<ByCause> {
     Ok(causes)
 }
 
-async fn requeue_member(call: &Call, name: &str, ids: Vec<DeadLetterId>) -> Result<u64> {
-    let (_visit, own) = enter(call, name).await?;
+async fn requeue_member(own: Call, name: String, ids: Vec<DeadLetterId>) -> Result<u64> {
     // The filter keeps out a dead letter that somebody has skipped since it was read.
     let count = settle_ids(&own, (SettleAction::Requeue, "requeue"), &select_parked(), ids).await;
-    if let Some(fleet) = call.handle.fleet() {
-        fleet.wake(name);
+    if let Some(fleet) = own.handle.fleet() {
+        fleet.wake(&name);
     }
     count
 }

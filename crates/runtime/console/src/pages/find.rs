@@ -1,19 +1,18 @@
 //! The search box: finds events by an id, a key or a type, in one outbox or in all members.
 //!
-//! Invariant: a search of many members visits at most [`MEMBERS_AT_ONCE`] at a time, wakes none,
-//! and ends within twice [`MEMBER_TIMEOUT`]. It names each member that it could not search whole.
+//! Invariant: a search of many members wakes none, and keeps to [`LIMITS`]. It names each member
+//! that it could not search whole.
 
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use anyhow::Result;
 use maud::{Markup, html};
 use postrider_adapter::text::format_time;
 use postrider_core::{Clock, DeadLetterFilter, DeadLetterState, EventId, Key};
 use postrider_host::FleetHandle;
 use postrider_host::error::Usage;
 use postrider_relay::SystemClock;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::attempts::{Attempt, read_attempts};
 use super::delivery::{Letter, list_dead_letters};
@@ -25,12 +24,10 @@ use crate::params::{Input, Param, build_link};
 use crate::route::{MEMBERS, Page, View, ViewResult};
 use crate::schema::{Schema, views};
 use crate::search::{BUDGET, EventHead, Filter, MAX_FOUND, NO_END, Search, SearchResult};
+use crate::sweep::{Limits, Visits, visit_members};
 
-/// Each visit takes connections from the limits in `[fleet]`, which delivery needs too.
-const MEMBERS_AT_ONCE: usize = 4;
-/// How long one member may take, including the wait for a connection. It is also the time after
-/// which the search begins no further member.
-const MEMBER_TIMEOUT: Duration = Duration::from_secs(5);
+/// A person waits for the search, and can ask for the members that it has not begun.
+const LIMITS: Limits = Limits { start: Duration::from_secs(5), each: Duration::from_secs(5) };
 /// How long the search may read one member's feed.
 const MEMBER_BUDGET: Duration = Duration::from_secs(2);
 /// How many of a key's parked dead letters are read in one outbox, and how many skipped ones.
@@ -129,43 +126,23 @@ async fn search_members(call: &Call, fleet: &FleetHandle) -> Matches {
     let mut names = Vec::from_iter(fleet.list_members().into_iter().map(|one| one.name));
     names.retain(|name| name.as_str() >= start);
     names.sort();
-    let mut waiting = names.into_iter();
-    let deadline = Instant::now() + MEMBER_TIMEOUT;
-    let mut running = FuturesUnordered::new();
-    let mut all = Matches::default();
-    let mut tried = 0;
-    loop {
-        while running.len() < MEMBERS_AT_ONCE && Instant::now() < deadline {
-            let Some(name) = waiting.next() else { break };
-            running.push(search_member(call, fleet, name));
+    let Visits { results, left } = visit_members(call, names, LIMITS, search_member).await;
+    let members_tried = Some(results.len() as u64);
+    let mut all = Matches { members_tried, next: left.into_iter().next(), ..Matches::default() };
+    for (name, result) in results {
+        match result {
+            Ok(found) => all.merge(found),
+            Err(error) => {
+                let reason = format!("{error:#}");
+                all.gaps.push(SearchGap { member: Some(name), reason, is_cut: false });
+            }
         }
-        let Some(found) = running.next().await else { break };
-        all.merge(found);
-        tried += 1;
     }
-    Matches { members_tried: Some(tried), next: waiting.next(), ..all }
+    all
 }
 
-/// Searches one member. Its failure becomes a gap, so that it does not hide the other members.
-async fn search_member(call: &Call, fleet: &FleetHandle, name: String) -> Matches {
-    let reason = match timeout(MEMBER_TIMEOUT, visit_member(call, fleet, &name)).await {
-        Ok(Ok(found)) => return found,
-        Ok(Err(error)) => format!("{error:#}"),
-        Err(_) => "its database did not answer in time, or no connection was free".to_owned(),
-    };
-    let gap = SearchGap { member: Some(name), reason, is_cut: false };
-    Matches { gaps: vec![gap], ..Matches::default() }
-}
-
-async fn visit_member(call: &Call, fleet: &FleetHandle, name: &str) -> Result<Matches> {
-    let visit = fleet.visit(name).await.map_err(|why| anyhow!(why.text))?;
-    let config = visit.route.config.borrow().clone();
-    let started = visit.route.started.borrow().clone();
-    if let Err(why) = &started {
-        return Err(anyhow!(why.text.clone()));
-    }
-    let own = Call { config, started, ..call.clone() };
-    search_outbox(&own, Some(name), MEMBER_BUDGET).await
+async fn search_member(own: Call, name: String) -> Result<Matches> {
+    search_outbox(&own, Some(&name), MEMBER_BUDGET).await
 }
 
 async fn search_outbox(call: &Call, member: Option<&str>, budget: Duration) -> Result<Matches> {
