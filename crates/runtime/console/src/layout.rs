@@ -14,8 +14,8 @@ use sha2::{Digest, Sha256};
 use crate::access::Role;
 use crate::call::Call;
 use crate::html::{count, render_text};
-use crate::pages::{MENU, find};
-use crate::route::{API, MEMBERS};
+use crate::pages::{MENU, causes, find, fleet_relays};
+use crate::route::{API, MEMBERS, Page};
 use crate::state::Outcome;
 
 /// Each file's path, media type and content.
@@ -94,6 +94,8 @@ pub(crate) fn answer_html(
 
 fn render_menu(call: &Call, current: &str) -> Markup {
     let menu = if call.is_for_fleet() { &[] } else { MENU };
+    let of_fleet: &[&Page] =
+        if call.is_for_fleet() { &[&causes::PAGE, &fleet_relays::PAGE] } else { &[] };
     html! {
         nav aria-label="Console" {
             @if call.handle.fleet().is_some() {
@@ -101,7 +103,11 @@ fn render_menu(call: &Call, current: &str) -> Markup {
                     "All members"
                 }
             }
-            (crate::pages::causes::render_menu_link(call, current))
+            @for page in of_fleet {
+                a href=(page.path) aria-current=[(page.path == current).then_some("page")] {
+                    (page.title)
+                }
+            }
             @for (group, pages) in menu {
                 span.group aria-hidden="true" { (group) }
                 @for page in *pages {

@@ -60,6 +60,11 @@ fn every_relay_shows_a_failing_member_and_the_dead_letters_of_all() {
         let (_, html) = relay.call(VIEWER, &format!("GET /members/{name}"), "");
         assert!(html.contains(id) && html.contains(&format!("{name}.db")), "{html}");
         assert!(relay.call(VIEWER, "GET /relays", "").1.contains(id));
+        // Each of these pages has a link in the menu, and one on a tile.
+        let (_, front) = relay.call(VIEWER, "GET /members", "");
+        for link in ["href=\"/relays\"", "href=\"/causes\""] {
+            assert_eq!(front.matches(link).count(), 2, "{front}");
+        }
         let listed = relay.get("/api/v1/relays");
         assert_eq!([0, 1].map(|at| &listed["relays"][at]["slots"]), [8, 8]);
 

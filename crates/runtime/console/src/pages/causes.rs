@@ -203,15 +203,6 @@ fn summarize(counts: &BTreeMap<String, Result<u64>>, verb: &str) -> Outcome {
     Outcome { message: message + ".", count: total, undo: None }
 }
 
-/// Shows the menu's link to this page, except in the console of one member.
-pub(crate) fn render_menu_link(call: &Call, current: &str) -> Markup {
-    html! {
-        @if call.is_for_fleet() {
-            a href=(PATH) aria-current=[(current == PATH).then_some("page")] { (PAGE.title) }
-        }
-    }
-}
-
 fn render_more(total: usize) -> Markup {
     html! {
         @if total > NAMED_MEMBERS { "and " (count((total - NAMED_MEMBERS) as u64)) " more" }

@@ -9,6 +9,7 @@ use postrider_core::RelayId;
 use postrider_host::fleet::{MemberState, MemberView, Picture};
 use postrider_host::{FleetHandle, Reason};
 
+use super::causes;
 use super::fleet_charts::{list_points, render_charts};
 use super::fleet_relays::{self, FleetRelay, list_relays};
 use super::overview::SPAN;
@@ -283,7 +284,7 @@ impl View for Members {
             ("Members", count(self.total), MEMBERS),
             ("Pending events", count(self.pending), "#list"),
             ("Highest lag", format_seconds(self.lag_seconds), "#list"),
-            ("Dead letters", count(self.dead_letters), "#list"),
+            ("Dead letters", count(self.dead_letters), causes::PAGE.path),
         ];
         let relays = self.relays.len() as u64;
         tiles.extend((relays > 0).then(|| ("Relays", count(relays), fleet_relays::PAGE.path)));
