@@ -20,7 +20,7 @@ use super::fleet;
 use super::prepare::{block_on, find_selection};
 use crate::args::remote::RemoteArgs;
 use crate::args::{GlobalArgs, StatusArgs};
-use crate::output::{Output, TextStyle};
+use crate::output::Output;
 
 /// The request's timeout. It exceeds the relay's own 30 s, after which the relay sends an error.
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -112,8 +112,7 @@ async fn fetch(args: &RemoteArgs, path: &str, members: usize) -> Result<Json> {
 fn print(overview: &Json, output: Output) -> Result<()> {
     let text = |value: &Json| value.as_str().unwrap_or("-").to_owned();
     let list = |name: &str| overview[name].as_array().into_iter().flatten();
-    let style = if overview["needsAttention"] == false { TextStyle::Good } else { TextStyle::Warn };
-    output.print_styled(style, escape(&text(&overview["summary"])))?;
+    fleet::status::print_summary(overview, output)?;
     let [source, group, relay] = ["source", "group", "relay"].map(|name| text(&overview[name]));
     output.print_line(escape(&format!("{source}, group {group}, relay {relay}")))?;
     output.print_line("")?;

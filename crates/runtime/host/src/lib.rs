@@ -34,7 +34,7 @@ pub use fleet::{Fleet, FleetHandle};
 pub use gauges::to_f64;
 pub use handle::{Reason, RouteHandle};
 #[doc(hidden)]
-pub use peer_faults::PeerFault;
+pub use peer_faults::{PeerFault, RecentAttempts};
 pub use route::{Route, run_routes};
 pub use running::{ProgressSnapshot, RunningRelay, StartResult};
 pub use start::{Observer, RouteOptions, build_relay, open, open_unchecked, open_with};

@@ -6,6 +6,7 @@
 //! Invariant: a relay writes only while one of its sinks fails and another relay runs, and reads
 //! only while it lacks a partition. So a healthy relay that runs alone sends no statement.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +20,8 @@ use crate::handle::Reason;
 use crate::running::RunningRelay;
 
 /// The subject under which faults are posted. The head is the relay's id, and each detail is a JSON
-/// array of the sink, its state, and the codes of the fault's effect and cause.
+/// array of the sink, its state, and the codes of the fault's effect and cause. For a sink at which
+/// most attempts fail, it is an array of the sink and its [`RecentAttempts`].
 const SUBJECT: &str = "faults-1";
 const STATES: [&str; 3] = ["halted", "outage", "stalled"];
 /// The time after which a round is given up, so that a database that hangs leaves no old fault.
@@ -34,6 +36,26 @@ pub struct PeerFault {
     /// The sink's state on that relay: `halted`, `outage` or `stalled`.
     pub state: &'static str,
 }
+
+/// One relay's attempts of the last minute at one sink. Not public API.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RecentAttempts {
+    /// All attempts.
+    pub all: u64,
+    /// Those that failed.
+    pub failed: u64,
+}
+
+impl RecentAttempts {
+    /// Returns whether most attempts failed.
+    pub fn is_failing(self) -> bool {
+        self.failed > self.all / 2
+    }
+}
+
+/// The recent attempts at each sink.
+pub(crate) type AttemptsBySink = BTreeMap<ConsumerName, RecentAttempts>;
 
 /// Posts this relay's faults and reads those of the others until `stop`. `known` are the codes that
 /// this build knows.
@@ -57,6 +79,8 @@ pub(crate) async fn share_faults(
             posting.details.iter().filter_map(|text| parse_fault(&posting.head, text, &known))
         });
         relay.peer_faults.send_replace(faults.collect());
+        let details = postings.values().flat_map(|posting| &posting.details);
+        relay.peer_attempts.send_replace(details.filter_map(|text| parse_attempts(text)).collect());
     }
     bulletin.withdraw().await;
 }
@@ -93,7 +117,15 @@ fn format_faults(relay: &RunningRelay) -> Vec<String> {
         let cause = fault.cause.unwrap_or(fault.code);
         Some(json!([sink.name, state, fault.code.id, cause.id]).to_string())
     });
-    details.collect()
+    let failing = relay.list_own_attempts().into_iter().filter(|(_, one)| one.is_failing());
+    details
+        .chain(failing.map(|(sink, one)| json!([sink, one.all, one.failed]).to_string()))
+        .collect()
+}
+
+fn parse_attempts(text: &str) -> Option<(ConsumerName, RecentAttempts)> {
+    let (sink, all, failed) = serde_json::from_str(text).ok()?;
+    Some((sink, RecentAttempts { all, failed }))
 }
 
 fn parse_fault(relay: &str, text: &str, known: &[&'static Code]) -> Option<PeerFault> {

@@ -14,7 +14,7 @@ use postrider_relay::{Relay, RelayStatus, SystemClock};
 use tokio::sync::watch;
 
 use crate::partitions::add_successors;
-use crate::peer_faults::PeerFault;
+use crate::peer_faults::{AttemptsBySink, PeerFault, RecentAttempts};
 use crate::progress::count_later;
 
 /// How long events in successor partitions are counted. The time is short, because delivery uses
@@ -38,6 +38,8 @@ pub struct RunningRelay {
     pub(crate) labels: Vec<Label>,
     /// The sinks that fail on other relays of the group.
     pub(crate) peer_faults: watch::Sender<Vec<PeerFault>>,
+    /// The sinks at which most attempts of another relay fail.
+    pub(crate) peer_attempts: watch::Sender<AttemptsBySink>,
 }
 
 type Label = (&'static str, String);
@@ -64,15 +66,50 @@ pub struct ProgressSnapshot {
 impl RunningRelay {
     pub(crate) fn new(relay: &Relay, opened: Arc<OpenSource>, route: Option<&str>) -> Self {
         let labels = Vec::from_iter(route.map(|route| ("route", route.to_owned())));
-        let (progress, log, peer_faults) = Default::default();
+        let (progress, log, peer_faults, peer_attempts) = Default::default();
         let id = relay.id().clone();
-        Self { id, status: relay.status(), opened, progress, log, labels, peer_faults }
+        Self {
+            id,
+            status: relay.status(),
+            opened,
+            progress,
+            log,
+            labels,
+            peer_faults,
+            peer_attempts,
+        }
     }
 
     /// Returns the sinks that fail on other relays of the group, from memory. Not public API.
     #[doc(hidden)]
     pub fn list_peer_faults(&self) -> Vec<PeerFault> {
         self.peer_faults.borrow().clone()
+    }
+
+    /// Returns each sink's recent attempts: those of this relay, unless most attempts fail only on
+    /// another relay of the group. Not public API.
+    #[doc(hidden)]
+    pub fn list_attempts(&self) -> BTreeMap<ConsumerName, RecentAttempts> {
+        let mut all = self.peer_attempts.borrow().clone();
+        for (sink, own) in self.list_own_attempts() {
+            if own.is_failing() || !all.contains_key(&sink) {
+                all.insert(sink, own);
+            }
+        }
+        all
+    }
+
+    pub(crate) fn list_own_attempts(&self) -> AttemptsBySink {
+        let snapshot = self.status.snapshot();
+        // A relay without partitions makes no attempts, so its last ones say nothing about a sink.
+        if snapshot.partitions.is_empty() {
+            return AttemptsBySink::new();
+        }
+        let attempts = snapshot.sinks.into_iter().map(|sink| {
+            let counts = self.status.count_attempts(&sink.name);
+            (sink.name, RecentAttempts { all: counts.recent, failed: counts.recent_failures })
+        });
+        attempts.collect()
     }
 
     pub(crate) fn add_labels(&self, own: &[Label]) -> Vec<Label> {

@@ -174,8 +174,7 @@ fn sum_up(members: &Members<'_>, all: &[(String, MemberStatus)], warnings: usize
 pub(crate) fn print(document: &Json, shows_all: bool, output: Output) -> Result<()> {
     let text = |value: &Json| value.as_str().unwrap_or("-").to_owned();
     let list = |name: &str| document[name].as_array().into_iter().flatten();
-    let style = if document["needsAttention"] == false { TextStyle::Good } else { TextStyle::Warn };
-    output.print_styled(style, escape(&text(&document["summary"])))?;
+    print_summary(document, output)?;
     let total = document["total"].as_u64().unwrap_or_default();
     let mut states = vec![format!("{total} in all")];
     // A relay's `states` call the members of other relays `elsewhere`.
@@ -217,6 +216,16 @@ pub(crate) fn print(document: &Json, shows_all: bool, output: Output) -> Result<
     Ok(())
 }
 
+/// Prints the verdict about a fleet or a route. It is not green while most attempts fail anywhere.
+pub(crate) fn print_summary(document: &Json, output: Output) -> Result<()> {
+    let mut sinks = document["sinks"].as_array().into_iter().flatten();
+    let is_failing =
+        document["withFailingSink"].as_u64() > Some(0) || sinks.any(|one| one["isFailing"] == true);
+    let is_well = document["needsAttention"] == false && !is_failing;
+    let style = if is_well { TextStyle::Good } else { TextStyle::Warn };
+    Ok(output.print_styled(style, escape(document["summary"].as_str().unwrap_or("-")))?)
+}
+
 /// Returns the table's row for a member, a sink, or the sums of a fleet.
 pub(crate) fn format_row(one: &Json) -> Vec<Cell> {
     let number = |name: &str| Cell::number_or_dash(one[name].as_u64());
@@ -224,6 +233,11 @@ pub(crate) fn format_row(one: &Json) -> Vec<Cell> {
     let paused = if one["pauses"].as_u64() > Some(0) { ", paused" } else { "" };
     let old = if one["isOld"] == true { ", old" } else { "" };
     let state = one["fleetState"].as_str().or(one["state"].as_str()).unwrap_or("-");
+    let state = match state {
+        _ if one["isFailing"] != true => state.to_owned(),
+        "flowing" | FAILING => FAILING.to_owned(),
+        _ => format!("{state}, most attempts fail"),
+    };
     vec![
         Cell::plain(one["name"].as_str().unwrap_or("(all)")),
         Cell::plain(format!("{state}{paused}{old}")),

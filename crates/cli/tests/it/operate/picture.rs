@@ -31,6 +31,26 @@ fn start_pair(fleet: &Tenants) -> [Relay; 2] {
     relays
 }
 
+/// Starts two relays of a route with one partition. `keys` are further lines of its sink.
+fn start_route(home: &Home, receiver: &Receiver, keys: &str) -> [Relay; 2] {
+    let config = format!(
+        "[source]\nkind = 'sqlite'\nurl = 'app.db'\npartitions = 1\n\
+         [admin]\nlisten = '127.0.0.1:0'\nviewer_token = '{VIEWER}'\n\
+         [[sink]]\nkind = 'webhook'\nurl = 'http://{}/'\nallow_private = true\n\
+         unsigned = true\nfrom = 'oldest'\n{keys}",
+        receiver.address
+    );
+    home.write("postrider.toml", config);
+    home.postrider(&["init"]).expect(0);
+    [Relay::start(home), Relay::start(home)]
+}
+
+fn read_status(home: &Home, relay: &Relay) -> String {
+    let mut status = home.command(&["status", "--url", &format!("http://{}", relay.address)]);
+    let status = status.env("POSTRIDER_TOKEN", VIEWER).output().expect("run").stdout;
+    String::from_utf8_lossy(&status).into_owned()
+}
+
 fn open_control(fleet: &Tenants) -> rusqlite::Connection {
     let control = rusqlite::Connection::open(fleet.home.path("control.db")).expect("opened");
     control.busy_timeout(Duration::from_secs(60)).expect("set");
@@ -68,10 +88,7 @@ fn every_relay_shows_a_failing_member_and_the_dead_letters_of_all() {
         let listed = relay.get("/api/v1/relays");
         assert_eq!([0, 1].map(|at| &listed["relays"][at]["slots"]), [8, 8]);
 
-        let mut status =
-            fleet.home.command(&["status", "--url", &format!("http://{}", relay.address)]);
-        let status = status.env("POSTRIDER_TOKEN", VIEWER).output().expect("run").stdout;
-        let status = String::from_utf8_lossy(&status);
+        let status = read_status(&fleet.home, relay);
         assert!(status.contains("7 in all, 1 failing"), "{status}");
     }
 
@@ -163,16 +180,7 @@ fn a_standby_relay_of_a_route_shows_the_outage_of_a_sink_until_it_ends() {
     let receiver = Receiver::start();
     receiver.refuse_bodies_with(Some("Placed"));
     receiver.set_answer(503, "");
-    let config = format!(
-        "[source]\nkind = 'sqlite'\nurl = 'app.db'\npartitions = 1\n\
-         [admin]\nlisten = '127.0.0.1:0'\nviewer_token = '{VIEWER}'\n\
-         [[sink]]\nkind = 'webhook'\nurl = 'http://{}/'\nallow_private = true\n\
-         unsigned = true\nfrom = 'oldest'\n",
-        receiver.address
-    );
-    home.write("postrider.toml", config);
-    home.postrider(&["init"]).expect(0);
-    let relays = [Relay::start(&home), Relay::start(&home)];
+    let relays = start_route(&home, &receiver, "");
     // The failures of a single key would not count as an outage.
     home.append(&["a", "b", "c", "d", "e", "f", "g", "h"].map(|key| (key, "Placed")));
     let read = |relay: &Relay| relay.get("/api/v1/overview");
@@ -191,5 +199,41 @@ fn a_standby_relay_of_a_route_shows_the_outage_of_a_sink_until_it_ends() {
     receiver.refuse_bodies_with(None);
     for relay in &relays {
         eventually("all is well", || (read(relay)["needsAttention"] == false).then_some(()));
+    }
+}
+
+#[test]
+fn both_relays_of_a_route_show_a_sink_that_mostly_refuses_until_it_mostly_accepts() {
+    let home = Home::new();
+    let receiver = Receiver::start();
+    receiver.refuse_bodies_with(Some("Refund"));
+    // Skipped events raise no problem, so only the attempts can show that the sink refuses.
+    let relays = start_route(&home, &receiver, "on_failure = 'skip'");
+    for (event_type, count, state) in [("Refund", 1, "failing"), ("Paid", 3, "flowing")] {
+        home.append(&vec![("a", event_type); count]);
+        for relay in &relays {
+            eventually(state, || read_status(&home, relay).contains(state).then_some(()));
+        }
+    }
+}
+
+#[test]
+fn every_relay_marks_a_member_whose_sink_mostly_refuses_also_while_it_sleeps() {
+    let fleet = Tenants::new(6, CONTROL);
+    let relays = start_pair(&fleet);
+    fleet.append("t03", "Refund");
+    wait_for_page(&relays[0], |page| page["deadLetters"] == 1);
+    fleet.run("dead-letters drop --all --member t03 --yes").expect(0);
+    for relay in &relays {
+        let page = wait_for_page(relay, |page| {
+            page["deadLetters"] == 0 && list_field(page, "fleetState") == ["asleep"; 6]
+        });
+        assert_eq!(page["summary"], "Most attempts fail in 1 member.");
+        assert_eq!(list_field(&page, "isFailing"), [true, false, false, false, false, false]);
+        assert!(read_status(&fleet.home, relay).contains("asleep, most attempts fail"));
+    }
+    fleet.append("t03", "Paid");
+    for relay in &relays {
+        wait_for_page(relay, |page| page["withFailingSink"] == 0);
     }
 }

@@ -59,6 +59,8 @@ views! {
         /// What /readyz says.
         ready: bool,
         total: u64,
+        /// How many members have a sink at which most attempts fail.
+        with_failing_sink: u64,
         /// The members by their state on this relay.
         states: Vec<StateCount>,
         /// The members by their state on the relay that serves them.
@@ -112,6 +114,8 @@ views! {
         relay: Option<String>,
         /// Whether the state and the figures are the last known ones, and may have changed since.
         is_old: bool,
+        /// Whether most of the recent attempts failed at one of its sinks.
+        is_failing: bool,
         /// This and the next three figures are null where they are not known.
         pending: Option<u64>,
         lag_seconds: Option<f64>,
@@ -137,10 +141,14 @@ fn read(call: &Call) -> ViewResult {
     let troubled = all.iter().filter(|one| has_trouble(one)).count() as u64;
     let outdated = all.iter().filter(|one| one.is_old || one.state.is_none()).count() as u64;
     let total = all.len() as u64;
+    let failing = all.iter().filter(|one| one.has_failing_sink).count() as u64;
     let noun = if fleet.is_fleet() { "member" } else { "route" };
     let ready = fleet.is_ready();
     let verdict = match (troubled, findings.len() as u64) {
         _ if !ready => Some("This relay is not ready.".to_owned()),
+        (0, 0) if failing > 0 => {
+            Some(format!("Most attempts fail in {}.", format_count(failing, noun)))
+        }
         (0, 0) => (outdated == 0).then(|| format!("No {noun} needs attention.")),
         (0, problems) => Some(format!("{} to look at.", format_count(problems, "problem"))),
         _ => Some(format!("{} of {} to look at.", count(troubled), format_count(total, noun))),
@@ -154,6 +162,7 @@ fn read(call: &Call) -> ViewResult {
         needs_attention: !ready || troubled > 0 || outdated > 0 || !findings.is_empty(),
         ready,
         total,
+        with_failing_sink: failing,
         states: count_states(all, STATES, |one| one.local.state.as_str()),
         fleet_states: count_states(all, FLEET_STATES, name_state),
         pending: counts().map(|one| one.pending).sum(),
@@ -225,6 +234,7 @@ fn describe(one: &MemberView) -> Member {
         fleet_state: name_state(one),
         relay: one.relay.as_ref().map(ToString::to_string),
         is_old: one.is_old,
+        is_failing: one.has_failing_sink,
         pending: backlog.map(|counts| counts.pending),
         lag_seconds: backlog.map(|counts| counts.lag.as_secs_f64()),
         dead_letters: one.counts.map(|counts| counts.dead_letters),
@@ -248,6 +258,9 @@ impl Member {
             }
             td {
                 (render_badge(self.fleet_state))
+                @if self.is_failing && self.problem.is_none() {
+                    " " span.badge.bad { "sink failing" }
+                }
                 @if self.pauses > Some(0) { " " (render_badge("paused")) }
                 @if self.is_old { " " (render_badge("old")) }
                 @if self.state == self.fleet_state { small { (render_time(&self.since)) } }
@@ -261,6 +274,8 @@ impl Member {
                     (render_message(problem))
                 } @else if self.dead_letters > Some(0) {
                     a href={ (MEMBERS) "/" (self.name) "/dead-letters" } { "Has dead letters" }
+                } @else if self.is_failing {
+                    "Most attempts fail at a sink."
                 } @else if self.is_old {
                     "These are the last known figures."
                 } @else if self.fleet_state == "unknown" {
@@ -276,6 +291,7 @@ impl View for Members {
         let present = self.fleet_states.iter().filter(|one| one.members > 0);
         let has_failure = present.clone().any(|one| one.state == "failing");
         let style = match (self.needs_attention, has_failure || !self.findings.is_empty()) {
+            (false, _) if self.with_failing_sink > 0 => "warn",
             (false, _) => "good",
             (true, false) => "warn",
             (true, true) => "bad",

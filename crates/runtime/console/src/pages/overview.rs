@@ -9,9 +9,10 @@ use maud::{Markup, html};
 use postrider_adapter::Advice;
 use postrider_adapter::text::{format_size, format_time};
 use postrider_core::Clock;
+use postrider_host::RunningRelay;
 use postrider_host::fleet::MemberState;
 use postrider_host::progress::{LIST_PARKED_HINT, Progress};
-use postrider_relay::{RelayStatus, SinkState, SystemClock};
+use postrider_relay::{SinkState, SystemClock};
 
 use super::attention::{Finding, Pause, list_findings, list_pauses, read_progress, render_pauses};
 use crate::call::Call;
@@ -137,7 +138,8 @@ views! {
         /// Whether most of the recent attempts failed. The state may be flowing all the same,
         /// because a sink that refuses events still answers.
         is_failing: bool,
-        /// This relay's attempts of the last minute. If the latest failed, the minute ends there.
+        /// The attempts of the last minute, of this relay or of one where most fail. If the latest
+        /// failed, the minute ends there.
         recent_attempts: u64,
         /// How many of those failed.
         recent_failures: u64,
@@ -290,11 +292,9 @@ fn list_slots(call: &Call) -> Vec<Slot> {
 }
 
 pub(super) fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pause]) -> Vec<Sink> {
-    let status = call.started.as_ref().ok().map(|running| &running.status);
-    let snapshot = status.map(RelayStatus::snapshot);
-    // A relay without partitions makes no attempts, so its last ones say nothing about the sink.
-    let working = status.filter(|_| snapshot.iter().any(|one| !one.partitions.is_empty()));
-    let live = snapshot.map(|snapshot| snapshot.sinks).unwrap_or_default();
+    let running = call.started.as_ref().ok();
+    let live = running.map(|running| running.status.snapshot().sinks).unwrap_or_default();
+    let attempts = running.map(RunningRelay::list_attempts).unwrap_or_default();
     let mut totals = progress.map(Progress::sum_by_consumer).unwrap_or_default();
     let mut sinks = Vec::new();
     let is_counted = call.config.source.adapter.has_outbox();
@@ -318,8 +318,7 @@ pub(super) fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pau
         let state = call.find_peer_state(name).filter(|_| state == "flowing").unwrap_or(state);
         let total = totals.remove(&config.options.name).unwrap_or_default();
         let lag = progress.map_or(0.0, |progress| total.lag(progress.now).as_secs_f64());
-        let attempts = working.map(|one| one.count_attempts(&config.options.name));
-        let attempts = attempts.unwrap_or_default();
+        let attempts = attempts.get(&config.options.name).copied().unwrap_or_default();
         sinks.push(Sink {
             name: name.to_owned(),
             kind: config.chosen.kind,
@@ -328,9 +327,9 @@ pub(super) fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pau
             filtered: total.filtered,
             destination: call.config.describe_destination(config),
             is_rate_limited: own.is_some_and(|own| own.is_rate_limited),
-            is_failing: attempts.recent_failures * 2 > attempts.recent,
-            recent_attempts: attempts.recent,
-            recent_failures: attempts.recent_failures,
+            is_failing: attempts.is_failing(),
+            recent_attempts: attempts.all,
+            recent_failures: attempts.failed,
             pending: is_counted.then_some(total.pending),
             dead_letters: total.parked,
             lag_seconds: is_counted.then_some(lag),

@@ -22,7 +22,7 @@ use crate::handle::RouteHandle;
 use crate::local_metrics::{LocalMetrics, capture};
 use crate::progress::sum_by_consumer;
 use crate::route::Route;
-use crate::running::ProgressSnapshot;
+use crate::running::{ProgressSnapshot, RunningRelay};
 
 /// The time after `drain_timeout` for releasing leases and closing sinks.
 const CLOSE_WITHIN: Duration = Duration::from_secs(5);
@@ -76,6 +76,10 @@ impl AwakeRelay {
         let progress = match &*started {
             Ok(running) => {
                 self.status = Some(running.status.clone());
+                // A relay that stops gives up its partitions, and then reports no attempts.
+                if !self.stop.is_cancelled() {
+                    show_attempts(row, running);
+                }
                 Some((running.progress.borrow().clone(), running.log.borrow().clone()))
             }
             Err(notice) => {
@@ -165,6 +169,21 @@ fn hash(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     hasher.finish()
+}
+
+/// Updates the failing sinks. Each wake of a member starts a new relay, so a sink keeps its mark
+/// until that relay has tried it.
+fn show_attempts(row: &mut Row, running: &RunningRelay) {
+    let is_member = row.spec.as_ref().is_some_and(|spec| spec.member().is_some());
+    let attempts = running.list_attempts();
+    let before = std::mem::take(&mut row.failing_sinks);
+    for sink in running.status.snapshot().sinks {
+        let recent = attempts.get(&sink.name).copied().unwrap_or_default();
+        let is_untried = is_member && recent.all == 0 && sink.published == 0;
+        if recent.is_failing() || (is_untried && before.contains(&sink.name)) {
+            row.failing_sinks.insert(sink.name);
+        }
+    }
 }
 
 fn show_progress(

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_core::{Clock, Notice, RelayId, Timestamp};
+use postrider_core::{Clock, ConsumerName, Notice, RelayId, Timestamp};
 use postrider_relay::{Slots, SystemClock};
 
 use super::picture::{Peers, SharedReport};
@@ -124,6 +124,8 @@ pub(super) struct Row {
     pub(super) refusal: Option<Notice>,
     /// The error of the last check for work, or of the last run of the member's relay.
     pub(super) failure: Option<Notice>,
+    /// The sinks at which most attempts failed when they last had any.
+    pub(super) failing_sinks: BTreeSet<ConsumerName>,
     /// The codes of the problems that were logged since the member last worked.
     pub(super) logged_codes: BTreeSet<Option<&'static str>>,
     /// The replication slots that the member's relay last read.
@@ -190,6 +192,7 @@ impl Row {
     pub(super) fn show_elsewhere(&mut self) {
         self.keep_last_report();
         self.failure = None;
+        self.failing_sinks.clear();
         self.clear_backlog();
         self.snapshot.dead_letters = 0;
         self.snapshot.pauses = 0;

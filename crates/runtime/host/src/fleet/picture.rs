@@ -48,6 +48,8 @@ pub struct MemberView {
     pub counts: Option<Counts>,
     /// Whether the state and the counts are the last known ones, and may have changed since.
     pub is_old: bool,
+    /// Whether most attempts fail at one of the member's sinks.
+    pub has_failing_sink: bool,
 }
 
 /// One live relay. Not public API.
@@ -112,7 +114,7 @@ impl Row {
         });
         let state = if state == MemberState::Elsewhere { MemberState::Waiting } else { state };
         let code = self.snapshot.problem.as_ref().and_then(|problem| problem.code);
-        Report { state, code, counts, is_old }
+        Report { state, code, counts, is_old, has_failing_sink: !self.failing_sinks.is_empty() }
     }
 
     /// Returns a failure of a `[[route]]` on another relay. Every relay runs every such route.
@@ -231,6 +233,7 @@ impl Board {
             problem,
             counts: report.and_then(|report| report.counts),
             is_old: report.is_some_and(|report| report.is_old),
+            has_failing_sink: report.is_some_and(|report| report.has_failing_sink),
         }
     }
 
@@ -251,7 +254,8 @@ impl Board {
         let mut members = Vec::from_iter(self.rows.values().map(|row| self.view_member(row)));
         members.sort_by_key(|one| {
             let Counts { lag, dead_letters, pauses, .. } = one.counts.unwrap_or_default();
-            (Reverse((one.problem.is_some(), lag.as_secs(), dead_letters, pauses)), one.state)
+            let figures = (lag.as_secs(), dead_letters, one.has_failing_sink, pauses);
+            (Reverse((one.problem.is_some(), figures)), one.state)
         });
         let mut ids = self.list_peers();
         ids.extend(self.relay.clone());

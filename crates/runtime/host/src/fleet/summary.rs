@@ -15,8 +15,8 @@ use crate::bulletin::{Posting, hash_text};
 /// The subject under which summaries are posted.
 pub(super) const SUBJECT: &str = "summaries-1";
 
-/// A stored [`Report`]: the state, the code, the counts, and whether the counts are old.
-type StoredReport = (String, Option<String>, Option<[u64; 4]>, bool);
+/// A stored [`Report`], in the order of its fields.
+type StoredReport = (String, Option<String>, Option<[u64; 4]>, bool, bool);
 /// A stored [`RelayFacts`], in the order of its fields.
 type StoredFacts = (u64, bool, u64, Option<String>, String);
 
@@ -44,6 +44,8 @@ pub(super) struct Report {
     /// `None` until a relay has read the member's database.
     pub(super) counts: Option<Counts>,
     pub(super) is_old: bool,
+    /// Whether most attempts fail at one of the member's sinks.
+    pub(super) has_failing_sink: bool,
 }
 
 /// What a relay says about itself. Not public API.
@@ -115,13 +117,20 @@ pub(super) fn parse_summary(posting: &Posting, codes: &[&'static Code]) -> Optio
     Some(Summary { facts, names, usual: parse_report(usual, codes)?, unusual })
 }
 
-fn format_report(Report { state, code, counts, is_old }: Report) -> StoredReport {
+fn format_report(report: Report) -> StoredReport {
+    let Report { state, code, counts, is_old, has_failing_sink } = report;
     let counts = counts.map(|one| [one.pending, one.lag.as_secs(), one.dead_letters, one.pauses]);
-    (state.as_str().to_owned(), code.map(|code| code.id.to_owned()), counts, is_old)
+    (
+        state.as_str().to_owned(),
+        code.map(|code| code.id.to_owned()),
+        counts,
+        is_old,
+        has_failing_sink,
+    )
 }
 
 fn parse_report(stored: StoredReport, codes: &[&'static Code]) -> Option<Report> {
-    let (state, code, counts, is_old) = stored;
+    let (state, code, counts, is_old, has_failing_sink) = stored;
     let state = MemberState::ALL.into_iter().find(|one| one.as_str() == state)?;
     let counts = counts.map(|[pending, seconds, dead_letters, pauses]| Counts {
         pending,
@@ -129,7 +138,13 @@ fn parse_report(stored: StoredReport, codes: &[&'static Code]) -> Option<Report>
         dead_letters,
         pauses,
     });
-    Some(Report { state, code: find_code(code.as_deref(), codes), counts, is_old })
+    Some(Report {
+        state,
+        code: find_code(code.as_deref(), codes),
+        counts,
+        is_old,
+        has_failing_sink,
+    })
 }
 
 fn find_code(id: Option<&str>, codes: &[&'static Code]) -> Option<&'static Code> {
@@ -152,7 +167,10 @@ mod tests {
         reports.push(("acme".to_owned(), stuck));
         let facts = RelayFacts { slots: 8, version: "1.2.3".to_owned(), ..RelayFacts::default() };
         let mut posting = format_summary(&facts, &reports);
-        assert_eq!(posting.details, [r#"["acme",["failing","net.connect",[40,7,0,0],false]]"#]);
+        assert_eq!(
+            posting.details,
+            [r#"["acme",["failing","net.connect",[40,7,0,0],false,false]]"#]
+        );
 
         let summary = parse_summary(&posting, &[NET_CONNECT]).unwrap();
         assert_eq!((summary.facts, summary.usual, summary.unusual["acme"]), (facts, idle, stuck));
