@@ -1,5 +1,6 @@
 //! Operating several routes and fleets as one thing, on the real binary.
 
+mod agreement;
 mod causes;
 mod commands;
 pub(crate) mod fixture;

@@ -6,6 +6,7 @@
 pub(crate) mod filter;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use postrider_core::codes::CONTROLS_READ;
@@ -22,6 +23,8 @@ pub(crate) type Controls = Arc<[ActiveControl]>;
 #[derive(Clone, Default)]
 pub(crate) struct SharedControls {
     pub(crate) latest: watch::Sender<Controls>,
+    /// The number of the newest history entry that was read.
+    pub(crate) entry: Arc<AtomicU64>,
     changed: Arc<Notify>,
 }
 
@@ -103,6 +106,7 @@ impl ControlReader {
         self.retry.record_success();
         self.problem = None;
         self.known = Some((number, now));
+        self.controls.entry.store(number, Ordering::Relaxed);
         let has_changed = self.controls.latest.send_if_modified(|known| {
             let has_changed = **known != *controls;
             for (kind, scope, entry) in list_missing(&controls, known) {

@@ -173,6 +173,12 @@ impl RelayStatus {
         self.inner.controls.latest.subscribe()
     }
 
+    /// Returns the number of the newest history entry that this relay has read.
+    #[doc(hidden)]
+    pub fn history_number(&self) -> u64 {
+        self.inner.controls.entry.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     pub(crate) fn set_sinks(&self, sinks: Vec<ConsumerName>) {
         *self.inner.sinks.lock().unwrap_or_else(PoisonError::into_inner) = sinks;
     }

@@ -15,7 +15,7 @@ use postrider_relay::{Fault, RelayStatus, SinkSnapshot, SinkState};
 use tokio_util::sync::CancellationToken;
 
 use super::board::{MemberSnapshot, Row};
-use super::recount::recount_after_bursts;
+use super::recount::recount_awake;
 use super::schedule::Activity;
 use crate::error::to_notice;
 use crate::handle::RouteHandle;
@@ -204,7 +204,7 @@ async fn deliver(mut route: Route, stop: CancellationToken) -> Result<(), Notice
     let limit = route.handle().config.borrow().relay.drain_timeout + CLOSE_WITHIN;
     let Some(prepared) = stop.run_until_cancelled(route.prepare()).await else { return Ok(()) };
     prepared.map_err(|error| to_notice(&error))?;
-    let recount = recount_after_bursts(route.handle());
+    let recount = recount_awake(route.handle());
     tokio::select! {
         never = recount => match never {},
         result = route.run(stop.clone()) => result.map_err(|error| to_notice(&error)),

@@ -138,6 +138,8 @@ pub(super) struct Row {
     /// When this relay last read the counts in `snapshot`. `None` if it has not read them since it
     /// got the member.
     pub(super) counted_at: Option<Timestamp>,
+    /// Whether the member sleeps with a paused backlog that may have grown since its last count.
+    pub(super) is_count_due: bool,
     pub(super) shared: Option<SharedReport>,
 }
 

@@ -65,6 +65,8 @@ pub(super) struct LocalMember {
     pub(super) is_leaving: bool,
     /// Whether the member's tables are known to be up to date, so that `--init` has nothing to do.
     pub(super) has_tables: bool,
+    /// Whether the member's database was written to since its last check.
+    pub(super) is_written: bool,
     /// The number of dead letters, and the number of the history's newest entry, at the last check.
     last_check: Option<(u64, u64)>,
     /// The number of the newest request to reload that was seen in the member's database.
@@ -100,6 +102,7 @@ impl LocalMember {
             gauges: Gauges::new(),
             is_leaving: false,
             has_tables: false,
+            is_written: false,
             last_check: None,
             reload_request: None,
             waits: Waits::default(),

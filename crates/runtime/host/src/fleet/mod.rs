@@ -177,7 +177,8 @@ impl Fleet {
         Ok(())
     }
 
-    /// Returns the supervisor, and the task that sends it the list of members.
+    /// Returns the supervisor, and the tasks that read the list of members and count for those that
+    /// sleep.
     fn start(self) -> (Supervisor, JoinSet<()>) {
         let ConfigWatcher { context, options, observer, first, .. } = &self.watcher;
         let every = match first {
@@ -185,10 +186,12 @@ impl Fleet {
             _ => Duration::MAX,
         };
         let observer = Arc::clone(observer);
+        let handle = self.handle();
         let supervisor =
             Supervisor::new(Arc::clone(context), self.inbox, options.clone(), observer, every);
         let mut watching = JoinSet::new();
         watching.spawn(self.watcher.run());
+        watching.spawn(recount::recount_asleep(handle));
         (supervisor, watching)
     }
 }

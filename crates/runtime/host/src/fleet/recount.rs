@@ -1,47 +1,127 @@
-//! Counts a member's events again soon after a burst of work has ended.
+//! Counts a member's events again while its figures may be changing.
 //!
-//! A relay counts every 10 s, and its summary needs up to 7 s more to reach the other relays. A
-//! backlog that has gone, or a new dead letter, would be shown late.
+//! A relay counts every 10 s, and a sleeping member with a paused backlog is counted only when it
+//! wakes for maintenance. That is too seldom for a front page that should be right within 10 s.
 //!
-//! Invariant: an idle or steadily busy member causes no further query.
+//! Invariant: a member causes no further query while it has no work and no pause, or while it
+//! sleeps and nobody writes to its database.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
+use postrider_core::Control;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::board::MemberState;
+use super::handle::FleetHandle;
 use crate::handle::RouteHandle;
+use crate::progress::sum_by_consumer;
+use crate::running::RunningRelay;
 
-/// A burst has ended once the relay has finished no event for this long. By default, its
-/// checkpoints are written well before that.
-const QUIET_FOR: Duration = Duration::from_secs(1);
+/// The shortest time between two counts. The summary then needs up to 5 s to reach the others.
+const RECOUNT_EVERY: Duration = Duration::from_secs(2);
+/// A slow count is followed by a pause this many times as long, because counting a long backlog
+/// is not free.
+const PAUSE_FACTOR: u32 = 9;
+/// The time after which a sleeping member's count is given up, so that the others get their turn.
+const SLEEPER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Detects the ends of bursts from the number of events that a relay has finished.
-#[derive(Default)]
-struct Bursts {
+/// What a running relay knows without a query.
+#[derive(Clone, Copy, Default)]
+struct Signs {
     finished: u64,
-    is_running: bool,
+    /// The number of the history's newest entry. An operator's change of dead letters adds one.
+    history: u64,
+    /// Whether a sink is paused or has events in hand, so that its backlog can grow unseen.
+    is_holding_back: bool,
+    /// Whether there are pending events or dead letters, which finished events would change.
+    has_figures: bool,
 }
 
-impl Bursts {
-    fn has_ended(&mut self, finished: u64) -> bool {
-        let has_moved = std::mem::replace(&mut self.finished, finished) != finished;
-        std::mem::replace(&mut self.is_running, has_moved) && !has_moved
+impl Signs {
+    fn read(running: &RunningRelay) -> Self {
+        let sinks = running.status.snapshot().sinks;
+        let has_rows = running.progress.borrow().rows.iter().any(|it| it.pending + it.parked > 0);
+        // The events of a paused key become dead letters, so they count as finished.
+        let controls = running.status.watch_controls().borrow().clone();
+        let is_paused = controls.iter().any(|it| matches!(it.control, Control::Pause { .. }));
+        Self {
+            finished: sinks.iter().map(|it| it.published + it.parked + it.filtered).sum(),
+            history: running.status.history_number(),
+            is_holding_back: is_paused || sinks.iter().any(|sink| sink.outstanding > 0),
+            has_figures: has_rows || sinks.iter().any(|sink| sink.parked > 0),
+        }
+    }
+
+    /// Returns whether a count may differ from one that was made at `before`.
+    fn may_differ_from(self, before: Self) -> bool {
+        let has_moved = (self.finished, self.history) != (before.finished, before.history);
+        self.is_holding_back || (has_moved && self.has_figures)
     }
 }
 
-/// Reads the route's progress after each burst that may have changed its figures. Never returns.
-pub(super) async fn recount_after_bursts(route: RouteHandle) -> Infallible {
-    let mut bursts = Bursts::default();
+/// Counts for a running relay. Never returns.
+pub(super) async fn recount_awake(route: RouteHandle) -> Infallible {
+    // A checkpoint is written after its events are finished, so a change needs two counts.
+    let mut earlier = [Signs::default(); 2];
+    let mut took = Duration::ZERO;
     loop {
-        tokio::time::sleep(QUIET_FOR).await;
+        sleep(RECOUNT_EVERY.max(took * PAUSE_FACTOR)).await;
         let Ok(running) = route.started.borrow().clone() else { continue };
-        let sinks = running.status.snapshot().sinks;
-        let finished = sinks.iter().map(|sink| sink.published + sink.parked + sink.filtered).sum();
-        let has_figures = sinks.iter().any(|sink| sink.parked > 0)
-            || running.progress.borrow().rows.iter().any(|row| row.pending + row.parked > 0);
-        if bursts.has_ended(finished) && has_figures {
+        let began = Instant::now();
+        let signs = Signs::read(&running);
+        if signs.may_differ_from(earlier[0]) {
             // An error is stored in the relay's `progress`, and the regular count reports it.
             let _ = running.read_progress().await;
         }
+        earlier = [earlier[1], signs];
+        took = began.elapsed();
+    }
+}
+
+/// Counts the paused backlogs of sleeping members whose databases were written to, one at a time.
+/// Waking them instead would write leases, and so cause the next count. Never returns.
+pub(super) async fn recount_asleep(fleet: FleetHandle) {
+    let mut took = Duration::ZERO;
+    loop {
+        // One member's count may be cheap, and yet there may be hundreds of members.
+        sleep(RECOUNT_EVERY.max(took)).await;
+        let began = Instant::now();
+        for (name, wakes) in take_due(&fleet) {
+            let _ = timeout(SLEEPER_TIMEOUT, Box::pin(count_sleeper(&fleet, &name, wakes))).await;
+        }
+        took = began.elapsed();
+    }
+}
+
+/// Returns the members whose count is due, each with the number of its wakes.
+fn take_due(fleet: &FleetHandle) -> Vec<(String, u64)> {
+    let mut due = Vec::new();
+    for (name, row) in &mut fleet.context.board().rows {
+        if std::mem::take(&mut row.is_count_due) {
+            due.push((name.clone(), row.snapshot.wakes));
+        }
+    }
+    due
+}
+
+/// A failure is ignored, because the member's checks report a database that fails.
+async fn count_sleeper(fleet: &FleetHandle, name: &str, wakes: u64) {
+    let Ok(visit) = fleet.visit(name).await else { return };
+    let Ok(running) = visit.route.started.borrow().clone() else { return };
+    let progress = running.progress.borrow().clone();
+    let Some(at) = progress.at else { return };
+    let config = visit.route.config.borrow().clone();
+    let totals = sum_by_consumer(&progress.rows);
+    let own = || config.sinks.iter().filter_map(|sink| totals.get(&sink.options.name));
+    let mut board = fleet.context.board();
+    // A member that has woken since has newer figures of its own.
+    if let Some(row) = board.rows.get_mut(name)
+        && row.snapshot.wakes == wakes
+        && row.snapshot.state != MemberState::Elsewhere
+    {
+        row.snapshot.pending = own().map(|total| total.pending).sum();
+        row.snapshot.lag = own().map(|total| total.lag(at)).max().unwrap_or_default();
     }
 }
 
@@ -49,10 +129,20 @@ pub(super) async fn recount_after_bursts(route: RouteHandle) -> Infallible {
 mod tests {
     use super::*;
 
+    const PARKED: Signs =
+        Signs { finished: 5, history: 2, is_holding_back: false, has_figures: true };
+
     #[test]
-    fn a_burst_ends_once_and_only_when_the_work_stops() {
-        let mut bursts = Bursts::default();
-        let ends = [0, 0, 5, 9, 9, 9, 10, 10].map(|finished| bursts.has_ended(finished));
-        assert_eq!(ends, [false, false, false, false, true, false, false, true]);
+    fn work_an_operators_change_and_a_pause_each_cause_a_count() {
+        assert!(Signs { finished: 6, ..PARKED }.may_differ_from(PARKED));
+        assert!(Signs { history: 3, ..PARKED }.may_differ_from(PARKED));
+        let paused = Signs { is_holding_back: true, ..Signs::default() };
+        assert!(paused.may_differ_from(paused));
+    }
+
+    #[test]
+    fn an_idle_member_and_one_that_keeps_up_cause_no_count() {
+        assert!(!PARKED.may_differ_from(PARKED));
+        assert!(!Signs { finished: 9, ..Signs::default() }.may_differ_from(Signs::default()));
     }
 }

@@ -3,14 +3,19 @@
 //! Invariant: it touches no member's database, and a relay that runs alone sends no statement.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use postrider_core::{Backoff, Code, GroupName, Leases, RelayId, Result, Retry};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::board::MemberState;
 use super::context::Context;
-use super::summary::{SUBJECT, format_summary, parse_summary};
+use super::summary::{Counts, Report, SUBJECT, format_summary, parse_summary};
 use crate::bulletin::{Bulletin, hash_text, start_rounds};
+
+/// How often a relay looks for changed figures, which it posts without waiting for the next round.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 pub(super) struct Sharing {
     pub(super) context: Arc<Context>,
@@ -30,8 +35,13 @@ impl Sharing {
             let began = Instant::now();
             let mut rounds = start_rounds();
             let mut retry = Retry::new("sharing the summary", Backoff::fixed(rounds.period()));
+            let mut posted = self.list_figures();
             loop {
-                rounds.tick().await;
+                tokio::select! {
+                    _ = rounds.tick() => {}
+                    () = self.wait_for_change(&posted) => {}
+                }
+                posted = self.list_figures();
                 match self.exchange(&mut bulletin, &*leases).await {
                     Ok(()) => retry.record_success(),
                     Err(error) => {
@@ -43,6 +53,25 @@ impl Sharing {
         };
         let _: Option<()> = stop.run_until_cancelled(share).await;
         bulletin.withdraw().await;
+    }
+
+    /// Returns the reports without the state and the lag, which change without any new event.
+    fn list_figures(&self) -> Vec<(String, Report)> {
+        let mut reports = self.context.board().list_reports();
+        for (_, report) in &mut reports {
+            report.state = MemberState::default();
+            report.counts = report.counts.map(|counts| Counts { lag: Duration::ZERO, ..counts });
+        }
+        reports
+    }
+
+    async fn wait_for_change(&self, posted: &[(String, Report)]) {
+        loop {
+            tokio::time::sleep(LOOK_EVERY).await;
+            if self.list_figures() != posted {
+                return;
+            }
+        }
     }
 
     async fn exchange(&self, bulletin: &mut Bulletin, leases: &dyn Leases) -> Result<()> {

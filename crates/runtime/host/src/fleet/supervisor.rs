@@ -157,8 +157,8 @@ impl Supervisor {
             }
             Message::ChangeTokens(tokens) => {
                 for (id, token) in tokens {
-                    if self.members.contains_key(&id) {
-                        self.schedule.entry(id).record_token(token, now);
+                    if let Some(member) = self.members.get_mut(&id) {
+                        member.is_written |= self.schedule.entry(id).record_token(token, now);
                     }
                 }
             }
@@ -385,8 +385,10 @@ impl Supervisor {
                     row.clear_backlog();
                 }
                 entry.end_check(member.summarize_work(&found), &context.limits, now);
+                let is_written = std::mem::take(&mut member.is_written);
                 if entry.is_asleep() {
                     row.failure = None;
+                    row.is_count_due |= is_written && !found.pending.is_empty();
                 }
             }
             // The check could not tell, so assume that there is work. A member with outdated

@@ -177,9 +177,10 @@ impl Entry {
 
     /// Records the change token of the member's database. `None` means that the server provides no
     /// token.
-    pub(crate) fn record_token(&mut self, token: Option<ActivityMark>, now: Duration) {
+    /// Returns whether the token has changed.
+    pub(crate) fn record_token(&mut self, token: Option<ActivityMark>, now: Duration) -> bool {
         if token == self.token {
-            return;
+            return false;
         }
         if self.token.is_none() {
             // The server answers again, and its outage may have caused the failures. End the
@@ -188,6 +189,7 @@ impl Entry {
         }
         self.token = token;
         self.changed_at.get_or_insert(now);
+        true
     }
 
     /// Makes a check for work due now, even if the member was checked a moment ago or backs off
