@@ -24,6 +24,7 @@ postrider_core::codes! {
                 proxy before it";
         Delivery Problem WEBHOOK_SERVER "webhook.server"
             "events wait or are parked while the receiver fails"
-            => "find the error in the receiver's log, and correct it";
+            => "read the receiver's answer on the sink's page in the console, or with postrider \
+                dead-letters show NUMBER --payload, and correct the error at the receiver";
     }
 }

@@ -95,7 +95,7 @@ fn refusals_of_webhooks_and_files_are_named() {
         &|| check_answer("404 Not Found", "webhook.path", "make the receiver accept POST"),
         &|| check_answer("413 Large", "webhook.size", "raise the receiver's limit"),
         &|| check_answer("422 No", "webhook.refused", "read the receiver's answer"),
-        &|| check_answer("500 Failed", "webhook.server", "in the receiver's log, and correct it"),
+        &|| check_answer("500 Failed", "webhook.server", "read the receiver's answer"),
         &check_long_retry_after,
         &check_stall_elsewhere,
         &check_pipe,
