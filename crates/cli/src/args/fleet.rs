@@ -6,6 +6,7 @@ use clap::Args;
 use postrider_settings::units::parse_duration;
 
 pub(super) const HEADING: &str = "With several routes or a fleet";
+const PARALLEL: u16 = 8;
 
 /// The concurrency and the timeout of a command that works on several databases.
 #[derive(Debug, Args)]
@@ -15,7 +16,7 @@ pub(crate) struct VisitArgs {
         long,
         help_heading = HEADING,
         value_name = "N",
-        default_value_t = 8,
+        default_value_t = PARALLEL,
         value_parser = clap::value_parser!(u16).range(1..)
     )]
     pub(crate) parallel: u16,
@@ -45,6 +46,12 @@ pub(crate) struct SelectionArgs {
 }
 
 impl SelectionArgs {
+    /// Selects every route or member, for a command that does not have these flags.
+    pub(crate) fn select_all(timeout: Option<Duration>) -> Self {
+        let visit = VisitArgs { parallel: PARALLEL, timeout };
+        Self { all_members: true, labels: Vec::new(), visit }
+    }
+
     /// Returns whether the user has asked for several routes or members.
     pub(crate) fn is_given(&self) -> bool {
         self.all_members || !self.labels.is_empty()

@@ -17,22 +17,26 @@ use postrider_host::open;
 use postrider_host::reload::{RELOADED, format_request_reason};
 use postrider_relay::RETENTION_LEASE;
 use postrider_settings::Lookup;
-use serde_json::json;
+use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 
 use super::dead_letters::confirm;
+use super::fleet::action::{Action, Effect, Mode, TIMEOUT};
+use super::fleet::drain::end_drain;
+use super::fleet::outcome::Outcome;
 use super::pause::{self, Verb};
 use super::prepare::{
     block_on, find_control, load_file, load_members, load_selected, require_single,
 };
-use crate::args::GlobalArgs;
 use crate::args::control::{ControlCommand, PartitionsCommand};
+use crate::args::{GlobalArgs, SelectionArgs};
 use crate::output::{Cell, Output, TextStyle};
 
 /// The time between two polls while a command waits for the relays.
 const POLL_EVERY: Duration = Duration::from_millis(200);
 /// The number of history entries in one read. Each entry lists all controls then in force.
 const PAGE: usize = 50;
+const HISTORY_HEADING: [&str; 6] = ["NO", "WHEN", "WHO", "WHAT", "DETAIL", "WHY"];
 
 /// Runs the command.
 ///
@@ -43,31 +47,39 @@ pub(super) fn run(
     command: ControlCommand,
     output: Output,
 ) -> Result<ExitCode> {
-    let (verb, args) = match &command {
-        ControlCommand::Pause(args) => (Verb::Pause, args),
-        ControlCommand::Resume { relay: None, args } => (Verb::Resume, args),
-        _ => return run_on_one(choose_database(global, &command)?, command, output),
+    let deployment = match &command {
+        ControlCommand::Pause(args) | ControlCommand::Resume { args, .. } => {
+            load_members(global, &args.selection, Requirement::Source)?
+        }
+        _ => load_selected(global, Requirement::Source)?,
     };
-    match load_members(global, &args.selection, Requirement::Source)? {
-        Deployment::Single(config) => run_on_one(*config, command, output),
-        several => pause::run_on_members(verb, &several, args, output),
+    if let Deployment::Single(config) = deployment {
+        return run_on_one(*config, command, output);
     }
-}
-
-fn choose_database(global: &GlobalArgs, command: &ControlCommand) -> Result<Config> {
-    let deployment = load_selected(global, Requirement::Source)?;
     // A fleet's relays coordinate through a separate control database, so commands about relays go
     // there and not to a member's database.
-    let is_about_relays = matches!(
-        command,
-        ControlCommand::Drain { .. }
-            | ControlCommand::Resume { relay: Some(_), .. }
+    match (&command, find_control(&deployment)?) {
+        (ControlCommand::Pause(args), _) => {
+            pause::run_on_members(Verb::Pause, &deployment, args, output)
+        }
+        (ControlCommand::Resume { relay: None, args }, _) => {
+            pause::run_on_members(Verb::Resume, &deployment, args, output)
+        }
+        (ControlCommand::Resume { relay: Some(relay), args }, control) => {
+            let ended = block_on(end_drain(&deployment, control.as_ref(), relay, args))?;
+            print_controls("resumed", &ended, output).map(|()| ExitCode::SUCCESS)
+        }
+        (
+            ControlCommand::Drain { .. }
             | ControlCommand::Reload { .. }
-            | ControlCommand::History { .. }
-    );
-    match find_control(&deployment)? {
-        Some(control) if is_about_relays => Ok(control),
-        _ => require_single(deployment),
+            | ControlCommand::History { .. },
+            Some(control),
+        ) => run_on_one(control, command, output),
+        (ControlCommand::Reload { wait, why }, None) => {
+            reload_members(&deployment, wait.timeout, why.reason.as_deref(), output)
+        }
+        (ControlCommand::History { limit }, None) => print_histories(&deployment, *limit, output),
+        _ => run_on_one(require_single(deployment)?, command, output),
     }
 }
 
@@ -216,17 +228,82 @@ async fn wait_for_leases(
     }
 }
 
+/// One relay's answer to a request to reload.
+struct Answer {
+    /// `None` for a member that sleeps.
+    relay: Option<RelayId>,
+    result: String,
+    detail: String,
+}
+
+impl Answer {
+    fn has_failed(&self) -> bool {
+        self.relay.is_some() && self.result != RELOADED
+    }
+
+    fn to_json(&self) -> Json {
+        json!({ "relay": self.relay, "result": self.result, "detail": self.detail })
+    }
+}
+
 /// Asks for a reload, and prints each relay's answer.
 async fn reload(operator: &Operator<'_>, timeout: Duration, output: Output) -> Result<ExitCode> {
+    let answers = request_reload(operator, timeout).await?;
+    for answer in &answers {
+        let result = escape(&answer.result);
+        let detail = escape(&answer.detail);
+        let style = if answer.has_failed() { TextStyle::Bad } else { TextStyle::Good };
+        let text = match &answer.relay {
+            Some(id) => {
+                format!("{}: {}: {detail}", escape(id.as_str()), output.paint(style, result))
+            }
+            None => format!("{result}: {detail}"),
+        };
+        output.print_result(&answer.to_json(), &text)?;
+    }
+    Ok(if answers.iter().any(Answer::has_failed) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Asks for a reload in every route or member, because their relays have no database in common.
+fn reload_members(
+    deployment: &Deployment,
+    timeout: Duration,
+    reason: Option<&str>,
+    output: Output,
+) -> Result<ExitCode> {
+    let action = Action {
+        selection: &SelectionArgs::select_all(Some(timeout.saturating_add(TIMEOUT))),
+        effect: Effect::Harmless,
+        mode: Mode::Apply,
+        timeout: TIMEOUT,
+        verb: ["request", "requested"],
+        noun: "reload",
+        heading: &[],
+    };
+    action.run(deployment, output, async |config: &Config, _: Mode| {
+        let opened = open(config).await?;
+        let operator = Operator::from_local_user(&opened, config, reason);
+        let answers = request_reload(&operator, timeout).await?;
+        let texts = answers.iter().map(|one| format!("{}: {}", one.result, one.detail));
+        Ok(Outcome {
+            count: 1,
+            has_failed: answers.iter().any(Answer::has_failed),
+            summary: Vec::from_iter(texts).join("; "),
+            document: json!({ "answers": Vec::from_iter(answers.iter().map(Answer::to_json)) }),
+            ..Outcome::default()
+        })
+    })
+}
+
+/// Asks for a reload, and waits for the answers of the group's relays.
+async fn request_reload(operator: &Operator<'_>, timeout: Duration) -> Result<Vec<Answer>> {
     let store = &operator.opened.store;
     let group = &operator.config.group;
     let mut relays = store.leases.relays(group).await.context("list the relays")?;
     if relays.is_empty() && operator.config.member().is_some() {
         operator.request_reload().await?;
-        let detail = "the member is not awake, so its relay answers only in the log";
-        let answer = json!({ "relay": null, "result": "requested", "detail": detail });
-        output.print_result(&answer, &format!("requested: {detail}"))?;
-        return Ok(ExitCode::SUCCESS);
+        let detail = "the member is not awake, so its relay answers only in the log".to_owned();
+        return Ok(vec![Answer { relay: None, result: "requested".to_owned(), detail }]);
     }
     if relays.is_empty() {
         bail!("no relay of group {:?} is running; start postrider run", group.as_str());
@@ -245,22 +322,14 @@ async fn reload(operator: &Operator<'_>, timeout: Duration, output: Output) -> R
         let live = store.leases.relays(group).await.context("list the relays")?;
         relays.retain(|id| live.contains(id) || answers.contains_key(id.as_str()));
     }
-    let mut code = ExitCode::SUCCESS;
-    for relay in &relays {
+    let describe = |relay: RelayId| {
         let (result, detail) = match answers.get(relay.as_str()) {
             Some(answer) => (answer.verb.as_str(), answer.detail.as_str()),
             None => ("no answer", "check the relay's log, or run postrider history later"),
         };
-        if result != RELOADED {
-            code = ExitCode::FAILURE;
-        }
-        let style = if result == RELOADED { TextStyle::Good } else { TextStyle::Bad };
-        let painted = output.paint(style, escape(result));
-        let text = format!("{}: {painted}: {}", escape(relay.as_str()), escape(detail));
-        output
-            .print_result(&json!({ "relay": relay, "result": result, "detail": detail }), &text)?;
-    }
-    Ok(code)
+        Answer { result: result.to_owned(), detail: detail.to_owned(), relay: Some(relay) }
+    };
+    Ok(relays.into_iter().map(describe).collect())
 }
 
 /// Returns at most `limit` history entries whose number is above `after`, newest first. Each
@@ -288,22 +357,50 @@ async fn read_history(
 
 async fn print_history(operator: &Operator<'_>, limit: usize, output: Output) -> Result<()> {
     let entries = read_history(operator, 0, limit).await?;
-    if entries.is_empty() && !output.json {
-        return Ok(output.print_line("the history is empty")?);
-    }
-    let mut rows = Vec::new();
-    for HistoryEntry { number, at, action, .. } in &entries {
-        if output.json {
-            let mut document = json!(action);
-            (document["number"], document["at"]) = (json!(number), json!(format_time(*at)));
-            output.print_json_line(&document)?;
+    if output.json {
+        for entry in &entries {
+            output.print_json_line(&entry_to_json(entry))?;
         }
-        let texts =
-            [&format_time(*at), &action.actor, &action.verb, &action.detail, &action.reason];
-        rows.push([Cell::number(*number)].into_iter().chain(texts.map(Cell::plain)).collect());
-    }
-    if !output.json {
-        output.print_table(&["NO", "WHEN", "WHO", "WHAT", "DETAIL", "WHY"], &rows)?;
+    } else if entries.is_empty() {
+        output.print_line("the history is empty")?;
+    } else {
+        output.print_table(&HISTORY_HEADING, &Vec::from_iter(entries.iter().map(format_entry)))?;
     }
     Ok(())
+}
+
+/// Prints at most `limit` entries of each route's or member's history.
+fn print_histories(deployment: &Deployment, limit: usize, output: Output) -> Result<ExitCode> {
+    let action = Action {
+        selection: &SelectionArgs::select_all(None),
+        effect: Effect::Reading,
+        mode: Mode::Apply,
+        timeout: TIMEOUT,
+        verb: ["list", "listed"],
+        noun: "action",
+        heading: &HISTORY_HEADING,
+    };
+    action.run(deployment, output, async |config: &Config, _: Mode| {
+        let opened = open(config).await?;
+        let operator = Operator::from_local_user(&opened, config, None);
+        let entries = read_history(&operator, 0, limit).await?;
+        Ok(Outcome {
+            count: entries.len() as u64,
+            rows: entries.iter().map(format_entry).collect(),
+            document: json!({ "entries": Vec::from_iter(entries.iter().map(entry_to_json)) }),
+            ..Outcome::default()
+        })
+    })
+}
+
+fn entry_to_json(entry: &HistoryEntry) -> Json {
+    let mut document = json!(entry.action);
+    document["number"] = json!(entry.number);
+    document["at"] = json!(format_time(entry.at));
+    document
+}
+
+fn format_entry(HistoryEntry { number, at, action, .. }: &HistoryEntry) -> Vec<Cell> {
+    let texts = [&format_time(*at), &action.actor, &action.verb, &action.detail, &action.reason];
+    [Cell::number(*number)].into_iter().chain(texts.map(Cell::plain)).collect()
 }

@@ -5,6 +5,7 @@
 pub(super) mod action;
 pub(super) mod check;
 pub(super) mod doctor;
+pub(super) mod drain;
 pub(super) mod init;
 mod members;
 mod orphaned_slots;

@@ -99,7 +99,6 @@ fn a_command_for_one_database_asks_for_the_member_and_then_works() {
     let probe = format!("probe --events 10 --to webhook=http://{}/test", fleet.receiver.address);
     for command in [
         "tail --no-follow",
-        "history",
         "replay --from oldest",
         "prune",
         "doctor --fix --yes",

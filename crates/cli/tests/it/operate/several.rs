@@ -5,8 +5,8 @@ use std::net::TcpListener;
 use postrider_store_sqlite::rusqlite::Connection;
 use serde_json::Value;
 
-use super::fixture::{Tenants, list_field};
-use crate::harness::Home;
+use super::fixture::{CONTROL, Relay, Tenants, list_field};
+use crate::harness::{Home, eventually};
 
 /// Returns how many dead letters each member has in this state.
 fn count_letters(fleet: &Tenants, state: &str) -> Vec<Value> {
@@ -169,4 +169,40 @@ fn the_remedies_for_one_member_run_as_printed_and_leave_the_others_alone() {
     fleet.edit("kind = 'webhook'", "name = 'new'\nkind = 'webhook'");
     let status = fleet.run("status --member t00").out;
     assert!(status.contains("postrider consumers remove \"webhook\" --member t00"), "{status}");
+}
+
+#[test]
+fn reload_and_history_need_no_control_database() {
+    let fleet = Tenants::new(2, "");
+    let relay = fleet.start();
+    relay.wait_for_state("asleep", 2);
+    fleet.edit("/{member}'\nallow_private", "/new/{member}'\nallow_private");
+    let text = fleet.run("reload --reason moved").expect(0).out;
+    assert!(text.ends_with("requested 2 reloads in 2 of 2 members\n"), "{text}");
+    eventually("the new address is in force", || {
+        fleet.append("t00", "Placed");
+        std::thread::sleep(std::time::Duration::from_millis(250));
+        fleet.list_paths().iter().any(|path| path == "/new/t00").then_some(())
+    });
+    let history = fleet.run("history").expect(0).out;
+    assert_eq!(history.matches("moved").count(), 2, "{history}");
+    assert_eq!(list_field(&fleet.run("history --limit 1 --json").json(), "count"), [1, 1]);
+}
+
+#[test]
+fn the_drain_of_one_members_relay_ends_without_the_members_name() {
+    for settings in ["", CONTROL] {
+        let fleet = Tenants::new(2, settings);
+        fleet.edit("sleep_after = '2s'", "sleep_after = 'off'");
+        fleet.run("init").expect(0);
+        let _relay = Relay::start(&fleet.home);
+        let id = eventually("the member has a relay", || {
+            let status = fleet.run("status --member t01 --json").json();
+            status["relays"][0].as_str().map(str::to_owned)
+        });
+        fleet.run(&format!("drain {id} --member t01")).expect(0);
+        let resume = format!("resume --relay {id} --json");
+        let count = || fleet.run(&resume).expect(0).json()["resumed"].as_array().map(Vec::len);
+        assert_eq!([count(), count()], [Some(1), Some(0)]);
+    }
 }
