@@ -6,6 +6,7 @@ use clap::Args;
 use postrider_core::ConsumerName;
 
 use super::control::ReasonArgs;
+use super::fleet::{HEADING, SelectionArgs};
 
 /// The flags of `snapshot`.
 #[derive(Debug, Args)]
@@ -34,4 +35,9 @@ pub(crate) struct SnapshotArgs {
     pub(crate) wait: bool,
     #[command(flatten)]
     pub(crate) why: ReasonArgs,
+    /// Do not ask for confirmation
+    #[arg(long, short, help_heading = HEADING)]
+    pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) selection: SelectionArgs,
 }

@@ -67,7 +67,7 @@ pub(crate) fn run(cli: Cli, output: Output) -> Result<ExitCode> {
         Command::DeadLetters(command) => return dead_letters::run(&global, command, output),
         Command::Control(command) => return control::run(&global, command, output),
         Command::Replay(args) => return replay::run(&global, &args, output),
-        Command::Snapshot(args) => snapshot::run(&global, &args, output)?,
+        Command::Snapshot(args) => return snapshot::run(&global, &args, output),
         Command::Verify(args) => return verify::run(&global, &args, output),
         Command::Consumers(command) => return consumers::run(&global, command, output),
         Command::Prune(args) => prune::run(&global, &args, output)?,

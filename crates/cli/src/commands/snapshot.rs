@@ -3,18 +3,22 @@
 //! Invariant: the request is stored in the database before the command waits, so Ctrl-C does not
 //! undo it.
 
+use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use postrider_adapter::text::escape;
-use postrider_adapter::{OpenSource, SnapshotScope};
+use postrider_adapter::{Estimate, OpenSource, SnapshotScope};
 use postrider_core::ConsumerName;
+use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::control::Operator;
-use postrider_host::error::SourceContext;
+use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
-use serde_json::json;
+use serde_json::{Value as Json, json};
 
-use super::prepare::{block_on, load_source_config};
+use super::fleet::action::{Action, Effect, Mode, TIMEOUT};
+use super::fleet::outcome::Outcome;
+use super::prepare::{block_on, describe_selection, load_members};
 use super::table_plan::{print_estimate, refuse_kind};
 use crate::args::GlobalArgs;
 use crate::args::snapshot::SnapshotArgs;
@@ -22,53 +26,121 @@ use crate::output::{Output, TextStyle};
 
 /// The time between two reads of the progress.
 const POLL_EVERY: Duration = Duration::from_millis(500);
+const NOT_REQUESTED: &str = "not requested";
 
 /// Requests a snapshot, or only estimates it.
 ///
 /// # Errors
 /// When the table, the condition or the sink is refused, or `--wait` finds no relay or a stuck
 /// snapshot.
-pub(super) fn run(global: &GlobalArgs, args: &SnapshotArgs, output: Output) -> Result<()> {
-    let config = load_source_config(global)?;
-    let table = args.table.as_str();
-    let filter = args.filter.as_deref();
-    let scope = SnapshotScope { table, filter, sink: args.sink.as_ref() };
-    block_on(async {
-        let opened = open(&config).await?;
-        let tables = opened.tables.as_ref().ok_or_else(|| refuse_kind("snapshot", &config))?;
-        let estimate =
-            tables.estimate_snapshot(scope).await.source_context("check the snapshot")?;
-        let sinks: Vec<_> = estimate.sinks.iter().map(ConsumerName::as_str).collect();
-        if !output.json {
-            let rest = filter.map_or("", |_| " (estimated without the --where condition)");
-            print_estimate(&format!("a snapshot of {table}{rest}"), &estimate, output)?;
+pub(super) fn run(global: &GlobalArgs, args: &SnapshotArgs, output: Output) -> Result<ExitCode> {
+    match load_members(global, &args.selection, Requirement::Source)? {
+        Deployment::Single(config) => {
+            block_on(run_on_one(&config, args, output)).map(|()| ExitCode::SUCCESS)
         }
-        let state = if args.dry_run {
-            "not requested"
-        } else {
-            tables.request_snapshot(scope).await.source_context("request the snapshot")?;
-            let condition = filter.map(|sql| format!(", where {sql}")).unwrap_or_default();
-            let detail = format!("table {table}, sink {}{condition}", sinks.join(", "));
-            let operator = Operator::from_local_user(&opened, &config, args.why.reason.as_deref());
-            operator.record_done("snapshot", detail).await;
-            follow_request(&operator, &sinks, args.wait, output).await?
-        };
-        if output.json {
-            output.print_json_line(&json!({
-                "table": table,
-                "where": filter,
-                "sinks": sinks,
-                "rows": estimate.rows,
-                "bytes": estimate.bytes,
-                "costs": estimate.costs,
-                "state": state,
-            }))?;
-        } else {
-            let text = format!("{state} for sink {}", escape(&sinks.join(", ")));
-            let style = if args.dry_run { TextStyle::Faint } else { TextStyle::Good };
-            output.print_styled(style, text)?;
+        several => run_on_members(&several, args, output),
+    }
+}
+
+async fn run_on_one(config: &Config, args: &SnapshotArgs, output: Output) -> Result<()> {
+    let opened = open(config).await?;
+    let operator = Operator::from_local_user(&opened, config, args.why.reason.as_deref());
+    let estimate = read_estimate(&operator, args).await?;
+    let sinks = list_sinks(&estimate);
+    if !output.json {
+        let rest =
+            args.filter.as_ref().map_or("", |_| " (estimated without the --where condition)");
+        print_estimate(&format!("a snapshot of {}{rest}", args.table), &estimate, output)?;
+    }
+    let state = if args.dry_run {
+        NOT_REQUESTED
+    } else {
+        request(&operator, args, &sinks).await?;
+        follow_request(&operator, &sinks, args.wait, output).await?
+    };
+    if output.json {
+        return Ok(output.print_json_line(&to_json(args, &estimate, state))?);
+    }
+    let text = format!("{state} for sink {}", escape(&sinks.join(", ")));
+    let style = if args.dry_run { TextStyle::Faint } else { TextStyle::Good };
+    Ok(output.print_styled(style, text)?)
+}
+
+fn run_on_members(
+    deployment: &Deployment,
+    args: &SnapshotArgs,
+    output: Output,
+) -> Result<ExitCode> {
+    if args.wait {
+        bail!(Usage(format!("--wait follows one database; {}", describe_selection(deployment))));
+    }
+    let has_outbox = |config: &Config| config.source.adapter.has_outbox();
+    if deployment.configs().iter().all(has_outbox) {
+        bail!(refuse_kind("snapshot", deployment.process()));
+    }
+    let action = Action {
+        selection: &args.selection,
+        effect: Effect::Drastic { yes: args.yes },
+        mode: Mode::from_flag(args.dry_run),
+        timeout: TIMEOUT,
+        verb: ["request", "requested"],
+        noun: "snapshot",
+        heading: &[],
+    };
+    action.run(deployment, output, async |config: &Config, mode: Mode| {
+        if has_outbox(config) {
+            return Ok(Outcome::default());
         }
-        Ok(())
+        let opened = open(config).await?;
+        let operator = Operator::from_local_user(&opened, config, args.why.reason.as_deref());
+        let estimate = read_estimate(&operator, args).await?;
+        let sinks = list_sinks(&estimate);
+        let mut state = NOT_REQUESTED;
+        if mode == Mode::Apply {
+            request(&operator, args, &sinks).await?;
+            state = "requested";
+        }
+        Ok(Outcome {
+            count: sinks.len() as u64,
+            summary: format!("about {} rows, {state} for sink {}", estimate.rows, sinks.join(", ")),
+            document: to_json(args, &estimate, state),
+            ..Outcome::default()
+        })
+    })
+}
+
+fn build_scope(args: &SnapshotArgs) -> SnapshotScope<'_> {
+    SnapshotScope { table: &args.table, filter: args.filter.as_deref(), sink: args.sink.as_ref() }
+}
+
+fn list_sinks(estimate: &Estimate) -> Vec<&str> {
+    estimate.sinks.iter().map(ConsumerName::as_str).collect()
+}
+
+async fn read_estimate(operator: &Operator<'_>, args: &SnapshotArgs) -> Result<Estimate> {
+    let tables = operator.opened.tables.as_ref();
+    let tables = tables.ok_or_else(|| refuse_kind("snapshot", operator.config))?;
+    tables.estimate_snapshot(build_scope(args)).await.source_context("check the snapshot")
+}
+
+async fn request(operator: &Operator<'_>, args: &SnapshotArgs, sinks: &[&str]) -> Result<()> {
+    let tables = operator.opened.tables.as_ref().context("access the source's tables")?;
+    tables.request_snapshot(build_scope(args)).await.source_context("request the snapshot")?;
+    let condition = args.filter.as_ref().map(|sql| format!(", where {sql}")).unwrap_or_default();
+    let detail = format!("table {}, sink {}{condition}", args.table, sinks.join(", "));
+    operator.record_done("snapshot", detail).await;
+    Ok(())
+}
+
+fn to_json(args: &SnapshotArgs, estimate: &Estimate, state: &str) -> Json {
+    json!({
+        "table": args.table,
+        "where": args.filter,
+        "sinks": list_sinks(estimate),
+        "rows": estimate.rows,
+        "bytes": estimate.bytes,
+        "costs": estimate.costs,
+        "state": state,
     })
 }
 

@@ -447,3 +447,30 @@ fn a_reload_that_needs_a_restart_holds_the_rows_until_then() {
     home.postrider(&["reload"]).expect(0);
     assert_eq!(fixture.wait_for_events("orders.insert", 2)[1]["after"]["secret"], "s");
 }
+
+#[test]
+#[ignore = "needs: postgres"]
+fn a_snapshot_finds_the_routes_that_capture_tables_and_asks_first() {
+    let fixture = Fixture::create(Version::V18, "");
+    let url = fixture.database.url();
+    let config = format!(
+        "[admin]\nlisten = 'off'\n\
+         [[route]]\nname = 'shop'\n[route.source]\nkind = 'postgres-changes'\nurl = '{url}'\n\
+         [[route.source.table]]\nname = 'public.orders'\n\
+         [[route.sink]]\nkind = 'jsonl'\npath = 'events.jsonl'\n\
+         [[route]]\nname = 'audit'\n[route.source]\nkind = 'sqlite'\nurl = 'audit.db'\n\
+         [[route.sink]]\nkind = 'jsonl'\npath = 'audit.jsonl'\n"
+    );
+    let home = &fixture.home;
+    home.write("postrider.toml", config);
+    let _relay = home.start(&["run", "--init"]);
+    fixture.wait_for_events("orders.read", 3);
+    eventually("the first snapshot has ended", || {
+        let status = home.postrider(&["status", "--route", "shop", "--json"]).expect(0).json();
+        (status["log"]["consumers"][0]["snapshots"] == json!([])).then_some(())
+    });
+    let unnamed = home.postrider(&["snapshot", "public.orders", "--yes"]).expect(2);
+    unnamed.expect_stderr(&["request 1 snapshot in 1 of 2 routes"]);
+    home.postrider(&["snapshot", "public.orders", "--all-members", "--yes"]).expect(0);
+    fixture.wait_for_events("orders.read", 6);
+}

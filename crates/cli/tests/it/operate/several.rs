@@ -85,6 +85,8 @@ fn a_selection_that_cannot_be_meant_is_refused_and_changes_nothing() {
         ("replay --from oldest --all-members", "add --yes"),
         ("replay --from 01JFX6V3B00000000000000000 --all-members --yes", "one database"),
         ("consumers remove webhook --all-members --yes", "still in the configuration"),
+        ("snapshot public.orders", "works only with kind"),
+        ("snapshot public.orders --all-members --wait", "--wait follows one database"),
         ("resume --relay web-1 --dry-run", "cannot be used with"),
     ] {
         assert_eq!(fleet.run(command).expect(2).expect_stderr(&[text]).out, "", "{command}");
