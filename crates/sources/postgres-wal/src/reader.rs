@@ -18,7 +18,7 @@ use crate::chunk_builder::Chunk;
 use crate::hub::{JoinOutcome, ReaderHandle, SessionInfo};
 use crate::shared::{SharedTracker, Wal};
 use crate::slot::allow_retry;
-use crate::start::{FirstCheckpoint, StartPosition};
+use crate::start::{FirstCheckpoint, StartPosition, format_removal};
 
 /// How often a long catch-up logs its progress.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
@@ -228,9 +228,11 @@ impl WalReader {
         let reads_messages = self.wal.options.messages.is_some();
         if self.is_known && reads_messages {
             return Err(Error::corrupt(format!(
-                "messages for {0} after {1} were lost ({gap}); to accept the loss, run `postrider \
-                 consumers remove {0}` and start with from = \"now\"",
-                self.consumer, self.position.lsn
+                "messages for {0} after {1} were lost ({gap}); to accept the loss, run {2} and \
+                 start with from = \"now\"",
+                self.consumer,
+                self.position.lsn,
+                format_removal(&self.consumer)
             )));
         }
         if !self.may_catch_up() {

@@ -1,6 +1,6 @@
 //! Chooses the position at which a reader starts, and creates its delivery tracker.
 
-use postrider_core::{Result, StartFrom};
+use postrider_core::{ConsumerName, Result, StartFrom};
 use postrider_postgres_replication::Lsn;
 use postrider_postgres_session::log::WalPosition;
 
@@ -98,4 +98,10 @@ impl Wal {
         let start = StartPosition { position, publication, is_known, first_checkpoint, stored_lsn };
         Ok((tracker, start))
     }
+}
+
+/// Returns the command that makes a sink start anew. A source does not know which member it serves,
+/// and the command must not reach the others, whose sinks would lose their checkpoints.
+pub(crate) fn format_removal(consumer: &ConsumerName) -> String {
+    format!("`postrider consumers remove {consumer}` (in a fleet, with --member NAME)")
 }

@@ -25,6 +25,7 @@ use crate::codes;
 use crate::delivery::DeliveryState;
 use crate::history::{self, TimelineRelation};
 use crate::shared::{SharedTracker, Wal};
+use crate::start::format_removal;
 
 /// Where a consumer begins.
 #[derive(Debug, PartialEq, Eq)]
@@ -233,7 +234,7 @@ impl OpenRequest<'_> {
             sink = %self.consumer, why,
             "no usable checkpoint in the database or the mirrors; the sink starts at the oldest \
              event. To use the sink's `from` setting instead, stop the relay and run \
-             `postrider consumers remove {}`", self.consumer
+             {}", format_removal(self.consumer)
         );
         Ok(StartMode::Oldest { gap: refusal.is_some() })
     }
@@ -347,7 +348,7 @@ impl Mirrors {
 fn lost_messages_error(consumer: &ConsumerName, why: &str) -> Error {
     Error::corrupt(format!(
         "messages for {consumer} may be lost: the database has no checkpoint, and the mirror \
-         can't be used ({why}); to accept the loss, run `postrider consumers remove {consumer}` \
-         and start with from = \"now\""
+         can't be used ({why}); to accept the loss, run {} and start with from = \"now\"",
+        format_removal(consumer)
     ))
 }
