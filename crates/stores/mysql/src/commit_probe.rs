@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use postrider_core::Result;
-use postrider_core::store::{Cells, choose_probe_interval, choose_probe_pause};
+use postrider_core::store::{Cells, ProbePace, choose_probe_interval};
 use postrider_core::ulid::Ulid;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
@@ -24,14 +24,13 @@ const PROBE: &str = "SELECT (SELECT MAX(number) FROM postrider_outbox),
 
 /// The default of the setting `poll_interval`.
 const DEFAULT_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The pause after a probe that found events. Each probe that finds none doubles it.
-const MIN_PAUSE: Duration = Duration::from_millis(5);
 /// How often one of the waiting readers reads, although no probe has found anything.
 const READ_EVERY: Duration = Duration::from_secs(1);
 
 /// When to probe next. It outlives the reader that probes, because readers are often cancelled.
 struct Schedule {
-    pause: Duration,
+    /// The feed's head at the latest probe, and since when the probes have found no event.
+    silence: (Ulid, Instant),
     probe_at: Instant,
     read_at: Instant,
     /// The probe in progress. It is a task, because a cancelled statement closes its connection.
@@ -51,7 +50,7 @@ impl CommitProbe {
     pub(crate) fn new(poll_interval: Duration) -> Self {
         let now = Instant::now();
         let running = JoinSet::new();
-        let schedule = Schedule { pause: MIN_PAUSE, probe_at: now, read_at: now, running };
+        let schedule = Schedule { silence: (START, now), probe_at: now, read_at: now, running };
         Self { poll_interval, head: watch::Sender::new(START), schedule: Mutex::new(schedule) }
     }
 
@@ -77,6 +76,7 @@ impl CommitProbe {
     async fn probe_for_all(&self, store: &MySqlStore) {
         let interval = choose_probe_interval(self.poll_interval, DEFAULT_POLL_INTERVAL);
         let mut schedule = self.schedule.lock().await;
+        let mut pace = ProbePace::start(interval);
         loop {
             if schedule.running.is_empty() {
                 sleep_until(schedule.probe_at).await;
@@ -89,8 +89,12 @@ impl CommitProbe {
                 schedule.probe_at = now + self.poll_interval;
                 return store.ring();
             };
-            schedule.pause = if has_news { MIN_PAUSE } else { interval.min(schedule.pause * 2) };
-            let pause = choose_probe_pause(schedule.pause, took);
+            // A read may have found the events before any probe did.
+            let head = *self.head.borrow();
+            if has_news || head != schedule.silence.0 {
+                schedule.silence = (head, now);
+            }
+            let pause = pace.choose_pause(now - schedule.silence.1, took);
             schedule.probe_at = now + pause.min(self.poll_interval);
             if has_news || now >= schedule.read_at {
                 schedule.read_at = now + READ_EVERY;

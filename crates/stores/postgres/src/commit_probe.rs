@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use postrider_core::Result;
-use postrider_core::store::choose_probe_pause;
+use postrider_core::store::ProbePace;
 use postrider_postgres_session::{Param, ReadCell, only_row};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_postgres::types::Type;
@@ -56,6 +56,8 @@ pub(crate) struct CommitProbe {
     sequence: Option<u32>,
     failed_at: Option<Instant>,
     baseline: Option<Baseline>,
+    /// The newest tick, and when a reader first waited beyond it.
+    newest: Option<(i64, Instant)>,
 }
 
 impl CommitProbe {
@@ -69,6 +71,17 @@ impl CommitProbe {
         self.baseline = None;
     }
 
+    /// Notes the newest tick, whose age paces the probes.
+    pub(crate) fn record_newest(&mut self, stamp: i64) {
+        if self.newest.is_none_or(|(known, _)| known != stamp) {
+            self.newest = Some((stamp, Instant::now()));
+        }
+    }
+
+    fn measure_silence(&self) -> Duration {
+        self.newest.map_or(Duration::ZERO, |(_, since)| since.elapsed())
+    }
+
     /// Returns false for a while after a probe has failed or lacked the right to run.
     pub(crate) fn is_usable(&self) -> bool {
         self.failed_at.is_none_or(|at| at.elapsed() >= RETRY_AFTER)
@@ -78,19 +91,22 @@ impl CommitProbe {
     /// a tick, which also reports any error of the database.
     pub(crate) async fn wait_for_commit(&mut self, longest: Duration, store: &PostgresStore) {
         let until = Instant::now() + longest;
-        let mut pause = self.interval;
+        let mut pace = ProbePace::start(self.interval);
+        let mut pause = pace.choose_pause(self.measure_silence(), Duration::ZERO);
         while self.is_usable() && Instant::now() + pause < until {
             sleep(pause).await;
             let began = Instant::now();
             let Ok(Some((drawn, snapshot))) = self.read(store).await else {
                 // A restore may have replaced the sequence, so it is looked up again.
-                *self = Self { failed_at: Some(Instant::now()), ..Self::new(self.interval) };
+                self.sequence = None;
+                self.failed_at = Some(Instant::now());
+                self.restart();
                 return;
             };
             if self.record(drawn, snapshot) {
                 return;
             }
-            pause = choose_probe_pause(self.interval, began.elapsed());
+            pause = pace.choose_pause(self.measure_silence(), began.elapsed());
         }
         sleep_until(until).await;
     }

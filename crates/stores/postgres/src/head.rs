@@ -224,6 +224,7 @@ impl FeedHead {
         let Poller { pause, probe } = &mut *poller;
         *pause = self.interval.clamp(*pause, MAX_POLL_PAUSE);
         probe.restart();
+        probe.record_newest(newest.borrow().1);
         loop {
             // An adopted table's next tick may wait for writers that no snapshot lists.
             let can_rely_on_probes = probe.is_usable() && self.is_quiet.load(Ordering::SeqCst);

@@ -19,7 +19,7 @@ pub use documents::{Pager, check_version, format_etag};
 pub use headers::{HeaderValues, encode_headers};
 pub use numbers::{to_duration, to_i64, to_timestamp};
 #[doc(hidden)]
-pub use probes::{PROBE_INTERVAL, choose_probe_interval, choose_probe_pause};
+pub use probes::{PROBE_INTERVAL, ProbePace, choose_probe_interval};
 pub use row::{Cells, EventColumns, RowDecoder};
 pub use rules::{
     LeaseKey, StateChange, check_raise, fenced_error, find_successor, moved_back_error,

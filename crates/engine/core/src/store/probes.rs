@@ -4,15 +4,25 @@
 //! Invariant: a probe only wakes readers. Reads alone decide what is delivered, and an ordinary
 //! poll finds what a probe has missed.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-/// The pause between two probes. An event that waits this long for a probe, and is then read, still
-/// arrives sooner than with a loop that reads every 20 ms.
-pub const PROBE_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The pause after a probe is at least this many times the probe's duration. Probes then keep at
-/// most a fifth of one session busy, however slow the database makes them.
+/// The usual pause between two probes. It leaves 8 ms to read an event before a loop that polls
+/// every 20 ms would have it. Waking the server is most of a probe's cost, so it is no shorter.
+pub const PROBE_INTERVAL: Duration = Duration::from_millis(12);
+/// The pause just after an event, when the next one is most likely.
+const MIN_PAUSE: Duration = Duration::from_millis(5);
+/// An outbox without an event for this long is probed only every [`SILENT_INTERVAL`].
+const SILENT_AFTER: Duration = Duration::from_secs(600);
+const SILENT_INTERVAL: Duration = Duration::from_millis(50);
+/// This many stores of a process probe at the usual pace. More stores share that many probes.
+const FULL_PACE_STORES: u32 = 4;
+/// The pause after slow probes is this many times their duration. Probes then keep about a fifth of
+/// one session busy, however slow the database makes them.
 const PAUSE_FOR_EACH: u32 = 4;
+
+/// How many stores of this process are probing now.
+static PROBERS: AtomicU32 = AtomicU32::new(0);
 
 /// Returns the pause between two probes, for a store whose own interval is `configured`. Whoever
 /// raised that setting above its `default` wants fewer statements, so it also paces the probes.
@@ -20,9 +30,40 @@ pub fn choose_probe_interval(configured: Duration, default: Duration) -> Duratio
     if configured > default { configured } else { PROBE_INTERVAL }
 }
 
-/// Returns the pause after a probe that `took` this long.
-pub fn choose_probe_pause(interval: Duration, took: Duration) -> Duration {
-    interval.max(took.saturating_mul(PAUSE_FOR_EACH))
+/// Paces the probes of one store, which counts as probing until this is dropped.
+#[derive(Debug)]
+pub struct ProbePace {
+    interval: Duration,
+    last_took: Duration,
+}
+
+impl ProbePace {
+    /// Starts to probe at the `interval` that [`choose_probe_interval`] has returned.
+    pub fn start(interval: Duration) -> Self {
+        PROBERS.fetch_add(1, Ordering::Relaxed);
+        Self { interval, last_took: Duration::MAX }
+    }
+
+    /// Returns the pause after a probe that `took` this long, when the last event is `silence` ago.
+    pub fn choose_pause(&mut self, silence: Duration, took: Duration) -> Duration {
+        // A single slow probe is chance, and must not delay the next event.
+        let slow = took.min(std::mem::replace(&mut self.last_took, took));
+        let usual = choose_usual_pause(self.interval, silence, PROBERS.load(Ordering::Relaxed));
+        usual.max(slow.saturating_mul(PAUSE_FOR_EACH))
+    }
+}
+
+impl Drop for ProbePace {
+    fn drop(&mut self) {
+        PROBERS.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The pause grows with the silence, so a busy store stays fast among many idle ones.
+fn choose_usual_pause(interval: Duration, silence: Duration, probers: u32) -> Duration {
+    let shortest = if interval > PROBE_INTERVAL { interval } else { interval.min(MIN_PAUSE) };
+    let own = if silence >= SILENT_AFTER { interval.max(SILENT_INTERVAL) } else { interval };
+    (silence / 2).clamp(shortest, own.max(PROBE_INTERVAL * probers / FULL_PACE_STORES))
 }
 
 #[cfg(test)]
@@ -35,11 +76,26 @@ mod tests {
     fn only_a_setting_above_its_default_slows_the_probes() {
         let chosen = [0_u32, 20, 21].map(|ms| choose_probe_interval(ms * MS, 20 * MS));
         assert_eq!(chosen, [PROBE_INTERVAL, PROBE_INTERVAL, 21 * MS]);
+        assert_eq!(choose_usual_pause(100 * MS, Duration::ZERO, 1), 100 * MS);
     }
 
     #[test]
-    fn only_a_slow_probe_lengthens_the_pause() {
-        assert_eq!(choose_probe_pause(PROBE_INTERVAL, 2 * MS), PROBE_INTERVAL);
-        assert_eq!(choose_probe_pause(PROBE_INTERVAL, 50 * MS), 200 * MS);
+    fn only_repeated_slow_probes_lengthen_the_pause() {
+        let mut pace = ProbePace::start(PROBE_INTERVAL);
+        let pauses = [1_u32, 50, 50, 1].map(|ms| pace.choose_pause(Duration::ZERO, ms * MS));
+        assert_eq!(pauses, [MIN_PAUSE, MIN_PAUSE, 200 * MS, MIN_PAUSE]);
+    }
+
+    #[test]
+    fn the_pause_grows_with_the_silence() {
+        let pauses = [0_u32, 599_000, 600_000]
+            .map(|ms| choose_usual_pause(PROBE_INTERVAL, ms * MS, FULL_PACE_STORES));
+        assert_eq!(pauses, [MIN_PAUSE, PROBE_INTERVAL, SILENT_INTERVAL]);
+    }
+
+    #[test]
+    fn many_stores_share_the_probes_but_a_busy_one_stays_fast() {
+        let pauses = [20_u32, 9_000].map(|ms| choose_usual_pause(PROBE_INTERVAL, ms * MS, 100));
+        assert_eq!(pauses, [10 * MS, 300 * MS]);
     }
 }
