@@ -1,7 +1,7 @@
 //! What the writers, the relay and the poller do in each of the three databases.
 //!
 //! Invariant: the poller has a plain table of its own, and prepared statements. It hands its rows
-//! on before it deletes them, so the delete is no part of its latency.
+//! on before it deletes or marks them, so that is no part of its latency.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,6 +24,19 @@ use crate::postgres::server::{Session, store};
 
 const SELECT: &str = "SELECT number, id, payload FROM plain_outbox ORDER BY number LIMIT 1000";
 const INSERT: &str = "INSERT INTO plain_outbox (id, payload) VALUES (?, ?)";
+/// On PostgreSQL the poller works like Open Outbox Relay: rows have a state and stay in the table.
+const ADD_STATE: &str = "ALTER TABLE plain_outbox ADD state text NOT NULL DEFAULT 'waiting',
+        ADD changed_at timestamptz NOT NULL DEFAULT now();
+    CREATE INDEX ON plain_outbox (number) WHERE state = 'waiting';
+    CREATE INDEX ON plain_outbox (changed_at) WHERE state = 'claimed';
+    INSERT INTO plain_outbox (state) SELECT 'sent' FROM generate_series(1, 20000);
+    ANALYZE plain_outbox";
+/// Locks and claims the waiting rows, and commits. As in that relay the state is a parameter, so
+/// the server plans each call anew to use the partial index.
+const CLAIM: &str = "WITH due AS (SELECT number FROM plain_outbox WHERE state = $1
+        ORDER BY number LIMIT 1000 FOR UPDATE SKIP LOCKED)
+    UPDATE plain_outbox AS o SET state = 'claimed', changed_at = now()
+    FROM due WHERE o.number = due.number RETURNING o.number, o.id, o.payload";
 
 /// A row of the poller's table: its number, its id and its payload.
 type PlainRow = (i64, Vec<u8>, Vec<u8>);
@@ -46,7 +59,7 @@ impl Database {
         let columns = format!("number {number} PRIMARY KEY, id {bytes}, payload {bytes}");
         let sql = format!("CREATE TABLE plain_outbox ({columns})");
         match self {
-            Self::Postgres(database) => drop(database.psql(&sql)?),
+            Self::Postgres(database) => drop(database.psql(&format!("{sql}; {ADD_STATE}"))?),
             Self::MySql(database) => drop(database.sql(&sql)?),
             Self::Sqlite(path) => rusqlite::Connection::open(path)?.execute_batch(&sql)?,
         }
@@ -82,7 +95,7 @@ impl Database {
                 Connection::Postgres(Box::new(PostgresSession {
                     append: session.prepare(APPEND).await?,
                     insert: session.prepare(insert).await?,
-                    claim: session.prepare(&format_claim()).await?,
+                    claim: session.prepare(CLAIM).await?,
                     session,
                 }))
             }
@@ -180,9 +193,12 @@ impl Connection {
             format!("DELETE FROM plain_outbox WHERE number IN ({numbers}); ")
         };
         match self {
-            Self::Postgres(own) => own.session.run(&format!("{delete}COMMIT")).await?,
+            Self::Postgres(_) | Self::Sqlite(_) if rows.is_empty() => {}
+            Self::Postgres(own) => {
+                let mark = "UPDATE plain_outbox SET state = 'sent', changed_at = now()";
+                own.session.run(&format!("{mark} WHERE number IN ({numbers})")).await?;
+            }
             Self::MySql(session) => session.query_drop(format!("{delete}COMMIT")).await?,
-            Self::Sqlite(_) if rows.is_empty() => {}
             Self::Sqlite(session) => {
                 run_blocking(session, move |session| Ok(session.execute_batch(&delete)?)).await?;
             }
@@ -194,12 +210,11 @@ impl Connection {
         Ok((ids, at))
     }
 
-    /// Reads the waiting rows. On a server, it begins a transaction and locks them.
+    /// Reads the waiting rows. PostgreSQL claims them; MySQL locks them in a transaction.
     async fn claim(&mut self) -> Result<Vec<PlainRow>> {
         match self {
             Self::Postgres(own) => {
-                own.session.run("BEGIN").await?;
-                let rows = own.session.query(&own.claim, &[]).await?;
+                let rows = own.session.query(&own.claim, &[&"waiting"]).await?;
                 Ok(rows.iter().map(|row| (row.get(0), row.get(1), row.get(2))).collect())
             }
             Self::MySql(session) => {
