@@ -60,11 +60,16 @@ BEGIN
     DECLARE v_id BINARY(16);
     DECLARE v_due BIGINT;
     DECLARE v_failures INT DEFAULT 0;
+    DECLARE v_texts LONGTEXT CHARSET utf8mb4
+        DEFAULT CONCAT(p_key, p_topic, p_type, IFNULL(p_content_type, ''));
     SET p_content_type = IFNULL(p_content_type, 'application/octet-stream');
-    -- One test for the usual case, because calls are slow.
+    -- One test for the usual case, because calls are slow. So is compiling a regular expression.
+    -- ASCII text that JSON need not escape has no control character, unless it has DEL.
     IF (LENGTH(p_key) BETWEEN 1 AND 1024 AND LENGTH(p_topic) BETWEEN 1 AND 255
         AND LENGTH(p_type) BETWEEN 1 AND 255 AND LENGTH(p_content_type) BETWEEN 1 AND 255
-        AND CONCAT(p_key, p_topic, p_type, p_content_type) NOT REGEXP '[[:cntrl:]]') IS NOT TRUE
+        AND (LENGTH(JSON_QUOTE(v_texts)) = CHAR_LENGTH(v_texts) + 2
+            AND LOCATE(x'7f', CAST(v_texts AS BINARY)) = 0 OR v_texts NOT REGEXP '[[:cntrl:]]'))
+        IS NOT TRUE
     THEN
         CALL postrider_check_text('key', p_key, 1024, 'append.invalid');
         CALL postrider_check_text('topic', p_topic, 255, 'append.invalid');
@@ -153,27 +158,18 @@ BEGIN
     END LOOP;
 END$$
 
--- Follows a batch's claim that has met ids which were appended before.
-CREATE PROCEDURE IF NOT EXISTS postrider_settle_duplicates(
-    p_first BIGINT, p_rows LONGTEXT CHARSET utf8mb4, p_on_duplicate LONGTEXT CHARSET utf8mb4)
+-- Claims the id of a call's only draft. p_row is the result of postrider_insert_draft.
+CREATE PROCEDURE IF NOT EXISTS postrider_claim(
+    p_writer BIGINT, p_row VARCHAR(96) CHARSET utf8mb4, p_on_duplicate LONGTEXT CHARSET utf8mb4)
 BEGIN
-    DECLARE v_lost LONGTEXT CHARSET utf8mb4;
-    /*M! SET STATEMENT group_concat_max_len = 1073741824 FOR */
-    SELECT JSON_ARRAYAGG(JSON_ARRAY(r.id, r.place, r.number)) INTO v_lost
-    FROM JSON_TABLE(p_rows, '$[*]' COLUMNS (id CHAR(32) CHARSET utf8mb4 PATH '$[0]',
-        place BIGINT PATH '$[1]', number BIGINT PATH '$[2]')) r
-    WHERE NOT (SELECT i.writer FROM postrider_ids i WHERE i.id = UNHEX(r.id))
-        <=> p_first + (r.place << 32);
-    IF NOT p_on_duplicate <=> 'ignore' THEN
-        /*M! SET STATEMENT sql_safe_updates = 0 FOR */
-        DELETE i FROM JSON_TABLE(p_rows, '$[*]'
-            COLUMNS (id CHAR(32) CHARSET ascii PATH '$[0]', place BIGINT PATH '$[1]')) r
-        STRAIGHT_JOIN postrider_ids i FORCE INDEX (PRIMARY) ON i.id = UNHEX(r.id)
-        WHERE i.writer = p_first + (r.place << 32);
+    DECLARE EXIT HANDLER FOR 1062 BEGIN
+        CALL postrider_delete_drafts(CONCAT('[', p_row, ']'));
+        CALL postrider_refuse_duplicate(UNHEX(SUBSTRING(p_row, 3, 32)), p_on_duplicate);
+    END;
+    IF p_row IS NOT NULL THEN
+        /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
+        INSERT INTO postrider_ids (id, writer) VALUES (UNHEX(SUBSTRING(p_row, 3, 32)), p_writer);
     END IF;
-    CALL postrider_delete_drafts(IF(p_on_duplicate <=> 'ignore', v_lost, p_rows));
-    CALL postrider_refuse_duplicate(UNHEX(JSON_UNQUOTE(JSON_EXTRACT(v_lost, '$[0][0]'))),
-        p_on_duplicate);
 END$$
 
 -- Appends one event. The arguments after the payload may be NULL.
@@ -195,17 +191,7 @@ BEGIN
         CALL postrider_begin_call(1, v_writer);
         CALL postrider_insert_draft(v_writer, v_writer, FALSE, p_key, p_topic, p_type, p_payload,
             p_content_type, p_headers, p_id, p_on_duplicate, p_not_before, v_row);
-        IF v_row IS NOT NULL THEN
-            BEGIN
-                DECLARE EXIT HANDLER FOR 1062 BEGIN
-                    CALL postrider_delete_drafts(CONCAT('[', v_row, ']'));
-                    CALL postrider_refuse_duplicate(UNHEX(SUBSTRING(v_row, 3, 32)), p_on_duplicate);
-                END;
-                /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
-                INSERT INTO postrider_ids (id, writer)
-                VALUES (UNHEX(SUBSTRING(v_row, 3, 32)), v_writer);
-            END;
-        END IF;
+        CALL postrider_claim(v_writer, v_row, p_on_duplicate);
     END;
 END$$
 
@@ -224,113 +210,12 @@ BEGIN
             'the payload is not JSON, or nested too deeply; correct it, or call postrider_append',
             'append.invalid');
     END IF;
-    CALL postrider_append(p_key, p_topic, p_type, p_payload, 'application/json', NULL, NULL, NULL,
-        NULL);
-END$$
-
--- Inserts the drafts of a batch. Returns their rows as a JSON array, and all ids joined by commas.
-CREATE PROCEDURE IF NOT EXISTS postrider_insert_drafts(
-    p_first BIGINT, p_events LONGTEXT CHARSET utf8mb4, p_count INT,
-    p_on_duplicate LONGTEXT CHARSET utf8mb4, OUT p_rows LONGTEXT CHARSET utf8mb4,
-    OUT p_ids LONGTEXT CHARSET utf8mb4)
-BEGIN
-    DECLARE v_names, v_key, v_topic, v_type, v_base64, v_content_type, v_headers, v_id, v_due
-        LONGTEXT CHARSET utf8mb4;
-    DECLARE v_ids, v_part, v_rows, v_new_rows LONGTEXT CHARSET utf8mb4 DEFAULT '';
-    DECLARE v_row VARCHAR(96) CHARSET utf8mb4;
-    DECLARE v_payload LONGBLOB;
-    DECLARE v_at INT DEFAULT 0;
-    -- Optional fields are read as JSON, because a text column turns an array into NULL.
-    DECLARE v_events CURSOR FOR
-        SELECT JSON_KEYS(e.whole), e.k, e.topic, e.type, e.base64, e.content_type, e.headers, e.id,
-            e.due
-        FROM JSON_TABLE(p_events, '$[*]' COLUMNS (n FOR ORDINALITY, whole JSON PATH '$',
-            k LONGTEXT CHARSET utf8mb4 PATH '$.key', topic LONGTEXT CHARSET utf8mb4 PATH '$.topic',
-            type LONGTEXT CHARSET utf8mb4 PATH '$.type',
-            base64 LONGTEXT CHARSET utf8mb4 PATH '$.base64',
-            content_type JSON PATH '$.content_type', headers JSON PATH '$.headers',
-            id JSON PATH '$.id', due JSON PATH '$.not_before')) e
-        ORDER BY e.n;
-    DECLARE EXIT HANDLER FOR SQLEXCEPTION, NOT FOUND BEGIN
-        BEGIN
-            -- After a deadlock, the savepoint is gone with the transaction and its drafts.
-            DECLARE EXIT HANDLER FOR 1305 BEGIN END;
-            RELEASE SAVEPOINT postrider_call;
-            CALL postrider_delete_drafts(
-                CONCAT('[', SUBSTRING(CONCAT(v_rows, v_new_rows), 2), ']'));
-        END;
-        RESIGNAL;
-    END;
-    SAVEPOINT postrider_call;
-    OPEN v_events;
-    WHILE v_at < p_count DO
-        FETCH v_events
-        INTO v_names, v_key, v_topic, v_type, v_base64, v_content_type, v_headers, v_id, v_due;
-        SET v_names = REGEXP_REPLACE(v_names,
-            '(?-i)"(key|topic|type|base64|content_type|headers|id|not_before)"(, *)?', '');
-        IF v_names <> '[]' THEN
-            CALL postrider_refuse(CONCAT('an event has the unknown member ',
-                LEFT(REGEXP_SUBSTR(v_names, '"[^"]*"'), 32), '; correct or remove it'),
-                'append.invalid');
-        END IF;
-        BEGIN
-            -- MariaDB's error for bad base64. MySQL returns NULL.
-            DECLARE CONTINUE HANDLER FOR 1958 SET v_payload = NULL;
-            SET v_payload = FROM_BASE64(v_base64);
-        END;
-        SET v_id = JSON_UNQUOTE(NULLIF(v_id, 'null'));
-        CALL postrider_insert_draft(p_first, p_first + (v_at << 32), p_count > 1, v_key, v_topic,
-            v_type, v_payload, JSON_UNQUOTE(NULLIF(v_content_type, 'null')),
-            JSON_UNQUOTE(NULLIF(v_headers, 'null')), v_id, p_on_duplicate,
-            JSON_UNQUOTE(NULLIF(v_due, 'null')), v_row);
-        SET v_part = CONCAT(v_part, ',', LOWER(v_id)), v_at = v_at + 1,
-            v_new_rows = CONCAT_WS(',', v_new_rows, v_row);
-        -- Each addition copies the long text, so it grows by many ids at once.
-        IF v_at % 256 = 0 OR v_at = p_count THEN
-            SET v_ids = CONCAT(v_ids, v_part), v_rows = CONCAT(v_rows, v_new_rows);
-            SET v_part = '', v_new_rows = '';
-        END IF;
-    END WHILE;
-    CLOSE v_events;
-    SET p_rows = CONCAT('[', SUBSTRING(v_rows, 2), ']'), p_ids = SUBSTRING(v_ids, 2);
-    RELEASE SAVEPOINT postrider_call;
-END$$
-
--- Appends all events or none, and returns their ids, joined by commas. MySQL sorts the names of an
--- object, so headers keep their order only as a string that holds the object.
-CREATE PROCEDURE IF NOT EXISTS postrider_append_many(
-    p_events LONGTEXT CHARSET utf8mb4, p_on_duplicate LONGTEXT CHARSET utf8mb4)
-BEGIN
-    GET DIAGNOSTICS @postrider_warnings = NUMBER;
-    GET DIAGNOSTICS CONDITION @postrider_warnings
-        @postrider_errno = MYSQL_ERRNO, @postrider_warning = MESSAGE_TEXT;
-    IF @postrider_warnings > 0 AND @postrider_errno = 1366 AND @@error_count = 0 THEN
-        CALL postrider_check_conversion(@postrider_warning);
-    END IF;
     BEGIN
-        DECLARE v_rows, v_ids LONGTEXT CHARSET utf8mb4;
-        DECLARE v_first BIGINT;
-        DECLARE v_count INT;
-        IF JSON_VALID(p_events) THEN
-            SET v_count = IF(JSON_TYPE(p_events) = 'ARRAY', JSON_LENGTH(p_events), NULL);
-        END IF;
-        CALL postrider_begin_call(IFNULL(v_count, 0), v_first);
-        IF v_count IS NULL OR v_count > 100000 THEN
-            CALL postrider_refuse('events must be a JSON array of at most 100000 objects',
-                'append.invalid');
-        ELSEIF v_count > 1 THEN
-            CALL postrider_lock_keys(p_events);
-        END IF;
-        CALL postrider_insert_drafts(v_first, p_events, v_count, p_on_duplicate, v_rows, v_ids);
-        -- A failed insert of several rows would lock a gap.
-        /*M!101108 SET STATEMENT innodb_snapshot_isolation = 0 FOR */
-        INSERT IGNORE INTO postrider_ids (id, writer)
-        SELECT UNHEX(r.id), v_first + (r.place << 32) FROM JSON_TABLE(v_rows, '$[*]'
-            COLUMNS (id CHAR(32) CHARSET ascii PATH '$[0]', place BIGINT PATH '$[1]')) r
-        ORDER BY 1, 2;
-        IF ROW_COUNT() < JSON_LENGTH(v_rows) THEN
-            CALL postrider_settle_duplicates(v_first, v_rows, p_on_duplicate);
-        END IF;
-        SELECT v_ids AS result;
+        DECLARE v_writer BIGINT;
+        DECLARE v_id, v_row VARCHAR(96) CHARSET utf8mb4;
+        CALL postrider_begin_call(1, v_writer);
+        CALL postrider_insert_draft(v_writer, v_writer, FALSE, p_key, p_topic, p_type, p_payload,
+            'application/json', NULL, v_id, NULL, NULL, v_row);
+        CALL postrider_claim(v_writer, v_row, NULL);
     END;
 END$$

@@ -21,6 +21,8 @@ const PROCEDURES: &str = concat!(
     "\n",
     include_str!("../routines/append.sql"),
     "\n",
+    include_str!("../routines/batches.sql"),
+    "\n",
     include_str!("../routines/later.sql"),
     "\n",
     include_str!("../routines/inbox.sql"),

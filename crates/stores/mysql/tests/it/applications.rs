@@ -28,9 +28,13 @@ async fn a_refused_batch_adds_nothing_and_says_why(version: Version) {
     for (field, value, word) in [
         ("key", json!("é".repeat(513)), "1026 bytes"),
         ("topic", json!("a\u{85}"), "control"),
+        ("topic", json!("a\u{1f}"), "control"),
+        ("topic", json!("a\u{7f}"), "control"),
         ("type", Value::Null, "type"),
         ("base64", json!("!"), "base64"),
+        ("base64", json!("\u{a0}"), "base64"),
         ("id", json!(7), "UUID"),
+        ("id", json!("é"), "UUID"),
         ("headers", json!([]), "object"),
         ("headers", json!({ "a": 1 }), "string"),
         ("headers", json!({ "a b": "" }), "name"),
@@ -41,11 +45,13 @@ async fn a_refused_batch_adds_nothing_and_says_why(version: Version) {
         ("not_before", json!("2027-01-01T00:00:00"), "zone"),
         ("not_before", json!("2027-02-30T00:00:00Z"), "zone"),
     ] {
-        let mut events = json!([good, good]);
-        events[1][field] = value;
-        let call = tx.exec_drop("CALL postrider_append_many(?, 'fail')", (events.to_string(),));
-        let said = call.await.expect_err(field).to_string();
-        assert!(said.contains(word) && said.contains("[append.invalid]"), "{said}");
+        let mut bad = good.clone();
+        bad[field] = value;
+        for events in [json!([bad]), json!([good, bad])] {
+            let call = tx.exec_drop("CALL postrider_append_many(?, 'fail')", (events.to_string(),));
+            let said = call.await.expect_err(field).to_string();
+            assert!(said.contains(word) && said.contains("[append.invalid]"), "{said}");
+        }
     }
     tx.query_drop("COMMIT").await.unwrap();
     let outside = Outbox::new().append(&mut tx, &[event("a", 1)]).await.unwrap_err();

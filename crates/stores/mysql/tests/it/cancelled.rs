@@ -36,7 +36,7 @@ fn add_steps(script: String) -> String {
 }
 
 /// Returns each kind of call with the numbers of its events.
-fn list_calls(round: u32) -> [(String, &'static [u64]); 4] {
+fn list_calls(round: u32) -> [(String, &'static [u64]); 6] {
     let id = |n: u32| format!("018f0000-0000-7000-8000-{round:010}{n:02}");
     let one = |n, due| {
         let id = id(n);
@@ -50,11 +50,15 @@ fn list_calls(round: u32) -> [(String, &'static [u64]); 4] {
         id(3),
         id(4)
     );
+    let first = |n| format!(r#"{{{event},"base64":"MQ==","id":"{}"}}"#, id(n));
+    let second = format!(r#"{{{event},"base64":"Mg=="}}"#);
     [
         ("CALL postrider_append_json('k', 't', 'T', '1')".to_owned(), &[1]),
         (one(1, "NULL".to_owned()), &[1]),
         (one(2, format!("'{PAST}'")), &[1]),
         (batch, &[1, 2, 3]),
+        (format!("CALL postrider_append_many('[{}]', 'ignore')", first(5)), &[1]),
+        (format!("CALL postrider_append_many('[{},{second}]', 'fail')", first(6)), &[1, 2]),
     ]
 }
 
@@ -73,7 +77,7 @@ async fn a_call_that_is_cancelled_anywhere_appends_nothing_and_its_retry_once(ve
         numbers
     };
     let mut round = 0;
-    for kind in 0..4 {
+    for kind in 0..6 {
         'steps: for step in 1.. {
             // The retry comes at once, after a commit, or after it is cancelled itself.
             for (commits, cancellations) in [(false, 1), (true, 1), (false, 2)] {

@@ -22,6 +22,7 @@ macro_rules! on_all_servers {
 }
 
 mod applications;
+mod batches;
 mod cancelled;
 mod conformance;
 mod copies;
