@@ -67,8 +67,8 @@ enum Bench {
     /// Every change of a table as a source: inserts and updates against pg_recvlogical, a snapshot
     /// against COPY, one large transaction, memory; into NATS and Kafka against Debezium.
     PostgresChanges(changes::Args),
-    /// MySQL or MariaDB: draining against a SKIP LOCKED poller, memory, latency, and whether
-    /// writers wait for the relay's locks.
+    /// MySQL or MariaDB: appends against a plain insert, draining against a SKIP LOCKED poller,
+    /// memory, latency, and whether writers wait for the relay's locks.
     Mysql(mysql::Args),
     /// Draining beside a million events for later, and through a filter that passes 1 %; on SQLite,
     /// PostgreSQL and MySQL.

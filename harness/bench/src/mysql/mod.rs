@@ -1,5 +1,6 @@
 //! The figures of `cargo xtask bench mysql`. Each has a fresh database on one server.
 
+mod appends;
 mod drain;
 mod paced;
 pub(crate) mod tables;
@@ -26,6 +27,9 @@ pub(crate) fn run(report: &mut Report, args: &Args, runs: usize) -> Result<()> {
     };
     let server = tables::launch(version, report.size())?;
     build_runtime()?.block_on(async {
+        if report.begin_if_selected("append") {
+            appends::measure(report, &server, runs).await?;
+        }
         if report.begin_if_selected("latency") {
             paced::measure_latency(report, &server, runs).await?;
         }

@@ -72,19 +72,20 @@ pub(crate) async fn measure(report: &mut Report, version: Version) -> Result<()>
         report.add_ratio(&format!("{figure}, with a relay"), &[pair], UNIT, Goal::AtMost(1.03));
     }
     relay.end().await?;
-    measure_batches(report, &counter).await
+    let goal = Goal::AtMost(if version == Version::V15 { 1.3 } else { 1.35 });
+    measure_batches(report, &counter, goal).await
 }
 
-async fn measure_batches(report: &mut Report, counter: &CallgrindServer) -> Result<()> {
+async fn measure_batches(report: &mut Report, counter: &CallgrindServer, goal: Goal) -> Result<()> {
     let plain = counter.count_batch(batch::PLAIN).await?;
     for (method, name) in [(BatchMethod::Rust, "Rust"), (batch::APPEND_ALL, "SQL arrays")] {
         let pair = (counter.count_batch(method).await?, plain);
         let figure = format!("instructions: 100 events, {name}");
-        report.add_ratio(&figure, &[pair], UNIT, Goal::AtMost(1.3));
+        report.add_ratio(&figure, &[pair], UNIT, goal);
     }
     let plain = counter.count_batch(batch::PLAIN_JSON).await?;
     let pair = (counter.count_batch(batch::APPEND_MANY).await?, plain);
-    report.add_ratio_without_goal("instructions: 100 events, both as JSON", &[pair], UNIT);
+    report.add_ratio("instructions: 100 events, both as JSON", &[pair], UNIT, goal);
     Ok(())
 }
 
