@@ -32,6 +32,8 @@ pub(crate) fn refuse<T>(status: StatusCode, text: impl Into<String>) -> Result<T
 /// The fleet member that a request is about. Its connections stay reserved until this is dropped.
 pub(crate) struct OpenMember {
     pub(crate) snapshot: MemberSnapshot,
+    /// Whether most attempts of one of its sinks failed, on whichever relay serves it.
+    pub(crate) has_failing_sink: bool,
     pub(crate) visit: Visit,
     pub(crate) _permit: OwnedSemaphorePermit,
 }

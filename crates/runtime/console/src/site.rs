@@ -74,7 +74,8 @@ impl Site {
         call.console = console;
         call.config = visit.route.config.borrow().clone();
         call.started = visit.route.started.borrow().clone();
-        call.member = Some(Arc::new(OpenMember { snapshot, visit, _permit }));
+        let has_failing_sink = view.has_failing_sink;
+        call.member = Some(Arc::new(OpenMember { snapshot, has_failing_sink, visit, _permit }));
         Ok(())
     }
 

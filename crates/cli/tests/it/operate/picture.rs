@@ -231,6 +231,11 @@ fn every_relay_marks_a_member_whose_sink_mostly_refuses_also_while_it_sleeps() {
         assert_eq!(page["summary"], "Most attempts fail in 1 member.");
         assert_eq!(list_field(&page, "isFailing"), [true, false, false, false, false, false]);
         assert!(read_status(&fleet.home, relay).contains("asleep, most attempts fail"));
+        for (name, style) in [("t03", "warn"), ("t00", "good")] {
+            let (_, html) = relay.call(VIEWER, &format!("GET /members/{name}"), "");
+            assert!(html.contains(&format!("banner verdict {style}")), "{html}");
+            assert_eq!(html.contains("Most attempts fail"), name == "t03", "{html}");
+        }
     }
     fleet.append("t03", "Paid");
     for relay in &relays {

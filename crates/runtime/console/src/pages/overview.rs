@@ -218,6 +218,9 @@ async fn read(call: &Call) -> ViewResult {
         (_, 0, 0) if failing > 0 => {
             format!("Most attempts fail at {}.", format_count(failing, "sink"))
         }
+        (_, 0, 0) if has_unnamed_failing_sink(call) => {
+            "Most attempts fail at a sink of this member.".to_owned()
+        }
         (_, 0, 0) => describe_health(inactive).to_owned(),
         (_, 0, pauses) => format!("{} in force.", format_count(pauses, "pause")),
         (_, problems, _) => format!("{} to look at.", format_count(problems, "problem")),
@@ -247,6 +250,12 @@ async fn read(call: &Call) -> ViewResult {
         findings,
         pauses,
     }))
+}
+
+/// Returns whether the front page marks the request's member for a failing sink. The mark outlasts
+/// the member's sleep and reaches other relays, but it does not name the sink.
+fn has_unnamed_failing_sink(call: &Call) -> bool {
+    call.member.as_ref().is_some_and(|member| member.has_failing_sink)
 }
 
 fn describe_health(inactive: Option<MemberState>) -> &'static str {
@@ -506,6 +515,7 @@ impl View for Overview {
         let problems = self.findings.iter().filter(|one| one.level == "problem");
         let style = match (self.needs_attention, problems.clone().count()) {
             (false, _) if self.sinks.iter().any(|sink| sink.is_failing) => "warn",
+            (false, _) if has_unnamed_failing_sink(call) => "warn",
             (false, _) => "good",
             (true, 0) => "warn",
             (true, _) => "bad",
