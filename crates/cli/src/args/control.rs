@@ -147,7 +147,7 @@ pub(crate) struct PauseArgs {
 pub(crate) struct ScopeArgs {
     /// Only this sink (default: every sink)
     #[arg(long)]
-    sink: Option<ConsumerName>,
+    pub(crate) sink: Option<ConsumerName>,
     /// Only this partition
     #[arg(long, conflicts_with = "key")]
     partition: Option<PartitionId>,

@@ -46,6 +46,7 @@ fn run_list(global: &GlobalArgs, selection: &SelectionArgs, output: Output) -> R
     let Deployment::Single(config) = &deployment else {
         let action = Action {
             selection,
+            sink: None,
             effect: Effect::Reading,
             mode: Mode::Apply,
             timeout: TIMEOUT,
@@ -119,6 +120,7 @@ fn run_remove(
     }
     let action = Action {
         selection,
+        sink: None,
         effect: Effect::Drastic { yes },
         mode,
         timeout: TIMEOUT,

@@ -273,6 +273,7 @@ fn reload_members(
 ) -> Result<ExitCode> {
     let action = Action {
         selection: &SelectionArgs::select_all(Some(timeout.saturating_add(TIMEOUT))),
+        sink: None,
         effect: Effect::Harmless,
         mode: Mode::Apply,
         timeout: TIMEOUT,
@@ -373,6 +374,7 @@ async fn print_history(operator: &Operator<'_>, limit: usize, output: Output) ->
 fn print_histories(deployment: &Deployment, limit: usize, output: Output) -> Result<ExitCode> {
     let action = Action {
         selection: &SelectionArgs::select_all(None),
+        sink: None,
         effect: Effect::Reading,
         mode: Mode::Apply,
         timeout: TIMEOUT,

@@ -82,6 +82,7 @@ fn run_settle(
     }
     let action = Action {
         selection: &args.selection,
+        sink: None,
         effect,
         mode,
         timeout: TIMEOUT,
@@ -143,6 +144,7 @@ fn run_list(
     }
     let action = Action {
         selection,
+        sink: None,
         effect: Effect::Reading,
         mode: Mode::Apply,
         timeout: TIMEOUT,

@@ -69,6 +69,7 @@ fn run_on_members(
     }
     let action = Action {
         selection: &args.selection,
+        sink: args.sink.as_ref(),
         effect: Effect::Drastic { yes: args.yes },
         mode: Mode::from_flag(args.dry_run),
         timeout: FEED_TIMEOUT,

@@ -83,6 +83,7 @@ pub(super) fn run(global: &GlobalArgs, args: &VerifyArgs, output: Output) -> Res
     let Deployment::Single(config) = &deployment else {
         let action = Action {
             selection: &args.selection,
+            sink: None,
             effect: Effect::Reading,
             mode: Mode::Apply,
             timeout: FEED_TIMEOUT,

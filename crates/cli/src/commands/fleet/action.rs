@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use postrider_core::Notice;
+use postrider_core::{ConsumerName, Notice};
 use postrider_host::config::{Config, Deployment};
 use postrider_host::error::Usage;
 use tracing::Instrument;
@@ -55,6 +55,9 @@ pub(crate) enum Effect {
 /// A command for several routes or members.
 pub(crate) struct Action<'a> {
     pub(crate) selection: &'a SelectionArgs,
+    /// The sink that a route must have for the command to concern it. A command that also serves
+    /// sinks which have left the configuration, such as `resume`, gives none.
+    pub(crate) sink: Option<&'a ConsumerName>,
     pub(crate) effect: Effect,
     pub(crate) mode: Mode,
     pub(crate) timeout: Duration,
@@ -71,13 +74,19 @@ impl Action<'_> {
     /// any of them fails.
     ///
     /// # Errors
-    /// When the members can't be listed, none is selected, or the change is not confirmed.
+    /// When the members can't be listed, none is selected or has the sink, or the change is not
+    /// confirmed.
     pub(crate) fn run(
         &self,
         deployment: &Deployment,
         output: Output,
         work: impl AsyncFn(&Config, Mode) -> Result<Outcome>,
     ) -> Result<ExitCode> {
+        if let Some(name) = self.sink
+            && !deployment.configs().iter().any(|config| self.is_concerned(config))
+        {
+            bail!(Usage(format!("--sink: no route or member has a sink {:?}", name.as_str())));
+        }
         block_on(async {
             let mut members = Members::list(deployment).await?;
             members.select(&self.selection.labels)?;
@@ -102,6 +111,12 @@ impl Action<'_> {
             self.print(&results, &all, output)?;
             Ok(if results.count_failed() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         })
+    }
+
+    fn is_concerned(&self, config: &Config) -> bool {
+        // A file that names no consumer at all leaves it to the database to say which there are.
+        let is_unknown = config.sinks.is_empty() && config.serve.is_none();
+        is_unknown || self.sink.is_none_or(|name| config.has_consumer(name))
     }
 
     /// Returns whether a dry run must show first which databases the change concerns.
@@ -154,6 +169,9 @@ impl Action<'_> {
             bar.inc(1);
         };
         let in_span = async |config: &Config| {
+            if !self.is_concerned(config) {
+                return Ok(Outcome::default());
+            }
             let span = tracing::error_span!("member", member = config.route());
             Box::pin(work(config)).instrument(span).await
         };

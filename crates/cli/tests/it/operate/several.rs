@@ -208,3 +208,26 @@ fn the_drain_of_one_members_relay_ends_without_the_members_name() {
         assert_eq!([count(), count()], [Some(1), Some(0)]);
     }
 }
+
+#[test]
+fn a_route_without_the_named_sink_is_not_concerned() {
+    let home = Home::new();
+    let routes = ["a", "b"].map(|name| {
+        format!(
+            "[[route]]\nname = '{name}'\n[route.source]\nkind = 'sqlite'\nurl = '{name}.db'\n\
+             [[route.sink]]\nname = '{name}hook'\nkind = 'jsonl'\npath = '{name}.jsonl'\n"
+        )
+    });
+    home.write("postrider.toml", routes.concat());
+    let run = |words: &str| home.postrider(&Vec::from_iter(words.split(' ')));
+    run("init").expect(0);
+    let paused = run("pause --sink ahook --all-members --json").expect(0).json();
+    assert_eq!(list_field(&paused, "count"), [1, 0]);
+    run("replay --from oldest --sink ahook --dry-run").expect(0);
+    run("pause --sink chook --all-members").expect(2).expect_stderr(&["has a sink \"chook\""]);
+
+    // The pause of a sink that has left the configuration can still be ended.
+    home.write("postrider.toml", routes.concat().replace("ahook", "chook"));
+    let resumed = run("resume --sink ahook --all-members --json").expect(0).json();
+    assert_eq!(list_field(&resumed, "count"), [1, 0]);
+}
