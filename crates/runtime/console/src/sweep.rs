@@ -60,7 +60,19 @@ pub(crate) struct Parked {
     pub(crate) newest: DeadLetterHead,
 }
 
-pub(crate) type ByCause = BTreeMap<CauseKey, Parked>;
+/// What was read from one member.
+pub(crate) struct MemberCauses {
+    /// The sinks in the member's configuration.
+    sinks: Vec<ConsumerName>,
+    pub(crate) causes: BTreeMap<CauseKey, Parked>,
+}
+
+impl MemberCauses {
+    /// Returns whether the sink is configured, or has left parked dead letters behind.
+    pub(crate) fn has_sink(&self, name: &ConsumerName) -> bool {
+        self.sinks.contains(name) || self.causes.keys().any(|(sink, _)| sink == name)
+    }
+}
 
 /// Runs `work` for the members in `names`, [`PARALLEL`] at a time, and wakes none. `work` gets the
 /// request as if it were made at the member's own console, and the member's name.
@@ -109,7 +121,7 @@ async fn visit_member<T, F: Future<Output = Result<T>>>(
 ///
 /// # Errors
 /// When the request's label matches no member.
-pub(crate) async fn read_members(call: &Call) -> Result<BTreeMap<String, Result<ByCause>>> {
+pub(crate) async fn read_members(call: &Call) -> Result<BTreeMap<String, Result<MemberCauses>>> {
     let names = select_members(call)?;
     let Visits { mut results, left } = visit_members(call, names, READ, read_member).await;
     for name in left {
@@ -159,9 +171,9 @@ fn select_parked() -> DeadLetterFilter {
     DeadLetterFilter { state: Some(DeadLetterState::Parked), ..DeadLetterFilter::default() }
 }
 
-async fn read_member(own: Call, _name: String) -> Result<ByCause> {
+async fn read_member(own: Call, _name: String) -> Result<MemberCauses> {
     let filter = select_parked();
-    let mut causes = ByCause::new();
+    let mut causes = BTreeMap::<CauseKey, Parked>::new();
     let is_whole = scan(&own, &filter, |head| {
         let key = (head.consumer.clone(), head.code_id().unwrap_or(NO_CODE).to_owned());
         let empty = || Parked { ids: Vec::new(), newest: head.clone() };
@@ -171,7 +183,8 @@ async fn read_member(own: Call, _name: String) -> Result<ByCause> {
     });
     let is_whole = is_whole.await?;
     ensure!(is_whole, "it has too many dead letters to group; use its own console");
-    Ok(causes)
+    let sinks = own.config.sinks.iter().map(|sink| sink.options.name.clone()).collect();
+    Ok(MemberCauses { sinks, causes })
 }
 
 async fn requeue_member(own: Call, name: String, ids: Vec<DeadLetterId>) -> Result<u64> {

@@ -38,6 +38,11 @@ fn one_cause_is_requeued_in_all_members_and_nothing_else_is() {
     assert!(left["total"] == 1 && left["causes"][0]["code"] == "webhook.size", "{left}");
     assert_eq!(relay.get("/members/t03/api/v1/dead-letters?state=skipped")["total"], 1);
     assert!(fleet.run("history --member t01").out.contains("code webhook.refused"));
+
+    // No member with this label has a parked dead letter now, but the sink is configured.
+    let (status, none) =
+        relay.call(OPERATOR, REQUEUE, &select_refused(r#", "label": "region=us""#));
+    assert!(status == 200 && none.contains("0 dead letters requeued"), "{none}");
 }
 
 #[test]
@@ -58,6 +63,7 @@ fn the_requeue_of_a_cause_has_the_guards_of_every_change() {
         (OPERATOR, "POST /api/v1/causes/requeue?dryRun=true", body.as_str(), 400),
         (OPERATOR, "POST /members/t00/api/v1/causes/requeue", body.as_str(), 404),
         (OPERATOR, REQUEUE, r#"{"sink": "webhook"}"#, 400),
+        (OPERATOR, REQUEUE, r#"{"sink": "webhok", "code": "webhook.refused"}"#, 400),
         (OPERATOR, REQUEUE, select_refused(r#", "label": "region=asia""#).as_str(), 400),
         (OPERATOR, REQUEUE, select_refused(r#", "expected": 1"#).as_str(), 409),
     ] {

@@ -105,7 +105,7 @@ async fn read(call: &Call) -> ViewResult {
     let mut groups: BTreeMap<CauseKey, (DeadLetterHead, Vec<CauseInMember>)> = BTreeMap::new();
     for (name, result) in members {
         let causes = match result {
-            Ok(causes) => causes,
+            Ok(member) => member.causes,
             Err(error) => {
                 unread.push(UnreadMember { name, problem: format!("{error:#}") });
                 continue;
@@ -140,10 +140,16 @@ async fn requeue(call: &Call) -> Result<Outcome> {
     let key: CauseKey = (call.params.require("sink")?, call.params.require("code")?);
     let expected: Option<u64> = call.params.parse("expected")?;
     let members = read_members(call).await?;
+    // A member that was not read may have the sink, and is reported below.
+    let lacks_sink = members.values().all(|one| one.as_ref().is_ok_and(|it| !it.has_sink(&key.0)));
+    if lacks_sink {
+        let text = format!("sink: no selected member has a sink {:?}", key.0.as_str());
+        return refuse(StatusCode::BAD_REQUEST, text);
+    }
     let mut found = BTreeMap::new();
     let mut counts = BTreeMap::new();
     for (name, result) in members {
-        match result.map(|mut causes| causes.remove(&key)) {
+        match result.map(|mut member| member.causes.remove(&key)) {
             Ok(None) => {}
             Ok(Some(Parked { ids, .. })) => {
                 counts.insert(name.clone(), Ok(ids.len() as u64));
