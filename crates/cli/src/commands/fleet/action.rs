@@ -94,6 +94,10 @@ impl Action<'_> {
             let first_mode = if self.needs_preview() { Mode::DryRun } else { self.mode };
             let first = async |config: &Config| work(config, first_mode).await;
             let mut results = self.visit(&members, first_mode, output, first).await;
+            let mut has_failed_change = self.is_change(first_mode) && results.count_failed() > 0;
+            if first_mode != self.mode {
+                results.clear_dry_run();
+            }
             if first_mode != self.mode && !results.list_counts().is_empty() {
                 self.approve(deployment, &results, &all)?;
                 let counts = results.list_counts();
@@ -106,11 +110,16 @@ impl Action<'_> {
                     work(config, Mode::Apply).await
                 };
                 let applied = self.visit(&members, Mode::Apply, output, apply).await;
+                has_failed_change = applied.count_failed() > 0;
                 results.0.extend(applied.0);
             }
-            self.print(&results, &all, output)?;
+            self.print(&results, &all, has_failed_change, output)?;
             Ok(if results.count_failed() == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         })
+    }
+
+    fn is_change(&self, mode: Mode) -> bool {
+        mode == Mode::Apply && self.effect != Effect::Reading
     }
 
     fn is_concerned(&self, config: &Config) -> bool {
@@ -155,7 +164,7 @@ impl Action<'_> {
         output: Output,
         work: impl AsyncFn(&Config) -> Result<Outcome>,
     ) -> Results {
-        let is_change = mode == Mode::Apply && self.effect != Effect::Reading;
+        let is_change = self.is_change(mode);
         let bar = output.start_progress("databases done");
         let total = members.entries.len();
         let mut results = BTreeMap::new();
@@ -188,7 +197,13 @@ impl Action<'_> {
         format!("{sum} {}{plural} in {} of {all}", self.noun, counts.len())
     }
 
-    fn print(&self, results: &Results, all: &str, output: Output) -> Result<()> {
+    fn print(
+        &self,
+        results: &Results,
+        all: &str,
+        has_failed_change: bool,
+        output: Output,
+    ) -> Result<()> {
         if output.json {
             return Ok(output.print_json_line(&results.to_json(self.mode == Mode::DryRun))?);
         }
@@ -203,7 +218,7 @@ impl Action<'_> {
             return Ok(output.print_styled(TextStyle::Good, summary)?);
         }
         let mut summary = format!("{summary}; failed: {failed}");
-        if self.mode == Mode::Apply && self.effect != Effect::Reading {
+        if has_failed_change {
             summary += "; those may be changed in part; repeat the command for each with --member";
         }
         Ok(output.print_styled(TextStyle::Bad, summary)?)

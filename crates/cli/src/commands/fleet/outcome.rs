@@ -54,6 +54,16 @@ impl Results {
         self.0.values().filter(|result| has_failed(result)).count()
     }
 
+    /// Makes the results of a preview those of the real command. They are final for the members
+    /// that have nothing to do.
+    pub(super) fn clear_dry_run(&mut self) {
+        for outcome in self.0.values_mut().flatten() {
+            if let Some(flag) = outcome.document.get_mut("dryRun") {
+                *flag = Json::Bool(false);
+            }
+        }
+    }
+
     pub(super) fn to_json(&self, is_dry_run: bool) -> Json {
         let members = self.0.iter().map(|(name, result)| {
             let outcome = result.as_ref().ok();

@@ -231,3 +231,19 @@ fn a_route_without_the_named_sink_is_not_concerned() {
     let resumed = run("resume --sink ahook --all-members --json").expect(0).json();
     assert_eq!(list_field(&resumed, "count"), [1, 0]);
 }
+
+#[test]
+fn a_preview_is_reported_neither_as_a_dry_run_nor_as_a_change() {
+    let fleet = Tenants::with_parked(1, &[]);
+    for (command, is_dry_run) in [("resume --json", false), ("resume --json --dry-run", true)] {
+        assert_eq!(
+            fleet.run(command).expect(0).json()["members"][0]["result"]["dryRun"],
+            is_dry_run
+        );
+    }
+    fleet.add_damaged("z");
+    for (command, is_change) in [("resume", false), ("resume --all-members", true)] {
+        let text = fleet.run(command).expect(1).out;
+        assert_eq!(text.contains("changed in part"), is_change, "{text}");
+    }
+}
