@@ -34,6 +34,8 @@ pub(crate) struct OpenMember {
     pub(crate) snapshot: MemberSnapshot,
     /// Whether most attempts of one of its sinks failed, on whichever relay serves it.
     pub(crate) has_failing_sink: bool,
+    /// Whether the member is left to another relay, even if `snapshot` shows it as failing.
+    pub(crate) is_elsewhere: bool,
     pub(crate) visit: Visit,
     pub(crate) _permit: OwnedSemaphorePermit,
 }

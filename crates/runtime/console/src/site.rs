@@ -60,6 +60,7 @@ impl Site {
         };
         // The member's pages show its failure on another relay too.
         let mut snapshot = view.local;
+        let is_elsewhere = snapshot.state == MemberState::Elsewhere;
         if view.problem.is_some() {
             snapshot.state = MemberState::Failing;
             snapshot.problem = view.problem;
@@ -75,7 +76,8 @@ impl Site {
         call.config = visit.route.config.borrow().clone();
         call.started = visit.route.started.borrow().clone();
         let has_failing_sink = view.has_failing_sink;
-        call.member = Some(Arc::new(OpenMember { snapshot, has_failing_sink, visit, _permit }));
+        let member = OpenMember { snapshot, has_failing_sink, is_elsewhere, visit, _permit };
+        call.member = Some(Arc::new(member));
         Ok(())
     }
 

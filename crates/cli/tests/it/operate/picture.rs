@@ -242,3 +242,21 @@ fn every_relay_marks_a_member_whose_sink_mostly_refuses_also_while_it_sleeps() {
         wait_for_page(relay, |page| page["withFailingSink"] == 0);
     }
 }
+
+#[test]
+fn a_member_with_one_failing_sink_is_unready_on_every_relay_and_no_other_sink_is_blamed() {
+    let fleet = Tenants::new(6, CONTROL);
+    let sink = "[[sink]]\nkind = 'jsonl'\npath = '{member}.jsonl'\nfrom = 'oldest'\n[[sink]]";
+    fleet.edit("[[sink]]", sink);
+    fleet.receiver.set_answer(503, "");
+    let relays = start_pair(&fleet);
+    // The failures of a single key would not count as an outage.
+    (0..8).for_each(|number| fleet.append("t00", &format!("Refund{number}")));
+    let pages = eventually("both relays call the member unready while it runs", || {
+        let pages = relays.each_ref().map(|relay| relay.get("/members/t00/api/v1/overview"));
+        let is_running = pages.iter().any(|page| page["relay"].is_string());
+        (is_running && pages.iter().all(|page| page["ready"] == false)).then_some(pages)
+    });
+    let other = pages.iter().find(|page| page["relay"].is_null()).expect("the other relay");
+    assert_eq!([0, 1].map(|at| &other["sinks"][at]["state"]), ["elsewhere"; 2], "{other}");
+}

@@ -205,9 +205,8 @@ async fn read(call: &Call) -> ViewResult {
     let read_at = running.and_then(|running| running.progress.borrow().at);
     let is_stale = read_at.is_some_and(|at| SystemClock.now().since(at) > STALE_AFTER);
     let inactive = call.find_inactive().map(|member| member.state);
-    let ready = snapshot.as_ref().is_some_and(|snapshot| {
-        inactive.map_or(snapshot.ready, |state| state != MemberState::Failing)
-    });
+    let has_failed = call.member.as_ref().is_some_and(|one| one.snapshot.problem.is_some());
+    let ready = !has_failed && snapshot.as_ref().is_some_and(|it| inactive.is_some() || it.ready);
     let problems = findings.iter().filter(|one| one.level == "problem").count() as u64;
     let sinks = list_sinks(call, progress.as_ref(), &pauses);
     let failing = sinks.iter().filter(|sink| sink.is_failing).count() as u64;
@@ -307,6 +306,7 @@ pub(super) fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pau
     let mut totals = progress.map(Progress::sum_by_consumer).unwrap_or_default();
     let mut sinks = Vec::new();
     let is_counted = call.config.source.adapter.has_outbox();
+    let is_elsewhere = call.member.as_ref().is_some_and(|member| member.is_elsewhere);
     for config in &call.config.sinks {
         let name = config.options.name.as_str();
         let is_whole =
@@ -315,6 +315,8 @@ pub(super) fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pau
         let state = match (own, call.find_inactive()) {
             (None, None) => "starting",
             _ if pauses.iter().any(is_whole) => "paused",
+            // Another relay reports that its member fails, but not at which sink.
+            (_, Some(_)) if is_elsewhere => MemberState::Elsewhere.as_str(),
             (_, Some(member)) => member.state.as_str(),
             (Some(one), None) => match one.state {
                 SinkState::Halted { .. } => "halted",
