@@ -216,20 +216,25 @@ pub(crate) fn print(document: &Json, shows_all: bool, output: Output) -> Result<
     Ok(())
 }
 
-/// Prints the verdict about a fleet or a route. It is not green while most attempts fail anywhere.
+/// Prints the verdict about a fleet or a route. It is not green while most attempts fail anywhere,
+/// or while figures are old or missing.
 pub(crate) fn print_summary(document: &Json, output: Output) -> Result<()> {
     let mut sinks = document["sinks"].as_array().into_iter().flatten();
     let is_failing =
         document["withFailingSink"].as_u64() > Some(0) || sinks.any(|one| one["isFailing"] == true);
-    let is_well = document["needsAttention"] == false && !is_failing;
+    let is_outdated = document["outdated"].as_u64() > Some(0);
+    let is_well = document["needsAttention"] == false && !is_failing && !is_outdated;
     let style = if is_well { TextStyle::Good } else { TextStyle::Warn };
     Ok(output.print_styled(style, escape(document["summary"].as_str().unwrap_or("-")))?)
 }
 
 /// Returns the table's row for a member, a sink, or the sums of a fleet.
 pub(crate) fn format_row(one: &Json) -> Vec<Cell> {
-    let number = |name: &str| Cell::number_or_dash(one[name].as_u64());
-    let lag = one["lagSeconds"].as_f64().and_then(|lag| Duration::try_from_secs_f64(lag).ok());
+    // A relay's sums over no member are zero, which would claim that nothing is pending.
+    let is_known = one["counted"] != 0;
+    let number = |name: &str| Cell::number_or_dash(one[name].as_u64().filter(|_| is_known));
+    let lag = one["lagSeconds"].as_f64().filter(|_| is_known);
+    let lag = lag.and_then(|lag| Duration::try_from_secs_f64(lag).ok());
     let paused = if one["pauses"].as_u64() > Some(0) { ", paused" } else { "" };
     let old = if one["isOld"] == true { ", old" } else { "" };
     let state = one["fleetState"].as_str().or(one["state"].as_str()).unwrap_or("-");
@@ -241,7 +246,7 @@ pub(crate) fn format_row(one: &Json) -> Vec<Cell> {
     vec![
         Cell::plain(one["name"].as_str().unwrap_or("(all)")),
         Cell::plain(format!("{state}{paused}{old}")),
-        number("published"),
+        Cell::number_or_dash(one["published"].as_u64()),
         number("deadLetters"),
         number("pending"),
         Cell::plain(lag.map_or("-".to_owned(), format_duration)),

@@ -171,7 +171,13 @@ fn the_members_of_a_relay_that_shares_no_summary_are_unknown() {
         (is_unknown && page["members"][0]["relay"].is_string()).then_some(page)
     });
     assert_eq!(page["summary"], "The figures of 2 members are old or missing.");
-    assert!(page["needsAttention"] == true && page["members"][0]["pending"].is_null(), "{page}");
+    assert!(page["counted"] == 0 && page["members"][0]["pending"].is_null(), "{page}");
+    let status = read_status(&fleet.home, &second);
+    let sums = status.lines().find(|line| line.contains("(all)")).expect("the sums");
+    assert_eq!(sums.matches('0').count(), 1, "only the published events are known: {status}");
+    eventually("the lasting gap needs attention", || {
+        (second.get("/api/v1/members")["needsAttention"] == true).then_some(())
+    });
 }
 
 #[test]

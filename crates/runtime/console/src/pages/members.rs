@@ -53,8 +53,8 @@ views! {
     struct Members {
         /// The verdict in one sentence.
         summary: String,
-        /// Whether there is a problem, or a member fails, is paused, has dead letters, or has old
-        /// or missing figures.
+        /// Whether there is a problem, or a member fails, is paused, has dead letters, or has had
+        /// old figures or no report for 10 s.
         needs_attention: bool,
         /// What /readyz says.
         ready: bool,
@@ -69,7 +69,9 @@ views! {
         pending: u64,
         lag_seconds: f64,
         dead_letters: u64,
-        /// How many members have old figures, or none because their relay shares no summary.
+        /// How many members those three figures cover. If it is 0, they say nothing.
+        counted: u64,
+        /// How many members have old figures, or none although they do not fail.
         outdated: u64,
         /// By this relay, since it started.
         published: u64,
@@ -139,7 +141,8 @@ fn read(call: &Call) -> ViewResult {
     let counts = || all.iter().filter_map(|one| one.counts);
     let findings = list_findings(fleet, &picture);
     let troubled = all.iter().filter(|one| has_trouble(one)).count() as u64;
-    let outdated = all.iter().filter(|one| one.is_old || one.state.is_none()).count() as u64;
+    let outdated = all.iter().filter(|one| is_outdated(one)).count() as u64;
+    let is_overdue = all.iter().any(|one| one.is_overdue);
     let total = all.len() as u64;
     let failing = all.iter().filter(|one| one.has_failing_sink).count() as u64;
     let noun = if fleet.is_fleet() { "member" } else { "route" };
@@ -159,7 +162,7 @@ fn read(call: &Call) -> ViewResult {
     let end = offset.saturating_add(limit);
     Ok(Box::new(Members {
         summary: Vec::from_iter(verdict.into_iter().chain(caveat)).join(" "),
-        needs_attention: !ready || troubled > 0 || outdated > 0 || !findings.is_empty(),
+        needs_attention: !ready || troubled > 0 || is_overdue || !findings.is_empty(),
         ready,
         total,
         with_failing_sink: failing,
@@ -168,6 +171,7 @@ fn read(call: &Call) -> ViewResult {
         pending: counts().map(|one| one.pending).sum(),
         lag_seconds: counts().map(|one| one.lag).max().unwrap_or_default().as_secs_f64(),
         dead_letters: counts().map(|one| one.dead_letters).sum(),
+        counted: counts().count() as u64,
         outdated,
         published: own.published,
         connections: own.connections as u64,
@@ -205,6 +209,10 @@ fn count_states(
 
 fn has_trouble(one: &MemberView) -> bool {
     one.problem.is_some() || one.counts.is_some_and(|it| it.dead_letters > 0 || it.pauses > 0)
+}
+
+fn is_outdated(one: &MemberView) -> bool {
+    one.is_old || (one.counts.is_none() && one.problem.is_none())
 }
 
 fn list_labels(one: &MemberView) -> impl Iterator<Item = String> {
@@ -291,16 +299,19 @@ impl View for Members {
         let present = self.fleet_states.iter().filter(|one| one.members > 0);
         let has_failure = present.clone().any(|one| one.state == "failing");
         let style = match (self.needs_attention, has_failure || !self.findings.is_empty()) {
-            (false, _) if self.with_failing_sink > 0 => "warn",
+            (false, _) if self.with_failing_sink > 0 || self.outdated > 0 => "warn",
             (false, _) => "good",
             (true, false) => "warn",
             (true, true) => "bad",
         };
+        let is_known = self.counted > 0;
+        let sum = |figure: u64| format_or_dash(is_known.then_some(figure), count);
+        let lag = format_or_dash(is_known.then_some(self.lag_seconds), format_seconds);
         let mut tiles = vec![
             ("Members", count(self.total), MEMBERS),
-            ("Pending events", count(self.pending), "#list"),
-            ("Highest lag", format_seconds(self.lag_seconds), "#list"),
-            ("Dead letters", count(self.dead_letters), causes::PAGE.path),
+            ("Pending events", sum(self.pending), "#list"),
+            ("Highest lag", lag, "#list"),
+            ("Dead letters", sum(self.dead_letters), causes::PAGE.path),
         ];
         let relays = self.relays.len() as u64;
         tiles.extend((relays > 0).then(|| ("Relays", count(relays), fleet_relays::PAGE.path)));

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use postrider_core::{Clock, ConsumerName, Notice, RelayId, Timestamp};
 use postrider_relay::{Slots, SystemClock};
+use tokio::time::Instant;
 
 use super::picture::{Peers, SharedReport};
 use super::spec::Spec;
@@ -141,6 +142,8 @@ pub(super) struct Row {
     /// Whether the member sleeps with a paused backlog that may have grown since its last count.
     pub(super) is_count_due: bool,
     pub(super) shared: Option<SharedReport>,
+    /// Since when the member's report has been old or absent without a break.
+    pub(super) outdated_since: Option<Instant>,
 }
 
 impl Row {

@@ -21,6 +21,9 @@ const OLD_AFTER: Duration = Duration::from_secs(10);
 /// The age at which a failing member's counts are old. A running relay counts every 10 s, and a
 /// member backs off for 30 s by default.
 const COUNTS_OLD_AFTER: Duration = Duration::from_secs(35);
+/// How long a report may be old or absent before that needs attention. It is twice the 5 s that
+/// figures take to reach the other relays, so that a planned handover raises no alarm.
+const OVERDUE_AFTER: Duration = Duration::from_secs(10);
 
 /// All members and relays of a fleet at one moment. Not public API.
 #[doc(hidden)]
@@ -48,6 +51,8 @@ pub struct MemberView {
     pub counts: Option<Counts>,
     /// Whether the state and the counts are the last known ones, and may have changed since.
     pub is_old: bool,
+    /// Whether the member's report has been old or absent for longer than a handover takes.
+    pub is_overdue: bool,
     /// Whether most attempts fail at one of the member's sinks.
     pub has_failing_sink: bool,
 }
@@ -206,26 +211,44 @@ impl Board {
         is_complete && by_holder.is_empty()
     }
 
+    /// Returns the latest report about a member, whichever relay has made it.
+    fn find_report(&self, row: &Row) -> Option<Report> {
+        if self.is_served_here(row) {
+            return Some(row.build_report());
+        }
+        let shared = row.shared.as_ref()?;
+        let author = shared.author.as_ref().or(self.relay.as_ref());
+        let is_current = author == self.find_holder(row) && shared.read_at.elapsed() < OLD_AFTER;
+        Some(Report { is_old: shared.report.is_old || !is_current, ..shared.report })
+    }
+
+    /// Notes since when each member's report has been old or absent.
+    pub(super) fn track_outdated(&mut self, now: Instant) {
+        let outdated =
+            Vec::from_iter(self.rows.values().map(|row| is_outdated(self.find_report(row))));
+        for (row, is_outdated) in self.rows.values_mut().zip(outdated) {
+            row.outdated_since = is_outdated.then_some(row.outdated_since.unwrap_or(now));
+        }
+    }
+
     pub(super) fn view_member(&self, row: &Row) -> MemberView {
         let mut problem = row.snapshot.problem.clone();
         let mut relay = self.relay.as_ref();
-        let mut report = None;
+        let report = self.find_report(row);
         if self.is_served_here(row) {
-            report = Some(row.build_report());
             problem = problem.or_else(|| row.find_peer_fault());
         } else {
             relay = self.find_holder(row);
-            if let Some(shared) = &row.shared {
+            if let Some(shared) = &row.shared
+                && problem.is_none()
+                && shared.report.state == MemberState::Failing
+            {
                 let author = shared.author.as_ref().or(self.relay.as_ref());
-                let is_current = author == relay && shared.read_at.elapsed() < OLD_AFTER;
-                let is_old = shared.report.is_old || !is_current;
-                report = Some(Report { is_old, ..shared.report });
-                if problem.is_none() && shared.report.state == MemberState::Failing {
-                    problem = author.map(|one| describe_failure(one.as_str(), shared.report.code));
-                }
+                problem = author.map(|one| describe_failure(one.as_str(), shared.report.code));
             }
         }
         let failing = problem.is_some().then_some(MemberState::Failing);
+        let has_lasted = row.outdated_since.is_some_and(|since| since.elapsed() >= OVERDUE_AFTER);
         MemberView {
             local: row.take_snapshot(),
             state: failing.or(report.map(|report| report.state)),
@@ -233,6 +256,7 @@ impl Board {
             problem,
             counts: report.and_then(|report| report.counts),
             is_old: report.is_some_and(|report| report.is_old),
+            is_overdue: has_lasted && is_outdated(report),
             has_failing_sink: report.is_some_and(|report| report.has_failing_sink),
         }
     }
@@ -265,5 +289,39 @@ impl Board {
             relays: ids.iter().map(|id| self.view_relay(id)).collect(),
             published: self.collect_facts().published.saturating_add(self.peers.published),
         }
+    }
+}
+
+fn is_outdated(report: Option<Report>) -> bool {
+    report.is_none_or(|report| report.is_old)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_figures_are_overdue_only_once_they_have_lasted_without_a_break() {
+        let set_counted = |board: &mut Board, is_counted: bool| {
+            let row = board.rows.entry("acme".to_owned()).or_default();
+            row.counted_at = Some(SystemClock.now());
+            if !is_counted {
+                row.keep_last_report();
+            }
+        };
+        let track = |board: &mut Board, now: Instant| {
+            board.track_outdated(now);
+            let view = board.view_member(&board.rows["acme"]);
+            [view.is_old, view.is_overdue]
+        };
+        let mut board = Board::default();
+        let now = Instant::now();
+        set_counted(&mut board, false);
+        assert_eq!(track(&mut board, now - OVERDUE_AFTER), [true, true]);
+        assert_eq!(track(&mut board, now), [true, true]);
+        set_counted(&mut board, true);
+        assert_eq!(track(&mut board, now), [false, false]);
+        set_counted(&mut board, false);
+        assert_eq!(track(&mut board, Instant::now()), [true, false]);
     }
 }

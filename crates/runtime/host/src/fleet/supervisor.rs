@@ -237,6 +237,7 @@ impl Supervisor {
         }
         let mut board = self.context.board();
         board.connections = self.schedule.count_connections();
+        board.track_outdated(Instant::now());
         self.gauges.export(board.is_fleet);
         export_board(&board, self.schedule.measure_longest_wait(self.started_at.elapsed()));
     }
