@@ -32,14 +32,18 @@ const KEEP_FAILURE_FOR: Duration = Duration::from_millis(200);
 struct FinishedRead {
     began: Instant,
     ended: Instant,
+    /// The most entries that the read asked for.
+    records: usize,
     bytes: usize,
     page: ApiResult<Arc<FeedPage>>,
 }
 
 impl FinishedRead {
-    fn is_usable(&self, since: Instant) -> bool {
+    fn is_usable(&self, records: usize, since: Instant) -> bool {
         match &self.page {
             Ok(page) if page.entries.is_empty() => self.began >= since,
+            // One reader's small pages must not shorten the answers of the others.
+            Ok(page) if self.records < records && page.entries.len() >= self.records => false,
             Ok(_) => self.ended.elapsed() < KEEP_ENTRIES_FOR,
             Err(_) => self.ended.elapsed() < KEEP_FAILURE_FOR,
         }
@@ -65,10 +69,10 @@ struct Cache {
 impl Cache {
     /// Returns the shared read for a position: a finished one that is still usable, one that is
     /// running, or a new one.
-    fn find_slot(&mut self, after: &FeedPosition, since: Instant) -> Slot {
+    fn find_slot(&mut self, after: &FeedPosition, records: usize, since: Instant) -> Slot {
         let known = self.by_position.get(after);
         if let Some(slot) =
-            known.filter(|slot| slot.read.get().is_none_or(|read| read.is_usable(since)))
+            known.filter(|slot| slot.read.get().is_none_or(|read| read.is_usable(records, since)))
         {
             return Arc::clone(slot);
         }
@@ -110,8 +114,8 @@ impl Pages {
     /// Returns a page after the position `after`. If the page is empty, its read began at or after
     /// `since`.
     ///
-    /// A shared page may have more or fewer entries than `records`. A caller that has to start a
-    /// database read first waits for one of `permits`. Cancel-safe.
+    /// A shared page may have more entries than `records`. A caller that has to start a database
+    /// read first waits for one of `permits`. Cancel-safe.
     pub(crate) async fn read(
         &self,
         after: &FeedPosition,
@@ -120,7 +124,7 @@ impl Pages {
         permits: Option<&Semaphore>,
     ) -> ApiResult<Arc<FeedPage>> {
         loop {
-            let slot = self.lock_cache().find_slot(after, since);
+            let slot = self.lock_cache().find_slot(after, records, since);
             let _permit = match permits {
                 Some(permits) if !slot.is_started.load(Ordering::Relaxed) => {
                     permits.acquire().await.ok()
@@ -137,7 +141,7 @@ impl Pages {
             if is_own {
                 self.lock_cache().evict();
             }
-            if is_own || read.is_usable(since) {
+            if is_own || read.is_usable(records, since) {
                 return read.page.clone();
             }
         }
@@ -148,6 +152,6 @@ impl Pages {
         let page = self.database.read(after, BatchLimit { records, ..FULL_PAGE }).await;
         let entries = page.iter().flat_map(|page| &page.entries);
         let bytes = entries.map(Entry::cost_bytes).sum();
-        FinishedRead { began, ended: Instant::now(), bytes, page: page.map(Arc::new) }
+        FinishedRead { began, ended: Instant::now(), records, bytes, page: page.map(Arc::new) }
     }
 }

@@ -96,6 +96,14 @@ async fn a_token_sees_only_its_scope_whatever_it_asks_for() {
 }
 
 #[tokio::test]
+async fn a_small_page_of_one_reader_does_not_shorten_the_next_answer() {
+    let (_store, server) = start().await;
+    let all = server.client(Some("all"));
+    assert_eq!(all.get("/cloudevents?pagesizehint=1").await.lines().len(), 1);
+    assert_eq!(all.get("/cloudevents").await.lines().len(), 7);
+}
+
+#[tokio::test]
 async fn filters_narrow_what_a_token_sees() {
     let (_store, server) = start().await;
     for (filter, count) in [
