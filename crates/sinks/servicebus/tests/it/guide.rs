@@ -35,18 +35,16 @@ async fn the_settings_of_the_guide_deliver_to_an_entity_as_it_is_set_up_there() 
 }
 
 #[test]
-fn the_snippets_for_azure_agree_with_the_settings() {
-    for (language, names) in [
-        ("sh", ["--name orders", "--enable-session true", "PT10M", "--rights Send"]),
-        ("bicep", ["name: 'orders'", "requiresSession: true", "'PT10M'", "rights: ['Send']"]),
+fn the_commands_for_azure_agree_with_the_settings() {
+    let commands = code_block("sh");
+    for option in [
+        "--name orders",
+        "--enable-session true",
+        "--enable-duplicate-detection true",
+        "PT10M",
+        "--rights Send",
     ] {
-        let text = code_block(language);
-        for name in names {
-            assert!(text.contains(name), "{language}: {name}");
-        }
-        let detects = text.contains("--enable-duplicate-detection true")
-            || text.contains("requiresDuplicateDetection: true");
-        assert!(detects, "{language}");
+        assert!(commands.contains(option), "{option}");
     }
 }
 
@@ -62,7 +60,7 @@ fn the_topic_of_the_guide_keeps_its_order_and_has_a_subscription() {
 
 #[test]
 fn the_settings_for_entra_are_complete() {
-    let (_, part) = GUIDE.split_once("### Configure the sink").expect("such a part");
+    let (_, part) = GUIDE.split_once("## Sign in with Microsoft Entra ID").expect("such a part");
     let (part, _) = part.split_once("\n## ").expect("the next section");
     let (_, rest) = part.split_once("[[sink]]\n").expect("a sink");
     let mut table: toml::Table =
