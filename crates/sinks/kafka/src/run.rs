@@ -3,6 +3,11 @@
 //!
 //! Invariant: the broker stores a prefix of a run, and the key sends nothing else until each of the
 //! run's events has its delivery report (proof: `docs/design/kafka-pipelining.md`).
+//!
+//! When you update librdkafka, check that proof against the functions that can drop or renumber a
+//! record. In 2.12.1 they are, without the prefix `rd_kafka_`: `handle_Produce_error`,
+//! `handle_idempotent_Produce_error`, `toppar_producer_serve`, `retry_msgq`, `toppar_enq_msg` and
+//! `purge`. The broker's side is `ProducerAppendInfo.checkSequence`.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
