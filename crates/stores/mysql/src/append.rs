@@ -1,5 +1,8 @@
 //! Appends and cancels events in the application's transaction, by the installed procedures.
 //!
+//! A large batch takes several calls, which a savepoint undoes if one fails. Under REPEATABLE READ,
+//! MySQL then keeps a gap lock that blocks other appends until the transaction ends.
+//!
 //! Invariant: a call that fails appends nothing, even if it needed several statements.
 
 use std::collections::{BTreeMap, BTreeSet};

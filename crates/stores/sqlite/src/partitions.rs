@@ -1,5 +1,8 @@
 //! Creates and lists the partitions, and raises their number.
 //!
+//! Writers compute an event's partition, because a reader would need the write lock to assign it.
+//! They use the same hash as the other stores, so that an outbox can move between stores.
+//!
 //! Invariant: a key's records lie in one partition of each generation, and all records of a
 //! generation come before those of the next.
 
