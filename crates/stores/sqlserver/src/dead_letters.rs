@@ -1,5 +1,8 @@
 //! Stores dead letters, each with its whole event, so that retention may delete the original.
 //!
+//! A statement that writes both dead letters and checkpoints locks the dead letters first. That
+//! fixed order keeps relays from deadlocking.
+//!
 //! Invariant: the numbers of dead letters only grow, and a key's dead letters leave in the order of
 //! their numbers.
 

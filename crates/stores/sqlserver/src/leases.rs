@@ -1,5 +1,8 @@
 //! Stores leases and the list of live relays, using the database's clock.
 //!
+//! Heartbeats and joins run without a transaction. No lock outlasts its statement, so relays do
+//! not deadlock there.
+//!
 //! Invariant: each acquisition raises the epoch. Only the holder of the newest epoch may write,
 //! until it releases the lease.
 

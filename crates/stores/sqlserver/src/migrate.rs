@@ -1,5 +1,8 @@
 //! Creates and upgrades the tables with the scripts in `migrations/`.
 //!
+//! SQL Server cannot replace a function that a column's default uses. So an upgrade keeps the
+//! functions that users call, such as `ulid`, and replaces only the functions that those call.
+//!
 //! Invariant: the scripts can be run again at any time, and processes that run them at once wait
 //! for each other. Tables of a newer version are never migrated.
 
