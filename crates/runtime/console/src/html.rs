@@ -14,6 +14,10 @@ use crate::params::{Input, Param, build_link};
 const BRIEF_CHARS: usize = 160;
 /// The most fields that a phone shows in one row.
 const MAX_UNFOLDED_FIELDS: usize = 2;
+/// The text of an empty list whose search has left something out. It must not claim that nothing
+/// exists.
+pub(crate) const NONE_IN_PART: &str =
+    "Nothing matches in the part that was searched. There may be matches in the rest.";
 
 /// Shows untrusted text so that it can't hide characters or reverse the direction of nearby text.
 pub(crate) fn render_text(value: &str) -> Markup {

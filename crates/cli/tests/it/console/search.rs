@@ -57,6 +57,24 @@ fn a_search_of_a_fleet_finds_sleeping_members_and_names_those_that_it_cannot_rea
 }
 
 #[test]
+fn only_a_complete_search_says_that_no_event_was_found() {
+    const NONE: &str = "No event was found";
+    const PARTIAL: &str = "There may be matches in the rest.";
+    let fleet = Tenants::new(2, "");
+    fleet.add_damaged("broken");
+    let relay = fleet.start();
+    relay.wait_for_state("asleep", 2);
+    let read = |path: &str| relay.call(VIEWER, &format!("GET {path}"), "").1;
+    let page = read("/search?q=nothing");
+    assert!(page.contains("Searched 3 members. The search is incomplete in 1 of them."), "{page}");
+    for page in [page, read("/search?q=nothing&start=t01"), read("/causes")] {
+        assert!(page.contains(PARTIAL) && !page.contains(NONE), "{page}");
+    }
+    let page = read("/members/t00/search?q=nothing");
+    assert!(page.contains(NONE) && !page.contains(PARTIAL), "{page}");
+}
+
+#[test]
 #[ignore = "slow, needs: browser, node"]
 fn a_key_leads_to_the_receivers_answer_in_two_clicks_on_a_phone() {
     let fleet = Tenants::new(3, "");

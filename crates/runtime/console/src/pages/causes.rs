@@ -13,8 +13,8 @@ use postrider_core::DeadLetterHead;
 
 use crate::call::{Call, refuse};
 use crate::html::{
-    count, format_count, render_action, render_brief, render_filters, render_table, render_text,
-    render_time,
+    NONE_IN_PART, count, format_count, render_action, render_brief, render_filters, render_table,
+    render_text, render_time,
 };
 use crate::params::{DRY_RUN, Input, Param, REASON, SINK, build_link};
 use crate::route::{Change, MEMBERS, Page, View, ViewResult};
@@ -251,6 +251,7 @@ impl View for Causes {
             }
         });
         let unread: Vec<Markup> = unread.collect();
+        let empty = if unread.is_empty() { "No dead letter is parked." } else { NONE_IN_PART };
         html! {
             @if !unread.is_empty() {
                 p.banner.warn {
@@ -262,7 +263,7 @@ impl View for Causes {
                 (format_count(self.total, "parked dead letter")) ", "
                 (format_count(self.causes.len() as u64, "cause"))
             }
-            (render_table("causes", &headings, rows, "No parked dead letter was found."))
+            (render_table("causes", &headings, rows, empty))
             (render_filters(call, PATH, PAGE.params, "Filter"))
             @if !self.unread.is_empty() {
                 h2 { "Members that were not read" }

@@ -15,8 +15,8 @@ use super::delivery::{Delivery, Payload, find_deliveries, read_payload};
 use super::story::{UNLESS, read_story, render_story};
 use crate::call::Call;
 use crate::html::{
-    format_count, render_badge, render_brief, render_code, render_facts, render_filters,
-    render_live, render_table, render_text, render_time,
+    NONE_IN_PART, format_count, render_badge, render_brief, render_code, render_facts,
+    render_filters, render_live, render_table, render_text, render_time,
 };
 use crate::params::{FROM, Input, KEY, PARTITION, Param, TO, build_link};
 use crate::route::{Page, View, ViewResult};
@@ -227,6 +227,8 @@ impl View for Tail {
         });
         let headings = [&["Appended", "Type", "Key", "Topic", "Partition", "#Size"], &sinks[..]];
         let is_newest = call.params.get("from").is_none() && call.params.get("to").is_none();
+        let is_partial = self.is_cut || self.unread_partitions > 0;
+        let empty = if is_partial { NONE_IN_PART } else { "No event matches." };
         let content = html! {
             @if self.is_cut {
                 p.banner.warn { "The search ran out of time. Narrow it with From and To." }
@@ -238,7 +240,6 @@ impl View for Tail {
                 }
             }
             @if is_newest && !self.is_cut { (self.render_last_confirmed(&sinks)) }
-            @let empty = if self.is_cut { "No event was found yet." } else { "No event matches." };
             (render_table("events", &headings.concat(), rows.collect(), empty))
             p.note {
                 "At most " (MAX_FOUND) " events, searched from "

@@ -18,7 +18,8 @@ use super::attempts::{Attempt, read_attempts};
 use super::delivery::{Letter, list_dead_letters};
 use crate::call::Call;
 use crate::html::{
-    format_count, render_badge, render_brief, render_code, render_table, render_text, render_time,
+    NONE_IN_PART, format_count, render_badge, render_brief, render_code, render_table, render_text,
+    render_time,
 };
 use crate::params::{Input, Param, build_link};
 use crate::route::{MEMBERS, Page, View, ViewResult};
@@ -275,6 +276,10 @@ impl FoundLetter {
 }
 
 impl Matches {
+    fn is_complete(&self) -> bool {
+        self.gaps.is_empty() && self.next.is_none()
+    }
+
     /// Says what the search has left out, and how to search there.
     fn render_gaps(&self, call: &Call) -> Markup {
         let text = read_text(call);
@@ -292,7 +297,7 @@ impl Matches {
         });
         html! {
             @if call.is_for_fleet() && !self.gaps.is_empty() {
-                h2 { "Not searched whole" }
+                h2 { "Members where the search is incomplete" }
                 (render_table("gaps", &["Member", "Why"], rows.collect(), ""))
             } @else if !self.gaps.is_empty() {
                 .banner.warn {
@@ -308,13 +313,14 @@ impl Matches {
 
     fn render_reach(&self, call: &Call) -> Markup {
         let Some(tried) = self.members_tried else { return html! {} };
-        let is_whole = self.gaps.is_empty() && self.next.is_none();
         html! {
-            div class={ "banner " (if is_whole { "plain" } else { "warn" }) } {
+            div class={ "banner " (if self.is_complete() { "plain" } else { "warn" }) } {
                 p {
-                    "Searched " (format_count(tried, "member"))
-                    @if !self.gaps.is_empty() { ", but " (self.gaps.len()) " of them not whole" }
-                    "."
+                    "Searched " (format_count(tried, "member")) "."
+                    @if !self.gaps.is_empty() {
+                        " The search is incomplete in " (self.gaps.len()) " of them."
+                    }
+                    @if self.next.is_some() { " No time was left for the other members." }
                 }
                 @if let Some(next) = self.next.as_deref() {
                     @let url = call.params.with("start", Some(next)).to_link(PAGE.path);
@@ -335,7 +341,10 @@ impl View for Matches {
         let event_headings = [member, &["Appended", "Type", "Key", "Topic"][..]].concat();
         let letters = Vec::from_iter(self.dead_letters.iter().map(FoundLetter::render_row));
         let events = Vec::from_iter(self.events.iter().map(FoundEvent::render_row));
-        let empty = if call.is_for_fleet() || call.config.source.adapter.has_outbox() {
+        // A search with `start` continues another, and leaves out the members before that name.
+        let empty = if !self.is_complete() || call.params.get("start").is_some() {
+            NONE_IN_PART
+        } else if call.is_for_fleet() || call.config.source.adapter.has_outbox() {
             "No event was found. The text must match exactly, and old events may be pruned."
         } else {
             "This source stores no events, so only dead letters are found."
