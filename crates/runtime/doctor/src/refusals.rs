@@ -79,7 +79,11 @@ fn diagnose_dead_letter(config: &Config, letter: &DeadLetter) -> Option<Refusal>
     };
     let found = format!("dead letter {number} is {state}: {}", letter.reason_text());
     let selection = config.format_selection();
-    let remedy = format!("{}; then run postrider dead-letters {command}{selection}", code.remedy);
+    let remedy = format!(
+        "inspect it with postrider dead-letters show {number} --payload{selection}; {}; then run \
+         postrider dead-letters {command}{selection}",
+        code.remedy
+    );
     Some(Refusal { sink, code, finding: Finding::new(found, remedy), state: Some(letter.state) })
 }
 

@@ -10,7 +10,7 @@ use postrider_core::{ContentType, EventType, Key, NewEvent, Topic};
 use postrider_store_sqlite::Outbox;
 use postrider_store_sqlite::rusqlite::{Connection, TransactionBehavior};
 
-use super::installation::{Installation, SQLITE, assert_says, extract_between, stop};
+use super::installation::{Installation, SQLITE, assert_says, stop};
 use super::sinks::start;
 use crate::harness::{DEADLINE, RunningProcess, eventually, send_http};
 
@@ -98,11 +98,8 @@ impl Case {
     /// Runs the remedy's last command if it has one, and waits for the event and a silent doctor.
     #[track_caller]
     pub(super) fn finish(&self, remedy: &str) {
-        if remedy.contains("postrider dead-letters") {
-            self.installation.run_shell(&format!(
-                "{} --yes",
-                extract_between(remedy, "postrider dead-letters", "")
-            ));
+        if let Some(start) = remedy.rfind("postrider dead-letters") {
+            self.installation.run_shell(&format!("{} --yes", &remedy[start..]));
         }
         self.installation.await_published(1);
         self.installation.await_clean();

@@ -265,4 +265,8 @@ fn a_member_with_one_failing_sink_is_unready_on_every_relay_and_no_other_sink_is
     });
     let other = pages.iter().find(|page| page["relay"].is_null()).expect("the other relay");
     assert_eq!([0, 1].map(|at| &other["sinks"][at]["state"]), ["elsewhere"; 2], "{other}");
+    // Nothing is parked during an outage, so no remedy may send the operator to a dead letter.
+    let findings = pages.each_ref().map(|page| page["findings"].to_string()).concat();
+    assert!(findings.contains("webhook.server"), "{findings}");
+    assert!(!findings.contains("dead-letters show"), "{findings}");
 }

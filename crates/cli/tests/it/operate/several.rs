@@ -162,7 +162,12 @@ fn the_remedies_for_one_member_run_as_printed_and_leave_the_others_alone() {
     let checks = doctor["checks"].as_array().expect("checks");
     let refused = checks.iter().find(|it| it["member"] == "t01" && it["id"] == "webhook.refused");
     let remedy = refused.and_then(|it| it["remedy"].as_str()).expect("a remedy");
-    fleet.run(remedy.rsplit_once("postrider ").expect("a command").1).expect(0);
+    let commands = remedy.split(';').filter_map(|step| Some(step.split_once("postrider ")?.1));
+    let commands = Vec::from_iter(commands);
+    assert_eq!(commands[0], "dead-letters show 1 --payload --member t01");
+    for command in commands {
+        fleet.run(command).expect(0);
+    }
     assert_eq!(count_letters(&fleet, "parked"), [1, 0]);
 
     fleet.run("pause --all-members").expect(0);
