@@ -182,7 +182,8 @@ impl SourceAdapter for WalKind {
         let store = PostgresStore::open(config.database.on_open(opening.schema)).await?;
         let payload = read_given_payload(opening.section);
         let rows = config.log.messages.is_none().then(|| Arc::new(store.clone()) as _);
-        let wal = PostgresWal::new(store.clone(), config.log)?;
+        let selection = opening.section.selection().to_owned();
+        let wal = PostgresWal::with_selection(store.clone(), config.log, selection)?;
         if opening.schema == SchemaOnOpen::Migrate {
             wal.prepare().await?;
         }

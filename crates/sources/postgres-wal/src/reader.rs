@@ -232,7 +232,7 @@ impl WalReader {
                  start with from = \"now\"",
                 self.consumer,
                 self.position.lsn,
-                format_removal(&self.consumer)
+                format_removal(&self.consumer, &self.wal.selection)
             )));
         }
         if !self.may_catch_up() {

@@ -25,6 +25,8 @@ pub(crate) struct Wal {
     pub(crate) trackers: Mutex<HashMap<ConsumerName, Arc<SharedTracker>>>,
     pub(crate) counts: counts::Counters,
     pub(crate) mark: LogMark,
+    /// The flag that limits a remedy's command to this route or member, with a space before it.
+    pub(crate) selection: String,
 }
 
 impl Wal {

@@ -40,6 +40,15 @@ impl PostgresWal {
     /// # Errors
     /// `Permanent` for invalid options, or if the server withholds its WAL functions.
     pub fn new(store: PostgresStore, options: WalConfig) -> Result<Self> {
+        Self::with_selection(store, options, String::new())
+    }
+
+    /// As [`new`](Self::new), for a route or member whose remedies need the flag `selection`.
+    pub(crate) fn with_selection(
+        store: PostgresStore,
+        options: WalConfig,
+        selection: String,
+    ) -> Result<Self> {
         let store = Database(store);
         store.connections().check_log_functions()?;
         let options = options.validate(store.names().outbox())?;
@@ -51,7 +60,7 @@ impl PostgresWal {
         let hub = Hub::new(options.messages.is_none().then_some(hub::HELD_FOR));
         let mirrors = Arc::new(Mirrors::new(&options)?);
         let mark = LogMark::default();
-        let wal = Arc::new(Wal { store, options, slot, hub, trackers, counts, mark });
+        let wal = Arc::new(Wal { store, options, slot, hub, trackers, counts, mark, selection });
         let mut task = JoinSet::new();
         task.spawn(session::serve(Arc::clone(&wal), Arc::clone(&mirrors)));
         mirrors.spawn(&wal, &mut task);

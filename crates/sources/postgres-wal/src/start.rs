@@ -100,8 +100,19 @@ impl Wal {
     }
 }
 
-/// Returns the command that makes a sink start anew. A source does not know which member it serves,
-/// and the command must not reach the others, whose sinks would lose their checkpoints.
-pub(crate) fn format_removal(consumer: &ConsumerName) -> String {
-    format!("`postrider consumers remove {consumer}` (in a fleet, with --member NAME)")
+/// Returns the command that makes a sink start anew. `selection` keeps it from the other routes or
+/// members, whose sinks would lose their checkpoints.
+pub(crate) fn format_removal(consumer: &ConsumerName, selection: &str) -> String {
+    format!("`postrider consumers remove {consumer}{selection}`")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_removal_names_its_member() {
+        let command = format_removal(&ConsumerName::new("billing").unwrap(), " --member acme");
+        assert_eq!(command, "`postrider consumers remove billing --member acme`");
+    }
 }

@@ -23,6 +23,7 @@ pub struct Section {
     pub unresolved: Vec<&'static str>,
     pub(crate) route: Option<String>,
     pub(crate) is_member: bool,
+    pub(crate) selection: String,
     pub(crate) keys: Vec<&'static Key>,
     pub(crate) values: Vec<(&'static str, Value, Place)>,
 }
@@ -83,6 +84,19 @@ impl Section {
     pub fn set_member(&mut self, name: &str) {
         self.set_route(Some(name));
         self.is_member = true;
+    }
+
+    /// Returns the flag that limits a command to this source's route or member, with a space before
+    /// it. It is empty for a file's single route. Not public API.
+    #[doc(hidden)]
+    pub fn selection(&self) -> &str {
+        &self.selection
+    }
+
+    /// Sets the [selection](Self::selection). Not public API.
+    #[doc(hidden)]
+    pub fn set_selection(&mut self, flag: String) {
+        self.selection = flag;
     }
 
     /// Gives a value to a setting that is not a list. `env:`, `file:` and `${NAME}` in the text are

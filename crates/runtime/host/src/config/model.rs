@@ -207,6 +207,14 @@ impl Config {
         }
     }
 
+    /// Makes this the configuration of a route or a member, and tells the source which flag its
+    /// remedies need.
+    pub(super) fn set_origin(&mut self, origin: Origin) {
+        self.origin = origin;
+        let selection = self.format_selection();
+        self.source.section.set_selection(selection);
+    }
+
     /// Names the route of a file that has only one. A `[[route]]` or a member keeps its name,
     /// because its sinks use that name in their producer names at the broker.
     pub(crate) fn set_route(&mut self, name: Option<&str>) {

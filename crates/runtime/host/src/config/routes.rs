@@ -58,7 +58,7 @@ pub(super) fn parse_routes<'a>(
         // As in a fleet, sinks must keep the routes' event ids apart. Two databases may hold the
         // same id, and a broker would drop the second event as a duplicate.
         config.sinks.iter_mut().for_each(|sink| sink.chosen.section.set_member(name));
-        config.origin = Origin::Route;
+        config.set_origin(Origin::Route);
         config.shares_clients = true;
         reader.problems.extend(configs.iter().find_map(|other| find_conflict(&config, other)));
         configs.push(config);

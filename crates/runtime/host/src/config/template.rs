@@ -117,7 +117,7 @@ impl FleetTemplate {
         config.weak.retain(|notice| {
             !self.template.weak.contains(notice) && notice.code != Some(codes::CONFIG_SECRET)
         });
-        config.origin = Origin::Member(member.clone());
+        config.set_origin(Origin::Member(member.clone()));
         config.shares_clients = self.settings.share_clients;
         config.sinks.iter_mut().for_each(|sink| sink.chosen.section.set_member(member.name()));
         let has_secret = ["url", "password", "key"].iter().any(|key| {

@@ -98,6 +98,7 @@ fn each_route_has_its_own_sections_and_the_shared_ones() {
         let again = all.configs()[index].load_again().expect("valid");
         assert_eq!(again.sinks[0].chosen.section.route(), Some(name));
         assert_eq!(again.sinks[0].chosen.section.member(), Some(name));
+        assert_eq!(again.source.section.selection(), format!(" --route {name}"));
         let alone = again.read_as_single().expect("unchanged").to_string();
         let alone = super::from_text(KINDS, &alone, "alone", ALL).expect("valid");
         assert_eq!(alone.compute_fingerprint(), again.compute_fingerprint());
@@ -161,6 +162,7 @@ async fn a_member_gets_its_values_its_labels_and_its_own_secrets() {
     let labels = Vec::from_iter(config.member().expect("a member").labels());
     assert_eq!(labels, [("Zone", "eu/1"), ("token", "<hidden>")]);
     assert_eq!((config.route(), config.source.section.route()), (Some("a"), None));
+    assert_eq!(config.source.section.selection(), " --member a");
     let shown = config.describe_settings();
     assert_eq!([&shown["source"]["partitions"], &shown["source"]["readers"]], [3, 1]);
     let alone = config.read_as_single().expect("unchanged");

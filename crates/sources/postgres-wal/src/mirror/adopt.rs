@@ -227,14 +227,14 @@ impl OpenRequest<'_> {
         // Every event of a recreated outbox is new to a consumer of the earlier outbox.
         let why = refusal.unwrap_or("the outbox was recreated");
         if self.wal.options.messages.is_some() {
-            return Err(lost_messages_error(self.consumer, why));
+            return Err(lost_messages_error(self.consumer, &self.wal.selection, why));
         }
         tracing::warn!(
             event = "wal_checkpoint_missing",
             sink = %self.consumer, why,
             "no usable checkpoint in the database or the mirrors; the sink starts at the oldest \
              event. To use the sink's `from` setting instead, stop the relay and run \
-             {}", format_removal(self.consumer)
+             {}", format_removal(self.consumer, &self.wal.selection)
         );
         Ok(StartMode::Oldest { gap: refusal.is_some() })
     }
@@ -345,10 +345,10 @@ impl Mirrors {
 
 /// Returns the error for a consumer of logical decoding messages that has no usable checkpoint. No
 /// table holds these messages, so it can't read them again.
-fn lost_messages_error(consumer: &ConsumerName, why: &str) -> Error {
+fn lost_messages_error(consumer: &ConsumerName, selection: &str, why: &str) -> Error {
     Error::corrupt(format!(
         "messages for {consumer} may be lost: the database has no checkpoint, and the mirror \
          can't be used ({why}); to accept the loss, run {} and start with from = \"now\"",
-        format_removal(consumer)
+        format_removal(consumer, selection)
     ))
 }

@@ -135,7 +135,7 @@ async fn assert_halts(sink: &mut TestConsumer) {
     };
     assert_eq!(error.kind(), ErrorKind::Corrupt);
     assert!(error.to_string().contains("postrider consumers remove"), "{error}");
-    assert!(error.to_string().contains("--member"), "{error}");
+    assert!(!error.to_string().contains("--member"), "{error}");
 }
 
 async fn an_impossible_message_is_refused_and_a_strangers_is_handed_out(version: Version) {
