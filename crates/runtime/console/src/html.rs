@@ -107,6 +107,10 @@ pub(crate) fn render_badge(state: &str) -> Markup {
     html! { span class={ "badge " (style) } { (state) } }
 }
 
+pub(crate) fn render_readiness(is_ready: bool) -> Markup {
+    render_badge(if is_ready { "ready" } else { "not ready" })
+}
+
 /// Shows a table, or the text `empty` if there are no rows. A heading that starts with `#` marks a
 /// right-aligned column.
 pub(crate) fn render_table(

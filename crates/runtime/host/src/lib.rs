@@ -37,4 +37,6 @@ pub use handle::{Reason, RouteHandle};
 pub use peer_faults::{PeerFault, RecentAttempts};
 pub use route::{Route, run_routes};
 pub use running::{ProgressSnapshot, RunningRelay, StartResult};
+#[doc(hidden)]
+pub use start::is_same_process;
 pub use start::{Observer, RouteOptions, build_relay, open, open_unchecked, open_with};

@@ -213,6 +213,14 @@ pub(crate) fn generate_relay_id() -> Result<RelayId> {
     RelayId::new(id).context("create the relay's id")
 }
 
+/// Returns whether two relay ids have the same host name and process id. A fleet's relay has one id
+/// in the control database, and a new one for each run of a member. Not public API.
+#[doc(hidden)]
+pub fn is_same_process(one: &str, other: &str) -> bool {
+    let [one, other] = [one, other].map(|id| id.rsplit_once('-').map(|(process, _)| process));
+    one.is_some() && one == other
+}
+
 /// Checks every sink in the background: a sink that hangs must not hold up the start.
 pub(crate) fn check_sinks(sinks: &[OpenSink], tasks: &mut JoinSet<()>) {
     for (config, sink) in sinks {

@@ -81,6 +81,30 @@ fn a_sleeping_member_has_its_pages_and_obeys_its_controls() {
 }
 
 #[test]
+fn a_members_pages_give_its_relay_the_name_version_and_readiness_of_the_fleets_pages() {
+    let fleet = Tenants::new(1, CONTROL);
+    fleet.edit("sleep_after = '2s'", "sleep_after = 'off'");
+    fleet.add_damaged("zeta");
+    let relay = fleet.start();
+    relay.wait_for_state("failing", 1);
+    relay.wait_for_sample("postrider_ready 1\n");
+    let own = eventually("the member runs", || {
+        relay.get("/members/t00/api/v1/overview")["relay"].as_str().map(str::to_owned)
+    });
+    let listed = relay.get("/api/v1/relays")["relays"][0].clone();
+    let [name, version] = ["relay", "version"].map(|field| listed[field].as_str().expect(field));
+    let read = |path: &str| relay.call(VIEWER, &format!("GET /members/{path}"), "").1;
+    let shown = format!("<code><bdi>{name}</bdi></code>");
+    let row = format!("This relay</dt><dd>{shown} <span class=\"badge good\">ready<");
+    for page in [read("t00"), read("zeta")] {
+        assert!(page.contains(&row) && !page.contains(&own), "{page}");
+    }
+    let page = read("t00/relays");
+    assert!(page.contains(&format!("{shown}<small>its id in this database: <bdi>{own}")), "{page}");
+    assert!(page.contains(&format!("<td><bdi>{version}</bdi></td>")), "{page}");
+}
+
+#[test]
 fn a_drained_relay_still_operates_the_members_of_another() {
     let fleet = Tenants::new(2, CONTROL);
     let first = fleet.start();

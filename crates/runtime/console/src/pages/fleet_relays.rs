@@ -1,10 +1,11 @@
-//! The page that lists a fleet's relays, and the line that says where a member is.
+//! The page that lists a fleet's relays, and how a member's pages name them.
 //!
 //! Invariant: it reads only memory, so it answers while the control database is away.
 
 use anyhow::Context;
 use maud::{Markup, html};
 use postrider_host::fleet::{Picture, RelayView};
+use postrider_host::is_same_process;
 
 use crate::call::Call;
 use crate::html::{
@@ -88,6 +89,42 @@ fn describe(relay: &RelayView, picture: &Picture) -> FleetRelay {
         published: facts.map(|facts| facts.published),
         version: facts.map(|facts| facts.version.clone()),
         problem: relay.problem.as_ref().map(|problem| problem.text.clone()),
+    }
+}
+
+/// The relays in a fleet's control database. A member's database knows each under another id, but
+/// all pages call it by the one that it has here.
+pub(super) struct KnownRelays(Vec<RelayView>);
+
+impl KnownRelays {
+    /// Returns an empty list if there is no control database.
+    pub(super) fn new(call: &Call) -> Self {
+        Self(call.handle.fleet().map(|fleet| fleet.take_picture().relays).unwrap_or_default())
+    }
+
+    pub(super) fn find_own_id(&self) -> Option<&str> {
+        self.0.iter().find(|one| one.is_this).map(|one| one.id.as_str())
+    }
+
+    /// Returns the relay that has `id` in a member's database, unless several may have it.
+    fn find(&self, id: &str) -> Option<&RelayView> {
+        let mut same = self.0.iter().filter(|one| is_same_process(one.id.as_str(), id));
+        let first = same.next();
+        if same.next().is_none() { first } else { None }
+    }
+
+    pub(super) fn find_version(&self, id: &str) -> Option<String> {
+        Some(self.find(id)?.facts.as_ref()?.version.clone())
+    }
+
+    /// Shows a relay's name, and below it the `id` that commands for this member take.
+    pub(super) fn render_name(&self, id: &str) -> Markup {
+        html! {
+            @if let Some(relay) = self.find(id) {
+                (render_code(relay.id.as_str()))
+                small { "its id in this database: " (render_text(id)) }
+            } @else { (render_code(id)) }
+        }
     }
 }
 

@@ -9,14 +9,16 @@ use anyhow::Result;
 use maud::{Markup, html};
 use postrider_adapter::text::format_time;
 use postrider_core::{Control, LeaseInfo, PartitionId};
+use postrider_host::build::describe_version;
 use postrider_host::error::SourceContext;
 use postrider_host::reload::find_setup;
 use postrider_relay::RETENTION_LEASE;
 
 use super::attention::read_progress;
+use super::fleet_relays::KnownRelays;
 use crate::call::Call;
 use crate::html::{
-    count, format_count, format_or_dash, format_seconds, render_action, render_badge, render_code,
+    count, format_count, format_or_dash, format_seconds, render_action, render_badge,
     render_filters, render_pager, render_sink, render_table, render_text, render_time,
 };
 use crate::params::{Input, PARTITION, Param, RELAY, build_link};
@@ -103,6 +105,8 @@ views! {
         partitions: u64,
         /// Its version and the fingerprint of its configuration, if the recent history has them.
         setup: Option<String>,
+        /// Known for this relay, and for those that share a fleet's control database.
+        version: Option<String>,
     }
 
     struct Consumers {
@@ -194,6 +198,7 @@ async fn read_relays(call: &Call) -> ViewResult {
     let mut ids = store.leases.relays(&call.config.group).await.unwrap_or_default();
     ids.extend(leases.iter().map(|lease| lease.holder.clone()));
     ids.extend(call.find_inactive().is_none().then(|| running.id.clone()));
+    let known = KnownRelays::new(call);
     let mut relays = Vec::new();
     for id in BTreeSet::from_iter(ids) {
         let partitions = leases.iter().filter(|lease| lease.holder == id).count() as u64;
@@ -206,7 +211,10 @@ async fn read_relays(call: &Call) -> ViewResult {
         let mut own = history.iter().filter(|entry| entry.action.actor == id.as_str());
         let setup = own.find_map(find_setup).map(str::to_owned);
         let is_this = id == running.id;
-        relays.push(Relay { id: id.to_string(), is_this, state, partitions, setup });
+        // A member's history records no start of a relay, because the member wakes too often.
+        let version =
+            if is_this { Some(describe_version()) } else { known.find_version(id.as_str()) };
+        relays.push(Relay { id: id.to_string(), is_this, state, partitions, setup, version });
     }
     Ok(Box::new(Relays { relays }))
 }
@@ -232,13 +240,14 @@ async fn read_consumers(call: &Call) -> ViewResult {
 
 impl View for Partitions {
     fn render(&self, call: &Call) -> Markup {
+        let known = KnownRelays::new(call);
         let rows = self.partitions.iter().map(|one| {
             let own = [("partition", one.name.as_str())];
             html! {
                 th scope="row" { (render_text(&one.name)) }
                 td {
                     @match &one.holder {
-                        Some(holder) => (render_code(holder)),
+                        Some(holder) => (known.render_name(holder)),
                         None => (render_badge("free"))
                     }
                     @if let Some(relay) = &one.pinned_to {
@@ -280,13 +289,18 @@ impl View for Partitions {
 
 impl View for Relays {
     fn render(&self, call: &Call) -> Markup {
+        let known = KnownRelays::new(call);
         let rows = self.relays.iter().map(|one| {
+            let setup = one.setup.as_deref().or(one.version.as_deref());
             let own = [("relay", one.id.as_str())];
             html! {
-                th scope="row" { (render_code(&one.id)) @if one.is_this { small { "this relay" } } }
+                th scope="row" {
+                    (known.render_name(&one.id))
+                    @if one.is_this { small { "this relay" } }
+                }
                 td { (render_badge(one.state)) }
                 td.n { a href=(build_link(PARTITIONS.path, &own)) { (count(one.partitions)) } }
-                td { (render_text(one.setup.as_deref().unwrap_or("not in the recent history"))) }
+                td { (render_text(setup.unwrap_or("not in the recent history"))) }
                 td.n {
                     @if one.state == "drained" {
                         (render_action(call, "Resume", "/relays/resume", &own))

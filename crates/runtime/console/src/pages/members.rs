@@ -16,8 +16,8 @@ use super::overview::SPAN;
 use crate::call::Call;
 use crate::html::{
     count, format_count, format_or_dash, format_seconds, render_badge, render_brief, render_facts,
-    render_filters, render_live, render_message, render_pager, render_table, render_text,
-    render_tiles, render_time,
+    render_filters, render_live, render_message, render_pager, render_readiness, render_table,
+    render_text, render_tiles, render_time,
 };
 use crate::params::{Input, Param, Params};
 use crate::route::{MEMBERS, Page, View, ViewResult};
@@ -319,7 +319,7 @@ impl View for Members {
         let headings = ["Name", "State", "#Pending", "#Lag", "#Dead letters", "Problem"];
         let rows = self.members.iter().map(Member::render_row).collect();
         let mut facts = vec![
-            ("This relay", render_badge(if self.ready { "ready" } else { "not ready" })),
+            ("This relay", render_readiness(self.ready)),
             ("Published since its start", html! { (count(self.published)) }),
             ("Connections reserved", html! { (count(self.connections)) }),
         ];

@@ -15,12 +15,13 @@ use postrider_host::progress::{LIST_PARKED_HINT, Progress};
 use postrider_relay::{SinkState, SystemClock};
 
 use super::attention::{Finding, Pause, list_findings, list_pauses, read_progress, render_pauses};
+use super::fleet_relays::KnownRelays;
 use crate::call::Call;
 use crate::chart::{Chart, MAX_LINES};
 use crate::html::{
     count, format_count, format_or_dash, format_seconds, render_action, render_badge, render_code,
-    render_facts, render_live, render_message, render_sink, render_table, render_text,
-    render_tiles, render_time,
+    render_facts, render_live, render_message, render_readiness, render_sink, render_table,
+    render_text, render_tiles, render_time,
 };
 use crate::params::{Input, Param, build_link};
 use crate::route::{Page, View, ViewResult};
@@ -421,6 +422,33 @@ impl Overview {
         render_table("sinks", &headings, rows.collect(), "No sink is configured.")
     }
 
+    fn render_source(&self, call: &Call) -> Markup {
+        let mut facts =
+            vec![("Source", render_text(&self.source)), ("Group", render_code(&self.group))];
+        let work = html! {
+            (render_readiness(self.ready)) " " (format_count(self.partitions_held, "partition"))
+        };
+        if call.member.is_some() {
+            // A member that is not ready leaves its relay ready, as the front page says.
+            let known = KnownRelays::new(call);
+            let relay = html! {
+                @if let Some(id) = known.find_own_id().or(self.relay.as_deref()) {
+                    (render_code(id)) " "
+                }
+                (render_readiness(call.handle.is_ready()))
+            };
+            let member = call.find_inactive().map_or(work, |one| render_badge(one.state.as_str()));
+            facts.extend([("This relay", relay), ("This member", member)]);
+        } else {
+            let id = render_code(self.relay.as_deref().unwrap_or("not started"));
+            facts.push(("This relay", html! { (id) " " (work) }));
+        }
+        let read_at = self.read_at.as_deref().map_or(html! { "not read yet" }, render_time);
+        facts.push(("Last updated", read_at));
+        facts.extend(self.next_due_at.as_deref().map(|at| ("Next event due", render_time(at))));
+        render_facts(&facts)
+    }
+
     fn render_mirrors(&self) -> Markup {
         let rows = self.mirrors.iter().map(|mirror| {
             html! {
@@ -522,22 +550,6 @@ impl View for Overview {
             (true, 0) => "warn",
             (true, _) => "bad",
         };
-        let relay = html! {
-            (render_code(self.relay.as_deref().unwrap_or("not started"))) " "
-            (render_badge(if self.ready { "ready" } else { "not ready" })) " "
-            (format_count(self.partitions_held, "partition"))
-        };
-        let read_at = self.read_at.as_deref().map_or(html! { "not read yet" }, render_time);
-        let mut facts = vec![
-            ("Source", render_text(&self.source)),
-            ("Group", render_code(&self.group)),
-            (
-                "This relay",
-                call.find_inactive().map_or(relay, |one| render_badge(one.state.as_str())),
-            ),
-            ("Last updated", read_at),
-        ];
-        facts.extend(self.next_due_at.as_deref().map(|at| ("Next event due", render_time(at))));
         let content = html! {
             div class={ "banner verdict " (style) } {
                 p { (self.summary) }
@@ -560,7 +572,7 @@ impl View for Overview {
             (render_charts(call, "/", &self.sinks))
             (self.render_mirrors())
             h2 id="source" { "Source and relay" }
-            .card { (render_facts(&facts)) }
+            .card { (self.render_source(call)) }
         };
         render_live(Some(plan_refresh(call, "/")), content)
     }
