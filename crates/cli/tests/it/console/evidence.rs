@@ -105,6 +105,11 @@ fn a_sink_that_mostly_refuses_is_not_green_and_its_chart_shows_the_refusals() {
     assert_eq!(overview["sinks"][1]["state"], "flowing");
     let (_, page) = fixture.call(VIEWER, "GET /", "");
     assert!(page.contains("badge bad\">failing<") && !page.contains("verdict good"), "{page}");
+    let list = eventually("the list of sinks has both", || {
+        fixture.get("consumers")["consumers"].as_array().cloned().filter(|all| all.len() == 2)
+    });
+    assert_eq!([&list[0]["condition"], &list[1]["condition"]], ["flowing", "failing"]);
+    assert!(fixture.call(VIEWER, "GET /consumers", "").1.contains("badge bad\">failing<"));
 }
 
 #[test]

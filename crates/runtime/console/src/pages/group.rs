@@ -14,8 +14,9 @@ use postrider_host::error::SourceContext;
 use postrider_host::reload::find_setup;
 use postrider_relay::RETENTION_LEASE;
 
-use super::attention::read_progress;
+use super::attention::{list_pauses, read_progress};
 use super::fleet_relays::KnownRelays;
+use super::overview::{Sink, list_sinks};
 use crate::call::Call;
 use crate::html::{
     count, format_count, format_or_dash, format_seconds, render_action, render_badge,
@@ -117,6 +118,9 @@ views! {
         name: String,
         /// Whether it is a sink of this relay.
         is_sink: bool,
+        /// The sink's state in the overview; but a flowing sink may be "failing" or "at its rate
+        /// limit". Null for other consumers.
+        condition: Option<&'static str>,
         published: u64,
         /// Events that its filter has left out.
         filtered: u64,
@@ -224,9 +228,11 @@ async fn read_consumers(call: &Call) -> ViewResult {
     let progress = read_progress(call, true).await?;
     let is_counted = call.config.source.adapter.has_outbox();
     let now = progress.now;
+    let sinks = list_sinks(call, Some(&progress), &list_pauses(&progress.controls));
     let consumers = progress.sum_by_consumer().into_iter().map(|(name, total)| Consumer {
         name: name.to_string(),
         is_sink: call.config.sinks.iter().any(|sink| sink.options.name == *name),
+        condition: sinks.iter().find(|one| one.name == name.as_str()).map(Sink::describe_condition),
         published: total.published,
         filtered: total.filtered,
         pending: is_counted.then_some(total.pending),
@@ -333,6 +339,7 @@ impl Consumers {
                         div { a.button.danger href=(url) { "Remove" } }
                     }
                 }
+                @if let Some(condition) = one.condition { td { (render_badge(condition)) } }
                 td.n { (count(one.published)) }
                 td.n { (count(one.filtered)) }
                 td.n { (format_or_dash(one.pending, count)) }
@@ -342,9 +349,9 @@ impl Consumers {
                 td { (render_time(&one.checkpoint_at)) }
             }
         });
-        let (label, first) = if is_sink { ("sinks", "Sink") } else { ("others", "Name") };
-        let headings = [
-            first,
+        let label = if is_sink { "sinks" } else { "others" };
+        let first: &[&str] = if is_sink { &["Sink", "State"] } else { &["Name"] };
+        let figures = [
             "#Published",
             "#Filtered",
             "#Pending",
@@ -353,6 +360,7 @@ impl Consumers {
             "#Lag",
             "Checkpoint saved",
         ];
+        let headings = [first, &figures[..]].concat();
         render_table(label, &headings, rows.collect(), "No sink has a checkpoint yet.")
     }
 }

@@ -489,11 +489,16 @@ impl Overview {
 
 impl Sink {
     pub(super) fn render_state(&self) -> Markup {
-        render_badge(match self.state {
+        render_badge(self.describe_condition())
+    }
+
+    /// Returns the word that every page shows as the sink's state.
+    pub(super) fn describe_condition(&self) -> &'static str {
+        match self.state {
             "flowing" if self.is_failing => "failing",
             "flowing" if self.is_rate_limited => "at its rate limit",
             state => state,
-        })
+        }
     }
 
     /// Says how many of the recent attempts failed.
