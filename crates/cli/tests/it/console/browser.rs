@@ -21,8 +21,9 @@ const RUN_AXE: &str = "
     const serious = violations.filter((one) => ['serious', 'critical'].includes(one.impact));
     const found = serious.map((one) => `${one.nodes[0].html} ${one.nodes[0].failureSummary}`);
     const isWide = document.documentElement.scrollWidth > document.documentElement.clientWidth;
-    const hidesColumn = (table) => table.scrollWidth > table.clientWidth;
-    if ([...document.querySelectorAll('.scroll')].some(hidesColumn)) found.push('a hidden column');
+    const isClipped = (part) => part.scrollWidth > part.clientWidth;
+    if ([...document.querySelectorAll('.scroll')].some(isClipped)) found.push('a hidden column');
+    if ([...document.querySelectorAll('nav')].some(isClipped)) found.push('a hidden menu entry');
     return isWide ? [...found, 'the page scrolls sideways'] : found;";
 
 pub(super) struct Browser {

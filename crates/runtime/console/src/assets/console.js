@@ -125,11 +125,9 @@ for (const input of document.querySelectorAll("[data-time]")) {
   const hint = input.nextElementSibling;
   if (hint) hint.textContent = hint.textContent.replace("time in UTC", "local time");
 }
-// On a phone, the content comes first: filters are folded, and the menu is one row that scrolls.
+// On a phone, the content comes first: filters are folded.
 if (matchMedia("(max-width: 52rem)").matches) {
   for (const fold of document.querySelectorAll(".fold")) fold.open = false;
-  const current = document.querySelector("nav a[aria-current]");
-  if (current) current.parentNode.scrollLeft = current.offsetLeft - innerWidth / 3;
 }
 const zone = Intl.DateTimeFormat().resolvedOptions().timeZone;
 document.getElementById("zone")?.replaceChildren(`Times in ${zone}`);
