@@ -46,6 +46,22 @@ fn one_cause_is_requeued_in_all_members_and_nothing_else_is() {
 }
 
 #[test]
+fn the_front_page_and_the_causes_say_why_their_counts_differ() {
+    let fleet = Tenants::with_parked(1, &["t00"]);
+    fleet.append("t00", "Refund");
+    let relay = Relay::start(&fleet.home);
+    relay.wait_for_sample("postrider_member_dead_letters{member=\"t00\"} 2\n");
+    assert_eq!(relay.get("/api/v1/members")["deadLetters"], 2);
+    assert_eq!(relay.get("/api/v1/causes")["total"], 1);
+    let read = |path: &str| relay.call(VIEWER, &format!("GET {path}"), "").1;
+    assert!(read("/causes").contains("also counts the dead letters that wait behind these"));
+    for page in [read("/"), read("/members/t00")] {
+        assert!(page.contains("those that wait behind them"), "{page}");
+        assert!(page.contains("banner verdict bad"), "{page}");
+    }
+}
+
+#[test]
 fn the_requeue_of_a_cause_has_the_guards_of_every_change() {
     let fleet = Tenants::with_parked(2, &["t00", "t01"]);
     fleet.receiver.refuse_bodies_with(None);

@@ -209,6 +209,15 @@ fn summarize(counts: &BTreeMap<String, Result<u64>>, verb: &str) -> Outcome {
     Outcome { message: message + ".", count: total, undo: None }
 }
 
+/// Says why a front page's count of dead letters may exceed the count of parked ones.
+pub(super) fn explain_total(total: u64) -> Markup {
+    html! { @if total > 0 {
+        p.note {
+            "Dead letters include the parked events, those that wait behind them, and skipped ones."
+        }
+    } }
+}
+
 fn render_more(total: usize) -> Markup {
     html! {
         @if total > NAMED_MEMBERS { "and " (count((total - NAMED_MEMBERS) as u64)) " more" }
@@ -264,6 +273,10 @@ impl View for Causes {
                 (format_count(self.causes.len() as u64, "cause"))
             }
             (render_table("causes", &headings, rows, empty))
+            p.note {
+                "The front page also counts the dead letters that wait behind these, and skipped \
+                 ones."
+            }
             (render_filters(call, PATH, PAGE.params, "Filter"))
             @if !self.unread.is_empty() {
                 h2 { "Members that were not read" }

@@ -298,7 +298,9 @@ impl View for Members {
     fn render(&self, call: &Call) -> Markup {
         let present = self.fleet_states.iter().filter(|one| one.members > 0);
         let has_failure = present.clone().any(|one| one.state == "failing");
-        let style = match (self.needs_attention, has_failure || !self.findings.is_empty()) {
+        // Dead letters are red here, as they are on the member's own pages.
+        let has_problem = has_failure || self.dead_letters > 0 || !self.findings.is_empty();
+        let style = match (self.needs_attention, has_problem) {
             (false, _) if self.with_failing_sink > 0 || self.outdated > 0 => "warn",
             (false, _) => "good",
             (true, false) => "warn",
@@ -330,6 +332,7 @@ impl View for Members {
                 .card.line { (render_badge("problem")) p { (render_message(&one.text)) } }
             }
             (render_tiles(&tiles))
+            (causes::explain_total(self.dead_letters))
             .heading {
                 h2 id="list" { (self.members.len()) " of " (count(self.matching)) ", worst first" }
                 .tabs { @for (state, number) in [(None, self.total)].into_iter().chain(tabs) {

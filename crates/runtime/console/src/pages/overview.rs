@@ -15,6 +15,7 @@ use postrider_host::progress::{LIST_PARKED_HINT, Progress};
 use postrider_relay::{SinkState, SystemClock};
 
 use super::attention::{Finding, Pause, list_findings, list_pauses, read_progress, render_pauses};
+use super::causes::explain_total;
 use super::fleet_relays::KnownRelays;
 use crate::call::Call;
 use crate::chart::{Chart, MAX_LINES};
@@ -389,7 +390,8 @@ impl Overview {
         ];
         let later = self.later_events.filter(|events| *events > 0);
         tiles.extend(later.map(|events| ("Events for later", count(events), "#source")));
-        render_tiles(&tiles)
+        let letters = self.sinks.iter().map(|sink| sink.dead_letters).sum();
+        html! { (render_tiles(&tiles)) (explain_total(letters)) }
     }
 
     fn render_sinks(&self, call: &Call) -> Markup {
