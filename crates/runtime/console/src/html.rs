@@ -55,7 +55,11 @@ pub(crate) fn format_count(number: u64, noun: &str) -> String {
     format!("{} {noun}{}", count(number), if number == 1 { "" } else { "s" })
 }
 
+/// Writes a duration. From 1 s to 10 s it has tenths, because a whole second is too coarse there.
 pub(crate) fn format_seconds(value: f64) -> String {
+    if (1.0..10.0).contains(&value) {
+        return format!("{}s", (value * 10.0).round() / 10.0);
+    }
     format_duration(Duration::try_from_secs_f64(value).unwrap_or_default())
 }
 
@@ -240,4 +244,15 @@ pub(crate) fn render_pager(
 pub(crate) fn render_live(refresh: Option<(String, u32)>, content: Markup) -> Markup {
     let (url, every) = refresh.unzip();
     html! { #live data-url=[url] data-seconds=[every] { (content) } }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_few_seconds_keep_their_tenths() {
+        let texts = [0.0, 0.25, 2.0, 3.84, 9.99, 222.0].map(format_seconds);
+        assert_eq!(texts, ["0s", "250ms", "2s", "3.8s", "10s", "3m 42s"]);
+    }
 }

@@ -7,10 +7,9 @@ use postrider_core::Clock;
 use postrider_host::{FleetHandle, to_f64};
 use postrider_relay::SystemClock;
 
-use super::overview::format_rate;
+use super::overview::{LAG, RATE};
 use crate::call::Call;
 use crate::chart::Chart;
-use crate::html::format_seconds;
 use crate::route::MEMBERS;
 use crate::series::{Point, Sample, Span};
 use crate::state::Console;
@@ -18,20 +17,8 @@ use crate::state::Console;
 /// The name of the only line.
 const LINE: &str = "all members";
 const CHARTS: [Chart; 2] = [
-    Chart {
-        title: "Rate",
-        note: "events confirmed per second, by all relays",
-        select: |point| Some(point.rate),
-        format: format_rate,
-        tops: &[1.0, 2.0, 10.0, 50.0, 100.0, 500.0, 1e3],
-    },
-    Chart {
-        title: "Lag",
-        note: "age of the oldest pending event of any member",
-        select: |point| Some(point.lag_seconds),
-        format: format_seconds,
-        tops: &[1.0, 10.0, 60.0, 600.0, 3_600.0],
-    },
+    Chart { note: "events confirmed per second, by all relays", ..RATE },
+    Chart { note: "age of the oldest pending event of any member", ..LAG },
 ];
 
 pub(crate) fn record_sample(console: &Console, fleet: &FleetHandle) {

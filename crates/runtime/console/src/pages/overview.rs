@@ -61,13 +61,16 @@ pub(super) const PAGE: Page = Page {
     read: |call| Box::pin(read(call)),
 };
 
-const DURATIONS: &[f64] = &[0.01, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 10.0, 30.0, 60.0, 600.0, 3_600.0];
-const RATE: Chart = Chart {
+const DURATIONS: &[f64] = &[
+    0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0,
+    1_200.0, 1_800.0, 3_600.0,
+];
+pub(super) const RATE: Chart = Chart {
     title: "Rate",
     note: "events confirmed per second",
     select: |point| Some(point.rate),
     format: format_rate,
-    tops: &[1.0, 2.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1e3, 2e3, 5e3, 1e4],
+    tops: &[1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1e3, 2e3, 5e3, 1e4],
 };
 const REFUSALS: Chart = Chart {
     title: "Refusals",
@@ -81,12 +84,12 @@ const RETRIES: Chart = Chart {
     select: |point| point.retry_rate,
     ..RATE
 };
-const LAG: Chart = Chart {
+pub(super) const LAG: Chart = Chart {
     title: "Lag",
     note: "age of the oldest pending event",
     select: |point| Some(point.lag_seconds),
     format: format_seconds,
-    tops: &[1.0, 2.0, 10.0, 30.0, 60.0, 120.0, 600.0, 1_800.0, 3_600.0],
+    tops: &[1.0, 2.0, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1_200.0, 1_800.0, 3_600.0],
 };
 const LATENCY: Chart = Chart {
     title: "Latency",
@@ -582,5 +585,19 @@ impl View for Overview {
             .card { (self.render_source(call)) }
         };
         render_live(Some(plan_refresh(call, "/")), content)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_peak_above_the_lowest_top_fills_at_least_two_fifths_of_its_chart() {
+        for chart in [RATE, LAG, LATENCY] {
+            for pair in chart.tops.windows(2) {
+                assert!(pair[0] / pair[1] > 0.39, "{}: {pair:?}", chart.title);
+            }
+        }
     }
 }
