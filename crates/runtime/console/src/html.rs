@@ -68,15 +68,35 @@ pub(crate) fn render_time(time: &str) -> Markup {
     html! { time datetime=(time) { (time.get(..19).unwrap_or(time).replace('T', " ")) " UTC" } }
 }
 
-/// Shows a message, and formats the timestamps in it with [`render_time`].
+/// Shows a message or a remedy, and formats the timestamps in it with [`render_time`]. A command
+/// stays on one line with the rest of its clause, if a line has room for both.
 pub(crate) fn render_message(text: &str) -> Markup {
+    let clauses = text.split_inclusive([',', ';']).map(|clause| {
+        let start = clause.find("`postrider ").or(clause.find("postrider "));
+        clause.split_at(start.unwrap_or(clause.len()))
+    });
+    html! { bdi { @for (prose, command) in clauses {
+        (render_prose(prose))
+        @if !command.is_empty() { (render_command(command)) }
+    } } }
+}
+
+fn render_prose(text: &str) -> Markup {
     let is_time = |word: &str| {
         let shape = word.chars().map(|c| if c.is_ascii_digit() { '0' } else { c });
         shape.eq("0000-00-00T00:00:00.000Z".chars())
     };
-    html! { bdi { @for piece in text.split_inclusive([' ', ',']) {
+    html! { @for piece in text.split_inclusive(' ') {
         @let (word, rest) = piece.split_at(piece.trim_end_matches([' ', ',']).len());
         @if is_time(word) { (render_time(word)) (rest) } @else { (escape(piece)) }
+    } }
+}
+
+/// Keeps a command together. One that is too long for a line breaks at a space, never at a hyphen.
+fn render_command(text: &str) -> Markup {
+    html! { span.whole { @for (index, word) in text.split(' ').enumerate() {
+        @if index > 0 { " " }
+        @if word.contains('-') { span.whole { (render_prose(word)) } } @else { (escape(word)) }
     } } }
 }
 
@@ -254,5 +274,14 @@ mod tests {
     fn a_few_seconds_keep_their_tenths() {
         let texts = [0.0, 0.25, 2.0, 3.84, 9.99, 222.0].map(format_seconds);
         assert_eq!(texts, ["0s", "250ms", "2s", "3.8s", "10s", "3m 42s"]);
+    }
+
+    #[test]
+    fn a_command_is_kept_together_and_stays_text() {
+        let html = render_message("run postrider resume --key <b>; then wait").into_string();
+        let expected = "<bdi>run <span class=\"whole\">postrider resume \
+            <span class=\"whole\">--key</span> &lt;b&gt;;</span> then wait</bdi>";
+        assert_eq!(html, expected);
+        assert_eq!(render_message("a, b; c-d").into_string(), "<bdi>a, b; c-d</bdi>");
     }
 }

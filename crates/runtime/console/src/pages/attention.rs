@@ -252,7 +252,7 @@ impl View for Attention {
                     (render_facts(&[
                         ("Found", render_message(&one.found)),
                         ("Why it matters", render_text(one.why)),
-                        ("Remedy", render_text(&one.remedy)),
+                        ("Remedy", render_message(&one.remedy)),
                     ]))
                     (one.render_link())
                 }

@@ -150,7 +150,7 @@ impl View for OpenSink {
                     (render_badge(one.level))
                     p {
                         (render_message(&one.found))
-                        small { "Remedy: " (render_text(&one.remedy)) }
+                        small { "Remedy: " (render_message(&one.remedy)) }
                     }
                 }
             }
