@@ -85,5 +85,7 @@ pub use sink::CallState;
 pub use sink::{Capabilities, Chain, Outcome, Publish, Sink, by_key};
 pub use source::{ReadOutcome, Reader, Recall, Source, StartFrom, Successor};
 pub use timestamp::Timestamp;
+#[doc(hidden)]
+pub use timestamp::format_duration;
 pub use trace::{TRACEPARENT, TRACESTATE, TraceContext};
 pub use unroutable::Unroutable;

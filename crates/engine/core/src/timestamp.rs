@@ -1,4 +1,4 @@
-//! A point in time, in milliseconds.
+//! A point in time, in milliseconds, and the text for a length of time.
 //!
 //! Invariant: the current time comes only from a database or a `Clock`.
 
@@ -73,6 +73,20 @@ fn to_date(days: u64) -> (u64, u64, u64) {
             rest -= length;
         }
         year += 1;
+    }
+}
+
+/// Formats a duration roughly: `0s`, `340ms`, `12s`, `5m 3s`, `2h 10m`, `3d 4h`. Not public API.
+#[doc(hidden)]
+pub fn format_duration(duration: Duration) -> String {
+    let ms = duration.as_millis();
+    let seconds = duration.as_secs();
+    match seconds {
+        0 if ms > 0 => format!("{ms}ms"),
+        0..60 => format!("{seconds}s"),
+        60..3_600 => format!("{}m {}s", seconds / 60, seconds % 60),
+        3_600..86_400 => format!("{}h {}m", seconds / 3_600, seconds % 3_600 / 60),
+        _ => format!("{}d {}h", seconds / 86_400, seconds % 86_400 / 3_600),
     }
 }
 

@@ -67,15 +67,7 @@ pub fn format_size(bytes: u64) -> String {
 
 /// Formats a duration roughly: `0s`, `340ms`, `12s`, `5m 3s`, `2h 10m`, `3d 4h`.
 pub fn format_duration(duration: Duration) -> String {
-    let ms = duration.as_millis();
-    let seconds = duration.as_secs();
-    match seconds {
-        0 if ms > 0 => format!("{ms}ms"),
-        0..60 => format!("{seconds}s"),
-        60..3_600 => format!("{}m {}s", seconds / 60, seconds % 60),
-        3_600..86_400 => format!("{}h {}m", seconds / 3_600, seconds % 3_600 / 60),
-        _ => format!("{}d {}h", seconds / 86_400, seconds % 86_400 / 3_600),
-    }
+    postrider_core::format_duration(duration)
 }
 
 #[cfg(test)]

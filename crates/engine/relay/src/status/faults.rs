@@ -10,7 +10,7 @@ use std::time::Duration;
 use postrider_core::codes::{
     RELAY_CHECKPOINTS, RELAY_HALTED, RELAY_READING, RELAY_READY, RELAY_RETRY_AFTER,
 };
-use postrider_core::{Code, ConsumerName, Notice, PartitionId, Step};
+use postrider_core::{Code, ConsumerName, Notice, PartitionId, Step, format_duration};
 
 use super::counters::{PipelineStatus, STALL_AFTER, SinkState};
 
@@ -128,7 +128,7 @@ fn merge_partitions(
     });
     let (partition, best) = best.expect("a group has a partition");
     let lasted = parts.iter().map(|(_, fault)| fault.lasted).max().unwrap_or_default();
-    let seconds = lasted.as_secs();
+    let time = format_duration(lasted);
     let location = match parts.len() - 1 {
         0 => format!("partition {partition}"),
         more => format!("partition {partition} and {more} more"),
@@ -136,11 +136,9 @@ fn merge_partitions(
     let what = match symptom {
         Symptom::Halted(_) => format!("sink {sink} is halted in {location}"),
         Symptom::Unreadable => format!("sink {sink} can't read {location}"),
-        Symptom::Stalled => format!("sink {sink} made no progress in {location} for {seconds} s"),
+        Symptom::Stalled => format!("sink {sink} made no progress in {location} for {time}"),
         Symptom::Unwritten => {
-            format!(
-                "the checkpoint of sink {sink} in {location} could not be written for {seconds} s"
-            )
+            format!("the checkpoint of sink {sink} in {location} could not be written for {time}")
         }
     };
     let text = if best.text.is_empty() { what } else { format!("{what}: {}", best.text) };
@@ -168,6 +166,6 @@ mod tests {
         let mut faults = Vec::new();
         add_pipeline_faults(&mut faults, &pipelines.collect(), STALL_AFTER);
         assert_eq!((faults.len(), faults[0].cause), (1, Some(NET_CONNECT)));
-        assert!(faults[0].text.ends_with("and 2 more for 20 s: away"), "{faults:?}");
+        assert!(faults[0].text.ends_with("and 2 more for 20s: away"), "{faults:?}");
     }
 }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use postrider_core::{Error, ErrorKind, MAX_RETRY_AFTER, Timestamp};
+use postrider_core::{Error, ErrorKind, MAX_RETRY_AFTER, Timestamp, format_duration};
 
 /// Only waits of at least this length are reported. Shorter waits are ordinary rate limiting, and
 /// are over before a person could react.
@@ -18,14 +18,14 @@ pub(crate) fn describe_pause(error: &Error, now: Timestamp) -> Option<String> {
     let wait = asked.min(MAX_RETRY_AFTER);
     let end = now.plus(wait).as_millis() / 1_000;
     Some(format!(
-        "{}; paused for {} s, until {:02}:{:02}:{:02} UTC (the sink asked for {} s; a pause lasts \
+        "{}; paused for {}, until {:02}:{:02}:{:02} UTC (the sink asked for {}; a pause lasts \
          at most one hour)",
         error.chain(),
-        wait.as_secs(),
+        format_duration(wait),
         end / 3_600 % 24,
         end / 60 % 60,
         end % 60,
-        asked.as_secs()
+        format_duration(asked)
     ))
 }
 
@@ -39,7 +39,7 @@ mod tests {
         let error = Error::new(ErrorKind::Throttled { retry_after }, "busy");
         // 23:30:05 on the second day.
         let text = describe_pause(&error, Timestamp::from_millis(171_005_000));
-        let expected = "busy; paused for 3600 s, until 00:30:05 UTC (the sink asked for 86400 s; \
+        let expected = "busy; paused for 1h 0m, until 00:30:05 UTC (the sink asked for 1d 0h; \
              a pause lasts at most one hour)";
         assert_eq!(text.as_deref(), Some(expected));
     }

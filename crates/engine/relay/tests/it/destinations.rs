@@ -388,7 +388,7 @@ async fn a_destination_that_does_not_answer_holds_up_nobody_else_once_it_is_know
 
 #[tokio::test(start_paused = true)]
 async fn a_long_retry_after_is_limited_logged_and_shown_with_its_end() {
-    const PAUSE: &str = "paused for 3600 s, until ";
+    const PAUSE: &str = "paused for 1h 0m, until ";
     let log = Log::default();
     let _taken = log.capture();
     let flow = Flow::new();
