@@ -29,6 +29,8 @@ fn one_text_finds_an_id_a_key_or_a_type() {
     let nothing = search("Place");
     assert!(nothing["events"] == json!([]) && nothing["gaps"] == json!([]), "{nothing}");
     assert_eq!(search("")["status"], 400);
+    let (_, tail) = fixture.call(VIEWER, "GET /tail?from=oldest", "");
+    assert!(tail.contains("at most 50 events. The search goes back to the oldest"), "{tail}");
 }
 
 #[test]

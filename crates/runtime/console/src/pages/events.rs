@@ -34,7 +34,8 @@ pub(super) const TAIL: Page = Page {
     id: "tail",
     path: "/tail",
     title: "Tail",
-    doc: "The newest events of the feed. Filter by key to see what each sink has confirmed.",
+    doc: "The newest events in the outbox. Enter a key to see which of them each sink has \
+          confirmed.",
     params: &[
         Param { doc: "", ..KEY },
         Param::new("topic", "Topic", Input::Text, ""),
@@ -42,7 +43,7 @@ pub(super) const TAIL: Page = Page {
         Param { doc: "", ..PARTITION },
         FROM,
         TO,
-        Param::new("live", "Follow live", Input::Switch, "Reads the feed every 3 s."),
+        Param::new("live", "Follow live", Input::Switch, "Looks for new events every 3 seconds."),
     ],
     shape: &Tail::SHAPE,
     needs_database: true,
@@ -231,19 +232,22 @@ impl View for Tail {
         let empty = if is_partial { NONE_IN_PART } else { "No event matches." };
         let content = html! {
             @if self.is_cut {
-                p.banner.warn { "The search ran out of time. Narrow it with From and To." }
+                p.banner.warn { "The search ran out of time. Set From and To to a shorter range." }
             }
             @if self.unread_partitions > 0 {
                 p.banner.warn {
-                    (format_count(self.unread_partitions, "partition"))
-                    " not read. A search with a filter reads all partitions."
+                    "This list leaves out " (format_count(self.unread_partitions, "partition"))
+                    ". Enter a key, topic or type to search all of them."
                 }
             }
             @if is_newest && !self.is_cut { (self.render_last_confirmed(&sinks)) }
             (render_table("events", &headings.concat(), rows.collect(), empty))
             p.note {
-                "At most " (MAX_FOUND) " events, searched from "
-                @match &self.since { Some(since) => (render_time(since)), None => "the oldest" } "."
+                "The list shows at most " (MAX_FOUND) " events. "
+                @if let Some(since) = &self.since {
+                    "The search goes back to " (render_time(since))
+                    ". To see older events, set From."
+                } @else if !self.is_cut { "The search goes back to the oldest event." }
             }
         };
         let refresh =
