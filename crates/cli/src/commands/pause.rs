@@ -66,7 +66,7 @@ pub(super) fn run_on_members(
 ) -> Result<ExitCode> {
     let action = Action {
         selection: &args.selection,
-        sink: args.scope.sink.as_ref().filter(|_| verb == Verb::Pause),
+        sink: if verb == Verb::Pause { args.scope.sink.as_ref() } else { None },
         effect: Effect::Harmless,
         mode: Mode::from_flag(args.dry_run),
         timeout: TIMEOUT,

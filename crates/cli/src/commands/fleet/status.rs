@@ -231,10 +231,10 @@ pub(crate) fn print_summary(document: &Json, output: Output) -> Result<()> {
 /// Returns the table's row for a member, a sink, or the sums of a fleet.
 pub(crate) fn format_row(one: &Json) -> Vec<Cell> {
     // A relay's sums over no member are zero, which would claim that nothing is pending.
-    let is_known = one["counted"] != 0;
-    let number = |name: &str| Cell::number_or_dash(one[name].as_u64().filter(|_| is_known));
-    let lag = one["lagSeconds"].as_f64().filter(|_| is_known);
-    let lag = lag.and_then(|lag| Duration::try_from_secs_f64(lag).ok());
+    let unknown = Json::Null;
+    let figures = if one["counted"] == 0 { &unknown } else { one };
+    let number = |name: &str| Cell::number_or_dash(figures[name].as_u64());
+    let lag = figures["lagSeconds"].as_f64().and_then(|lag| Duration::try_from_secs_f64(lag).ok());
     let paused = if one["pauses"].as_u64() > Some(0) { ", paused" } else { "" };
     let old = if one["isOld"] == true { ", old" } else { "" };
     let state = one["fleetState"].as_str().or(one["state"].as_str()).unwrap_or("-");

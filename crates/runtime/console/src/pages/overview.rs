@@ -331,7 +331,8 @@ pub(super) fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pau
                 _ => "flowing",
             },
         };
-        let state = call.find_peer_state(name).filter(|_| state == "flowing").unwrap_or(state);
+        let state =
+            if state == "flowing" { call.find_peer_state(name).unwrap_or(state) } else { state };
         let total = totals.remove(&config.options.name).unwrap_or_default();
         let lag = progress.map_or(0.0, |progress| total.lag(progress.now).as_secs_f64());
         let attempts = attempts.get(&config.options.name).copied().unwrap_or_default();
