@@ -44,16 +44,7 @@ pub(super) fn run(
 fn run_list(global: &GlobalArgs, selection: &SelectionArgs, output: Output) -> Result<ExitCode> {
     let deployment = load_members(global, selection, Requirement::Source)?;
     let Deployment::Single(config) = &deployment else {
-        let action = Action {
-            selection,
-            sink: None,
-            effect: Effect::Reading,
-            mode: Mode::Apply,
-            timeout: TIMEOUT,
-            verb: ["list", "listed"],
-            noun: "checkpoint",
-            heading: &HEADING,
-        };
+        let action = Action::for_list(selection, "checkpoint", &HEADING);
         let work = async |config: &Config, _: Mode| list(config).await;
         return action.run(&deployment, output, work);
     };

@@ -372,16 +372,8 @@ async fn print_history(operator: &Operator<'_>, limit: usize, output: Output) ->
 
 /// Prints at most `limit` entries of each route's or member's history.
 fn print_histories(deployment: &Deployment, limit: usize, output: Output) -> Result<ExitCode> {
-    let action = Action {
-        selection: &SelectionArgs::select_all(None),
-        sink: None,
-        effect: Effect::Reading,
-        mode: Mode::Apply,
-        timeout: TIMEOUT,
-        verb: ["list", "listed"],
-        noun: "action",
-        heading: &HISTORY_HEADING,
-    };
+    let selection = SelectionArgs::select_all(None);
+    let action = Action::for_list(&selection, "action", &HISTORY_HEADING);
     action.run(deployment, output, async |config: &Config, _: Mode| {
         let opened = open(config).await?;
         let operator = Operator::from_local_user(&opened, config, None);

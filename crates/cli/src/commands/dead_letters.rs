@@ -142,16 +142,7 @@ fn run_list(
         block_on(list(config, filter, limit, output))?;
         return Ok(ExitCode::SUCCESS);
     }
-    let action = Action {
-        selection,
-        sink: None,
-        effect: Effect::Reading,
-        mode: Mode::Apply,
-        timeout: TIMEOUT,
-        verb: ["list", "listed"],
-        noun: "dead letter",
-        heading: &HEADING,
-    };
+    let action = Action::for_list(selection, "dead letter", &HEADING);
     action.run(&deployment, output, async |config: &Config, _: Mode| {
         let mut rows = Vec::new();
         let mut letters = Vec::new();

@@ -69,7 +69,25 @@ pub(crate) struct Action<'a> {
     pub(crate) heading: &'a [&'a str],
 }
 
-impl Action<'_> {
+impl<'a> Action<'a> {
+    /// Returns a command that only lists rows under `heading`.
+    pub(crate) fn for_list(
+        selection: &'a SelectionArgs,
+        noun: &'a str,
+        heading: &'a [&'a str],
+    ) -> Self {
+        Self {
+            selection,
+            sink: None,
+            effect: Effect::Reading,
+            mode: Mode::Apply,
+            timeout: TIMEOUT,
+            verb: ["list", "listed"],
+            noun,
+            heading,
+        }
+    }
+
     /// Runs `work` for each selected route or member, and prints the results. The exit code is 1 if
     /// any of them fails.
     ///
