@@ -17,7 +17,8 @@ postrider_core::codes! {
                 file, and a relay does not send the table"
             or "correct the entry's names, or the order of the entries";
         Advice Problem TABLES_STORED "tables.stored"
-            "a relay waits while its entries would send more than the stored ones"
+            "a relay waits while its [[source.table]] entries would send more than those that the \
+                last init or reload stored"
             or "run postrider init and postrider reload with the right file";
         Advice Problem TABLES_UNAPPROVED "tables.unapproved"
             "in strict mode, the sink waits at a column that nobody has approved"

@@ -2,6 +2,17 @@
 //!
 //! Invariant: a consumer that applies the events of each key in their order ends with the table's
 //! rows.
+//!
+//! | module | its job |
+//! |---|---|
+//! | `catalog` | reads the catalog, and finds changes that wrote no row |
+//! | `rules` | matches tables against the entries, checks the entries, and stores them |
+//! | `publication` | plans and runs `init`, and publishes new tables |
+//! | `session` | holds the slot and the replication connection, and writes checkpoints |
+//! | `stream` | merges the log and the snapshots into one order |
+//! | `snapshot` | has the SQL that reads a snapshot's rows |
+//! | `filter` | compiles an entry's condition |
+//! | `table`, `values`, `envelope` | write a row, a value and an event as JSON |
 
 mod catalog;
 pub mod codes;
