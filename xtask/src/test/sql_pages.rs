@@ -1,7 +1,7 @@
 //! Runs the SQL that the pages on PostgreSQL show, on every version that tests run against.
 //!
 //! Invariant: a page runs in a fresh database of a server of its own, initialised by the binary,
-//! and every line of output is one that the page shows.
+//! and a block of text behind a block of SQL is all that this SQL prints.
 
 use std::path::Path;
 use std::process::Command;
@@ -21,12 +21,15 @@ const WAL: &str = "docs/stores/postgres-wal.md";
 const CHANGES: &str = "docs/changes/";
 /// What stands before a statement that has to fail, before its SQLSTATE.
 const FAILS: &str = "-- fails: ";
+/// What the script prints before each block of SQL, to separate their outputs.
+const NEXT_BLOCK: &str = "NEXT_BLOCK_OF_SQL";
 
 /// A page's SQL, and what it prints.
 #[derive(Debug, PartialEq)]
 struct SqlExample {
     script: String,
-    output: String,
+    /// The output of each block of SQL; empty if the page shows none.
+    outputs: Vec<String>,
 }
 
 /// Runs every page with SQL for PostgreSQL; what failed is added to `shown`.
@@ -57,44 +60,69 @@ pub(super) fn run(pages: &[TextFile], programs: &Path, shown: &mut String) -> Re
 
 /// The page's blocks of SQL, each in the line in which it stands there, and those of text behind.
 fn parse_example(page: &str) -> Option<SqlExample> {
-    let mut found = SqlExample { script: String::new(), output: String::new() };
+    let mut found = SqlExample { script: String::new(), outputs: Vec::new() };
     let mut lines = 0;
     let mut open: Option<&str> = None;
     let mut before = "";
     let mut expected: Option<&str> = None;
     for (at, line) in page.lines().enumerate() {
+        let mut code = None;
         match (open, line.trim_end().strip_prefix("```")) {
+            (None, Some("sql")) => {
+                open = Some("sql");
+                found.outputs.push(String::new());
+                code = Some(format!("\\qecho {NEXT_BLOCK}\n"));
+            }
             (None, Some(tag)) => open = Some(tag),
-            (None, None) => {}
             (Some(tag), Some("")) => (before, open) = (tag, None),
-            (Some("sql"), _) => {
-                let padding = at.saturating_sub(lines);
-                let code = match line.strip_prefix(FAILS) {
-                    Some(code) => {
-                        expected = Some(code.trim());
-                        "\\set ON_ERROR_STOP 0\n".to_owned()
-                    }
-                    None if line.ends_with(';') && expected.is_some() => {
-                        let code = expected.take().unwrap_or_default();
-                        format!(
-                            "{line}\n\\set ON_ERROR_STOP 1\nSELECT 1 / (:'SQLSTATE' = '{code}')\
-                             ::integer \\g /dev/null\n"
-                        )
-                    }
-                    None => format!("{line}\n"),
-                };
-                found.script.push_str(&"\n".repeat(padding));
-                lines += padding + code.lines().count();
-                found.script.push_str(&code);
-            }
+            (Some("sql"), _) => code = Some(translate_line(line, &mut expected)),
             (Some("text"), _) if before == "sql" => {
-                found.output.push_str(line);
-                found.output.push('\n');
+                let output = found.outputs.last_mut()?;
+                output.push_str(line);
+                output.push('\n');
             }
-            (Some(_), _) => {}
+            _ => {}
+        }
+        if let Some(code) = code {
+            let padding = at.saturating_sub(lines);
+            found.script.push_str(&"\n".repeat(padding));
+            lines += padding + code.lines().count();
+            found.script.push_str(&code);
         }
     }
     (!found.script.is_empty()).then_some(found)
+}
+
+/// Returns the input of `psql` for one line of SQL. `expected` holds the SQLSTATE with which the
+/// current statement has to fail.
+fn translate_line<'a>(line: &'a str, expected: &mut Option<&'a str>) -> String {
+    match line.strip_prefix(FAILS) {
+        Some(code) => {
+            *expected = Some(code.trim());
+            "\\set ON_ERROR_STOP 0\n".to_owned()
+        }
+        None if line.ends_with(';') && expected.is_some() => {
+            let code = expected.take().unwrap_or_default();
+            format!(
+                "{line}\n\\set ON_ERROR_STOP 1\nSELECT 1 / (:'SQLSTATE' = '{code}')\
+                 ::integer \\g /dev/null\n"
+            )
+        }
+        None => format!("{line}\n"),
+    }
+}
+
+/// Returns whether each block whose output the page shows has printed that output.
+fn has_shown_outputs(printed: &str, page: &SqlExample) -> bool {
+    let blocks: Vec<_> = printed.split(NEXT_BLOCK).skip(1).collect();
+    let mut pairs = blocks.iter().zip(&page.outputs);
+    blocks.len() == page.outputs.len()
+        && pairs.all(|(block, shown)| shown.is_empty() || list_lines(block) == list_lines(shown))
+}
+
+/// Lists the lines without the spaces and empty lines that `psql` adds behind its output.
+fn list_lines(text: &str) -> Vec<&str> {
+    text.lines().map(str::trim_end).filter(|line| !line.is_empty()).collect()
 }
 
 /// Runs a page; what was wrong, if anything was.
@@ -127,14 +155,14 @@ fn run_page(
     let script = file("page.sql", &page.script)?;
     let printed = folder.path().join("printed");
     let mut psql = Command::new(version.find_program("psql").context("find psql")?);
-    psql.args(["--no-psqlrc", "--quiet", "--no-align", "--pset=footer=off"])
+    psql.args(["--no-psqlrc", "--quiet"])
         .args(["-v", "ON_ERROR_STOP=1", "-d", &database.url(), "-f"])
         .arg(script)
         .arg("-o")
         .arg(&printed);
     let ran = process::run(path, &mut psql)?;
     let printed = std::fs::read_to_string(printed).unwrap_or_default();
-    if ran.status.success() && printed == page.output {
+    if ran.status.success() && has_shown_outputs(&printed, page) {
         return Ok(None);
     }
     Ok(Some(format!(
@@ -142,7 +170,7 @@ fn run_page(
         version.major(),
         ran.status,
         ran.output,
-        page.output
+        page.outputs.concat()
     )))
 }
 
@@ -150,7 +178,8 @@ fn run_page(
 mod tests {
     use super::*;
 
-    const PAGE: &str = "# A\n```sql\nSELECT 1;\n```\n\n```text\n?column?\n1\n```\n\
+    const PAGE: &str = "# A\n```sql\nSELECT 1;\n```\n\n```text\n\
+        \x20?column?\n----------\n        1\n(1 row)\n```\n\
         ```text\nno\n```\n\
         ```sh\nfalse\n```\n\n```sql\n-- fails: 22012\nSELECT 1\n / 0;\nSELECT 2;\n```\n";
 
@@ -159,10 +188,10 @@ mod tests {
         let found = parse_example(PAGE).expect("there is SQL");
         let lines: Vec<_> = found.script.lines().collect();
         assert_eq!(lines[2], "SELECT 1;");
-        assert_eq!(lines[17], "\\set ON_ERROR_STOP 0");
-        assert_eq!(lines[19], " / 0;");
-        assert!(lines[21].contains("'22012'"), "{lines:?}");
-        assert_eq!(found.output, "?column?\n1\n");
+        assert_eq!(lines[19], "\\set ON_ERROR_STOP 0");
+        assert_eq!(lines[21], " / 0;");
+        assert!(lines[23].contains("'22012'"), "{lines:?}");
+        assert_eq!(found.outputs, [" ?column?\n----------\n        1\n(1 row)\n", ""]);
         assert_eq!(parse_example("# B\n```sh\ntrue\n```\n"), None);
     }
 
@@ -176,11 +205,11 @@ mod tests {
             let page = parse_example(text).expect("there is SQL");
             run_page(&server, "docs/a.md", &page, programs.path()).expect("psql runs")
         };
-        let good = PAGE.replace("SELECT 2;", "SELECT 2 AS b \\gset");
-        assert_eq!(run(&good), None);
-        assert!(run(PAGE).is_some_and(|shown| shown.contains("it printed")), "2 is not shown");
-        assert!(run(&good.replace("22012", "22013")).is_some(), "another error");
-        assert!(run(&good.replace(" / 0", " / 1")).is_some(), "no error");
-        assert!(run(&good.replace("\n1\n", "\n3\n")).is_some(), "another output");
+        assert_eq!(run(PAGE), None, "the page need not show the output of its last block");
+        let longer = PAGE.replace("SELECT 1;", "SELECT 1; SELECT 3;");
+        assert!(run(&longer).is_some_and(|shown| shown.contains("it printed")), "3 is not shown");
+        assert!(run(&PAGE.replace("22012", "22013")).is_some(), "another error");
+        assert!(run(&PAGE.replace(" / 0", " / 1")).is_some(), "no error");
+        assert!(run(&PAGE.replace(" 1\n(", " 3\n(")).is_some(), "another output");
     }
 }

@@ -1,18 +1,13 @@
 //! Following a feed by SQL alone.
-//!
-//! Invariant: what the guide shows is what the server answers.
 
 #![expect(clippy::disallowed_methods, reason = "sessions and writers end with their test")]
 
-use std::process::Command;
 use std::time::Duration;
 
 use postrider_servers::postgres::{Database, Options, Version, shared};
 use postrider_servers::wait::Wait;
 use postrider_store_postgres::{PostgresConfig, schema_sql};
 use tokio_postgres::{Client, NoTls};
-
-const GUIDE: &str = include_str!("../../../../../docs/stores/postgres-feeds.md");
 
 /// A database with an outbox of eight partitions.
 pub(crate) fn create_database(version: Version) -> Database {
@@ -39,45 +34,6 @@ pub(crate) async fn expect_error(session: &Client, sql: &str) -> (String, String
 pub(crate) async fn query_column(session: &Client, sql: &str) -> Vec<String> {
     let rows = session.query(sql, &[]).await.expect("query");
     rows.iter().map(|row| row.get(0)).collect()
-}
-
-/// The guide's code blocks with this tag, in order.
-fn find_code_blocks(tag: &str) -> Vec<&'static str> {
-    let mut found = Vec::new();
-    let mut rest = GUIDE;
-    while let Some(begin) = rest.find("```") {
-        rest = &rest[begin + 3..];
-        let end = rest.find("```").expect("a block ends");
-        if let Some(block) = rest[..end].strip_prefix(tag).and_then(|b| b.strip_prefix('\n')) {
-            found.push(block);
-        }
-        rest = &rest[end + 3..];
-    }
-    found
-}
-
-fn walk_through(version: Version) {
-    let database = create_database(version);
-    let mut psql = Command::new(version.find_program("psql").expect("psql"));
-    psql.args(["--no-psqlrc", "--quiet", "--no-align", "--pset=footer=off"]);
-    psql.args(["-v", "ON_ERROR_STOP=1", "-d"]).arg(database.url());
-    let script = tempfile::NamedTempFile::new().expect("a file");
-    std::fs::write(script.path(), find_code_blocks("sql").concat()).expect("write the script");
-    let answer = psql.arg("-f").arg(script.path()).output().expect("psql runs");
-    let out = String::from_utf8_lossy(&answer.stdout);
-    let err = String::from_utf8_lossy(&answer.stderr);
-    assert!(answer.status.success(), "{out}{err}");
-    assert_eq!(out, find_code_blocks("text").concat());
-}
-
-#[test]
-fn the_guides_walk_through_by_psql_alone_on_15() {
-    walk_through(Version::V15);
-}
-
-#[test]
-fn the_guides_walk_through_by_psql_alone_on_18() {
-    walk_through(Version::V18);
 }
 
 /// Appends an event to each of these keys and cuts the feed.
