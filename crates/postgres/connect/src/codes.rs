@@ -105,7 +105,9 @@ postrider_core::codes! {
             "every role that may use the schema can append and delete events"
             or "run postrider init as the outbox's owner";
         Advice Problem POSTGRES_TRIGGERS "postgres.triggers"
-            "changes of the table do not become events" or "call setup_feed for the table again";
+            "changes of the table do not become events if its triggers are disabled, or if it has \
+                since become a partition, parent or child"
+            or "call setup_feed for the table again";
         Advice Note POSTGRES_WITHHELD "postgres.withheld"
             "a restart of the server counts as a restore, and can repeat the latest events"
             or "no action is needed; grant the role these functions if the server allows it";
@@ -137,8 +139,9 @@ postrider_core::codes! {
             "local times would give wrong event times and a wrong lag"
             or "call adopt_table with time_zone in the mapping";
         Advice Warning ADOPTED_KEY_TEXT "adopted.key-text"
-            "a changed setting would move keys to other partitions"
-            or "give all sessions the same settings, such as TimeZone and DateStyle";
+            "a changed setting would move keys to other partitions, which can lose events"
+            or "give all sessions the same settings, such as TimeZone and DateStyle; or deliver \
+                all events, stop the relay, and call release_table and adopt_table";
         Advice Note ADOPTED_COLUMN_LIST "adopted.column-list"
             "a migration that changes the type of a published column fails"
             or "call publish_all_columns before such a migration";

@@ -2,6 +2,10 @@
 //!
 //! Invariant: a call takes all its key locks before it draws its first sequence number. Input that
 //! can be refused without the server is refused before any I/O.
+//!
+//! Two shortcuts do not pay. Inserting directly into a segment skips the parent table's lock, by
+//! which `lock_all` keeps writers out. One `INSERT … SELECT` that also locks the key saves little
+//! when it is prepared, and costs far more when it is not.
 
 use std::collections::HashSet;
 

@@ -4,6 +4,9 @@
 //! too early. The server's snapshot changes whenever a transaction ends, but also for unrelated
 //! ones. So a probe reads both.
 //!
+//! Waiting inside the server, in a loop with `pg_sleep`, would hold a snapshot, a lock on the
+//! sequence and one of a pooler's connections all the time.
+//!
 //! Invariant: a probe only decides when to ask for a tick. What it misses, the next poll finds.
 
 use std::time::Duration;

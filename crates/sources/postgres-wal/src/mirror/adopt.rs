@@ -7,7 +7,8 @@
 //! Only the copy's seal proves that. A seal is a random number, written to the database after the
 //! checkpoint and before the copy. Timelines prove nothing: an older data directory can continue on
 //! the same timeline, pass the copy's position, and then fail over. Without the seal, events repeat
-//! and none is lost. Of the copies that have this proof, the furthest is used.
+//! and none is lost. Of the copies that have this proof, the furthest is used. A quorum
+//! would only let stale copies outvote it.
 
 use std::sync::Arc;
 
