@@ -1479,8 +1479,9 @@ SET search_path = pg_catalog, pg_temp AS $body$
     ORDER BY s
 $body$;
 
--- Returns the next events of one partition, oldest first. It writes nothing, so it also works on a
--- standby. It needs a READ COMMITTED transaction.
+-- Returns the next events of one partition, oldest first. It needs a READ COMMITTED transaction,
+-- and also works on a standby. It writes only when the owner or a relay finds a changed key in an
+-- adopted table. It then records that the sinks must read those events again.
 --
 -- - `partition`: the partition's number, from 0.
 -- - `after`: the position of the last row that you have handled. NULL starts at the oldest event.
@@ -1648,7 +1649,8 @@ LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 $body$;
 
 -- Raises the number of partitions of an outbox, from the next tick on. `partitions` must be a
--- larger multiple of the current number, and at most 65,536.
+-- larger multiple of the current number. Stay within the limit of 1,024 partitions. The command
+-- `postrider partitions raise` enforces it, but this function refuses only numbers above 65,536.
 --
 -- Errors: undefined_object (42704) if the outbox does not exist; invalid_parameter_value (22023)
 -- for any other number.
