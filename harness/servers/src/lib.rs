@@ -37,6 +37,7 @@ pub mod proxy;
 pub mod python;
 pub mod rabbitmq;
 pub mod receiver;
+pub mod recipe;
 pub mod redis;
 pub mod relay;
 pub mod servicebus_sdk;

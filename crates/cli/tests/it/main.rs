@@ -74,6 +74,8 @@ mod probe;
 mod prometheus;
 #[cfg(feature = "rabbitmq")]
 mod rabbitmq;
+#[cfg(feature = "default")]
+mod recipes;
 #[cfg(feature = "redis")]
 mod redis;
 #[cfg(feature = "redis")]
