@@ -13,5 +13,6 @@ mod hello;
 #[cfg(feature = "postgres")]
 mod on_postgres;
 mod own_sink;
+mod recipe;
 #[cfg(feature = "console")]
 mod routes;
