@@ -65,7 +65,8 @@ enum Bench {
     /// recovery without the slot, one large transaction, memory.
     PostgresWal(wal::Args),
     /// Every change of a table as a source: inserts and updates against pg_recvlogical, a snapshot
-    /// against COPY, one large transaction, memory; into NATS and Kafka against Debezium.
+    /// against COPY, raw and as JSON, one large transaction, memory; into NATS and Kafka against
+    /// Debezium.
     PostgresChanges(changes::Args),
     /// MySQL or MariaDB: appends against a plain insert, draining against a SKIP LOCKED poller,
     /// memory, latency, and whether writers wait for the relay's locks.

@@ -73,33 +73,42 @@ async fn measure_stream(
     let end = table.settle().await?;
     let ours = async |_| drain(table, &table.take_consumer()?, &[]).await;
     let theirs = async || {
-        time_recvlogical(&table.database, &table.take_slot()?, table.publication(), &end).await
+        let slot = table.take_slot()?;
+        anyhow::Ok([time_recvlogical(&table.database, &slot, table.publication(), &end).await?])
     };
-    compare(report, table.rows, runs, (name, "pg_recvlogical", goal), ours, theirs).await
+    let baselines = [("pg_recvlogical", Some(Goal::AtLeast(goal)))];
+    compare(report, table.rows, runs, (name, baselines), ours, theirs).await
 }
 
 async fn measure_snapshot(report: &mut Report, table: &Table, runs: usize) -> Result<()> {
     table.insert(PER_TRANSACTION).await?;
     table.settle().await?;
     let ours = async |run| drain(table, &table.make_consumer_name(run), &["--snapshot"]).await;
-    let theirs = async || time_copy(&table.session, TABLE, table.rows).await;
-    compare(report, table.rows, runs, ("snapshot", "COPY", 0.6), ours, theirs).await
+    let as_json = format!("(SELECT to_json(source) FROM {TABLE} source)");
+    let theirs = async || {
+        let raw = time_copy(&table.session, TABLE, table.rows).await?;
+        anyhow::Ok([raw, time_copy(&table.session, &as_json, table.rows).await?])
+    };
+    // Raw `COPY` makes no events. It shows the physical limit, and so has no goal.
+    let baselines = [("COPY", None), ("COPY as JSON", Some(Goal::AtLeast(1.0)))];
+    compare(report, table.rows, runs, ("snapshot", baselines), ours, theirs).await
 }
 
-/// Measures pairs, in which each side goes first in turn.
-async fn compare(
+/// Measures runs, in which the relay goes before and after the baselines in turn. `theirs` returns
+/// the time of each baseline.
+async fn compare<const N: usize>(
     report: &mut Report,
     rows: u64,
     runs: usize,
-    (name, baseline, goal): (&str, &str, f64),
+    (name, baselines): (&str, [(&str, Option<Goal>); N]),
     ours: impl AsyncFn(usize) -> Result<DrainResult>,
-    theirs: impl AsyncFn() -> Result<Duration>,
+    theirs: impl AsyncFn() -> Result<[Duration; N]>,
 ) -> Result<()> {
     if report.size() != Size::Smoke {
         // The first reader finds the files cold.
         theirs().await?;
     }
-    let mut pairs = Vec::new();
+    let mut rates = Vec::new();
     let mut peaks = Vec::new();
     for run in 0..runs {
         let (drained, took) = if run % 2 == 0 {
@@ -108,10 +117,13 @@ async fn compare(
             let took = theirs().await?;
             (ours(run).await?, took)
         };
-        pairs.push((per_second(rows, drained.all), per_second(rows, took)));
+        rates.push((per_second(rows, drained.all), took.map(|took| per_second(rows, took))));
         peaks.push(drained.peak_mib);
     }
-    report.add_ratio(&format!("{name} against {baseline}"), &pairs, "rows/s", Goal::AtLeast(goal));
+    for (at, (baseline, goal)) in baselines.into_iter().enumerate() {
+        let pairs: Vec<_> = rates.iter().map(|(ours, theirs)| (*ours, theirs[at])).collect();
+        report.add_pairs(&format!("{name} against {baseline}"), &pairs, "rows/s", goal);
+    }
     let memory = format!("{name}: resident memory");
     report.add_absolute(&memory, &Samples(peaks), "MiB", Some(Goal::AtMost(64.0)));
     Ok(())
