@@ -68,6 +68,7 @@ const ROUTES: [Route; 3] = [
         start: || Ok(Box::new(KafkaDestination::start()?)),
         goals: &[
             (DRAIN, MQ_BRIDGE, Goal::AtLeast(1.2)),
+            (WARM, MQ_BRIDGE, Goal::AtLeast(1.25)),
             (WARM, DEBEZIUM, Goal::AtLeast(2.0)),
             (P99, MQ_BRIDGE, Goal::AtMost(1.0)),
         ],

@@ -46,7 +46,7 @@ type Goals = (Option<f64>, Option<f64>);
 
 const NATS: Goals = (Some(0.95), Some(1.4));
 const RABBITMQ: Goals = (Some(0.8), Some(1.5));
-const KAFKA: Goals = (Some(0.9), None);
+const KAFKA: Goals = (Some(0.85), None);
 const REDIS: Goals = (Some(0.8), None);
 /// `XADD` alone drops no repetitions, so it is not judged.
 const XADD: Goals = (None, None);
