@@ -1,8 +1,8 @@
 // Debezium's engine as a relay into NATS JetStream or Kafka.
 //
 // Arguments: the database's URL, the slot, and nats://HOST:PORT/STREAM or kafka://HOST:PORT/TOPIC.
-// It reads the outbox through the event router. With a publication and a table as further
-// arguments, it sends that table's changes as JSON instead.
+// It reads the outbox through the event router. With a publication, a table and a snapshot mode as
+// further arguments, it sends that table's rows and changes as JSON instead.
 // A batch is sent without waiting. Its offset is committed once the broker has acknowledged all of
 // it. docs/benchmarks.md explains the settings.
 
@@ -37,6 +37,7 @@ public final class DebeziumRelay {
                 : connectToKafka(place.getAuthority(), name);
         Properties settings = buildSettings(URI.create(arguments[0]), arguments[1]);
         if (arguments.length > 3) {
+            settings.put("snapshot.mode", arguments[5]);
             relayTable(broker, settings, arguments[3], arguments[4]);
         } else {
             relayOutbox(broker, settings);

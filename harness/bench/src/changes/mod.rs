@@ -1,7 +1,7 @@
 //! The options of `cargo xtask bench postgres-changes`.
 //!
 //! Invariant: both sides of a pair read the same log or table, and each has a slot of its own that
-//! was made before the first change.
+//! was made before the first change. For a snapshot, a relay makes its slot when it starts.
 
 mod child;
 mod many;
@@ -24,7 +24,8 @@ pub(crate) struct Args {
     /// gets at most a fifth of the default.
     #[arg(long, default_value_t = 1_000_000)]
     rows: u64,
-    /// Also drain into NATS and Kafka, against this rival. The first run installs it.
+    /// Also send inserts and a snapshot to NATS and Kafka, against this rival. The first run
+    /// installs it.
     #[arg(long, value_parser = ["debezium"])]
     peer: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! Compares Postrider with Debezium at sending a table's inserts to a broker.
+//! Compares Postrider with Debezium at sending a table's inserts, or its snapshot, to a broker.
 //!
 //! Invariant: both sides send Debezium's envelope as JSON without schemas, and wait for the broker.
 
@@ -20,12 +20,40 @@ const ROUTES: [(&str, StartFn); 2] = [
     ("Debezium, NATS JetStream", || Ok(Box::new(JetStream::start()?))),
     ("Debezium, Kafka", || Ok(Box::new(KafkaDestination::start()?))),
 ];
-const FIGURES: [(&str, &str, MetricFn, Option<Goal>); 4] = [
-    ("drain", "rows/s", |run| run.rate, Some(Goal::AtLeast(4.0))),
-    ("second half", "rows/s", |run| run.late_rate, None),
-    ("processor time a row", "us", |run| run.cpu, None),
-    ("resident memory", "MiB", |run| run.peak_mib, None),
+const DRAIN: &str = "drain";
+const WARM: &str = "second half";
+const FIGURES: [(&str, &str, MetricFn); 4] = [
+    (DRAIN, "rows/s", |run| run.rate),
+    (WARM, "rows/s", |run| run.late_rate),
+    ("processor time a row", "us", |run| run.cpu),
+    ("resident memory", "MiB", |run| run.peak_mib),
 ];
+
+/// Where both sides find the rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Work {
+    /// In the log, through slots that were made before the rows.
+    Inserts,
+    /// In the table, because the rows are older than the slots.
+    Snapshot,
+}
+
+impl Work {
+    fn name_route(self, route: &str) -> String {
+        match self {
+            Self::Inserts => format!("against {route}"),
+            Self::Snapshot => format!("snapshot against {route}"),
+        }
+    }
+
+    fn find_goal(self, figure: &str) -> Option<Goal> {
+        match self {
+            Self::Inserts => (figure == DRAIN).then_some(Goal::AtLeast(4.0)),
+            // The whole drain would count Java's warm-up in our favour.
+            Self::Snapshot => (figure == WARM).then_some(Goal::AtLeast(3.0)),
+        }
+    }
+}
 
 pub(super) async fn measure(
     report: &mut Report,
@@ -34,12 +62,18 @@ pub(super) async fn measure(
     runs: usize,
 ) -> Result<()> {
     Peer::Debezium.install()?;
-    for (route, start) in ROUTES {
-        if !report.begin_if_selected(route) {
+    let cases = [Work::Inserts, Work::Snapshot].map(|work| ROUTES.map(|route| (work, route)));
+    for (work, (route, start)) in cases.into_iter().flatten() {
+        let route = work.name_route(route);
+        if !report.begin_if_selected(&route) {
             continue;
         }
         let table = Table::create(measured, rows).await?;
-        table.make_slots(runs + 1).await?;
+        if work == Work::Inserts {
+            table.make_slots(runs + 1).await?;
+        } else {
+            table.reserve_names(runs + 1);
+        }
         table.insert(PER_TRANSACTION).await?;
         table.settle().await?;
         let place = start()?;
@@ -52,11 +86,12 @@ pub(super) async fn measure(
             profiler: None,
             programs: Programs::default(),
         };
-        let drain = async |side, name: &str| drain(&table, comparison.place, side, name).await;
+        let drain =
+            async |side, name: &str| drain(&table, work, comparison.place, side, name).await;
         let all = comparison.take_turns("changes", drain).await?;
-        for (name, unit, value, goal) in FIGURES {
+        for (name, unit, value) in FIGURES {
             let pairs: Vec<_> = all[0].iter().map(value).zip(all[1].iter().map(value)).collect();
-            report.add_pairs(&format!("against {route}: {name}"), &pairs, unit, goal);
+            report.add_pairs(&format!("{route}: {name}"), &pairs, unit, work.find_goal(name));
         }
     }
     Ok(())
@@ -64,6 +99,7 @@ pub(super) async fn measure(
 
 async fn drain(
     table: &Table,
+    work: Work,
     place: &dyn Destination,
     side: Candidate,
     name: &str,
@@ -74,10 +110,11 @@ async fn drain(
     let mut command;
     if let Candidate::Peer(peer) = side {
         command = peer.build_command(&database, &table.take_slot()?, &url)?;
-        command.args([table.publication(), TABLE]);
+        let snapshot_mode = if work == Work::Snapshot { "initial" } else { "no_data" };
+        command.args([table.publication(), TABLE, snapshot_mode]);
     } else {
         command = build_command(&database, &table.take_consumer()?)?;
-        command.args(["--place", &url]);
+        command.args(["--place", &url]).args((work == Work::Snapshot).then_some("--snapshot"));
     }
     let running = RelayProcess::spawn(side, command)?;
     let looks = running.watch(place, name, table.rows).await?;

@@ -58,16 +58,25 @@ impl Table {
         format!("{}_{number}", &name[name.len().saturating_sub(12)..])
     }
 
-    /// Makes so many consumers and so many other slots at the present end of the log.
-    pub(super) async fn make_slots(&self, count: usize) -> Result<()> {
+    /// Names so many consumers and so many other slots, without making them. Returns the names.
+    pub(super) fn reserve_names(&self, count: usize) -> Vec<(String, String)> {
+        let mut names = Vec::new();
         for number in 0..count {
             let consumer = self.make_consumer_name(number);
             let slot = format!("other_{consumer}");
+            self.consumers.borrow_mut().push(consumer.clone());
+            self.slots.borrow_mut().push(slot.clone());
+            names.push((consumer, slot));
+        }
+        names
+    }
+
+    /// Makes so many consumers and so many other slots at the present end of the log.
+    pub(super) async fn make_slots(&self, count: usize) -> Result<()> {
+        for (consumer, slot) in self.reserve_names(count) {
             self.begin(&consumer).await?;
             let sql = format!("SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')");
             self.session.run(&sql).await?;
-            self.consumers.borrow_mut().push(consumer);
-            self.slots.borrow_mut().push(slot);
         }
         Ok(())
     }
