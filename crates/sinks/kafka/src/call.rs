@@ -82,6 +82,8 @@ impl Call<'_> {
         let mut failures = FuturesUnordered::new();
         let resolve = |event: FailedEvent| async { (event.index, self.resolve(event).await) };
         loop {
+            // Once for each pass is enough: after a fatal error, the client refuses every record.
+            state.producer.retire_if_fatal();
             let is_full = state.send_ready().await;
             failures.extend(state.failed.drain(..).map(resolve));
             if state.in_flight_count + state.ready.len() + state.runs.len() + failures.len() == 0 {
@@ -237,7 +239,7 @@ impl<'a> CallState<'a> {
         let Call { sink, records, topics, topic_errors, until, .. } = self.call;
         let mut now = Instant::now();
         while let Some(index) = self.ready.pop_front() {
-            if !self.producer.is_up() {
+            if self.producer.is_retired() {
                 match sink.ensure_producer(BatchMode::Full).await {
                     Ok(producer) => self.producer = producer,
                     Err(error) => {

@@ -261,14 +261,19 @@ impl Producer {
 
     /// Returns whether events can be sent. This also detects a producer with a fatal error.
     pub(crate) fn is_up(&self) -> bool {
-        if self.is_retired.load(Ordering::Acquire) {
-            return false;
-        }
-        if self.fatal_reason().is_some() {
+        self.retire_if_fatal();
+        !self.is_retired()
+    }
+
+    /// Retires the producer if it had a fatal error.
+    pub(crate) fn retire_if_fatal(&self) {
+        if !self.is_retired() && self.fatal_code().is_some() {
             self.retire();
-            return false;
         }
-        true
+    }
+
+    pub(crate) fn is_retired(&self) -> bool {
+        self.is_retired.load(Ordering::Acquire)
     }
 
     /// Returns the description of the producer's fatal error, if it had one.
@@ -317,7 +322,7 @@ impl Producer {
     /// already.
     pub(crate) fn delay_retirement(&self) -> Option<MutexGuard<'_, ()>> {
         let guard = self.enqueuing.lock().unwrap_or_else(PoisonError::into_inner);
-        (!self.is_retired.load(Ordering::Acquire)).then_some(guard)
+        (!self.is_retired()).then_some(guard)
     }
 
     /// Fails the records that wait to be sent.
