@@ -237,7 +237,8 @@ impl<'a> CallState<'a> {
     /// Enqueues the events that are ready. Returns whether the client's queue is full.
     async fn send_ready(&mut self) -> bool {
         let Call { sink, records, topics, topic_errors, until, .. } = self.call;
-        let mut now = Instant::now();
+        let max_wait = sink.timeout + REPORT_GRACE;
+        let mut deadline = Instant::now() + max_wait;
         while let Some(index) = self.ready.pop_front() {
             if self.producer.is_retired() {
                 match sink.ensure_producer(BatchMode::Full).await {
@@ -247,7 +248,7 @@ impl<'a> CallState<'a> {
                         continue;
                     }
                 }
-                now = Instant::now();
+                deadline = Instant::now() + max_wait;
             }
             let topic = match check_topic(&topics[index], topic_errors) {
                 Ok(topic) => topic,
@@ -265,7 +266,7 @@ impl<'a> CallState<'a> {
                 Ok(()) => {
                     self.in_flight[index] = Some(InFlightGuard { producer, is_reported: false });
                     self.in_flight_count += 1;
-                    self.deadlines.push_back((now + sink.timeout + REPORT_GRACE, index));
+                    self.deadlines.push_back((deadline, index));
                 }
                 Err(Code::QueueFull) if Instant::now() < *until => {
                     self.ready.push_front(index);
