@@ -275,6 +275,29 @@ fn a_snapshot_is_estimated_requested_shown_and_awaited() {
 
 /// Also seeds the causes that only this source has, one at a time.
 #[test]
+#[ignore = "slow, needs: postgres"]
+fn status_the_doctor_and_the_log_warn_of_a_copy_of_a_protected_table() {
+    let keys = format!("{ORDERS}[[source.table]]\nname = 'public.orders_*'\n");
+    let fixture = Fixture::create(Version::V18, &keys);
+    let home = &fixture.home;
+    home.postrider(&["init"]).expect(0);
+    // This role may not publish tables, which must not hide the more serious reason.
+    let role = fixture.database.name();
+    fixture.run_sql(&format!(
+        "CREATE ROLE {role} LOGIN REPLICATION; SELECT postrider.grant_relay('{role}');
+         GRANT SELECT ON orders TO {role}; CREATE TABLE orders_old AS TABLE orders"
+    ));
+    fixture.configure(&fixture.database.url_as(role, None), &keys);
+    let warning = ["may hold protected columns", "secret", "first add the table to `exclude`"];
+    for command in ["status", "doctor"] {
+        assert_has(&home.postrider(&[command, "--json"]).out, &warning);
+    }
+    let relay = home.start(&["run"]);
+    assert_has(&relay.wait_for_line("changes_table_not_published"), &warning);
+    fixture.stop(relay);
+}
+
+#[test]
 #[ignore = "needs: postgres"]
 fn the_doctor_names_each_missing_right_and_the_least_rights_deliver() {
     let fixture = Fixture::create(Version::V18, ORDERS);

@@ -26,7 +26,8 @@ postrider_core::codes! {
         Advice Warning TABLES_IDLE "tables.idle" "the entry or name applies to nothing"
             or "check its spelling and its place in the file, or remove it";
         Advice Problem TABLES_UNPUBLISHED "tables.unpublished" "the table's changes are not sent"
-            or "run postrider init as the table's owner";
+            or "if the table holds private data, exclude it or protect that data first; then run \
+                postrider init as the table's owner";
         Advice Problem TABLES_BLOCKED "tables.blocked"
             "the application's updates and deletes of the table fail"
             or "as the table's owner, run the statement that postrider status names";

@@ -154,8 +154,9 @@ async fn list_uncaptured(
     shared: &SharedState,
     sinks: &[SinkReport],
 ) -> Result<Vec<UncapturedTable>> {
-    let mut all = match shared.with_rules(&shared.rules()).select(Scope::Incomplete).await {
-        Ok(selection) => selection.list_uncaptured(),
+    let rules = shared.rules();
+    let mut all = match shared.with_rules(&rules).select(Scope::Incomplete).await {
+        Ok(selection) => selection.list_uncaptured(shared, &rules).await?,
         // For example, a publication belongs to somebody else. The advice reports that, and the
         // report on the slots is still needed.
         Err(error) if error.kind() == ErrorKind::Permanent => Vec::new(),
@@ -303,8 +304,9 @@ fn advise_on_sink(sink: &SinkReport, attention: &mut Vec<Notice>) {
 
 async fn advise_on_tables(shared: &SharedState, advice: &mut Advice) -> Result<()> {
     publication::check(shared).await?;
-    let selection = shared.with_rules(&shared.rules()).select(Scope::All).await?;
-    for table in selection.list_uncaptured() {
+    let rules = shared.rules();
+    let selection = shared.with_rules(&rules).select(Scope::All).await?;
+    for table in selection.list_uncaptured(shared, &rules).await? {
         let is_lasting = table.problem.code == Some(codes::TABLES_SKIPPED);
         if is_lasting { &mut advice.weaker } else { &mut advice.attention }.push(table.problem);
     }

@@ -114,14 +114,16 @@ impl TableWatch<'_> {
             if !table.needs_publishing() || is_new && !self.is_old_enough(&table, &first_seen_at) {
                 continue;
             }
-            let reason = if table.chosen.can_publish {
-                held_back::find_reason(shared, &table, &rules).await?
-            } else {
-                Some("the relay's role does not own the table and the publications".to_owned())
-            };
+            // A protection is checked first, because the remedy for a missing right is `init`,
+            // which would publish the protected data.
+            let reason = held_back::find_reason(shared, &table, &rules).await?;
             match reason {
-                Some(reason) => self.log_refused(&table.info.name(), &reason),
-                None => selection.matched.push(table),
+                Some(reason) => self.log_held_back(&table.info.name(), &reason),
+                None if table.chosen.can_publish => selection.matched.push(table),
+                None => self.log_refused(
+                    &table.info.name(),
+                    "the relay's role does not own the table and the publications",
+                ),
             }
         }
         let script = context.build_script(&selection).await?;
@@ -167,15 +169,25 @@ impl TableWatch<'_> {
         }
     }
 
+    fn log_held_back(&mut self, table: &str, detail: &str) {
+        let text = format!("the table {}; {}", held_back::PROBLEM, held_back::REMEDY);
+        self.log_once(table, detail, &text);
+    }
+
     fn log_refused(&mut self, table: &str, detail: &str) {
+        let text = "the relay does not publish this table by itself; check its [[source.table]] \
+                    and postrider status, then run postrider init as the table's owner";
+        self.log_once(table, detail, text);
+    }
+
+    fn log_once(&mut self, table: &str, detail: &str, text: &str) {
         if self.reported_tables.insert(table.to_owned()) {
             tracing::warn!(
                 event = "changes_table_not_published",
                 code = codes::TABLES_UNPUBLISHED.id,
                 table,
                 detail,
-                "the relay does not publish this table by itself; check its [[source.table]], and \
-                 run postrider init as the table's owner"
+                "{text}"
             );
         }
     }

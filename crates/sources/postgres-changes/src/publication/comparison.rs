@@ -11,8 +11,8 @@ use crate::publication::key_advice::Partitions;
 use crate::publication::matched::{MatchedTable, describe_withheld};
 use crate::publication::member::{self, PresentMember};
 use crate::publication::selection::{self, UncapturedKind, UncapturedTable};
-use crate::publication::{PublicationInfo, former_relays, read_publications};
-use crate::shared::RuleContext;
+use crate::publication::{PublicationInfo, former_relays, held_back, read_publications};
+use crate::shared::{RuleContext, SharedState};
 use crate::{codes, filter};
 
 /// Which tables `RuleContext::select` compares with the `[[source.table]]` rules.
@@ -43,12 +43,36 @@ pub(crate) struct Selection {
 impl Selection {
     /// Returns every table that a `[[source.table]]` rule asks for and that is not captured as
     /// configured.
-    pub(crate) fn list_uncaptured(&self) -> Vec<UncapturedTable> {
-        let unpublished_tables =
-            self.matched.iter().filter(|one| one.present != Some(one.wanted.publication));
-        let unpublished = unpublished_tables
-            .map(|one| UncapturedTable::unpublished(&one.info, one.chosen.is_exact));
-        self.refused.iter().cloned().chain(unpublished).collect()
+    pub(crate) async fn list_uncaptured(
+        &self,
+        shared: &SharedState,
+        rules: &TableConfigs,
+    ) -> Result<Vec<UncapturedTable>> {
+        let mut unpublished = Vec::new();
+        for table in &self.matched {
+            if table.present != Some(table.wanted.publication) {
+                unpublished.push((table, held_back::find_reason(shared, table, rules).await?));
+            }
+        }
+        // An `init` for one table also publishes those that are held back.
+        let is_any_held_back = unpublished.iter().any(|(_, reason)| reason.is_some());
+        let first = if is_any_held_back {
+            "first protect the tables that are held back, then "
+        } else {
+            ""
+        };
+        let mut all = self.refused.clone();
+        for (table, reason) in unpublished {
+            let text = match reason {
+                Some(reason) => format!("{}: {reason}; {}", held_back::PROBLEM, held_back::REMEDY),
+                None => format!(
+                    "is not published as configured, so changes are missed; {first}run postrider \
+                     init as the table's owner"
+                ),
+            };
+            all.push(UncapturedTable::unpublished(&table.info, table.chosen.is_exact, &text));
+        }
+        Ok(all)
     }
 
     pub(super) fn list_present(&self, id: u32) -> &[PresentMember] {

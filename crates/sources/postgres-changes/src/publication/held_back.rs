@@ -12,6 +12,15 @@ use crate::publication::matched::MatchedTable;
 use crate::publication::member::is_sent;
 use crate::shared::SharedState;
 
+/// What messages say after naming a table that is held back.
+pub(crate) const PROBLEM: &str = "is held back, because it may hold protected columns or rows";
+
+/// What to do about a table that is held back. `init` alone would publish all of its data, so no
+/// message about such a table may advise only that.
+pub(crate) const REMEDY: &str = "if it does, first add the table to `exclude`, or protect that \
+    data in a [[source.table]] that stands before any pattern. Only then run postrider init as the \
+    table's owner, which publishes whatever is not protected, and postrider reload";
+
 /// Lists the tables in the publications `$2` whose column names all occur in table `$1`.
 const LOOKALIKES: &str = "WITH own AS MATERIALIZED (SELECT ARRAY(SELECT attname FROM pg_attribute
         WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped ORDER BY 1) AS names)

@@ -99,12 +99,10 @@ impl UncapturedTable {
         Self::new(name, kind, is_exact, code.notice(problem))
     }
 
-    pub(crate) fn unpublished(info: &TableInfo, is_exact: bool) -> Self {
+    /// Describes a table that `init` would publish. `text` continues a sentence after its name.
+    pub(crate) fn unpublished(info: &TableInfo, is_exact: bool, text: &str) -> Self {
         let name = info.name();
-        let problem = codes::TABLES_UNPUBLISHED.notice(format!(
-            "table {name:?} is not published as configured, so changes are missed; run postrider \
-             init as the table's owner"
-        ));
+        let problem = codes::TABLES_UNPUBLISHED.notice(format!("table {name:?} {text}"));
         Self::new(&name, UncapturedKind::of(info), is_exact, problem)
     }
 

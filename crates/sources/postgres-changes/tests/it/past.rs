@@ -107,6 +107,27 @@ async fn only_a_person_publishes_a_copy_and_hears_of_its_columns_first() {
 }
 
 #[tokio::test]
+async fn the_remedy_for_a_copy_begins_with_its_protection() {
+    let fixture = Fixture::new(PERSON).await;
+    let person = TableConfig::new("public.person").hide(texts(&["password"]));
+    let source = fixture.open(configure([person, everything()])).await;
+    source.prepare().await.unwrap();
+    fixture.sql.run("CREATE TABLE note (id int)").await;
+    let report = source.report().await.unwrap();
+    assert!(report.uncaptured_tables[0].problem.text.contains("; run postrider init"));
+
+    fixture.sql.run("CREATE TABLE person_old (LIKE person)").await;
+    let report = source.report().await.unwrap();
+    let [note, copy] = &report.uncaptured_tables[..] else { panic!("{report:?}") };
+    assert!(note.problem.text.contains("; first protect the tables"), "{note:?}");
+    let (problem, remedy) = copy.problem.text.split_once("; ").unwrap();
+    assert!(problem.contains("may hold protected") && problem.contains("password"), "{problem}");
+    assert!(remedy.starts_with("if it does, first add the table to `exclude`"), "{remedy}");
+    let attention = source.advice(&report).await.unwrap().attention;
+    assert!(attention.contains(&copy.problem.text), "{attention:?}");
+}
+
+#[tokio::test]
 async fn the_work_tables_of_pg_repack_are_never_captured() {
     // The extension itself need not be installed on this machine.
     let pretend = "UPDATE pg_extension SET extname = 'pg_repack' WHERE extname = 'plpgsql'";
