@@ -15,7 +15,7 @@ use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation, TargetSess
 
 use crate::dialects::{normalise, translate};
 use crate::environment::{Environment, list_defaults, read_variable};
-use crate::syntax::{Pairs, find_value, invalid_parameter, parse_pairs, split_port};
+use crate::syntax::{GivenPairs, Pairs, find_value, invalid_parameter, parse_pairs, split_port};
 use crate::tls::TlsMode;
 
 const PORT: u16 = 5432;
@@ -143,7 +143,7 @@ impl Address {
         let pairs = translate(&parse_pairs(url.expose())?, &mut params.notes)?;
         params.apply_all(&pairs)?;
         let defaults = list_defaults(&pairs, tls, environment, &mut params.notes);
-        translate(&defaults, &mut params.notes)
+        translate(&GivenPairs::new(defaults), &mut params.notes)
             .and_then(|defaults| params.apply_all(&defaults))
             .map_err(|error| {
                 Error::permanent(format!("{error} (the value is a PG… variable's)"))

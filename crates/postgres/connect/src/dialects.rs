@@ -7,7 +7,7 @@ use postrider_core::{Error, Notice, Result};
 use postrider_transport::connection_string::url_error;
 
 use crate::codes;
-use crate::syntax::{Pairs, find_value, invalid_parameter};
+use crate::syntax::{GivenPairs, Pairs, find_value, invalid_parameter};
 
 const KNOWN: &str = "host hostaddr port dbname user password passfile sslmode sslrootcert sslcert \
     sslkey sslnegotiation channel_binding target_session_attrs application_name options \
@@ -100,16 +100,25 @@ fn find_listed<'a>(list: &'a str, word: &str) -> Option<&'a str> {
     list.split(' ').find(|one| normalise(one) == word)
 }
 
+/// Returns libpq's name for a parameter that Postrider applies.
+fn find_name(key: &str) -> Option<&'static str> {
+    let alias = || ALIASES.iter().find(|(_, others)| is_listed(others, key)).map(|row| row.0);
+    find_listed(KNOWN, key).or_else(alias)
+}
+
+pub(crate) fn is_password(key: &str) -> bool {
+    find_name(key) == Some("password")
+}
+
 /// Returns the given parameters under libpq's names: `Username` becomes `user`, for example. Adds a
 /// notice that lists the ignored parameters.
-pub(crate) fn translate(given: &Pairs, notes: &mut Vec<Notice>) -> Result<Pairs> {
+pub(crate) fn translate(given: &GivenPairs, notes: &mut Vec<Notice>) -> Result<Pairs> {
     let mut pairs = Pairs::new();
     let mut ignored = Vec::new();
     let mut switches = TlsSwitches::default();
     let mut previous = None;
-    for (key, value) in given {
-        let alias = || ALIASES.iter().find(|(_, others)| is_listed(others, key)).map(|row| row.0);
-        let name = find_listed(KNOWN, key).or_else(alias);
+    for (at, (key, value)) in given.pairs.iter().enumerate() {
+        let name = find_name(key);
         if let Some(name) = name {
             pairs.push((name.to_owned(), value.clone()));
         } else if key == "unix_sock" {
@@ -126,7 +135,7 @@ pub(crate) fn translate(given: &Pairs, notes: &mut Vec<Notice>) -> Result<Pairs>
         } else if IGNORED.iter().any(|names| is_listed(names, key)) {
             ignored.push(key);
         } else if !switches.apply(key, value)? {
-            return Err(unknown_parameter(key, value, previous));
+            return Err(unknown_parameter(key, value, previous, at < given.safe_names));
         }
         previous = name.or(Some(key));
     }
@@ -144,13 +153,13 @@ pub(crate) fn translate(given: &Pairs, notes: &mut Vec<Notice>) -> Result<Pairs>
     Ok(pairs)
 }
 
-fn unknown_parameter(key: &str, value: &str, previous: Option<&str>) -> Error {
+fn unknown_parameter(key: &str, value: &str, previous: Option<&str>, is_safe: bool) -> Error {
     let is_name = key.len() <= MAX_NAME_BYTES
         && key.chars().all(|letter| letter.is_ascii_alphanumeric() || " _-.[]".contains(letter));
     let which = match previous {
         // The first key is not shown, because the whole text may be a secret that contains `=`.
         None => "at the start".to_owned(),
-        Some("password") => "after the password (not shown, as it may belong to it)".to_owned(),
+        Some(_) if !is_safe => "after the password (not shown, as it may belong to it)".to_owned(),
         Some(_) if is_name && !value.is_empty() => format!("{key:?}"),
         Some(previous) => format!("after {previous}"),
     };

@@ -6,9 +6,27 @@ use postrider_core::{Error, Result};
 pub(crate) use postrider_transport::connection_string::Pairs;
 use postrider_transport::connection_string::{Dialect, split_pairs, url_error};
 
+use crate::dialects::is_password;
+
 /// The URL schemes that mean PostgreSQL, without the `+driver` that SQLAlchemy appends.
 const SCHEMES: [&str; 6] =
     ["postgres", "postgresql", "jdbc:postgresql", "postgis", "pgsql", "ecto"];
+
+/// The parameters of a connection string, under the names that the string uses.
+pub(crate) struct GivenPairs {
+    pub(crate) pairs: Pairs,
+    /// The number of leading pairs whose names messages may show. An unquoted password that
+    /// contains a separator is split into several pairs, so no name is safe once a password has
+    /// begun.
+    pub(crate) safe_names: usize,
+}
+
+impl GivenPairs {
+    pub(crate) fn new(pairs: Pairs) -> Self {
+        let safe_names = pairs.iter().take_while(|(key, _)| !is_password(key)).count();
+        Self { pairs, safe_names }
+    }
+}
 
 /// Returns the last value of a name.
 pub(crate) fn find_value<'a>(pairs: &'a Pairs, name: &str) -> Option<&'a str> {
@@ -39,7 +57,7 @@ fn split_scheme(text: &str) -> Option<(String, &str)> {
     Some((scheme.split('+').next()?.to_ascii_lowercase(), rest))
 }
 
-pub(crate) fn parse_pairs(text: &str) -> Result<Pairs> {
+pub(crate) fn parse_pairs(text: &str) -> Result<GivenPairs> {
     if !has_address_form(text) {
         return Err(url_error("not a PostgreSQL URL")
             .with_remedy("write postgres://user:password@host:5432/database"));
@@ -50,9 +68,9 @@ pub(crate) fn parse_pairs(text: &str) -> Result<Pairs> {
         Some((scheme, rest)) if scheme.starts_with("jdbc:") => parse_url(&rest.replace('+', "%20")),
         Some((_, rest)) => parse_url(rest),
         None => match parse_keywords(text) {
-            Ok(pairs) if is_libpq(&pairs) => Ok(pairs),
+            Ok(pairs) if is_libpq(&pairs) => Ok(GivenPairs::new(pairs)),
             _ if text.contains(';') => parse_semicolons(text),
-            other => other,
+            other => other.map(GivenPairs::new),
         },
     }
 }
@@ -67,7 +85,7 @@ fn is_libpq(pairs: &Pairs) -> bool {
     pairs.iter().all(|(key, _)| is_name(key)) && sample.is_some_and(|value| !value.contains(';'))
 }
 
-fn parse_url(rest: &str) -> Result<Pairs> {
+fn parse_url(rest: &str) -> Result<GivenPairs> {
     let (head, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (authority, database) = head.split_once('/').unwrap_or((head, ""));
     let (login, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
@@ -96,8 +114,11 @@ fn parse_url(rest: &str) -> Result<Pairs> {
         }
     }
     found.extend((!database.is_empty()).then_some(("dbname", database)));
+    // The password in the login ends at the `@`, so no piece of it reaches the query.
+    let safe_names = found.len() + query.iter().take_while(|(key, _)| !is_password(key)).count();
     found.extend(query);
-    found.into_iter().map(|(key, value)| Ok((key.to_owned(), percent_decode(value)?))).collect()
+    let pairs = found.into_iter().map(|(key, value)| Ok((key.to_owned(), percent_decode(value)?)));
+    Ok(GivenPairs { pairs: pairs.collect::<Result<Pairs>>()?, safe_names })
 }
 
 /// Splits `host:port` or `[IPv6]:port`. A missing port is empty.
@@ -170,11 +191,15 @@ fn parse_keywords(text: &str) -> Result<Pairs> {
 }
 
 /// Parses Npgsql's `Key Name=value;` pairs. A pair with an empty value counts as not given.
-fn parse_semicolons(text: &str) -> Result<Pairs> {
-    let mut pairs = split_pairs(text, Dialect::Npgsql).map_err(|_| {
+fn parse_semicolons(text: &str) -> Result<GivenPairs> {
+    let pairs = split_pairs(text, Dialect::Npgsql).map_err(|_| {
         url_error("not a list of Key=value; pairs")
             .with_remedy("put values with ; or = in single quotes")
     })?;
-    pairs.retain(|(_, value)| !value.is_empty());
-    Ok(pairs)
+    // A password that begins with `;` looks empty, so it is found before empty pairs are dropped.
+    let mut given = GivenPairs::new(pairs);
+    let safe = &given.pairs[..given.safe_names];
+    given.safe_names = safe.iter().filter(|(_, value)| !value.is_empty()).count();
+    given.pairs.retain(|(_, value)| !value.is_empty());
+    Ok(given)
 }
