@@ -16,7 +16,6 @@ const TABLE: &str = "create schema app;
         aggregatetype text not null, aggregateid text not null, type text not null, payload jsonb);
     select postrider.adopt_table('app.outboxevent', add_columns => true);
     create role courier login replication;
-    grant usage on schema app to courier;
     select postrider.grant_relay('courier')";
 
 fn configure(home: &Home, url: &str, outbox: &str) {

@@ -534,12 +534,17 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.adopted_warnings(outbox text, by_log boolean DEFAULT false)
 RETURNS SETOF text LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    a {schema}.adopted%ROWTYPE;
+    a        {schema}.adopted%ROWTYPE;
+    relation pg_catalog.oid;
 BEGIN
     SELECT * INTO a FROM {schema}.adopted k WHERE k.outbox = adopted_warnings.outbox;
     IF NOT FOUND THEN
         RETURN;
     END IF;
+    -- to_regclass needs a right on the table's schema, which a relay or a reader may lack.
+    SELECT c.oid INTO relation FROM parse_ident(a.source) AS p (parts)
+        JOIN pg_namespace AS n ON n.nspname = p.parts[1]
+        JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = p.parts[2];
     IF by_log THEN
         RETURN NEXT a.source || CASE WHEN a.columns THEN ': if its slot is lost, the undelivered'
             ' events are read from the table' ELSE ' has no transaction ids, so after a lost slot'
@@ -554,7 +559,7 @@ BEGIN
     IF a.columns AND NOT EXISTS (SELECT FROM pg_attribute x
         JOIN pg_attrdef d ON d.adrelid = x.attrelid AND d.adnum = x.attnum
         JOIN pg_attribute s ON s.attrelid = x.attrelid AND s.attname = 'postrider_seq'
-        WHERE x.attrelid = to_regclass(a.source) AND x.attname = 'postrider_xid'
+        WHERE x.attrelid = relation AND x.attname = 'postrider_xid'
             AND pg_get_expr(d.adbin, d.adrelid) = 'pg_current_xact_id()' AND x.attnotnull
             AND x.attnum < s.attnum AND s.attidentity = 'a')
     THEN
@@ -567,15 +572,15 @@ BEGIN
             || a.number || ' was set by hand, or taken from the sequence in another transaction;'
                 ' let the column''s default fill it, or adopt the table with add_columns => true';
         IF (SELECT c.atttypid <> 'bigint'::regtype FROM pg_attribute c
-            WHERE c.attrelid = to_regclass(a.source) AND quote_ident(c.attname) = a.number)
+            WHERE c.attrelid = relation AND quote_ident(c.attname) = a.number)
         THEN
             RETURN QUERY SELECT format('%1$s has no index on %2$s as bigint, so each read scans'
                 ' the whole table; run CREATE INDEX ON %1$s ((%2$s::bigint))', a.source, a.number)
-            WHERE NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = to_regclass(a.source)
+            WHERE NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = relation
                 AND pg_get_expr(i.indexprs, i.indrelid) = format('(%s)::bigint', a.number));
         END IF;
         IF NOT EXISTS (SELECT FROM pg_index i JOIN pg_attribute c ON c.attrelid = i.indrelid
-            AND c.attnum = i.indkey[0] WHERE i.indrelid = to_regclass(a.source) AND i.indisvalid
+            AND c.attnum = i.indkey[0] WHERE i.indrelid = relation AND i.indisvalid
                 AND i.indpred IS NULL AND quote_ident(c.attname) = a.number)
         THEN
             RETURN NEXT a.source || ' has no index on ' || a.number || ': each read scans the'

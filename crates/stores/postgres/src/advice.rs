@@ -31,8 +31,7 @@ const OLD_TRANSACTIONS: &str = "WITH since AS (
             AND l.granted AND (l.locktype = 'relation' AND l.mode = 'RowExclusiveLock'
                     AND l.relation IN (SELECT i.inhrelid FROM pg_inherits AS i WHERE i.inhparent
                         = format('%I.%I', {schema_text}::text, {outbox_text}::text)::regclass
-                        UNION ALL SELECT a.source::regclass FROM {schema}.adopted AS a
-                        WHERE a.outbox = {outbox_text})
+                        UNION ALL SELECT a.source FROM {schema}.find_adopted({outbox_text}) AS a)
                 OR l.relation = {outbox_table_text}::regclass AND l.mode = 'ShareRowExclusiveLock'
                 OR l.locktype = 'advisory'
                     AND l.classid::bigint = {lock_class}::bigint & 4294967295)
@@ -56,9 +55,7 @@ const OLD_TRANSACTIONS: &str = "WITH since AS (
 /// that this connection can't see are left out; their value is a sentence, not a number.
 const MISSING_TIMEOUTS: &str = "WITH appended_to AS (
         SELECT c.oid, c.relowner FROM pg_class AS c
-        WHERE c.oid = coalesce((SELECT a.source FROM {schema}.adopted AS a
-                WHERE a.outbox = {outbox_text}),
-            format('%I.%I', {schema_text}::text, {outbox_text}::text))::regclass
+        JOIN {schema}.find_adopted({outbox_text}) AS a ON c.oid = coalesce(a.source, a.view)
     ), writer AS (
         SELECT r.rolname FROM pg_roles AS r, appended_to AS t
         WHERE r.rolcanlogin AND NOT r.rolsuper

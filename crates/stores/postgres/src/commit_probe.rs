@@ -216,8 +216,7 @@ mod tests {
             "CREATE SCHEMA shop;
             CREATE TABLE shop.t (id bigserial, key text, topic text, type text, payload text);
             SELECT postrider.adopt_table('shop.t');
-            CREATE ROLE {role} LOGIN; SELECT postrider.grant_relay('{role}');
-            GRANT USAGE ON SCHEMA shop TO {role}"
+            CREATE ROLE {role} LOGIN; SELECT postrider.grant_relay('{role}')"
         );
         database.psql(&adopt).unwrap();
         let can_probe = async |outbox: &str| {

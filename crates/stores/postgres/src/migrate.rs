@@ -206,10 +206,19 @@ async fn check_server(tx: &Transaction<'_>) -> Result<()> {
 /// Refuses a sequence that caches numbers, cycles, or does not count up by one. The feed would skip
 /// events.
 async fn check_sequence(tx: &Transaction<'_>, sequence: &str) -> Result<()> {
-    let sql = "SELECT s.seqcache, s.seqincrement, s.seqcycle FROM pg_sequence s
-         WHERE s.seqrelid = $1::text::regclass";
+    const ACTION: &str = "check the outbox's sequence";
+    // A cast to `regclass` needs a right on the schema, which a relay lacks for an adopted table.
+    let sql = "SELECT s.seqcache, s.seqincrement, s.seqcycle FROM parse_ident($1) AS p (parts)
+        JOIN pg_namespace AS n ON n.nspname = p.parts[1]
+        JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = p.parts[2]
+        JOIN pg_sequence AS s ON s.seqrelid = c.oid";
     let rows = query_rows(tx.client(), sql, &[(&sequence, Type::TEXT)]).await;
-    let rows = rows.map_err(failed("check the outbox's sequence"))?;
+    let rows = rows.map_err(failed(ACTION))?;
+    if rows.is_empty() {
+        // If the sequence is missing, the cast fails with the server's own error.
+        let cast = "SELECT $1::text::regclass::oid";
+        query_rows(tx.client(), cast, &[(&sequence, Type::TEXT)]).await.map_err(failed(ACTION))?;
+    }
     let (cache, increment, cycles): (i64, i64, bool) = match rows.first() {
         Some(row) => (row.cell(0)?, row.cell(1)?, row.cell(2)?),
         None => (0, 0, true),
