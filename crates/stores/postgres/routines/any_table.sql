@@ -163,8 +163,10 @@ BEGIN
 END
 $body$;
 
+-- Drops those of a feed's triggers that exist, without a notice for each of the others.
 CREATE OR REPLACE FUNCTION {schema}.drop_feed_triggers(source regclass) RETURNS void
-LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp
+SET client_min_messages = warning AS $body$
 DECLARE
     name pg_catalog.text;
 BEGIN
