@@ -56,6 +56,29 @@ fn the_printed_upgrade_keeps_the_grants() {
 
 #[test]
 #[ignore = "needs: mysql"]
+fn a_removal_names_the_privileges_that_it_lacks() {
+    let database = shared(Version::MariaDb).expect("a server");
+    let sql = |script: &str| database.sql(script).expect("the script runs");
+    let name = database.name();
+    let grant = |rights: &str| sql(&format!("GRANT {rights} ON {name}.* TO {name}"));
+    sql(&format!("CREATE USER {name} IDENTIFIED BY 's3cret'"));
+    grant("CREATE, CREATE ROUTINE, ALTER ROUTINE, EXECUTE, SELECT, INSERT, UPDATE, DELETE");
+    let home = Home::new();
+    let url = database.url_as(name, Some("s3cret"));
+    let source = format!("[source]\nkind = 'mysql'\nurl = '{url}'");
+    home.write("postrider.toml", format!("{source}\n[[sink]]\nkind = 'jsonl'\npath = 'out.jsonl'"));
+    home.postrider(&["init"]).expect(0);
+    let remove = ["init", "--remove", "--yes"];
+    for missing in ["LOCK TABLES", "DROP"] {
+        let refused = home.postrider(&remove).expect_stderr(&["DROP, LOCK TABLES"]);
+        assert!(!refused.err.contains("CALL postrider_grant"), "{}", refused.err);
+        grant(missing);
+    }
+    home.postrider(&remove).expect(0);
+}
+
+#[test]
+#[ignore = "needs: mysql"]
 fn a_probe_leaves_no_database_and_a_removal_only_the_applications_objects() {
     let database = shared(Version::V9).expect("a server");
     let sql = |script: &str| database.sql(script).expect("the script runs");

@@ -10,7 +10,7 @@ use postrider_core::{Error, Result};
 use crate::codes;
 use crate::config::MySqlConfig;
 use crate::connections::{Pool, Session};
-use crate::error::{LOCK_TIMEOUT, NO_TABLE, has_number};
+use crate::error::{LOCK_TIMEOUT, NO_TABLE, find_server_error, has_number};
 use crate::migrate::SCHEMA_VERSION;
 use crate::row::{NOW, join_list};
 use crate::script::{list_procedures, list_tables};
@@ -28,6 +28,20 @@ const PROGRAMS: &str = "SELECT 'trigger', trigger_name, action_statement, event_
     FROM information_schema.views WHERE table_schema = DATABASE();
     SELECT 'event', event_name, event_definition, event_name
     FROM information_schema.events WHERE event_schema = DATABASE()";
+
+/// Gives an error about a missing privilege the remedy for a removal. The usual remedy is
+/// `postrider_grant`, but none of its roles may remove anything.
+fn explain_rights(error: Error) -> Error {
+    match find_server_error(&error) {
+        Some(cause) if error.code() == Some(codes::MYSQL_RIGHTS) => {
+            Error::permanent(format!("{ACTION}: the account lacks a privilege on the database"))
+                .with_remedy("use an account with DROP, LOCK TABLES and the privileges for init")
+                .with_code(codes::MYSQL_RIGHTS)
+                .with_source(cause.clone())
+        }
+        _ => error,
+    }
+}
 
 fn format_drop_procedures() -> String {
     list_procedures().map(|name| format!("DROP PROCEDURE IF EXISTS {name};\n")).collect()
@@ -105,6 +119,26 @@ async fn check_unused(session: &mut Session<'_>, appended: Option<i64>) -> Resul
     Ok(())
 }
 
+async fn drop_tables(session: &mut Session<'_>, appended: Option<i64>) -> Result<()> {
+    check_dependants(session).await?;
+    let tables = find_tables(session).await?;
+    if !tables.is_empty() {
+        let locks = join_list(tables.iter().map(|table| format!("{table} WRITE")));
+        match session.run(&format!("SET lock_wait_timeout = 1; LOCK TABLES {locks}")).await {
+            Err(error) if has_number(&error, LOCK_TIMEOUT) => {
+                return Err(Error::permanent("an open transaction uses the outbox")
+                    .with_remedy("end it first"));
+            }
+            result => result?,
+        };
+        if tables.contains(&"postrider_state") {
+            check_unused(session, appended).await?;
+        }
+        session.run(&format!("DROP TABLE {}; UNLOCK TABLES", join_list(&tables))).await?;
+    }
+    Ok(())
+}
+
 #[async_trait]
 impl Remover for MySqlConfig {
     fn format_sql(&self) -> String {
@@ -114,7 +148,8 @@ impl Remover for MySqlConfig {
 
     async fn is_installed(&self) -> Result<bool> {
         let pool = Pool::single(self)?;
-        let tables = find_tables(&mut pool.take(ACTION).await?).await?;
+        let mut session = pool.take(ACTION).await.map_err(explain_rights)?;
+        let tables = find_tables(&mut session).await.map_err(explain_rights)?;
         Ok(tables.contains(&"postrider_state"))
     }
 
@@ -122,30 +157,15 @@ impl Remover for MySqlConfig {
         let store = MySqlStore::open(self.clone()).await?;
         // Moving also deletes the rows that cancelled appends have left. Otherwise those rows would
         // be counted here, but perhaps not when `remove` counts again.
-        store.move_all().await?;
+        store.move_all().await.map_err(explain_rights)?;
         count_appended(&mut store.connect(ACTION).await?).await
     }
 
     async fn remove(&self, appended: Option<i64>) -> Result<Vec<String>> {
         let pool = Pool::single(self)?;
         let mut session = pool.take(ACTION).await?;
-        check_dependants(&mut session).await?;
-        let tables = find_tables(&mut session).await?;
-        if !tables.is_empty() {
-            let locks = join_list(tables.iter().map(|table| format!("{table} WRITE")));
-            match session.run(&format!("SET lock_wait_timeout = 1; LOCK TABLES {locks}")).await {
-                Err(error) if has_number(&error, LOCK_TIMEOUT) => {
-                    return Err(Error::permanent("an open transaction uses the outbox")
-                        .with_remedy("end it first"));
-                }
-                result => result?,
-            };
-            if tables.contains(&"postrider_state") {
-                check_unused(&mut session, appended).await?;
-            }
-            session.run(&format!("DROP TABLE {}; UNLOCK TABLES", join_list(&tables))).await?;
-        }
-        let left = session.run(&format_drop_procedures()).await.err();
+        drop_tables(&mut session, appended).await.map_err(explain_rights)?;
+        let left = session.run(&format_drop_procedures()).await.map_err(explain_rights).err();
         let warn = |error: Error| format!("procedures are left: {}; repeat this", error.chain());
         Ok(left.map(warn).into_iter().collect())
     }
