@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use postrider_adapter::text::escape;
 use postrider_adapter::{Checklist, Outcome};
-use postrider_core::ConsumerName;
+use postrider_core::{ConsumerName, pluralise};
 use postrider_doctor::fix::list_fixes;
 use postrider_doctor::{Scope, examine};
 use postrider_host::config::{Config, Deployment, Requirement};
@@ -156,9 +156,10 @@ fn require_sink(deployment: &Deployment, name: &ConsumerName) -> Result<(), Usag
 }
 
 fn summarise(report @ Report { passed, skipped, .. }: &Report) -> String {
-    let counts = LEVELS.iter().zip(report.count_levels()).map(|(level, number)| {
-        format!("{number} {}{}", level.name(), if number == 1 { "" } else { "s" })
-    });
+    let counts = LEVELS
+        .iter()
+        .zip(report.count_levels())
+        .map(|(level, number)| pluralise(number, level.name()));
     format!("{}; checks passed: {passed}, not run: {skipped}", Vec::from_iter(counts).join(", "))
 }
 

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use postrider_adapter::text::escape;
-use postrider_core::Notice;
+use postrider_core::{Notice, pluralise};
 use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::partitions::list_open;
@@ -56,7 +56,11 @@ pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Resul
             }
             let text = match &opened.log {
                 Some(log) => format!("{} is ready: {}", opened.shown, log.describe_setup()),
-                None => format!("{} is ready, with {partitions} partitions", opened.shown),
+                None => format!(
+                    "{} is ready, with {}",
+                    opened.shown,
+                    pluralise(partitions, "partition")
+                ),
             };
             output.print_styled(TextStyle::Good, text)?;
             let asked = section.place_of("partitions").and(section.find::<u64>("partitions"));

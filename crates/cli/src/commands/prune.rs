@@ -4,7 +4,7 @@
 
 use anyhow::Result;
 use postrider_adapter::OpenSource;
-use postrider_core::{Pruned, RetentionPolicy};
+use postrider_core::{Pruned, RetentionPolicy, pluralise};
 use postrider_host::config::Config;
 use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
@@ -37,8 +37,9 @@ pub(super) fn run(global: &GlobalArgs, args: &PruneArgs, output: Output) -> Resu
         let opened = open(&config).await?;
         let (Pruned { events, horizon, .. }, reason) =
             prune(&opened, &config, &policy, output).await?;
+        let count = pluralise(events, "event");
         if events > 0 && !args.dry_run {
-            let detail = format!("{events} events older than {}", format_duration(keep));
+            let detail = format!("{count} older than {}", format_duration(keep));
             Operator::from_local_user(&opened, &config, None).record_done("prune", detail).await;
         }
         let horizon = horizon.map(|position| position.to_string());
@@ -53,8 +54,7 @@ pub(super) fn run(global: &GlobalArgs, args: &PruneArgs, output: Output) -> Resu
             Some(horizon) => format!("; the oldest readable position is now {horizon}"),
             None => String::new(),
         };
-        let text =
-            format!("{events} events {verb}: older than {}{reason}{unread}", format_duration(keep));
+        let text = format!("{count} {verb}: older than {}{reason}{unread}", format_duration(keep));
         Ok(output.print_result(&document, &text)?)
     })
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use indicatif::ProgressBar;
 use postrider_adapter::text::escape;
-use postrider_core::{ConsumerName, StartFrom};
+use postrider_core::{ConsumerName, StartFrom, pluralise};
 use postrider_host::config::{Config, Deployment, Requirement, SinkConfig};
 use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
@@ -118,7 +118,8 @@ async fn replay<'a>(
     });
     let details = running.await.source_context("replay")?;
     if is_real {
-        let detail = format!("sink {name}, {} events", details.report.progress.published);
+        let detail =
+            format!("sink {name}, {}", pluralise(details.report.progress.published, "event"));
         Operator::from_local_user(&opened, config, None).record_done("replay", detail).await;
     }
     sink.close().await.context("close the sink")?;
@@ -204,8 +205,10 @@ impl Replayed<'_> {
         let progress = &self.details.report.progress;
         if self.mode == Mode::DryRun {
             return format!(
-                "{} of {} events match; nothing was published",
-                progress.matched, progress.read
+                "{} of {} {}; nothing was published",
+                progress.matched,
+                pluralise(progress.read, "event"),
+                if progress.read == 1 { "matches" } else { "match" }
             );
         }
         let had = match progress.duplicates {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use postrider_adapter::text::escape;
 use postrider_adapter::{Estimate, OpenSource, SnapshotScope};
-use postrider_core::ConsumerName;
+use postrider_core::{ConsumerName, pluralise};
 use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
@@ -101,9 +101,10 @@ fn run_on_members(
             request(&operator, args, &sinks).await?;
             state = "requested";
         }
+        let rows = pluralise(estimate.rows, "row");
         Ok(Outcome {
             count: sinks.len() as u64,
-            summary: format!("about {} rows, {state} for sink {}", estimate.rows, sinks.join(", ")),
+            summary: format!("about {rows}, {state} for sink {}", sinks.join(", ")),
             document: to_json(args, &estimate, state),
             ..Outcome::default()
         })

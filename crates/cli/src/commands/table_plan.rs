@@ -5,7 +5,7 @@
 use anyhow::{Context, Result};
 use postrider_adapter::text::{escape, format_size};
 use postrider_adapter::{Estimate, TablePlan};
-use postrider_core::Notice;
+use postrider_core::{Notice, pluralise};
 use postrider_host::config::Config;
 use postrider_host::error::{NotReady, Usage};
 use serde_json::{Value as Json, json};
@@ -45,12 +45,10 @@ pub(super) fn refuse_kind(what: &str, config: &Config) -> Usage {
 
 /// Prints how much the snapshot that `subject` names would read for each sink, and its costs.
 pub(super) fn print_estimate(subject: &str, estimate: &Estimate, output: Output) -> Result<()> {
-    let rows = estimate.rows;
+    let rows = pluralise(estimate.rows, "row");
     let bytes = format_size(estimate.bytes);
-    output.print_line(format!(
-        "{} reads about {rows} rows ({bytes}) for each sink:",
-        escape(subject)
-    ))?;
+    output
+        .print_line(format!("{} reads about {rows} ({bytes}) for each sink:", escape(subject)))?;
     Ok(estimate.costs.iter().try_for_each(|cost| output.print_line(format!("  - {cost}")))?)
 }
 

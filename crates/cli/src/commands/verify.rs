@@ -12,7 +12,7 @@ use postrider_adapter::OpenSource;
 use postrider_adapter::text::escape;
 use postrider_core::ulid::Ulid;
 use postrider_core::{
-    BatchLimit, ConsumerName, ConsumerProgress, Feed, PartitionId, Position, StartFrom,
+    BatchLimit, ConsumerName, ConsumerProgress, Feed, PartitionId, Position, StartFrom, pluralise,
 };
 use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::error::{SourceContext, Usage};
@@ -321,9 +321,11 @@ fn judge(counts: &Counts, config: &Config) -> Report {
             Verdict::Balanced => "balanced",
             Verdict::Missing(missing) => {
                 problems.push(format!(
-                    "{missing} events before the checkpoint of {name} were not published, parked \
-                     or dropped; to send all events again, run postrider replay --from oldest \
-                     --sink {name}{selection}"
+                    "{} before the checkpoint of {name} {} not published, parked or dropped; to \
+                     send all events again, run postrider replay --from oldest --sink \
+                     {name}{selection}",
+                    pluralise(missing, "event"),
+                    if missing == 1 { "was" } else { "were" }
                 ));
                 "missing"
             }

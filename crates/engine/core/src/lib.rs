@@ -30,6 +30,7 @@ pub mod limits;
 mod mover;
 mod names;
 mod partition;
+mod plural;
 mod position;
 mod record;
 mod relay_store;
@@ -73,6 +74,8 @@ pub use lease::{Acquired, Epoch, Heartbeat, HeldLease, LeaseInfo, Leases, News, 
 pub use mover::move_due_events;
 pub use names::{ConsumerName, ContentType, EventType, GroupName, RelayId, Topic};
 pub use partition::{ListedPartition, PartitionId, PartitionState, key_hash};
+#[doc(hidden)]
+pub use plural::pluralise;
 pub use position::Position;
 pub use record::{Batch, BatchLimit, Entry, Malformed, Record};
 pub use relay_store::RelayStore;

@@ -52,7 +52,7 @@ pub(crate) fn format_or_dash<T>(figure: Option<T>, format: fn(T) -> String) -> S
 
 /// Writes a count with its noun: `1 event`, `2 events`.
 pub(crate) fn format_count(number: u64, noun: &str) -> String {
-    format!("{} {noun}{}", count(number), if number == 1 { "" } else { "s" })
+    postrider_core::pluralise(count(number), noun)
 }
 
 /// Writes a duration. From 1 s to 10 s it has tenths, because a whole second is too coarse there.

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use postrider_adapter::OpenSource;
 use postrider_core::{
     Action, ActiveControl, ConsumerName, Control, DeadLetterFilter, DeadLetterState, Key, Notice,
-    PartitionId, Position, RelayId, codes,
+    PartitionId, Position, RelayId, codes, pluralise,
 };
 
 use crate::config::Config;
@@ -421,7 +421,7 @@ fn describe_all(controls: &[Control]) -> String {
 fn describe_dead_letters(count: u64, filter: &DeadLetterFilter) -> String {
     let ids = filter.ids.iter().map(|id| id.get().to_string()).collect::<Vec<_>>();
     let parts = [
-        Some(format!("{count} dead letters")),
+        Some(pluralise(count, "dead letter")),
         filter.consumer.as_ref().map(|sink| format!("sink {sink}")),
         filter.key.as_ref().map(|key| format!("key {key:?}")),
         filter.state.map(|state| format!("state {}", state.as_str())),

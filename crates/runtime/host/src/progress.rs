@@ -11,6 +11,7 @@ use postrider_adapter::text::format_duration;
 use postrider_core::{
     ActiveControl, Clock, ConsumerName, ConsumerProgress, Control, DeadLetterFilter,
     DeadLetterState, GroupName, LaterCounts, LeaseInfo, Notice, RelayId, Timestamp, codes,
+    pluralise,
 };
 use postrider_relay::SystemClock;
 
@@ -256,10 +257,11 @@ impl Progress {
                     String::new()
                 };
                 warnings.push(codes::CONSUMER_STALLED.notice(format!(
-                    "the checkpoint of {who} has not advanced for {}, and {} events \
-                     are pending; check the relay's log and /readyz{dead}",
+                    "the checkpoint of {who} has not advanced for {}, and {} {} pending; \
+                     check the relay's log and /readyz{dead}",
                     format_duration(still),
-                    total.pending
+                    pluralise(total.pending, "event"),
+                    if total.pending == 1 { "is" } else { "are" }
                 )));
             } else {
                 warnings.extend(self.describe_stall(name, config));
@@ -275,10 +277,7 @@ impl Progress {
         }
         if self.any_parked {
             let letters: u64 = totals.values().map(|total| total.parked).sum();
-            warnings.push(codes::LETTERS_PARKED.notice(format!(
-                "there are {letters} dead letters, and the parked ones need an operator\
-                 {LIST_PARKED_HINT}"
-            )));
+            warnings.push(describe_parked(letters));
         }
         warnings.extend(self.describe_overdue());
         warnings
@@ -340,4 +339,12 @@ impl Progress {
             ))
         })
     }
+}
+
+fn describe_parked(letters: u64) -> Notice {
+    let text = match letters {
+        1 => "there is 1 dead letter, and it needs an operator".to_owned(),
+        _ => format!("there are {letters} dead letters, and the parked ones need an operator"),
+    };
+    codes::LETTERS_PARKED.notice(format!("{text}{LIST_PARKED_HINT}"))
 }

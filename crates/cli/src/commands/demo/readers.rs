@@ -7,7 +7,9 @@ use std::time::Duration;
 use anyhow::Result;
 use postrider_adapter::text::escape;
 use postrider_console::{Demo, DemoButton};
-use postrider_core::{BatchLimit, ConsumerName, Entry, Feed, PartitionId, Position, Record};
+use postrider_core::{
+    BatchLimit, ConsumerName, Entry, Feed, PartitionId, Position, Record, pluralise,
+};
 use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -117,7 +119,8 @@ impl Reader {
     }
 
     fn describe(&self) -> String {
-        format!("The {} reader has read {} events, up to {}.", self.name, self.count, self.last)
+        let events = pluralise(self.count, "event");
+        format!("The {} reader has read {events}, up to {}.", self.name, self.last)
     }
 }
 

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use postrider_core::{ConsumerName, Notice};
+use postrider_core::{ConsumerName, Notice, pluralise};
 use postrider_host::config::{Config, Deployment};
 use postrider_host::error::Usage;
 use tracing::Instrument;
@@ -211,8 +211,7 @@ impl<'a> Action<'a> {
     fn describe_extent(&self, results: &Results, all: &str) -> String {
         let counts = results.list_counts();
         let sum: u64 = counts.values().sum();
-        let plural = if sum == 1 { "" } else { "s" };
-        format!("{sum} {}{plural} in {} of {all}", self.noun, counts.len())
+        format!("{} in {} of {all}", pluralise(sum, self.noun), counts.len())
     }
 
     fn print(

@@ -12,7 +12,7 @@ use anyhow::{Context, Result};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use postrider_adapter::text::format_duration;
-use postrider_core::Notice;
+use postrider_core::{Notice, pluralise};
 use postrider_host::config::{
     Config, Deployment, FleetConfig, FleetTemplate, Member, MemberList, summarize_problems,
 };
@@ -96,8 +96,7 @@ impl<'a> Members<'a> {
 
     /// Returns the number of routes or members with its noun: `1 route`, `40 members`.
     pub(super) fn describe_count(&self) -> String {
-        let count = self.entries.len();
-        format!("{count} {}{}", self.noun, if count == 1 { "" } else { "s" })
+        pluralise(self.entries.len(), self.noun)
     }
 
     /// Returns the problems that belong to no single member: an empty list, and replication slots

@@ -6,7 +6,7 @@
 use anyhow::Result;
 use axum::http::StatusCode;
 use postrider_core::DeadLetterState::Skipped;
-use postrider_core::{DeadLetterFilter, DeadLetterId, DeadLetterState};
+use postrider_core::{DeadLetterFilter, DeadLetterId, DeadLetterState, pluralise};
 use postrider_host::control::SettleAction;
 use postrider_host::error::SourceContext;
 
@@ -195,7 +195,7 @@ pub(crate) async fn settle_ids(
     if count > 0 {
         let given = call.params.with("reason", None).with("expected", None);
         let parts: Vec<_> = given.iter().map(|(name, value)| format!("{name} {value}")).collect();
-        let detail = format!("{count} dead letters, {}", parts.join(", "));
+        let detail = format!("{}, {}", pluralise(count, "dead letter"), parts.join(", "));
         call.build_operator()?.record_done(name, detail).await;
     }
     changed.map(|_| count).source_context(format!("{name} dead letters, after {count} of them"))

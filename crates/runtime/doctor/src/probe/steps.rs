@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 use postrider_adapter::Observation::{AsAssumed, Otherwise};
 use postrider_adapter::text::format_duration;
 use postrider_adapter::{OpenSource, TransactionEnd, Writer, run_bounded};
-use postrider_core::{Acquired, Error, GroupName, PartitionId, RelayId, SchemaOnOpen, Sink};
+use postrider_core::{
+    Acquired, Error, GroupName, PartitionId, RelayId, SchemaOnOpen, Sink, pluralise,
+};
 use postrider_host::config::OpenSink;
 use postrider_host::{RouteOptions, build_relay};
 use postrider_relay::RelayStatus;
@@ -325,8 +327,10 @@ impl Probe<'_> {
 
         self.begin("restart")?;
         let repeated = self.tallies.iter().map(|one| one.lock().repeated).sum::<u64>() - repeated;
-        let text =
-            format!("a new relay resumed at the checkpoints, and repeated {repeated} events");
+        let text = format!(
+            "a new relay resumed at the checkpoints, and repeated {}",
+            pluralise(repeated, "event")
+        );
         // Duplicates are allowed, and a slow drain causes some, so they do not disprove that a
         // relay resumes at its checkpoints.
         if repeated == 0 {
@@ -373,7 +377,8 @@ impl Probe<'_> {
                 return Err(self.contradict(subject, "rollback", text));
             }
             if tally.overtaken > 0 {
-                let text = format!("{} events arrived out of order for their key", tally.overtaken);
+                let text =
+                    format!("{} arrived out of key order", pluralise(tally.overtaken, "event"));
                 return Err(self.contradict(subject, "order", text));
             }
         }

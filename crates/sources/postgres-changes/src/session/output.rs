@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_core::{Batch, ConsumerName, Entry, Error, Result};
+use postrider_core::{Batch, ConsumerName, Entry, Error, Result, pluralise};
 use postrider_postgres_session::log::WalPosition;
 use postrider_postgres_session::{Param, ReadCell, only_row};
 use tokio::sync::mpsc;
@@ -233,8 +233,9 @@ impl<'a> PageBuilder<'a> {
             }
             output.report(Error::transient(format!(
                 "table {:?} was truncated, or its key or a row's key columns changed; that event \
-                 waits for {count} dead letters, so requeue or skip them",
-                table.name
+                 waits for {}, which you must requeue or skip",
+                table.name,
+                pluralise(count, "dead letter")
             )));
             tokio::time::sleep(DEAD_LETTER_POLL_INTERVAL).await;
         }

@@ -179,7 +179,7 @@ async fn a_truncate_waits_for_the_dead_letters_of_its_table() {
     store.park(&consumer.lease, &consumer.name, &[letter]).await.unwrap();
     fixture.sql.run("TRUNCATE items; INSERT INTO items VALUES (2)").await;
     let error = consumer.find_error().await.chain();
-    assert!(error.contains("waits for 1 dead letters") && consumer.entries.is_empty(), "{error}");
+    assert!(error.contains("waits for 1 dead letter,") && consumer.entries.is_empty(), "{error}");
     store.skip(&DeadLetterFilter::default()).await.unwrap();
     assert_eq!(consumer.take_ops(2).await, ["truncate", "insert 2"]);
 }

@@ -98,10 +98,13 @@ impl CosmosStore {
         }
         let expired = self.inner.expiry.count();
         if expired > 0 {
+            let lost = match expired {
+                1 => "1 event was deleted before this process could read it".to_owned(),
+                _ => format!("{expired} events were deleted before this process could read them"),
+            };
             warnings.push(format!(
-                "{expired} events were deleted before this process could read them; to find them, \
-                 compare each document's lastSeq property with the seq of the events you \
-                 received; set event_ttl longer than the longest outage"
+                "{lost}; to find the gaps, compare each document's lastSeq property with the seq \
+                 of the events you received; set event_ttl longer than the longest outage"
             ));
         }
         Ok(warnings)

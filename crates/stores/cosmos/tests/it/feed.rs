@@ -541,7 +541,7 @@ async fn an_event_that_expired_unsent_is_reported() {
     let (records, _, _) = read_from(&fixture.store, &whole_range(), &Position::START, WHOLE).await;
     assert_eq!(numbers(&records), [1, 3]);
     let advice = fixture.store.advice().await.expect("advice");
-    assert!(advice.iter().any(|text| text.contains("1 events were deleted")), "{advice:?}");
+    assert!(advice.iter().any(|text| text.contains("1 event was deleted")), "{advice:?}");
 }
 
 /// Whoever counts what is pending leaves alone what a relay has seen of the numbers.
@@ -566,7 +566,7 @@ async fn counting_hides_no_gap() {
     let (records, _, _) = read_from(&fixture.store, &whole_range(), &place, WHOLE).await;
     assert_eq!(numbers(&records), [3]);
     let advice = fixture.store.advice().await.expect("advice");
-    assert!(advice.iter().any(|text| text.contains("1 events were deleted")), "{advice:?}");
+    assert!(advice.iter().any(|text| text.contains("1 event was deleted")), "{advice:?}");
 }
 
 /// A range that was with another relay for a while comes back without a false alarm: what the other
