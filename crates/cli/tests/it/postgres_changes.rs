@@ -392,6 +392,10 @@ fn a_file_names_the_line_of_a_wrong_entry_and_commands_of_an_outbox_refuse() {
         (&format!("{ORDERS}{ITEMS}hide = 'a,b'"), "9:8: source.table[1].hide: found a string"),
         (&format!("{ORDERS}{ITEMS}operations = ['a']"), "9:14: source.table[1].operations: "),
         (&format!("{ITEMS}operations = []"), "source.table[0].operations: an empty list"),
+        (
+            &format!("envelope = 'debezium'\n{ITEMS}changed_only = true"),
+            "7:16: source.table[0].changed_only: needs",
+        ),
         (&format!("{ITEMS}columns = []"), "name it in `exclude`"),
         (&format!("{ITEMS}{ITEMS}hide = ['a']"), "source.table[1].name: this entry can never"),
         (&format!("{ITEMS}[serve]\nopen = true"), "stores no events; remove [serve]"),

@@ -254,7 +254,7 @@ impl TableConfig {
         } else if self.find_deletes && !self.has_operation("delete") {
             "find_deletes: add \"delete\" to operations"
         } else if self.changed_only && config.envelope != Envelope::Native {
-            "changed_only needs envelope = \"native\"; Debezium's consumers expect whole rows"
+            "changed_only: needs envelope = \"native\"; Debezium's consumers expect whole rows"
         } else if has_unknown(&self.topic, &["{schema}", "{table}"]) {
             "topic: only the placeholders {schema} and {table} are allowed"
         } else if has_unknown(&self.event_type, &["{schema}", "{table}", "{op}"]) {
