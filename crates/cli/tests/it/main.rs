@@ -63,6 +63,8 @@ mod postgres_services;
 #[cfg(feature = "postgres")]
 mod postgres_shared_server;
 #[cfg(feature = "postgres")]
+mod postgres_unused_slots;
+#[cfg(feature = "postgres")]
 mod postgres_upgrade;
 #[cfg(feature = "postgres")]
 mod postgres_wal;

@@ -52,6 +52,9 @@ postrider_core::codes! {
         Open Problem POSTGRES_SEQUENCE "postgres.sequence"
             "the feed would skip events whose sequence numbers were cached"
             or "run ALTER SEQUENCE … CACHE 1 INCREMENT 1 NO CYCLE";
+        Advice Problem SLOT_UNUSED "slot.unused"
+            "a replication slot without a reader makes the log grow until the disk is full"
+            or "start the slot's reader, or drop the slot if nobody needs it";
         Progress Problem RELAYS_KIND "relays.kind"
             "postgres-feed and postgres-wal relays cannot share a group"
             or "give all relays of the group the same [source] kind";

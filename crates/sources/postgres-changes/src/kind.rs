@@ -19,7 +19,7 @@ use postrider_settings::{Key, Section, Settings};
 use postrider_source_postgres_wal::kind::describe_slot;
 use postrider_store_postgres::kind::{
     FeedKind, add_upgrade_notes, describe_outbox, examine_database, format_tool_script,
-    locate_outbox, wrap_store,
+    list_unused_slots, locate_outbox, wrap_store,
 };
 use postrider_store_postgres::tables::Database;
 use postrider_store_postgres::{PostgresConfig, PostgresStore, schema_sql};
@@ -194,7 +194,10 @@ impl SourceAdapter for ChangesKind {
         let opened = wrap_store(store, opening, move |store| {
             let source = source.clone();
             async move {
-                let mut advice = source.advise(&source.report().await?).await?;
+                let report = source.report().await?;
+                let mut advice = source.advise(&report).await?;
+                let own = Vec::from_iter(report.sinks.into_iter().map(|sink| sink.slot));
+                advice.attention.extend(list_unused_slots(&store, &own).await?);
                 add_upgrade_notes(&store, &mut advice.attention).await?;
                 Ok(advice)
             }

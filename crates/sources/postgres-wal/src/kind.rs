@@ -18,7 +18,7 @@ use postrider_core::{
 use postrider_settings::{Key, Section, Settings};
 use postrider_store_postgres::kind::{
     FeedKind, collect_advice, describe_outbox, examine_database, format_tool_script,
-    list_address_advice, read_given_payload, wrap_store,
+    list_address_advice, list_unused_slots, read_given_payload, wrap_store,
 };
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 
@@ -196,6 +196,8 @@ impl SourceAdapter for WalKind {
                 let of_log = watch.wal.advise(&report, lost_in).await?;
                 let mut advice = collect_advice(&store, of_log.weaker, payload).await?;
                 advice.attention.extend(of_log.attention);
+                let own = [watch.wal.slot().to_owned()];
+                advice.attention.extend(list_unused_slots(&store, &own).await?);
                 let mirrors = watch.wal.mirrors().await;
                 advice.attention.extend(mirrors.iter().filter_map(describe_problem));
                 Ok(advice)

@@ -11,6 +11,7 @@ mod member_query;
 mod shared_session;
 mod sleep;
 mod tool_script;
+mod unused_slots;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +34,8 @@ pub use self::checks::examine_database;
 use self::checks::{examine_group, list_endpoints};
 pub use self::sleep::locate_outbox;
 pub use self::tool_script::format_tool_script;
+#[doc(hidden)]
+pub use self::unused_slots::list_unused_slots;
 use crate::tables::{Database, Removal};
 use crate::{PayloadType, PostgresConfig, PostgresStore, SCHEMA_VERSION, codes, schema_sql};
 
@@ -107,7 +110,10 @@ impl SourceAdapter for FeedKind {
         let rows = Some(Arc::new(store.clone()) as _);
         let raise = wrap_raise(&store, |store, to| async move { store.raise_partitions(to).await });
         let opened = wrap_store(store, opening, move |store| async move {
-            collect_advice(&store, store.read_adopted_warnings(false).await?, payload).await
+            let weaker = store.read_adopted_warnings(false).await?;
+            let mut advice = collect_advice(&store, weaker, payload).await?;
+            advice.attention.extend(list_unused_slots(&store, &[]).await?);
+            Ok(advice)
         });
         Ok(OpenSource { rows, raise, ..opened })
     }
