@@ -77,8 +77,7 @@ impl SourceAdapter for CosmosKind {
         let poll = config.to_poll_interval();
         let store = CosmosStore::open(config).await?;
         let opened = OpenSource::from_feed(store, poll, opening, LAYOUT, |store| async move {
-            let attention = store.advice().await?.into_iter().map(Notice::from).collect();
-            Ok(Advice { attention, weaker: Vec::new() })
+            collect_advice(&store).await
         });
         Ok(OpenSource { position_time: Some(CosmosStore::find_position_time), ..opened })
     }
@@ -155,6 +154,12 @@ fn read_config(section: &Section) -> CosmosConfig {
     CosmosConfig { route: section.route().map(str::to_owned), ..CosmosConfig::read(section) }
 }
 
+async fn collect_advice(store: &CosmosStore) -> Result<Advice> {
+    let attention = store.advice().await?.into_iter().map(Notice::from).collect();
+    let weaker = store.inner.account_warning.map(|text| Notice::from(text.to_owned()));
+    Ok(Advice { attention, weaker: Vec::from_iter(weaker) })
+}
+
 /// Saves events of one key in one batch, or sends them in a batch that the service rolls back.
 async fn commit_batch(
     store: CosmosStore,
@@ -208,14 +213,40 @@ mod tests {
         assert_eq!(read_config(&section).list_labels(), [metrics::Label::new("route", "eu")]);
     }
 
-    #[tokio::test]
-    async fn the_events_of_a_rollback_reach_the_service_and_are_not_saved() {
+    fn start_account() -> Cosmos {
         let account = Cosmos::start().expect("the emulator starts");
         for container in ["orders", "leases"] {
             account.create_container("shop", container, 1).expect("a container");
         }
+        account
+    }
+
+    async fn open_store(account: &Cosmos) -> CosmosStore {
         let config = CosmosConfig::new(account.connection_string(), "shop", "orders");
-        let store = CosmosStore::open(config).await.expect("the store opens");
+        CosmosStore::open(config).await.expect("the store opens")
+    }
+
+    #[tokio::test]
+    async fn an_account_whose_settings_cannot_be_read_gets_a_warning() {
+        let account = start_account();
+        let fault = r#"{"operation": "account", "answer": {"status": 403}}"#;
+        account.add_fault(fault).expect("a fault");
+        let advice = collect_advice(&open_store(&account).await).await.expect("advice");
+        assert_eq!(advice.weaker.len(), 1);
+        assert!(advice.weaker[0].text.contains("multi-region writes are not checked"));
+    }
+
+    #[tokio::test]
+    async fn an_account_whose_settings_were_checked_gets_no_warning() {
+        let account = start_account();
+        let advice = collect_advice(&open_store(&account).await).await.expect("advice");
+        assert!(advice.weaker.is_empty() && advice.attention.is_empty());
+    }
+
+    #[tokio::test]
+    async fn the_events_of_a_rollback_reach_the_service_and_are_not_saved() {
+        let account = start_account();
+        let store = open_store(&account).await;
         let roll_back =
             || commit_batch(store.clone(), vec![event("k", 1)], TransactionEnd::Rollback);
         roll_back().await.expect("rolled back");

@@ -77,6 +77,9 @@ pub struct CosmosStore {
 struct Inner {
     /// The account's host.
     account: String,
+    /// The warning that the account's settings could not be checked when the store was opened.
+    #[cfg_attr(not(feature = "kind"), expect(dead_code, reason = "only the kind reports it"))]
+    account_warning: Option<&'static str>,
     database_name: String,
     connection: Arc<Connection>,
     container_name: String,
@@ -122,12 +125,13 @@ impl CosmosStore {
         // The future is boxed, so that it is compiled here and not in each calling crate.
         Box::pin(async move {
             let health = Arc::default();
-            let (containers, properties) = connect::open(&config, &health).await?;
+            let (containers, properties, account_warning) = connect::open(&config, &health).await?;
             let connection = Arc::new(Connection::new(config.clone(), health, containers)?);
             let partition_key = format!("{}/{}", config.database, config.container);
             let control = control::ControlContainer::new(Arc::clone(&connection), partition_key);
             let inner = Inner {
                 account: connect::parse_host(&config)?,
+                account_warning,
                 database_name: config.database.clone(),
                 connection,
                 container_name: config.container.clone(),

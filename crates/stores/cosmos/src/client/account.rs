@@ -2,7 +2,8 @@
 //! Session or stronger.
 //!
 //! Invariant: an account is refused only for what its settings say. If the settings can't be read,
-//! the check passes: an identity may have access to the containers but not to the account.
+//! the store opens with a warning: an identity may have access to the containers but not to the
+//! account.
 //!
 //! The SDK reads the same settings but does not expose them, so this file sends its own request.
 
@@ -28,20 +29,20 @@ const MAX_BODY_BYTES: usize = 1 << 20;
 /// The consistency levels at which a relay that takes over may not see its predecessor's writes.
 const TOO_WEAK: [&str; 2] = ["Eventual", "ConsistentPrefix"];
 
+/// The warning for an account whose settings could not be read.
+pub(crate) const UNCHECKED: &str = "the account's settings could not be read, so its consistency \
+    and multi-region writes are not checked, and a wrong value can lose events; make sure that \
+    consistency is Session or stronger and that multi-region writes are off";
+
 /// Refuses an account in which two relays could both hold a lease, or could read outdated data.
+/// Returns `false` if the settings could not be read.
 ///
 /// # Errors
 /// `Permanent`, with the remedy; `Transient` for a response longer than 1 MiB.
-pub(crate) async fn check(config: &CosmosConfig, token: Option<AccessToken>) -> Result<()> {
+pub(crate) async fn check(config: &CosmosConfig, token: Option<AccessToken>) -> Result<bool> {
     match tokio::time::timeout(READ_TIMEOUT, read(config, token)).await.unwrap_or(Ok(None))? {
-        Some(account) => check_account(&account),
-        None => {
-            tracing::debug!(
-                event = "cosmos_account_check_skipped",
-                "could not read the account's settings, so they are not checked"
-            );
-            Ok(())
-        }
+        Some(account) => check_account(&account).map(|()| true),
+        None => Ok(false),
     }
 }
 

@@ -30,17 +30,17 @@ const CONNECT: &str = "connect to the account";
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Looks up and checks the documents' container and the lease container. Also returns the settings
-/// of the documents' container.
+/// of the documents' container, and a warning if the account's settings could not be checked.
 pub(crate) async fn open(
     config: &CosmosConfig,
     health: &Arc<AccountHealth>,
-) -> Result<(Containers, ContainerProperties)> {
+) -> Result<(Containers, ContainerProperties, Option<&'static str>)> {
     config.check()?;
     let token = match ensure_credential(config, health)? {
         Some(credential) => Some(credential.token().await?),
         None => None,
     };
-    account::check(config, token).await?;
+    let is_checked = account::check(config, token).await?;
     let containers = find_containers(create_client(config, health).await?, config).await?;
     let read = sdk::read_properties(&containers.documents).await;
     let properties = read.map_err(map_error("read the container's settings"))?;
@@ -48,7 +48,12 @@ pub(crate) async fn open(
     check_key(&config.container, &properties, &config.parse_key_layout()?, remedy)?;
     check_ttl(&config.container, &properties)?;
     check_leases(config, &containers.leases).await?;
-    Ok((containers, properties))
+    // The warning comes last, so that an unreachable account is reported only by its error.
+    let warning = (!is_checked).then_some(account::UNCHECKED);
+    if let Some(warning) = warning {
+        tracing::warn!(event = "cosmos_account_check_skipped", "{warning}");
+    }
+    Ok((containers, properties, warning))
 }
 
 /// Returns the account's host, with its port unless that is the default.
