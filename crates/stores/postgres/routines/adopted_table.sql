@@ -381,6 +381,12 @@ BEGIN
     a.memberships := '{}';
     a.mapping := coalesce(mapping, '{}');
     PERFORM {schema}.check_mapping(a.mapping);
+    -- Several remedies say to call this function again, and it is easy to forget the mapping then.
+    IF EXISTS (SELECT FROM jsonb_object_keys(known.mapping) k WHERE a.mapping->k IS NULL) THEN
+        RAISE WARNING 'the mapping of outbox "%" was %, and the fields that this call omits return'
+            ' to their defaults', a.outbox, known.mapping
+            USING HINT = 'To keep them, call adopt_table again with the whole mapping.';
+    END IF;
     a.columns := add_columns;
     name := CASE WHEN add_columns THEN 'postrider_seq' ELSE coalesce(mapping->>'number', 'id') END;
     IF known.source IS NULL THEN

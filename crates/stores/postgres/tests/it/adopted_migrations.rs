@@ -7,7 +7,7 @@ use postrider_servers::postgres::{Database, Version};
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use tokio_postgres::Client;
 
-use crate::by_sql::{create_database, expect_error};
+use crate::by_sql::{collect_notices, create_database, expect_error};
 use crate::support::{Follower, on_both_versions, open_session, query_value, record};
 use crate::upgrade::VERSION_12;
 
@@ -22,6 +22,7 @@ on_both_versions! {
     an_upgrade_frees_the_columns_and_changes_no_event
     a_local_time_is_reported_until_its_zone_is_named
     a_renamed_key_of_a_fed_table_is_reported
+    only_a_call_that_omits_a_mapped_field_gets_a_warning
 }
 
 const TABLE: &str = "CREATE TABLE box (id serial PRIMARY KEY, key varchar(9) DEFAULT 'k',
@@ -219,6 +220,17 @@ async fn a_local_time_is_reported_until_its_zone_is_named(version: Version) {
     for zone in [r#""+02:00""#, r#""Mars""#, "null", "2"] {
         let adopt = format!(r#"SELECT postrider.adopt_table('box', '{{"time_zone": {zone}}}')"#);
         assert_eq!(expect_error(&client, &adopt).await.0, "22023", "{zone}");
+    }
+}
+
+async fn only_a_call_that_omits_a_mapped_field_gets_a_warning(version: Version) {
+    let database = create_database(version);
+    run(&open_session(&database.url()).await, TABLE).await;
+    for (mapping, warnings) in [(r#"{"key": "type"}"#, 0), (r#"{"key": "key"}"#, 0), ("{}", 1)] {
+        let adopt = format!("SELECT postrider.adopt_table('box', '{mapping}')");
+        let notices = collect_notices(&database.url(), &adopt).await;
+        let found = notices.iter().filter(|text| text.contains(r#"{"key": "#));
+        assert_eq!(found.count(), warnings, "{mapping}: {notices:?}");
     }
 }
 

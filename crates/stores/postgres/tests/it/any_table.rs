@@ -14,10 +14,10 @@ use postrider_core::*;
 use postrider_servers::postgres::Version;
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use rand::RngExt as _;
-use tokio_postgres::{AsyncMessage, Client, NoTls};
+use tokio_postgres::Client;
 
 use crate::adopted::{connect, follow};
-use crate::by_sql::{create_database, expect_error, open_session, query_column};
+use crate::by_sql::{collect_notices, create_database, expect_error, open_session, query_column};
 use crate::support::{Fixture, Follower, on_both_versions};
 
 async fn run(session: &Client, sql: &str) {
@@ -39,21 +39,9 @@ async fn read_changes(session: &Client, table: &str) -> Vec<String> {
 #[tokio::test]
 async fn a_first_setup_prints_no_notice() {
     let database = create_database(Version::V15);
-    let (session, mut connection) = tokio_postgres::connect(&database.url(), NoTls).await.unwrap();
-    let listener = tokio::spawn(async move {
-        let mut notices = Vec::new();
-        while let Some(Ok(message)) = std::future::poll_fn(|cx| connection.poll_message(cx)).await {
-            if let AsyncMessage::Notice(notice) = message {
-                notices.push(notice.message().to_owned());
-            }
-        }
-        notices
-    });
     let setup = "CREATE TABLE t (id int PRIMARY KEY); SELECT postrider.setup_feed('t');
         DO $$ BEGIN RAISE NOTICE 'the end'; END $$";
-    run(&session, setup).await;
-    drop(session);
-    assert_eq!(listener.await.unwrap(), ["the end"]);
+    assert_eq!(collect_notices(&database.url(), setup).await, ["the end"]);
 }
 
 #[tokio::test]

@@ -7,13 +7,30 @@ use std::time::Duration;
 use postrider_servers::postgres::{Database, Options, Version, shared};
 use postrider_servers::wait::Wait;
 use postrider_store_postgres::{PostgresConfig, schema_sql};
-use tokio_postgres::{Client, NoTls};
+use tokio_postgres::{AsyncMessage, Client, NoTls};
 
 /// A database with an outbox of eight partitions.
 pub(crate) fn create_database(version: Version) -> Database {
     let database = shared(version).expect("a server");
     database.psql(&schema_sql(&PostgresConfig::new(database.url()))).expect("the SQL is valid");
     database
+}
+
+/// Runs `sql` in a session of its own, and returns the server's notices and warnings.
+pub(crate) async fn collect_notices(url: &str, sql: &str) -> Vec<String> {
+    let (session, mut connection) = tokio_postgres::connect(url, NoTls).await.expect("connect");
+    let listener = tokio::spawn(async move {
+        let mut notices = Vec::new();
+        while let Some(Ok(message)) = std::future::poll_fn(|cx| connection.poll_message(cx)).await {
+            if let AsyncMessage::Notice(notice) = message {
+                notices.push(notice.message().to_owned());
+            }
+        }
+        notices
+    });
+    session.batch_execute(sql).await.expect("the statements run");
+    drop(session);
+    listener.await.expect("the listener ends")
 }
 
 pub(crate) async fn open_session(url: &str) -> Client {
