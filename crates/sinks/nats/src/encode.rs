@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use postrider_core::{Error, Record, Result};
-use postrider_encoding::{Message, encode_header_value, format_rfc3339, write_http_headers};
+use postrider_encoding::{Message, encode_header_value, write_http_headers, write_rfc3339};
 use uuid::Uuid;
 
 /// The capacity to reserve for the headers of a typical event, in bytes.
@@ -104,7 +104,7 @@ pub(crate) fn write_headers(
         insert(EXPECTED_STREAM, stream)?;
     }
     write_http_headers(&record.event, message, &mut insert)?;
-    insert("postrider-time", &format_rfc3339(record.appended_at))?;
+    insert("postrider-time", write_rfc3339(record.appended_at, &mut [0; 24]))?;
     // The CloudEvents binding for NATS (3.1.3.1), unlike that for HTTP, sends `datacontenttype`
     // like any other attribute.
     if !message.attributes.is_empty() {

@@ -4,13 +4,13 @@
 //! end a header nor start another.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
+use std::fmt::{Display, Write};
 
 use bytes::BytesMut;
 use http::header::{CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue, InvalidHeaderValue};
 use postrider_core::{Error, Event, Record, Result, Secret, TRACEPARENT, TRACESTATE};
 use postrider_encoding::{
-    CLOUD_EVENTS_PREFIX, Message, encode_header_value, format_rfc3339, write_http_headers,
+    CLOUD_EVENTS_PREFIX, Message, encode_header_value, write_http_headers, write_rfc3339,
 };
 
 use crate::signature::{SIGNATURE_HEADER, SigningKey, TIMESTAMP_HEADER, WEBHOOK_ID_HEADER};
@@ -95,10 +95,9 @@ impl RequestHeaders {
         for (name, value) in fixed {
             headers.map.insert(name, value.clone());
         }
-        write!(headers.values, "{}", message.body.len()).expect("memory takes every write");
-        headers.insert_written(CONTENT_LENGTH).expect("digits are ASCII");
+        headers.insert_formatted(CONTENT_LENGTH, message.body.len());
         write_http_headers(&record.event, message, &mut |name, value| headers.insert(name, value))?;
-        headers.insert("postrider-time", &format_rfc3339(record.appended_at))?;
+        headers.insert("postrider-time", write_rfc3339(record.appended_at, &mut [0; 24]))?;
         if let Some(copies) = copy_unusual_headers(&record.event) {
             headers.insert(COPIES_HEADER, &copies)?;
         }
@@ -113,18 +112,19 @@ impl RequestHeaders {
         seconds: u64,
         body: &[u8],
     ) -> Result<String> {
-        let id = record.event.id().to_string();
-        let timestamp = seconds.to_string();
+        let id_name = const { HeaderName::from_static(WEBHOOK_ID_HEADER) };
+        self.insert_formatted(id_name, record.event.id());
+        self.insert_formatted(const { HeaderName::from_static(TIMESTAMP_HEADER) }, seconds);
+        let id = self.map[WEBHOOK_ID_HEADER].to_str().expect("a UUID is ASCII");
+        let timestamp = self.map[TIMESTAMP_HEADER].to_str().expect("digits are ASCII");
         let mut signatures = String::with_capacity(keys.len() * SIGNATURE_BYTES);
         for key in keys {
-            key.append_signature(&mut signatures, &id, &timestamp, body);
+            key.append_signature(&mut signatures, id, timestamp, body);
             signatures.push(' ');
         }
         if signatures.pop().is_some() {
             self.insert(SIGNATURE_HEADER, &signatures)?;
         }
-        self.insert(WEBHOOK_ID_HEADER, &id)?;
-        self.insert(TIMESTAMP_HEADER, &timestamp)?;
         Ok(signatures)
     }
 
@@ -142,12 +142,16 @@ impl RequestHeaders {
             "postrider-type" => const { HeaderName::from_static("postrider-type") },
             "postrider-time" => const { HeaderName::from_static("postrider-time") },
             SIGNATURE_HEADER => const { HeaderName::from_static(SIGNATURE_HEADER) },
-            TIMESTAMP_HEADER => const { HeaderName::from_static(TIMESTAMP_HEADER) },
-            WEBHOOK_ID_HEADER => const { HeaderName::from_static(WEBHOOK_ID_HEADER) },
             _ => HeaderName::try_from(name).map_err(|cause| refusal().with_source(cause))?,
         };
         self.values.extend_from_slice(value.as_bytes());
         self.insert_written(name).map_err(|cause| refusal().with_source(cause))
+    }
+
+    /// Adds a header whose value is a number or a UUID, without allocating a `String` for it.
+    fn insert_formatted(&mut self, name: HeaderName, value: impl Display) {
+        write!(self.values, "{value}").expect("memory takes every write");
+        self.insert_written(name).expect("numbers and UUIDs are ASCII");
     }
 
     fn insert_written(&mut self, name: HeaderName) -> Result<(), InvalidHeaderValue> {

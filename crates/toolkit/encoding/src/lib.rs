@@ -20,4 +20,4 @@ pub use message::Message;
 pub use payload::{Lines, as_json, is_json};
 pub use source::EventSource;
 pub use template::{Escape, Template};
-pub use time::{format_rfc3339, parse_rfc3339};
+pub use time::{format_rfc3339, parse_rfc3339, write_rfc3339};

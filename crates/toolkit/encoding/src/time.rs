@@ -2,6 +2,7 @@
 //!
 //! Invariant: a formatted time parses to the same `Timestamp`, up to the end of the year 9999.
 
+use jiff::fmt::StdIoWrite;
 use jiff::fmt::temporal::DateTimePrinter;
 use postrider_core::{Error, Result, Timestamp};
 
@@ -10,9 +11,17 @@ const PRINTER: DateTimePrinter = DateTimePrinter::new().precision(Some(3));
 
 /// Formats a time as `2023-01-02T15:04:05.000Z`. A time after the year 9999 is clamped.
 pub fn format_rfc3339(time: Timestamp) -> String {
+    write_rfc3339(time, &mut [0; 24]).to_owned()
+}
+
+/// Like [`format_rfc3339`], but writes into `buffer` instead of allocating. Not public API.
+#[doc(hidden)]
+pub fn write_rfc3339(time: Timestamp, buffer: &mut [u8; 24]) -> &str {
     let ms = i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
     let time = jiff::Timestamp::from_millisecond(ms).unwrap_or(jiff::Timestamp::MAX);
-    PRINTER.timestamp_to_string(&time)
+    let written = PRINTER.print_timestamp(&time, StdIoWrite(buffer.as_mut_slice()));
+    written.expect("a time from 1970 to 9999 has 24 characters");
+    std::str::from_utf8(buffer.as_slice()).expect("a time is ASCII")
 }
 
 /// Reads a time with any offset; fractions below a millisecond are cut off.

@@ -45,7 +45,7 @@ use crate::metrics::Labels;
 use crate::options::SinkOptions;
 use crate::reading::{PAGE, Page};
 use crate::shared::Budget;
-use crate::status::{PipelineStatus, RecentFailures, RecentOutcomes, SinkState};
+use crate::status::{PipelineStatus, RecentDelivery, RecentFailures, RecentOutcomes, SinkState};
 use crate::store::ops::{StoreOps, StoreWriter};
 use crate::window::Window;
 use backoffs::Backoffs;
@@ -108,6 +108,9 @@ struct Pipeline {
     calls: CallScheduler,
     permits: Option<Permits>,
     publisher: Publisher,
+    /// The confirmed events of the call that is being settled. The list is reused, because a sink
+    /// that takes one event in each call would otherwise cost an allocation for each event.
+    deliveries: Vec<RecentDelivery>,
 
     // Events that fail.
     outage: OutageState,
@@ -166,6 +169,7 @@ impl Pipeline {
             withheld: ControlFilter::default(),
             calls: CallScheduler::default(),
             publisher: Publisher::new(&context),
+            deliveries: Vec::new(),
             permits: context.limiter.clone().map(|one| Permits::new(one, context.partitions)),
             outage: OutageState::new(context.outage.clone()),
             backoffs: Backoffs::new(context.seed),

@@ -32,7 +32,6 @@ impl Pipeline {
         let CallResult { kind, chains, outcomes, successes } = published;
         let now = self.context.writer.clock.elapsed();
         let at = self.context.writer.clock.now();
-        let mut deliveries = Vec::with_capacity(outcomes.len());
         let mut outcomes = outcomes.into_iter();
         let mut failures: Vec<(LaneId, Error)> = Vec::new();
         let mut confirmed = 0u64;
@@ -45,7 +44,7 @@ impl Pipeline {
                 if is_duplicate {
                     self.context.status.duplicates.fetch_add(1, Ordering::Relaxed);
                 }
-                left = self.confirm_head(lane, at, &mut deliveries);
+                left = self.confirm_head(lane, at);
                 confirmed += 1;
             });
             if let Some(error) = failure {
@@ -68,7 +67,8 @@ impl Pipeline {
         // A failure in a call where other events succeeded says nothing about the sink.
         let successes_before = (confirmed == 0).then_some(self.outage.circuit.successes());
         if confirmed > 0 {
-            self.context.outcomes.record_confirmed(&deliveries, now);
+            self.context.outcomes.record_confirmed(&self.deliveries, now);
+            self.deliveries.clear();
             self.record_confirmed(confirmed, recovered, now);
         }
         // Throttled events of one call wait equally long, so that they stay one batch.
@@ -109,12 +109,7 @@ impl Pipeline {
 
     /// Removes a lane's first event, which the sink has confirmed, and adds it to `deliveries`.
     /// Returns whether the lane has more items.
-    fn confirm_head(
-        &mut self,
-        lane: LaneId,
-        at: Timestamp,
-        deliveries: &mut Vec<RecentDelivery>,
-    ) -> bool {
+    fn confirm_head(&mut self, lane: LaneId, at: Timestamp) -> bool {
         if self.lanes.attempts(lane).is_reported && !self.outage.circuit.is_outage() {
             tracing::info!(
                 event = "delivery_recovered",
@@ -127,7 +122,7 @@ impl Pipeline {
         let (item, left) = self.lanes.pop(lane);
         if let Some(event) = item.entry.event() {
             let attempts = item.earlier_attempts.saturating_add(failures).saturating_add(1);
-            deliveries.push(RecentDelivery { event_id: event.id(), at, attempts });
+            self.deliveries.push(RecentDelivery { event_id: event.id(), at, attempts });
         }
         match item.origin {
             Origin::Feed(seq) => self.window.finish(seq, RecordState::Published),
