@@ -4,6 +4,11 @@
 //! Invariant: the events of a round come from one snapshot, and a snapshot that has a key's later
 //! event also has the earlier events. A locking read has no snapshot: with `SKIP LOCKED` it can
 //! skip an uncommitted event, and then find the next event of that key.
+//!
+//! Most of a round's time goes into copying and deleting rows: 21 and 13 µs for an event on MySQL.
+//! As bare SQL, a round reached 0.6 of the rate of a loop that claims rows with `SKIP LOCKED`.
+//! Larger rounds also reached 0.6, and moving by ranges 0.7. Only a round that neither copied nor
+//! deleted rows was faster than the loop, at 1.5.
 
 use std::time::Duration;
 

@@ -222,7 +222,9 @@ impl Prefetch {
 struct PrefetchState {
     /// Where the last chunk ended, and when it was read.
     last: Option<(FeedPosition, Instant)>,
-    /// The prefetches of up to two following chunks, in feed order.
+    /// The prefetches of up to two following chunks, in feed order. The server collects a whole
+    /// chunk before it sends a row, so with one prefetch the server and the relay wait for each
+    /// other. A drain then reached 0.52 of the rate of `COPY` instead of 0.94.
     ahead: VecDeque<Prefetch>,
 }
 

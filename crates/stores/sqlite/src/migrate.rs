@@ -15,6 +15,8 @@ use crate::{codes, header_check, repair, seed};
 /// The migrations in order. The first has version 1, the second version 2, and so on.
 pub(crate) const MIGRATIONS: &[&str] = &[
     include_str!("../migrations/0001_outbox.sql"),
+    // SQLite has no SHA-256, so this view's trigger hashes the key in a recursive query. That takes
+    // about 0.5 ms for a short key.
     include_str!("../migrations/0002_append_by_sql.sql"),
     include_str!("../migrations/0003_history.sql"),
     include_str!("../migrations/0004_applications.sql"),

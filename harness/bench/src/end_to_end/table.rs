@@ -47,7 +47,7 @@ pub(super) fn format_row(
     format!("| {route} | {} | {} | {} |", side.name(), cells.join(" | "), list_guarantees(side))
 }
 
-/// docs/benchmarks.md says where these come from.
+/// Returns what a side guarantees with the settings that the benchmark gives it.
 fn list_guarantees(side: Candidate) -> &'static str {
     match side {
         Candidate::Log | Candidate::Feed | Candidate::Baseline => {
