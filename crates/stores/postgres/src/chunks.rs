@@ -25,8 +25,9 @@ use crate::names::Names;
 use crate::positions::FeedPosition;
 
 /// The most records that one query reads from the feed. With this many, the fixed cost of a query
-/// hardly matters.
-const CHUNK_RECORDS: i32 = 4_096;
+/// hardly matters. More would cost memory several times over: a drain holds the rows of three
+/// chunks, and each partition's reader holds its part of two more.
+const CHUNK_RECORDS: i32 = 2_048;
 /// One query of the feed ends with the record that takes its result to this size.
 const CHUNK_BYTES: i64 = 4 << 20;
 /// The size limit of the cache, as the sum of its entries' `cost_bytes`.
