@@ -73,7 +73,18 @@ async fn a_waiting_reader_frees_the_cached_events(version: Version) {
     }
 }
 
+async fn an_hour_of_renewals_causes_no_analyze(version: Version) {
+    let fixture = Fixture::new(version, 8).await;
+    // In an hour, a relay renews eight leases 2,400 times.
+    let spared = "SELECT count(*) FROM pg_class AS c, pg_options_to_table(c.reloptions) AS o
+        WHERE c.oid IN ('postrider.lease'::regclass, 'postrider.relay'::regclass)
+            AND CASE o.option_name WHEN 'autovacuum_analyze_threshold'
+                THEN o.option_value::integer > 8 * 2400 END";
+    assert_eq!(fixture.database.psql(spared).expect("counted"), "2");
+}
+
 on_both_versions! {
+    an_hour_of_renewals_causes_no_analyze
     a_waiting_reader_frees_the_cached_events
     a_fresh_outbox_makes_no_ticks_while_nothing_happens
     a_waiting_reader_probes_and_unrelated_commits_cause_no_polls
