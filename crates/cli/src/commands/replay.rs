@@ -36,7 +36,6 @@ const SHOWN_FAILURES: usize = 3;
 /// When the range is refused or the database fails. Exit code 1 when an event was not sent.
 pub(super) fn run(global: &GlobalArgs, args: &ReplayArgs, output: Output) -> Result<ExitCode> {
     let deployment = load_members(global, &args.selection, Requirement::SourceAndSinks)?;
-    // One range serves all members, so that `now` is the same moment for each, and for the dry run.
     let range = Range::new(args.from.clone(), args.to.clone(), args.key.clone())?;
     let Deployment::Single(config) = &deployment else {
         return run_on_members(&deployment, &range, args, output);

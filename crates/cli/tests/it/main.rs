@@ -86,6 +86,8 @@ mod redis_tokens;
 mod releases;
 #[cfg(feature = "postgres")]
 mod remove;
+#[cfg(feature = "postgres")]
+mod replay;
 #[cfg(all(feature = "postgres", feature = "webhook"))]
 mod rolling_upgrade;
 mod run;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use postrider_core::{DeadLetterFilter, DeadLetterState, GroupName, LeaseInfo, Result};
+use postrider_core::{DeadLetterFilter, DeadLetterState, GroupName, LeaseInfo, Position, Result};
 use postrider_host::progress::sum_by_consumer;
 use postrider_host::{ProgressSnapshot, RouteHandle, RunningRelay};
 use postrider_telemetry::metrics::{self, Metrics};
@@ -119,6 +119,9 @@ pub(crate) struct MemoryState {
     /// The replays, newest first. Each has its cancellation token, and its parameters with ages
     /// such as `2h` turned into absolute times.
     pub(crate) replays: VecDeque<(ReplayJob, CancellationToken, Params)>,
+    /// The time that is shown as the end of the newest replay up to now, and the position at which
+    /// that replay really ends. "Publish" repeats the time, and must end at the same position.
+    pub(crate) replay_end: Option<(String, Position)>,
     /// The results of operators' recent actions, newest first. Each has a random id, which the
     /// redirect after the action carries, so that the next page can show the result.
     pub(crate) outcomes: VecDeque<(String, Outcome)>,

@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use anyhow::Result;
 use postrider_adapter::OpenSource;
-use postrider_core::{Clock, EventId, Key, Position, StartFrom, Timestamp};
+use postrider_core::{EventId, Key, Position, StartFrom, Timestamp};
 use postrider_relay::{Replay, SystemClock};
 
 use crate::config::SinkConfig;
 use crate::error::{SourceContext, Usage};
+use crate::partitions::list_open;
 
 /// Logs and returns a warning if the sink may drop replayed events that keep their ids as
 /// duplicates. The warning does not depend on the range, because an old event may have been sent a
@@ -20,6 +21,29 @@ pub fn warn_of_dropping(sink: &SinkConfig, remedy: &str) -> Option<String> {
     let text = format!("receivers may get nothing of this replay: {dropping}; {remedy}");
     tracing::warn!(event = "replay_may_be_dropped", sink = %sink.options.name, "{text}");
     Some(text)
+}
+
+/// Returns a position that follows every event committed so far, in any partition.
+///
+/// This host's time would not do: an event's time comes from another clock, and some events get
+/// their time only when they are first read.
+///
+/// # Errors
+/// When the database fails, or an open transaction holds back committed events for too long.
+#[doc(hidden)]
+pub async fn find_end(opened: &OpenSource) -> Result<Position> {
+    let partitions = match opened.feed.whole() {
+        Some(whole) => vec![whole],
+        None => list_open(opened).await.source_context("list partitions")?,
+    };
+    let mut end = Position::START;
+    for partition in &partitions {
+        let mark = opened.feed.mark(partition).await.source_context("find the newest event")?;
+        if mark.as_bytes() > end.as_bytes() {
+            end = mark;
+        }
+    }
+    Ok(end)
 }
 
 /// Which events to publish again.
@@ -32,11 +56,11 @@ pub struct Range {
 }
 
 impl Range {
-    /// Creates a range, and refuses `Oldest` as its end. `Now` as the end means the moment of this
-    /// call.
+    /// Creates a range, and refuses `Oldest` as its end. With the end `Now`, the range has every
+    /// event that is committed when [`prepare`](Self::prepare) is called.
     pub fn new(from: StartFrom, to: StartFrom, key: Option<Key>) -> Result<Self, Usage> {
         let (to_time, to_position) = match to {
-            StartFrom::Now => (Some(SystemClock.now()), None),
+            StartFrom::Now => (None, None),
             StartFrom::Time(time) => (Some(time), None),
             StartFrom::After(position) => (None, Some(position)),
             StartFrom::Oldest => {
@@ -57,7 +81,11 @@ impl Range {
     ) -> Result<Replay> {
         let mut replay = Replay::new(Arc::clone(&opened.feed), self.from, Arc::new(SystemClock));
         replay.to_time = self.to_time;
-        match (self.to_position, opened.position_time) {
+        let to_position = match (self.to_position, self.to_time) {
+            (None, None) => Some(find_end(opened).await?),
+            (position, _) => position,
+        };
+        match (to_position, opened.position_time) {
             (Some(position), Some(find_time)) => {
                 let time = find_time(&position).map_err(|error| Usage(format!("--to: {error}")))?;
                 replay.to_time = Some(time);

@@ -67,7 +67,12 @@ impl CosmosStore {
     /// # Errors
     /// `Permanent` for a position that follows no event of Cosmos DB.
     pub fn find_position_time(position: &Position) -> Result<Timestamp> {
-        match FeedPosition::read(position)?.seconds() {
+        let seconds = match <[u8; 8]>::try_from(position.as_bytes()) {
+            // Only the result of `mark` is this short.
+            Ok(mark) => u64::from_be_bytes(mark),
+            Err(_) => FeedPosition::read(position)?.seconds(),
+        };
+        match seconds {
             0 => Err(Error::permanent(
                 "this position follows no event; use the position of an event, or a time",
             )),

@@ -83,8 +83,8 @@ pub struct OpenSource {
     pub rows: Option<Arc<dyn RowCounter>>,
     /// Raises the number of partitions, if the store supports that.
     pub raise: Option<RaiseFn>,
-    /// Returns the time of a position. Set only if the source's positions cannot be compared, so
-    /// that a replay must end at a time instead.
+    /// Returns the time of a position or of the feed's mark. Set only if the source's positions
+    /// cannot be compared, so that a replay must end at a time instead.
     pub position_time: Option<fn(&Position) -> Result<Timestamp>>,
     /// Reads the source's warnings about its health and its settings.
     pub advise: AdviceFn,

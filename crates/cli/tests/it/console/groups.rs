@@ -1,9 +1,10 @@
 //! Dead letters by key and by cause, and changes of those that a filter selects.
 
-use serde_json::json;
+use postrider_store_sqlite::rusqlite::Connection;
+use serde_json::{Value, json};
 
 use super::fixture::{Fixture, OPERATOR, count_archived, seed_dead_letters};
-use crate::harness::eventually;
+use crate::harness::{DEADLINE, eventually};
 
 /// Parks key `a` with 16 events behind it, then `seeded` other keys, then one more event of `a`.
 fn start(seeded: u32) -> Fixture {
@@ -79,6 +80,30 @@ fn a_replay_and_its_dry_run_name_the_blocked_keys() {
     assert_eq!(job["blocked"], json!([{"key": "order-7", "events": 2}]));
     let (_, page) = fixture.call(OPERATOR, "GET /replays", "");
     assert!(page.contains("order-7") && page.contains("Publish 1 event<"), "{page}");
+}
+
+#[test]
+fn a_dry_run_counts_all_committed_events_and_publish_ends_where_it_did() {
+    let fixture = Fixture::start();
+    fixture.home.append(&[("a", "Placed")]);
+    let connection = Connection::open(fixture.home.path("app.db")).expect("opened");
+    connection.busy_timeout(DEADLINE).expect("set");
+    // This is what a writer appends whose clock is an hour ahead.
+    let append = "INSERT INTO postrider_outbox
+            (partition, at_ms, id, key, topic, type, content_type, payload)
+        SELECT partition, at_ms + 3600000, randomblob(16), key, topic, type, content_type, payload
+        FROM postrider_outbox ORDER BY seq DESC LIMIT 1";
+    let replay = |request: Value| {
+        assert_eq!(fixture.post("replays/start", request).0, 200);
+        let read_job = || fixture.get("replays")["replays"][0].clone();
+        eventually("it ends", || Some(read_job()).filter(|job| job["state"] == "done"))
+    };
+    connection.execute_batch(append).expect("appended");
+    let counted = replay(json!({"sink": "billing", "from": "oldest", "dryRun": true}));
+    assert_eq!(counted["matching"], 2);
+    connection.execute_batch(append).expect("appended");
+    let sent = replay(json!({"sink": "billing", "from": "oldest", "to": counted["to"]}));
+    assert_eq!(sent["published"], 2);
 }
 
 #[test]

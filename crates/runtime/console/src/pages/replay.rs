@@ -10,7 +10,7 @@ use postrider_adapter::text::format_time;
 use postrider_core::{Clock, ConsumerName, PartitionId, Record, StartFrom};
 use postrider_host::config::SinkConfig;
 use postrider_host::error::{SourceContext, Usage};
-use postrider_host::replay::{Range, warn_of_dropping};
+use postrider_host::replay::{Range, find_end, warn_of_dropping};
 use postrider_relay::{ReplayDetails, ReplayProgress, SystemClock};
 use tokio_util::sync::CancellationToken;
 
@@ -124,8 +124,18 @@ async fn start(call: &Call) -> Result<Outcome> {
         dry_run: call.params.is_on("dryRun"),
         ..ReplayJob::default()
     };
-    let range = Range::new(from, to, call.params.parse("key")?)?;
-    launch(call, sink, job, range, None)
+    let key = call.params.parse("key")?;
+    let end = if matches!(to, StartFrom::Now) {
+        Some((job.to.clone(), find_end(&call.require_running()?.opened).await?))
+    } else {
+        call.console.lock().replay_end.clone().filter(|(shown, _)| *shown == job.to)
+    };
+    let to = end.clone().map_or(to, |(_, position)| StartFrom::After(position));
+    let outcome = launch(call, sink, job, Range::new(from, to, key)?, None)?;
+    if end.is_some() {
+        call.console.lock().replay_end = end;
+    }
+    Ok(outcome)
 }
 
 /// Starts a replay in the background, unless another one runs. `job` describes its events. If

@@ -70,6 +70,7 @@ async fn resend(call: &Call) -> Result<Outcome> {
         event_id: head.id,
         ..ReplayJob::default()
     };
-    let everything = Range::new(StartFrom::Oldest, StartFrom::Now, None)?;
-    launch(call, sink, job, everything, Some((partition, record)))
+    // The range is not read, and the end `Now` could wait for open transactions.
+    let unused = Range::new(StartFrom::Oldest, StartFrom::Time(record.appended_at), None)?;
+    launch(call, sink, job, unused, Some((partition, record)))
 }
