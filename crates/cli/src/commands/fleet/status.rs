@@ -233,7 +233,8 @@ pub(crate) fn format_row(one: &Json) -> Vec<Cell> {
     // A relay's sums over no member are zero, which would claim that nothing is pending.
     let unknown = Json::Null;
     let figures = if one["counted"] == 0 { &unknown } else { one };
-    let number = |name: &str| Cell::number_or_dash(figures[name].as_u64());
+    let cell = |name: &str, text: Option<String>| Cell::plain(mark_missing(one, name, text));
+    let number = |name: &str| cell(name, figures[name].as_u64().map(|number| number.to_string()));
     let lag = figures["lagSeconds"].as_f64().and_then(|lag| Duration::try_from_secs_f64(lag).ok());
     let paused = if one["pauses"].as_u64() > Some(0) { ", paused" } else { "" };
     let old = if one["isOld"] == true { ", old" } else { "" };
@@ -249,6 +250,18 @@ pub(crate) fn format_row(one: &Json) -> Vec<Cell> {
         Cell::number_or_dash(one["published"].as_u64()),
         number("deadLetters"),
         number("pending"),
-        Cell::plain(lag.map_or("-".to_owned(), format_duration)),
+        cell("lagSeconds", lag.map(format_duration)),
     ]
+}
+
+/// Returns `text`, which shows the figure `name` of `row`. A sum that lacks a member's figure is
+/// only a lower limit, so it gets a plus sign, or becomes a dash if it is zero.
+fn mark_missing(row: &Json, name: &str, text: Option<String>) -> String {
+    let mut members = row["members"].as_array().into_iter().flatten();
+    let is_complete = members.all(|member| !member[name].is_null());
+    match text {
+        Some(text) if is_complete => text,
+        Some(text) if row[name].as_f64() > Some(0.0) => format!("{text}+"),
+        _ => "-".to_owned(),
+    }
 }

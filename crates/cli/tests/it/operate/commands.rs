@@ -76,6 +76,24 @@ fn status_and_doctor_sum_up_and_put_the_worst_first() {
 }
 
 #[test]
+fn the_sums_of_status_say_when_a_members_figure_is_missing() {
+    let fleet = Tenants::new(2, "");
+    fleet.run("init").expect(0);
+    let read_pending = || {
+        let text = fleet.run("status").expect(0).out;
+        let sums = text.lines().find(|line| line.starts_with("(all)")).expect("the sums");
+        sums.split_whitespace().nth(4).expect("the column PENDING").to_owned()
+    };
+    fleet.append("t00", "Placed");
+    assert_eq!(read_pending(), "-");
+    fleet.run("run --once").expect(0);
+    fleet.append("t00", "Placed");
+    assert_eq!(read_pending(), "1");
+    fleet.add_damaged("z");
+    assert_eq!(read_pending(), "1+");
+}
+
+#[test]
 fn the_doctor_groups_entries_only_if_they_have_the_same_mistake() {
     let fleet = Tenants::new(1, "");
     fleet.run("init").expect(0);
