@@ -30,9 +30,6 @@ const DEAD_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// A filter that has left out this many events, and passed none, is probably mistyped.
 const MANY_FILTERED: u64 = 1_000;
-/// The end of the warning about parked dead letters, which the console's overview leaves out.
-#[doc(hidden)]
-pub const LIST_PARKED_HINT: &str = ": postrider dead-letters list --state parked";
 
 /// One consumer's totals over all partitions.
 #[derive(Default)]
@@ -346,5 +343,5 @@ fn describe_parked(letters: u64) -> Notice {
         1 => "there is 1 dead letter, and it needs an operator".to_owned(),
         _ => format!("there are {letters} dead letters, and the parked ones need an operator"),
     };
-    codes::LETTERS_PARKED.notice(format!("{text}{LIST_PARKED_HINT}"))
+    codes::LETTERS_PARKED.notice(format!("{text}; {}", codes::LETTERS_PARKED.remedy))
 }

@@ -204,6 +204,8 @@ fn a_parked_letter_is_named() {
     });
     stop(relay);
     let report = installation.expect_all(&["letters.parked", "webhook.refused"]);
+    let found = report.get("letters.parked", "found");
+    assert_eq!(found, "there is 1 dead letter, and it needs an operator");
     let remedy = report.get("letters.parked", "remedy").to_owned();
     receiver.refuse_bodies_with(None);
     installation.run_shell(&format!(

@@ -11,7 +11,7 @@ use postrider_adapter::text::{format_size, format_time};
 use postrider_core::Clock;
 use postrider_host::RunningRelay;
 use postrider_host::fleet::MemberState;
-use postrider_host::progress::{LIST_PARKED_HINT, Progress};
+use postrider_host::progress::Progress;
 use postrider_relay::{SinkState, SystemClock};
 
 use super::attention::{Finding, Pause, list_findings, list_pauses, read_progress, render_pauses};
@@ -567,11 +567,9 @@ impl View for Overview {
                 @if style == "bad" { a.button href="/attention" { "Show remedies" } }
             }
             @for one in problems {
-                // The button beside the text replaces the suggested command.
-                @let found = one.found.replace(LIST_PARKED_HINT, "");
                 .card.line {
                     (render_badge(one.level))
-                    p { (render_message(&found)) }
+                    p { (render_message(&one.found)) }
                     (one.render_link())
                 }
             }
