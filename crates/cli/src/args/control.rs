@@ -76,8 +76,10 @@ Example:
     Partitions(PartitionsCommand),
     /// Make every relay read its own configuration file again, as SIGHUP does
     #[command(after_help = "\
-Relays apply changed sinks, admin tokens and the log level. Each relay reports the changes that
-need a restart. The exit code is 1 unless every relay has applied its whole file.")]
+Relays apply changed sinks, entries of captured tables, admin tokens and the log level. With routes
+or a fleet, they also apply [source] and [relay], by restarting the affected members. Each relay
+reports the changes that need a restart of the relay. The exit code is 1 unless every relay has
+applied its whole file.")]
     Reload {
         #[command(flatten)]
         wait: WaitArgs,

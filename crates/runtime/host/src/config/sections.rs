@@ -48,8 +48,9 @@ pub(super) struct DeliveryConfig {
     /// What happens to an event that can't be delivered: `park` (later events of its key wait),
     /// `skip` (they continue) or `halt` (the sink stops).
     pub(super) on_failure: OnFailure,
-    /// The number of failed attempts after which the relay stops retrying an event. Attempts during
-    /// an outage or throttling do not count.
+    /// The number of failed attempts after which the relay stops retrying an event. An attempt
+    /// counts only if the sink has meanwhile confirmed another event, so attempts during an outage
+    /// do not count. Throttled attempts do not count either.
     #[setting(default = "12", range = 1..=1_000_000)]
     pub(super) max_attempts: u32,
     /// The upper limit of the random delay before the first retry. The limit doubles with each
