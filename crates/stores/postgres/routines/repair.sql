@@ -148,8 +148,9 @@ BEGIN
 END
 $body$;
 
--- Gives an adopted table new event ids if they are made from numbers, which may have started again.
--- Consumers would drop the new events as duplicates. It accepts no new trigger.
+-- Gives all events of an adopted table new ids, if their ids are made from numbers. Call it when
+-- those numbers have started again, because receivers would drop the new events as duplicates.
+-- Unlike adopt_table, it does not approve a trigger that was added to the table.
 CREATE OR REPLACE FUNCTION {schema}.renew_event_ids(outbox text) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
