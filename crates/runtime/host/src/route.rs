@@ -51,6 +51,11 @@ pub struct Route {
 impl Route {
     /// Reads the file of one of several routes. The route waits for its database when it runs.
     ///
+    /// Unlike a `[[route]]`, this route does not add its name to the ids by which NATS, Redis, SQS,
+    /// SNS and Service Bus drop duplicates. If two routes send the same event id to one stream,
+    /// queue or topic, **the second event is lost.** Keep event ids unique across the routes, or
+    /// give each route its own destination.
+    ///
     /// # Errors
     /// As [`new`](Self::new), and all problems of the file.
     pub fn load(kinds: Kinds, name: &str, file: impl AsRef<Path>) -> Result<Self> {
