@@ -121,12 +121,14 @@ impl PostgresWal {
         let row = only_row(&rows)?;
         let found = ServerSettings::from_row(row)?;
         let halts = self.wal.options.recover == Recover::Halt;
-        let builder = AdviceBuilder { slot: self.slot(), report, lost_in, found: &found, halts };
+        let reads_messages = self.wal.options.messages.is_some();
+        let slot = self.slot();
+        let builder = AdviceBuilder { slot, report, lost_in, found: &found, halts, reads_messages };
         let mut weaker = store.adopted_warnings().await?;
         weaker.extend(builder.list_warnings());
         weaker.extend(advise_on_standby_names(store.connections()).await?);
         let mut advice = Advice { attention: builder.list_problems(), weaker };
-        if self.wal.options.messages.is_some() {
+        if reads_messages {
             self.check_emit_rights(&mut advice).await?;
         }
         Ok(advice)
@@ -162,6 +164,7 @@ struct AdviceBuilder<'a> {
     lost_in: Option<Duration>,
     found: &'a ServerSettings,
     halts: bool,
+    reads_messages: bool,
 }
 
 impl AdviceBuilder<'_> {
@@ -198,7 +201,10 @@ impl AdviceBuilder<'_> {
     /// Describes why the slot can't be read, if that is so.
     fn describe_unreadable_slot(&self) -> Option<Notice> {
         let slot = self.slot;
-        let next = if self.halts {
+        let next = if self.reads_messages {
+            "its unread messages are lost, and each sink halts; to start again, see \
+             docs/stores/postgres-slots.md"
+        } else if self.halts {
             "the relay does not deliver the missing events while recover = \"halt\"; to deliver \
              them, set recover = \"auto\" and restart the relay"
         } else {
@@ -232,6 +238,13 @@ impl AdviceBuilder<'_> {
         let names: Vec<_> =
             passed.map(|one| format!("{:?} at {}", one.consumer.as_str(), one.place)).collect();
         (!names.is_empty()).then(|| {
+            if self.reads_messages {
+                return format!(
+                    "the next messages for {} are no longer in the slot, and no table has them; \
+                     if a sink halts, see docs/stores/postgres-slots.md",
+                    names.join(" and ")
+                );
+            }
             let next = if self.halts {
                 "to allow that, set recover = \"auto\" instead of \"halt\" and restart the relay"
             } else {
@@ -251,12 +264,16 @@ impl AdviceBuilder<'_> {
         if !self.halts {
             found.extend(self.describe_passed_consumers().map(|it| codes::SLOT_PASSED.notice(it)));
         }
+        let after_loss = if self.reads_messages {
+            "unread messages are lost"
+        } else {
+            "the relay must catch up from the table"
+        };
         if settings.keep == "-1" {
-            found.push(codes::WAL_KEEP_SIZE.notice(
+            found.push(codes::WAL_KEEP_SIZE.notice(format!(
                 "max_slot_wal_keep_size is -1, so WAL can fill the server's disk while no relay \
-                 reads; set a limit with ALTER SYSTEM. If the slot exceeds the limit, the relay \
-                 catches up from the table",
-            ));
+                 reads; set a limit with ALTER SYSTEM. If the slot exceeds the limit, {after_loss}"
+            )));
         }
         if settings.sender_timeout == "0" {
             found.push(codes::WAL_SENDER_TIMEOUT.notice(
@@ -267,13 +284,13 @@ impl AdviceBuilder<'_> {
         if let Some(timeout) = &settings.idle_timeout {
             found.push(codes::SLOT_IDLE_TIMEOUT.notice(format!(
                 "idle_replication_slot_timeout is {timeout}: the server invalidates a slot that \
-                 is idle for that long, and the relay must then catch up from the table"
+                 is idle for that long, and then {after_loss}"
             )));
         }
         if settings.standbys && settings.failover == Some(false) {
             found.push(codes::SLOT_FAILOVER.notice(format!(
-                "replication slot {slot} is not synchronized to the standbys, so the relay must \
-                 catch up from the table after a failover; stop the relay, connect with psql \
+                "replication slot {slot} is not synchronized to the standbys, so {after_loss} \
+                 after a failover; stop the relay, connect with psql \
                  and replication=database in the URL, and run ALTER_REPLICATION_SLOT {slot} \
                  (FAILOVER true)"
             )));

@@ -28,8 +28,9 @@ postrider_core::codes! {
         Log Problem SLOT_FOREIGN "slot.foreign" "another program's slot has the same name"
             or "set `slot` to another name";
         Advice Problem SLOT_LOST "slot.lost"
-            "events wait until the relay has caught up from the table"
-            => "start postrider run with recover = \"auto\", the default: it creates a new slot";
+            "events wait for a catch-up from the table; `messages` are lost"
+            => "start postrider run with recover = \"auto\", the default: it creates a new slot; \
+                for `messages`, see docs/stores/postgres-slots.md";
         Advice Problem SLOT_FORMING "slot.forming"
             "the log cannot be read until the slot is created"
             => "end the oldest transaction; find it in pg_stat_activity or pg_prepared_xacts";

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use postrider_core::*;
 use postrider_servers::postgres::Version;
-use postrider_source_postgres_wal::{Recover, WalConfig};
+use postrider_source_postgres_wal::{Recover, SlotStatus, WalConfig};
 
 use crate::support::*;
 use crate::wal_recorder::drop_slot;
@@ -98,6 +98,20 @@ async fn messages_lost_with_a_slot_are_reported_and_not_skipped(version: Version
     drop(sink);
     drop_slot(&session).await;
     session.batch_execute(&emit("2", "")).await.expect("emit");
+    let wal = cluster.open_wal(WalConfig::new().messages("mine")).await;
+    let mut report = wal.report().await.expect("report");
+    // The advice is checked without a slot, and with a new slot that has passed the sink.
+    for (slot, loss) in
+        [(SlotStatus::Missing, "its unread messages are lost"), (SlotStatus::Idle, "no table has")]
+    {
+        report.slot = slot;
+        report.consumers[0].catches_up = true;
+        let advice = wal.advice(&report, None).await.expect("advice");
+        let text = [advice.attention, advice.weaker].concat().join("\n");
+        assert!(text.contains(loss), "{text}");
+        assert!(text.contains("exceeds the limit, unread messages are lost"), "{text}");
+        assert!(!text.contains("from the table"), "{text}");
+    }
     let mut sink = start_consumer(&cluster).await;
     assert_halts(&mut sink).await;
 }
