@@ -4,7 +4,9 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use postrider::host::{KINDS, Route, run_routes};
+use postrider::host::config::{Requirement, from_text};
+use postrider::host::{KINDS, Route, RouteOptions, run_routes};
+use postrider::relay::CancellationToken;
 use postrider::sqlite::rusqlite::Connection;
 use reqwest::blocking::{Client, RequestBuilder};
 use tempfile::TempDir;
@@ -148,6 +150,19 @@ async fn a_console_without_a_token_and_bad_names_are_refused() {
     let twice = vec![load("a").unwrap(), load("a").unwrap()];
     let error = run_routes(twice, 1 << 24, async {}).await.unwrap_err();
     assert!(error.to_string().contains("same name"));
+}
+
+/// The commands load the file as the second run does here.
+#[tokio::test]
+async fn the_file_of_an_embedded_route_still_works_without_its_name() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = write_config(&folder, "orders", "");
+    let named = Route::load(KINDS, "orders", &file).unwrap().with_init();
+    named.run_once(CancellationToken::new()).await.unwrap();
+    let text = std::fs::read_to_string(&file).unwrap();
+    let config = from_text(KINDS, &text, &file, Requirement::SourceAndSinks).unwrap();
+    let unnamed = Route::new(config, RouteOptions::default()).unwrap();
+    assert_eq!(unnamed.run_once(CancellationToken::new()).await.unwrap().published, 0);
 }
 
 #[test]

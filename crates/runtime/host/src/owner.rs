@@ -1,8 +1,8 @@
 //! Records which route or member an outbox serves, and refuses every other.
 //!
 //! The owner is the last holder of a lease that nobody renews. Every store can keep a lease, and
-//! grants it to only one of two that ask at once. A file with a single unnamed route records no
-//! owner.
+//! grants it to only one of two that ask at once. A file's single route records no owner, even if
+//! a program names it: the commands read the same file, and would not know that name.
 //! Invariant: a recorded owner changes only by [`take_over`].
 
 use std::time::Duration;
@@ -127,7 +127,7 @@ pub async fn claim(opened: &OpenSource, config: &Config, is_contested: bool) -> 
                 let code = FLEET_SAME_DATABASE;
                 return Err(error.with_remedy(code.remedy).with_code(code));
             }
-            (None, Some(name)) => Some(record.write(name).await?),
+            (None, Some(name)) if !config.is_single() => Some(record.write(name).await?),
             (owner, _) => owner,
         };
         compare(owner, config)

@@ -190,6 +190,11 @@ impl Config {
         self.member().map(Member::name).or(self.source.section.route())
     }
 
+    /// Returns whether this is a file's single route, rather than a `[[route]]` or a member.
+    pub(crate) fn is_single(&self) -> bool {
+        matches!(self.origin, Origin::File)
+    }
+
     /// Returns the fleet's member, if this is a member's configuration.
     pub fn member(&self) -> Option<&Member> {
         if let Origin::Member(member) = &self.origin { Some(member) } else { None }
@@ -218,7 +223,7 @@ impl Config {
     /// Names the route of a file that has only one. A `[[route]]` or a member keeps its name,
     /// because its sinks use that name in their producer names at the broker.
     pub(crate) fn set_route(&mut self, name: Option<&str>) {
-        if !matches!(self.origin, Origin::File) {
+        if !self.is_single() {
             return;
         }
         self.source.section.set_route(name);
