@@ -2,11 +2,14 @@
 //!
 //! Invariant: a replay moves no checkpoint and takes no lease, so it can run beside a relay.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use indicatif::ProgressBar;
+use postrider_adapter::OpenSource;
 use postrider_adapter::text::escape;
 use postrider_core::{ConsumerName, StartFrom, pluralise};
 use postrider_host::config::{Config, Deployment, Requirement, SinkConfig};
@@ -14,7 +17,7 @@ use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
 use postrider_host::owner;
-use postrider_host::replay::{Range, warn_of_dropping};
+use postrider_host::replay::{Range, find_end, warn_of_dropping};
 use postrider_relay::ReplayDetails;
 use serde_json::{Value as Json, json};
 
@@ -36,16 +39,16 @@ const SHOWN_FAILURES: usize = 3;
 /// When the range is refused or the database fails. Exit code 1 when an event was not sent.
 pub(super) fn run(global: &GlobalArgs, args: &ReplayArgs, output: Output) -> Result<ExitCode> {
     let deployment = load_members(global, &args.selection, Requirement::SourceAndSinks)?;
-    let range = Range::new(args.from.clone(), args.to.clone(), args.key.clone())?;
+    let ranges = Ranges::new(args)?;
     let Deployment::Single(config) = &deployment else {
-        return run_on_members(&deployment, &range, args, output);
+        return run_on_members(&deployment, &ranges, args, output);
     };
     let mode = Mode::from_flag(args.dry_run);
     block_on(async {
         let bar =
             output.start_progress(if args.dry_run { "events counted" } else { "events published" });
         let replayed = tokio::select! {
-            replayed = replay(config, &range, args, mode, &bar) => replayed,
+            replayed = replay(config, &ranges, args, mode, &bar) => replayed,
             interrupted = tokio::signal::ctrl_c() => {
                 interrupted.context("listen for SIGINT")?;
                 anyhow::bail!("the replay was interrupted; some events may already be published");
@@ -58,7 +61,7 @@ pub(super) fn run(global: &GlobalArgs, args: &ReplayArgs, output: Output) -> Res
 
 fn run_on_members(
     deployment: &Deployment,
-    range: &Range,
+    ranges: &Ranges<'_>,
     args: &ReplayArgs,
     output: Output,
 ) -> Result<ExitCode> {
@@ -78,9 +81,40 @@ fn run_on_members(
     };
     action.run(deployment, output, async |config: &Config, mode: Mode| {
         let bar = ProgressBar::hidden();
-        let replayed = replay(config, range, args, mode, &bar).await?;
+        let replayed = replay(config, ranges, args, mode, &bar).await?;
         Ok(replayed.to_outcome())
     })
+}
+
+/// The range to replay in each database. The end `now` is found once for each, so that a confirmed
+/// replay sends the events that its preview has counted, and none that were appended since.
+struct Ranges<'a> {
+    args: &'a ReplayArgs,
+    asked: Range,
+    /// The ranges whose end has been found, by the name of the route or member.
+    found: RefCell<BTreeMap<String, Range>>,
+}
+
+impl<'a> Ranges<'a> {
+    fn new(args: &'a ReplayArgs) -> Result<Self> {
+        let asked = Range::new(args.from.clone(), args.to.clone(), args.key.clone())?;
+        Ok(Self { args, asked, found: RefCell::default() })
+    }
+
+    async fn find(&self, config: &Config, opened: &OpenSource) -> Result<Range> {
+        if self.args.to != StartFrom::Now {
+            return Ok(self.asked.clone());
+        }
+        let name = config.route().unwrap_or_default();
+        let known = self.found.borrow().get(name).cloned();
+        if let Some(range) = known {
+            return Ok(range);
+        }
+        let end = StartFrom::After(find_end(opened).await?);
+        let range = Range::new(self.args.from.clone(), end, self.args.key.clone())?;
+        self.found.borrow_mut().insert(name.to_owned(), range.clone());
+        Ok(range)
+    }
 }
 
 /// A replay that has ended.
@@ -94,7 +128,7 @@ struct Replayed<'a> {
 
 async fn replay<'a>(
     config: &'a Config,
-    range: &Range,
+    ranges: &Ranges<'_>,
     args: &ReplayArgs,
     mode: Mode,
     bar: &ProgressBar,
@@ -107,7 +141,8 @@ async fn replay<'a>(
     let opened = open(config).await?;
     owner::check(&opened, config).await?;
     let is_real = mode == Mode::Apply;
-    let mut replay = range.clone().prepare(&opened, chosen, args.new_ids).await?;
+    let range = ranges.find(config, &opened).await?;
+    let mut replay = range.prepare(&opened, chosen, args.new_ids).await?;
     replay.sink = is_real.then(|| Arc::clone(&sink));
     let remedy = "to deliver them all the same, use --new-ids";
     let warning = if args.new_ids { None } else { warn_of_dropping(chosen, remedy) };

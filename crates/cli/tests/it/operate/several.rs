@@ -143,6 +143,33 @@ fn verify_names_the_member_that_misses_events_and_a_replay_sends_each_members_ow
     assert_eq!(fleet.list_paths(), ["/t00", "/t01", "/t01"]);
 }
 
+/// The question needs a terminal, which util-linux's `script` provides.
+#[test]
+#[cfg(target_os = "linux")]
+fn a_confirmed_replay_leaves_out_the_events_that_were_appended_during_its_question() {
+    use std::io::{BufRead, BufReader, Read, Write};
+    use std::process::Stdio;
+
+    let fleet = Tenants::new(2, "");
+    fleet.run("init").expect(0);
+    fleet.append("t00", "Placed");
+    fleet.append("t01", "Placed");
+    let args = ["replay", "--from", "oldest", "--all-members"];
+    let mut command = fleet.home.command_after(r#"exec script -qec "'$0' $*" /dev/null"#, &args);
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("started");
+    let mut keyboard = child.stdin.take().expect("a pipe");
+    let mut screen = BufReader::new(child.stdout.take().expect("a pipe"));
+    let mut shown = Vec::new();
+    while !shown.ends_with(b"[y/N]") && screen.read_until(b']', &mut shown).expect("read") > 0 {}
+    fleet.append("t00", "Paid");
+    keyboard.write_all(b"y\n").expect("answered");
+    screen.read_to_end(&mut shown).expect("read");
+    let shown = String::from_utf8_lossy(&shown);
+    assert!(child.wait().expect("ended").success(), "{shown}");
+    assert!(shown.contains("replayed 2 events in 2 of 2 members"), "{shown}");
+    assert_eq!(fleet.list_paths().len(), 2);
+}
+
 #[test]
 fn a_former_sink_is_removed_from_every_member_that_has_it() {
     let fleet = Tenants::with_parked(3, &["t00", "t02"]);
