@@ -36,6 +36,8 @@ pub(crate) struct OpenMember {
     pub(crate) has_failing_sink: bool,
     /// Whether the member is left to another relay, even if `snapshot` shows it as failing.
     pub(crate) is_elsewhere: bool,
+    /// Whether the problem in `snapshot` is one that another relay has reported.
+    pub(crate) has_peer_problem: bool,
     pub(crate) visit: Visit,
     pub(crate) _permit: OwnedSemaphorePermit,
 }
@@ -95,6 +97,15 @@ impl Call {
             }
             (None, Handle::Fleet(fleet)) => fleet.list_reasons(),
         }
+    }
+
+    /// Returns whether [`list_reasons`](Self::list_reasons) has only another relay's report about
+    /// the request's member.
+    pub(crate) fn has_only_peer_problem(&self) -> bool {
+        self.member.as_ref().is_some_and(|one| {
+            let has_own = one.visit.is_running && !one.visit.route.list_reasons().is_empty();
+            one.has_peer_problem && !has_own
+        })
     }
 
     /// Returns the state of a sink that fails on another relay.

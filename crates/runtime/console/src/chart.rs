@@ -21,6 +21,8 @@ pub(crate) const MAX_LINES: usize = 6;
 /// The time axis spans at least this many intervals between points, even if a new relay has fewer
 /// points.
 const MIN_STEPS: u64 = 6;
+/// What a chart says until its first point is recorded.
+pub(crate) const NO_DATA: &str = "No data yet";
 
 /// A chart of one figure, such as the lag, over time.
 pub(crate) struct Chart {
@@ -34,8 +36,8 @@ pub(crate) struct Chart {
 }
 
 impl Chart {
-    /// Draws one line for each sink.
-    pub(crate) fn draw(&self, sinks: &[(&str, &[Point])], step_ms: u64) -> Markup {
+    /// Draws one line for each sink, or shows the text `empty` if there is no data.
+    pub(crate) fn draw(&self, sinks: &[(&str, &[Point])], step_ms: u64, empty: &str) -> Markup {
         let points = || sinks.iter().flat_map(|(_, points)| *points);
         let end = points().map(|point| point.at_ms).max().unwrap_or(0);
         let start = points().map(|point| point.at_ms).min().unwrap_or(0);
@@ -51,7 +53,7 @@ impl Chart {
             figure.card.chart {
                 figcaption { strong { (self.title) } span { (self.note) } }
                 @if peak.is_none() {
-                    p.empty { "No data yet" }
+                    p.empty { (empty) }
                 } @else {
                     .plot {
                         .y aria-hidden="true" {

@@ -61,6 +61,7 @@ impl Site {
         // The member's pages show its failure on another relay too.
         let mut snapshot = view.local;
         let is_elsewhere = snapshot.state == MemberState::Elsewhere;
+        let has_peer_problem = snapshot.problem.is_none() && view.problem.is_some();
         if view.problem.is_some() {
             snapshot.state = MemberState::Failing;
             snapshot.problem = view.problem;
@@ -76,7 +77,14 @@ impl Site {
         call.config = visit.route.config.borrow().clone();
         call.started = visit.route.started.borrow().clone();
         let has_failing_sink = view.has_failing_sink;
-        let member = OpenMember { snapshot, has_failing_sink, is_elsewhere, visit, _permit };
+        let member = OpenMember {
+            snapshot,
+            has_failing_sink,
+            is_elsewhere,
+            has_peer_problem,
+            visit,
+            _permit,
+        };
         call.member = Some(Arc::new(member));
         Ok(())
     }

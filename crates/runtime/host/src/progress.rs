@@ -220,14 +220,7 @@ impl Progress {
             Vec::from_iter(controls().filter_map(|it| describe_pause(it, &selection)));
         warnings.extend(controls().filter_map(|it| self.describe_drain(it, &selection)));
         let totals = self.sum_by_consumer();
-        // A sleeping member normally has no relay and an old checkpoint. So its pending events
-        // cause a warning only once they are older than `STALE_AFTER`.
-        let is_waiting = |name: &ConsumerName, total: &Total| {
-            let is_overdue = total.oldest.is_none() || total.lag(self.now) > STALE_AFTER;
-            let needs_relay = is_overdue && !self.is_paused_where_pending(name);
-            total.pending > 0 && (needs_relay || config.member().is_none())
-        };
-        let has_waiting = totals.iter().any(|(name, total)| is_waiting(name, total));
+        let has_waiting = totals.iter().any(|(name, total)| self.is_waiting(name, total, config));
         let is_only_served = config.sinks.is_empty() && config.serve.is_some();
         let may_wait = has_waiting || totals.is_empty() || !config.source.adapter.has_outbox();
         if !self.has_relay() && !is_only_served && may_wait {
@@ -241,8 +234,8 @@ impl Progress {
         }
         let is_explained = |name| failing.contains(name) || self.is_paused_where_pending(name);
         for (name, total) in totals.iter().filter(|(name, _)| !is_explained(name)) {
-            let still = self.now.since(total.moved);
-            if is_waiting(name, total) && still > STALE_AFTER {
+            if self.is_stale(name, total, config) {
+                let still = self.now.since(total.moved);
                 let who = describe_consumer(name, config);
                 let name = name.as_str();
                 let dead = if still > DEAD_AFTER {
@@ -278,6 +271,26 @@ impl Progress {
         }
         warnings.extend(self.describe_overdue());
         warnings
+    }
+
+    /// Returns whether [`list_warnings`](Self::list_warnings) calls this consumer stalled, if no
+    /// failure explains it. Not public API.
+    #[doc(hidden)]
+    pub fn is_stalled(&self, name: &ConsumerName, total: &Total, config: &Config) -> bool {
+        !self.is_paused_where_pending(name)
+            && (self.is_stale(name, total, config) || self.describe_stall(name, config).is_some())
+    }
+
+    fn is_waiting(&self, name: &ConsumerName, total: &Total, config: &Config) -> bool {
+        // A sleeping member normally has no relay and an old checkpoint. So its pending events
+        // cause a warning only once they are older than `STALE_AFTER`.
+        let is_overdue = total.oldest.is_none() || total.lag(self.now) > STALE_AFTER;
+        let needs_relay = is_overdue && !self.is_paused_where_pending(name);
+        total.pending > 0 && (needs_relay || config.member().is_none())
+    }
+
+    fn is_stale(&self, name: &ConsumerName, total: &Total, config: &Config) -> bool {
+        self.is_waiting(name, total, config) && self.now.since(total.moved) > STALE_AFTER
     }
 
     fn describe_overdue(&self) -> Option<Notice> {

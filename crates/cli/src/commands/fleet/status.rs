@@ -240,6 +240,7 @@ pub(crate) fn format_row(one: &Json) -> Vec<Cell> {
     let old = if one["isOld"] == true { ", old" } else { "" };
     let state = one["fleetState"].as_str().or(one["state"].as_str()).unwrap_or("-");
     let state = match state {
+        "elsewhere" | "flowing" if one["isStalledElsewhere"] == true => "stalled".to_owned(),
         _ if one["isFailing"] != true => state.to_owned(),
         "flowing" | FAILING => FAILING.to_owned(),
         _ => format!("{state}, most attempts fail"),

@@ -201,6 +201,9 @@ fn a_standby_relay_of_a_route_shows_the_outage_of_a_sink_until_it_ends() {
         [names(&first, &second), names(&second, &first)].iter().position(|is_named| *is_named)
     });
     assert_eq!(relays[standby].call(VIEWER, "GET /readyz", "").0, 200);
+    let [waiting, working] = [standby, 1 - standby].map(|at| read(&relays[at]));
+    assert_eq!(waiting["sinks"][0]["otherRelay"], working["relay"], "{waiting}");
+    assert_eq!(working["sinks"][0]["isElsewhere"], false, "{working}");
 
     receiver.refuse_bodies_with(None);
     for relay in &relays {
@@ -269,4 +272,21 @@ fn a_member_with_one_failing_sink_is_unready_on_every_relay_and_no_other_sink_is
     let findings = pages.each_ref().map(|page| page["findings"].to_string()).concat();
     assert!(findings.contains("webhook.server"), "{findings}");
     assert!(!findings.contains("dead-letters show"), "{findings}");
+    assert_eq!(other["findings"][0]["subject"], "another relay", "{other}");
+
+    let at = pages.iter().position(|page| page["relay"].is_null()).expect("the other relay");
+    let read = |path: &str| relays[at].call(VIEWER, &format!("GET /members/t00{path}"), "").1;
+    let id = other["sinks"][1]["otherRelay"].as_str().expect("the serving relay");
+    let html = read("/sink?sink=webhook");
+    assert!(html.contains(&format!("Another relay, {id}, delivers")), "{html}");
+    for claim in ["0 of 0", "none is planned", "No delivery has failed", "No data yet"] {
+        assert!(!html.contains(claim), "{claim}: {html}");
+    }
+    for path in ["", "/consumers"] {
+        let html = eventually("the failing sink is called stalled", || {
+            std::thread::sleep(Duration::from_millis(500));
+            Some(read(path)).filter(|html| html.contains(">stalled<"))
+        });
+        assert_eq!(html.matches(">stalled<").count(), 1, "{html}");
+    }
 }

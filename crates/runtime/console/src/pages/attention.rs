@@ -130,7 +130,8 @@ pub(super) fn list_findings(
     let mut seen = BTreeSet::new();
     // An unreachable database makes leases, reads and checkpoints fail. Show that cause only once.
     let causes = reasons.iter().filter(|one| seen.insert((&one.sink, one.code.id)));
-    let mut findings: Vec<_> = causes.map(describe_reason).collect();
+    let relay = if call.has_only_peer_problem() { "another relay" } else { "this relay" };
+    let mut findings: Vec<_> = causes.map(|reason| describe_reason(reason, relay)).collect();
     let error = running.progress.borrow().error.clone();
     let mut problems = [error.as_slice(), &advice.attention].concat();
     if let Some(progress) = progress {
@@ -151,7 +152,7 @@ pub(super) fn list_findings(
     findings
 }
 
-fn describe_reason(Reason { effect, code, sink, text, .. }: &Reason) -> Finding {
+fn describe_reason(Reason { effect, code, sink, text, .. }: &Reason, relay: &str) -> Finding {
     let is_named = code != effect;
     let cure = if is_named { code.remedy } else { "correct the cause" };
     let then = if *effect == codes::RELAY_HALTED {
@@ -162,7 +163,7 @@ fn describe_reason(Reason { effect, code, sink, text, .. }: &Reason) -> Finding 
     Finding {
         id: code.id,
         level: effect.level.name(),
-        subject: sink.as_ref().map_or("this relay".to_owned(), |sink| format!("sink {sink}")),
+        subject: sink.as_ref().map_or(relay.to_owned(), |sink| format!("sink {sink}")),
         sink: sink.as_ref().map(ToString::to_string),
         found: text.clone(),
         why: if is_named { code.why } else { "events wait while the relay cannot deliver them" },

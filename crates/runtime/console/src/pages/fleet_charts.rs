@@ -9,7 +9,7 @@ use postrider_relay::SystemClock;
 
 use super::overview::{LAG, RATE};
 use crate::call::Call;
-use crate::chart::Chart;
+use crate::chart::{Chart, NO_DATA};
 use crate::route::MEMBERS;
 use crate::series::{Point, Sample, Span};
 use crate::state::Console;
@@ -53,6 +53,8 @@ pub(super) fn render_charts(call: &Call, points: &[Point]) -> Markup {
                 }
             } }
         }
-        .charts { @for chart in &CHARTS { (chart.draw(&[(LINE, points)], span.step_ms())) } }
+        .charts {
+            @for chart in &CHARTS { (chart.draw(&[(LINE, points)], span.step_ms(), NO_DATA)) }
+        }
     }
 }

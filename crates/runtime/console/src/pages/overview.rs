@@ -18,7 +18,7 @@ use super::attention::{Finding, Pause, list_findings, list_pauses, read_progress
 use super::causes::explain_total;
 use super::fleet_relays::KnownRelays;
 use crate::call::Call;
-use crate::chart::{Chart, MAX_LINES};
+use crate::chart::{Chart, MAX_LINES, NO_DATA};
 use crate::html::{
     count, format_count, format_or_dash, format_seconds, render_action, render_badge, render_code,
     render_facts, render_live, render_message, render_readiness, render_sink, render_table,
@@ -138,6 +138,12 @@ views! {
         /// On any relay: flowing, paused, stalled, outage, halted or starting. For a member that
         /// does not run here: paused, or the member's state.
         state: &'static str,
+        /// Whether this relay leaves all delivery to other relays.
+        is_elsewhere: bool,
+        /// The relay that delivers instead; null if it is unknown, or if there are several.
+        other_relay: Option<String>,
+        /// Whether other relays deliver, and its checkpoint has stopped while events are pending.
+        is_stalled_elsewhere: bool,
         /// Whether events wait for its rate limit at this relay. That is no failure.
         is_rate_limited: bool,
         /// Whether most of the recent attempts failed. The state may be flowing all the same,
@@ -304,6 +310,23 @@ fn list_slots(call: &Call) -> Vec<Slot> {
     slots.collect()
 }
 
+/// Returns the relays that deliver instead of this one, as far as they are known. Returns `None` if
+/// this relay takes part in the delivery, or no relay does.
+fn find_other_relays(call: &Call, progress: Option<&Progress>) -> Option<BTreeSet<String>> {
+    if let Some(member) = call.member.as_ref().filter(|member| member.is_elsewhere) {
+        let view = call.handle.fleet().and_then(|fleet| fleet.view_member(&member.snapshot.name));
+        return Some(view.and_then(|view| view.relay).iter().map(ToString::to_string).collect());
+    }
+    let running = call.started.as_ref().ok()?;
+    if call.find_inactive().is_some() || !running.status.snapshot().partitions.is_empty() {
+        return None;
+    }
+    let held = progress?.leases.iter().filter(|lease| !lease.remaining.is_zero());
+    let others = held.filter(|lease| lease.holder != running.id);
+    let others: BTreeSet<_> = others.map(|lease| lease.holder.to_string()).collect();
+    (!others.is_empty()).then_some(others)
+}
+
 pub(super) fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pause]) -> Vec<Sink> {
     let running = call.started.as_ref().ok();
     let live = running.map(|running| running.status.snapshot().sinks).unwrap_or_default();
@@ -312,6 +335,8 @@ pub(super) fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pau
     let mut sinks = Vec::new();
     let is_counted = call.config.source.adapter.has_outbox();
     let is_elsewhere = call.member.as_ref().is_some_and(|member| member.is_elsewhere);
+    let others = find_other_relays(call, progress);
+    let other_relay = others.as_ref().filter(|all| all.len() == 1).and_then(BTreeSet::first);
     for config in &call.config.sinks {
         let name = config.options.name.as_str();
         let is_whole =
@@ -336,10 +361,15 @@ pub(super) fn list_sinks(call: &Call, progress: Option<&Progress>, pauses: &[Pau
         let total = totals.remove(&config.options.name).unwrap_or_default();
         let lag = progress.map_or(0.0, |progress| total.lag(progress.now).as_secs_f64());
         let attempts = attempts.get(&config.options.name).copied().unwrap_or_default();
+        let is_stalled =
+            progress.is_some_and(|one| one.is_stalled(&config.options.name, &total, &call.config));
         sinks.push(Sink {
             name: name.to_owned(),
             kind: config.chosen.kind,
             state,
+            is_elsewhere: others.is_some(),
+            other_relay: other_relay.cloned(),
+            is_stalled_elsewhere: others.is_some() && is_stalled,
             published: total.published,
             filtered: total.filtered,
             destination: call.config.describe_destination(config),
@@ -501,10 +531,20 @@ impl Sink {
     /// Returns the word that every page shows as the sink's state.
     pub(super) fn describe_condition(&self) -> &'static str {
         match self.state {
+            "elsewhere" | "flowing" if self.is_stalled_elsewhere => "stalled",
             "flowing" if self.is_failing => "failing",
             "flowing" if self.is_rate_limited => "at its rate limit",
             state => state,
         }
+    }
+
+    /// Returns the text that stands in for figures which only the delivering relay has, or `None`
+    /// if this relay delivers.
+    pub(super) fn describe_elsewhere(&self) -> Option<String> {
+        self.is_elsewhere.then(|| match &self.other_relay {
+            Some(relay) => format!("Another relay, {relay}, delivers and has these figures."),
+            None => "Another relay delivers and has these figures.".to_owned(),
+        })
     }
 
     /// Says how many of the recent attempts failed.
@@ -535,6 +575,8 @@ pub(super) fn render_charts(call: &Call, path: &str, sinks: &[Sink]) -> Markup {
     let mut charts = vec![RATE, REFUSALS, RETRIES];
     charts.extend(has_lag.then_some(LAG));
     charts.extend(has_latency.then_some(LATENCY));
+    let elsewhere = sinks.first().and_then(Sink::describe_elsewhere);
+    let empty = elsewhere.as_deref().unwrap_or(NO_DATA);
     let tabs = [("Last hour", None, Span::Hour), ("Last day", Some("day"), Span::Day)];
     html! {
         .heading {
@@ -544,7 +586,7 @@ pub(super) fn render_charts(call: &Call, path: &str, sinks: &[Sink]) -> Markup {
                 a href=(url) aria-current=[(own == span).then_some("true")] { (label) }
             } }
         }
-        .charts { @for chart in &charts { (chart.draw(&lines, span.step_ms())) } }
+        .charts { @for chart in &charts { (chart.draw(&lines, span.step_ms(), empty)) } }
         @if sinks.len() > MAX_LINES {
             p.note { "The charts show the first " (MAX_LINES) " sinks." }
         }

@@ -109,7 +109,12 @@ impl OpenSink {
         let sink = &self.sink;
         let letters = build_link("/dead-letters", &[("sink", &sink.name)]);
         let rate = sink.points.last().map(|point| point.rate);
-        let retry = self.next_retry_at.as_deref().map_or(html! { "none is planned" }, render_time);
+        let elsewhere = sink.describe_elsewhere();
+        let no_retry = render_text(elsewhere.as_deref().unwrap_or("none is planned"));
+        let retry = self.next_retry_at.as_deref().map_or(no_retry, render_time);
+        // A relay at which most attempts fail shares its counts with the other relays.
+        let failures = elsewhere.filter(|_| sink.recent_attempts == 0);
+        let failures = failures.unwrap_or_else(|| sink.describe_failures());
         let filter = html! {
             (render_text(&self.filter))
             @if sink.filtered > 0 { " (" (count(sink.filtered)) " left out so far)" }
@@ -124,7 +129,7 @@ impl OpenSink {
             .card { (render_facts(&[
                 ("Destination", html! { (sink.kind) " " (render_code(&sink.destination)) }),
                 ("Published", render_text(&count(sink.published))),
-                ("Failures", render_text(&sink.describe_failures())),
+                ("Failures", render_text(&failures)),
                 ("Filter", filter),
                 ("Rate limit", render_text(self.rate_limit.as_deref().unwrap_or("none"))),
                 ("Next retry", retry),
@@ -138,6 +143,9 @@ impl View for OpenSink {
         let sink = &self.sink;
         let failures = self.failures.iter().take(SHOWN_FAILURES);
         let failures: Vec<_> = failures.map(|one| (&one.attempt, one.render(call))).collect();
+        let elsewhere = sink.describe_elsewhere();
+        let empty =
+            elsewhere.as_deref().unwrap_or("No delivery has failed since this relay started.");
         let content = html! {
             .heading {
                 h2.count { (render_text(&sink.name)) " " (sink.render_state()) }
@@ -157,7 +165,7 @@ impl View for OpenSink {
             (render_pauses(call, &self.pauses))
             (self.render_figures())
             h2 id="failures" { "Recent failures" }
-            (render_attempts(call, &failures, "No delivery has failed since this relay started."))
+            (render_attempts(call, &failures, empty))
             (render_charts(call, PAGE.path, std::slice::from_ref(sink)))
         };
         render_live(Some(plan_refresh(call, PAGE.path)), content)
