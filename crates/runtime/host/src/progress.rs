@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Result;
-use postrider_adapter::OpenSource;
 use postrider_adapter::text::format_duration;
+use postrider_adapter::{Checklist, Finding, OpenSource};
 use postrider_core::{
-    ActiveControl, Clock, ConsumerName, ConsumerProgress, Control, DeadLetterFilter,
+    ActiveControl, Clock, Code, ConsumerName, ConsumerProgress, Control, DeadLetterFilter,
     DeadLetterState, GroupName, LaterCounts, LeaseInfo, Notice, RelayId, Timestamp, codes,
     pluralise,
 };
@@ -267,7 +267,7 @@ impl Progress {
         }
         if self.any_parked {
             let letters: u64 = totals.values().map(|total| total.parked).sum();
-            warnings.push(describe_parked(letters));
+            warnings.push(describe_parked(letters, &selection));
         }
         warnings.extend(self.describe_overdue());
         warnings
@@ -351,10 +351,26 @@ impl Progress {
     }
 }
 
-fn describe_parked(letters: u64) -> Notice {
+fn describe_parked(letters: u64, selection: &str) -> Notice {
     let text = match letters {
         1 => "there is 1 dead letter, and it needs an operator".to_owned(),
         _ => format!("there are {letters} dead letters, and the parked ones need an operator"),
     };
-    codes::LETTERS_PARKED.notice(format!("{text}; {}", codes::LETTERS_PARKED.remedy))
+    codes::LETTERS_PARKED.notice(format!(
+        "{text}; read the reasons with postrider dead-letters list --state parked{selection}, \
+         correct the cause, and run postrider dead-letters requeue --state parked{selection}"
+    ))
+}
+
+/// Records warnings, such as those of [`Progress::list_warnings`], as findings. Not public API.
+#[doc(hidden)]
+pub fn record_warnings(checklist: &mut Checklist, warnings: Vec<Notice>) {
+    let (parked, others): (Vec<_>, Vec<_>) =
+        warnings.into_iter().partition(|one| one.code == Some(codes::LETTERS_PARKED));
+    checklist.record_notices(codes::SOURCE_HEALTH, &others);
+    // This code declares a fixed remedy, but its warning ends in one that names the member.
+    let general = Code { is_remedy_general: true, ..*codes::LETTERS_PARKED };
+    for notice in parked {
+        checklist.record(codes::LETTERS_PARKED, Some(Finding::from_text(&general, &notice.text)));
+    }
 }

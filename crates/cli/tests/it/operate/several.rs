@@ -171,6 +171,27 @@ fn a_confirmed_replay_leaves_out_the_events_that_were_appended_during_its_questi
 }
 
 #[test]
+fn the_remedy_for_parked_dead_letters_names_the_member_and_is_given_once() {
+    let fleet = Tenants::with_parked(2, &["t01"]);
+    let found = "there is 1 dead letter, and it needs an operator";
+    let remedy = "read the reasons with postrider dead-letters list --state parked --member t01, \
+                  correct the cause, and run postrider dead-letters requeue --state parked \
+                  --member t01";
+    for command in ["status", "status --member t01", "doctor", "doctor --member t01"] {
+        let text = fleet.run(command).out;
+        assert!(text.contains(remedy), "{text}");
+        assert_eq!(text.matches("read the reasons").count(), 1, "{text}");
+    }
+    let relay = fleet.start();
+    relay.wait_for_state("asleep", 2);
+    let finding = eventually("the console has the finding", || {
+        let page = relay.get("/members/t01/api/v1/attention");
+        page["findings"].as_array()?.iter().find(|one| one["id"] == "letters.parked").cloned()
+    });
+    assert_eq!([&finding["found"], &finding["remedy"]], [found, remedy]);
+}
+
+#[test]
 fn a_former_sink_is_removed_from_every_member_that_has_it() {
     let fleet = Tenants::with_parked(3, &["t00", "t02"]);
     fleet.edit("kind = 'webhook'", "name = 'new'\nkind = 'webhook'");
