@@ -84,6 +84,8 @@ fn a_slot_that_was_left_behind_is_reported_until_its_remedy_is_run() {
     relay.wait_for_line(WARNING);
     let warning = list_warnings(&feed).remove(0);
     assert_eq!(fixture.run_sql(SLOTS), slot, "the slot is not dropped unasked");
+    assert!(warning.contains("a superuser or a role with REPLICATION"), "{warning}");
+    assert!(warning.ends_with(';'), "{warning}");
     fixture.run_sql(&warning[warning.find("SELECT").expect("a statement")..]);
     assert_eq!(fixture.run_sql(SLOTS), "");
     assert_eq!(list_warnings(&feed), [""; 0]);

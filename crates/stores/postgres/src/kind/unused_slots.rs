@@ -42,7 +42,8 @@ fn describe_slot(row: &Row) -> Result<Notice> {
     Ok(codes::SLOT_UNUSED.notice(format!(
         "replication slot {slot} has no reader and this source does not use it, so the server's \
          log grows ({kept} so far); if another group, source or program needs the slot, start \
-         that reader, and only if none does, run {}",
+         that reader, and only if none does, run this as a superuser or a role with REPLICATION: \
+         {};",
         format_drop_sql(slot)
     )))
 }
