@@ -170,3 +170,19 @@ fn an_operator_requeues_one_cause_in_all_members_with_three_clicks() {
     browser.wait_for_text("2 dead letters requeued in 2 members");
     fleet.wait_for_deliveries(2);
 }
+
+#[test]
+#[ignore = "slow, needs: browser, node"]
+fn a_phone_shows_a_problems_badge_above_its_text() {
+    let fixture = Fixture::start();
+    fixture.home.append(&[("order-42", "Refund")]);
+    fixture.wait_for_dead_letters("", 1);
+    let browser = sign_in(&fixture);
+    browser.emulate(390, "light");
+    browser.click("Overview");
+    browser.wait_for_text("needs an operator");
+    let script = "const find = (part) =>
+            document.querySelector('.card.line > ' + part).getBoundingClientRect();
+        return find('.badge').bottom <= find('p').top";
+    assert_eq!(browser.run(script), Ok(json!(true)));
+}
