@@ -49,6 +49,10 @@ impl Chart {
         let summary = peak.map_or("no data".to_owned(), |peak| (self.format)(peak));
         let label =
             format!("{} from {} to {} UTC; peak: {summary}", self.title, clock(start), clock(end));
+        let middle = start.midpoint(end);
+        // The axis spans at least a minute, so only the middle label can repeat another.
+        let is_repeat = [start, end].map(clock).contains(&clock(middle));
+        let ticks = if is_repeat { vec![start, end] } else { vec![start, middle, end] };
         html! {
             figure.card.chart {
                 figcaption { strong { (self.title) } span { (self.note) } }
@@ -68,7 +72,7 @@ impl Chart {
                             }
                         }
                         .x aria-hidden="true" {
-                            @for ms in [start, start.midpoint(end), end] {
+                            @for ms in ticks {
                                 span data-ms=(ms) { (clock(ms)) " UTC" }
                             }
                         }
@@ -121,5 +125,34 @@ impl Chart {
             };
         }
         path
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_axis_repeats_no_label() {
+        let chart = Chart {
+            title: "Rate",
+            note: "",
+            select: |point| Some(point.rate),
+            format: |rate| rate.to_string(),
+            tops: &[1.0],
+        };
+        let count_labels = |seconds: [u64; 2]| {
+            let points = seconds.map(|second| Point {
+                at_ms: second * 1_000,
+                rate: 1.0,
+                lag_seconds: 0.0,
+                latency_seconds: None,
+                refusal_rate: None,
+                retry_rate: None,
+            });
+            let html = chart.draw(&[("sink", &points[..])], 10_000, NO_DATA).into_string();
+            html.matches("data-ms").count()
+        };
+        assert_eq!([[60, 120], [100, 160], [60, 180]].map(count_labels), [2, 2, 3]);
     }
 }
