@@ -67,7 +67,7 @@ crate::codes! {
             => "start postrider run";
         Progress Problem LETTERS_PARKED "letters.parked"
             "later events with the same keys are not delivered"
-            => "read the reasons with postrider dead-letters list --state parked, correct the \
+            or "read the reasons with postrider dead-letters list --state parked, correct the \
                 cause, and run postrider dead-letters requeue --state parked";
         Progress Warning CONTROLS_PAUSED "controls.paused"
             "paused events are not delivered, and cannot be pruned"

@@ -9,7 +9,7 @@ use postrider_core::{Error, Result, SchemaOnOpen, Step, codes};
 use postrider_host::config::Config;
 use postrider_host::error::find_code;
 use postrider_host::owner;
-use postrider_host::progress::{Progress, describe_idle_filters, record_warnings};
+use postrider_host::progress::{Progress, describe_idle_filters};
 use postrider_relay::SystemClock;
 use postrider_transport::tls::Verify;
 
@@ -78,7 +78,7 @@ async fn examine_progress(
 ) -> Result<Progress> {
     let flatten = |error| Error::transient(format!("{error:#}")).with_code(find_code(&error));
     let progress = Progress::read(opened, config.group.clone()).await.map_err(flatten)?;
-    record_warnings(checklist, progress.list_warnings(config, &[]));
+    checklist.record_notices(codes::SOURCE_HEALTH, &progress.list_warnings(config, &[]));
     let idle_filters = describe_idle_filters(&progress.consumers, &progress.filtered);
     checklist.record_notices(codes::SOURCE_ADVICE, &idle_filters);
     if progress.consumers.is_empty() {

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Result;
+use postrider_adapter::OpenSource;
 use postrider_adapter::text::format_duration;
-use postrider_adapter::{Checklist, Finding, OpenSource};
 use postrider_core::{
-    ActiveControl, Clock, Code, ConsumerName, ConsumerProgress, Control, DeadLetterFilter,
+    ActiveControl, Clock, ConsumerName, ConsumerProgress, Control, DeadLetterFilter,
     DeadLetterState, GroupName, LaterCounts, LeaseInfo, Notice, RelayId, Timestamp, codes,
     pluralise,
 };
@@ -360,17 +360,4 @@ fn describe_parked(letters: u64, selection: &str) -> Notice {
         "{text}; read the reasons with postrider dead-letters list --state parked{selection}, \
          correct the cause, and run postrider dead-letters requeue --state parked{selection}"
     ))
-}
-
-/// Records warnings, such as those of [`Progress::list_warnings`], as findings. Not public API.
-#[doc(hidden)]
-pub fn record_warnings(checklist: &mut Checklist, warnings: Vec<Notice>) {
-    let (parked, others): (Vec<_>, Vec<_>) =
-        warnings.into_iter().partition(|one| one.code == Some(codes::LETTERS_PARKED));
-    checklist.record_notices(codes::SOURCE_HEALTH, &others);
-    // This code declares a fixed remedy, but its warning ends in one that names the member.
-    let general = Code { is_remedy_general: true, ..*codes::LETTERS_PARKED };
-    for notice in parked {
-        checklist.record(codes::LETTERS_PARKED, Some(Finding::from_text(&general, &notice.text)));
-    }
 }

@@ -10,7 +10,7 @@ use postrider_adapter::{Advice, Checklist, Outcome};
 use postrider_core::{ActiveControl, Key, codes};
 use postrider_host::Reason;
 use postrider_host::control::split_pause;
-use postrider_host::progress::{Progress, describe_idle_filters, record_warnings};
+use postrider_host::progress::{Progress, describe_idle_filters};
 
 use crate::call::Call;
 use crate::html::{
@@ -141,7 +141,7 @@ pub(super) fn list_findings(
     }
     let is_shown = |id| id == codes::CONTROLS_PAUSED.id || seen.contains(&(&None, id));
     problems.retain(|notice| !notice.code_id().is_some_and(is_shown));
-    record_warnings(&mut checklist, problems);
+    checklist.record_notices(codes::SOURCE_HEALTH, &problems);
     checklist.record_notices(codes::SOURCE_ADVICE, &advice.weaker);
     // Cached leases and checkpoints may predate this relay's start. So while this relay holds a
     // partition, leave out the findings that say no relay or sink has started.
