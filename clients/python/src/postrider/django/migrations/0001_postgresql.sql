@@ -1014,6 +1014,10 @@ BEGIN
     ALTER TABLE "postrider".key_lock SET (vacuum_truncate = false);
     -- An expiry that lies further ahead than this shows that the clock was set back.
     ALTER TABLE "postrider".relay ADD COLUMN IF NOT EXISTS ttl_ms float8;
+    -- By default, renewals alone would have these tables analyzed every minute or two, which writes
+    -- pages of the catalog to the log. Many partitions still reach this number within minutes.
+    ALTER TABLE "postrider".lease SET (autovacuum_analyze_threshold = 50000);
+    ALTER TABLE "postrider".relay SET (autovacuum_analyze_threshold = 50000);
     PERFORM set_config('lock_timeout', before, true);
 EXCEPTION WHEN lock_not_available THEN
     RAISE EXCEPTION 'a dump or another open transaction blocks the upgrade; run it again when that'
@@ -4474,6 +4478,12 @@ BEGIN
     a.memberships := '{}';
     a.mapping := coalesce(mapping, '{}');
     PERFORM "postrider".check_mapping(a.mapping);
+    -- Several remedies say to call this function again, and it is easy to forget the mapping then.
+    IF EXISTS (SELECT FROM jsonb_object_keys(known.mapping) k WHERE a.mapping->k IS NULL) THEN
+        RAISE WARNING 'the mapping of outbox "\0025" was \0025, and the fields that this call omits return'
+            ' to their defaults', a.outbox, known.mapping
+            USING HINT = 'To keep them, call adopt_table again with the whole mapping.';
+    END IF;
     a.columns := add_columns;
     name := CASE WHEN add_columns THEN 'postrider_seq' ELSE coalesce(mapping->>'number', 'id') END;
     IF known.source IS NULL THEN
@@ -4627,12 +4637,17 @@ $body$;
 CREATE OR REPLACE FUNCTION "postrider".adopted_warnings(outbox text, by_log boolean DEFAULT false)
 RETURNS SETOF text LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    a "postrider".adopted\0025ROWTYPE;
+    a        "postrider".adopted\0025ROWTYPE;
+    relation pg_catalog.oid;
 BEGIN
     SELECT * INTO a FROM "postrider".adopted k WHERE k.outbox = adopted_warnings.outbox;
     IF NOT FOUND THEN
         RETURN;
     END IF;
+    -- to_regclass needs a right on the table's schema, which a relay or a reader may lack.
+    SELECT c.oid INTO relation FROM parse_ident(a.source) AS p (parts)
+        JOIN pg_namespace AS n ON n.nspname = p.parts[1]
+        JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = p.parts[2];
     IF by_log THEN
         RETURN NEXT a.source || CASE WHEN a.columns THEN ': if its slot is lost, the undelivered'
             ' events are read from the table' ELSE ' has no transaction ids, so after a lost slot'
@@ -4647,7 +4662,7 @@ BEGIN
     IF a.columns AND NOT EXISTS (SELECT FROM pg_attribute x
         JOIN pg_attrdef d ON d.adrelid = x.attrelid AND d.adnum = x.attnum
         JOIN pg_attribute s ON s.attrelid = x.attrelid AND s.attname = 'postrider_seq'
-        WHERE x.attrelid = to_regclass(a.source) AND x.attname = 'postrider_xid'
+        WHERE x.attrelid = relation AND x.attname = 'postrider_xid'
             AND pg_get_expr(d.adbin, d.adrelid) = 'pg_current_xact_id()' AND x.attnotnull
             AND x.attnum < s.attnum AND s.attidentity = 'a')
     THEN
@@ -4660,15 +4675,15 @@ BEGIN
             || a.number || ' was set by hand, or taken from the sequence in another transaction;'
                 ' let the column''s default fill it, or adopt the table with add_columns => true';
         IF (SELECT c.atttypid <> 'bigint'::regtype FROM pg_attribute c
-            WHERE c.attrelid = to_regclass(a.source) AND quote_ident(c.attname) = a.number)
+            WHERE c.attrelid = relation AND quote_ident(c.attname) = a.number)
         THEN
             RETURN QUERY SELECT format('\00251$s has no index on \00252$s as bigint, so each read scans'
                 ' the whole table; run CREATE INDEX ON \00251$s ((\00252$s::bigint))', a.source, a.number)
-            WHERE NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = to_regclass(a.source)
+            WHERE NOT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = relation
                 AND pg_get_expr(i.indexprs, i.indrelid) = format('(\0025s)::bigint', a.number));
         END IF;
         IF NOT EXISTS (SELECT FROM pg_index i JOIN pg_attribute c ON c.attrelid = i.indrelid
-            AND c.attnum = i.indkey[0] WHERE i.indrelid = to_regclass(a.source) AND i.indisvalid
+            AND c.attnum = i.indkey[0] WHERE i.indrelid = relation AND i.indisvalid
                 AND i.indpred IS NULL AND quote_ident(c.attname) = a.number)
         THEN
             RETURN NEXT a.source || ' has no index on ' || a.number || ': each read scans the'
@@ -4851,8 +4866,10 @@ BEGIN
 END
 $body$;
 
+-- Drops those of a feed's triggers that exist, without a notice for each of the others.
 CREATE OR REPLACE FUNCTION "postrider".drop_feed_triggers(source regclass) RETURNS void
-LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp
+SET client_min_messages = warning AS $body$
 DECLARE
     name pg_catalog.text;
 BEGIN
@@ -6588,8 +6605,9 @@ BEGIN
 END
 $body$;
 
--- Gives an adopted table new event ids if they are made from numbers, which may have started again.
--- Consumers would drop the new events as duplicates. It accepts no new trigger.
+-- Gives all events of an adopted table new ids, if their ids are made from numbers. Call it when
+-- those numbers have started again, because receivers would drop the new events as duplicates.
+-- Unlike adopt_table, it does not approve a trigger that was added to the table.
 CREATE OR REPLACE FUNCTION "postrider".renew_event_ids(outbox text) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
@@ -7808,8 +7826,8 @@ $body$;
 -- One event costs little more than its INSERT only while a function evaluates few expressions: each
 -- is made ready again in each transaction.
 --
--- Qualified names would cost less than a pinned search path. But a trigger on the outbox would then
--- run as the owner under a path that the writer chooses.
+-- A pinned search path costs 2 to 3\0025 more instructions than qualified names. But without it, a
+-- trigger on the outbox would run as the owner under a path that the writer chooses.
 
 -- Locks the whole outbox against all other writers until this transaction ends. Readers are not
 -- blocked. The server ends a transaction that holds this lock and stays idle for 20 s.
