@@ -86,7 +86,8 @@ fn the_sums_of_status_say_when_a_members_figure_is_missing() {
     };
     fleet.append("t00", "Placed");
     assert_eq!(read_pending(), "-");
-    fleet.run("run --once").expect(0);
+    fleet.run("run --once --member t00").expect(0);
+    fleet.run("run --once --member t01").expect(0);
     fleet.append("t00", "Placed");
     assert_eq!(read_pending(), "1");
     fleet.add_damaged("z");
