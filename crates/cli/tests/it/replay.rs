@@ -16,7 +16,7 @@ fn the_first_replay_covers_every_committed_row_whatever_its_time() {
         let init = |kind: &str, outbox: &str| {
             let config = format!(
                 "[source]\nkind = '{kind}'\nurl = '{}'\noutbox = '{outbox}'\n\
-                 [[sink]]\nkind = 'jsonl'\npath = 'events.jsonl'\n",
+                 [[sink]]\nkind = 'jsonl'\npath = 'events.jsonl'\nfrom = 'oldest'\n",
                 database.url()
             );
             home.write("postrider.toml", config);

@@ -229,7 +229,7 @@ async fn only_a_call_that_omits_a_mapped_field_gets_a_warning(version: Version) 
     for (mapping, warnings) in [(r#"{"key": "type"}"#, 0), (r#"{"key": "key"}"#, 0), ("{}", 1)] {
         let adopt = format!("SELECT postrider.adopt_table('box', '{mapping}')");
         let notices = collect_notices(&database.url(), &adopt).await;
-        let found = notices.iter().filter(|text| text.contains(r#"{"key": "#));
+        let found = notices.iter().filter(|text| text.starts_with("the mapping of outbox"));
         assert_eq!(found.count(), warnings, "{mapping}: {notices:?}");
     }
 }
