@@ -113,7 +113,7 @@ impl OpenSink {
         let no_retry = render_text(elsewhere.as_deref().unwrap_or("none is planned"));
         let retry = self.next_retry_at.as_deref().map_or(no_retry, render_time);
         // A relay at which most attempts fail shares its counts with the other relays.
-        let failures = elsewhere.filter(|_| sink.recent_attempts == 0);
+        let failures = if sink.recent_attempts == 0 { elsewhere } else { None };
         let failures = failures.unwrap_or_else(|| sink.describe_failures());
         let filter = html! {
             (render_text(&self.filter))
