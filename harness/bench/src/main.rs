@@ -76,7 +76,7 @@ enum Bench {
     Routing,
     /// Latency at 2 and 1,000 events a second, and an idle relay's cost, against a loop that polls
     /// every 20 ms; on PostgreSQL, MySQL and SQLite.
-    Latency,
+    Latency(latency::Args),
     /// Azure Cosmos DB as a source, against Microsoft's emulator: draining against the SDK's change
     /// feed by itself, and the request charges of draining, idling and saving an event.
     Cosmos,
@@ -148,7 +148,7 @@ fn main() -> Result<ExitCode> {
         }
         Bench::Mysql(args) => measure("mysql", &|report| mysql::run(report, &args, runs)),
         Bench::Routing => measure("routing", &|report| routing::run(report, runs)),
-        Bench::Latency => measure("latency", &|report| latency::run(report, runs)),
+        Bench::Latency(args) => measure("latency", &|report| latency::run(report, &args, runs)),
         Bench::Cosmos => measure("cosmos", &|report| cosmos::run(report, runs, smoke)),
         Bench::Servicebus => measure("servicebus", &|report| servicebus::run(report, runs, smoke)),
         Bench::Sinks => measure("sinks", &|report| sinks::run(report, runs, smoke)),

@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use postrider_core::EventId;
@@ -14,13 +14,14 @@ use postrider_store_mysql::mysql_async::prelude::Queryable;
 use postrider_store_mysql::mysql_async::{Conn, TxOpts};
 use postrider_store_mysql::{MySqlConfig, MySqlStore};
 use postrider_store_postgres::tokio_postgres::Statement;
+use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 use rusqlite::TransactionBehavior::Immediate;
 use uuid::Uuid;
 
 use crate::fixtures::{EventFactory, PAYLOAD_BYTES, build_named_relay};
 use crate::postgres::paced::{APPEND, RunningRelay};
-use crate::postgres::server::{Session, store};
+use crate::postgres::server::Session;
 
 const SELECT: &str = "SELECT number, id, payload FROM plain_outbox ORDER BY number LIMIT 1000";
 const INSERT: &str = "INSERT INTO plain_outbox (id, payload) VALUES (?, ?)";
@@ -42,7 +43,8 @@ const CLAIM: &str = "WITH due AS (SELECT number FROM plain_outbox WHERE state = 
 type PlainRow = (i64, Vec<u8>, Vec<u8>);
 
 pub(super) enum Database {
-    Postgres(postgres::Database),
+    /// With the relay's tick interval, unless that is the default.
+    Postgres(postgres::Database, Option<Duration>),
     MySql(mysql::Database),
     Sqlite(PathBuf),
 }
@@ -52,14 +54,14 @@ impl Database {
     pub(super) async fn install(&self) -> Result<()> {
         self.start_relay().await?.end().await?;
         let (number, bytes) = match self {
-            Self::Postgres(_) => ("bigserial", "bytea"),
+            Self::Postgres(..) => ("bigserial", "bytea"),
             Self::MySql(_) => ("BIGINT AUTO_INCREMENT", "BLOB"),
             Self::Sqlite(_) => ("INTEGER", "BLOB"),
         };
         let columns = format!("number {number} PRIMARY KEY, id {bytes}, payload {bytes}");
         let sql = format!("CREATE TABLE plain_outbox ({columns})");
         match self {
-            Self::Postgres(database) => drop(database.psql(&format!("{sql}; {ADD_STATE}"))?),
+            Self::Postgres(database, _) => drop(database.psql(&format!("{sql}; {ADD_STATE}"))?),
             Self::MySql(database) => drop(database.sql(&sql)?),
             Self::Sqlite(path) => rusqlite::Connection::open(path)?.execute_batch(&sql)?,
         }
@@ -70,7 +72,11 @@ impl Database {
     /// commit only from the database.
     pub(super) async fn start_relay(&self) -> Result<RunningRelay> {
         match self {
-            Self::Postgres(database) => RunningRelay::to(&store(database).await?),
+            Self::Postgres(database, ticks) => {
+                let mut config = PostgresConfig::new(database.url());
+                config.tick_interval = ticks.unwrap_or(config.tick_interval);
+                RunningRelay::to(&PostgresStore::open(config).await?)
+            }
             Self::MySql(database) => {
                 let store = MySqlStore::open(MySqlConfig::new(database.url())).await?;
                 RunningRelay::with(|sink| build_named_relay("paced", Arc::new(store), sink))
@@ -89,7 +95,7 @@ impl Database {
 
     pub(super) async fn connect(&self) -> Result<Connection> {
         Ok(match self {
-            Self::Postgres(database) => {
+            Self::Postgres(database, _) => {
                 let session = Session::open(database).await?;
                 let insert = "INSERT INTO plain_outbox (id, payload) VALUES ($1, $2)";
                 Connection::Postgres(Box::new(PostgresSession {

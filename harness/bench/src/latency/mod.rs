@@ -36,10 +36,19 @@ const FIGURES: [(&str, &str, f64); 5] = [
     ("p99 at 1,000 events/s", "ms", 1.0),
 ];
 
-pub(crate) fn run(report: &mut Report, runs: usize) -> Result<()> {
+/// What can be set.
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// PostgreSQL's tick_interval in milliseconds, instead of its default.
+    #[arg(long, value_name = "MS")]
+    tick_interval: Option<u64>,
+}
+
+pub(crate) fn run(report: &mut Report, args: &Args, runs: usize) -> Result<()> {
     if report.begin_if_selected("postgres") {
         let server = BenchServer::launch(postgres::Version::V15, WalLevel::Replica)?;
-        compare(report, "postgres", Database::Postgres(server.create_database()?), runs)?;
+        let ticks = args.tick_interval.map(Duration::from_millis);
+        compare(report, "postgres", Database::Postgres(server.create_database()?, ticks), runs)?;
     }
     if report.begin_if_selected("mysql") {
         let server = crate::mysql::tables::launch(mysql::Version::V9, report.size())?;
