@@ -44,6 +44,7 @@ mod statements;
 mod tool_script;
 mod transaction;
 mod wakeup;
+mod write_watch;
 
 use std::pin::Pin;
 use std::sync::Arc;

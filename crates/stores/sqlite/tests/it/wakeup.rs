@@ -52,6 +52,18 @@ async fn a_commit_by_somebody_else_wakes_readers_too() {
     assert!(heard < Duration::from_secs(1), "{heard:?}");
 }
 
+/// A large transaction writes to the log long before it commits, so no watch reports its commit.
+#[tokio::test]
+async fn a_commit_long_after_its_first_write_wakes_readers() {
+    let fixture = Fixture::new(1).await;
+    let mut connection = fixture.connect();
+    let tx = connection.transaction().expect("begin");
+    Outbox::default().append(&tx, &[event("k", "1")]).expect("append");
+    tx.cache_flush().expect("write to the log");
+    let heard = measure_wakeup(&fixture, async move || tx.commit().expect("commit")).await;
+    assert!(heard < Duration::from_secs(1), "{heard:?}");
+}
+
 /// Bookkeeping and idling wake nobody.
 #[tokio::test]
 async fn what_appends_nothing_wakes_nobody() {
