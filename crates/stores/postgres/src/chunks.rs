@@ -27,7 +27,7 @@ use crate::positions::FeedPosition;
 /// The most records that one query reads from the feed. With this many, the fixed cost of a query
 /// hardly matters. More would cost memory several times over: a drain holds the rows of three
 /// chunks, and each partition's reader holds its part of two more.
-const CHUNK_RECORDS: i32 = 2_048;
+const CHUNK_RECORDS: i32 = 1_024;
 /// One query of the feed ends with the record that takes its result to this size.
 const CHUNK_BYTES: i64 = 4 << 20;
 /// The size limit of the cache, as the sum of its entries' `cost_bytes`.
@@ -104,8 +104,8 @@ impl Chunk {
     }
 
     fn from_rows(after: FeedPosition, rows: &[Row], mut decoder: Decoder) -> Result<Self> {
-        let mut chunk =
-            Self { after, end: after, records: Vec::new(), ticks: Vec::new(), bytes: 0 };
+        let records = Vec::with_capacity(rows.len());
+        let mut chunk = Self { after, end: after, records, ticks: Vec::new(), bytes: 0 };
         let mut each = |row: &Row| -> std::result::Result<(), tokio_postgres::Error> {
             let at_ms: Option<i64> = row.try_get(3)?;
             if let Some(generation) = row.try_get::<_, Option<i32>>(2)? {

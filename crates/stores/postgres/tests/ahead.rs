@@ -21,11 +21,11 @@ use postrider_servers::wait::Wait;
 use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use tokio::time::Instant;
 
-/// Three chunks of 2,048 and a rest.
-const EVENTS: usize = 6_500;
+/// Three chunks of 1,024 and a rest.
+const EVENTS: usize = 3_250;
 /// Nothing is read ahead of readers that take a second for a chunk, as a loaded machine's may.
 const NOT_SLOW: Duration = Duration::from_millis(900);
-const PAGE: BatchLimit = BatchLimit { records: 2_048, bytes: 64 << 20 };
+const PAGE: BatchLimit = BatchLimit { records: 1_024, bytes: 64 << 20 };
 
 /// A backlog of one tick in one partition; the server counts the calls of its functions.
 async fn create_backlog(version: Version) -> Fixture {
@@ -116,12 +116,12 @@ async fn two_chunks_are_read_ahead(version: Version) {
 /// that a guess lies too far; then gaps again, so that chunks overlap; then large payloads, so that
 /// a chunk ends early.
 async fn a_wrong_guess_neither_loses_nor_repeats_an_event(version: Version) {
-    const CHUNK: usize = 2_048;
+    const CHUNK: usize = 1_024;
     let fixture = Fixture::new(version, 1).await;
     let append = format!(
         "INSERT INTO postrider.outbox (seq, key, topic, type, payload) OVERRIDING SYSTEM VALUE
          SELECT sum(CASE WHEN n / {CHUNK} IN (0, 1, 5, 6, 7) THEN 3 ELSE 1 END) OVER (ORDER BY n),
-             'k', 't', 'T', convert_to(CASE WHEN n - 6 * {CHUNK} BETWEEN -1000 AND -996
+             'k', 't', 'T', convert_to(CASE WHEN n - 6 * {CHUNK} BETWEEN -500 AND -496
                  THEN rpad(n::text, 1000000) ELSE n::text END, 'UTF8')
          FROM generate_series(0, 9 * {CHUNK} - 1) AS n;
          SELECT setval('postrider.outbox_seq', max(seq)) FROM postrider.outbox"
