@@ -372,6 +372,9 @@ END;
 #--> statement-breakpoint
 -- Locks the keys of [{"key": "a"}, ...] in a fixed order, so two callers can't deadlock. It leaves
 -- out the events for later, which it knows as postrider_insert_drafts does.
+--
+-- One statement for all slots would be cheaper. But a batch would then hold later slots while it
+-- waits for a key, which can deadlock that key's holder and a writer of version 1.
 CREATE PROCEDURE IF NOT EXISTS postrider_lock_keys(p_events LONGTEXT CHARSET utf8mb4)
 BEGIN
     DECLARE v_now BIGINT
