@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 use std::time::Duration;
+use std::vec;
 
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
@@ -25,13 +26,26 @@ use crate::shared::{Progress, SharedState};
 /// `[[source.table]]` rules that the last `init` or `reload` stored.
 const CHECK_VALID_FOR: Duration = Duration::from_millis(10);
 
+/// A page whose events are handed out from the front, without moving those that remain.
+struct OpenPage {
+    entries: vec::IntoIter<Entry>,
+    position: Position,
+    is_barrier: bool,
+}
+
+impl From<Page> for OpenPage {
+    fn from(Page { batch, is_barrier }: Page) -> Self {
+        Self { entries: batch.entries.into_iter(), position: batch.position, is_barrier }
+    }
+}
+
 pub(crate) struct ChangesReader {
     shared: Arc<SharedState>,
     progress: Arc<Progress>,
     pages: mpsc::Receiver<Result<Page>>,
     /// The events that are not handed out yet: those that exceeded the relay's limit, or a page
     /// that waits for `check`.
-    rest: Option<Page>,
+    rest: Option<OpenPage>,
     /// The running check that the `[[source.table]]` rules of the last `init` or `reload` allow the
     /// events in `rest`. It outlives a cancelled call of `next`, because a relay cancels that call
     /// at each checkpoint.
@@ -68,7 +82,7 @@ impl ChangesReader {
 
     /// Returns the next page of events, or the remainder of the last page. It first checks that the
     /// `[[source.table]]` rules of the last `init` or `reload` allow these events. Cancel-safe.
-    async fn take_allowed(&mut self) -> Result<Page> {
+    async fn take_allowed(&mut self) -> Result<OpenPage> {
         let ended = || {
             Err(Error::corrupt(
                 "the task that reads the write-ahead log has ended; the relay's log has the cause",
@@ -80,11 +94,12 @@ impl ChangesReader {
             tokio::select! {
                 biased;
                 () = guard.wait_for_recall() => {}
-                page = self.pages.recv() => self.rest = Some(page.unwrap_or_else(ended)?),
+                page = self.pages.recv() => self.rest = Some(page.unwrap_or_else(ended)?.into()),
             }
         }
         let is_checked = self.checked_at.is_some_and(|at| at.elapsed() < CHECK_VALID_FOR);
-        if !is_checked && self.rest.as_ref().is_some_and(|page| !page.batch.entries.is_empty()) {
+        if !is_checked && self.rest.as_ref().is_some_and(|page| !page.entries.as_slice().is_empty())
+        {
             let shared = Arc::clone(&self.shared);
             let check = async move { shared.sync_rules().await.map(drop) };
             let checked = self.check.get_or_insert_with(|| Box::pin(check)).await;
@@ -109,14 +124,16 @@ impl ChangesReader {
 impl Reader for ChangesReader {
     async fn next(&mut self, limit: BatchLimit) -> Result<ReadOutcome> {
         let mut page = self.take_allowed().await?;
-        let all = &mut page.batch.entries;
-        let count = count_fitting(all, limit.bytes, Entry::cost_bytes).min(limit.records).max(1);
+        let all = page.entries.as_slice();
+        let allowed = &all[..all.len().min(limit.records)];
+        let count = count_fitting(allowed, limit.bytes, Entry::cost_bytes).max(1);
         self.is_at_barrier = page.is_barrier && count >= all.len();
         if count >= all.len() {
-            return Ok(ReadOutcome::Batch(page.batch));
+            let entries = page.entries.collect();
+            return Ok(ReadOutcome::Batch(Batch { entries, position: page.position }));
         }
         let position = all[count - 1].position().clone();
-        let entries = all.drain(..count).collect();
+        let entries = page.entries.by_ref().take(count).collect();
         self.rest = Some(page);
         Ok(ReadOutcome::Batch(Batch { entries, position }))
     }
