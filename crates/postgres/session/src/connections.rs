@@ -297,11 +297,7 @@ impl Connections {
         Box::pin(async move {
             let connection = self.take(action, None, Frequency::Often).await?;
             let within = self.timeout + GRACE;
-            let answer = if connection.pooled {
-                timeout(within, query_rows(&connection.client, sql, params)).await
-            } else {
-                timeout(within, connection.query_prepared(sql, params)).await
-            };
+            let answer = timeout(within, connection.query_prepared(sql, params)).await;
             let classify = |error| CallError::Failed(failed(action)(error));
             match self.finish_call(action, connection, answer.map(|rows| rows.map_err(classify))) {
                 Ok(rows) => Ok(rows),

@@ -84,17 +84,23 @@ impl Connection {
         self.wire.limit.set(AnswerSize::Streamed);
     }
 
-    /// Runs a statement and keeps it prepared, which costs one more round trip the first time. Do
-    /// not call it behind a pooler, where other clients use the same session.
-    pub(crate) async fn query_prepared(
-        &self,
-        sql: &str,
-        params: &[Param<'_>],
-    ) -> std::result::Result<Vec<Row>, tokio_postgres::Error> {
-        match self.prepared.query(&self.client, sql, params).await {
-            Err(error) if is_lost(&error) => query_rows(&self.client, sql, params).await,
-            answer => answer,
+    /// Runs a statement and keeps it prepared, which costs one more round trip the first time.
+    /// Behind a pooler, where other clients use the same session, nothing is kept.
+    #[doc(hidden)]
+    pub fn query_prepared<'a>(
+        &'a self,
+        sql: &'a str,
+        params: &'a [Param<'_>],
+    ) -> BoxFuture<'a, std::result::Result<Vec<Row>, tokio_postgres::Error>> {
+        if self.pooled {
+            return query_rows(&self.client, sql, params);
         }
+        Box::pin(async move {
+            match self.prepared.query(&self.client, sql, params).await {
+                Err(error) if is_lost(&error) => query_rows(&self.client, sql, params).await,
+                answer => answer,
+            }
+        })
     }
 }
 

@@ -18,6 +18,10 @@ use crate::snapshot::chunk::{ACTION, explain};
 
 const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;";
 
+/// Makes the server reuse the plans of the prepared catalog queries. It would otherwise plan them
+/// again for each chunk, which takes longer than running them.
+const REUSE_PLANS: &str = "SET LOCAL plan_cache_mode = force_generic_plan;";
+
 /// For each table of `$1`, reads its name for a query, and everything else that such a query
 /// depends on. It locks nothing. It avoids `%I`, which depends on a setting, because the answers of
 /// two sessions are compared.
@@ -95,14 +99,14 @@ pub(crate) async fn begin(
     // With row_security off, a policy causes an error instead of hiding rows or running its code.
     let begin = format!(
         "{BEGIN} {} {PIN_LOCALLY} {} SET LOCAL quote_all_identifiers = off; SET LOCAL jit = off;
-        SET LOCAL lock_timeout = {lock_timeout_ms}; {REFUSE_VIEWS} {}",
+        SET LOCAL lock_timeout = {lock_timeout_ms}; {REUSE_PLANS} {REFUSE_VIEWS} {}",
         import.unwrap_or_default(),
         format_text_settings("SET LOCAL ", ";"),
         locks.collect::<Vec<_>>().concat()
     );
     connection.client.batch_execute(&begin).await.map_err(explain)?;
     let (seen, after) = tokio::try_join!(
-        async { query_rows(&connection.client, SHAPES, &params).await.map_err(failed(ACTION)) },
+        async { connection.query_prepared(SHAPES, &params).await.map_err(failed(ACTION)) },
         connections.query(ACTION, SHAPES, &params),
     )?;
     Ok(before.len() == ids.len() && before == read_shapes(&seen)? && before == read_shapes(&after)?)
@@ -117,12 +121,20 @@ pub(crate) async fn describe(
     let params: [Param<'_>; 3] =
         [(&ids, Type::OID_ARRAY), (&publications, Type::TEXT_ARRAY), (&true, Type::BOOL)];
     let (tables, snapshot) = tokio::try_join!(
-        query_rows(&connection.client, DESCRIBE, &params),
+        connection.query_prepared(DESCRIBE, &params),
         query_rows(&connection.client, "SELECT pg_current_snapshot()::text", &[]),
     )
     .map_err(failed(ACTION))?;
+    reset_planning(connection).await?;
     let tables = tables.iter().map(parse_row).collect::<Result<_>>()?;
     Ok((tables, Snapshot::parse(only_row(&snapshot)?.cell(0)?)?))
+}
+
+/// Undoes the `plan_cache_mode` of [`begin`], as [`describe`] does too. It must precede the query
+/// for a table's rows, whose condition may call a function that has queries of its own.
+pub(crate) async fn reset_planning(connection: &Connection) -> Result<()> {
+    let sql = "SET LOCAL plan_cache_mode TO DEFAULT";
+    connection.client.batch_execute(sql).await.map_err(failed(ACTION))
 }
 
 /// Ends the transaction of [`begin`], which releases its locks.

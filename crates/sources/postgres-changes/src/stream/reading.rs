@@ -387,6 +387,7 @@ impl<'a> ChunkReader<'a> {
         if !view::begin(connections, &connection, &[id], Some(&scan.exported)).await? {
             return Ok(None);
         }
+        view::reset_planning(&connection).await?;
         let limit = self.max_chunk_rows().min(self.snapshots.schedule_mut(id).chunk_rows);
         let condition = scan.condition.as_deref();
         let mut cursor = scan.cursor;

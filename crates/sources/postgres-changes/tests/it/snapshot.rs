@@ -212,6 +212,15 @@ async fn a_request_reads_the_rows_of_its_condition_and_a_bad_one_is_refused() {
 }
 
 #[tokio::test]
+async fn a_condition_does_not_inherit_the_planning_of_the_catalog_queries() {
+    let fixture = Fixture::new(&fill(2, 1)).await;
+    let mut consumer = fixture.start(configure([items()]).snapshot(SnapshotMode::Never)).await;
+    let condition = "(id = 2) = (current_setting('plan_cache_mode') = 'auto')";
+    consumer.source.request_snapshot("public.items", Some(condition), None).await.unwrap();
+    assert_eq!(consumer.take_ops(1).await, ["read 2"]);
+}
+
+#[tokio::test]
 async fn row_security_stops_the_snapshot_and_not_the_stream() {
     let fixture = Fixture::new(&fill(2, 1)).await;
     fixture.open(configure([items().find_deletes(true)])).await.prepare().await.unwrap();
