@@ -33,6 +33,10 @@ const PING_AFTER: Duration = Duration::from_secs(2);
 /// A connection beyond those that a pool keeps is closed once it was unused for this long. A
 /// workload with shorter pauses causes no new logins.
 const CLOSE_AFTER: Duration = Duration::from_secs(30);
+/// How long a call waits for one of the kept connections before it uses another.
+const TURN_WAIT: Duration = Duration::from_millis(50);
+/// How long [`Pool::mark_busy`] lets calls use all connections at once.
+const BUSY_FOR: Duration = Duration::from_secs(2);
 /// Asks whether the server accepts writes. An account with administrator's privileges can write
 /// despite `read_only`, and would make a replica diverge from its primary.
 const IS_WRITABLE: &str =
@@ -108,6 +112,10 @@ pub(crate) struct Pool {
     permits: Semaphore,
     /// How many connections stay open however long they are unused.
     kept: usize,
+    /// One permit for each kept connection, if the pool closes others. An idle relay's periodic
+    /// calls take turns, because each overlap of theirs would keep another connection open.
+    turns: Option<Semaphore>,
+    busy_until: Mutex<Instant>,
     /// The unused connections, the one that was used last at the end.
     idle: Mutex<Vec<(Connection, Instant)>>,
 }
@@ -120,13 +128,34 @@ impl Pool {
             statement_timeout: config.statement_timeout,
             permits: Semaphore::new(size),
             kept: size,
+            turns: None,
+            busy_until: Mutex::new(Instant::now()),
             idle: Mutex::default(),
         }
     }
 
     /// Makes the pool close all but `kept` connections when they are no longer used.
     pub(crate) fn keep(self, kept: usize) -> Self {
-        Self { kept, ..self }
+        Self { kept, turns: Some(Semaphore::new(kept)), ..self }
+    }
+
+    /// Lets calls use all connections without waiting for a turn. Call it when events flow.
+    pub(crate) fn mark_busy(&self) {
+        *self.lock_busy_until() = Instant::now() + BUSY_FOR;
+    }
+
+    fn lock_busy_until(&self) -> MutexGuard<'_, Instant> {
+        self.busy_until.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits briefly for one of the kept connections, unless the pool is busy.
+    async fn wait_for_turn(&self) -> Option<SemaphorePermit<'_>> {
+        let turns = self.turns.as_ref()?;
+        let is_busy = Instant::now() < *self.lock_busy_until();
+        if is_busy {
+            return None;
+        }
+        timeout(TURN_WAIT, turns.acquire()).await.inspect_err(|_| self.mark_busy()).ok()?.ok()
     }
 
     /// Returns a pool of one connection, for commands that do not open a `MySqlStore`.
@@ -163,6 +192,7 @@ impl Pool {
 
     /// Takes a connection. `action` names the work in errors.
     pub(crate) async fn take(&self, action: &'static str) -> Result<Session<'_>> {
+        let turn = self.wait_for_turn().await;
         let permit = timeout(self.statement_timeout, self.permits.acquire()).await;
         let permit = permit.ok().and_then(|permit| permit.ok()).ok_or_else(|| {
             Error::transient(format!("{action}: all connections are busy"))
@@ -176,6 +206,7 @@ impl Pool {
             is_clean: true,
             is_reusable: true,
             _permit: permit,
+            _turn: turn,
         };
         if session.connection.is_none() {
             // The future is boxed. Otherwise the state of a TLS handshake would enlarge every
@@ -199,6 +230,7 @@ pub(crate) struct Session<'a> {
     is_clean: bool,
     is_reusable: bool,
     _permit: SemaphorePermit<'a>,
+    _turn: Option<SemaphorePermit<'a>>,
 }
 
 impl Session<'_> {
@@ -341,12 +373,26 @@ mod tests {
 
     use super::*;
 
+    fn keep_two_of_four(url: String) -> Pool {
+        let config = MySqlConfig::new(url);
+        let login = Reloading::new(config.clone(), &config.parse_address().unwrap().tls).unwrap();
+        Pool::new(&Arc::new(login), &config, 4).keep(2)
+    }
+
+    #[tokio::test]
+    async fn calls_take_turns_on_the_kept_connections_until_the_pool_is_busy() {
+        let database = shared(Version::V9).unwrap();
+        let pool = keep_two_of_four(database.url());
+        let _held = try_join_all((0..2).map(|_| pool.take("connect"))).await.unwrap();
+        assert!(pool.wait_for_turn().now_or_never().is_none(), "a third call waits");
+        pool.mark_busy();
+        assert!(pool.wait_for_turn().now_or_never().is_some(), "unless events flow");
+    }
+
     #[tokio::test]
     async fn a_pool_closes_spare_connections_only_after_they_were_unused_for_long() {
         let database = shared(Version::V9).unwrap();
-        let config = MySqlConfig::new(database.url());
-        let login = Reloading::new(config.clone(), &config.parse_address().unwrap().tls).unwrap();
-        let pool = Pool::new(&Arc::new(login), &config, 4).keep(2);
+        let pool = keep_two_of_four(database.url());
         drop(try_join_all((0..4).map(|_| pool.take("connect"))).await.unwrap());
         assert_eq!(pool.lock_idle().len(), 4);
         let connection = pool.take_idle().await.unwrap();

@@ -127,6 +127,7 @@ impl MySqlStore {
         events: &[(Ulid, usize)],
     ) -> Result<Vec<Entry>> {
         let Some((last, _)) = events.last() else { return Ok(Vec::new()) };
+        self.inner.pool.mark_busy();
         let is_large = events.iter().any(|(_, size)| *size > LARGE_BYTES);
         let _large_read = if is_large { Some(self.inner.large_read.lock().await) } else { None };
         let mut session = self.connect("read the feed").await?;

@@ -63,6 +63,7 @@ impl MySqlStore {
     /// Moves one batch of events from the outbox to the feed, or waits for the move that another
     /// reader of this process is running. Returns whether all of `backlog` is now in the feed.
     pub(crate) async fn move_some(&self, backlog: Backlog) -> Result<bool> {
+        self.inner.pool.mark_busy();
         let requested_at = Instant::now();
         let is_done = |round: Round| {
             round.started_at > backlog.seen_at

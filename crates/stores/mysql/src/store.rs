@@ -25,7 +25,7 @@ pub struct MySqlStore {
 }
 
 pub(crate) struct Inner {
-    pool: Pool,
+    pub(crate) pool: Pool,
     /// The pool for lease renewals, which run on their own thread and must not wait for other work.
     pub(crate) lease_pool: Pool,
     /// The pool for the application's transactions. The application may change a session's
