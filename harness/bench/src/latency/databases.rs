@@ -44,7 +44,7 @@ type PlainRow = (i64, Vec<u8>, Vec<u8>);
 
 pub(super) enum Database {
     /// With the relay's tick interval, unless that is the default.
-    Postgres(postgres::Database, Option<Duration>),
+    Postgres(Box<postgres::Database>, Option<Duration>),
     MySql(mysql::Database),
     Sqlite(PathBuf),
 }

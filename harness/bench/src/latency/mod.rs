@@ -48,7 +48,8 @@ pub(crate) fn run(report: &mut Report, args: &Args, runs: usize) -> Result<()> {
     if report.begin_if_selected("postgres") {
         let server = BenchServer::launch(postgres::Version::V15, WalLevel::Replica)?;
         let ticks = args.tick_interval.map(Duration::from_millis);
-        compare(report, "postgres", Database::Postgres(server.create_database()?, ticks), runs)?;
+        let database = Box::new(server.create_database()?);
+        compare(report, "postgres", Database::Postgres(database, ticks), runs)?;
     }
     if report.begin_if_selected("mysql") {
         let server = crate::mysql::tables::launch(mysql::Version::V9, report.size())?;
