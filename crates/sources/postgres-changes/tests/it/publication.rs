@@ -10,7 +10,8 @@ use crate::support::*;
 #[tokio::test]
 async fn a_table_without_a_key_keeps_its_updates_and_gets_advice() {
     let fixture = Fixture::new("CREATE TABLE log (n int); INSERT INTO log VALUES (0)").await;
-    let config = configure([TableConfig::new("public.*")]);
+    // Otherwise the reader would soon publish the table again by itself, which ends the advice.
+    let config = configure([TableConfig::new("public.*")]).capture_new_tables(false);
     let plan = plan_tables(&PostgresConfig::new(fixture.database.url()), &config).await.unwrap();
     assert!(
         plan.tables[0].notes[0].contains(r#"ALTER TABLE "public"."log" REPLICA IDENTITY FULL"#)
