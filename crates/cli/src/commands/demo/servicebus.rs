@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use fe2o3_amqp::connection::ConnectionHandle;
 use fe2o3_amqp::link::ReceiverAttachError;
 use fe2o3_amqp::link::delivery::Delivery;
 use fe2o3_amqp::link::receiver::CreditMode;
@@ -104,7 +105,9 @@ impl Bus {
             let done = done.clone();
             let emulator = Arc::clone(&emulator);
             let path = path.clone();
-            receivers.spawn(async move { receive(number, &emulator, &path, &sender, &done).await });
+            receivers.spawn(async move {
+                receive(number, &emulator, &path, SESSION_WAIT_MS, &sender, &done).await
+            });
         }
         Ok(Self { emulator, receivers, arrivals, seen: HashMap::new(), is_topic, appended: None })
     }
@@ -218,10 +221,11 @@ async fn receive(
     number: usize,
     emulator: &Emulator,
     path: &str,
+    wait_ms: u32,
     arrivals: &mpsc::Sender<ReceivedEvent>,
     done: &CancellationToken,
 ) -> Result<()> {
-    let (mut connection, mut session) =
+    let mut connection =
         connect(number, emulator.address()).await.context("connect to Service Bus")?;
     let mut until = None;
     for attempt in 0_u64.. {
@@ -233,9 +237,14 @@ async fn receive(
                 break;
             }
         }
+        // After a refused link, the client library can reuse the link's handle too early, and the
+        // broker then ends the whole AMQP session. So no two links share an AMQP session.
+        let mut session = Session::begin(&mut connection).await.context("begin an AMQP session")?;
         let Some(mut receiver) =
-            accept_next_session(&mut session, path, format!("{number}-{attempt}")).await?
+            accept_next_session(&mut session, path, wait_ms, format!("{number}-{attempt}")).await?
         else {
+            // The broker may have ended it already.
+            session.end().await.ok();
             continue;
         };
         let deadline = Instant::now() + MAX_SESSION_TIME;
@@ -251,18 +260,15 @@ async fn receive(
             receiver.accept(&delivery).await.context("complete a message")?;
         }
         receiver.close().await.context("release a session")?;
+        session.end().await.context("end an AMQP session")?;
     }
-    session.end().await.context("end the session")?;
     connection.close().await.context("disconnect from Service Bus")
 }
 
-async fn connect(
-    number: usize,
-    address: SocketAddr,
-) -> Result<(fe2o3_amqp::connection::ConnectionHandle<()>, SessionHandle<()>)> {
+async fn connect(number: usize, address: SocketAddr) -> Result<ConnectionHandle<()>> {
     let Config { shared_access_key_name, shared_access_key, .. } = Config::default();
     let stream = TcpStream::connect(address).await?;
-    let mut connection = Connection::builder()
+    let connection = Connection::builder()
         .container_id(format!("postrider-demo-{number}"))
         .hostname("127.0.0.1")
         .sasl_profile(SaslProfile::Plain {
@@ -271,22 +277,22 @@ async fn connect(
         })
         .open_with_stream(stream)
         .await?;
-    let session = Session::begin(&mut connection).await?;
-    Ok((connection, session))
+    Ok(connection)
 }
 
 /// Accepts any session that has messages and no receiver. Returns `None` if there is no such
-/// session within [`SESSION_WAIT_MS`].
+/// session within `wait_ms`.
 async fn accept_next_session(
     session: &mut SessionHandle<()>,
     path: &str,
+    wait_ms: u32,
     name: String,
 ) -> Result<Option<Receiver>> {
     let mut source = Source::builder().address(path).build();
     let any = (Symbol::from("com.microsoft:session-filter"), Value::Null);
     source.filter = Some(OrderedMap::from_iter([any]));
     let mut properties = Fields::default();
-    properties.insert(Symbol::from("com.microsoft:timeout"), Value::Uint(SESSION_WAIT_MS));
+    properties.insert(Symbol::from("com.microsoft:timeout"), Value::Uint(wait_ms));
     let attached = Receiver::builder()
         .name(name)
         .source(source)
@@ -324,6 +330,23 @@ fn parse_delivery(delivery: &Delivery<Body<Value>>) -> ReceivedEvent {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
+    async fn receivers_outlast_many_refused_requests_for_a_session() {
+        let queue = Entity { requires_session: true, ..Entity::default() };
+        let emulator = Emulator::start(Config::default().with_queue(QUEUE, queue)).await.unwrap();
+        let emulator = Arc::new(emulator);
+        let (arrivals, _printer) = mpsc::channel(1);
+        let done = CancellationToken::new();
+        let receivers = JoinSet::from_iter((0..64).map(|number| {
+            let (emulator, arrivals, done) =
+                (Arc::clone(&emulator), arrivals.clone(), done.clone());
+            async move { receive(number, &emulator, QUEUE, 1, &arrivals, &done).await }
+        }));
+        sleep(Duration::from_secs(1)).await;
+        done.cancel();
+        receivers.join_all().await.into_iter().collect::<Result<()>>().unwrap();
+    }
 
     #[test]
     fn a_run_has_no_gap_no_repetition_and_no_other_order() {
