@@ -339,8 +339,9 @@ mod tests {
         let (arrivals, _printer) = mpsc::channel(1);
         let done = CancellationToken::new();
         let receivers = JoinSet::from_iter((0..64).map(|number| {
-            let (emulator, arrivals, done) =
-                (Arc::clone(&emulator), arrivals.clone(), done.clone());
+            let emulator = Arc::clone(&emulator);
+            let arrivals = arrivals.clone();
+            let done = done.clone();
             async move { receive(number, &emulator, QUEUE, 1, &arrivals, &done).await }
         }));
         sleep(Duration::from_secs(1)).await;
