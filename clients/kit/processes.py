@@ -93,9 +93,14 @@ def run(arguments: Arguments, **options: Any) -> str:
 
 
 def find_free_port() -> int:
-    """Stays below the range that the kernel hands out, so that the port is still free later."""
+    """Returns a port that no other caller gets, below the range that the kernel hands out."""
     for port in random.sample(range(10_000, 20_000), 100):
-        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+        address = ("127.0.0.1", port)
+        with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as reservation:
+            reservation.bind(address)
+            socket.create_server(address).close()
+            # The UDP port stays bound until this process ends, so nobody reserves it again.
+            reservation.detach()
             return port
     raise Failure("no port is free on 127.0.0.1")
 

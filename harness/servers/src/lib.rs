@@ -28,6 +28,7 @@ pub mod mysql;
 pub mod nats;
 pub mod pages;
 pub mod pgbouncer;
+mod ports;
 pub mod postgres;
 mod process;
 mod programs;
@@ -48,4 +49,5 @@ pub mod tsql_parser;
 pub mod wait;
 
 pub use error::{Error, Result};
+pub use ports::{reserve_address, reserve_port};
 pub use programs::cache_folder;

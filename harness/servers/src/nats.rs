@@ -16,7 +16,7 @@ pub use crate::certificate::Tls;
 use crate::error::{Error, IoContext, Result};
 use crate::folder::Medium;
 use crate::process::Process;
-use crate::{programs, python};
+use crate::{ports, programs, python};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(5);
@@ -122,7 +122,7 @@ impl Nats {
         version.find_program()?;
         for _ in 0..PORT_TRIES {
             let process = Process::create("nats", Medium::Disk)?;
-            let port = programs::find_free_port()?;
+            let port = ports::reserve_port()?;
             let mut server = Self { version, port, process, tls };
             if tls != Tls::Off {
                 certificate::make(server.process.folder(), &server.authority())?;

@@ -12,7 +12,7 @@ use crate::address::Address;
 use crate::error::{Error, IoContext, Result};
 use crate::folder::Medium;
 use crate::process::Process;
-use crate::programs;
+use crate::{ports, programs};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 const PORT_TRIES: usize = 20;
@@ -44,7 +44,7 @@ impl PgBouncer {
         let program = find_program()?;
         let upstream = Address::parse(upstream)?;
         for _ in 0..PORT_TRIES {
-            let port = programs::find_free_port()?;
+            let port = ports::reserve_port()?;
             let mut process = Process::create("pgbouncer", Medium::Memory)?;
             let file = process.folder().join("pgbouncer.ini");
             fs::write(&file, format_config(&upstream, port, settings))

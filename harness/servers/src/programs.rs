@@ -5,7 +5,6 @@
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -13,9 +12,6 @@ use crate::error::{Error, IoContext, Result};
 
 /// The user that Debian's packages make.
 const OWNER: &str = "postgres";
-/// Below the ports that Linux gives to outgoing connections, so that a server that is stopped for
-/// a while finds its port free again.
-const PORTS: std::ops::Range<u16> = 20_000..32_000;
 
 /// A command that runs as the servers' user; its process id is the program's own.
 pub(crate) fn as_owner(program: &Path) -> Command {
@@ -84,17 +80,4 @@ pub fn cache_folder(name: &str) -> PathBuf {
 /// A number that no other process draws.
 pub(crate) fn random() -> u64 {
     RandomState::new().build_hasher().finish()
-}
-
-/// A port on which nobody listens now.
-pub(crate) fn find_free_port() -> Result<u16> {
-    let span = u64::from(PORTS.end - PORTS.start);
-    for _ in 0..1000 {
-        let offset = u16::try_from(random() % span).expect("the span of the ports is a u16");
-        let port = PORTS.start + offset;
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
-            return Ok(port);
-        }
-    }
-    Err(Error::failed("finding a free port", format!("{PORTS:?} are all taken")))
 }

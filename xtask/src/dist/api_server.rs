@@ -3,12 +3,12 @@
 //! Invariant: its clients get a kubeconfig of their own, so they never reach the user's cluster.
 
 use std::fs::File;
-use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use postrider_servers::reserve_port;
 use serde_json::{Value, json};
 
 use super::stage::{Stage, read, write};
@@ -29,7 +29,7 @@ impl<'a> ApiServer<'a> {
     pub(super) fn start(stage: &'a Stage<'a>) -> Result<Self> {
         let folder = stage.make_folder("kubernetes")?;
         postrider_servers::certificate::make(&folder, &folder.join("authority.crt"))?;
-        let [client, peer, port] = find_free_ports()?;
+        let [client, peer, port] = [reserve_port()?, reserve_port()?, reserve_port()?];
         let token = read_output(stage.command("openssl").args(["rand", "-hex", "16"]))?;
         let token = token.trim();
         write(&folder.join("tokens.csv"), format!("{token},admin,1,system:masters\n"))?;
@@ -127,10 +127,4 @@ impl Drop for ApiServer<'_> {
             let _ = child.wait();
         }
     }
-}
-
-fn find_free_ports() -> Result<[u16; 3]> {
-    let bind = || TcpListener::bind("127.0.0.1:0").context("find a free port");
-    let [first, second, third] = [bind()?, bind()?, bind()?];
-    Ok([first.local_addr()?.port(), second.local_addr()?.port(), third.local_addr()?.port()])
 }

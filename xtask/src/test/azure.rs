@@ -4,7 +4,6 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -215,8 +214,7 @@ fn try_relay(binaries: &Path, file: &Path, template: &Value, config: &str) -> Re
     let container = &find_resource(template, APP)?["properties"]["template"]["containers"][0];
     let account = start_cosmos(template)?;
     let (_bus, bus) = start_bus(binaries, read_setting(config, "entity")?)?;
-    let free = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
-    let address = free.context("find a free port")?;
+    let address = postrider_servers::reserve_address()?;
     let listen = read_setting(config, "listen")?;
     let config = replace_sign_in(config).replace(listen, &address.to_string());
     fs::write(file, config).context("write postrider.toml")?;

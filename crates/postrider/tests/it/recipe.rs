@@ -3,8 +3,6 @@
 //! Invariant: the example stands in for the reader's build, so the page must have its program and
 //! the versions that it is compiled with.
 
-use std::net::TcpListener;
-
 use postrider_servers::pages;
 use postrider_servers::recipe::Recipe;
 
@@ -50,7 +48,7 @@ fn the_pages_manifest_has_the_examples_versions_and_features() {
 #[ignore = "needs: tools"]
 fn the_service_sends_events_only_for_the_orders_that_it_saved() {
     let example = example_command("shop_service", &tempfile::tempdir().unwrap());
-    let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let address = postrider_servers::reserve_address().unwrap();
     Recipe::new("docs/recipes/rust-service.md")
         .definition("cargo() { [ \"$1\" = build ] || exec \"$EXAMPLE\"; }")
         .variable("EXAMPLE", example.get_program())

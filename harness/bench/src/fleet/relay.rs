@@ -1,6 +1,6 @@
 //! One process of the real binary. It is killed with its value, or with this process.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -27,7 +27,7 @@ impl RelayProcess {
     /// Runs `config`, which has no `[admin]`.
     pub(super) fn start(binary: &Path, config: &str) -> Result<Self> {
         let folder = tempfile::tempdir()?;
-        let admin = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        let admin = postrider_servers::reserve_address()?;
         let file = folder.path().join("postrider.toml");
         std::fs::write(&file, format!("{config}[admin]\nlisten = '{admin}'\n"))?;
         let mut command = create_child_command(binary);

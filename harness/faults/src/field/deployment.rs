@@ -4,7 +4,7 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -301,8 +301,7 @@ impl Deployment {
     pub(super) fn start_relay(&mut self) -> Result<bool> {
         self.starts += 1;
         self.read_bytes = 0;
-        // Outgoing connections use 127.0.0.1, so none of them takes this port meanwhile.
-        let admin = TcpListener::bind("127.0.0.2:0")?.local_addr()?;
+        let admin = postrider_servers::reserve_address()?;
         let file = self.write_config(self.starts, "file:url", &admin.to_string())?;
         let command = build_command(&self.binary, &file, "run");
         let mut relay = Relay::spawn(command, &self.folder, self.starts)?;

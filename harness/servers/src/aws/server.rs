@@ -13,7 +13,7 @@ use super::message::Message;
 use crate::error::{Error, IoContext, Result};
 use crate::folder::Medium;
 use crate::process::Process;
-use crate::programs;
+use crate::{ports, programs};
 
 /// The packages of moto's environment, as pip reads them.
 pub const MOTO_REQUIREMENTS: &str = include_str!("../../moto-requirements.txt");
@@ -82,7 +82,7 @@ impl AwsServer {
         if !is_elasticmq_installed() {
             return Err(Error::missing("ElasticMQ"));
         }
-        let port = programs::find_free_port()?;
+        let port = ports::reserve_port()?;
         let mut java = Command::new(programs::find("java")?);
         java.args(["-XX:+UseSerialGC", "-XX:-UsePerfData", "-XX:TieredStopAtLevel=1", "-Xmx1g"]);
         let settings = format!(
@@ -100,7 +100,7 @@ impl AwsServer {
         if !is_moto_installed() {
             return Err(Error::missing("moto"));
         }
-        let port = programs::find_free_port()?;
+        let port = ports::reserve_port()?;
         let mut moto = Command::new(locate_moto().0.join("bin/moto_server"));
         moto.args(["-H", "127.0.0.1", "-p", &port.to_string()]);
         Self::launch("moto", moto.env("AWS_EC2_METADATA_DISABLED", "true"), port, "Running on")

@@ -13,7 +13,7 @@ use super::attack::encode_length;
 use super::script::Framing;
 use crate::error::{Error, IoContext, Result};
 use crate::folder::{Folder, Medium, StopMethod};
-use crate::{certificate, programs};
+use crate::{certificate, ports, programs};
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The file with everything that clients sent after a handshake.
@@ -31,7 +31,7 @@ impl UntrustedServer {
     pub(super) fn start() -> Result<Self> {
         let folder = Folder::create("hostile", Medium::Memory)?;
         certificate::make(folder.path(), &folder.path().join("authority.crt"))?;
-        let port = programs::find_free_port()?;
+        let port = ports::reserve_port()?;
         let starting = || "start openssl s_server".to_owned();
         let process = Command::new(programs::find("openssl")?)
             .args(["s_server", "-quiet", "-cert", "server.crt", "-key", "server.key"])

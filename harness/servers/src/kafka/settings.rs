@@ -2,11 +2,11 @@
 //!
 //! Invariant: a test's own settings come last, so they replace the others.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use crate::error::Result;
-use crate::programs::find_free_port;
+use crate::ports::reserve_address;
 
 /// The release that most tests run against. `kafka-pom.xml` names it too.
 pub const NEWEST: &str = "4.4.0";
@@ -98,13 +98,12 @@ pub(super) struct Listeners {
 
 impl Listeners {
     pub(super) fn find_free() -> Result<Self> {
-        let free = || Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, find_free_port()?)));
         Ok(Self {
-            plain: free()?,
-            controller: free()?,
-            sasl: free()?,
-            tls: free()?,
-            mutual_tls: free()?,
+            plain: reserve_address()?,
+            controller: reserve_address()?,
+            sasl: reserve_address()?,
+            tls: reserve_address()?,
+            mutual_tls: reserve_address()?,
         })
     }
 

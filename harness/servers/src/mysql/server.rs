@@ -15,7 +15,7 @@ use super::version::Version;
 use crate::error::Result;
 use crate::folder::Medium;
 use crate::process::Process;
-use crate::{certificate, programs};
+use crate::{certificate, ports, programs};
 
 /// A start takes two processor seconds, which a busy machine gives slowly.
 pub(super) const PATIENCE: Duration = Duration::from_secs(120);
@@ -45,7 +45,7 @@ impl Options {
         }
         let server = Server {
             options: self,
-            port: programs::find_free_port()?.into(),
+            port: ports::reserve_port()?.into(),
             is_replica: false.into(),
             id: 1 + programs::random() % u64::from(u32::MAX),
             process: Mutex::new(process),

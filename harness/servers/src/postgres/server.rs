@@ -21,7 +21,7 @@ use crate::address::Address;
 use crate::certificate;
 use crate::error::{Error, IoContext, Result};
 use crate::folder::{Folder, Medium, StopMethod};
-use crate::programs;
+use crate::{ports, programs};
 
 /// For a start with recovery, or a stop with a checkpoint, on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -114,7 +114,7 @@ impl Server {
 
     fn start_on_free_port(mut self) -> Result<Self> {
         for _ in 0..PORT_TRIES {
-            self.port = programs::find_free_port()?;
+            self.port = ports::reserve_port()?;
             match self.try_start() {
                 Err(error) if is_taken(&error) => {}
                 started => return started.map(|()| self),

@@ -19,7 +19,7 @@ use crate::certificate;
 use crate::error::{Error, IoContext, Result};
 use crate::folder::Medium;
 use crate::process::Process;
-use crate::programs;
+use crate::{ports, programs};
 
 /// A start takes five seconds on a quiet machine, and over a minute on a busy one.
 const PATIENCE: Duration = Duration::from_secs(180);
@@ -174,7 +174,7 @@ impl RabbitMq {
     pub fn start_with(settings: &str, tls: Tls) -> Result<Self> {
         find_program()?;
         for _ in 0..PORT_TRIES {
-            let free = programs::find_free_port;
+            let free = ports::reserve_port;
             let ports = Ports {
                 amqp: free()?,
                 amqps: free()?,

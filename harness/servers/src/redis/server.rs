@@ -15,7 +15,7 @@ use crate::certificate::{self, Tls};
 use crate::error::{Error, IoContext, Result};
 use crate::folder::Medium;
 use crate::process::Process;
-use crate::programs;
+use crate::{ports, programs};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 const PORT_TRIES: usize = 20;
@@ -105,7 +105,7 @@ impl Redis {
         find_program()?;
         for _ in 0..PORT_TRIES {
             let process = Process::create("redis", Medium::Disk)?;
-            let port = programs::find_free_port()?;
+            let port = ports::reserve_port()?;
             let mut server = Self { port, process, tls, mode };
             if tls != Tls::Off {
                 certificate::make(server.process.folder(), &server.authority())?;
@@ -133,7 +133,7 @@ impl Redis {
         let own = match self.mode {
             Mode::Single => durable.to_owned(),
             Mode::Node => {
-                let bus = programs::find_free_port()?;
+                let bus = ports::reserve_port()?;
                 format!("{durable}\ncluster-enabled yes\ncluster-port {bus}")
             }
             Mode::Sentinel => String::new(),

@@ -2,7 +2,6 @@
 //!
 //! Invariant: an outage of a part parks nothing.
 
-use std::net::TcpListener;
 use std::time::Duration;
 
 use async_nats::{ConnectOptions, jetstream};
@@ -53,8 +52,7 @@ async fn a_server_that_expects_tls_first_is_reached_and_verified() {
 }
 
 pub(crate) fn find_ports<const N: usize>() -> [u16; N] {
-    let listeners = [(); N].map(|()| TcpListener::bind("127.0.0.1:0").expect("bound"));
-    listeners.map(|one| one.local_addr().expect("bound").port())
+    [(); N].map(|()| postrider_servers::reserve_port().expect("a free port"))
 }
 
 pub(crate) async fn wait_until(what: &str, is_done: impl AsyncFn() -> bool) {
