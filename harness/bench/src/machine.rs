@@ -69,13 +69,16 @@ pub(crate) fn read_descendants_cpu(process: &str) -> Duration {
     let mut used = Duration::ZERO;
     for children in read_of_threads(process, "children") {
         for child in children.split_whitespace() {
-            let lines = read_of_threads(child, "schedstat");
-            let parse = |line: &String| line.split(' ').next()?.parse::<u64>().ok();
-            used += Duration::from_nanos(lines.iter().filter_map(parse).sum());
-            used += read_descendants_cpu(child);
+            used += read_threads_cpu(child) + read_descendants_cpu(child);
         }
     }
     used
+}
+
+/// Returns the processor time of the live threads of `process`, as the scheduler counts it.
+pub(crate) fn read_threads_cpu(process: &str) -> Duration {
+    let parse = |line: &String| line.split(' ').next()?.parse::<u64>().ok();
+    Duration::from_nanos(read_of_threads(process, "schedstat").iter().filter_map(parse).sum())
 }
 
 /// Reads this file of each thread of a process. A thread that has ended meanwhile is left out.

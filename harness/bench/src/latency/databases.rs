@@ -88,6 +88,20 @@ impl Database {
         }
     }
 
+    /// Returns the keys of `[source]` with which a binary reads this database.
+    pub(super) fn format_source(&self) -> String {
+        match self {
+            Self::Postgres(database, ticks) => {
+                let ticks =
+                    ticks.map(|ticks| format!(", tick_interval = '{}ms'", ticks.as_millis()));
+                let ticks = ticks.unwrap_or_default();
+                format!("kind = 'postgres-feed', url = '{}'{ticks}", database.url())
+            }
+            Self::MySql(database) => format!("kind = 'mysql', url = '{}'", database.url()),
+            Self::Sqlite(path) => format!("kind = 'sqlite', url = '{}'", path.display()),
+        }
+    }
+
     /// Returns how many writers append 1,000 events a second. SQLite's would only take turns.
     pub(super) fn count_writers(&self) -> usize {
         if matches!(self, Self::Sqlite(_)) { 1 } else { 16 }

@@ -3,10 +3,12 @@
 //!
 //! Invariant: each rate begins after a pause, and its first events count too.
 
+mod binary;
 mod databases;
 
-use std::cell::RefCell;
 use std::collections::HashMap;
+use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -16,6 +18,7 @@ use postrider_servers::wait::{DEADLINE, Wait};
 use postrider_servers::{mysql, postgres};
 use tokio::time::{MissedTickBehavior, sleep, sleep_until};
 
+use self::binary::BinaryRelay;
 use self::databases::{Connection, Database};
 use crate::figure::{Goal, Report};
 use crate::fixtures::{EventFactory, build_runtime, read_cpu_time};
@@ -42,35 +45,38 @@ pub(crate) struct Args {
     /// PostgreSQL's tick_interval in milliseconds, instead of its default.
     #[arg(long, value_name = "MS")]
     tick_interval: Option<u64>,
+    /// Measure this `postrider` binary instead of the library.
+    #[arg(long, value_name = "FILE")]
+    binary: Option<PathBuf>,
 }
 
 pub(crate) fn run(report: &mut Report, args: &Args, runs: usize) -> Result<()> {
+    let unit = Duration::from_millis(report.size().pick(200, 2_000, 4_000));
+    let on = |database| Bench { database, binary: args.binary.clone(), unit };
     if report.begin_if_selected("postgres") {
         let server = BenchServer::launch(postgres::Version::V15, WalLevel::Replica)?;
         let ticks = args.tick_interval.map(Duration::from_millis);
         let database = Box::new(server.create_database()?);
-        compare(report, "postgres", Database::Postgres(database, ticks), runs)?;
+        compare(report, "postgres", &on(Database::Postgres(database, ticks)), runs)?;
     }
     if report.begin_if_selected("mysql") {
         let server = crate::mysql::tables::launch(mysql::Version::V9, report.size())?;
-        compare(report, "mysql", Database::MySql(server.create_database()?), runs)?;
+        compare(report, "mysql", &on(Database::MySql(server.create_database()?)), runs)?;
     }
     if report.begin_if_selected("sqlite") {
         let folder = tempfile::tempdir()?;
-        compare(report, "sqlite", Database::Sqlite(folder.path().join("app.db")), runs)?;
+        compare(report, "sqlite", &on(Database::Sqlite(folder.path().join("app.db"))), runs)?;
     }
     Ok(())
 }
 
-fn compare(report: &mut Report, name: &str, database: Database, runs: usize) -> Result<()> {
-    let unit = Duration::from_millis(report.size().pick(200, 2_000, 4_000));
-    let bench = Bench { database, unit };
+fn compare(report: &mut Report, name: &str, bench: &Bench, runs: usize) -> Result<()> {
     let pairs = build_runtime()?.block_on(async {
         bench.database.install().await?;
         let mut pairs = Vec::new();
         for run in 0..runs {
-            sleep(unit).await;
-            let at_rest = bench.measure_idle().await;
+            sleep(bench.unit).await;
+            let at_rest = bench.measure_idle(None).await;
             let (mut relay, mut poller) = if run.is_multiple_of(2) {
                 (bench.measure_relay().await?, bench.measure_poller().await?)
             } else {
@@ -91,41 +97,66 @@ fn compare(report: &mut Report, name: &str, database: Database, runs: usize) -> 
     Ok(())
 }
 
-/// When the poller had each event.
-type Polled = RefCell<HashMap<EventId, Instant>>;
+/// When each event arrived from the poller or from a binary.
+#[derive(Default)]
+struct Arrivals(Mutex<HashMap<EventId, Instant>>);
+
+impl Arrivals {
+    fn record(&self, ids: impl IntoIterator<Item = EventId>, at: Instant) {
+        let mut times = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        times.extend(ids.into_iter().map(|id| (id, at)));
+    }
+
+    /// Returns the times from commit to arrival, if all these events have arrived.
+    fn measure(&self, appended: &[AppendedEvent]) -> Option<Latencies> {
+        let times = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let waits = appended.iter().map(|event| {
+            times.get(&event.id).map(|arrived| arrived.saturating_duration_since(event.at))
+        });
+        waits.collect::<Option<_>>().map(Latencies::new)
+    }
+}
 
 #[derive(Clone, Copy)]
 enum Side<'a> {
     Relay(&'a RunningRelay),
-    Poller(&'a Polled),
+    Binary(&'a BinaryRelay),
+    Poller(&'a Arrivals),
 }
 
 impl Side<'_> {
     /// Waits until all events are delivered, and returns the times from commit to delivery.
     async fn collect_latencies(self, appended: &[AppendedEvent]) -> Result<Latencies> {
-        let polled = match self {
+        let arrivals = match self {
             Self::Relay(relay) => return relay.collect_latencies(appended).await,
+            Self::Binary(relay) => &relay.arrivals,
             Self::Poller(polled) => polled,
         };
-        let is_done = || appended.iter().all(|event| polled.borrow().contains_key(&event.id));
-        let wait = Wait::new("the poller has all events", DEADLINE);
-        while !is_done() {
+        let wait = Wait::new("all events have arrived", DEADLINE);
+        loop {
+            if let Some(latencies) = arrivals.measure(appended) {
+                return Ok(latencies);
+            }
             wait.pause_async().await?;
         }
-        let polled = polled.borrow();
-        let measure = |event: &AppendedEvent| polled[&event.id].saturating_duration_since(event.at);
-        Ok(Latencies::new(appended.iter().map(measure).collect()))
     }
 }
 
 struct Bench {
     database: Database,
+    binary: Option<PathBuf>,
     /// The length of a pause. The measurements take multiples of it.
     unit: Duration,
 }
 
 impl Bench {
     async fn measure_relay(&self) -> Result<[f64; 5]> {
+        if let Some(binary) = &self.binary {
+            let relay = BinaryRelay::start(binary, &self.database.format_source())?;
+            let figures = self.measure(Side::Binary(&relay)).await?;
+            relay.stop()?;
+            return Ok(figures);
+        }
         let relay = self.database.start_relay().await?;
         let figures = self.measure(Side::Relay(&relay)).await?;
         relay.end().await?;
@@ -133,7 +164,7 @@ impl Bench {
     }
 
     async fn measure_poller(&self) -> Result<[f64; 5]> {
-        let polled = Polled::default();
+        let polled = Arrivals::default();
         tokio::select! {
             failed = poll_until_failure(self.database.connect().await?, &polled) => failed,
             figures = self.measure(Side::Poller(&polled)) => figures,
@@ -147,7 +178,8 @@ impl Bench {
         // This warms up every connection, and waits until the relay has all its leases.
         write(side, &mut writers, 1_000, Duration::from_millis(200)).await?;
         sleep(self.unit).await;
-        let idle = self.measure_idle().await;
+        let binary = if let Side::Binary(relay) = side { Some(relay) } else { None };
+        let idle = self.measure_idle(binary).await;
         let slow = write(side, &mut writers[..1], 2, 5 * self.unit).await?;
         sleep(self.unit).await;
         let fast = write(side, &mut writers, 1_000, 2 * self.unit).await?;
@@ -156,10 +188,17 @@ impl Bench {
     }
 
     /// Returns the database's processor time, in milliseconds a second. SQLite has no server, so
-    /// there all of this process counts.
-    async fn measure_idle(&self) -> f64 {
+    /// there all of this process and of the binary counts.
+    async fn measure_idle(&self, binary: Option<&BinaryRelay>) -> f64 {
         let is_embedded = matches!(self.database, Database::Sqlite(_));
-        let read = || if is_embedded { read_cpu_time() } else { read_descendants_cpu("self") };
+        let read = || {
+            let of_binary = binary.map(BinaryRelay::read_cpu).unwrap_or_default();
+            if is_embedded {
+                read_cpu_time() + of_binary
+            } else {
+                read_descendants_cpu("self").saturating_sub(of_binary)
+            }
+        };
         let window = 2 * self.unit;
         let before = read();
         sleep(window).await;
@@ -168,13 +207,13 @@ impl Bench {
 }
 
 /// Runs the poller. It returns only an error.
-async fn poll_until_failure<T>(mut connection: Connection, polled: &Polled) -> Result<T> {
+async fn poll_until_failure<T>(mut connection: Connection, polled: &Arrivals) -> Result<T> {
     let mut timer = tokio::time::interval(POLL_EVERY);
     timer.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
         timer.tick().await;
         let (ids, at) = connection.poll().await?;
-        polled.borrow_mut().extend(ids.into_iter().map(|id| (id, at)));
+        polled.record(ids, at);
     }
 }
 
@@ -199,7 +238,7 @@ async fn write(
             sleep_until(due.into()).await;
             let key = format!("key-{}", n % 10_000);
             let id = match side {
-                Side::Relay(_) => writer.append(factory, &key).await?,
+                Side::Relay(_) | Side::Binary(_) => writer.append(factory, &key).await?,
                 Side::Poller(_) => writer.insert().await?,
             };
             appended.push(AppendedEvent { id, due, at: Instant::now() });
