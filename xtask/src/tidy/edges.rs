@@ -26,7 +26,7 @@ pub(super) fn check(files: &[TextFile], metadata: &Value) -> Vec<Finding> {
     if rows.is_empty() {
         return vec![Finding::new(PAGE, 1, "edges", format!("give it the table {HEAD}"))];
     }
-    let packages = metadata["packages"].as_array().map_or(&[][..], Vec::as_slice);
+    let packages = as_list(&metadata["packages"]);
     packages.iter().flat_map(|package| check_package(package, metadata, &rows)).collect()
 }
 
@@ -68,8 +68,8 @@ fn check_package(package: &Value, metadata: &Value, rows: &[Row<'_>]) -> Vec<Fin
         findings.push(Finding::new(path, 1, "edges", remedy));
         return findings;
     };
-    let dependencies = package["dependencies"].as_array().map_or(&[][..], Vec::as_slice);
-    for dependency in dependencies {
+    findings.extend(check_features(package, path));
+    for dependency in as_list(&package["dependencies"]) {
         let Some(target) = dependency["path"].as_str().and_then(|path| path.strip_prefix(root))
         else {
             continue;
@@ -84,6 +84,37 @@ fn check_package(package: &Value, metadata: &Value, rows: &[Row<'_>]) -> Vec<Fin
         }
     }
     findings
+}
+
+/// A binary's feature names no dev-dependency. `cargo build` accepts that, but `cargo install` does
+/// not.
+fn check_features(package: &Value, path: &str) -> Vec<Finding> {
+    if !as_list(&package["targets"]).iter().any(|target| target["kind"][0] == "bin") {
+        return Vec::new();
+    }
+    let is_installed = |name: &str| {
+        as_list(&package["dependencies"]).iter().any(|dependency| {
+            let own = dependency["rename"].as_str().unwrap_or(as_text(&dependency["name"]));
+            own == name && dependency["kind"] != "dev"
+        })
+    };
+    let features = package["features"].as_object().into_iter().flatten();
+    features
+        .flat_map(|(_, entries)| as_list(entries))
+        .filter_map(|entry| Some(as_text(entry).split_once('/')?.0.trim_end_matches('?')))
+        .filter(|name| !is_installed(name))
+        .map(|name| {
+            let remedy = format!(
+                "a feature names the dev-dependency {name}, which `cargo install` refuses; \
+                 use an optional dependency"
+            );
+            Finding::new(path, 1, "features", remedy)
+        })
+        .collect()
+}
+
+fn as_list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
 }
 
 fn as_text(value: &Value) -> &str {
@@ -169,6 +200,21 @@ mod tests {
         assert!(list_findings("crates/stores/a", "postrider-store-a", &[]).is_empty());
         assert!(list_findings("crates/engine/core", "postrider-core", &[]).is_empty());
         assert!(list_findings("crates/postgres/a", "postrider-postgres-a", &[]).is_empty());
+    }
+
+    #[test]
+    fn a_binarys_feature_that_names_a_dev_dependency_is_found() {
+        let count = |target: &str, entry: &str| {
+            let package = serde_json::json!({
+                "targets": [{ "kind": [target] }],
+                "dependencies": [{ "name": "kinds" }, { "name": "servers", "kind": "dev" }],
+                "features": { "kafka": ["jemalloc", entry] },
+            });
+            check_features(&package, "Cargo.toml").len()
+        };
+        assert_eq!(count("bin", "servers/kafka"), 1);
+        assert_eq!(count("bin", "kinds?/kafka"), 0);
+        assert_eq!(count("lib", "servers/kafka"), 0);
     }
 
     #[test]

@@ -4,26 +4,37 @@
 mod tokens;
 
 use postrider_core::NewEvent;
-use postrider_servers::fixtures::kafka::{Isolation, Reader};
 use postrider_servers::kafka::Tenant;
 use postrider_servers::wait::DEADLINE;
+use rdkafka::ClientConfig;
+use rdkafka::consumer::{BaseConsumer, Consumer};
 use rustix::process::Signal;
 
 use crate::harness::{Home, build_event, eventually, save};
 
 const TOPIC: &str = "orders";
+const PARTITIONS: i32 = 3;
 const LIMIT: &str = "max.message.bytes";
 /// As brokers have it from the start.
 const USUAL_LIMIT: &str = "1048588";
 
-/// Makes the topic with three partitions, and this limit of its records' bytes.
+/// Makes the topic with this limit of its records' bytes.
 fn make_topic(broker: &Tenant, limit: &str) {
-    broker.admin().create_topic(&broker.name(TOPIC), 3, &[(LIMIT, limit)]).expect("created");
+    broker
+        .admin()
+        .create_topic(&broker.name(TOPIC), PARTITIONS, &[(LIMIT, limit)])
+        .expect("created");
 }
 
 fn count(broker: &Tenant) -> u64 {
-    let reader = Reader::new(&broker.address.to_string(), Isolation::Committed, DEADLINE);
-    reader.and_then(|reader| reader.count_messages(&broker.name(TOPIC))).expect("the topic")
+    let mut config = ClientConfig::new();
+    config.set("bootstrap.servers", broker.address.to_string());
+    let consumer: BaseConsumer = config.create().expect("a consumer");
+    let count_in = |partition| {
+        let marks = consumer.fetch_watermarks(&broker.name(TOPIC), partition, DEADLINE);
+        marks.map(|(first, end)| end.abs_diff(first)).expect("the topic")
+    };
+    (0..PARTITIONS).map(count_in).sum()
 }
 
 fn event(key: &str, payload: String) -> NewEvent {

@@ -15,7 +15,7 @@ mod console;
 mod control;
 #[cfg(feature = "postgres")]
 mod copies;
-#[cfg(all(feature = "cosmos", feature = "servicebus"))]
+#[cfg(all(feature = "cosmos", feature = "demo"))]
 mod cosmos;
 mod dead_letters;
 #[cfg(feature = "demo")]
@@ -97,7 +97,7 @@ mod servicebus;
 #[cfg(all(feature = "nats", feature = "redis", feature = "webhook"))]
 mod shared_clients;
 mod sqlite_copies;
-#[cfg(feature = "sqlserver")]
+#[cfg(all(feature = "demo", feature = "sqlserver"))]
 mod sqlserver;
 #[cfg(feature = "default")]
 mod tls;
