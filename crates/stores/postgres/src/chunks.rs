@@ -27,8 +27,10 @@ use crate::positions::FeedPosition;
 
 /// One query of the feed ends with the record that takes its result to this size.
 const CHUNK_BYTES: i64 = 4 << 20;
-/// The size limit of the cache, as the sum of its entries' `cost_bytes`.
-const MAX_CACHED_BYTES: usize = 32 << 20;
+/// The size limit of the cache, as the sum of its entries' `cost_bytes`. That is three large
+/// chunks of small events. Partitions drift apart in a drain, so with much less they read chunks
+/// again.
+const MAX_CACHED_BYTES: usize = 28 << 20;
 /// How long a chunk stays cached. The readers that share a chunk ask for it almost at the same
 /// time.
 const CACHE_TTL: Duration = Duration::from_secs(2);
