@@ -1,5 +1,6 @@
 """`postrider init --sql` in real migration tools: a later step fails, and the retry succeeds."""
 
+import gzip
 import os
 import subprocess
 import tempfile
@@ -66,8 +67,9 @@ def create_template(version: int) -> str:
     """Its copies can be compared, although some functions hold the OIDs of tables."""
     name = enter_copy("template0")
     if version:
-        dumps = (f"--file={VERSION_19}/postgres-{part}.psql" for part in ("schema", "rows"))
-        query("SET session_replication_role = replica", *dumps)
+        dumps = (VERSION_19 / f"postgres-{part}.psql.gz" for part in ("schema", "rows"))
+        Path("dump.psql").write_bytes(b"".join(gzip.decompress(at.read_bytes()) for at in dumps))
+        query("SET session_replication_role = replica", "--file=dump.psql")
     return name
 
 

@@ -14,6 +14,7 @@ pub mod certificate;
 pub mod cosmos;
 pub mod cosmos_sdk;
 pub mod delay_line;
+pub mod dumps;
 mod error;
 #[cfg(feature = "proxy")]
 pub mod fault_proxy;

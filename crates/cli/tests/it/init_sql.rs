@@ -1,16 +1,13 @@
 //! `init --sql` within another tool's transaction. `clients/migrations` runs it with real tools.
 
+use postrider_servers::dumps;
 use postrider_servers::postgres::{Version, shared};
 use postrider_store_sqlite::rusqlite::Connection;
 
 use crate::harness::Home;
 
 /// Version 19, with three outboxes and an adopted table.
-const RELEASED: &str = concat!(
-    include_str!("../../../../releases/1516d68/stores/postgres-schema.psql"),
-    "SET session_replication_role = replica;\n",
-    include_str!("../../../../releases/1516d68/stores/postgres-rows.psql"),
-);
+const RELEASE: &str = "1516d68";
 
 const FUNCTIONS: &str = "SELECT md5(string_agg(f, '' ORDER BY f))
     FROM pg_proc, concat(pg_get_functiondef(oid), proacl) AS f
@@ -84,7 +81,7 @@ fn no_name_looks_like_a_placeholder_and_the_migrations_own_event_is_delivered() 
 #[ignore = "needs: postgres"]
 fn a_script_for_other_tables_is_refused() {
     let database = shared(Version::V15).expect("a database");
-    database.psql(RELEASED).expect("restored");
+    database.psql(&dumps::read_postgres(RELEASE)).expect("restored");
     for (setting, from, remedy) in [
         ("", "0", "--from-version 19"),
         ("payload = 'json'", "19", "set payload"),
@@ -109,7 +106,8 @@ fn a_script_for_other_tables_is_refused() {
 fn an_upgrade_gives_new_functions_to_existing_roles_and_not_to_public() {
     let database = shared(Version::V15).expect("a database");
     let role = database.name();
-    let schema = RELEASED.replace("SET session_repl", "RESET ROLE; SET session_repl");
+    let schema =
+        dumps::read_postgres(RELEASE).replace("SET session_repl", "RESET ROLE; SET session_repl");
     let script = print(&Home::new(), &["--from-version", "19"]);
     let work = format!(
         "BEGIN; CREATE ROLE {role}; CREATE ROLE {role}_owner SUPERUSER; SET ROLE {role}_owner;
@@ -125,7 +123,7 @@ fn an_upgrade_gives_new_functions_to_existing_roles_and_not_to_public() {
 
 #[test]
 fn the_script_of_sqlite_runs_one_statement_at_a_time_and_rolls_back() {
-    let released = include_str!("../../../../releases/1516d68/stores/sqlite.dump");
+    let released = &dumps::read("1516d68", "sqlite.dump");
     for (from, before) in [("0", ""), ("3", released)] {
         let home = Home::new();
         let connection = Connection::open(home.path("app.db")).expect("opened");

@@ -1,5 +1,6 @@
 //! `kind = "mysql"`: from the printed script to delivery, repair, upgrade, probe and removal.
 
+use postrider_servers::dumps;
 use postrider_servers::mysql::{Database, Version, shared};
 
 use crate::harness::{Home, eventually};
@@ -38,7 +39,7 @@ fn configure(home: &Home, database: &Database) {
 #[test]
 #[ignore = "needs: mysql"]
 fn the_printed_upgrade_keeps_the_grants() {
-    let released = include_str!("../../../../releases/b25f9ff/stores/mysql.dump");
+    let released = &dumps::read("b25f9ff", "mysql.dump");
     let database = shared(Version::MariaDb).expect("a server");
     let sql = |script: &str| database.sql(script).expect("the script runs");
     database.restore(released.as_bytes()).expect("restored");

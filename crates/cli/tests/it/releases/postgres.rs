@@ -9,6 +9,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
+use postrider_servers::dumps;
 use postrider_servers::postgres::{Options, Server, Shutdown, Version};
 
 use super::build::{find_refusal, run};
@@ -102,9 +103,9 @@ impl Cluster {
             part.contains("CREATE TABLE public.customer ") || part.contains(" customer_pkey ")
         };
         let schema: String = schema.split_inclusive(";\n").filter(|it| !is_table(it)).collect();
-        write(folder, "stores/postgres-schema.psql", &format!("{CHANGED_TABLE}{schema}"));
+        dumps::write(folder, "postgres-schema.psql", &format!("{CHANGED_TABLE}{schema}"));
         let end = if schema.contains("postrider.change_state") { RENUMBER } else { "" };
-        write(folder, "stores/postgres-rows.psql", &(dump("--data-only") + end));
+        dumps::write(folder, "postgres-rows.psql", &(dump("--data-only") + end));
         let cluster = self.execute(
             "SELECT json_build_object('system', system_identifier, 'lsn', pg_current_wal_lsn(),
                 'xid', txid_current(), 'slots', ARRAY(SELECT slot_name FROM pg_replication_slots
@@ -121,8 +122,8 @@ impl Cluster {
         cluster.set_identifier(facts["system"].as_u64().expect("an identifier"));
         cluster.execute(&format!(
             "{}SET session_replication_role = replica;\n{}",
-            release.read("stores/postgres-schema.psql"),
-            release.read("stores/postgres-rows.psql")
+            dumps::read(&release.name, "postgres-schema.psql"),
+            dumps::read(&release.name, "postgres-rows.psql")
         ));
         if cluster.execute("SELECT to_regclass('postrider.log_origin') IS NOT NULL") == "t" {
             cluster.execute(RENEW_ORIGIN);

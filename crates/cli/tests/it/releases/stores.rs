@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use postrider_servers::dumps;
 use serde_json::{Value, json};
 
 use super::build::{ask, find_freeze_folder, run, start_relay, stop_relay};
@@ -35,11 +36,11 @@ fn sqlite_opens_whole() {
         fill(&home, &source);
         source.add_documents();
         write_record(&home, &source, &folder);
-        return write(&folder, "stores/sqlite.dump", &source.dump());
+        return dumps::write(&folder, "sqlite.dump", &source.dump());
     }
     for release in Release::list_all() {
         let home = Home::new();
-        Sqlite(&home).execute(&release.read("stores/sqlite.dump"));
+        Sqlite(&home).execute(&dumps::read(&release.name, "sqlite.dump"));
         check(&home, &Sqlite(&home), &release);
     }
 }
@@ -76,19 +77,21 @@ fn every_source_of_postgres_and_the_mirror_open_whole() {
 #[test]
 #[ignore = "needs: releases, postgres, mysql, cosmos"]
 fn mysql_opens_whole() {
-    const FILE: &str = "stores/mysql.dump";
+    const FILE: &str = "mysql.dump";
     if let Some(folder) = find_freeze_folder() {
         let home = Home::new();
         let source = MySql::start(&home);
         fill(&home, &source);
         source.add_documents();
         write_record(&home, &source, &folder);
-        return write(&folder, FILE, &source.dump());
+        return dumps::write(&folder, FILE, &source.dump());
     }
-    for release in Release::list_all().iter().filter(|it| it.folder.join(FILE).exists()) {
+    for release in
+        Release::list_all().iter().filter(|it| it.folder.join("stores/mysql.txt").exists())
+    {
         let home = Home::new();
         let source = MySql::start(&home);
-        source.restore(&release.read(FILE));
+        source.restore(&dumps::read(&release.name, FILE));
         check(&home, &source, release);
     }
 }

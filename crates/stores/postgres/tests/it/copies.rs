@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use postrider_core::{BatchLimit, ErrorKind, Feed, Position, Result};
+use postrider_servers::dumps;
 use postrider_servers::postgres::{Database, Options, Version};
 use postrider_store_postgres::tables::{Database as Internals, Removal};
 use postrider_store_postgres::{PostgresConfig, PostgresStore, SchemaOnOpen};
@@ -300,7 +301,7 @@ async fn a_renamed_writer_keeps_its_ids_and_its_grant() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn only_the_owner_upgrades_and_init_reports_it() {
-    let schema = include_str!("../../../../../releases/1516d68/stores/postgres-schema.psql");
+    let schema = &dumps::read("1516d68", "postgres-schema.psql");
     let database = create_database(Version::V15).await;
     run_cleanly(&database.url(), schema);
     let rows = "INSERT INTO postrider.migration VALUES ('', 19), ('outbox', 19);

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use postrider_adapter::Migration;
 use postrider_core::LaterEvents;
+use postrider_servers::dumps;
 use postrider_servers::postgres::{Database, Version};
 use postrider_store_postgres::PostgresConfig;
 use postrider_store_postgres::kind::format_tool_script;
@@ -32,7 +33,7 @@ const TABLES: &str = "SELECT relname FROM pg_class WHERE relnamespace = 'postrid
 
 async fn restore_version_19() -> Database {
     let database = create_database(Version::V15).await;
-    database.psql(VERSION_19).expect("restored");
+    database.psql(&dumps::read_postgres(VERSION_19)).expect("restored");
     database
 }
 

@@ -2,6 +2,7 @@
 
 use postrider_adapter::Migration;
 use postrider_core::LaterEvents;
+use postrider_servers::dumps;
 use postrider_servers::postgres::Version;
 use postrider_store_postgres::PostgresConfig;
 use postrider_store_postgres::kind::format_tool_script;
@@ -9,11 +10,8 @@ use postrider_store_postgres::kind::format_tool_script;
 use crate::roles::{Role, grant};
 use crate::support::{create_database, open_session};
 
-pub(crate) const VERSION_19: &str = concat!(
-    include_str!("../../../../../releases/1516d68/stores/postgres-schema.psql"),
-    "SET session_replication_role = replica;\n",
-    include_str!("../../../../../releases/1516d68/stores/postgres-rows.psql"),
-);
+/// The release whose schema has version 19.
+pub(crate) const VERSION_19: &str = "1516d68";
 
 const IS_FINISHED: &str = "SELECT count(*) FROM pg_trigger, pg_attrdef
     WHERE tgrelid = 'postrider.outbox'::regclass AND adrelid = tgrelid
@@ -22,7 +20,7 @@ const IS_FINISHED: &str = "SELECT count(*) FROM pg_trigger, pg_attrdef
 #[tokio::test]
 async fn no_append_waits_for_the_tools_commit_and_a_relay_finishes_the_upgrade() {
     let database = create_database(Version::V15).await;
-    database.psql(VERSION_19).expect("restored");
+    database.psql(&dumps::read_postgres(VERSION_19)).expect("restored");
     let relay = Role::new(&database, "_relay");
     grant(&database, "grant_relay", &relay.name);
     let migration = Migration { from: 19, statements: &[] };

@@ -2,6 +2,7 @@
 
 use postrider_conformance::samples::WHOLE;
 use postrider_core::*;
+use postrider_servers::dumps;
 use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 use rusqlite::Connection;
 
@@ -118,7 +119,7 @@ async fn an_upgrade_leaves_no_json_function_in_a_tables_definition() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("shop.db");
     let shop = Connection::open(&path).unwrap();
-    shop.execute_batch(include_str!("../../../../../releases/b25f9ff/stores/sqlite.dump")).unwrap();
+    shop.execute_batch(&dumps::read("b25f9ff", "sqlite.dump")).unwrap();
     let count = |sql: &str| shop.query_row(sql, [], |row| row.get::<_, i64>(0)).unwrap();
     let tables = "SELECT count(*) FROM sqlite_schema WHERE type = 'table' AND sql GLOB '*json_*(*'";
     let events = "SELECT count(*) FROM postrider_outbox";
