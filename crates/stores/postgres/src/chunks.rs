@@ -20,11 +20,14 @@ use tokio::time::Instant;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
-use crate::chunk_size::ChunkSize;
 use crate::error::failed;
 use crate::names::Names;
 use crate::positions::FeedPosition;
 
+/// The most records that one query reads from the feed. With this many, the fixed cost of a query
+/// hardly matters. More would cost memory several times over: a drain holds the rows of three
+/// chunks, and each partition's reader holds its part of two more.
+const CHUNK_RECORDS: i32 = 1_024;
 /// One query of the feed ends with the record that takes its result to this size.
 const CHUNK_BYTES: i64 = 4 << 20;
 /// The size limit of the cache, as the sum of its entries' `cost_bytes`. That is three large
@@ -155,25 +158,14 @@ fn find_tick_end(rows: &[Row]) -> Option<FeedPosition> {
     parse_position(rows.iter().rfind(opens_tick)?).ok()
 }
 
-/// The rows of one query, with its start and the most records that it asked for.
-struct ChunkRows {
-    start: FeedPosition,
-    limit: i32,
-    rows: Vec<Row>,
-}
-
-impl ChunkRows {
-    /// Estimates how many sequence numbers the next `records` will span. Returns `None` unless
-    /// these rows are a full chunk within one tick. The estimate is low on purpose: an overlap
-    /// wastes a few rows, but a gap wastes a whole chunk.
-    fn estimate_span(&self, records: i32) -> Option<i64> {
-        let end = find_end(&self.rows)?;
-        // One row opens the tick, and one names the end.
-        let is_full = i32::try_from(self.rows.len()) == Ok(self.limit + 2);
-        let own = end.seq.checked_sub(self.start.seq)?;
-        let span = own.checked_mul(records.into())? / i64::from(self.limit);
-        (is_full && self.start.stamp == end.stamp).then(|| (span - span / 32).max(records.into()))
-    }
+/// Estimates how many sequence numbers the next chunk will span, from the `rows` between `start`
+/// and `end`. Returns `None` unless these rows are a full chunk within one tick. The estimate is
+/// low on purpose: an overlap wastes a few rows, but a gap wastes a whole chunk.
+fn estimate_span(start: FeedPosition, end: FeedPosition, rows: &[Row]) -> Option<i64> {
+    // One row opens the tick, and one names the end.
+    let is_full = i32::try_from(rows.len()) == Ok(CHUNK_RECORDS + 2);
+    let span = end.seq.checked_sub(start.seq)?;
+    (is_full && start.stamp == end.stamp).then(|| (span - span / 32).max(CHUNK_RECORDS.into()))
 }
 
 /// The statement that reads a chunk; shared with the task that reads ahead.
@@ -182,16 +174,14 @@ struct ChunkQuery {
     sql: String,
 }
 
-async fn read(query: &ChunkQuery, start: FeedPosition, limit: i32) -> Result<ChunkRows> {
+async fn read(query: &ChunkQuery, position: FeedPosition) -> Result<Vec<Row>> {
     let params: [Param<'_>; 4] = [
-        (&start.stamp, Type::INT8),
-        (&start.seq, Type::INT8),
-        (&limit, Type::INT4),
+        (&position.stamp, Type::INT8),
+        (&position.seq, Type::INT8),
+        (&CHUNK_RECORDS, Type::INT4),
         (&CHUNK_BYTES, Type::INT8),
     ];
-    let rows =
-        query.connections.query_with("read the feed", None, &query.sql, &params, Frequency::Often);
-    Ok(ChunkRows { start, limit, rows: rows.await? })
+    query.connections.query_with("read the feed", None, &query.sql, &params, Frequency::Often).await
 }
 
 /// Identifies a read of a chunk: its start, how many failovers and restores this process had
@@ -208,16 +198,15 @@ struct ReadStart {
 struct Prefetch {
     from: ReadStart,
     started_at: Instant,
-    limit: i32,
-    task: JoinSet<Result<ChunkRows>>,
+    task: JoinSet<Result<Vec<Row>>>,
 }
 
 impl Prefetch {
-    fn begin(query: &Arc<ChunkQuery>, from: ReadStart, limit: i32) -> Self {
+    fn begin(query: &Arc<ChunkQuery>, from: ReadStart) -> Self {
         let mut task = JoinSet::new();
         let query = Arc::clone(query);
-        task.spawn(async move { read(&query, from.position, limit).await });
-        Self { from, started_at: Instant::now(), limit, task }
+        task.spawn(async move { read(&query, from.position).await });
+        Self { from, started_at: Instant::now(), task }
     }
 
     /// Returns whether this prefetch has not expired, and starts at or before `from` in the same
@@ -240,35 +229,39 @@ struct PrefetchState {
     /// chunk before it sends a row, so with one prefetch the server and the relay wait for each
     /// other. A drain then reached 0.52 of the rate of `COPY` instead of 0.94.
     ahead: VecDeque<Prefetch>,
-    size: ChunkSize,
 }
 
 impl PrefetchState {
-    /// Returns prefetched rows that continue after `from`. A failed prefetch gives `None`, so the
-    /// caller reads the chunk itself and gets any error that way.
+    /// Returns prefetched rows that continue after `from`, and the position at which they start. A
+    /// failed prefetch gives `None`, so the caller reads the chunk itself and gets any error that
+    /// way.
     ///
     /// # Cancellation
     /// If the call is dropped, the prefetch stays available for the next call.
-    async fn take_ahead(&mut self, from: ReadStart) -> Option<ChunkRows> {
+    async fn take_ahead(&mut self, from: ReadStart) -> Option<(FeedPosition, Vec<Row>)> {
         self.last.filter(|(end, _)| *end == from.position)?;
         let next = self.ahead.front_mut().filter(|next| next.can_serve(from))?;
-        let read = next.task.join_next().await;
+        let start = next.from.position;
+        let rows = next.task.join_next().await;
         self.ahead.pop_front();
-        let read = read?.ok()?.ok()?;
-        (find_end(&read.rows)? > from.position).then_some(read)
+        let rows = rows?.ok()?.ok()?;
+        (find_end(&rows)? > from.position).then_some((start, rows))
     }
 
-    /// Starts to prefetch the chunks after `read`, if its last tick has more records and the
+    /// Starts to prefetch the chunks after `rows`, if their last tick has more records and the
     /// readers are fast enough.
     ///
     /// The server collects a whole chunk before it sends any of it, so with one read at a time the
     /// server and this process would wait for each other. The second read begins where the first
     /// one will probably end. A read can start at any position within a tick, so a wrong guess
     /// costs only time.
-    fn start_prefetch(&mut self, query: &Arc<ChunkQuery>, from: ReadStart, read: &ChunkRows) {
-        let rows = &read.rows;
-        self.size.record_read(rows.len(), Instant::now());
-        let limit = self.size.records();
+    fn start_prefetch(
+        &mut self,
+        query: &Arc<ChunkQuery>,
+        from: ReadStart,
+        start: FeedPosition,
+        rows: &[Row],
+    ) {
         let is_sequential = self
             .last
             .is_some_and(|(end, at)| end == from.position && at.elapsed() < MAX_PREFETCH_PAUSE);
@@ -281,15 +274,14 @@ impl PrefetchState {
         let next = ReadStart { position: end, ..from };
         let first = match self.ahead.pop_front() {
             Some(ahead) if ahead.can_serve(next) => ahead,
-            _ => Prefetch::begin(query, next, limit),
+            _ => Prefetch::begin(query, next),
         };
-        let second = read
-            .estimate_span(first.limit)
+        let second = estimate_span(start, end, rows)
             .map(|span| FeedPosition { seq: first.from.position.seq.saturating_add(span), ..end })
             .filter(|position| {
                 *position < tick_end && query.connections.max_size() >= MIN_POOL_FOR_TWO_READS
             })
-            .map(|position| Prefetch::begin(query, ReadStart { position, ..from }, limit));
+            .map(|position| Prefetch::begin(query, ReadStart { position, ..from }));
         self.ahead = std::iter::once(first).chain(second).collect();
     }
 }
@@ -346,13 +338,13 @@ impl ChunkCache {
         }
         let clear_count = self.clear_count.load(Ordering::SeqCst);
         let from = ReadStart { position, copy: number, clear_count };
-        let read = match reading.take_ahead(from).await {
+        let (start, rows) = match reading.take_ahead(from).await {
             Some(ahead) => ahead,
-            None => read(query, position, reading.size.records()).await?,
+            None => (position, read(query, position).await?),
         };
-        reading.start_prefetch(query, from, &read);
+        reading.start_prefetch(query, from, start, &rows);
         let decoder = Decoder::new(self.is_from_version_12);
-        let chunk = Arc::new(Chunk::from_rows(position, &read.rows, decoder)?);
+        let chunk = Arc::new(Chunk::from_rows(position, &rows, decoder)?);
         copies.record_stamp(chunk.end.stamp);
         if chunk.ticks.last().is_none_or(|(end, _)| *end == chunk.end) {
             *self.end.lock().unwrap_or_else(PoisonError::into_inner) = Some((number, chunk.end));
@@ -431,43 +423,5 @@ impl ChunkCache {
         self.clear_count.fetch_add(1, Ordering::SeqCst);
         self.cached.lock().unwrap_or_else(PoisonError::into_inner).clear();
         *self.end.lock().unwrap_or_else(PoisonError::into_inner) = None;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use postrider_servers::postgres::{Version, shared};
-
-    use super::*;
-    use crate::{PostgresConfig, PostgresStore};
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_backlog_is_read_whole_while_the_size_of_chunks_changes() {
-        const EVENTS: i64 = 20_000;
-        let database = shared(Version::V15).unwrap();
-        let store = PostgresStore::open(PostgresConfig::new(database.url())).await.unwrap();
-        let fill = format!(
-            "INSERT INTO postrider.outbox (key, topic, type, content_type, payload)
-            SELECT 'k', 't', 'T', 'a/b', '' FROM generate_series(1, {EVENTS})"
-        );
-        database.psql(&fill).unwrap();
-        store.refresh_head().await.unwrap();
-        let chunks = &store.inner.chunks;
-        let mut at = FeedPosition::default();
-        let mut numbers = Vec::new();
-        let mut longest = 0;
-        while !chunks.is_end(at) {
-            let mut size = ChunkSize::default();
-            if (2_000..8_000).contains(&at.seq) {
-                size.record_read(1_000_000, Instant::now() + Duration::from_secs(1));
-            }
-            chunks.reading.lock().await.size = size;
-            let chunk = chunks.read_after(at).await.unwrap();
-            numbers.extend(chunk.records_after(at).iter().map(|record| record.position.seq));
-            longest = longest.max(chunk.records.len());
-            at = chunk.end;
-        }
-        assert!(numbers.into_iter().eq(1..=EVENTS));
-        assert!(longest > 1_024, "no chunk was large");
     }
 }

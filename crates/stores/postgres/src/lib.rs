@@ -9,7 +9,6 @@ mod append;
 #[cfg(feature = "sqlx")]
 mod append_sqlx;
 mod checkpoints;
-mod chunk_size;
 mod chunks;
 mod commit_probe;
 mod compat;
