@@ -38,12 +38,6 @@ pub(crate) fn flag_if_operator_required(error: anyhow::Error) -> anyhow::Error {
     if needs_operator { error.context(OperatorRequired) } else { error }
 }
 
-/// Returns whether the reader of standard output has gone away.
-pub(crate) fn is_broken_pipe(error: &anyhow::Error) -> bool {
-    let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<std::io::Error>());
-    causes.any(|cause| cause.kind() == std::io::ErrorKind::BrokenPipe)
-}
-
 /// Returns the exit code of an error.
 pub(crate) fn to_exit_number(error: &anyhow::Error) -> u8 {
     if error.downcast_ref::<Problems>().is_some() || error.downcast_ref::<Usage>().is_some() {

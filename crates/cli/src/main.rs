@@ -1,6 +1,7 @@
 //! The binary `postrider`: parses the command line, runs the command, and reports its error.
 //!
-//! Invariant: `exit.rs` chooses every error's exit code, and a closed pipe is not an error.
+//! Invariant: `exit.rs` chooses every error's exit code. Only a command that exists to print,
+//! such as `tail`, succeeds by losing the reader of its standard output.
 
 mod args;
 mod commands;
@@ -34,7 +35,7 @@ fn main() -> ExitCode {
     cli.global.config = postrider_host::config::choose_file(cli.global.config);
     match run(cli) {
         Ok(code) => code,
-        Err(error) if exit::is_broken_pipe(&error) => ExitCode::SUCCESS,
+        Err(error) if output::is_reader_gone(&error) => ExitCode::SUCCESS,
         Err(error) => {
             report(&error);
             exit::to_exit_number(&error).into()

@@ -29,6 +29,19 @@ pub(crate) struct Output {
     pub(crate) is_quiet: bool,
     color: bool,
     progress: bool,
+    ends_with_reader: bool,
+}
+
+/// The cause of the error that ends an endless command when nobody reads its output any more.
+#[derive(Debug, thiserror::Error)]
+#[error("nobody reads standard output any more")]
+struct ReaderGone;
+
+/// Returns whether the command has ended because of [`Output::ending_with_reader`]. A broken
+/// socket has the same kind of I/O error, so the kind alone proves nothing.
+pub(crate) fn is_reader_gone(error: &anyhow::Error) -> bool {
+    let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>()?.get_ref());
+    causes.any(|cause| cause.is::<ReaderGone>())
 }
 
 /// The style of a text, named for its meaning.
@@ -55,7 +68,13 @@ impl Output {
             Color::Auto => is_color_enabled() && io::stdout().is_terminal(),
         };
         let progress = !global.quiet && io::stderr().is_terminal();
-        Self { json: global.json, is_quiet: global.quiet, color: color && !global.json, progress }
+        let color = color && !global.json;
+        Self { json: global.json, is_quiet: global.quiet, color, progress, ends_with_reader: false }
+    }
+
+    /// Makes a closed pipe end the command, which would otherwise print for ever.
+    pub(crate) fn ending_with_reader(self) -> Self {
+        Self { ends_with_reader: true, ..self }
     }
 
     /// Returns the text in a style, if colours are on.
@@ -77,13 +96,15 @@ impl Output {
     /// Prints one line to standard output, and flushes it.
     ///
     /// # Errors
-    /// When the line can't be written. If the cause is a closed pipe, `main` exits without an
-    /// error.
+    /// When the line can't be written. By default a closed pipe is no error, so that the command
+    /// finishes its work and gives its own exit code.
     pub(crate) fn print_line(&self, text: impl AsRef<str>) -> io::Result<()> {
         let mut out = io::stdout().lock();
         let written = writeln!(out, "{}", text.as_ref()).and_then(|()| out.flush());
-        written.map_err(|error| {
-            io::Error::new(error.kind(), format!("write to standard output: {error}"))
+        written.or_else(|error| match error.kind() {
+            io::ErrorKind::BrokenPipe if self.ends_with_reader => Err(io::Error::other(ReaderGone)),
+            io::ErrorKind::BrokenPipe => Ok(()),
+            kind => Err(io::Error::new(kind, format!("write to standard output: {error}"))),
         })
     }
 

@@ -48,7 +48,7 @@ pub(crate) fn run(cli: Cli, output: Output) -> Result<ExitCode> {
     // The commands that choose their own exit code return it. The others succeed or fail.
     match cli.command {
         #[cfg(feature = "demo-sqlite")]
-        Command::Demo(args) => demo::run(&args, output)?,
+        Command::Demo(args) => demo::run(&args, output.ending_with_reader())?,
         Command::Init(args) if args.removal.remove => remove::run(&global, &args, output)?,
         Command::Init(args) if args.tables => table_plan::run(&global, output)?,
         Command::Init(args) if args.sql => {
@@ -63,7 +63,7 @@ pub(crate) fn run(cli: Cli, output: Output) -> Result<ExitCode> {
         Command::Status(args) => return status::run(&global, &args, output),
         Command::Doctor(args) => return doctor::run(&global, &args, output),
         Command::Probe(args) => return probe::run(&global, &args, output),
-        Command::Tail(args) => tail::run(&global, &args, output)?,
+        Command::Tail(args) => tail::run(&global, &args, output.ending_with_reader())?,
         Command::DeadLetters(command) => return dead_letters::run(&global, command, output),
         Command::Control(command) => return control::run(&global, command, output),
         Command::Replay(args) => return replay::run(&global, &args, output),

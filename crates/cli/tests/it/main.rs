@@ -27,6 +27,8 @@ mod demo_databases;
 #[cfg(feature = "default")]
 mod doctor;
 mod escapes;
+#[cfg(feature = "full")]
+mod exit_codes;
 mod failures;
 mod feed;
 mod filters;
