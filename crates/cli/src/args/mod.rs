@@ -234,6 +234,10 @@ pub(crate) struct InitArgs {
     /// For postgres-changes: show the tables, the SQL and the first snapshot's size; change nothing
     #[arg(long, conflicts_with_all = ["sql", "remove"])]
     pub(crate) tables: bool,
+    /// For postgres-changes: approve these tables and their new columns, and no others
+    #[arg(long, value_name = "TABLE", num_args = 1.., value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["sql", "tables", "remove"])]
+    pub(crate) approve: Vec<String>,
     #[command(flatten)]
     pub(crate) removal: remove::RemoveArgs,
     /// For PostgreSQL: log in as this role, then grant a relay's rights to the configured login.

@@ -1,6 +1,7 @@
 //! The steps of `init` for one database: migrate, repair, record which route or member owns the
 //! outbox, and grant rights.
 
+use std::collections::BTreeSet;
 use std::io::Write;
 
 use anyhow::Result;
@@ -12,6 +13,7 @@ use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::{first_checkpoints, open_unchecked, owner};
 
+use super::table_plan::refuse_kind;
 use crate::args::InitArgs;
 
 /// Opens the source, and creates, upgrades and repairs it. `writer` is the role that appends.
@@ -23,6 +25,9 @@ pub(super) async fn migrate(
     args: &InitArgs,
     writer: Option<&str>,
 ) -> Result<OpenSource> {
+    if !args.approve.is_empty() && config.source.adapter.has_outbox() {
+        return Err(refuse_kind("--approve", config).into());
+    }
     let Some(role) = &args.owner else { return migrate_as_configured(config, args).await };
     let server = config.source.adapter.administration().ok_or_else(|| {
         let kind = config.source.kind;
@@ -65,16 +70,30 @@ async fn migrate_as_configured(config: &Config, args: &InitArgs) -> Result<OpenS
     // `run --init` leaves out the steps below, because they need a person's decision. A mere
     // restart must neither approve new tables for capture, nor accept that changes were missed in a
     // copy of the database that lacks the replication slots.
-    if let Some(tables) = &opened.tables {
-        let prefix = config.route().map(|name| format!("{name}: ")).unwrap_or_default();
-        let name = |text: String| {
-            drop(writeln!(std::io::stderr(), "{}", escape(&(prefix.clone() + &text))))
-        };
-        tables.approve(&name).await.source_context("publish the tables")?;
-    }
+    approve(&opened, config, &args.approve).await?;
     if let Some(log) = &opened.log {
         log.repair_copy().await.source_context("repair the copy")?;
     }
     first_checkpoints::write(&opened, config).await.source_context("mark the sinks' start")?;
     Ok(opened)
+}
+
+/// Publishes the tables, if the source captures any. Prints each approval, and records it in the
+/// history.
+async fn approve(opened: &OpenSource, config: &Config, names: &[String]) -> Result<()> {
+    let Some(tables) = &opened.tables else { return Ok(()) };
+    let prefix = config.route().map(|name| format!("{name}: ")).unwrap_or_default();
+    let (sender, approved) = std::sync::mpsc::channel();
+    let report = |subject: String| {
+        let _ = writeln!(std::io::stderr(), "{}", escape(&format!("{prefix}approving {subject}")));
+        let _ = sender.send(subject);
+    };
+    let result = tables.approve(names, &report).await;
+    // An approval is stored before its table is published, so it can outlast a failure.
+    let subjects = BTreeSet::from_iter(approved.try_iter());
+    let operator = Operator::from_local_user(opened, config, None);
+    for subject in subjects {
+        operator.record_done("approve", subject).await;
+    }
+    result.source_context("publish the tables")
 }

@@ -6,6 +6,8 @@
 mod admin;
 #[cfg(feature = "default")]
 mod alerts;
+#[cfg(feature = "postgres")]
+mod approval;
 #[cfg(all(feature = "nats", feature = "rabbitmq", feature = "redis"))]
 mod brokers;
 mod config;

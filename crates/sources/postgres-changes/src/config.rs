@@ -103,6 +103,9 @@ pub struct ChangesConfig {
     /// Sends only the tables and columns that `postrider init` has approved. A new table is not
     /// published until then, and at a new column the sink waits.
     pub strict: bool,
+    /// With `strict`: only `postrider init --approve TABLE` approves a table or its new columns, so
+    /// a plain `init` in a deployment pipeline approves nothing.
+    pub approve_by_name: bool,
     /// Which release's rules choose the tables, topics and keys. With 1, an inherited child needs
     /// its own entry, topics have the names as they are, and a unique index gives no key. By
     /// default a source keeps the edition that it started with; a new one gets 2.

@@ -421,8 +421,8 @@ impl Tables for ChangesMonitor {
         self.source.has_stored_tables().await.map(drop)
     }
 
-    async fn approve(&self, name: &(dyn Fn(String) + Sync)) -> Result<()> {
-        self.source.approve(name).await
+    async fn approve(&self, tables: &[String], report: &(dyn Fn(String) + Sync)) -> Result<()> {
+        self.source.approve(tables, report).await
     }
 
     async fn has_stored_entries(&self) -> Result<bool> {

@@ -228,7 +228,12 @@ pub(crate) async fn build_advice(shared: &SharedState, report: &ChangesReport) -
     advice.attention.extend(report.blocked_tables.iter().map(BlockedTable::describe));
     for sink in &report.sinks {
         advise_on_sink(sink, &mut advice.attention);
-        advice.weaker.extend(sink.stale_tables.iter().map(|stale| describe_stale(sink, stale)));
+        for stale in &sink.stale_tables {
+            let is_loss = stale.causes.iter().any(|cause| cause == approval::VALUES_LEFT_OUT)
+                && sink.snapshots.iter().all(|snapshot| snapshot.table != stale.table);
+            let list = if is_loss { &mut advice.attention } else { &mut advice.weaker };
+            list.push(describe_stale(sink, stale));
+        }
     }
     advise_on_tables(shared, &mut advice).await.or_else(|error| note_error(error, &mut advice))?;
     advice.weaker.extend(advise_on_standby_names(shared.store.connections()).await?);

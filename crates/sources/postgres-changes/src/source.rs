@@ -164,20 +164,34 @@ impl PostgresChanges {
     /// the tables that change, a few at a time. The role must own them and needs CREATE on the
     /// database. Writers don't wait for it.
     ///
-    /// It also approves every table and column that the rules match, as `postrider init` does.
+    /// It also approves every table and column that the rules match, as `postrider init` does,
+    /// unless `approve_by_name` is set.
     ///
     /// # Errors
     /// `Permanent` with the remedy if the settings don't fit the tables; `Transient` when the
     /// database can't be reached.
     pub fn prepare(&self) -> BoxFuture<'_, Result<()>> {
-        self.approve(&drop)
+        self.approve_tables(&[])
     }
 
-    /// Does what [`prepare`](Self::prepare) does, and first calls `name` with a message about each
-    /// table that it approves.
+    /// Does what [`prepare`](Self::prepare) does. If any `tables` are given, it approves those and
+    /// no others, as `postrider init --approve` does.
+    ///
+    /// # Errors
+    /// As for [`prepare`](Self::prepare), and `Permanent` for a table that no rule captures.
+    pub fn approve_tables<'a>(&'a self, tables: &'a [String]) -> BoxFuture<'a, Result<()>> {
+        self.approve(tables, &drop)
+    }
+
+    /// Does what [`approve_tables`](Self::approve_tables) does, and first calls `report` with each
+    /// table and the columns that it approves.
     #[doc(hidden)]
-    pub fn approve<'a>(&'a self, name: &'a (dyn Fn(String) + Sync)) -> BoxFuture<'a, Result<()>> {
-        Box::pin(init::run(&self.shared, Actor::Person(name)))
+    pub fn approve<'a>(
+        &'a self,
+        tables: &'a [String],
+        report: &'a (dyn Fn(String) + Sync),
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(init::run(&self.shared, Actor::Person { tables, report }))
     }
 
     /// Does what [`prepare`](Self::prepare) does, but leaves out the tables and columns that need a

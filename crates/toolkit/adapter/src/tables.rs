@@ -26,10 +26,10 @@ pub trait Tables: Send + Sync {
     async fn store(&self, section: &Section) -> Result<()>;
 
     /// Approves the tables and columns that a relay does not capture until a person runs `init`,
-    /// and adds them to the publication. Before that, calls `name` with a sentence about each
-    /// table.
+    /// and adds them to the publication. If any `tables` are given, it approves only those. Before
+    /// that, it calls `report` with each table and its columns.
     #[doc(hidden)]
-    async fn approve(&self, _name: &(dyn Fn(String) + Sync)) -> Result<()> {
+    async fn approve(&self, _tables: &[String], _report: &(dyn Fn(String) + Sync)) -> Result<()> {
         Ok(())
     }
 

@@ -98,7 +98,7 @@ pub(crate) const DESCRIBE: &str = concat!(
                     a.attgenerated = '' OR a.attgenerated = 's' AND m.has_generated, false))
             FROM pg_attribute AS a WHERE a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
             ORDER BY a.attnum),
-        'publication', m.pubname,
+        'last_number', c.relnatts, 'publication', m.pubname,
         'partial_publication', (SELECT min(p.pubname::text) FROM pg_publication AS p
             LEFT JOIN pg_publication_rel AS r ON r.prpubid = p.oid AND r.prrelid = c.oid
             WHERE (p.pubupdate OR p.pubdelete) AND (to_jsonb(r) ->> 'prattrs' IS NOT NULL
@@ -211,6 +211,8 @@ pub(crate) struct TableInfo {
     pub(crate) key: Vec<String>,
     pub(crate) indexes: Vec<UniqueIndex>,
     pub(crate) columns: Vec<ColumnInfo>,
+    /// The highest number that a column has or had.
+    pub(crate) last_number: i16,
     pub(crate) publication: Option<String>,
     /// The name of any publication that sends the table's updates but leaves columns out.
     pub(crate) partial_publication: Option<String>,

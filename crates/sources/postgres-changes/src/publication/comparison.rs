@@ -64,7 +64,11 @@ impl Selection {
         let mut all = self.refused.clone();
         for (table, reason) in unpublished {
             let text = match reason {
-                Some(reason) => format!("{}: {reason}; {}", held_back::PROBLEM, held_back::REMEDY),
+                Some(reason) => format!(
+                    "{}: {reason}; {}",
+                    held_back::PROBLEM,
+                    held_back::format_remedy(&table.info.name())
+                ),
                 None => format!(
                     "is not published as configured, so changes are missed; {first}run postrider \
                      init as the table's owner"

@@ -10,16 +10,22 @@ use tokio_postgres::types::Type;
 use crate::config::{TableConfig, TableConfigs};
 use crate::publication::matched::MatchedTable;
 use crate::publication::member::is_sent;
-use crate::shared::SharedState;
+use crate::rules::approval;
+use crate::shared::{RuleContext, SharedState};
 
 /// What messages say after naming a table that is held back.
 pub(crate) const PROBLEM: &str = "is held back, because it may hold protected columns or rows";
 
-/// What to do about a table that is held back. `init` alone would publish all of its data, so no
-/// message about such a table may advise only that.
-pub(crate) const REMEDY: &str = "if it does, first add the table to `exclude`, or protect that \
-    data in a [[source.table]] that stands before any pattern. Only then run postrider init as the \
-    table's owner, which publishes whatever is not protected, and postrider reload";
+/// Says what to do about a table that is held back. `init` alone would publish all of its data, so
+/// no message about such a table may advise only that.
+pub(crate) fn format_remedy(table: &str) -> String {
+    format!(
+        "if it does, first add the table to `exclude`, or protect that data in a [[source.table]] \
+         that stands before any pattern. Only then run {} as the table's owner, which publishes \
+         whatever is not protected, and postrider reload",
+        approval::format_command(table)
+    )
+}
 
 /// Lists the tables in the publications `$2` whose column names all occur in table `$1`.
 const LOOKALIKES: &str = "WITH own AS MATERIALIZED (SELECT ARRAY(SELECT attname FROM pg_attribute
@@ -38,10 +44,18 @@ pub(crate) async fn find_reason(
     table: &MatchedTable,
     rules: &TableConfigs,
 ) -> Result<Option<String>> {
-    let MatchedTable { info, chosen, .. } = table;
-    if shared.is_strict() && chosen.history.approvals.is_empty() {
+    if shared.is_strict() && table.chosen.history.approvals.is_empty() {
         return Ok(Some("strict mode has no approval for it".to_owned()));
     }
+    find_likeness(&shared.with_rules(rules), table).await
+}
+
+/// Returns why a new table looks like a copy of protected data.
+pub(super) async fn find_likeness(
+    &RuleContext { connections, config, rules, .. }: &RuleContext<'_>,
+    table: &MatchedTable,
+) -> Result<Option<String>> {
+    let MatchedTable { info, chosen, .. } = table;
     if chosen.is_exact || !chosen.rule.is_pattern() || info.publication.is_some() {
         return Ok(None);
     }
@@ -51,9 +65,9 @@ pub(crate) async fn find_reason(
     if !rules.0.iter().any(|other| is_stricter(other, table)) {
         return Ok(None);
     }
-    let publications = shared.config.list_publications();
+    let publications = config.list_publications();
     let params: [Param<'_>; 2] = [(&info.id, Type::OID), (&&publications[..], Type::TEXT_ARRAY)];
-    for row in shared.store.connections().query("compare tables", LOOKALIKES, &params).await? {
+    for row in connections.query("compare tables", LOOKALIKES, &params).await? {
         let name: &str = row.cell(0)?;
         if rules.find(&[name]).is_some_and(|other| is_stricter(other, table)) {
             return Ok(Some(format!("it has the columns of {name:?}, whose entry sends less")));

@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
-use postrider_core::Result;
+use postrider_core::{Error, Result};
 use postrider_postgres_session::{ReadCell, only_row};
 
 use crate::catalog::history;
-use crate::config::TableConfigs;
+use crate::config::{ChangesConfig, TableConfig, TableConfigs};
 use crate::publication::matched::MatchedTable;
 use crate::publication::{held_back, script};
 use crate::rules::approval::{self, Approval, Approvals};
@@ -23,10 +23,43 @@ const ATTEMPTS: usize = 3;
 #[derive(Clone, Copy)]
 pub(crate) enum Actor<'a> {
     /// A person, who thereby approves tables and columns that a relay may not start to send by
-    /// itself, such as new ones with `strict`. Before each approval, the callback gets a message
-    /// for that person, which names the table and the columns.
-    Person(&'a (dyn Fn(String) + Sync)),
+    /// itself, such as new ones with `strict`.
+    Person {
+        /// The tables that the person has named. If there are any, only they are approved.
+        tables: &'a [String],
+        /// Gets each table and its columns before they are approved.
+        report: &'a (dyn Fn(String) + Sync),
+    },
     Relay,
+}
+
+impl<'a> Actor<'a> {
+    /// Returns where to report the table's approval, or `None` if this `init` does not approve it.
+    fn find_approver(
+        self,
+        config: &ChangesConfig,
+        table: &MatchedTable,
+    ) -> Option<&'a (dyn Fn(String) + Sync)> {
+        let Self::Person { tables, report } = self else { return None };
+        let is_for_all = tables.is_empty() && !config.approve_by_name;
+        (is_for_all || tables.iter().any(|name| is_named(table, name))).then_some(report)
+    }
+
+    /// Refuses a name that is probably misspelt. An excluded table is accepted, and stays excluded.
+    fn check_names(self, matched: &[MatchedTable], exclude: &[String]) -> Result<()> {
+        let Self::Person { tables, .. } = self else { return Ok(()) };
+        let is_known = |name: &String| {
+            matched.iter().any(|table| is_named(table, name))
+                || exclude.iter().any(|pattern| TableConfig::new(pattern).is_match(name))
+        };
+        let Some(name) = tables.iter().find(|name| !is_known(name)) else { return Ok(()) };
+        Err(Error::permanent(format!("can't approve {name:?}: the entries capture no such table"))
+            .with_remedy("give each table's name as postrider init --tables shows it"))
+    }
+}
+
+fn is_named(MatchedTable { info, .. }: &MatchedTable, name: &str) -> bool {
+    info.name() == name || info.schema == "public" && info.table == name
 }
 
 /// Plans and runs `init`. After a failure, what was committed stays, and another run does the rest.
@@ -50,6 +83,7 @@ async fn try_once(shared: &SharedState, rules: &Arc<TableConfigs>, actor: Actor<
     let store = context.plan_store().await?;
     past::record(connections, names, rules, &shared.exclude()).await?;
     let mut selection = context.select_for_init().await?;
+    actor.check_names(&selection.matched, &context.exclude)?;
     let mut approvals = Vec::new();
     match actor {
         // The last `init` or `reload` stored `strict = true`. A relay's start must not loosen that,
@@ -59,19 +93,24 @@ async fn try_once(shared: &SharedState, rules: &Arc<TableConfigs>, actor: Actor<
             selection.matched.clear();
             selection.unwanted.clear();
         }
-        Actor::Person(name) if config.strict => {
+        Actor::Person { .. } if config.strict => {
             let at = read_log_end(shared).await?;
-            approvals.extend(selection.matched.iter().filter_map(|table| approve(table, at, name)));
+            selection.matched.retain(|table| {
+                let approver = actor.find_approver(config, table);
+                approvals.extend(approve(table, at, approver));
+                approver.is_some() || !table.chosen.history.approvals.is_empty()
+            });
         }
         _ if is_first => {}
         _ => {
             for table in std::mem::take(&mut selection.matched) {
-                match (held_back::find_reason(shared, &table, rules).await?, actor) {
-                    (Some(_), Actor::Relay) => continue,
-                    (Some(reason), Actor::Person(name)) => {
+                let approver = actor.find_approver(config, &table);
+                match (held_back::find_reason(shared, &table, rules).await?, approver) {
+                    (Some(_), None) => continue,
+                    (Some(reason), Some(report)) => {
                         let columns = Approval::new(&table).list_new(&Approvals::default());
                         let subject = approval::describe(&table.info.name(), &columns);
-                        name(format!("approving {subject}, although {reason}"));
+                        report(format!("{subject}, although {reason}"));
                     }
                     (None, _) => {}
                 }
@@ -93,13 +132,18 @@ async fn read_log_end(shared: &SharedState) -> Result<u64> {
 }
 
 /// Approves the columns that the table sends now, as of the LSN `at`, and reports new ones to
-/// `name`. Returns the approvals to store, or `None` if the latest approval is the same.
-fn approve(table: &MatchedTable, at: u64, name: &dyn Fn(String)) -> Option<(u32, Approvals)> {
+/// `approver`. Returns the approvals to store, or `None` if the latest approval is the same or new
+/// columns have no approver.
+fn approve(
+    table: &MatchedTable,
+    at: u64,
+    approver: Option<&(dyn Fn(String) + Sync)>,
+) -> Option<(u32, Approvals)> {
     let old = &table.chosen.history.approvals;
     let new = Approval::new(table);
     let columns = new.list_new(old);
-    if !columns.is_empty() {
-        name(format!("approving {}", approval::describe(&table.info.name(), &columns)));
+    if !columns.is_empty() || old.is_empty() {
+        approver?(approval::describe(&table.info.name(), &columns));
     }
     Some((table.info.id, old.add(at, new)?))
 }

@@ -6,16 +6,17 @@ use postrider_postgres_session::{Connections, quote_identifier, quote_literal};
 use postrider_store_postgres::PostgresConfig;
 use postrider_store_postgres::tables::build_names;
 
-use crate::catalog;
 use crate::config::{ChangesConfig, PartitionName};
 use crate::publication::comparison::Selection;
-use crate::publication::format_comment;
 use crate::publication::former_relays::{self, COMMENT_SUFFIX};
 use crate::publication::matched::MatchedTable;
 use crate::publication::member::{self, Transition};
 use crate::publication::script::Script;
 use crate::publication::selection::ChosenTable;
+use crate::publication::{format_comment, held_back};
+use crate::rules::approval::{self, Approval};
 use crate::shared::RuleContext;
+use crate::{catalog, codes};
 
 /// What `init` does for the tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -139,12 +140,44 @@ impl RuleContext<'_> {
         Ok(script)
     }
 
+    /// Returns a note that names the table's columns that wait for a person's approval.
+    async fn describe_waiting(&self, table: &MatchedTable) -> Result<Option<Notice>> {
+        let columns = Approval::new(table).list_new(&table.chosen.history.approvals);
+        let (code, state) = if self.config.strict {
+            (codes::TABLES_UNAPPROVED, (!columns.is_empty()).then(|| "waits for approval".into()))
+        } else {
+            let reason = held_back::find_likeness(self, table).await?;
+            (codes::TABLES_UNPUBLISHED, reason.map(|it| format!("is held back, because {it}")))
+        };
+        let command = if self.config.approve_by_name {
+            approval::format_command(&table.info.name())
+        } else {
+            "postrider init".to_owned()
+        };
+        Ok(state.map(|state: String| {
+            code.notice(format!("it {state}; {command} would approve the columns {columns:?}"))
+        }))
+    }
+
     async fn plan(&self) -> Result<Plan> {
         let store = self.plan_store().await?;
-        let selection = self.select_for_init().await?;
+        let mut selection = self.select_for_init().await?;
+        // Without strict mode, the first `init` holds nothing back.
+        if self.config.strict || selection.publications.iter().any(|found| found.exists) {
+            for table in &mut selection.matched {
+                let note = self.describe_waiting(table).await?;
+                table.notes.extend(note);
+            }
+        }
+        let is_left_out = |table: &mut MatchedTable| {
+            self.config.approve_by_name && table.chosen.history.approvals.is_empty()
+        };
+        let left_out = Vec::from_iter(selection.matched.extract_if(.., is_left_out));
         let script = self.build_init(store, &selection).await?;
         let statements = script.list_statements();
-        let Selection { matched, refused, .. } = selection;
+        let Selection { mut matched, refused, .. } = selection;
+        matched.extend(left_out);
+        matched.sort_by_cached_key(|table| table.info.name());
         let ids: Vec<u32> = matched.iter().map(|one| one.info.id).collect();
         let sizes = catalog::measure(self.connections, &ids).await?;
         let tables =

@@ -2,6 +2,7 @@
 //!
 //! Invariant: the first rule that matches any of a table's names applies.
 
+mod alignment;
 pub(crate) mod approval;
 pub(crate) mod entry_checks;
 pub(crate) mod guard;
@@ -67,6 +68,11 @@ impl ChangesConfig {
             )
             .with_remedy("remove table_events")
             .with_key("table_events"));
+        }
+        if self.approve_by_name && !self.strict {
+            return Err(Error::permanent("approve_by_name: works only in strict mode")
+                .with_remedy("add strict = true")
+                .with_key("approve_by_name"));
         }
         if self.strict && self.partition_name == PartitionName::Leaf {
             return Err(Error::permanent("strict: not supported with partition_name = \"leaf\"")

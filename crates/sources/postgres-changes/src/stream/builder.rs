@@ -332,7 +332,9 @@ impl TableBuilder {
             let store = &self.shared.store;
             history::store(store.connections(), store.names(), "refused", &[record]).await?;
         }
-        let mut columns = approvals.select(&wanted, (&logged, at), present.as_ref())?;
+        let selected = approvals.select(&wanted, (&logged, at), present.as_ref())?;
+        let lasting = selected.iter().filter(|(_, exists)| *exists).count();
+        let mut columns = Vec::from_iter(selected.into_iter().map(|(name, _)| name));
         if columns.len() == wanted.len() {
             return Ok(Some(table));
         }
@@ -342,7 +344,7 @@ impl TableBuilder {
             "earlier changes have columns that were dropped or renamed; strict mode leaves them out"
         );
         let has_key = table.schema.key.iter().all(|name| columns.contains(name));
-        if current.is_some() && (!has_key || columns.len() < approvals.count_columns()) {
+        if current.is_some() && (!has_key || lasting < approvals.count_columns()) {
             *self.incomplete.entry(table.id).or_default() |= !has_key;
         }
         if !has_key || columns.is_empty() {

@@ -44,9 +44,11 @@ impl TablePast {
         let sent = self.find_sent();
         let has_lost_one = match sent {
             Some(sent) => sent.protected.iter().any(is_missing),
-            // A `[[source.table]]` rule with a pattern also names columns of other tables, so a
-            // missing name proves nothing.
-            None if rule.is_pattern() && self.schema.is_none() => false,
+            // A `[[source.table]]` rule with a pattern also names columns of other tables, so
+            // only the names count that this table is known to have had.
+            None if rule.is_pattern() => {
+                self.schema.iter().flat_map(|own| &own.numbers).any(|(_, name)| is_missing(name))
+            }
             None => self.protected.iter().chain(&rule.hide).chain(&rule.hash).any(is_missing),
         };
         for name in relation.columns.iter().map(|column| &column.name) {

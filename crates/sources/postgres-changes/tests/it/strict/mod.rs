@@ -110,11 +110,42 @@ async fn deletes_that_were_left_out_are_reported_if_no_truncate_may_be_sent() {
     consumer.take(2).await;
     consumer.finish_snapshots().await;
     consumer.kill();
-    fixture.sql.run("DELETE FROM note WHERE id = 1").await;
-    fixture.sql.run("ALTER TABLE note DROP old; ALTER TABLE note RENAME id TO note_id").await;
+    fixture.sql.run("ALTER TABLE note RENAME id TO brief; DELETE FROM note WHERE brief = 1").await;
+    fixture.sql.run("ALTER TABLE note DROP old; ALTER TABLE note RENAME brief TO note_id").await;
     consumer.source.prepare().await.unwrap();
     assert_eq!(consumer.take(1).await[0]["op"], "read");
     consumer.finish_snapshots().await;
     let report = consumer.source.report().await.unwrap();
     assert!(report.sinks[0].stale_tables[0].causes[0].contains("deletes were left out"));
+}
+
+#[tokio::test]
+async fn a_value_that_was_written_under_a_temporary_name_arrives_in_a_snapshot() {
+    let fixture = Fixture::new(PERSON).await;
+    let mut consumer = fixture.start(configure_strictly()).await;
+    consumer.take(1).await;
+    consumer.finish_snapshots().await;
+    consumer.kill();
+    fixture.sql.run("ALTER TABLE person ADD next text; UPDATE person SET next = 'Grace'").await;
+    fixture.sql.run("ALTER TABLE person DROP name; ALTER TABLE person RENAME next TO name").await;
+    consumer.source.prepare().await.unwrap();
+    let last = consumer.take(2).await.remove(1);
+    assert_eq!((&last["op"], &last["after"]["name"]), (&"read".into(), &"Grace".into()));
+}
+
+#[tokio::test]
+async fn a_hidden_column_of_another_table_hides_no_renamed_column() {
+    let fixture =
+        Fixture::new(&format!("{PERSON}; CREATE TABLE card (pin int PRIMARY KEY, cvv int)")).await;
+    let entry = TableConfig::new("public.*").hide(texts(&["password", "cvv"]));
+    let config = configure([entry]).strict(true).snapshot(SnapshotMode::Never);
+    let mut consumer = fixture.start(config).await;
+    consumer.finish_snapshots().await;
+    consumer.kill();
+    fixture
+        .sql
+        .run("UPDATE person SET name = 'Grace'; ALTER TABLE person RENAME name TO given")
+        .await;
+    consumer.source.prepare().await.unwrap();
+    assert_eq!(consumer.take(1).await[0]["after"].to_string(), r#"{"id":1,"name":"Grace"}"#);
 }
