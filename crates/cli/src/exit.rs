@@ -18,6 +18,8 @@ const OPERATOR_REQUIRED: u8 = 4;
 pub(crate) const EVENTS_LEFT: u8 = 5;
 /// `run --once` has left only dead letters.
 pub(crate) const DEAD_LETTERS_LEFT: u8 = 6;
+/// `run --once` has delivered the events, but has left a duty undone, such as retention.
+pub(crate) const DUTY_LEFT: u8 = 7;
 /// A second signal stopped the process before it had drained.
 pub(crate) const INTERRUPTED: u8 = 130;
 

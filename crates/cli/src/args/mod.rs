@@ -42,6 +42,8 @@ Exit codes:
        unsupported server, or a replication slot that belongs to another program
   5    postrider run --once has left events pending; the next run goes on
   6    postrider run --once has left only dead letters, which need an operator
+  7    postrider run --once has delivered the events, but left a duty undone,
+       such as retention or capturing a new table
   130  a second signal stopped the relay before it had drained
 
 Environment:
@@ -272,7 +274,7 @@ pub(crate) struct RunArgs {
     /// Deliver what is pending and exit; the exit code is 5 or 6 if something is left
     #[arg(long, conflicts_with = "admin")]
     pub(crate) once: bool,
-    /// With --once: stop after this time, for example 4m
+    /// With --once: keep trying for this time and no longer, for example 4m
     #[arg(long, requires = "once", value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) timeout: Option<Duration>,
 }

@@ -32,6 +32,7 @@ pub(super) fn run(global: &GlobalArgs, args: &RunArgs) -> Result<ExitCode> {
     options.init = args.init;
     options.wait = args.wait;
     options.admin = args.admin;
+    options.has_deadline = args.timeout.is_some();
     match load_selected(global, Requirement::SourceAndSinks)? {
         Deployment::Routes(routes) if args.once => run_once(routes, &options, args.timeout),
         other if args.once => run_once(vec![require_single(other)?], &options, args.timeout),
@@ -70,6 +71,7 @@ fn run_once(
     failpoints::arm_failpoint()?;
     let config = routes[0].handle().config.borrow().clone();
     let mut remaining = Remaining::Nothing;
+    let mut is_duty_left = false;
     run_until_stopped(&config, async |tracing| {
         let mut tasks = JoinSet::new();
         let stop = signals::stop_token(&mut tasks)?;
@@ -90,16 +92,20 @@ fn run_once(
         let mut failure = None;
         for result in join_all(runs).await {
             match result {
-                Ok(report) => remaining = remaining.max(report.remaining),
+                Ok(report) => {
+                    remaining = remaining.max(report.remaining);
+                    is_duty_left |= !report.undone.is_empty();
+                }
                 Err(error) => failure.replace(error).iter().for_each(crate::report),
             }
         }
         failure.map_or(Ok(()), Err)
     })?;
     Ok(match remaining {
+        Remaining::Events => exit::EVENTS_LEFT.into(),
+        _ if is_duty_left => exit::DUTY_LEFT.into(),
         Remaining::Nothing => ExitCode::SUCCESS,
         Remaining::DeadLetters => exit::DEAD_LETTERS_LEFT.into(),
-        Remaining::Events => exit::EVENTS_LEFT.into(),
     })
 }
 

@@ -1,5 +1,8 @@
 //! `run --once`: its exit codes, and many runs beside a writer on each kind of source.
 
+#[cfg(feature = "full")]
+mod duties;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
@@ -34,7 +37,7 @@ fn list_numbers(receiver: &Receiver) -> Vec<u64> {
 }
 
 /// Returns a function that appends the event of a number to the configured outbox.
-fn open_writer(home: &Home) -> impl Fn(u64) + Sync + use<> {
+pub(crate) fn open_writer(home: &Home) -> impl Fn(u64) + Sync + use<> {
     let file = home.path("postrider.toml");
     let config = config::load(KINDS, &file, Requirement::Source, Lookup::Resolve).expect("valid");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -305,7 +308,7 @@ fn runs_on_the_feed_in_sql_server_lose_nothing() {
 
 #[cfg(feature = "cosmos")]
 #[test]
-#[ignore = "slow, needs: cosmos"]
+#[ignore = "needs: cosmos"]
 fn runs_on_cosmos_lose_nothing() {
     let account = postrider_servers::cosmos::Cosmos::start().expect("the emulator starts");
     account.create_container("shop", "orders", 2).expect("a container");

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use postrider_core::{
-    BatchLimit, ConsumerName, Error, EventId, LaterCounts, LaterEvent, LaterEvents, Moved,
-    PartitionId, Position, ReadOutcome, Reader, Result, Source, StartFrom,
+    BatchLimit, ConsumerName, Duty, DutyTurn, Error, EventId, LaterCounts, LaterEvent, LaterEvents,
+    Moved, PartitionId, Position, ReadOutcome, Reader, Result, Source, StartFrom,
 };
 
 use super::{FaultInjector, Faulty, InjectedFault};
@@ -51,6 +51,10 @@ impl<S: Source + ?Sized> Source for Faulty<S> {
     ) -> Result<bool> {
         let passed = self.inner.has_passed(consumer, partition, checkpoint, mark);
         self.call_with_faults("comparing with the mark", passed).await
+    }
+
+    async fn work_on(&self, duty: Duty) -> Result<DutyTurn> {
+        self.call_with_faults("doing a duty", self.inner.work_on(duty)).await
     }
 }
 

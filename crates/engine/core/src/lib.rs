@@ -14,6 +14,7 @@ pub mod codes;
 mod control;
 mod dead_letter;
 mod document;
+mod duty;
 mod entra;
 mod error;
 mod event;
@@ -59,6 +60,8 @@ pub use document::{
     Document, DocumentBatch, DocumentError, DocumentOperation, DocumentPage, DocumentRead,
     DocumentStore, ETag, PageRequest, SavedDocument,
 };
+#[doc(hidden)]
+pub use duty::{Duty, DutyTurn};
 pub use entra::EntraCredential;
 pub use error::{Error, ErrorKind, Result};
 pub use event::{Event, EventId, Headers, NewEvent, NewEventBuilder, OnDuplicate};

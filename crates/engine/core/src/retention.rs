@@ -41,4 +41,11 @@ pub trait Retention: Send + Sync {
     /// # Errors
     /// `Fenced` if another relay has taken over the lease.
     async fn prune(&self, lease: Option<&HeldLease>, policy: &RetentionPolicy) -> Result<Pruned>;
+
+    /// Says why the last call of `prune` has kept events that it could have deleted, if it did. Not
+    /// public API.
+    #[doc(hidden)]
+    fn explain_delay(&self) -> Option<&'static str> {
+        None
+    }
 }

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use async_trait::async_trait;
 
 use crate::{
-    Batch, BatchLimit, ConsumerName, Error, LaterEvents, PartitionId, Position, Result, Timestamp,
+    Batch, BatchLimit, ConsumerName, Duty, DutyTurn, Error, LaterEvents, PartitionId, Position,
+    Result, Timestamp,
 };
 
 /// Where a reader begins.
@@ -102,6 +103,17 @@ pub trait Source: Send + Sync {
     ) -> Result<bool> {
         let _ = (consumer, partition, checkpoint, mark);
         Ok(false)
+    }
+
+    /// Takes a single run's turn at a duty that the source does by itself in a steady relay. Not
+    /// public API.
+    ///
+    /// # Errors
+    /// `Permanent`, with the remedy, if the duty needs an operator.
+    #[doc(hidden)]
+    async fn work_on(&self, duty: Duty) -> Result<DutyTurn> {
+        let _ = duty;
+        Ok(DutyTurn::Done)
     }
 }
 

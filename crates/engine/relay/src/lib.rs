@@ -13,6 +13,7 @@
 mod call;
 mod clock;
 mod controls;
+mod duties;
 mod flow;
 mod lanes;
 mod leases;

@@ -12,12 +12,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_core::{
-    ActiveControl, Backoff, BatchLimit, Clock, ConsumerName, DeadLetterId, Error, PartitionId,
-    Position, RelayStore, Result, RetentionPolicy, Retry, Source,
+    ActiveControl, Backoff, BatchLimit, Clock, ConsumerName, DeadLetterId, Duty, DutyTurn, Error,
+    PartitionId, Position, RelayStore, Result, Retry, Source,
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::duties::Agenda;
 use crate::relay::Relay;
 use crate::status::STALL_AFTER;
 
@@ -27,10 +28,8 @@ const MIN_POLL: Duration = Duration::from_millis(20);
 /// The longest wait between two checks of what is left to deliver.
 const MAX_POLL: Duration = Duration::from_secs(1);
 /// How long the last check of what is left to deliver may take. That check follows the drain.
+/// The duties get as long once the run is stopped.
 const LAST_POLL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The most delayed events that one transaction moves into the outbox. Writers of the same keys
-/// wait for that transaction, so the number is small.
-const DUE_BATCH: u32 = 200;
 
 /// What is left after [`Relay::run_once`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,11 +52,15 @@ pub struct OnceReport {
     pub published: u64,
     /// The reasons why events are still pending, one sentence for each reason.
     pub reasons: Vec<String>,
+    /// The duties besides delivery that the run has left undone, such as retention, one sentence
+    /// for each. The run was complete only if this list is empty too.
+    pub undone: Vec<String>,
 }
 
 impl Relay {
-    /// Delivers the events that are committed or due now, releases its leases, and prunes. It ends
-    /// early at `stop`, or when delivery has made no progress for `lease_ttl` and 20 more seconds.
+    /// Delivers the events that are committed or due now, releases its leases, and does a steady
+    /// relay's other duties, such as pruning. It ends early at `stop`, or when delivery has made no
+    /// progress for `lease_ttl` plus the longest `publish_timeout`, which counts as at least 20 s.
     ///
     /// A run may overlap with other runs, and with a relay that runs continuously.
     ///
@@ -66,11 +69,20 @@ impl Relay {
     ///
     /// # Cancellation
     /// Dropping the future is like a crash, as it is for [`run`](Self::run).
-    pub async fn run_once(mut self, stop: CancellationToken) -> Result<OnceReport> {
-        let retention = self.options.retention.take();
+    pub async fn run_once(self, stop: CancellationToken) -> Result<OnceReport> {
+        self.run_once_with(stop, false).await
+    }
+
+    /// As [`run_once`](Self::run_once). With `has_deadline`, a timer cancels `stop`, so a lack of
+    /// progress does not end the run. Not public API.
+    #[doc(hidden)]
+    pub async fn run_once_with(
+        mut self,
+        stop: CancellationToken,
+        has_deadline: bool,
+    ) -> Result<OnceReport> {
         let status = self.status();
-        let sinks = status.snapshot().sinks.into_iter().map(|sink| sink.name).collect();
-        let mut watcher = Watcher::new(&self, sinks);
+        let mut watcher = Watcher::new(&mut self, has_deadline);
         // The marks, the positions that this run must reach, are taken before the relay starts. The
         // relay's own first commits then move a write-ahead log past its mark, even if nobody else
         // writes.
@@ -93,15 +105,19 @@ impl Relay {
         if remaining == Remaining::Events {
             remaining = watcher.poll_after_drain().await;
         }
+        watcher.finish_duties(remaining, &stop).await;
+        if !watcher.agenda.is_done(Duty::MoveDueEvents) {
+            remaining = Remaining::Events;
+        }
+        let undone = watcher.agenda.list_undone();
         let mut reasons = Vec::new();
         if remaining == Remaining::Events {
             reasons.extend(faults.into_iter().map(|fault| fault.text));
             reasons.extend(watcher.list_reasons());
-        } else if let Some(retain) = retention {
-            watcher.prune(&retain.policy, &stop).await;
+            reasons.extend(undone.clone());
         }
         let published = status.snapshot().sinks.iter().map(|sink| sink.published).sum();
-        Ok(OnceReport { remaining, published, reasons })
+        Ok(OnceReport { remaining, published, reasons, undone })
     }
 }
 
@@ -122,10 +138,14 @@ struct Watcher {
     sinks: Vec<ConsumerName>,
     controls: watch::Receiver<Arc<[ActiveControl]>>,
     /// The run ends after this long without progress. It is longer than `lease_ttl`, so that the
-    /// leases of a killed relay expire first.
+    /// leases of a killed relay expire first, and leaves time for one call of the slowest sink.
     stall_timeout: Duration,
+    /// Whether only the caller ends a run without progress.
+    has_deadline: bool,
     moved_at: Duration,
-    has_moved_due: bool,
+    agenda: Agenda,
+    /// Whether the duties that precede the delivery are done or given up.
+    is_prepared: bool,
     marks: HashMap<PartitionId, Position>,
     behind: HashMap<SinkPartition, Next>,
     done: HashSet<SinkPartition>,
@@ -135,16 +155,23 @@ struct Watcher {
 }
 
 impl Watcher {
-    fn new(relay: &Relay, sinks: Vec<ConsumerName>) -> Self {
+    fn new(relay: &mut Relay, has_deadline: bool) -> Self {
+        let entries = relay.sinks().subscribe().borrow().entries.clone();
+        let timeouts = entries.iter().map(|entry| entry.options.publish_timeout);
         Self {
             source: Arc::clone(&relay.source),
             store: relay.store.clone(),
             clock: Arc::clone(&relay.clock),
-            sinks,
+            sinks: entries.iter().map(|entry| entry.options.name.clone()).collect(),
             controls: relay.status().watch_controls(),
-            stall_timeout: relay.options.lease_ttl + STALL_AFTER,
+            stall_timeout: relay
+                .options
+                .lease_ttl
+                .saturating_add(timeouts.fold(STALL_AFTER, Ord::max)),
+            has_deadline,
             moved_at: relay.clock.elapsed(),
-            has_moved_due: false,
+            agenda: Agenda::take_from(relay),
+            is_prepared: false,
             marks: HashMap::new(),
             behind: HashMap::new(),
             done: HashSet::new(),
@@ -188,7 +215,10 @@ impl Watcher {
             self.error = result.err();
             let is_all_paused =
                 !self.behind.is_empty() && self.behind.keys().all(|pair| self.is_paused(pair));
-            if is_all_paused || now >= self.moved_at + self.stall_timeout {
+            let is_stalled = now.saturating_sub(self.moved_at) >= self.stall_timeout;
+            let is_hopeless = !self.has_deadline
+                || self.error.as_ref().is_some_and(|error| !error.is_retryable());
+            if is_all_paused || is_stalled && is_hopeless {
                 break;
             }
             stop.run_until_cancelled(self.clock.sleep(wait)).await;
@@ -213,22 +243,25 @@ impl Watcher {
         })
     }
 
-    /// Moves the delayed events that are due into the outbox. Then it takes a mark, the end of the
-    /// committed events, for each partition that has none. Returns the sinks' partitions, or `None`
-    /// while due events are left to move.
+    /// Works on the duties that add events. Then it takes a mark, the end of the committed events,
+    /// for each partition that has none. Returns the sinks' partitions, or `None` while such a duty
+    /// is under way.
     async fn take_marks(&mut self) -> Result<Option<Vec<SinkPartition>>> {
-        if let Some(later) = self.source.later_events()
-            && !self.has_moved_due
-        {
-            let moved = later.move_due(DUE_BATCH).await?;
-            if moved.events > 0 {
-                self.moved_at = self.clock.elapsed();
+        if !self.is_prepared {
+            let turn = self.agenda.prepare().await;
+            let now = self.clock.elapsed();
+            // A duty that stays stuck must not end the run before the other events are delivered.
+            let must_wait = self.has_deadline && !self.agenda.is_done(Duty::MoveDueEvents);
+            let is_stuck = !must_wait && now >= self.moved_at + STALL_AFTER;
+            match turn {
+                DutyTurn::Advanced => self.moved_at = now,
+                DutyTurn::Waiting => self.is_prepared = is_stuck,
+                DutyTurn::Done => self.is_prepared = true,
             }
-            if moved.next_due_in == Some(Duration::ZERO) {
+            if !self.is_prepared {
                 return Ok(None);
             }
         }
-        self.has_moved_due = true;
         let mut pairs = Vec::new();
         for sink in &self.sinks {
             for partition in self.source.partitions(sink).await? {
@@ -300,29 +333,19 @@ impl Watcher {
             let state = if is_paused { "is paused" } else { "has pending events" };
             Some(format!("sink {:?} {state}", sink.as_str()))
         });
-        let due = (!self.has_moved_due).then(|| "due events may not be in the outbox yet".into());
-        self.error.iter().map(Error::chain).chain(behind).chain(due).collect()
+        self.error.iter().map(Error::chain).chain(behind).collect()
     }
 
-    /// Prunes all events that are old enough. A continuously running relay pauses much longer
-    /// between batches, but a single run with such pauses would fall behind the writers.
-    async fn prune(&self, policy: &RetentionPolicy, stop: &CancellationToken) {
-        let began = self.clock.elapsed();
-        let mut events = 0;
-        loop {
-            let batch_began = self.clock.elapsed();
-            match stop.run_until_cancelled(self.store.retention.prune(None, policy)).await {
-                Some(Ok(pruned)) => {
-                    events += pruned.events;
-                    if !pruned.more {
-                        break;
-                    }
-                }
-                Some(Err(error)) => break crate::store::retention::log_failure(&error),
-                None => break,
-            }
-            self.clock.sleep(self.clock.elapsed().saturating_sub(batch_began)).await;
+    /// Does the duties that follow the delivery, until shortly after `stop` is cancelled.
+    async fn finish_duties(&mut self, remaining: Remaining, stop: &CancellationToken) {
+        let limit = async {
+            stop.cancelled().await;
+            self.clock.sleep(LAST_POLL_TIMEOUT).await;
+        };
+        tokio::select! {
+            biased;
+            () = self.agenda.finish(remaining != Remaining::Events) => {}
+            () = limit => {}
         }
-        crate::store::retention::log_pruned(events, self.clock.elapsed().saturating_sub(began));
     }
 }

@@ -7,14 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use futures_util::future::BoxFuture;
-use postrider_core::{Clock, RelayId, RelayStore, Result, Sink, Source, move_due_events};
+use postrider_core::{Clock, RelayId, RelayStore, Result, Sink, Source};
 use rand::TryRng;
 use rand::rngs::SysRng;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use tracing::Instrument;
 
 use crate::clock::SystemClock;
+use crate::duties;
 use crate::leases::coordinator::{Coordinator, Work};
 use crate::leases::keeper::{self, LatestNews, RenewalContext};
 use crate::metrics::Labels;
@@ -22,7 +21,6 @@ use crate::options::{RelayOptions, SinkOptions};
 use crate::rules::SinkRules;
 use crate::sinks::{NewSink, RelaySinks, check_sinks};
 use crate::status::RelayStatus;
-use crate::store::retention;
 use crate::worker::RelayWork;
 
 /// Builds a [`Relay`].
@@ -143,9 +141,8 @@ impl Relay {
     }
 }
 
-/// Runs `work` together with the group's other relays, renews leases, prunes, and moves delayed
-/// events into the outbox. The future is boxed, so that the engine is compiled here and not in
-/// every crate that runs it.
+/// Runs `work` together with the group's other relays, renews leases, and does the duties. The
+/// future is boxed, so that the engine is compiled here and not in every crate that runs it.
 #[inline(never)]
 pub(crate) fn run_group(
     store: RelayStore,
@@ -164,18 +161,7 @@ pub(crate) fn run_group(
         // future is dropped.
         let stop_with_us = stop_keeper.clone().drop_guard();
         let keeper = keeper::start(context.clone(), stop_keeper)?;
-        let mut beside = JoinSet::new();
-        if let Some(later) = work.later_events() {
-            let clock = Arc::clone(&context.clock);
-            let stop = stop.clone();
-            let moving = async move {
-                stop.run_until_cancelled(move_due_events(&*later, &*clock)).await;
-            };
-            beside.spawn(moving.in_current_span());
-        }
-        if let Some(retain) = context.options.retention {
-            beside.spawn(retention::run(context, retain, work, stop.clone()).in_current_span());
-        }
+        let mut beside = duties::spawn_all(&context, &work, &stop);
         let result = coordinator.run(stop.clone()).await;
         stop.cancel();
         while beside.join_next().await.is_some() {}

@@ -3,10 +3,11 @@
 //! Invariant: a consumer has one `Progress` here, that of its newest reader.
 
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use postrider_core::{ConsumerName, Result};
+use postrider_postgres_replication::Lsn;
 use postrider_postgres_session::Connections;
 use postrider_postgres_session::log::{LogMark, WalPosition};
 use postrider_store_postgres::tables::{Database, Names};
@@ -96,6 +97,18 @@ pub(crate) struct Progress {
     /// The position of the stored checkpoint.
     pub(crate) durable: watch::Sender<Option<WalPosition>>,
     pub(crate) guard: Guard,
+    /// The mark of a single run, as it stood when the last complete catalog poll began.
+    pub(crate) polled_mark: AtomicU64,
+}
+
+impl Progress {
+    /// Returns whether a relay uses this reader, and has yet to store what the catalog showed at
+    /// `mark`, such as a new table that needs a snapshot.
+    pub(crate) fn is_catalog_behind(&self, mark: Lsn) -> bool {
+        !self.guard.recall.is_closed()
+            && (self.polled_mark.load(Ordering::Acquire) < mark.0
+                || !lock(&self.updates).is_empty())
+    }
 }
 
 /// A change of the stored state.

@@ -10,9 +10,9 @@ use async_trait::async_trait;
 use futures_util::future::BoxFuture;
 use postrider_core::store::Advice;
 use postrider_core::{
-    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, Feed, HeldLease, PartitionId,
-    Position, Pruned, Reader, RelayStore, Result, Retention, RetentionPolicy, Source, StartFrom,
-    Successor, Tally,
+    Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Duty, DutyTurn, Error, Feed,
+    HeldLease, PartitionId, Position, Pruned, Reader, RelayStore, Result, Retention,
+    RetentionPolicy, Source, StartFrom, Successor, Tally,
 };
 use postrider_postgres_replication::Walsender;
 use postrider_postgres_session::log::{
@@ -293,6 +293,19 @@ impl PostgresChanges {
         Box::pin(async move { self.advise(report).await.map(WalAdvice::from) })
     }
 
+    /// Frees the log of each sink's slot, even if another of them fails.
+    async fn free_log(&self) -> Result<()> {
+        let SharedState { store, mark, .. } = &*self.shared;
+        let mut result = Ok(());
+        for ConsumerProgress { consumer, .. } in checkpoints::list_progress(store).await? {
+            if let Some(slot) = checkpoints::load(store, &consumer).await?.slot {
+                let freed = mark.free_log(store.connections(), &slot, self.publication()).await;
+                result = result.and(freed);
+            }
+        }
+        result
+    }
+
     pub(crate) async fn advise(&self, report: &ChangesReport) -> Result<Advice> {
         report::build_advice(&self.shared, report).await
     }
@@ -319,7 +332,9 @@ impl Source for PostgresChanges {
         checkpoint: &Position,
         mark: &Position,
     ) -> Result<bool> {
+        let reader = lock(&self.shared.progress).get(consumer).cloned();
         if !LogMark::is_covered(mark, WalPosition::decode(checkpoint)?)?
+            || reader.is_some_and(|reader| reader.is_catalog_behind(self.shared.mark.lsn()))
             || report::has_snapshot_work(&self.shared, consumer).await?
         {
             return Ok(false);
@@ -329,6 +344,14 @@ impl Source for PostgresChanges {
             LogMark::wait_for_slot(store.connections(), &slot, mark).await?;
         }
         Ok(true)
+    }
+
+    async fn work_on(&self, duty: Duty) -> Result<DutyTurn> {
+        match duty {
+            Duty::CaptureNewTables => capture::check_done(&self.shared).await,
+            Duty::FreeLog => self.free_log().await.map(|()| DutyTurn::Done),
+            Duty::StoreBaseline | Duty::MoveDueEvents | Duty::Prune => Ok(DutyTurn::Done),
+        }
     }
 
     async fn open(
@@ -361,7 +384,8 @@ impl Source for PostgresChanges {
         }
         let updates = Mutex::default();
         let durable = watch::Sender::new(stored.position);
-        let progress = Arc::new(Progress { updates, durable, guard: Guard::default() });
+        let progress =
+            Arc::new(Progress { updates, durable, guard: Guard::default(), polled_mark: 0.into() });
         lock(&self.shared.progress).insert(consumer.clone(), Arc::clone(&progress));
         let (sender, pages) = mpsc::channel(2);
         let mut task = JoinSet::new();

@@ -142,8 +142,9 @@ async fn run_session(
         wal.ensure_publication_while_running().await?;
         return Err(Error::transient("the publication is being changed"));
     };
-    let publication = baseline.publication;
+    let publication = baseline.publication.clone();
     let table = TableCapabilities::from_adopted(adopted.as_ref());
+    baselines::offer_to_single_run(wal, baseline);
     wal.hub.open(system, start, publication.clone(), table, exported);
     if !wait_for_demand(wal, &control).await? {
         return Ok(());

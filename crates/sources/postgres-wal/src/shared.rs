@@ -1,6 +1,7 @@
 //! The state that readers, the stream and the checkpoints share.
 
 use std::collections::HashMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use postrider_core::{ConsumerName, Error, Result};
@@ -25,6 +26,8 @@ pub(crate) struct Wal {
     pub(crate) trackers: Mutex<HashMap<ConsumerName, Arc<SharedTracker>>>,
     pub(crate) counts: counts::Counters,
     pub(crate) mark: LogMark,
+    /// Whether a single run needs a baseline from the next stream, before any event arrives.
+    pub(crate) needs_baseline: AtomicBool,
     /// The flag that limits a remedy's command to this route or member, with a space before it.
     pub(crate) selection: String,
 }

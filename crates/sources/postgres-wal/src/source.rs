@@ -2,12 +2,13 @@
 //!
 //! Invariant: a reader resumes only at its consumer's checkpoint.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 use async_trait::async_trait;
 use postrider_core::{
-    ConsumerName, Error, Feed, LaterEvents, PartitionId, Position, Reader, Result, Source,
-    StartFrom,
+    ConsumerName, Duty, DutyTurn, Error, Feed, LaterEvents, PartitionId, Position, Reader, Result,
+    Source, StartFrom,
 };
 use postrider_postgres_session::log::{LogMark, PARTITION, WalPosition};
 use postrider_store_postgres::PostgresStore;
@@ -60,7 +61,17 @@ impl PostgresWal {
         let hub = Hub::new(options.messages.is_none().then_some(hub::HELD_FOR));
         let mirrors = Arc::new(Mirrors::new(&options)?);
         let mark = LogMark::default();
-        let wal = Arc::new(Wal { store, options, slot, hub, trackers, counts, mark, selection });
+        let wal = Arc::new(Wal {
+            store,
+            options,
+            slot,
+            hub,
+            trackers,
+            counts,
+            mark,
+            needs_baseline: false.into(),
+            selection,
+        });
         let mut task = JoinSet::new();
         task.spawn(session::serve(Arc::clone(&wal), Arc::clone(&mirrors)));
         mirrors.spawn(&wal, &mut task);
@@ -108,8 +119,24 @@ impl Source for PostgresWal {
         if stored.is_catching_up() || !LogMark::is_covered(mark, checkpoint)? {
             return Ok(false);
         }
+        // The stream has raised the mark to the baseline that the checkpoint must store.
+        if checkpoint.lsn < self.wal.mark.lsn() {
+            return Ok(false);
+        }
         LogMark::wait_for_slot(self.wal.store.connections(), self.wal.slot.as_str(), mark).await?;
         Ok(true)
+    }
+
+    async fn work_on(&self, duty: Duty) -> Result<DutyTurn> {
+        let Wal { store, options, slot, mark, needs_baseline, .. } = &*self.wal;
+        match duty {
+            Duty::StoreBaseline => needs_baseline.store(true, Ordering::Relaxed),
+            Duty::FreeLog => {
+                mark.free_log(store.connections(), slot.as_str(), &options.publication).await?;
+            }
+            Duty::MoveDueEvents | Duty::CaptureNewTables | Duty::Prune => {}
+        }
+        Ok(DutyTurn::Done)
     }
 
     async fn open(

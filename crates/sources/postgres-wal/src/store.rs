@@ -140,4 +140,8 @@ impl Retention for PostgresWal {
         self.wal.store.tick().await?;
         self.store().prune(lease, policy).await
     }
+
+    fn explain_delay(&self) -> Option<&'static str> {
+        self.store().explain_delay()
+    }
 }

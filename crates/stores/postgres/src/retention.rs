@@ -4,6 +4,7 @@
 //! transaction of its own, so an interrupted pruning leaves the outbox consistent, and the next one
 //! continues.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -89,6 +90,7 @@ impl PostgresStore {
                 return Ok(events.unsigned_abs());
             }
         }
+        self.inner.is_pruning_delayed.store(true, Ordering::Relaxed);
         Ok(0)
     }
 }
@@ -129,7 +131,9 @@ impl Retention for PostgresStore {
         pruned.horizon = to_horizon(row.cell(0)?, row.cell(1)?);
         pruned.more = row.cell(2)?;
         let mut segments: Vec<i32> = row.cell(3)?;
-        if !segments.is_empty() && !self.wait_for_standbys().await? {
+        let is_held = !segments.is_empty() && !self.wait_for_standbys().await?;
+        self.inner.is_pruning_delayed.store(is_held, Ordering::Relaxed);
+        if is_held {
             segments.clear();
         }
         for (number, segment) in (1..).zip(&segments) {
@@ -147,5 +151,10 @@ impl Retention for PostgresStore {
             pruned.more = removed >= u64::from(batch);
         }
         Ok(pruned)
+    }
+
+    fn explain_delay(&self) -> Option<&'static str> {
+        let reason = "a dump or a long transaction uses them, here or on a standby";
+        self.inner.is_pruning_delayed.load(Ordering::Relaxed).then_some(reason)
     }
 }

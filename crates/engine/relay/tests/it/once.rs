@@ -180,3 +180,37 @@ async fn a_last_check_that_does_not_finish_is_given_as_a_reason() {
     assert_eq!(report.remaining, Remaining::Events);
     assert!(report.reasons.concat().contains("the last check"), "{report:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn it_waits_for_a_call_within_the_publish_timeout() {
+    let fixture = Fixture::new(1);
+    fixture.sink.set_latency(Duration::from_secs(45));
+    fixture.append_dealt(1, 1);
+    let mut sink = Fixture::sink_options();
+    sink.publish_timeout = Duration::from_secs(120);
+    let store = Arc::new(fixture.store.clone());
+    let relay = Relay::builder(fixture.source(), store, Fixture::options("a"))
+        .clock(Arc::clone(&fixture.clock))
+        .sink(sink, Arc::new(SharedSink(fixture.sink.clone())));
+    let report = relay.build().expect("valid").run_once(CancellationToken::new()).await;
+    assert_eq!(report.expect("it runs").remaining, Remaining::Nothing);
+    assert_eq!(fixture.count_duplicates(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_with_a_deadline_outlasts_an_outage() {
+    let fixture = Fixture::new(1);
+    fixture.append_dealt(1, 1);
+    fixture.sink.set_outage(Some(Fault::Refuse(ErrorKind::Transient)));
+    let store = Arc::new(fixture.store.clone());
+    let relay = Relay::builder(fixture.source(), store, Fixture::options("a"))
+        .clock(Arc::clone(&fixture.clock))
+        .sink(Fixture::sink_options(), Arc::new(SharedSink(fixture.sink.clone())));
+    let run = relay.build().expect("valid").run_once_with(CancellationToken::new(), true);
+    let (report, ()) = tokio::join!(run, async {
+        sleep(Duration::from_secs(100)).await;
+        fixture.sink.set_outage(None);
+    });
+    let report = report.expect("it runs");
+    assert_eq!((report.remaining, report.undone.len()), (Remaining::Nothing, 0));
+}

@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_core::Result;
+use postrider_core::{DutyTurn, Error, Result};
 use postrider_postgres_session::{ReadCell, only_row};
 use tokio::time::{Instant, sleep};
 
@@ -79,6 +79,36 @@ pub(crate) async fn run(shared: Arc<SharedState>) {
             watch.last_inputs = None;
         }
         pause = (began.elapsed() * POLL_TIME_SHARE).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL);
+    }
+}
+
+/// Checks, for a single run, that every new table is published.
+///
+/// # Errors
+/// `Transient` while [`run`] has yet to publish one. `Permanent`, with the remedy, if only tables
+/// are left that a person must publish.
+pub(crate) async fn check_done(shared: &SharedState) -> Result<DutyTurn> {
+    let rules = shared.rules();
+    let context = shared.with_rules(&rules);
+    let is_current = shared.sync_rules().await?.is_current;
+    if is_current {
+        past::record(context.connections, context.names, &rules, &context.exclude).await?;
+    }
+    if !shared.config.capture_new_tables {
+        return Ok(DutyTurn::Done);
+    }
+    let mut selection = context.select(Scope::Incomplete).await?;
+    selection.matched.retain(MatchedTable::needs_publishing);
+    selection.refused.clear();
+    for table in selection.matched.iter().filter(|table| is_current && table.chosen.can_publish) {
+        if held_back::find_reason(shared, table, &rules).await?.is_none() {
+            let name = table.info.name();
+            return Err(Error::transient(format!("table {name:?} is too new, or is locked")));
+        }
+    }
+    match selection.list_uncaptured(shared, &rules).await?.pop() {
+        Some(table) => Err(Error::permanent(table.problem.text).with_code(table.problem.code)),
+        None => Ok(DutyTurn::Done),
     }
 }
 
@@ -170,7 +200,7 @@ impl TableWatch<'_> {
     }
 
     fn log_held_back(&mut self, table: &str, detail: &str) {
-        let text = format!("the table {}; {}", held_back::PROBLEM, held_back::REMEDY);
+        let text = format!("the table {}; {}", held_back::PROBLEM, held_back::format_remedy(table));
         self.log_once(table, detail, &text);
     }
 

@@ -19,6 +19,7 @@ use crate::catalog::metadata::Overview;
 use crate::catalog::silent::{SilentChange, SilentKind};
 use crate::catalog::{self, PublishedTable, TableInfo};
 use crate::config::{SnapshotMode, TableConfig, TableConfigs};
+use crate::rules::approval::VALUES_LEFT_OUT;
 use crate::session::keys;
 use crate::session::output::PageBuilder;
 use crate::session::state::{SchemaEvent, TableState};
@@ -250,7 +251,7 @@ impl TableTracker {
         for (id, has_lost_changes) in tables {
             let Some(state) = self.states.get_mut(&id) else { continue };
             state.needs_truncate |= has_lost_changes;
-            state.mark_stale("strict mode has left values out of its changes");
+            state.mark_stale(VALUES_LEFT_OUT);
             if self.shared.config.snapshot != SnapshotMode::Never {
                 snapshots.restart(id, state, false);
             }

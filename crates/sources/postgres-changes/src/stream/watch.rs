@@ -76,6 +76,11 @@ impl SilentChangeWatch {
         (!may_be_truncate || received_lsn >= *first_end).then_some(changes)
     }
 
+    /// Returns whether no table's comparison is postponed.
+    pub(super) fn is_complete(&self) -> bool {
+        self.postponed.is_empty()
+    }
+
     pub(super) fn finish_table(&mut self, id: u32) {
         self.postponed.remove(&id);
     }
@@ -83,7 +88,7 @@ impl SilentChangeWatch {
     /// Records that the metadata reflects all transactions below the id `horizon`, unless a table's
     /// comparison is postponed. Returns whether that id should be stored.
     pub(super) fn advance_horizon(&mut self, horizon: u64, has_changes: bool) -> bool {
-        if !self.postponed.is_empty() {
+        if !self.is_complete() {
             return false;
         }
         self.horizon = Some(horizon);

@@ -4,6 +4,8 @@
 //! Invariant: a baseline is offered only if the publication has left out no row since the stream
 //! began.
 
+use std::sync::atomic::Ordering;
+
 use futures_util::future::BoxFuture;
 use postrider_core::{Error, ErrorKind, Result};
 use postrider_postgres_connect::error::failed;
@@ -50,6 +52,15 @@ pub(super) fn sample_on_pool(wal: &Wal) -> BoxFuture<'_, Result<BaselineSample>>
         let rows = wal.store.connections().query("take a snapshot", &sql, &params).await?;
         BaselineSample::from_rows(&rows)
     })
+}
+
+/// Offers the baseline from the stream's start if a single run has asked for it, and makes that run
+/// go on until its checkpoints have reached it. The run would end before any later baseline.
+pub(super) fn offer_to_single_run(wal: &Wal, baseline: Baseline) {
+    if wal.needs_baseline.swap(false, Ordering::Relaxed) {
+        wal.mark.raise(baseline.lsn);
+        wal.hub.offer_baseline(baseline);
+    }
 }
 
 /// Checks with each new baseline that the publication and an adopted table's mapping are the same
