@@ -86,7 +86,16 @@ async fn check_owner(
     let role = role.map_err(|_| silence_error())?.map(|(_, role)| role);
     let required = connection.replicas.count_required();
     let mut notices = info.advise(!config.seen_for.is_zero());
-    notices.extend(inspect::advise_on_replicas(role, required, config.min_replicas));
+    notices.extend(inspect::advise_on_replicas(role.as_ref(), required, config.min_replicas));
+    if let Some(role) = role
+        && required > config.min_replicas
+        && config.sentinel_master.is_none()
+        && connection.keyspace == Keyspace::Whole
+    {
+        let mut handle = connection.handle();
+        let advice = timeout(config.timeout, inspect::advise_on_sentinels(&mut handle, &role));
+        notices.extend(advice.await.map_err(|_| silence_error())?);
+    }
     Ok(notices)
 }
 

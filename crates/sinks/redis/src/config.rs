@@ -36,6 +36,11 @@ pub struct RedisConfig {
     /// How many replicas must have an event before it is confirmed, even if fewer are online.
     #[setting(default = "0", range = 0..=100)]
     pub min_replicas: u32,
+    /// How long events wait for a replica that has gone, in case it has become the primary. They
+    /// wait at most 10 s with `sentinel_master`, and 20 s in a cluster. The default exceeds
+    /// Sentinel's default `failover-timeout`.
+    #[setting(default = "200s", range = 0..=DAY)]
+    pub failover_timeout: Duration,
     /// The stream's key, with placeholders such as `{topic}`, `{type}` and `{key}`.
     #[setting(default = "{topic}")]
     pub stream: String,

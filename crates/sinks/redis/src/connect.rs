@@ -110,7 +110,7 @@ impl Connection {
             return Err(inspect::replica_error());
         }
         if let (Some(replicas), Some((command, role))) = (replicas, role) {
-            replicas.update(&mut handle, &role).await?;
+            replicas.admit(&mut handle, command, role, is_cluster).await?;
             self.attach(replicas.clone().watch(self.handle(), command, Arc::clone(&self.liveness)));
             self.replicas = replicas;
         }

@@ -44,7 +44,8 @@ impl Connector {
         if all.len() > MAX_NODES {
             all.clear();
         }
-        Some(all.entry(address.clone()).or_default().clone())
+        let create = || Replicas::new(&self.login.get_recent().config);
+        Some(all.entry(address.clone()).or_insert_with(create).clone())
     }
 
     /// Opens a connection that is ready for events.

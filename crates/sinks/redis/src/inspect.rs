@@ -51,6 +51,13 @@ pub(crate) async fn fetch_mode(connection: &mut MultiplexedConnection) -> Option
     redis::from_redis_value(hello.remove("mode")?).ok()
 }
 
+/// Returns whether Sentinels listen to their channel on this server, if the login may ask.
+pub(crate) async fn has_sentinels(connection: &mut MultiplexedConnection) -> Option<bool> {
+    let mut command = cmd("PUBSUB");
+    let asked = command.arg("CHANNELS").arg("__sentinel__:hello").query_async(connection).await;
+    asked.ok().map(|channels: Vec<String>| !channels.is_empty())
+}
+
 /// Fetches the server's largest string in bytes, if the server reports it.
 pub(crate) async fn fetch_max_bulk_bytes(connection: &mut MultiplexedConnection) -> Option<usize> {
     fetch_setting(connection, "proto-max-bulk-len").await?.parse().ok()
@@ -64,12 +71,19 @@ async fn fetch_setting(connection: &mut MultiplexedConnection, name: &str) -> Op
 }
 
 /// A server's role in replication, and the progress of its replicas.
+#[derive(Default)]
 pub(crate) struct Role {
     pub(crate) is_replica: bool,
     /// The primary's replication offset: how many bytes it has written for its replicas.
     pub(crate) offset: u64,
     /// The replication offset that each online replica has acknowledged.
     pub(crate) replicas: Vec<u64>,
+    /// Whether the primary has had a replica lately. Only `INFO` reports this and the ids.
+    pub(crate) has_backlog: bool,
+    /// The primary's replication id.
+    pub(crate) id: Option<String>,
+    /// The replication id of the primary that this server has replaced.
+    pub(crate) former_id: Option<String>,
 }
 
 /// A command that reports the server's role. A login may be allowed only one of the two.
@@ -117,6 +131,9 @@ fn parse_replication_info(text: &str) -> Option<Role> {
         is_replica: info.get("role")? == REPLICA,
         offset: info.get("master_repl_offset").and_then(|it| it.parse().ok()).unwrap_or(0),
         replicas: info.values().filter_map(parse_replica).collect(),
+        has_backlog: info.get("repl_backlog_active").is_some_and(|it| it == "1"),
+        id: info.get("master_replid").cloned(),
+        former_id: info.get("master_replid2").cloned(),
     })
 }
 
@@ -131,13 +148,13 @@ fn parse_role(answer: Vec<Value>) -> Option<Role> {
         (port != NO_PORT).then_some(offset)
     };
     let replicas = listed.into_iter().filter_map(parse_replica).collect();
-    Some(Role { is_replica: name == REPLICA, offset, replicas })
+    Some(Role { is_replica: name == REPLICA, offset, replicas, ..Role::default() })
 }
 
 /// Returns a notice if a failover can lose events. `required` is the number of replicas that the
 /// sink currently waits for.
 pub(crate) fn advise_on_replicas(
-    role: Option<Role>,
+    role: Option<&Role>,
     required: u32,
     min_replicas: u32,
 ) -> Option<Notice> {
@@ -160,6 +177,26 @@ pub(crate) fn advise_on_replicas(
              can then lose them; set min_replicas = {online} to make them wait instead"
         ))
     })
+}
+
+/// Returns a notice if a sink that does not ask Sentinels could miss a failover that is under way
+/// at its start. A third replica can follow the old primary for as long as the second one needs to
+/// copy the new primary's data.
+pub(crate) async fn advise_on_sentinels(
+    connection: &mut MultiplexedConnection,
+    role: &Role,
+) -> Option<Notice> {
+    let online = role.replicas.len();
+    let is_watched = if role.id.is_some() { has_sentinels(connection).await } else { None };
+    let other_remedy = match is_watched {
+        Some(true) if online > 2 => format!("min_replicas = {online}"),
+        Some(_) => return None,
+        None => "grant the login +info and +pubsub|channels".to_owned(),
+    };
+    Some(codes::REDIS_FAILOVER.notice(format!(
+        "a relay that starts during a failover by Sentinel can lose events; set sentinel_master, \
+         or {other_remedy}"
+    )))
 }
 
 /// Returns the error for a server that is a replica.

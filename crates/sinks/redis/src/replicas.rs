@@ -3,7 +3,8 @@
 //! A primary that loses a replica cannot tell whether the replica has failed or was promoted. After
 //! a promotion, the old primary goes on taking writes for some seconds, and then discards them.
 //!
-//! Invariant: an event is confirmed only when every replica that kept up within [`GRACE`] has it.
+//! Invariant: an event is confirmed only when every replica that kept up within `failover_timeout`
+//! has it. The wait is shorter only where something other than time shows which server is primary.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -11,15 +12,22 @@ use std::time::Duration;
 use postrider_core::{Error, Result};
 use postrider_transport::Liveness;
 use redis::aio::MultiplexedConnection;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::codes;
+use crate::config::RedisConfig;
 use crate::error::is_forbidden;
-use crate::inspect::{Role, RoleCommand};
+use crate::inspect::{Role, RoleCommand, has_sentinels};
 
-/// How long events wait for a missing replica, in case it was promoted. Sentinels name the new
+/// How long events wait for a missing replica if Sentinels are asked afterwards. They name the new
 /// primary within about four seconds.
-const GRACE: Duration = Duration::from_secs(10);
+const GRACE_WITH_SENTINELS: Duration = Duration::from_secs(10);
+/// The same for a server that was just promoted, and for a cluster's node. A node that is cut off
+/// stops taking writes by itself, by default after 15 seconds.
+const GRACE_OF_KNOWN_PRIMARY: Duration = Duration::from_secs(20);
+/// How long after a promotion the other replicas may still follow the old primary. Sentinel checks
+/// the promoted replica once a second, and then moves the next one.
+const NEXT_REPLICA_LEAVES_WITHIN: Duration = Duration::from_secs(3);
 /// A replica that lacks what was written this long ago counts as missing. Replicas report their
 /// offset every second.
 const MAX_LAG: Duration = Duration::from_secs(3);
@@ -31,11 +39,21 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_secs(60);
 /// The state of the replicas of the server at one address. It outlives connections, and clones
 /// share it.
 #[derive(Clone, Default)]
-pub(crate) struct Replicas(Arc<Mutex<State>>);
+pub(crate) struct Replicas {
+    state: Arc<Mutex<State>>,
+    failover_timeout: Duration,
+    /// Whether the sink asks Sentinels for the primary before it uses a connection.
+    asks_sentinels: bool,
+}
 
 #[derive(Default)]
 struct State {
     required: u32,
+    is_cluster: bool,
+    /// When the server may get its first event. It is `None` before the first connection.
+    admitted_at: Option<Instant>,
+    /// The replication id of the primary that last had all required replicas.
+    primary_id: Option<String>,
     /// Since when fewer than `required` replicas keep up.
     missing_since: Option<Instant>,
     /// When the server last refused `WAIT`.
@@ -49,8 +67,16 @@ struct State {
 }
 
 impl Replicas {
+    pub(crate) fn new(config: &RedisConfig) -> Self {
+        Self {
+            state: Arc::default(),
+            failover_timeout: config.failover_timeout,
+            asks_sentinels: config.sentinel_master.is_some(),
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn count_required(&self) -> u32 {
@@ -88,20 +114,83 @@ impl Replicas {
     ///
     /// # Errors
     /// Transient, while a replica is missing that may have been promoted.
-    fn record(&self, online: u32, now: Instant) -> Result<()> {
+    fn record(&self, online: u32, role: &Role, now: Instant) -> Result<()> {
         let mut state = self.lock();
-        if online < state.required && now < *state.missing_since.get_or_insert(now) + GRACE {
+        let is_promoted = role.former_id.is_some() && role.former_id == state.primary_id;
+        let grace = if self.asks_sentinels {
+            self.failover_timeout.min(GRACE_WITH_SENTINELS)
+        } else if state.is_cluster || is_promoted {
+            self.failover_timeout.min(GRACE_OF_KNOWN_PRIMARY)
+        } else {
+            self.failover_timeout
+        };
+        if online < state.required && now < *state.missing_since.get_or_insert(now) + grace {
             let text = format!(
                 "only {online} of {} replicas keep up; events wait up to {} s, in case a \
                  replica has become the primary",
                 state.required,
-                GRACE.as_secs()
+                grace.as_secs()
             );
-            return Err(Error::transient(text).with_code(codes::REDIS_REPLICAS));
+            let remedy = "start the replica; a run with --once needs a longer --timeout than that";
+            return Err(Error::transient(text)
+                .with_remedy(remedy)
+                .with_code(codes::REDIS_REPLICAS));
         }
         state.required = online;
         state.missing_since = None;
+        if online > 0 {
+            state.primary_id.clone_from(&role.id);
+        }
         Ok(())
+    }
+
+    /// Decides whether a new connection may carry events.
+    ///
+    /// A sink that starts during a failover has not seen a replica leave. So if Sentinels watch the
+    /// server and the sink does not ask them, it needs a replica, and waits to see if one leaves.
+    ///
+    /// # Errors
+    /// As for [`record`](Self::record).
+    pub(crate) async fn admit(
+        &self,
+        connection: &mut MultiplexedConnection,
+        command: RoleCommand,
+        role: Role,
+        is_cluster: bool,
+    ) -> Result<()> {
+        self.lock().is_cluster = is_cluster;
+        self.update(connection, &role).await?;
+        if self.asks_sentinels || is_cluster {
+            return Ok(());
+        }
+        let is_first = self.lock().admitted_at.is_none();
+        let may_be_replaced = is_first
+            && role.has_backlog
+            && has_sentinels(connection).await == Some(true)
+            && self.can_wait(connection).await;
+        let admitted_at = {
+            let mut state = self.lock();
+            state.required = state.required.max(may_be_replaced.into());
+            let wait = if may_be_replaced { NEXT_REPLICA_LEAVES_WITHIN } else { Duration::ZERO };
+            *state.admitted_at.get_or_insert(Instant::now() + wait)
+        };
+        if Instant::now() >= admitted_at {
+            return Ok(());
+        }
+        sleep_until(admitted_at).await;
+        let role = command.ask(connection).await.unwrap_or(role);
+        self.update(connection, &role).await
+    }
+
+    /// Returns whether the login may use `WAIT`.
+    async fn can_wait(&self, connection: &mut MultiplexedConnection) -> bool {
+        if self.lock().refused_at.is_some_and(|at| at.elapsed() < ASK_AGAIN_AFTER) {
+            return false;
+        }
+        let answer = redis::cmd("WAIT").arg(0).arg(1).exec_async(connection).await;
+        let is_refused = answer.is_err_and(|it| is_forbidden(&it) || it.code() == Some("ERR"));
+        self.lock().refused_at = is_refused.then(Instant::now);
+        !is_refused
     }
 
     /// Counts the replicas in `role` and [records](Self::record) their number. If the login may not
@@ -116,22 +205,17 @@ impl Replicas {
             return Ok(());
         }
         let online = self.count_current(role, Instant::now());
-        if online > 0 && self.count_required() == 0 {
-            if self.lock().refused_at.is_some_and(|at| at.elapsed() < ASK_AGAIN_AFTER) {
-                return Ok(());
-            }
-            let answer = redis::cmd("WAIT").arg(0).arg(1).exec_async(connection).await;
-            if answer.is_err_and(|error| is_forbidden(&error) || error.code() == Some("ERR")) {
-                self.lock().refused_at = Some(Instant::now());
-                return Ok(());
-            }
+        if online > 0 && self.count_required() == 0 && !self.can_wait(connection).await {
+            return Ok(());
         }
-        self.record(online, Instant::now())
+        self.record(online, role, Instant::now())
     }
 
     /// Requires no replica until the next update has asked whether `WAIT` is permitted.
     pub(crate) fn forget(&self) {
-        *self.lock() = State::default();
+        let mut state = self.lock();
+        let primary_id = state.primary_id.take();
+        *state = State { is_cluster: state.is_cluster, primary_id, ..State::default() };
     }
 
     /// Asks the primary every `POLL_EVERY` how many replicas keep up, also while no events are
@@ -159,10 +243,11 @@ mod tests {
 
     #[test]
     fn a_new_replica_counts_at_once_and_a_missing_one_for_a_while() {
-        let replicas = Replicas::default();
+        let replicas = Replicas::new(&RedisConfig::new("redis://a").sentinel_master("main"));
         let start = Instant::now();
         let record = |online, seconds| {
-            let result = replicas.record(online, start + Duration::from_secs(seconds));
+            let result =
+                replicas.record(online, &Role::default(), start + Duration::from_secs(seconds));
             (result.is_ok(), replicas.count_required())
         };
         assert_eq!(record(2, 0), (true, 2));
@@ -171,5 +256,19 @@ mod tests {
         assert_eq!(record(1, 70), (false, 2), "each absence has its own time");
         assert_eq!(record(0, 79), (false, 2));
         assert_eq!(record(1, 80), (true, 1));
+    }
+
+    #[test]
+    fn without_sentinels_only_the_promoted_server_is_trusted_soon() {
+        let old = Role { id: Some("old".into()), former_id: Some("0".into()), ..Role::default() };
+        let new = Role { id: Some("new".into()), former_id: old.id.clone(), ..Role::default() };
+        for (role, wait) in [(&old, 200), (&Role::default(), 200), (&new, 20)] {
+            let replicas = Replicas::new(&RedisConfig::new("redis://a"));
+            let start = Instant::now();
+            replicas.record(1, &old, start).expect("none is missing");
+            let is_trusted = [0, wait - 1, wait]
+                .map(|after| replicas.record(0, role, start + Duration::from_secs(after)).is_ok());
+            assert_eq!(is_trusted, [false, false, true]);
+        }
     }
 }

@@ -1,6 +1,9 @@
 //! Finding the primary through Sentinels.
 
+use std::time::Duration;
+
 use postrider_core::{ErrorKind, Outcome, Secret, Sink};
+use postrider_servers::proxy::Proxy;
 use postrider_servers::redis::{Failover, Group, Redis as Server, SENTINEL_MASTER};
 use postrider_servers::wait;
 
@@ -57,7 +60,6 @@ async fn a_replaced_primary_that_still_takes_writes_is_left() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn a_failover_loses_and_repeats_nothing() {
     let mut group = Group::start_sentinels("").unwrap();
     let config = config(group.sentinels[0].url()).sentinel_master(SENTINEL_MASTER);
@@ -74,7 +76,6 @@ async fn a_failover_loses_and_repeats_nothing() {
 
 /// The old primary goes on taking writes for seconds after its replica is promoted.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn a_planned_failover_loses_nothing_with_the_defaults() {
     let mut group = Group::start_sentinels("").unwrap();
     let sink = sink(&config(group.sentinels[0].url()).sentinel_master(SENTINEL_MASTER));
@@ -83,7 +84,7 @@ async fn a_planned_failover_loses_nothing_with_the_defaults() {
     deliver(&sink, &events).await;
     let failover = tokio::task::spawn_blocking(move || {
         group.fail_over(0, Failover::Planned).unwrap();
-        std::thread::sleep(std::time::Duration::from_secs(2));
+        std::thread::sleep(Duration::from_secs(2));
         group
     });
     while !failover.is_finished() {
@@ -91,6 +92,28 @@ async fn a_planned_failover_loses_nothing_with_the_defaults() {
         deliver(&sink, &events[events.len() - 1..]).await;
     }
     assert_eq!(read_stored_ids(&connect_admin(&promoted).await).await, ids(&events));
+}
+
+/// The balancer stays with the old primary for as long as that calls itself the primary. One sink
+/// has seen the replica leave, and the other starts after that.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_planned_failover_behind_a_balancer_loses_nothing() {
+    let mut group = Group::start_sentinels("").unwrap();
+    let balancer = Proxy::start(group.servers[0].address()).unwrap();
+    let config = config(format!("redis://127.0.0.1:{}", balancer.port()));
+    let sinks = [sink(&config), sink(&config)];
+    let events = Vec::from_iter((0..3).map(|n| one("a", n)));
+    deliver(&sinks[0], &events[..1]).await;
+    tokio::task::block_in_place(|| group.fail_over(0, Failover::Planned)).unwrap();
+    wait::until("Sentinel demotes the old primary", async || {
+        tokio::join!(fail(&sinks[0], &events[1]), fail(&sinks[1], &events[2]));
+        group.servers[0].ask("ROLE").is_ok_and(|role| role.starts_with("slave"))
+    })
+    .await;
+    balancer.switch_upstream(group.servers[1].address());
+    deliver(&sinks[0], &events[1..2]).await;
+    deliver(&sinks[1], &events[2..]).await;
+    assert_eq!(read_stored_ids(&connect_admin(&group.servers[1].url()).await).await, ids(&events));
 }
 
 async fn start_with_replica(settings: &str) -> (Server, Server) {
@@ -103,10 +126,9 @@ async fn start_with_replica(settings: &str) -> (Server, Server) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn a_replica_that_is_gone_holds_events_up_only_for_a_while() {
     let (primary, mut replica) = start_with_replica("").await;
-    let sink = sink(&config(primary.url()));
+    let sink = sink(&config(primary.url()).failover_timeout(Duration::from_secs(10)));
     confirm(&sink, &one("a", 0)).await;
     replica.kill().unwrap();
     let event = one("a", 1);
@@ -136,15 +158,18 @@ async fn the_doctor_says_when_a_failover_or_a_crash_can_lose_events() {
         let sink = sink(&config);
         let notices = sink.examine().await.unwrap();
         assert_eq!(notices.first().and_then(|notice| notice.code_id()), expected);
+        let lacks_info = notices.iter().any(|notice| notice.contains("+pubsub|channels"));
+        assert_eq!(lacks_info, expected == Some("redis.min-replicas"), "{notices:?}");
         assert!(matches!(publish(&sink, &[one("a", 0)]).await[..], [Outcome::Confirmed]));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn a_replica_that_hangs_holds_events_up_for_a_while_and_repeats_them_once() {
     let (primary, replica) = start_with_replica("").await;
-    let sink = sink(&config(primary.url()).seen_for(std::time::Duration::ZERO));
+    let sink = sink(
+        &config(primary.url()).seen_for(Duration::ZERO).failover_timeout(Duration::from_secs(10)),
+    );
     confirm(&sink, &one("a", 0)).await;
     // A replica applies and acknowledges nothing while its clients are paused.
     replica.ask("CLIENT PAUSE 600000 ALL").unwrap();
