@@ -14,6 +14,9 @@ postrider_core::codes! {
         Optional Note KAFKA_PIPELINING "kafka.pipelining"
             "a key advances by one event for each round trip"
             => "spread the events over more keys, or use Apache Kafka";
+        Optional Note KAFKA_COMPACTED "kafka.compacted"
+            "a delayed request can arrive after newer events, and compaction then keeps an old one"
+            or "set `transactions`, or at least `pipelining = false`";
         Delivery Problem KAFKA_SIZE "kafka.size" "the broker refuses events of this size"
             => "set max.message.bytes=22020096 on the topic, which fits the largest event";
         Delivery Problem KAFKA_RECORD "kafka.record" "a rule of the topic rejects these events"

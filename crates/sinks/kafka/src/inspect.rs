@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use postrider_core::{Error, Notice, Result};
-use rdkafka::admin::{AdminClient, AdminOptions, ResourceSpecifier};
+use postrider_encoding::Template;
+use rdkafka::admin::{AdminClient, AdminOptions, OwnedResourceSpecifier, ResourceSpecifier};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::config::FromClientConfig;
 use rdkafka::error::RDKafkaErrorCode as Code;
@@ -22,6 +23,8 @@ use crate::login::Login;
 const POLL: Duration = Duration::from_millis(50);
 /// How long the client waits before it asks for a producer id again.
 const ID_RETRY: Duration = Duration::from_millis(500);
+/// The most topics whose policy is fetched. The answer has every setting of each.
+const MAX_TOPICS: usize = 500;
 const LIMIT: &str = "max.message.bytes";
 const POLICY: &str = "cleanup.policy";
 const MIN_IN_SYNC: &str = "min.insync.replicas";
@@ -128,6 +131,34 @@ fn advise_on_replicas(replicas: usize, min_in_sync: Option<&str>) -> Option<Noti
     }
 }
 
+/// Returns advice if one of the topics that `template` can name is compacted.
+pub(crate) async fn examine_compaction(
+    producer: Arc<Producer>,
+    login: &Login,
+    template: &Template,
+) -> Option<Notice> {
+    let only = template.constant().map(str::to_owned);
+    let timeout = login.connect_timeout();
+    let task = tokio::task::spawn_blocking(move || {
+        let metadata = producer.inner().client().fetch_metadata(only.as_deref(), timeout).ok()?;
+        Some(Vec::from_iter(metadata.topics().iter().map(|topic| topic.name().to_owned())))
+    });
+    let mut topics = task.await.ok()??;
+    // By convention, the topics of Kafka and of its tools begin with an underscore.
+    topics.retain(|name| name.starts_with(template.literal_prefix()) && !name.starts_with('_'));
+    topics.sort();
+    topics.truncate(MAX_TOPICS);
+    let policies = fetch_settings(login, &topics, POLICY).await?.into_iter();
+    let compacted = policies.filter(|(_, policy)| policy.contains("compact"));
+    let names = Vec::from_iter(compacted.map(|(topic, _)| topic).take(5)).join(", ");
+    (!names.is_empty()).then(|| {
+        codes::KAFKA_COMPACTED.notice(format!(
+            "Kafka: a compacted topic ({names}) can keep an old event after a delayed request; if \
+             the sink writes to one, set `transactions`, or at least `pipelining = false`"
+        ))
+    })
+}
+
 /// Fetches the topic's `max.message.bytes`, if the broker reports it.
 pub(crate) async fn fetch_size_limit(login: &Login, topic: &str) -> Option<String> {
     fetch_topic_setting(login, topic, LIMIT).await
@@ -152,8 +183,18 @@ pub(crate) async fn check_not_compacted(login: &Login, topic: &str) -> Result<()
 
 /// Fetches a topic's setting as text, if the broker reports it.
 async fn fetch_topic_setting(login: &Login, topic: &str, name: &str) -> Option<String> {
+    fetch_settings(login, &[topic.to_owned()], name).await?.pop().map(|(_, value)| value)
+}
+
+/// Fetches one setting of several topics. Returns each topic for which the broker reports it, with
+/// the value.
+async fn fetch_settings(
+    login: &Login,
+    topics: &[String],
+    name: &str,
+) -> Option<Vec<(String, String)>> {
     // rdkafka's admin client never asks for a token, so it would only wait for its timeout.
-    if login.tokens.is_some() {
+    if login.tokens.is_some() || topics.is_empty() {
         return None;
     }
     let config = login.admin_config();
@@ -162,12 +203,15 @@ async fn fetch_topic_setting(login: &Login, topic: &str, name: &str) -> Option<S
     });
     let admin = task.await.ok()?.ok()?;
     let options = AdminOptions::new().request_timeout(Some(login.connect_timeout()));
-    let asked = [ResourceSpecifier::Topic(topic)];
+    let asked = Vec::from_iter(topics.iter().map(|topic| ResourceSpecifier::Topic(topic)));
     let answer = admin.describe_configs(&asked, &options).await;
     // Dropping the admin client blocks until its thread has ended.
     tokio::task::spawn_blocking(move || drop(admin));
-    let resource = answer.ok()?.into_iter().next()?.ok()?;
-    resource.get(name)?.value.clone()
+    let found = answer.ok()?.into_iter().flatten().filter_map(|resource| {
+        let OwnedResourceSpecifier::Topic(topic) = &resource.specifier else { return None };
+        Some((topic.clone(), resource.get(name)?.value.clone()?))
+    });
+    Some(found.collect())
 }
 
 #[cfg(test)]

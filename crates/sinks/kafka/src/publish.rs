@@ -27,6 +27,37 @@ const BATCH_BYTES: usize = 4 << 20;
 /// How many `publish` calls one partition may have in flight without transactions.
 const IN_FLIGHT: usize = 4;
 
+impl Kafka {
+    async fn examine_brokers(&self) -> Result<Vec<Notice>> {
+        let producer = self.ensure_producer(BatchMode::Full).await?;
+        if let Some(transactions) = &self.transactions {
+            let name = &transactions.topic;
+            let found =
+                inspect::fetch_topic_status(&producer, &self.login, Some(name.as_str())).await?;
+            if let Some(error) = self.topic_error(&producer, name, &found) {
+                return Err(start_error(&error));
+            }
+            inspect::check_not_compacted(&self.login, name).await?;
+        }
+        let topic = self.topic.constant();
+        let found = inspect::fetch_topic_status(&producer, &self.login, topic).await?;
+        if let Some(error) = self.topic_error(&producer, topic.unwrap_or_default(), &found) {
+            return Err(start_error(&error));
+        }
+        let mut notices = Vec::new();
+        if self.transactions.is_none() && self.login.allows_runs() && !producer.is_apache_kafka() {
+            notices.push(codes::KAFKA_PIPELINING.notice(
+                "Kafka: by their cluster id the brokers are not Apache Kafka, so a busy key sends \
+                 one event at a time",
+            ));
+        }
+        if let Some(topic) = topic {
+            notices.extend(inspect::examine_replicas(&producer, &self.login, topic).await);
+        }
+        Ok(notices)
+    }
+}
+
 #[async_trait]
 impl Sink for Kafka {
     fn capabilities(&self) -> Capabilities {
@@ -76,7 +107,7 @@ impl Sink for Kafka {
 
     /// Checks the brokers, and the topic if it is the same for all events. Publishes nothing.
     async fn check(&self) -> Result<()> {
-        for notice in self.examine().await? {
+        for notice in self.examine_brokers().await? {
             if notice.code.is_some_and(|code| code.level != Level::Note) {
                 tracing::warn!(event = "kafka_weak_setting", code = notice.code_id(), "{notice}");
             }
@@ -84,31 +115,12 @@ impl Sink for Kafka {
         Ok(())
     }
 
+    /// Also looks for compacted topics, which can take too long for each start of a relay.
     async fn examine(&self) -> Result<Vec<Notice>> {
-        let producer = self.ensure_producer(BatchMode::Full).await?;
-        if let Some(transactions) = &self.transactions {
-            let name = &transactions.topic;
-            let found =
-                inspect::fetch_topic_status(&producer, &self.login, Some(name.as_str())).await?;
-            if let Some(error) = self.topic_error(&producer, name, &found) {
-                return Err(start_error(&error));
-            }
-            inspect::check_not_compacted(&self.login, name).await?;
-        }
-        let topic = self.topic.constant();
-        let found = inspect::fetch_topic_status(&producer, &self.login, topic).await?;
-        if let Some(error) = self.topic_error(&producer, topic.unwrap_or_default(), &found) {
-            return Err(start_error(&error));
-        }
-        let mut notices = Vec::new();
-        if self.transactions.is_none() && self.login.allows_runs() && !producer.is_apache_kafka() {
-            notices.push(codes::KAFKA_PIPELINING.notice(
-                "Kafka: by their cluster id the brokers are not Apache Kafka, so a busy key sends \
-                 one event at a time",
-            ));
-        }
-        if let Some(topic) = topic {
-            notices.extend(inspect::examine_replicas(&producer, &self.login, topic).await);
+        let mut notices = self.examine_brokers().await?;
+        if self.transactions.is_none() && self.login.allows_runs() {
+            let producer = self.ensure_producer(BatchMode::Full).await?;
+            notices.extend(inspect::examine_compaction(producer, &self.login, &self.topic).await);
         }
         Ok(notices)
     }

@@ -377,6 +377,22 @@ async fn a_topic_of_notes_that_is_compacted_is_reported() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_compacted_topic_gets_advice_until_it_is_followed() {
+    let broker = broker().await;
+    let is_advised = async |config: KafkaConfig| {
+        let notices = sink(&config).examine().await.expect("examined");
+        notices.iter().any(|notice| notice.code_id() == Some("kafka.compacted"))
+    };
+    make_topic(&broker, "notes", 1, &[]);
+    assert!(!is_advised(config(&broker)).await);
+    make_topic(&broker, "state", 1, &[("cleanup.policy", "compact")]);
+    assert!(is_advised(config(&broker)).await);
+    assert!(is_advised(config(&broker).topic(broker.name("state"))).await);
+    assert!(!is_advised(config(&broker).pipelining(false)).await);
+    assert!(!is_advised(settings(&broker).transactions_topic(broker.name("notes"))).await);
+}
+
 /// Builds an event that has the key and value of a note.
 fn forge_note(broker: &Tenant, topic: &str, value: Vec<u8>) -> Record {
     let topic = Topic::new(topic).expect("valid");
