@@ -126,7 +126,7 @@ fn members_share_a_kafka_producer_for_their_own_topics() {
 }
 
 #[tokio::test]
-#[ignore = "slow, needs: nats"]
+#[ignore = "needs: nats"]
 async fn one_nats_stream_keeps_the_same_id_of_each_member_once() {
     let server = Nats::start(Version::New, "").expect("a server");
     let context = jetstream::new(async_nats::connect(server.url()).await.expect("connected"));
@@ -143,9 +143,35 @@ async fn one_nats_stream_keeps_the_same_id_of_each_member_once() {
 }
 
 #[tokio::test]
-#[ignore = "slow, needs: redis"]
+#[ignore = "needs: redis"]
 async fn one_redis_stream_keeps_the_same_id_of_each_member_once() {
     let server = Redis::start("").expect("a server");
     let keys = format!("kind = 'redis'\nurl = '{}'\ncreate_streams = true", server.url());
     assert!(matches!(publish_in_turn(&Home::new(), &keys).await, Outcome::Duplicate));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs: redis"]
+async fn loaded_routes_keep_equal_ids_apart_only_with_the_setting() {
+    let redis = Redis::start("").expect("a server");
+    for (is_separate, stored) in [(false, "1"), (true, "2")] {
+        for name in ["eu", "us"] {
+            let home = Home::with_outbox();
+            let names = (Topic::new("t").expect("valid"), EventType::new("T").expect("valid"));
+            let event = NewEvent::builder(Key::new(name).expect("valid"), names.0, names.1)
+                .id(EventId::from_uuid(uuid::Uuid::from_u128(1)))
+                .payload(ContentType::new("text/plain").expect("valid"), name);
+            crate::harness::save(&home.path("app.db"), &[event.build().expect("valid")]);
+            let text = format!(
+                "relay.separate_ids = {is_separate}\nsource = {{ kind = 'sqlite', url = {:?} }}\n\
+                 [[sink]]\nkind = 'redis'\nurl = '{}'\nstream = '{is_separate}'",
+                home.path("app.db"),
+                redis.url()
+            );
+            home.write("route.toml", text);
+            let route = postrider_host::Route::load(KINDS, name, home.path("route.toml"));
+            route.expect("valid").run_once(Default::default()).await.expect("delivered");
+        }
+        assert_eq!(redis.ask(&format!("XLEN {is_separate}")).expect("counted"), stored);
+    }
 }

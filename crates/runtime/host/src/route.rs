@@ -51,10 +51,9 @@ pub struct Route {
 impl Route {
     /// Reads the file of one of several routes. The route waits for its database when it runs.
     ///
-    /// Unlike a `[[route]]`, this route does not add its name to the ids by which NATS, Redis, SQS,
-    /// SNS and Service Bus drop duplicates. If two routes send the same event id to one stream,
-    /// queue or topic, **the second event is lost.** Keep event ids unique across the routes, or
-    /// give each route its own destination.
+    /// NATS, Redis, SQS, SNS and Service Bus drop duplicates by their id. If two routes send the
+    /// same event id to one stream, queue or topic, **the second event is lost,** unless the files
+    /// have `separate_ids = true` in `[relay]`.
     ///
     /// # Errors
     /// As [`new`](Self::new), and all problems of the file.
@@ -182,7 +181,8 @@ impl Route {
         started.send_modify(|started| *started = Ok(running));
         let mut tasks = JoinSet::new();
         check_sinks(&sinks, &mut tasks);
-        let result = relay.run_once(stop).boxed().await.context("deliver events");
+        let run = relay.run_once_with(stop, options.has_deadline);
+        let result = run.boxed().await.context("deliver events");
         report("the route has stopped".to_owned().into());
         result.inspect(log_report)
     }
@@ -281,7 +281,13 @@ fn log_failure(result: &Result<()>) {
 
 fn log_report(report: &OnceReport) {
     let published = report.published;
+    if report.remaining != Remaining::Events {
+        for reason in &report.undone {
+            tracing::warn!(event = "run_duty_undone", published, reason, "a duty is left undone");
+        }
+    }
     let reason = match report.remaining {
+        Remaining::Nothing if !report.undone.is_empty() => return,
         Remaining::Nothing => {
             return tracing::info!(event = "run_finished", published, "nothing is left");
         }

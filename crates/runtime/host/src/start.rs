@@ -39,6 +39,9 @@ pub struct RouteOptions {
     pub wait: bool,
     /// Replaces `listen` of `[admin]`.
     pub admin: Option<SocketAddr>,
+    /// Whether a timer ends a single run, which then never gives up by itself. Not public API.
+    #[doc(hidden)]
+    pub has_deadline: bool,
     pub(crate) shared: Option<Shared>,
     /// Whether the route is a fleet's member. A member starts at each wake, so its start is neither
     /// logged nor recorded in the history.

@@ -227,7 +227,12 @@ impl Config {
             return;
         }
         self.source.section.set_route(name);
-        self.sinks.iter_mut().for_each(|sink| sink.chosen.section.set_route(name));
+        for sink in &mut self.sinks {
+            match name {
+                Some(name) if self.relay.separate_ids => sink.chosen.section.set_member(name),
+                _ => sink.chosen.section.set_route(name),
+            }
+        }
         self.serve.iter_mut().for_each(|serve| serve.feed.route = name.map(str::to_owned));
     }
 

@@ -100,6 +100,9 @@ pub struct RelayConfig {
     /// waiting long.
     #[setting(default = "1000", range = 1..=1_000_000)]
     pub prune_batch: u32,
+    /// For a route that a Rust program loads under a name: adds that name to the ids by which
+    /// brokers drop duplicates, as a `[[route]]` always does.
+    pub(super) separate_ids: bool,
 }
 
 /// The listener for the console, its API, `/metrics`, `/healthz` and `/readyz`.
