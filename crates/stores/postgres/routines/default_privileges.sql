@@ -1,4 +1,5 @@
--- Takes back what ALTER DEFAULT PRIVILEGES gives with each new object of ours.
+-- Takes back what ALTER DEFAULT PRIVILEGES gives with each new object of ours, except the right to
+-- read. A dump fails as a whole if its role may not read one table.
 --
 -- Invariant: a role that has had such privileges since an earlier installation keeps them until the
 -- owner calls revoke_ungranted, because an application may depend on them.
@@ -51,13 +52,13 @@ BEGIN
     END IF;
     FOR statement IN
         WITH held AS (
-            SELECT DISTINCT o.name, o.is_new, a.grantee
+            SELECT DISTINCT o.name, o.is_new, a.grantee, a.privilege_type
             FROM {schema}.list_own_objects(routines_before) AS o, aclexplode(o.acl) AS a
-            WHERE a.grantee <> o.owner AND a.grantee IN (
+            WHERE a.grantee <> o.owner AND a.privilege_type <> 'SELECT' AND a.grantee IN (
                 SELECT (aclexplode(d.defaclacl)).grantee FROM pg_default_acl AS d
                 WHERE d.defaclrole = o.owner
                     AND d.defaclnamespace IN (0, to_regnamespace({schema_ident_text}))))
-        SELECT format('REVOKE ALL ON %s FROM %s', h.name, CASE h.grantee
+        SELECT format('REVOKE %s ON %s FROM %s', h.privilege_type, h.name, CASE h.grantee
             WHEN 0 THEN 'PUBLIC' ELSE quote_ident(pg_get_userbyid(h.grantee)) END)
         FROM held AS h WHERE h.is_new AND h.grantee NOT IN (SELECT e.grantee FROM held AS e
             WHERE NOT e.is_new AND e.name IN (

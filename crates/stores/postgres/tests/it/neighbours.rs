@@ -18,7 +18,7 @@ use crate::support::{
 };
 
 on_both_versions! {
-    default_privileges_open_nothing_in_a_new_outbox
+    default_privileges_allow_only_reading_in_a_new_outbox
     privileges_from_before_stay_until_the_remedy_is_run
     an_upgrade_takes_nothing_from_a_role_with_default_privileges
     every_table_works_under_a_publication_of_all_tables
@@ -42,7 +42,7 @@ fn give_by_default(role: &str) -> String {
         .concat()
 }
 
-async fn default_privileges_open_nothing_in_a_new_outbox(version: Version) {
+async fn default_privileges_allow_only_reading_in_a_new_outbox(version: Version) {
     let database = create_database(version).await;
     let anon = Role::new(&database, "anon");
     let owner = open_session(&database.url()).await;
@@ -52,12 +52,18 @@ async fn default_privileges_open_nothing_in_a_new_outbox(version: Version) {
     let store = PostgresStore::open(config.clone()).await.expect("open");
     PostgresStore::open(config.outbox("second")).await.expect("open");
     run(&owner, "SELECT adopt_table('box', outbox => 'adopted_box', add_columns => true)").await;
-    let mut open = query_column(&owner, &list_open_objects(&anon.name)).await;
-    // The application's own table, and the sequence of its added column.
-    open.retain(|name| !name.starts_with("box"));
+    let beyond_reading = list_open_objects(&anon.name)
+        .replace("AND a.grantee", "AND a.privilege_type <> 'SELECT' AND a.grantee");
+    let mut open = query_column(&owner, &beyond_reading).await;
+    // The application's own table, and the sequence of its added column. Whoever may read an
+    // adopted table's view also gets the function that the view calls.
+    open.retain(|name| !name.starts_with("box") && name != "guard_column");
     assert_eq!(open, [""; 0]);
     let found = store.missing_bounds().await.expect("look");
-    assert!(found.iter().all(|text| !text.contains(&anon.name)), "{found:?}");
+    assert!(found.iter().any(|text| text.contains(&anon.name)), "{found:?}");
+    let mut dump = std::process::Command::new(version.find_program("pg_dump").expect("installed"));
+    let output = dump.arg(database.url_as(&anon.name, None)).output().expect("started");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 async fn privileges_from_before_stay_until_the_remedy_is_run(version: Version) {
@@ -166,8 +172,10 @@ async fn retention_waits_for_a_query_on_a_standby_and_only_for_that() {
 
     let policy = RetentionPolicy { keep: Duration::ZERO, batch: 99, dry_run: false };
     assert_eq!(fixture.store.prune(None, &policy).await.expect("prune").events, 0);
+    assert!(fixture.store.explain_delay().is_some());
     wait_for_standby(&primary, &standby);
     assert_eq!(query_value::<i64>(&dump, "SELECT count(*) FROM postrider.outbox").await, 1);
     run(&dump, "COMMIT").await;
     assert_eq!(fixture.store.prune(None, &policy).await.expect("prune").events, 1);
+    assert_eq!(fixture.store.explain_delay(), None);
 }
