@@ -11,7 +11,9 @@ DJANGO = "clients/python/src/postrider/django/migrations"
 
 
 def _list_files(binary: Path) -> dict[str, str]:
-    flags = {"postgresql": [], "mysql": ["--plain"], "sqlite": []}
+    # The first script for PostgreSQL was released, so the second one upgrades what it creates.
+    numbers = {"postgresql": "0002", "mysql": "0001", "sqlite": "0001"}
+    flags = {"postgresql": ["--from-version", "21"], "mysql": ["--plain"], "sqlite": []}
     scripts = {
         vendor: run([binary, "init", "--sql", "--database", vendor, *more])
         for vendor, more in flags.items()
@@ -25,7 +27,7 @@ def _list_files(binary: Path) -> dict[str, str]:
         + "".join(f"  {json.dumps(name)},\n" for name in names)
         + "];\n"
     )
-    files = {f"{DJANGO}/0001_{vendor}.sql": script for vendor, script in scripts.items()}
+    files = {f"{DJANGO}/{numbers[vendor]}_{vendor}.sql": text for vendor, text in scripts.items()}
     return files | {"clients/typescript/src/tables.ts": tables}
 
 

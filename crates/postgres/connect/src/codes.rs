@@ -104,6 +104,10 @@ postrider_core::codes! {
             or "end the session that holds the locks";
         Advice Problem POSTGRES_NUMBERS "postgres.numbers" "the feed stops to avoid skipping rows"
             or "run the repair that postrider status names, then restart the relay";
+        Advice Problem POSTGRES_DELETED_ROWS "postgres.deleted-rows"
+            "rows of an adopted table are deleted before the feed reads them, so their events are \
+                lost"
+            or "read the table from the log, with kind = \"postgres-wal\"";
         Advice Problem POSTGRES_PUBLIC "postgres.public"
             "every role that may use the schema can append and delete events"
             or "run postrider init as the outbox's owner";

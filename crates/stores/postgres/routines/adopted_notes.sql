@@ -56,17 +56,46 @@ END
 $body$;
 
 -- Ends each tick, before it commits.
+--
+-- It also keeps running totals. Each row that a tick has seen is either still there or deleted. If
+-- the server counts more deletes than that allows, rows were deleted unseen, which src/adopted.rs
+-- reports. The server's count is not exact, so the totals begin again after a day.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_note}(tick bigint) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET row_security = on AS $body$
 DECLARE
     problem pg_catalog.text := {schema}.mark_event_ids({outbox_text}, NULL, false);
+    deletes bigint;
+    d       pg_catalog.record;
+    present bigint;
 BEGIN
     IF problem IS NOT NULL THEN
         RAISE EXCEPTION '%, then restart the relay', problem USING ERRCODE = 'PR006';
     END IF;
-    IF NOT {schema}.is_log_only({outbox_text}) THEN
-        INSERT INTO {schema}.key_digest SELECT {outbox_text}, tick, d.*
-            FROM {schema}.{outbox_digest}(tick, NULL) AS d WHERE d.events > 0;
+    IF {schema}.is_log_only({outbox_text}) THEN
+        RETURN;
+    END IF;
+    SELECT * INTO d FROM {schema}.{outbox_digest}(tick, NULL);
+    IF d.events IS NULL THEN
+        RETURN;
+    END IF;
+    deletes := {schema}.count_deletes({outbox_text});
+    INSERT INTO {schema}.key_digest
+        SELECT k.outbox, tick, coalesce(d.last_seq, 0), d.events, coalesce(d.digest, 0), k.since,
+            k.earlier_deletes, k.seen + d.events, k.unseen + t.seq_hi - p.seq_hi - d.events
+        FROM (SELECT n.stamp, n.seq_hi FROM {schema}.{outbox_tick} AS n
+            WHERE n.stamp < tick ORDER BY n.stamp DESC LIMIT 1) AS p
+        JOIN {schema}.key_digest AS k ON k.outbox = {outbox_text} AND k.stamp = p.stamp
+        JOIN {schema}.{outbox_tick} AS t ON t.stamp = tick
+        WHERE (k.stamp - k.since) >> 16 < 86400000 AND d.events < 1000000
+            -- A lower count means that the statistics were reset, or that they lag for a moment.
+            AND (deletes >= k.earlier_deletes OR (tick - k.since) >> 16 < 60000);
+    IF NOT FOUND THEN
+        -- A large table is not counted. Its highest number is an upper bound for its rows.
+        SELECT count(*) INTO present FROM (SELECT FROM {schema}.{outbox} LIMIT 100000) AS l;
+        INSERT INTO {schema}.key_digest
+            SELECT {outbox_text}, tick, coalesce(d.last_seq, 0), d.events, coalesce(d.digest, 0),
+                tick, deletes, CASE WHEN present < 100000 THEN present ELSE t.seq_hi END, 0
+            FROM {schema}.{outbox_tick} AS t WHERE t.stamp = tick;
     END IF;
 END
 $body$;

@@ -51,7 +51,7 @@ BEGIN
             SELECT n.stamp FROM {schema}.{outbox_tick} AS n
             WHERE n.stamp < target.stamp ORDER BY n.stamp LIMIT most);
         SELECT * INTO STRICT h FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp LIMIT 1;
-        DELETE FROM {schema}.key_digest AS k WHERE k.outbox = {outbox_text} AND k.stamp <= h.stamp;
+        DELETE FROM {schema}.key_digest AS k WHERE k.outbox = {outbox_text} AND k.stamp < h.stamp;
         more := h.stamp < target.stamp;
         IF {deletes} AND EXISTS (SELECT FROM {schema}.{outbox} AS l
             WHERE l.seq <= h.seq_hi AND ({passed_rows}))

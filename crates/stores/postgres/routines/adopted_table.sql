@@ -285,6 +285,19 @@ BEGIN
 END
 $body$;
 
+-- Returns how many rows of an adopted table the server's statistics count as deleted, with those
+-- that this session has not reported yet.
+CREATE OR REPLACE FUNCTION {schema}.count_deletes(outbox text) RETURNS bigint
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    RETURN (WITH RECURSIVE tree (part) AS (
+            SELECT a.source::oid FROM {schema}.find_adopted(outbox) AS a
+            UNION ALL SELECT i.inhrelid FROM tree JOIN pg_inherits AS i ON i.inhparent = tree.part)
+        SELECT sum(pg_stat_get_tuples_deleted(t.part) + pg_stat_get_xact_tuples_deleted(t.part))
+        FROM tree AS t);
+END
+$body$;
+
 -- Checks the finished view with the casts that it uses, and records the table's present hooks.
 CREATE OR REPLACE FUNCTION {schema}.accept_adoption(a {schema}.adopted) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
@@ -341,6 +354,7 @@ DECLARE
     name  pg_catalog.name;
     at    pg_catalog.text;
     read  pg_catalog.jsonb;
+    head  pg_catalog.record;
     -- The routines that are here before, others' among them.
     there pg_catalog.oid[] := ARRAY(SELECT p.oid FROM pg_proc p
         WHERE p.pronamespace = to_regnamespace({schema_ident_text}));
@@ -431,6 +445,16 @@ BEGIN
         EXECUTE format('SELECT %1$I.%2$I(max(t.stamp)) FROM %1$I.%3$I AS t', {schema_text},
             a.outbox || '_note', a.outbox || '_tick');
     END IF;
+    -- Each call begins the totals of adopted_notes.sql, which ends a report of deleted rows.
+    EXECUTE format('SELECT t.stamp, (SELECT CASE WHEN count(*) < 100000 THEN count(*) ELSE t.seq_hi'
+        ' END FROM (SELECT FROM %s AS o WHERE o.%s::bigint <= t.seq_hi LIMIT 100000) AS l) AS seen'
+        ' FROM %I.%I AS t ORDER BY t.stamp DESC LIMIT 1', a.source, a.number, {schema_text},
+        a.outbox || '_tick') INTO head;
+    INSERT INTO {schema}.key_digest VALUES (a.outbox, head.stamp, 0, 0, 0,
+            CASE WHEN NOT row_security_active(source) THEN head.stamp END,
+            {schema}.count_deletes(a.outbox), head.seen, 0)
+        ON CONFLICT ON CONSTRAINT key_digest_of_a_tick DO UPDATE SET since = excluded.since,
+            earlier_deletes = excluded.earlier_deletes, seen = excluded.seen, unseen = 0;
     PERFORM {schema}.note_routines(there);
     PERFORM {schema}.apply_grants();
     PERFORM {schema}.save_setup();
@@ -595,7 +619,8 @@ BEGIN
     END IF;
     IF NOT coalesce((a.mapping->'delete')::boolean, false) THEN
         RETURN NEXT a.source || ': Postrider deletes no rows from it; delete old rows yourself,'
-            ' or add "delete": true to the mapping';
+            ' or add "delete": true to the mapping' || CASE WHEN by_log THEN '' ELSE '. A row'
+                ' that is deleted before its delivery is lost, unless kind = "postgres-wal"' END;
     END IF;
     -- A reader whose rights were granted by hand may lack this function.
     IF has_function_privilege({schema_ident_text} || '.list_column_warnings(text)', 'EXECUTE') THEN

@@ -130,6 +130,7 @@ BEGIN
     IF is_other THEN
         PERFORM set_config('role', caller, true);
     END IF;
+    PERFORM {schema}.claim_event_ids(a.outbox, false);
 END
 $body$;
 

@@ -1,9 +1,10 @@
 -- Keeps event ids unique where an adopted table's id is an integer from a sequence.
 --
--- Such an event's id is a hash of the outbox's identity and the number. A restored database draws
--- numbers again that the original has delivered. So each copy begins an epoch: numbers above the
--- last one that it came with are hashed with a new salt. `memberships` lists the epochs, newest
--- first. A sequence that is set back in place stops the outbox until `init` renews the identity.
+-- Such an event's id is a hash of the outbox's identity and the number. A copy of the database,
+-- from a dump, a standby or a template, draws the numbers that the original and other copies draw
+-- too. So each copy begins an epoch: numbers above the last one that it came with are hashed with a
+-- new salt. `memberships` lists the epochs, newest first. A sequence that is set back in place
+-- stops the outbox until `init` renews the identity.
 --
 -- Invariant: no row is handed out before id_mark covers it, so an epoch changes no id that this
 -- history has delivered. A mark's horizon is at or after every transaction whose row it covers.
@@ -192,6 +193,28 @@ BEGIN
 END
 $body$;
 
+-- Records which database makes the outbox's ids, and returns whether that has changed. Only with
+-- `from_other` does it replace another database. Of two concurrent callers, the second waits for
+-- the first and gets false.
+CREATE OR REPLACE FUNCTION {schema}.claim_event_ids(outbox text, from_other boolean)
+RETURNS boolean LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    here pg_catalog.jsonb := (SELECT jsonb_build_object('id_database',
+            {schema}.read_system_id() || '/' || d.oid)
+        FROM pg_database AS d WHERE d.datname = current_database());
+    -- Halfway through an upgrade from version 12, the column is missing.
+    known pg_catalog.jsonb := (SELECT to_jsonb(a)->'memberships' FROM {schema}.adopted AS a
+        WHERE a.outbox = claim_event_ids.outbox);
+BEGIN
+    IF known IS NULL OR known @> here OR known ? 'id_database' AND NOT from_other THEN
+        RETURN false;
+    END IF;
+    UPDATE {schema}.adopted AS a SET memberships = a.memberships || here
+        WHERE a.outbox = claim_event_ids.outbox AND NOT a.memberships @> here;
+    RETURN FOUND AND known ? 'id_database';
+END
+$body$;
+
 -- Call it before rows are handed out; returns why they must wait, or NULL. `seen` is their highest
 -- id: 0 before the log's first row, and NULL for the table's rows. `is_repeated` says that the log
 -- has two rows with one id. It locks only the mark's row, except in a copy.
@@ -202,10 +225,18 @@ DECLARE
     m     pg_catalog.record;
     fresh {schema}.id_mark%ROWTYPE;
     head  bigint;
+    is_copy boolean := CASE WHEN n.id IS NOT NULL THEN {schema}.claim_event_ids(outbox, true) END;
 BEGIN
     IF n.sequence IS NULL THEN
         -- The mapping may have had such ids before.
         DELETE FROM {schema}.id_mark AS k WHERE k.outbox = mark_event_ids.outbox;
+        IF is_copy THEN
+            -- The application chooses the numbers, so only the earlier ticks show which are old.
+            EXECUTE format('SELECT max(t.seq_hi) FROM %I.%I AS t WHERE t.own IS DISTINCT FROM'
+                ' pg_current_xact_id()', {schema_text}, outbox || '_tick') INTO head;
+            PERFORM {schema}.begin_id_epoch(outbox,
+                coalesce({schema}.find_last_loaded_id(outbox, head), 0), NULL);
+        END IF;
         RETURN NULL;
     END IF;
     SELECT k.*, k.ctid::text AS place, k.xmin = k.own::xid AS is_own INTO m
@@ -234,7 +265,7 @@ BEGIN
     -- An id above the sequence was set by hand.
     fresh.used := greatest(m.used, CASE WHEN seen <= fresh.drawn THEN seen END, 0);
     head := CASE WHEN m.is_own IS NOT TRUE THEN {schema}.find_copied_head(outbox) END;
-    IF NOT m.is_own OR head IS NOT NULL THEN
+    IF is_copy OR NOT m.is_own OR head IS NOT NULL THEN
         PERFORM {schema}.begin_id_epoch(outbox, least(fresh.drawn, greatest(m.drawn, 0,
             CASE WHEN NOT row_security_active(n.source)
                 THEN {schema}.find_last_loaded_id(outbox, coalesce(head, 0)) END)), m.place);

@@ -61,7 +61,8 @@ LANGUAGE sql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $body$
             'find_delete_obstacle', 'find_write_obstacle', 'list_adopted_problems', 'guard_column']
         WHEN 'relay' THEN ARRAY['log_table', 'log_numbers', 'find_mapped_columns',
             'check_event_ids', 'remove_expired_documents', 'finish_upgrade', 'find_work',
-            'needs_tick', 'can_prune', 'has_expired_documents', 'find_own_relation']
+            'needs_tick', 'can_prune', 'has_expired_documents', 'find_own_relation',
+            'count_deletes']
         ELSE '{}' END,
     CASE part
         WHEN 'writer' THEN ARRAY['_append', '_append_one', '_append_all', '_lock_keys', '_lock_all',
@@ -121,6 +122,7 @@ LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
             ('{relay}', 'SELECT, INSERT, DELETE', 'history'),
             ('{relay}', 'SELECT, INSERT, DELETE', 'log_origin'),
             ('{relay}', 'SELECT', 'rewind'),
+            ('{relay}', 'SELECT', 'key_digest'),
             ('{relay}', 'SELECT', 'allowance'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'wal_base'),
             ('{relay}', 'SELECT, INSERT, UPDATE, DELETE', 'wal_after'),

@@ -103,7 +103,8 @@ const CREATORS: &str = "SELECT format('%1$s may create functions in schema %2$I,
 /// Lists the roles that got privileges on Postrider's objects through `ALTER DEFAULT PRIVILEGES`.
 /// It checks one table and one function that Postrider itself grants to no role.
 const OPENED_BY_DEFAULT: &str = "SELECT DISTINCT format('default privileges have opened the '
-        || 'outbox to role %1$I; unless it needs them, run SELECT %2$I.revoke_ungranted(%1$L)',
+        || 'outbox to role %1$I; unless it needs them, as for backups, '
+        || 'run SELECT %2$I.revoke_ungranted(%1$L)',
         coalesce(r.rolname, 'public'), {schema_text}::text)
     FROM (SELECT relacl, relowner FROM pg_class
             WHERE relnamespace = to_regnamespace({schema_ident_text}) AND relname = 'routine'
@@ -147,12 +148,14 @@ impl PostgresStore {
     /// prepared or not, that have held key locks or uncommitted events for minutes, and sessions
     /// that hold key locks although they can't append. It reports tables whose triggers fail to
     /// append all changes. It also reports an adopted table that has an untrusted owner, hides rows
-    /// by row security, or can't be pruned.
+    /// by row security, can't be pruned, or has its rows deleted before they are read.
     ///
     /// # Errors
     /// `Transient` when the database can't be reached.
     pub async fn warnings(&self) -> Result<Vec<String>> {
-        self.list_problems().await.map(Notice::into_texts)
+        let mut found = self.list_problems().await?;
+        found.extend(self.find_deleted_rows().await?);
+        Ok(Notice::into_texts(found))
     }
 
     pub(crate) async fn list_problems(&self) -> Result<Vec<Notice>> {

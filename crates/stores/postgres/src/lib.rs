@@ -103,6 +103,7 @@ impl PostgresStore {
                 head: head::FeedHead::new(options.tick_interval),
                 generations: RwLock::default(),
                 upgrade: pending_upgrade::PendingUpgrade::new(),
+                is_pruning_delayed: false.into(),
             };
             Ok(Self { inner: Arc::new(inner) })
         })

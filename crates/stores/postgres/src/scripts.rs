@@ -9,7 +9,7 @@ use crate::excerpts::{SHARED_TABLES, find_inbox_table, find_outbox_tables};
 use crate::names::Names;
 
 /// The version that an upgrade gives to the schema and to each of its outboxes.
-pub(crate) const VERSION: i32 = 21;
+pub(crate) const VERSION: i32 = 22;
 
 /// An upgrade from version 12 or older commits this version before it continues. The next version
 /// revokes privileges that the old functions need, so calls of those functions must finish in
@@ -44,6 +44,7 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (13, include_str!("../migrations/0020_key_lock.sql")),
     (13, include_str!("../migrations/0020_row_notes.sql")),
     (13, include_str!("../migrations/0021_id_horizon.sql")),
+    (13, include_str!("../migrations/0022_row_totals.sql")),
     (13, include_str!("../migrations/0020_from_version_12.sql")),
     (14, include_str!("../migrations/0014_revoke.sql")),
     (16, include_str!("../migrations/0016_memberships.sql")),
@@ -63,6 +64,8 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (21, include_str!("../migrations/0021_keep_inbox.sql")),
     (21, CURSOR_TABLE),
     (21, include_str!("../migrations/0021_compatibility.sql")),
+    (22, include_str!("../migrations/0022_row_totals.sql")),
+    (22, include_str!("../migrations/0022_compatibility.sql")),
 ];
 
 const SCHEMA_ROUTINES: &[&str] = &[

@@ -2,6 +2,7 @@
 //!
 //! Invariant: all clones use the same connections and the same cache of the feed.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, RwLock};
 
 use postrider_postgres_session::Connections;
@@ -29,6 +30,8 @@ pub(crate) struct Inner {
     /// A cache of the outbox's generations. Generations are only ever added.
     pub(crate) generations: RwLock<Vec<partitions::Generation>>,
     pub(crate) upgrade: pending_upgrade::PendingUpgrade,
+    /// Whether the last pruning has left a segment to a query, here or on a standby.
+    pub(crate) is_pruning_delayed: AtomicBool,
 }
 
 impl std::fmt::Debug for PostgresStore {

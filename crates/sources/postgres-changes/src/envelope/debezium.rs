@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::flat::write_flat;
-use super::{Encoder, EventStamp, RowChange, derive_id};
+use super::{Encoder, EventStamp, RowChange};
 use crate::config::Envelope;
 use crate::table::{Op, Table, write_hex};
 
@@ -115,7 +115,7 @@ impl Encoder {
             NewEvent::builder(key, table.topic.clone(), table.event_type(Op::Delete).clone());
         let event = event.headers(build_headers(Op::Delete, change.other_key));
         let event = event.payload(ContentType::new(TOMBSTONE)?, "").build()?;
-        let event = event.identified(|| derive_id(self.seed, appended_at, stamp.position));
+        let event = event.identified(|| self.identify(stamp));
         Ok(Entry::Record(Record { position: stamp.position.encode()?, appended_at, event }))
     }
 

@@ -90,6 +90,10 @@ struct TransactionCounts {
 pub(crate) struct Encoder {
     /// A hash of the source's identity, which makes the event ids of two sources differ.
     seed: u64,
+    /// Replaces `seed` for a snapshot's events. Copies of a database have one identity, and can
+    /// take their snapshots at the same time and place in the log. No snapshot is read twice, so
+    /// this may be random.
+    snapshot_seed: u64,
     content_type: ContentType,
     envelope: Envelope,
     /// Whether a tombstone follows each delete.
@@ -105,6 +109,7 @@ impl Encoder {
         let hash = Sha256::digest(identity);
         Ok(Self {
             seed: hash.iter().take(8).fold(0, |seed, byte| seed << 8 | u64::from(*byte)),
+            snapshot_seed: Uuid::new_v4().as_u64_pair().1,
             content_type: ContentType::new("application/json")?,
             transaction_topic: config.transaction_topic.as_deref().map(Topic::new).transpose()?,
             envelope: config.envelope,
@@ -279,8 +284,14 @@ impl Encoder {
         }
         let event = NewEvent::builder(key, topic, event_type).headers(headers);
         let event = event.payload(self.content_type.clone(), payload).build()?;
-        let event = event.identified(|| derive_id(self.seed, appended_at, stamp.position));
+        let event = event.identified(|| self.identify(stamp));
         Ok(Entry::Record(Record { position, appended_at, event }))
+    }
+
+    fn identify(&self, EventStamp { origin, position, .. }: EventStamp<'_>) -> EventId {
+        // Only a snapshot's positions lie below the LSN of their origin.
+        let seed = if position.lsn < origin.lsn { self.snapshot_seed } else { self.seed };
+        derive_id(seed, origin.to_timestamp(), position)
     }
 }
 
@@ -291,4 +302,22 @@ fn derive_id(seed: u64, at: Timestamp, position: WalPosition) -> EventId {
     let high = at.as_millis() << 16 | 0x7000 | lsn >> 30;
     let low = 1 << 63 | (lsn & ((1 << 30) - 1)) << 32 | u64::from(position.ordinal);
     EventId::from_uuid(Uuid::from_u64_pair(high, low))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::TableConfigs;
+
+    #[test]
+    fn copies_give_a_change_the_same_id_and_their_snapshots_different_ones() {
+        let config = ChangesConfig::new(TableConfigs::default());
+        let copies = [(); 2].map(|()| Encoder::new(&config, "template").expect("valid"));
+        for (xid, lsn) in [(Some(7), Lsn(800)), (None, Lsn(799))] {
+            let origin = EventOrigin::new(xid, 1_000, Lsn(800));
+            let position = WalPosition { system: 1, timeline: 1, lsn, ordinal: 1 };
+            let stamp = EventStamp { origin: &origin, position, order: None };
+            assert_eq!(copies[0].identify(stamp) == copies[1].identify(stamp), xid.is_some());
+        }
+    }
 }

@@ -7,6 +7,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use postrider_core::Result;
@@ -43,6 +44,7 @@ impl Stream<'_> {
     pub(super) async fn poll_catalog(&mut self, has_gap: bool) -> Result<()> {
         let began = Instant::now();
         let shared = Arc::clone(&self.shared);
+        let mark = shared.mark.lsn();
         publication::check(&shared).await?;
         let publications = shared.config.list_publications();
         let connections = shared.store.connections();
@@ -99,6 +101,9 @@ impl Stream<'_> {
         }
         self.tables.forget_former_tables(&self.builder.rules, &mut self.pages);
         self.tables.take_requests(&mut self.snapshots, &mut self.pages).await?;
+        if self.watch.is_complete() {
+            self.pages.output.progress.polled_mark.store(mark.0, Ordering::Release);
+        }
         let interval = (began.elapsed() * POLL_TIME_SHARE).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL);
         self.poll_at = Instant::now() + interval;
         Ok(())

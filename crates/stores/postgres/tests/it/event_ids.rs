@@ -174,7 +174,6 @@ async fn a_mark_of_version_20_still_stops_a_table_that_was_emptied_and_set_back(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn after_a_restored_dump_only_new_rows_get_other_ids() {
     check_restores(true, true).await;
     check_restores(false, true).await;
@@ -182,7 +181,6 @@ async fn after_a_restored_dump_only_new_rows_get_other_ids() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn a_promoted_standby_repeats_no_id_of_a_row_that_it_lacks() {
     check_promotion("").await;
     check_promotion(crate::withheld::WITHHOLD).await;
@@ -206,4 +204,41 @@ async fn check_promotion(setup: &str) {
     let found = read_ids(&url).await.expect("no repair");
     assert_eq!((found.len(), found[0]), (2, delivered[0]));
     assert_distinct(&[&delivered, &found[1..]]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_of_a_template_keep_its_ids_and_share_no_new_one() {
+    let server = Options::new(Version::V15).launch().expect("a server");
+    let own_numbers = "ALTER TABLE box ALTER id DROP DEFAULT; DROP SEQUENCE box_id_seq;
+        CREATE SEQUENCE box_id_seq";
+    let add = "INSERT INTO box (id) VALUES (nextval('box_id_seq'))";
+    for (add_columns, has_run, setup) in
+        [(true, false, ""), (false, false, ""), (false, true, ""), (true, true, own_numbers)]
+    {
+        let template = server.create_database().expect("a database");
+        adopt(&template.url(), add_columns).await;
+        run_cleanly(&template.url(), setup);
+        let mut old = Vec::new();
+        if has_run {
+            run_cleanly(&template.url(), add);
+            old = read_ids(&template.url()).await.expect("readable");
+        }
+        let name = template.name();
+        let mut all = old.clone();
+        for copy in [format!("{name}_a"), format!("{name}_b"), name.to_owned()] {
+            if copy != name {
+                let sql = format!("CREATE DATABASE {copy} TEMPLATE {name}");
+                server.psql("postgres", &sql).expect("copied");
+            }
+            let url = server.url("postgres", &copy);
+            run_cleanly(&url, add);
+            let found = read_ids(&url).await.expect("readable");
+            assert_eq!(found[..found.len() - 1], old);
+            run_cleanly(&url, add);
+            let again = read_ids(&url).await.expect("readable");
+            assert_eq!(again[..found.len()], found);
+            all.extend(&again[old.len()..]);
+        }
+        assert_distinct(&[&all]);
+    }
 }

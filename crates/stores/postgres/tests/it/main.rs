@@ -19,6 +19,7 @@ mod conformance;
 mod connections;
 mod copies;
 mod cut;
+mod deleted_rows;
 mod documents;
 mod errors;
 mod event_ids;
