@@ -26,7 +26,6 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::access::{Role, find_role};
-use crate::params::{Input, Param, Params};
 
 /// How long `/readyz` of `postrider serve` waits for the database.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -84,12 +83,8 @@ pub async fn bind(config: &AdminConfig) -> Result<Option<Listener>> {
     Ok(Some(Listener { socket: listener, handshake, options: build_options(config), url }))
 }
 
-/// The parameters of `/readyz`. A process with a single route accepts only `format`.
-const READINESS: [Param; 3] = [
-    Param::new("format", "", Input::Choice(&["json", "text"]), ""),
-    Param::new("member", "", Input::Text, ""),
-    Param::new("route", "", Input::Text, ""),
-];
+/// The parameters of `/readyz` that name a member or a route.
+const MEMBER_PARAMS: [&str; 2] = ["member", "route"];
 
 struct Admin {
     /// The current configuration, which a reload replaces.
@@ -140,15 +135,7 @@ fn ask_for_token(text: &'static str) -> Response {
     (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Bearer")], text).into_response()
 }
 
-fn read_query(uri: &Uri, known: &[Param]) -> Result<Params, (StatusCode, String)> {
-    let params = Params::from_form(uri.query().unwrap_or_default().as_bytes(), known);
-    params.map_err(|refusal| (StatusCode::BAD_REQUEST, format!("{refusal}\n")))
-}
-
-async fn render(State(admin): State<Arc<Admin>>, uri: Uri, headers: HeaderMap) -> Response {
-    if let Err(refusal) = read_query(&uri, &[]) {
-        return refusal.into_response();
-    }
+async fn render(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> Response {
     let config = admin.config.borrow().clone();
     if !config.admin.keys.public_metrics && find_role(&config.admin, &headers) < Role::Viewer {
         let text = "send the value of [admin] viewer_token as a bearer token, or set \
@@ -171,12 +158,25 @@ fn list_member_reasons(fleet: &FleetHandle, name: &str) -> Option<Vec<Reason>> {
     Some(live.unwrap_or_else(|| Vec::from_iter(member.problem.map(Reason::from))))
 }
 
-/// Returns the member that a request asks about. `Params` leaves out an empty name, but that is
-/// usually a script's unset variable, and must not get the answer for the whole fleet.
-fn find_member_name<'a>(params: &'a Params, uri: &Uri) -> Option<&'a str> {
-    let mut pairs = url::form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
-    let is_named = pairs.any(|(name, _)| name == "member" || name == "route");
-    params.get("member").or(params.get("route")).or(is_named.then_some(""))
+/// Returns the member that a request asks about. An empty name is usually a script's unset
+/// variable, and must not get the answer for the whole fleet.
+fn find_member_name(params: &[(String, String)]) -> Option<&str> {
+    let named = params.iter().filter(|(name, _)| MEMBER_PARAMS.contains(&name.as_str()));
+    let first = named.min_by_key(|(name, value)| (value.is_empty(), name));
+    first.map(|(_, value)| value.as_str())
+}
+
+/// Describes a misspelt `member` or `route`, which would get the answer for the whole fleet. Other
+/// parameters change nothing, and monitors often add their own.
+fn find_misspelling(params: &[(String, String)]) -> Option<String> {
+    let mut unknown = params.iter().filter(|(name, _)| !MEMBER_PARAMS.contains(&name.as_str()));
+    unknown.find_map(|(name, _)| {
+        // Without the common start, `role` would count as a misspelt `route`.
+        let alike =
+            MEMBER_PARAMS.into_iter().filter(|own| name.to_lowercase().starts_with(&own[..3]));
+        let hint = postrider_settings::suggest(name, alike);
+        (!hint.is_empty()).then(|| format!("there is no parameter {name:?}{hint}\n"))
+    })
 }
 
 /// Answers 200 if events can flow, and 503 otherwise. A request with at least the viewer role also
@@ -195,12 +195,13 @@ async fn answer_readiness(
     let may_be_other_site = unknown_host.is_some() && !config.admin.has_tokens();
     let is_viewer = !may_be_other_site && find_role(&config.admin, &headers) >= Role::Viewer;
     let is_fleet = matches!(admin.readiness, Readiness::Fleet(_));
-    let params = match read_query(&uri, &READINESS[..if is_fleet { 3 } else { 1 }]) {
-        Ok(params) => params,
-        Err(refusal) => return refusal.into_response(),
-    };
+    let query = uri.query().unwrap_or_default().as_bytes();
+    let params = Vec::from_iter(url::form_urlencoded::parse(query).into_owned());
+    if is_fleet && let Some(text) = find_misspelling(&params) {
+        return (StatusCode::BAD_REQUEST, text).into_response();
+    }
     let mut reasons = match &admin.readiness {
-        Readiness::Fleet(fleet) => match find_member_name(&params, &uri) {
+        Readiness::Fleet(fleet) => match find_member_name(&params) {
             None => fleet.list_reasons(),
             // Without a token, the answer would reveal which members exist.
             Some(_) if !is_viewer => {
@@ -226,7 +227,10 @@ async fn answer_readiness(
         reasons.clear();
     }
     let status = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    if params.get("format") == Some("json") {
+    if params
+        .iter()
+        .any(|(name, value)| name == "format" && value.trim().eq_ignore_ascii_case("json"))
+    {
         let reasons = reasons.iter().map(|Reason { code, effect, sink, text, .. }| {
             let sink = sink.as_ref().map(ToString::to_string);
             json!({ "code": code.id, "effect": effect.id, "sink": sink, "text": text })

@@ -135,7 +135,6 @@ async fn dispatch(call: &mut Call, path: &str, head: &Parts, body: &[u8]) -> Res
     let changes = if call.is_for_fleet() { causes::CHANGES } else { CHANGES };
     let path = match path.strip_prefix(API) {
         Some("/openapi.json") => {
-            Params::from_form(query, &[])?;
             if call.is_for_fleet() {
                 return Ok(answer_json(&describe_api(FLEET_PAGES.iter().copied(), changes)));
             }

@@ -94,11 +94,12 @@ fn a_drop_never_takes_more_than_was_meant() {
         ("POST /api/v1/dead-letters/drop", r#"{"all": true, "dryRun": true, "dryRun": false}"#),
         ("GET /api/v1/dead-letters", r#"{"key": "a"}"#),
         ("GET /api/v1/dead-letters?kye=", ""),
-        ("GET /api/v1/openapi.json?version=2", ""),
-        ("GET /readyz?member=a", ""),
-        ("GET /metrics?name=a", ""),
     ] {
         assert_eq!(fixture.call(OPERATOR, request, body).0, 400, "{request}");
+    }
+    for path in ["/api/v1/openapi.json", "/readyz", "/metrics"] {
+        let request = format!("GET {path}?verbose=1&_=123&format=prometheus");
+        assert_eq!(fixture.call(OPERATOR, &request, "").0, 200, "{request}");
     }
     assert_eq!(fixture.get("dead-letters")["total"], 2);
     assert!(fixture.post("dead-letters/skip", json!({"key": "a"})).1["undo"].is_string());

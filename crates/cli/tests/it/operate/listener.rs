@@ -20,6 +20,8 @@ fn a_bad_member_is_named_first_and_leaves_the_relay_ready() {
         (VIEWER, "GET /readyz?member=zeta", 503),
         (VIEWER, "GET /readyz?member=nobody", 404),
         (VIEWER, "GET /readyz?member=", 404),
+        (VIEWER, "GET /readyz?membr=zeta", 400),
+        (VIEWER, "GET /readyz?verbose=1&member=t00&_=1", 200),
         (VIEWER, "GET /readyz?format=json&route=", 404),
         (VIEWER, "GET /members/zeta", 200),
         (VIEWER, "GET /members/nobody", 404),
