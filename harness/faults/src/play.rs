@@ -135,7 +135,8 @@ fn run_faults(
     }
     while runner.has_pending_faults() || runner.has_running_writers()? {
         runner.tick()?;
-        if schedule.sink.is_feed() && !runner.has_pending_faults() {
+        if (schedule.sink.is_feed() || runner.has_blocked_writers()) && !runner.has_pending_faults()
+        {
             // Their locks keep the writers from their last events. The database may still be down.
             let _ = runner.fixture().data().roll_back_orphans();
         }
@@ -151,7 +152,8 @@ fn run_faults(
     } else {
         settle(runner)?;
     }
-    runner.close(STOP_WITHIN)
+    runner.close(STOP_WITHIN)?;
+    runner.check_volume()
 }
 
 /// Waits until nothing is pending and nothing is among the dead letters.

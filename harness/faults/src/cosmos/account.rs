@@ -26,6 +26,7 @@ use uuid::Uuid;
 use crate::fixture::{CommittedEvent, SINK};
 use crate::schedule::create_rng;
 use crate::verdict::SourceState;
+use crate::writer::volume::Volume;
 
 pub(crate) const DATABASE: &str = "shop";
 pub(crate) const CONTAINER: &str = "orders";
@@ -60,8 +61,8 @@ impl Account {
     }
 
     /// Writes for a while, on a thread of the caller's.
-    pub(super) fn write(&self, task: &WriterTask) -> Result<u64> {
-        self.runtime.block_on(write(&self.store, task))
+    pub(super) fn write(&self, task: &WriterTask, volume: &Volume) -> Result<u64> {
+        self.runtime.block_on(write(&self.store, task, volume))
     }
 
     /// How many events are not settled yet: pending, among the dead letters, or of a range that no
@@ -168,12 +169,12 @@ pub(super) struct WriterTask {
 }
 
 /// Writes until the time is over; returns how many events. Each key is this writer's own.
-async fn write(store: &CosmosStore, task: &WriterTask) -> Result<u64> {
+async fn write(store: &CosmosStore, task: &WriterTask, volume: &Volume) -> Result<u64> {
     let mut rng = create_rng(task.seed, task.index, format!("cosmos writer {}", task.writer));
     let begun = Instant::now();
     let mut last: Vec<u64> = vec![0; task.keys];
     let mut written = 0;
-    while begun.elapsed() < task.length {
+    while volume.needs_more(begun, task.length) {
         let at = rng.random_range(0..task.keys);
         let key = format!("w{}/köln {at}", task.writer);
         let count = if rng.random_bool(0.03) { 40 } else { rng.random_range(1..=4) };
@@ -184,6 +185,7 @@ async fn write(store: &CosmosStore, task: &WriterTask) -> Result<u64> {
             tokio::time::sleep(AGAIN).await;
         }
         (last[at], written) = (next, written + count);
+        volume.add(count);
         tokio::time::sleep(Duration::from_millis(rng.random_range(1..15))).await;
     }
     Ok(written)

@@ -23,6 +23,7 @@ use crate::fixture::{SINK, create_folder};
 use crate::relays::{Failpoint, NOT_READY, RESTART_AFTER, Relay, RelaySource, STOP_WITHIN, Setup};
 use crate::schedule::{LEASE_TTL, Schedule};
 use crate::sinks::{SinkKind, servicebus};
+use crate::writer::volume::{FaultClock, Volume};
 use account::{Account, WriterTask};
 use plan::{Fault, Plan, REGIONS};
 
@@ -158,6 +159,7 @@ impl Runner<'_> {
             self.slots.push(RelayState::Up(relay));
         }
         let account = self.account;
+        let volume = &Volume::create()?;
         std::thread::scope(|scope| {
             let writers: Vec<_> = (0..plan.writers)
                 .map(|writer| {
@@ -165,14 +167,14 @@ impl Runner<'_> {
                     let keys = plan.keys;
                     let length = plan.writing;
                     scope.spawn(move || {
-                        account.write(&WriterTask { seed, index, writer, keys, length })
+                        account.write(&WriterTask { seed, index, writer, keys, length }, volume)
                     })
                 })
                 .collect();
-            let begun = Instant::now();
+            let mut clock = FaultClock::start(plan.writing);
             let mut faults = plan.faults.iter().peekable();
             while faults.peek().is_some() || writers.iter().any(|writer| !writer.is_finished()) {
-                while let Some((_, fault)) = faults.next_if(|(at, _)| *at <= begun.elapsed()) {
+                while let Some((_, fault)) = faults.next_if(|(at, _)| *at <= clock.read(volume)) {
                     self.begin(fault)?;
                 }
                 self.tick()?;
@@ -188,7 +190,8 @@ impl Runner<'_> {
         })?;
         self.heal()?;
         self.settle()?;
-        self.close()
+        self.close()?;
+        volume.check()
     }
 
     fn start(&mut self, slot: usize, failpoint: Option<Failpoint>) -> Result<Relay> {

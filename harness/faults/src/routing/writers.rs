@@ -13,7 +13,7 @@ use super::session::{Address, Session};
 use super::transaction::{Cancellation, Draft, Transaction};
 
 /// A writer goes on beyond its time until it has committed so many transactions, or gives up.
-const MIN_COMMITS: usize = 50;
+const MIN_COMMITS: usize = 80;
 const GIVE_UP: Duration = Duration::from_secs(60);
 /// Times are multiples of it, so that many events are due at once.
 const STEP_MS: u64 = 100;

@@ -28,7 +28,10 @@ impl Runner<'_> {
             }
             Ok(())
         });
-        let played = played.and_then(|()| self.wait_for_chain(tick));
+        let mut played = played.and_then(|()| self.wait_for_chain(tick));
+        while played.is_ok() && self.check_volume().is_err() {
+            played = self.wait_for_chain(tick);
+        }
         self.writers.iter_mut().try_for_each(|writer| writer.kill()).context("end a writer")?;
         played
     }

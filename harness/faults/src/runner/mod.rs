@@ -24,6 +24,7 @@ use crate::destination::Destination;
 use crate::fixture::{FeedPosition, Fixture};
 use crate::relays::{Failpoint, NOT_READY, RESTART_AFTER, Relay, Setup};
 use crate::schedule::{Fault, Schedule, Side, WireFault};
+use crate::writer::volume::{FaultClock, Volume};
 
 /// The state of one relay.
 enum RelayState {
@@ -75,6 +76,8 @@ pub struct Runner<'a> {
     holders: Vec<Child>,
     due: Vec<(Duration, Action)>,
     begun: Instant,
+    /// What the runner's own writers have committed, and the time that follows from it.
+    pace: Option<(Volume, FaultClock)>,
     /// The moment of each take-over at each sink, by its number.
     marks: BTreeMap<i64, Vec<Mark>>,
     pauses: Vec<Pause>,
@@ -105,6 +108,7 @@ impl<'a> Runner<'a> {
             holders: Vec::new(),
             due: steps.map(|step| (step.at, Action::Begin(step.fault.clone()))).collect(),
             begun: Instant::now(),
+            pace: None,
             marks: BTreeMap::new(),
             pauses: Vec::new(),
             replaced: None,
@@ -153,6 +157,9 @@ impl<'a> Runner<'a> {
             self.start(slot, None)?;
         }
         self.await_feed()?;
+        if writers > 0 {
+            self.pace = Some((Volume::create()?, FaultClock::start(self.schedule.writing)));
+        }
         for writer in 0..writers {
             let child = self.spawn_writer(writer)?;
             self.writers.push(child);
@@ -181,6 +188,9 @@ impl<'a> Runner<'a> {
         if let Some(clock) = &self.setup.clock {
             clock.show_to(&mut command);
         }
+        if let Some((volume, _)) = &self.pace {
+            command.stdout(volume.to_output()?);
+        }
         command.spawn().context("start a writer")
     }
 
@@ -197,6 +207,16 @@ impl<'a> Runner<'a> {
     /// Returns whether anything is still to go wrong, or to be put right by itself.
     pub fn has_pending_faults(&self) -> bool {
         !self.due.is_empty()
+    }
+
+    /// Returns whether the writers commit nothing, although the schedule needs more events.
+    pub fn has_blocked_writers(&self) -> bool {
+        self.pace.as_ref().is_some_and(|(_, clock)| clock.is_blocked())
+    }
+
+    /// Fails unless the writers have committed enough events.
+    pub fn check_volume(&self) -> Result<()> {
+        self.pace.as_ref().map_or(Ok(()), |(volume, _)| volume.check())
     }
 
     /// Returns whether anybody still writes.
@@ -220,7 +240,11 @@ impl<'a> Runner<'a> {
         self.record_takeovers()?;
         self.destinations.iter().for_each(|destination| destination.observe());
         let now = self.begun.elapsed();
-        while let Some(at) = self.due.iter().position(|(at, _)| *at <= now) {
+        let paced = self.pace.as_mut().map_or(now, |(volume, clock)| clock.read(volume));
+        let is_due = |(at, action): &(Duration, Action)| {
+            *at <= if matches!(action, Action::Begin(_)) { paced } else { now }
+        };
+        while let Some(at) = self.due.iter().position(is_due) {
             let (_, action) = self.due.remove(at);
             self.run_action(action)?;
         }
@@ -305,7 +329,11 @@ impl<'a> Runner<'a> {
             Fault::HandOver { slot } => self.hand_over(slot),
             Fault::KillWriter { writer } => {
                 self.writers[writer].kill().context("kill a writer")?;
-                self.writers[writer].wait().context("wait for a killed writer").map(drop)
+                self.writers[writer].wait().context("wait for a killed writer")?;
+                if self.check_volume().is_err() && !self.has_running_writers()? {
+                    self.writers.push(self.spawn_writer(self.writers.len())?);
+                }
+                Ok(())
             }
             Fault::Lock { length } => self.hold_lock(length),
             Fault::FillDisk { length } => {

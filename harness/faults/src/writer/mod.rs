@@ -5,6 +5,7 @@
 pub mod mysql;
 pub mod postgres;
 pub mod sqlite;
+pub mod volume;
 
 use rand::RngExt;
 use rand::rngs::StdRng;

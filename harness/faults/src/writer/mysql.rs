@@ -19,6 +19,7 @@ use super::{BINARY, TOPIC, choose_types, generate_payload, pick_key};
 use crate::fixture::WRITER_HEADER;
 use crate::mysql_cluster::{connect, retry};
 use crate::schedule::create_rng;
+use crate::writer::volume::Volume;
 
 /// Longest that an application waits for a transaction of its own.
 const GIVE_UP: Duration = Duration::from_secs(4);
@@ -52,13 +53,18 @@ impl WriterTask {
     pub fn run(&self) -> Result<()> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let mut rng = create_rng(self.seed, self.index, &self.name);
-        let end = Instant::now() + Duration::from_millis(self.length_ms);
+        let volume = Volume::from_output()?;
+        let begun = Instant::now();
+        let end = begun + Duration::from_millis(self.length_ms);
         let mut session = None;
         let mut in_a_row = 0;
-        while Instant::now() < end || in_a_row < LAST_TRANSACTIONS && end.elapsed() < MAX_OVERTIME {
+        while volume.needs_more(begun, end - begun)
+            || in_a_row < LAST_TRANSACTIONS && end.elapsed() < MAX_OVERTIME
+        {
             let write = self.run_transaction(&mut session, &mut rng);
             in_a_row += 1;
-            if runtime.block_on(async { tokio::time::timeout(GIVE_UP, write).await? }).is_err() {
+            let written = runtime.block_on(async { tokio::time::timeout(GIVE_UP, write).await? });
+            if written.map(|events| volume.add(events.into())).is_err() {
                 session = None;
                 in_a_row = 0;
             }
@@ -67,7 +73,8 @@ impl WriterTask {
         Ok(())
     }
 
-    async fn run_transaction(&self, session: &mut Option<Conn>, rng: &mut StdRng) -> Result<()> {
+    /// Returns how many events it has committed.
+    async fn run_transaction(&self, session: &mut Option<Conn>, rng: &mut StdRng) -> Result<u32> {
         let session = match session {
             Some(session) => session,
             None => session.insert(connect(&self.url).await?),
@@ -84,7 +91,11 @@ impl WriterTask {
             let longest = if rng.random_bool(0.05) { 150 } else { 15 };
             tokio::time::sleep(Duration::from_millis(rng.random_range(1..longest))).await;
         }
-        Ok(if rng.random_bool(0.1) { tx.rollback().await } else { tx.commit().await }?)
+        Ok(if rng.random_bool(0.1) {
+            tx.rollback().await.map(|()| 0)
+        } else {
+            tx.commit().await.map(|()| events)
+        }?)
     }
 
     async fn append(&self, tx: &mut Transaction<'_>, count: u32, rng: &mut StdRng) -> Result<()> {

@@ -17,6 +17,7 @@ use uuid::Uuid;
 
 use super::{LARGEST, TOPIC, choose_types, generate_payload, pick_key};
 use crate::fixture::WRITER_HEADER;
+use crate::writer::volume::Volume;
 
 /// Longest that an application waits for a transaction of its own.
 const GIVE_UP: Duration = Duration::from_secs(4);
@@ -94,7 +95,7 @@ struct Plan {
 /// # Errors
 /// When there is no runtime.
 pub fn run(task: WriterTask<'_>, rng: StdRng) -> Result<()> {
-    create_runtime()?.block_on(write(task, rng));
+    create_runtime()?.block_on(write(task, Volume::from_output()?, rng));
     Ok(())
 }
 
@@ -115,12 +116,12 @@ async fn run_with_timeout<T>(attempt: impl Future<Output = Result<T>>) -> Result
     tokio::time::timeout(GIVE_UP, attempt).await.context("wait for the database")?
 }
 
-async fn write(task: WriterTask<'_>, mut rng: StdRng) {
+async fn write(task: WriterTask<'_>, volume: Volume, mut rng: StdRng) {
     let begun = Instant::now();
     let mut client: Option<Client> = None;
     let mut number = 0_u64;
     let mut committed = 0_u64;
-    while begun.elapsed() < task.length
+    while volume.needs_more(begun, task.length)
         || committed < task.events.unwrap_or(0) && begun.elapsed() < GIVE_UP_EVENTS
     {
         number += 1;
@@ -136,7 +137,9 @@ async fn write(task: WriterTask<'_>, mut rng: StdRng) {
         let tried = run_transaction(&mut connected, task.name, &plan);
         // What was refused, an application tells its user; then it goes on.
         let tried = tokio::time::timeout(GIVE_UP, tried).await;
-        committed += if matches!(tried, Ok(Ok(()))) { plan.count_committed() } else { 0 };
+        let events = if matches!(tried, Ok(Ok(()))) { plan.count_committed() } else { 0 };
+        committed += events;
+        volume.add(events);
         let known = tried.is_ok() && !connected.is_closed();
         client = if known {
             Some(connected)

@@ -16,6 +16,7 @@ use uuid::Uuid;
 use super::{LARGEST, TOPIC, choose_types, generate_payload, pick_key};
 use crate::fixture::WRITER_HEADER;
 use crate::fixture::sqlite::connect;
+use crate::writer::volume::Volume;
 
 /// No broker refuses a payload of this many bytes.
 const ACCEPTED_BYTES: usize = 4_000;
@@ -46,10 +47,11 @@ pub fn run(task: WriterTask<'_>, mut rng: StdRng) -> Result<()> {
     let mut connection = connect(task.database)?;
     let begun = Instant::now();
     let mut number = 0u64;
-    while begun.elapsed() < task.length {
+    let volume = Volume::from_output()?;
+    while volume.needs_more(begun, task.length) {
         number += 1;
         // A full disk or a lock that lasts: the application would tell its user, and go on.
-        let _ = run_transaction(&mut connection, task, number, &mut rng);
+        volume.add(run_transaction(&mut connection, task, number, &mut rng).unwrap_or(0));
         let pause = if number.is_multiple_of(40) { 60 } else { rng.random_range(1..12) };
         // Chains have ten times the events.
         let pause = if task.busy_keys { pause * 10 } else { pause };
@@ -58,13 +60,14 @@ pub fn run(task: WriterTask<'_>, mut rng: StdRng) -> Result<()> {
     Ok(())
 }
 
-/// One business transaction; sometimes held open for a while, sometimes rolled back.
+/// One business transaction; sometimes held open for a while, sometimes rolled back. Returns how
+/// many events it has committed.
 fn run_transaction(
     connection: &mut Connection,
     task: WriterTask<'_>,
     number: u64,
     rng: &mut StdRng,
-) -> Result<()> {
+) -> Result<u64> {
     // The append takes the write lock by itself; other applications begin with a read.
     let behavior = if rng.random_bool(0.5) {
         TransactionBehavior::Immediate
@@ -72,22 +75,23 @@ fn run_transaction(
         TransactionBehavior::Deferred
     };
     let tx = connection.transaction_with_behavior(behavior)?;
-    if task.busy_keys {
-        append_chain(&tx, task, number, rng)?;
+    let events = if task.busy_keys {
+        append_chain(&tx, task, number, rng)?
     } else {
         let events = if rng.random_bool(0.02) { 40 } else { rng.random_range(1..=4) };
         for _ in 0..events {
             append_event(&tx, &pick_key(rng), task.name, task.largest, 0, rng)?;
         }
-    }
+        events
+    };
     if rng.random_bool(0.2) {
         let longest = if rng.random_bool(0.05) { 150 } else { 15 };
         std::thread::sleep(Duration::from_millis(rng.random_range(1..longest)));
     }
     if rng.random_bool(0.1) {
-        return tx.rollback().context("roll back");
+        return tx.rollback().context("roll back").map(|()| 0);
     }
-    tx.commit().context("commit")
+    tx.commit().context("commit").map(|()| events)
 }
 
 /// Three keys flow through all faults. A chain with a refused event gets a key of its own, because
@@ -97,7 +101,7 @@ fn append_chain(
     task: WriterTask<'_>,
     transaction: u64,
     rng: &mut StdRng,
-) -> Result<()> {
+) -> Result<u64> {
     let events = rng.random_range(4..=60);
     let refused = rng.random_bool(0.1).then(|| rng.random_range(1..events - 1));
     let key = match refused {
@@ -108,7 +112,7 @@ fn append_chain(
         let padding = if refused == Some(at) { REFUSED_BYTES } else { 0 };
         append_event(tx, &key, task.name, ACCEPTED_BYTES, padding, rng)?;
     }
-    Ok(())
+    Ok(events)
 }
 
 /// One event and its row of truth.
