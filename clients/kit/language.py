@@ -27,6 +27,8 @@ class Driver:
     name: str
     databases: list[str]
     quick: bool = False
+    # For the language's ORM: the one database on which a quick run includes it.
+    quick_on: str = ""
     lacks: list[str] = field(default_factory=list)
 
     def has(self, ability: str, dialect: str) -> bool:

@@ -13,6 +13,7 @@ from .processes import Failure
 class Report:
     def __init__(self, pattern: str = "") -> None:
         self.counts: Counter[str] = Counter()
+        self._reasons: Counter[str] = Counter()
         self._pattern = re.compile(pattern)
         self._lock = threading.Lock()
 
@@ -28,6 +29,8 @@ class Report:
     def skip(self, name: str, reason: str, count: int = 1) -> None:
         if self.wants(name):
             self.add(name, "ignored", f", {reason}", count)
+            with self._lock:
+                self._reasons[reason] += count
 
     @contextmanager
     def guard(self, name: str) -> Iterator[None]:
@@ -49,7 +52,9 @@ class Report:
         """Uses libtest's words, which `cargo xtask test` counts."""
         passed, failed, skipped = (self.counts[word] for word in ("ok", "FAILED", "ignored"))
         word = "FAILED" if failed else "ok"
-        return f"test result: {word}. {passed} passed; {failed} failed; {skipped} ignored"
+        lines = [f"skipped {count}: {reason}" for reason, count in self._reasons.items()]
+        lines.append(f"test result: {word}. {passed} passed; {failed} failed; {skipped} ignored")
+        return "\n".join(lines)
 
 
 def expect(what: str, found: object, wanted: object) -> None:

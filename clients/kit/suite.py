@@ -100,13 +100,13 @@ class Suite:
         # MariaDB's default max_allowed_packet has no room for it.
         sends_large = driver.quick and kind != "mariadb"
         cases = [case for case in cases if sends_large or not case.large]
-        if kind in VARIABLES and not os.getenv(VARIABLES[kind]):
-            report.skip(prefix, f"{VARIABLES[kind]} names no server", len(cases))
-            return
         # MySQL's procedures are slow, so a quick run has only the drivers that are made for it.
         is_quick = driver.quick and (dialect != "mysql" or driver.databases == [kind])
-        if not (self.is_full or is_quick):
-            report.skip(prefix, ONLY_IN_FULL, len(cases))
+        if not (self.is_full or is_quick or driver.quick_on == kind):
+            # The same cases run on other pairs of driver and database, so none is skipped.
+            return
+        if kind in VARIABLES and not os.getenv(VARIABLES[kind]):
+            report.skip(prefix, f"{VARIABLES[kind]} names no server", len(cases))
             return
         groups: dict[str, list[Case]] = {}
         for case in cases:

@@ -48,6 +48,9 @@ func transact(ctx context.Context, r request) ([]any, error) {
 	if r.Once != nil {
 		return useInbox(ctx, r, postrider.NewSQL(db, wrap, postrider.WithSchema(r.Schema)), open)
 	}
+	if r.Driver == "gorm" {
+		return transactGorm(ctx, db, open)
+	}
 	tx, err := db.BeginTx(ctx, nil)
 	if err != nil {
 		return nil, err

@@ -42,7 +42,7 @@ public class PackageTest {
     }
   }
 
-  private static DataSource openWithoutAutoCommit() {
+  static DataSource openWithoutAutoCommit() {
     var url = URI.create(System.getenv("DATABASE_URL"));
     return new Steps.ManualSource(new DriverManagerDataSource(
         "jdbc:postgresql://" + url.getHost() + ":" + url.getPort() + url.getPath(),
