@@ -4,6 +4,9 @@ on:
   push:
     branches: [main]
   pull_request:
+  # Once a week, every part runs with --full.
+  schedule:
+    - cron: "17 3 * * 1"
   workflow_call:
     inputs:
       full:
@@ -87,7 +90,7 @@ jobs:
           key: ${{ matrix.part }}
       - run: cargo xtask lint
         if: ${{ matrix.part == 'lint' }}
-      - run: cargo xtask test ${{ matrix.part }} ${{ inputs.full && '--full' || '' }}
+      - run: cargo xtask test ${{ matrix.part }} ${{ (inputs.full || github.event_name == 'schedule') && '--full' || '' }}
         if: ${{ matrix.part != 'lint' }}
 
   sqlserver:

@@ -1,7 +1,7 @@
 //! Runs a test on both versions of PostgreSQL.
 
 /// Declares two tests for each function of a [`Version`](crate::postgres::Version): one on
-/// PostgreSQL 15, with the attributes before the name, and a slow one on 18.
+/// PostgreSQL 15, with the attributes before the name, and one on 18 for `--full`.
 #[macro_export]
 macro_rules! on_both_versions {
     ($($(#[$mark:meta])* $name:ident)*) => {
@@ -14,7 +14,7 @@ macro_rules! on_both_versions {
         }
         mod on_18 {
             $(#[tokio::test(flavor = "multi_thread")]
-            #[ignore = "slow"]
+            #[ignore = "matrix"]
             async fn $name() {
                 super::$name($crate::postgres::Version::V18).await;
             })*

@@ -8,6 +8,7 @@ use std::process::Command;
 use anyhow::Result;
 use postrider_servers::cosmos;
 
+use super::clippy;
 use super::outcome::{Outcome, run_and_tally};
 use crate::process;
 use crate::workspace::Workspace;
@@ -46,10 +47,9 @@ pub(super) fn deny(workspace: &Workspace) -> Command {
 pub(super) fn lint(workspace: &Workspace) -> Result<Outcome> {
     let mut format = workspace.cargo();
     format.args(["fmt", "--check", "--manifest-path", MANIFEST, "--", "--color", "never"]);
-    let mut clippy = cargo(workspace, "clippy")?;
-    clippy.args(["--all-targets", "--", "-D", "warnings"]);
+    let mut lints = cargo(workspace, clippy::choose_command())?;
     match run_and_tally("emulators", &mut format)? {
-        Outcome::Passed(_) => run_and_tally("emulators", &mut clippy),
+        Outcome::Passed(_) => clippy::run("emulators", &mut lints),
         other => Ok(other),
     }
 }

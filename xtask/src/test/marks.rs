@@ -1,8 +1,9 @@
 //! Chooses the tests that run, by the marks that stand beside them.
 //!
 //! A mark is the reason of an `#[ignore]`, so that plain `cargo test` skips the test and says why:
-//! `"slow"`, `"needs: postgres, nats"`, or `"slow, needs: browser"`. A test that is ignored for
-//! any other reason never runs. nextest does not read reasons, so the test programs are asked.
+//! `"slow"`, `"needs: postgres, nats"`, or `"slow, needs: browser"`. In place of `slow`, `matrix`
+//! marks the repetition of a test on another version of its server. A test that is ignored for any
+//! other reason never runs. nextest does not read reasons, so the test programs are asked.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -13,6 +14,7 @@ use serde_json::Value;
 
 use super::needs::Need;
 use super::parts::{Others, PARTS};
+use super::skips::ONLY_IN_FULL;
 use super::steps::Plan;
 use crate::workspace::{Workspace, read_output};
 
@@ -20,27 +22,46 @@ use crate::workspace::{Workspace, read_output};
 #[derive(Default, Debug, PartialEq)]
 struct Mark {
     is_slow: bool,
+    /// Only `--full` includes such a test, and no other run counts it as skipped.
+    is_in_matrix: bool,
     needs: BTreeSet<Need>,
 }
 
 impl Mark {
     /// Returns `None` for a reason that is no mark.
     fn parse(reason: &str) -> Result<Option<Self>> {
-        if reason == "slow" {
-            return Ok(Some(Self { is_slow: true, ..Self::default() }));
+        let (first, rest) = reason.split_once(", ").unwrap_or((reason, ""));
+        let mark =
+            Self { is_slow: first == "slow", is_in_matrix: first == "matrix", needs: [].into() };
+        let has_tier = mark != Self::default();
+        if has_tier && rest.is_empty() {
+            return Ok(Some(mark));
         }
-        let rest = reason.strip_prefix("slow, ");
-        let Some(names) = rest.unwrap_or(reason).strip_prefix("needs: ") else { return Ok(None) };
+        let rest = if has_tier { rest } else { reason };
+        let Some(names) = rest.strip_prefix("needs: ") else { return Ok(None) };
         let read = |name| {
             Need::from_str(name, false)
                 .ok()
                 .with_context(|| format!("{name:?} is not in xtask/src/test/needs.rs"))
         };
         let needs = names.split(", ").map(read).collect::<Result<_>>()?;
-        Ok(Some(Self { is_slow: rest.is_some(), needs }))
+        Ok(Some(Self { needs, ..mark }))
     }
 
     fn is_run(&self, package: &str, plan: &Plan) -> bool {
+        self.is_included(package, plan) && self.explain_skip(plan).is_none()
+    }
+
+    fn explain_skip(&self, plan: &Plan) -> Option<String> {
+        if self.is_slow && !plan.is_full {
+            return Some(ONLY_IN_FULL.to_owned());
+        }
+        let missing = self.needs.difference(&plan.available).next()?;
+        Some(format!("it needs {}", missing.name()))
+    }
+
+    /// Returns whether the plan's parts and tier have the test, so that it is run or skipped.
+    fn is_included(&self, package: &str, plan: &Plan) -> bool {
         let is_owned = PARTS.iter().any(|part| part.owns(package));
         let is_chosen = plan.parts.iter().any(|part| match part.others {
             _ if is_owned => part.owns(package),
@@ -48,15 +69,17 @@ impl Mark {
             Others::Binary(_, need) => self.needs.contains(&need),
             Others::Everything => true,
         });
-        is_chosen && (plan.is_full || !self.is_slow) && self.needs.is_subset(&plan.available)
+        is_chosen && (plan.is_full || !self.is_in_matrix)
     }
 }
 
 /// Returns one filterset of nextest for each test program. Together they select the plan's tests.
+/// It adds the skipped tests to the plan's count.
 pub(super) fn select_tests(workspace: &Workspace, plan: &Plan) -> Result<Vec<String>> {
     let mut list = workspace.cargo();
     list.args(["nextest", "list", "--list-type=binaries-only", "--message-format=json"]);
     let list: Value = serde_json::from_str(&read_output(list.args(&plan.packages))?)?;
+    let plain = if plan.is_after_plain { list_plain_tests(workspace)? } else { Value::Null };
     let mut filters = Vec::new();
     for (id, binary) in list["rust-binaries"].as_object().context("list the test programs")? {
         let package = id.split("::").next().unwrap_or_default();
@@ -66,9 +89,17 @@ pub(super) fn select_tests(workspace: &Workspace, plan: &Plan) -> Result<Vec<Str
             _ => String::new(),
         };
         let runs_unmarked = Mark::default().is_run(package, plan);
-        let mut exceptions = Vec::new();
+        let done = plain["rust-suites"][id]["testcases"].as_object().into_iter().flatten();
+        let done = done.filter(|(_, case)| runs_unmarked && case["ignored"] == false);
+        let mut exceptions = Vec::from_iter(done.map(|(name, _)| name.as_str()));
         for (name, reason) in list_reasons(&report) {
             let mark = Mark::parse(reason).with_context(|| format!("read the mark of {name}"))?;
+            let skip = match &mark {
+                Some(mark) if mark.is_included(package, plan) => mark.explain_skip(plan),
+                None if runs_unmarked => Some(reason.to_owned()),
+                Some(_) | None => None,
+            };
+            skip.inspect(|reason| plan.skips.borrow_mut().add(reason, 1));
             if mark.is_some_and(|mark| mark.is_run(package, plan)) != runs_unmarked {
                 exceptions.push(name);
             }
@@ -77,6 +108,15 @@ pub(super) fn select_tests(workspace: &Workspace, plan: &Plan) -> Result<Vec<Str
         filters.push(format!("binary_id(={id}) {operator} test(/^({})$/)", exceptions.join("|")));
     }
     Ok(filters)
+}
+
+/// Returns nextest's list of what a plain `cargo test` has built, except for the binary's tests.
+/// Those behave differently with all features, so they run again.
+fn list_plain_tests(workspace: &Workspace) -> Result<Value> {
+    let mut list = workspace.cargo();
+    list.env_remove(super::clippy::WRAPPER).args(["nextest", "list", "--locked"]);
+    list.args(["--message-format=json", "--filterset=not package(postrider-cli)"]);
+    Ok(serde_json::from_str(&read_output(&mut list)?)?)
 }
 
 /// Returns what a test program prints for its ignored tests. None of them runs.
@@ -132,6 +172,18 @@ mod tests {
         assert!(is_run("system", true, "postrider-cli", "slow"));
         assert!(!is_run("system", true, "postrider-cli", "needs: nats, redis"));
         assert!(!is_run("system", true, "postrider-cli", "needs a release's binary"));
+    }
+
+    #[test]
+    fn a_cell_of_the_matrix_belongs_to_the_full_run_only() {
+        let plan = Plan { parts: PARTS.iter().collect(), ..Plan::default() };
+        for (reason, is_included) in
+            [("matrix", false), ("matrix, needs: nats", false), ("slow", true)]
+        {
+            let mark = Mark::parse(reason).expect("known").expect("a mark");
+            assert_eq!(mark.is_included("postrider-cli", &plan), is_included);
+            assert!(is_run("system", true, "postrider-cli", reason));
+        }
     }
 
     #[test]

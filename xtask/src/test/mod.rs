@@ -6,6 +6,7 @@
 pub(crate) mod azure;
 mod blocks;
 pub(crate) mod book;
+mod clippy;
 mod connect;
 mod contacts;
 pub(crate) mod excluded;
@@ -24,6 +25,7 @@ mod sdks;
 mod semver;
 pub(crate) mod servers;
 mod sign_in;
+mod skips;
 mod sql_pages;
 mod steps;
 pub(crate) mod system_packages;
@@ -31,10 +33,11 @@ mod tally;
 pub(crate) mod tools;
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::builder::PossibleValuesParser;
 
 pub(crate) use self::needs::install_all;
@@ -42,6 +45,7 @@ use self::needs::{Need, Unmet};
 use self::outcome::Outcome;
 use self::parts::{PARTS, Part};
 use self::quick::Change;
+use self::skips::Skips;
 use self::steps::{Plan, STEPS, Step, Tier};
 use self::tally::Tally;
 use crate::services::{SharedServers, Wanted};
@@ -93,6 +97,9 @@ pub(crate) struct Args {
     /// Run the tests so many times in a row.
     #[arg(long, value_name = "N", default_value = "1")]
     times: std::num::NonZeroU32,
+    /// The output of a plain `cargo test` that has just run. Its tests are counted, not repeated.
+    #[arg(long, value_name = "FILE")]
+    after: Option<PathBuf>,
 }
 
 fn part_names() -> PossibleValuesParser {
@@ -122,30 +129,35 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     });
     // A step that --only names brings its part along.
     let has_step = |part: &Part| steps.iter().any(|step| step.part == Some(part.name));
-    let plan = Plan {
+    let plain = args.after.as_ref().map(std::fs::read_to_string).transpose();
+    let plain = plain.context("read the output of cargo test")?;
+    let mut plan = Plan {
+        is_after_plain: plain.is_some(),
         is_full: args.full,
         filter: change.as_ref().map(Change::to_filter),
         times: args.times.get(),
         parts: PARTS.iter().filter(|part| is_chosen(part.name) || has_step(part)).collect(),
         ..Plan::default()
     };
-    let reports = run_steps(workspace, &args.choice, &steps, plan)?;
+    let mut reports = Vec::from_iter(plain.as_deref().map(Report::from_plain));
+    reports.extend(run_steps(workspace, &args.choice, &steps, &mut plan)?);
     if let Some(change) = change {
         let names = STEPS.iter().map(|step| step.name);
         let left_out = names.filter(|name| steps.iter().all(|step| step.name != *name));
         println!("\n--quick left out the steps {}", Vec::from_iter(left_out).join(", "));
         println!("--quick left out {}", change.describe_omissions());
     } else if !args.full && args.choice.only.is_empty() {
-        println!("\n`cargo xtask test --full` also runs the slow tests, which count as skipped");
+        println!("\n`cargo xtask test --full` also runs the slow tests, and the other versions");
     }
-    Ok(print_summary(&reports))
+    Ok(print_summary(&reports, plan.skips.take()))
 }
 
 /// `cargo xtask lint`.
 pub(crate) fn lint(choice: &Choice) -> Result<ExitCode> {
     let steps = choice.select(|step| step.tier == Tier::Lint);
-    let plan = Plan { times: 1, ..Plan::default() };
-    Ok(print_summary(&run_steps(Workspace::locate()?, choice, &steps, plan)?))
+    let mut plan = Plan { times: 1, ..Plan::default() };
+    let reports = run_steps(Workspace::locate()?, choice, &steps, &mut plan)?;
+    Ok(print_summary(&reports, plan.skips.take()))
 }
 
 /// Returns what the steps need. The tests need what their parts do, and the build only compilers.
@@ -190,9 +202,9 @@ fn run_steps(
     mut workspace: Workspace,
     choice: &Choice,
     steps: &[&Step],
-    mut plan: Plan,
+    plan: &mut Plan,
 ) -> Result<Vec<Report>> {
-    let needs = list_needs(steps, &plan);
+    let needs = list_needs(steps, plan);
     let is_skipped = choice.skip.iter().any(|name| name == SETUP);
     let (setup, unmet) = set_up(&workspace, (!is_skipped).then_some(&needs), plan.is_full);
     if choice.only == [SETUP] || !matches!(setup.outcome, Outcome::Passed(_)) {
@@ -223,9 +235,9 @@ fn run_steps(
                     return Ok(Outcome::NotRun(reason));
                 }
                 if step.repeats {
-                    start(&mut servers, &mut workspace, &plan)?;
+                    start(&mut servers, &mut workspace, plan)?;
                 }
-                (step.run)(&workspace, &plan)
+                (step.run)(&workspace, plan)
             }));
         }
     }
@@ -269,6 +281,17 @@ fn start(
 }
 
 impl Report {
+    /// Counts a plain `cargo test`. The step `test` runs or counts the tests that it has skipped.
+    fn from_plain(output: &str) -> Self {
+        let tally = Tally { skipped: 0, ..Tally::from_output(output) };
+        let outcome = if tally.failed == 0 && tally.passed > 0 {
+            Outcome::Passed(tally)
+        } else {
+            Outcome::Failed(tally, String::new())
+        };
+        Self { name: "cargo test", outcome, took: Duration::ZERO }
+    }
+
     fn format_line(&self) -> String {
         let (word, tally) = match &self.outcome {
             Outcome::Passed(tally) => ("passed", *tally),
@@ -293,7 +316,7 @@ impl Report {
 }
 
 /// Prints the table and the closing line.
-fn print_summary(reports: &[Report]) -> ExitCode {
+fn print_summary(reports: &[Report], skips: Skips) -> ExitCode {
     println!();
     for report in reports {
         println!("{}", report.format_line());
@@ -306,7 +329,7 @@ fn print_summary(reports: &[Report]) -> ExitCode {
     let total: Tally = reports.iter().map(Report::tally).sum();
     // The lints count no tests, and "0 passed" would read as if the tests had not run.
     if total.passed + total.failed + total.skipped > 0 {
-        println!("\n{total}");
+        println!("\n{}{total}", skips.format(total.skipped));
     }
     if total.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -361,7 +384,7 @@ mod tests {
     fn the_exit_code_agrees_with_the_count() {
         let passed = || report(Outcome::Passed(Tally { passed: 1, failed: 0, skipped: 0 }));
         let failed = report(Outcome::Failed(Tally::default(), String::new()));
-        let code = |reports: &[Report]| format!("{:?}", print_summary(reports));
+        let code = |reports: &[Report]| format!("{:?}", print_summary(reports, Skips::default()));
         assert_eq!(code(&[passed()]), format!("{:?}", ExitCode::SUCCESS));
         assert_eq!(code(&[passed(), failed]), format!("{:?}", ExitCode::FAILURE));
     }

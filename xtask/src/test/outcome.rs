@@ -44,17 +44,21 @@ pub(super) fn build_packages(
 
 /// Runs a command; its exit status decides, and the tests that it counted are counted.
 pub(super) fn run_and_tally(name: &str, command: &mut Command) -> Result<Outcome> {
-    let finished = process::run(name, command)?;
+    process::run(name, command).map(judge)
+}
+
+/// Does the same for a command that has ended.
+pub(super) fn judge(finished: process::ProcessOutput) -> Outcome {
     let tally = Tally::from_output(&finished.output);
     if finished.status.success() {
-        return Ok(Outcome::Passed(tally));
+        return Outcome::Passed(tally);
     }
     let output = if tally.passed + tally.failed > 0 {
         without_passed(&finished.output)
     } else {
         finished.output
     };
-    Ok(Outcome::Failed(tally, output))
+    Outcome::Failed(tally, output)
 }
 
 /// The output of a test run without a line for each test that passed.

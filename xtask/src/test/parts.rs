@@ -104,9 +104,9 @@ pub(super) const PARTS: &[Part] = &[
     Part {
         extras: &[
             Tools, Python, Node, Postgres, Mysql, Cosmos, Kafka, Nats, Rabbitmq, Redis, Aws,
-            Releases, Mount, Systemd,
+            Releases, Mount, Systemd, Browser,
         ],
-        extras_of_slow_tests: &[Browser, Go, OldestSqlite, Prometheus],
+        extras_of_slow_tests: &[Go, OldestSqlite, Prometheus],
         ..Part::new("system", &[Compilers], Others::Everything)
     },
 ];

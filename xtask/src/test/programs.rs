@@ -57,7 +57,7 @@ pub(super) fn prepare(workspace: &Workspace) -> Result<()> {
 pub(super) fn check(workspace: &Workspace) -> Result<Outcome> {
     let mut check = workspace.cargo();
     check.args(["check", "--offline", "--workspace", "--all-features", "--lib", "--tests"]);
-    check.arg("--target-dir").arg(workspace.find_target()?);
+    check.env_remove(super::clippy::WRAPPER).arg("--target-dir").arg(workspace.find_target()?);
     run_and_tally("programs", check.current_dir(find_folder(workspace)?))
 }
 

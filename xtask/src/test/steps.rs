@@ -1,5 +1,6 @@
 //! The table of all steps, in order, and what each one runs.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::process::Command;
 
@@ -8,15 +9,16 @@ use postrider_servers::{cosmos, mysql};
 
 use self::Tier::{Full, Lint, Test};
 use super::needs::Need::{self, Compilers, Cosmos, Mysql, Nextest, Postgres, Python, Tools};
-use super::outcome::{Outcome, build_packages, build_test_binaries, run_and_tally};
+use super::outcome::{Outcome, build_packages, build_test_binaries, judge, run_and_tally};
 use super::parts::{ALL_SERVERS, Part};
+use super::skips::Skips;
 use super::tally::Tally;
 use super::{
-    azure, blocks, book, contacts, excluded, last_release, marks, network, packagers, programs,
-    rusqlite, semver, sign_in, tools,
+    azure, blocks, book, clippy, contacts, excluded, last_release, marks, network, packagers,
+    programs, rusqlite, semver, sign_in, tools,
 };
-use crate::workspace::Workspace;
-use crate::{api, clients, tidy};
+use crate::workspace::{WHOLE_WORKSPACE, Workspace};
+use crate::{api, clients, process, tidy};
 
 /// The command that runs a step. `cargo xtask test --full` runs those of all three.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,6 +43,10 @@ pub(super) struct Plan {
     pub packages: Vec<String>,
     /// The needs that are met.
     pub available: BTreeSet<Need>,
+    /// Whether a plain `cargo test` has run its tests already.
+    pub is_after_plain: bool,
+    /// The tests that the steps have skipped so far.
+    pub skips: RefCell<Skips>,
 }
 
 type Run = fn(&Workspace, &Plan) -> Result<Outcome>;
@@ -194,13 +200,17 @@ fn build(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
 fn format(workspace: &Workspace) -> Result<Outcome> {
     let mut command = workspace.cargo();
     command.args(["fmt", "--all", "--check", "--", "--color", "never"]);
-    run_component(workspace, "fmt", "rustfmt", &mut command)
+    match explain_missing_component(workspace, "fmt", "rustfmt") {
+        Some(reason) => Ok(Outcome::NotRun(reason)),
+        None => run_and_tally("fmt", &mut command),
+    }
 }
 
 fn run_clippy(workspace: &Workspace) -> Result<Outcome> {
-    let mut command = workspace.cargo();
-    command.args(["clippy", "--workspace", "--all-targets", "--all-features", "--locked"]);
-    run_component(workspace, "clippy", "clippy", command.args(["--", "-D", "warnings"]))
+    if let Some(reason) = explain_missing_component(workspace, "clippy", "clippy") {
+        return Ok(Outcome::NotRun(reason));
+    }
+    clippy::run("clippy", workspace.cargo().arg(clippy::choose_command()).args(WHOLE_WORKSPACE))
 }
 
 fn run_tidy(workspace: &Workspace) -> Result<Outcome> {
@@ -234,7 +244,9 @@ fn lint_clients(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
 fn test_clients(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     let mut command = clients::kit(workspace, "test", plan.is_full);
     command.arg("--binary").arg(build_packages(workspace, &plan.packages)?.join("postrider"));
-    run_and_tally("clients", command.arg("--emulator").arg(cosmos::find_program()?))
+    let finished = process::run("clients", command.arg("--emulator").arg(cosmos::find_program()?))?;
+    plan.skips.borrow_mut().add_output(&finished.output);
+    Ok(judge(finished))
 }
 
 fn deny(workspace: &Workspace) -> Result<Outcome> {
@@ -284,10 +296,16 @@ fn run_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     let mut command = nextest(workspace, plan);
     command.arg("--run-ignored=all");
     let narrower = plan.filter.as_deref().unwrap_or("all()");
+    let skipped_before = plan.skips.borrow().count();
     for filter in marks::select_tests(workspace, plan)? {
         command.arg(format!("--filterset=({filter}) & ({narrower})"));
     }
-    run_and_tally("test", &mut command)
+    let mut outcome = run_and_tally("test", &mut command)?;
+    // nextest also counts the tests that this run does not include, such as those of other parts.
+    if let Outcome::Passed(tally) | Outcome::Failed(tally, _) = &mut outcome {
+        tally.skipped = plan.skips.borrow().count() - skipped_before;
+    }
+    Ok(outcome)
 }
 
 /// Runs the tests that need a release's real binary, once for each of the last releases.
@@ -322,6 +340,10 @@ fn run_upgrades(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     Ok(Outcome::Failed(total, failures.concat()))
 }
 
+/// The randomized tests of loss have a short form by default. These counts give the long one.
+const FULL_COUNTS: [(&str, &str); 2] =
+    [("POSTRIDER_WAL_CASES", "2000"), ("POSTRIDER_WAL_SCHEDULES", "20")];
+
 fn nextest(workspace: &Workspace, plan: &Plan) -> Command {
     let mut command = workspace.cargo();
     command.args(["nextest", "run", "--no-fail-fast"]).args(&plan.packages);
@@ -329,6 +351,9 @@ fn nextest(workspace: &Workspace, plan: &Plan) -> Command {
         // Many tests wait for a server, so four more than there are cores keep the cores busy.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         command.arg(format!("--test-threads={}", cores + 4));
+    }
+    if plan.is_full {
+        command.envs(FULL_COUNTS.into_iter().filter(|(name, _)| std::env::var_os(name).is_none()));
     }
     command
 }
@@ -391,16 +416,8 @@ fn run_smoke(workspace: &Workspace, name: &str, program: &str, flags: &[&str]) -
     run_and_tally(name, workspace.command(program).args(flags))
 }
 
-/// Runs a command of an optional component of the toolchain.
-fn run_component(
-    workspace: &Workspace,
-    name: &str,
-    component: &str,
-    command: &mut Command,
-) -> Result<Outcome> {
-    if !tools::has_cargo_command(workspace, name) {
-        let reason = format!("the toolchain lacks it: rustup component add {component}");
-        return Ok(Outcome::NotRun(reason));
-    }
-    run_and_tally(name, command)
+/// Says so if the toolchain lacks the optional component that has this command.
+fn explain_missing_component(workspace: &Workspace, name: &str, component: &str) -> Option<String> {
+    let reason = format!("the toolchain lacks it: rustup component add {component}");
+    (!tools::has_cargo_command(workspace, name)).then_some(reason)
 }
