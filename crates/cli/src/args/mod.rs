@@ -271,7 +271,7 @@ pub(crate) struct RunArgs {
     /// If the source is unavailable at startup, keep running and retry instead of exiting
     #[arg(long)]
     pub(crate) wait: bool,
-    /// Deliver what is pending and exit; the exit code is 5 or 6 if something is left
+    /// Deliver what is pending and exit; the exit code is 5, 6 or 7 if something is left
     #[arg(long, conflicts_with = "admin")]
     pub(crate) once: bool,
     /// With --once: keep trying for this time and no longer, for example 4m

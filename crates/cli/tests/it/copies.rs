@@ -21,24 +21,24 @@ const EMPTY: Outcome = Stops("postrider init");
 const NO_RIGHTS: Outcome = Stops("the role lacks a privilege");
 
 macro_rules! table {
-    ($($operation:ident: $feed:expr, $wal:expr, $changes:expr;)*) => {$(
+    ($mark:literal $($operation:ident: $feed:expr, $wal:expr, $changes:expr;)*) => {$(
         mod $operation {
             use super::*;
 
             #[test]
-            #[ignore = "slow, needs: postgres"]
+            #[ignore = $mark]
             fn feed() {
                 check_cell(Source::Feed, operations::$operation, &$feed);
             }
 
             #[test]
-            #[ignore = "slow, needs: postgres"]
+            #[ignore = $mark]
             fn wal() {
                 check_cell(Source::Wal, operations::$operation, &$wal);
             }
 
             #[test]
-            #[ignore = "slow, needs: postgres"]
+            #[ignore = $mark]
             fn changes() {
                 check_cell(Source::Changes, operations::$operation, &$changes);
             }
@@ -46,21 +46,28 @@ macro_rules! table {
     )*};
 }
 
+// Every change is tested against one operation of each kind.
 table! {
+    "needs: postgres"
+    //                          feed       wal        changes
+    restore_in_place:           Delivers,  Delivers,  COPIED;
+    clone_base_backup:          Delivers,  Delivers,  NO_SLOT;
+    restore_into_busy_clone:    Delivers,  Delivers,  COPIED;
+    create_from_template:       Delivers,  Delivers,  NO_SLOT;
+}
+
+table! {
+    "slow, needs: postgres"
     //                          feed       wal        changes
     restore_elsewhere:          Delivers,  Delivers,  COPIED;
-    restore_in_place:           Delivers,  Delivers,  COPIED;
     restore_without_rights:     NO_RIGHTS, NO_RIGHTS, NO_RIGHTS;
     restore_without_owner:      Delivers,  Delivers,  COPIED;
     restore_schema:             EMPTY,     EMPTY,     EMPTY;
     restore_data:               Delivers,  Delivers,  COPIED;
     restore_data_after_init:    Delivers,  Delivers,  COPIED;
-    clone_base_backup:          Delivers,  Delivers,  NO_SLOT;
     restore_into_clone:         Delivers,  Delivers,  COPIED;
-    restore_into_busy_clone:    Delivers,  Delivers,  COPIED;
     restore_data_into_clone:    Delivers,  Delivers,  COPIED;
     replicate_logically:        Delivers,  Delivers,  COPIED;
-    create_from_template:       Delivers,  Delivers,  NO_SLOT;
     truncate_all_tables:        EMPTY,     EMPTY,     EMPTY;
     rename_roles:               Delivers,  Delivers,  Delivers;
     rewrite_tables:             Delivers,  Delivers,  Delivers;

@@ -109,7 +109,7 @@ fn the_doctor_names_an_account_and_a_namespace_that_are_down() {
 /// Two relays share the ranges, one is killed, a range is split and the account throttles in the
 /// meantime: every event arrives, and the messages of each session, repetitions aside, in order.
 #[test]
-#[ignore = "slow, needs: cosmos"]
+#[ignore = "needs: cosmos"]
 fn a_kill_a_split_and_throttling_lose_nothing_and_sessions_keep_their_order() {
     let fixture = Fixture::new(3);
     fixture.configure("");

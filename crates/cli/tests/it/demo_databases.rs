@@ -146,7 +146,7 @@ fn mysql_is_left_as_it_was() {
 }
 
 #[test]
-#[ignore = "slow, needs: postgres, python"]
+#[ignore = "needs: postgres, python"]
 fn the_log_reaches_service_bus_once_across_a_lost_slot_and_a_killed_relay() {
     let (server, url) = start_postgres();
     let before = server.psql("postgres", POSTGRES_STATE).expect("read");

@@ -72,7 +72,7 @@ fn list_dead_letters(home: &Home) -> Vec<(String, String, String)> {
 /// Nothing counts as sent while the topic is missing; what waits flows once it is made, and what
 /// was parked when it is requeued, both without a restart.
 #[test]
-#[ignore = "slow, needs: kafka"]
+#[ignore = "needs: kafka"]
 fn a_missing_topic_is_waited_for_or_parks_and_flows_once_it_is_made() {
     let broker = Tenant::join_shared().expect("a broker");
     let home = Home::with_outbox();

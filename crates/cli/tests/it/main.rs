@@ -28,6 +28,8 @@ mod demo_browser;
 mod demo_databases;
 #[cfg(feature = "default")]
 mod doctor;
+#[cfg(feature = "postgres")]
+mod drain;
 mod escapes;
 #[cfg(feature = "full")]
 mod exit_codes;

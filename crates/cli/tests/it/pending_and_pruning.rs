@@ -138,14 +138,13 @@ fn check_pending_after_raises(outbox: &Outbox) {
 }
 
 #[test]
-#[ignore = "slow"]
 fn events_in_raised_partitions_are_pending_on_sqlite() {
     check_pending_after_raises(&Outbox::on_sqlite());
 }
 
 #[cfg(feature = "postgres")]
 #[test]
-#[ignore = "slow, needs: postgres"]
+#[ignore = "needs: postgres"]
 fn events_in_raised_partitions_are_pending_on_postgres() {
     check_pending_after_raises(&Outbox::on_postgres(FEED));
 }

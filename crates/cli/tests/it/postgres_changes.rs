@@ -422,7 +422,7 @@ fn a_file_names_the_line_of_a_wrong_entry_and_commands_of_an_outbox_refuse() {
 const ALL: &str = "[[source.table]]\nname = 'public.orders'\n";
 
 #[test]
-#[ignore = "slow, needs: postgres"]
+#[ignore = "needs: postgres"]
 fn a_relay_with_an_old_file_waits_and_does_not_loosen_the_stored_entries() {
     let fixture = Fixture::create(Version::V15, ALL);
     let home = &fixture.home;
@@ -447,7 +447,7 @@ fn a_relay_with_an_old_file_waits_and_does_not_loosen_the_stored_entries() {
 }
 
 #[test]
-#[ignore = "slow, needs: postgres"]
+#[ignore = "needs: postgres"]
 fn a_reload_that_needs_a_restart_holds_the_rows_until_then() {
     let fixture = Fixture::create(Version::V15, ALL);
     let home = &fixture.home;

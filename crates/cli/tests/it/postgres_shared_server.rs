@@ -195,7 +195,7 @@ impl Drop for Release<'_> {
 }
 
 #[test]
-#[ignore = "slow, needs: postgres"]
+#[ignore = "needs: postgres"]
 fn the_outboxs_stream_is_no_standby_if_named_from_the_start() {
     check_never_a_standby(WAL, Version::V18, "ANY 1 (*)");
 }
@@ -207,7 +207,7 @@ fn the_outboxs_stream_is_no_standby_if_named_later() {
 }
 
 #[test]
-#[ignore = "slow, needs: postgres"]
+#[ignore = "needs: postgres"]
 fn the_stream_of_changes_is_no_standby_if_named_from_the_start() {
     check_never_a_standby(CHANGES, Version::V15, "*");
 }
@@ -219,7 +219,7 @@ fn the_stream_of_changes_is_no_standby_if_named_later() {
 }
 
 #[test]
-#[ignore = "slow, needs: postgres"]
+#[ignore = "needs: postgres"]
 fn each_database_and_each_copy_has_a_slot_of_its_own() {
     let server = Options::new(Version::V15).launch().expect("a server");
     for (kind, [one, two, copy]) in [(WAL, ["a", "b", "c"]), (CHANGES, ["d", "e", "f"])] {

@@ -555,7 +555,7 @@ fn without_its_slot_a_sink_halts_with_the_gap_or_catches_up_as_asked() {
 
 /// The server gives the slot up at a checkpoint that finds it holding more than it may.
 #[test]
-#[ignore = "slow, needs: postgres"]
+#[ignore = "needs: postgres"]
 fn a_slot_that_runs_out_of_room_is_forecast_and_its_loss_costs_no_event() {
     for version in Version::ALL {
         let server = Options::new(version)

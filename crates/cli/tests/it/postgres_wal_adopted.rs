@@ -64,7 +64,7 @@ fn stop(relay: RunningProcess) {
 }
 
 #[test]
-#[ignore = "slow, needs: postgres"]
+#[ignore = "needs: postgres"]
 fn debeziums_table_is_read_and_what_is_deleted_at_once_is_delivered() {
     for version in Version::ALL {
         let server = Options::new(version).launch().expect("a server");
@@ -188,7 +188,7 @@ fn insert_numbered(database: &Database, event_type: &str) {
 }
 
 #[test]
-#[ignore = "slow, needs: postgres"]
+#[ignore = "needs: postgres"]
 fn no_event_gets_an_earlier_id_after_the_numbers_restart() {
     const RESTART: &str = "truncate numbered restart identity";
     const STOPPED: &str = "would repeat earlier event ids; run `postrider init`";

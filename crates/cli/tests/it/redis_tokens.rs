@@ -133,7 +133,7 @@ fn run_with_agent(login: &str) {
 }
 
 #[test]
-#[ignore = "slow, needs: redis"]
+#[ignore = "needs: redis"]
 fn a_token_from_a_file_outlasts_expiry_outage_and_refusal() {
     run_with_agent("auth = 'token-file'\ntoken_file = 'token'");
 }

@@ -451,19 +451,19 @@ fn upgrade_and_downgrade_postgres(kind: &str, table: Table) {
 }
 
 #[test]
-#[ignore = "slow, needs: postgres"]
+#[ignore = "needs: postgres"]
 fn nothing_is_lost_on_sqlite() {
     upgrade_and_downgrade("sqlite", None, Table::Own);
 }
 
 #[test]
-#[ignore = "slow, needs: postgres"]
+#[ignore = "needs: postgres"]
 fn nothing_is_lost_on_the_feed_of_postgres() {
     upgrade_and_downgrade_postgres("postgres-feed", Table::Own);
 }
 
 #[test]
-#[ignore = "slow, needs: postgres"]
+#[ignore = "needs: postgres"]
 fn nothing_is_lost_on_the_log_of_postgres() {
     upgrade_and_downgrade_postgres("postgres-wal", Table::Own);
 }
@@ -475,13 +475,13 @@ fn nothing_is_lost_on_an_adopted_table() {
 }
 
 #[test]
-#[ignore = "slow, needs: postgres"]
+#[ignore = "needs: postgres"]
 fn nothing_is_lost_on_the_feed_of_a_table_with_integer_ids() {
     upgrade_and_downgrade_postgres("postgres-feed", Table::Numbered);
 }
 
 #[test]
-#[ignore = "slow, needs: postgres"]
+#[ignore = "needs: postgres"]
 fn nothing_is_lost_on_the_log_of_a_table_with_integer_ids() {
     upgrade_and_downgrade_postgres("postgres-wal", Table::Numbered);
 }

@@ -170,7 +170,6 @@ fn a_relay_on_empty_tables_names_init_which_repairs_them() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn a_running_relay_continues_after_all_rows_were_deleted() {
     let (home, relay) = start_relay();
     delete_all_rows(&home);
@@ -183,7 +182,6 @@ fn a_running_relay_continues_after_all_rows_were_deleted() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn a_running_relay_names_init_after_the_outbox_alone_was_emptied() {
     let (home, relay) = start_relay();
     let counted = "SELECT sum(published) FROM postrider_checkpoint";
@@ -197,7 +195,6 @@ fn a_running_relay_names_init_after_the_outbox_alone_was_emptied() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn a_running_relay_continues_in_a_restored_backup() {
     let (home, relay) = start_relay();
     open(&home).backup("main", home.path("backup.db"), None).expect("a backup");
@@ -212,7 +209,6 @@ fn a_running_relay_continues_in_a_restored_backup() {
 /// The backup has all events, but not the dead letter that the relay has passed.
 #[cfg(feature = "webhook")]
 #[test]
-#[ignore = "slow"]
 fn an_event_that_was_parked_after_the_backup_is_delivered_after_its_restore() {
     let home = create_outbox();
     let receiver = crate::harness::Receiver::start();
@@ -244,7 +240,6 @@ fn an_event_that_was_parked_after_the_backup_is_delivered_after_its_restore() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn a_running_relay_continues_in_a_file_that_was_renamed_into_place() {
     let (home, relay) = start_relay();
     vacuum_into(&home, &home.path("backup.db"));

@@ -9,7 +9,7 @@ use crate::harness::eventually;
 use crate::operate::fixture::{OPERATOR, Tenants};
 
 #[test]
-#[ignore = "slow, needs: browser, node"]
+#[ignore = "needs: browser, node"]
 fn the_receivers_words_are_two_clicks_away_and_can_be_copied() {
     let fixture = Fixture::start();
     fixture.home.append(&[("order-42", "Refund")]);

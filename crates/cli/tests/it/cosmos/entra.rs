@@ -89,7 +89,7 @@ fn sign(head: &str, key: &[u8]) -> String {
 }
 
 #[test]
-#[ignore = "slow, needs: cosmos"]
+#[ignore = "needs: cosmos"]
 fn expiries_and_an_outage_of_entra_id_cost_no_event() {
     let fixture = Fixture::new(1);
     let service = Arc::new(TokenService::start(Duration::from_secs(4)).expect("started"));

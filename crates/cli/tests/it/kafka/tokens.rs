@@ -70,7 +70,7 @@ fn run_python(program: &str, arguments: &[&str]) -> String {
 }
 
 #[test]
-#[ignore = "slow, needs: kafka, python"]
+#[ignore = "needs: kafka, python"]
 fn refusals_expiries_and_an_outage_cost_no_event_with_any_login() {
     let broker = Kafka::start_with_tokens().expect("a broker");
     let service = TokenService::start(LIFETIME).expect("a token service");

@@ -135,7 +135,7 @@ fn a_relay_outlasts_the_tokens_of_aws_iam() {
 }
 
 #[test]
-#[ignore = "slow, needs: postgres"]
+#[ignore = "needs: postgres"]
 fn a_relay_outlasts_the_tokens_of_a_file() {
     let keys = "auth = 'token-file'\ntoken_file = 'token'";
     check_renewed_file(CHANGES, keys, "the server refused the token");

@@ -85,7 +85,6 @@ async fn a_requeued_event_that_is_refused_again_is_parked_again_with_its_attempt
 
 /// An outage never counts as an attempt, however long; nothing is parked, all arrives.
 #[tokio::test(start_paused = true)]
-#[ignore = "slow"]
 async fn an_outage_uses_up_no_attempts() {
     let fixture = Fixture::new(2);
     fixture.sink.set_outage(Some(TROUBLE));

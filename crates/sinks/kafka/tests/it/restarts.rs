@@ -42,7 +42,6 @@ fn start_again(cluster: &mut Cluster) {
 
 /// While the broker is gone, one sink runs into its timeout, and a call of another is dropped.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn what_a_dropped_call_had_not_sent_is_never_sent() {
     let (mut cluster, broker) = launch(Options::default()).await;
     let hasty = sink(&config(&broker).timeout(SHORT).connect_timeout(SHORT));
@@ -81,7 +80,6 @@ async fn hold_commit(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn an_open_transaction_and_a_fence_outlive_the_broker() {
     let (mut cluster, broker) = launch(Options::default()).await;
     let (proxy, proxied) = start_proxy(&broker);
@@ -112,7 +110,6 @@ async fn an_open_transaction_and_a_fence_outlive_the_broker() {
 
 /// Kafka forgets whom it has fenced when the id expires, after seven idle days by default.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn a_relay_whose_transactional_id_has_expired_repeats_nothing_of_another() {
     let expiry = "transactional.id.expiration.ms=2000
         transaction.remove.expired.transaction.cleanup.interval.ms=200";

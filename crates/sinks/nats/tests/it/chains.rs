@@ -175,7 +175,6 @@ async fn start_cluster(version: Version, stream: &Value) -> ([Server; 3], Contex
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn a_cluster_keeps_the_order_and_takes_a_refused_event_later() {
     for (version, stream, guard) in [
         (Version::New, replicate(3, true), Some(BATCH_ID)),
@@ -194,7 +193,6 @@ async fn a_cluster_keeps_the_order_and_takes_a_refused_event_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn batches_keep_the_order_when_their_leader_is_killed() {
     let (mut servers, context) = start_cluster(Version::New, &replicate(3, true)).await;
     let stream = context.get_stream(STREAM).await.expect("the stream");

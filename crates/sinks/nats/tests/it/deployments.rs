@@ -75,7 +75,6 @@ async fn deliver(sink: &Nats, record: Record) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn an_announced_server_takes_over_from_one_that_shuts_down() {
     let (issuer, files) = start_issuer();
     let ports = find_ports::<3>();
@@ -115,7 +114,6 @@ async fn an_announced_server_takes_over_from_one_that_shuts_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn an_outage_of_a_leaf_nodes_hub_parks_nothing() {
     let start = |domain: &str, link: String| {
         let jetstream = format!("jetstream {{ store_dir: store, domain: {domain} }}");

@@ -69,7 +69,6 @@ async fn an_event_above_the_servers_limit_parks_with_the_limit_named() {
 /// A client library that reconnects by itself sends what it still held: here an event that the
 /// relay has given up and that another relay may have sent long ago.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn what_failed_while_the_server_was_away_is_not_sent_later() {
     let server = start_server("", Tls::Off).await;
     let broker = create_bound_broker(&server).await;

@@ -130,7 +130,6 @@ async fn expect_stream(group: &Group, events: &[Record]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn a_replica_leads_to_every_shard_and_a_failure_holds_back_its_key_in_all() {
     let settings = format!("{USER}\ncluster-preferred-endpoint-type unknown-endpoint");
     let group = Group::start_cluster(&settings).unwrap();
@@ -150,7 +149,6 @@ async fn a_replica_leads_to_every_shard_and_a_failure_holds_back_its_key_in_all(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn order_and_duplicates_hold_at_every_stage_of_a_migration() {
     let group = Group::start_cluster(USER).unwrap();
     let config = patient_config(log_in(&group.servers[0].url())).min_replicas(1_u32);
@@ -182,7 +180,6 @@ async fn order_and_duplicates_hold_at_every_stage_of_a_migration() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn the_crash_of_the_only_configured_node_is_survived() {
     let mut group = Group::start_cluster(USER).unwrap();
     let primary = group.find_owner(STREAM).unwrap();

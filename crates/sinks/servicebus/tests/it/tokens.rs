@@ -11,7 +11,6 @@ use postrider_sink_servicebus::{ServiceBus, Token, TokenSource};
 use crate::{Bus, QUEUE, RealClock, confirm, confirm_in_the_end, fail, record, sink};
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_token_is_renewed_in_mid_stream_before_it_expires() {
     let bus = Bus::start().await;
     let config = bus.config().token_ttl(Duration::from_secs(3));

@@ -173,7 +173,6 @@ async fn each_condition_means_what_it_means_in_a_query() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn an_error_of_one_row_spares_its_neighbours() {
     let insert = |first: i32| {
         format!("INSERT INTO items SELECT {first} + i, i - 5 FROM generate_series(1, 20) AS i")
@@ -207,7 +206,6 @@ async fn operations_and_counts_apply_to_what_the_filter_leaves() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_renamed_and_retyped_column_keeps_working_in_a_backlog() {
     let fixture = create(&[ITEMS, FULL]).await;
     let mut consumer = start(&fixture, configure([items().filter("items.n > 0")])).await;
@@ -230,7 +228,6 @@ async fn a_renamed_and_retyped_column_keeps_working_in_a_backlog() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_backlog_that_is_older_than_the_filters_column_loses_nothing() {
     let fixture = create(&[ITEMS, FULL, "INSERT INTO items VALUES (1, 1), (2, 2)"]).await;
     let mut consumer = start(&fixture, configure([items().filter("n > 0")])).await;
@@ -246,7 +243,6 @@ async fn a_backlog_that_is_older_than_the_filters_column_loses_nothing() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn an_old_row_that_lacks_the_column_becomes_a_delete_of_its_key() {
     let tables = "CREATE TABLE items (id int PRIMARY KEY, n int, big text)
             PARTITION BY RANGE (id); ALTER TABLE items ALTER big SET STORAGE EXTERNAL;
@@ -269,7 +265,6 @@ async fn an_old_row_that_lacks_the_column_becomes_a_delete_of_its_key() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_row_with_a_former_label_or_a_cut_value_is_read_again() {
     let tables = "CREATE TYPE state AS ENUM ('open', 'done', 'lost');
         CREATE TABLE items (id int PRIMARY KEY, state state, big text DEFAULT '');";
@@ -285,7 +280,6 @@ async fn a_row_with_a_former_label_or_a_cut_value_is_read_again() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_changed_filter_takes_a_snapshot_and_an_upgrade_does_not() {
     let fixture = create(&[ITEMS, "INSERT INTO items VALUES (1), (2), (3)"]).await;
     let entry = |filter| items().filter(filter).find_deletes(true);
@@ -324,7 +318,6 @@ async fn a_filter_on_the_server_may_use_a_column_that_the_relay_cannot_find() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn rows_cross_the_filter_while_a_snapshot_is_read() {
     let rows = "INSERT INTO items SELECT i, i % 2 FROM generate_series(1, 400) AS i";
     let fixture = create(&[ITEMS, FULL, rows]).await;

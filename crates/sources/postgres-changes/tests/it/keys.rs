@@ -175,7 +175,6 @@ async fn a_copy_keeps_its_rows_when_a_deferrable_key_is_shifted() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn debeziums_old_row_leaves_out_what_a_new_partition_did_not_log() {
     let fixture = create(&[PARTITIONED, FULL].concat()).await;
     let mut consumer = fixture.start(stream_only(items()).envelope(Envelope::Debezium)).await;
@@ -187,7 +186,6 @@ async fn debeziums_old_row_leaves_out_what_a_new_partition_did_not_log() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_delete_whose_key_the_log_lacks_is_a_dead_letter() {
     let fixture = create(&[PARTITIONED, FULL].concat()).await;
     let mut consumer = fixture.start(stream_only(items().key(texts(&["a"])))).await;
@@ -205,7 +203,6 @@ async fn a_delete_whose_key_the_log_lacks_is_a_dead_letter() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_renamed_column_of_a_named_key_stops_the_sink_until_the_entry_is_corrected() {
     let fixture = create(&[PARTITIONED, FULL].concat()).await;
     let named = |name| items().key(texts(&[name]));
@@ -224,7 +221,6 @@ async fn a_renamed_column_of_a_named_key_stops_the_sink_until_the_entry_is_corre
 
 /// The stored state is like that of a release which took no key from a unique index.
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_quiet_table_whose_events_had_no_key_gets_one_and_a_snapshot() {
     let fixture = create("CREATE TABLE items (id int NOT NULL)").await;
     let mut consumer = fixture.start(configure([items()])).await;
@@ -237,7 +233,6 @@ async fn a_quiet_table_whose_events_had_no_key_gets_one_and_a_snapshot() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_key_that_is_named_later_brings_a_snapshot_with_nulls_and_duplicates() {
     let setup = "CREATE TABLE items (id int, n int); ALTER TABLE items REPLICA IDENTITY FULL";
     let fixture = create(setup).await;
@@ -253,7 +248,6 @@ async fn a_key_that_is_named_later_brings_a_snapshot_with_nulls_and_duplicates()
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_copy_keeps_its_rows_when_a_deferrable_key_with_a_null_is_swapped() {
     let setup = "CREATE TABLE items (id int UNIQUE NULLS NOT DISTINCT DEFERRABLE, n int);
         ALTER TABLE items REPLICA IDENTITY FULL; INSERT INTO items VALUES (1, 1), (NULL, 2)";
@@ -269,7 +263,6 @@ async fn a_copy_keeps_its_rows_when_a_deferrable_key_with_a_null_is_swapped() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_shift_of_more_keys_than_are_read_singly_reads_the_table() {
     let setup = "CREATE TABLE items (id int PRIMARY KEY DEFERRABLE, n int);
         ALTER TABLE items REPLICA IDENTITY FULL;

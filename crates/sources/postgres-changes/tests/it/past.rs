@@ -100,7 +100,7 @@ async fn only_a_person_publishes_a_copy_and_hears_of_its_columns_first() {
     source.prepare_unattended().await.unwrap();
     assert_eq!(list_published(&fixture).await, "note person");
     let named = std::sync::Mutex::new(String::new());
-    source.approve(&|text| named.lock().unwrap().push_str(&text)).await.unwrap();
+    source.approve(&[], &|text| named.lock().unwrap().push_str(&text)).await.unwrap();
     let named = named.into_inner().unwrap();
     assert!(named.contains("person_new") && named.contains("password"), "{named}");
     assert_eq!(list_published(&fixture).await, "note person person_new");

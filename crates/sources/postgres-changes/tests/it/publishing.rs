@@ -301,7 +301,6 @@ async fn init_names_who_locks_a_table_and_publishes_the_others() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_relay_keeps_the_filter_for_a_detached_partition() {
     let tables = "CREATE TABLE log (id int PRIMARY KEY, note text) PARTITION BY LIST (id);
         CREATE TABLE log_old PARTITION OF log DEFAULT; INSERT INTO log VALUES (1, 'private')";
@@ -323,7 +322,6 @@ async fn a_relay_keeps_the_filter_for_a_detached_partition() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_relay_publishes_new_recreated_and_swapped_tables_and_children() {
     let more = "CREATE TABLE log (id int NOT NULL); CREATE SCHEMA next";
     let fixture = create(&[PERSON, ITEMS, READINGS, more].concat()).await;

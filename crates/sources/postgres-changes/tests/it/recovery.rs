@@ -67,7 +67,6 @@ async fn a_repair_allows_one_snapshot_and_only_where_a_copy_can_be_the_cause() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn after_a_lost_slot_a_snapshot_also_finds_the_deleted_rows() {
     for loss in [DROP_SLOT, ADVANCE_SLOT] {
         let fixture = Fixture::new(&[ITEMS, ROWS].concat()).await;

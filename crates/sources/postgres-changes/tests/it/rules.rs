@@ -297,7 +297,6 @@ async fn a_list_or_filter_that_was_changed_by_hand_is_reported_until_init() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_reload_recalls_the_batch_that_a_subscription_retries() {
     let fixture = create(&format!("{PERSON} INSERT INTO person VALUES (1, 'a', 'secret')")).await;
     let source = fixture.open(configure([all()])).await;
@@ -327,7 +326,6 @@ async fn a_reload_recalls_the_batch_that_a_subscription_retries() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn an_init_elsewhere_recalls_the_events_that_wait_for_a_sink() {
     check_recall(false).await;
 }

@@ -141,7 +141,6 @@ async fn a_key_without_a_usable_index_gets_each_row_once() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_scan_locks_only_for_a_chunk_and_begins_again_after_a_rewrite_or_a_kill() {
     let sql = format!("{BAG} {} DELETE FROM bag WHERE a % 2 = 1", fill(1_200));
     let fixture = launch(&sql).await;
@@ -159,7 +158,6 @@ async fn a_scan_locks_only_for_a_chunk_and_begins_again_after_a_rewrite_or_a_kil
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn large_rows_of_one_page_are_read_in_several_chunks() {
     let sql = "ALTER TABLE bag ALTER b SET STORAGE EXTERNAL;
         INSERT INTO bag SELECT g, repeat('x', 1 << 20) FROM generate_series(1, 10) AS g";
@@ -171,7 +169,6 @@ async fn large_rows_of_one_page_are_read_in_several_chunks() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_scan_sends_each_row_of_a_key_with_nulls_and_duplicates() {
     let fixture = launch(&format!("{PARTITIONED_BAG} {}", fill(900))).await;
     let config = configure([bag().key(texts(&["a"]))]).snapshot_rate(1_200);
@@ -184,7 +181,6 @@ async fn a_scan_sends_each_row_of_a_key_with_nulls_and_duplicates() {
 
 /// The filter raises an error for `a = 7`, so the relay judges some chunks row by row.
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_scan_sends_the_rows_that_meet_the_filter() {
     let fixture = launch(&format!("{BAG} {}", fill(900))).await;
     let mut consumer = fixture.start(configure([bag().filter("20 / (a - 7) > 0")])).await;
@@ -195,7 +191,6 @@ async fn a_scan_sends_the_rows_that_meet_the_filter() {
 
 /// A commit that waits for a standby is in the log before a later one, and visible after it.
 #[tokio::test]
-#[ignore = "slow"]
 async fn no_scan_begins_between_commits_that_became_visible_in_another_order() {
     let options = Options::new(Version::V15).setting("synchronous_standby_names = 'absent'");
     let options = options.setting("synchronous_commit = local");
@@ -256,7 +251,6 @@ async fn write(fixture: &Fixture, mut seed: u64, is_stopped: &Cell<bool>) -> u64
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn scans_beside_random_writes_and_kills_are_exact_and_lose_no_change() {
     for (mut seed, table, rows) in [(1, BAG, 1_500), (2, PARTITIONED_BAG, 1_500), (3, BAG, 20)] {
         let options = Options::new(Version::V15).durable();

@@ -14,7 +14,6 @@ const PARTITIONED: &str = "CREATE TABLE items (id int PRIMARY KEY, n int) PARTIT
     INSERT INTO items VALUES (1, 1); INSERT INTO high VALUES (2, 12)";
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn each_change_of_the_schema_is_sent_once_between_its_events() {
     for version in [Version::V15, Version::V18] {
         let fixture = Fixture::with(Options::new(version), ITEMS).await;

@@ -180,7 +180,6 @@ async fn a_rewrite_brings_a_schema_event_and_then_a_snapshot_if_asked() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn each_silent_change_is_reported_until_a_snapshot() {
     for version in Version::ALL {
         check_silent_changes(version).await;
@@ -196,7 +195,6 @@ async fn what_alters_no_value_causes_no_event_and_no_report() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn options_that_were_changed_and_changed_back_are_a_gap_also_beside_a_new_owner() {
     let tables = create_plain("items", "int", "1") + "CREATE ROLE admin SUPERUSER";
     let (fixture, mut consumer) = start(Version::V15, &tables, configure_all()).await;

@@ -103,7 +103,6 @@ async fn grants_on_the_columns_that_are_sent_are_enough() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_table_without_a_key_is_read_with_grants_on_columns_with_or_without_ctid() {
     let sql = "CREATE TABLE plain (id int, secret text); CREATE TABLE placed (LIKE plain);
         CREATE TABLE parted (LIKE plain) PARTITION BY RANGE (id);
@@ -122,7 +121,6 @@ async fn a_table_without_a_key_is_read_with_grants_on_columns_with_or_without_ct
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_parents_scan_has_no_row_of_its_children() {
     let sql = "CREATE TABLE parent (id int, pad text); CREATE TABLE child () INHERITS (parent);
         INSERT INTO parent SELECT g, repeat('x', 200) FROM generate_series(1, 600) AS g;

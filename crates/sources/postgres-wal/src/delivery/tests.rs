@@ -89,13 +89,19 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
     prop::collection::vec(op, 0..160)
 }
 
+/// `POSTRIDER_WAL_CASES` sets the number of cases.
+fn configure() -> ProptestConfig {
+    let cases = std::env::var("POSTRIDER_WAL_CASES").map_or(150, |n| n.parse().expect("a count"));
+    let rng_seed = proptest::test_runner::RngSeed::Fixed(1);
+    ProptestConfig { cases, rng_seed, ..ProptestConfig::default() }
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 2_000, ..ProptestConfig::default() })]
+    #![proptest_config(configure())]
 
     /// For any order of commits and failures, each row is returned until a checkpoint passes it and
     /// never afterwards, and the delivery state is exact at every moment.
     #[test]
-    #[ignore = "slow"]
     fn nothing_is_missing_and_nothing_durable_comes_again(ops in ops()) {
         let mut model = Model::new();
         ops.iter().for_each(|op| op.run(&mut model));

@@ -13,13 +13,9 @@ use crate::wal_recorder::*;
 use crate::wal_support::*;
 
 on_both_versions! {
-    #[ignore = "slow"]
     what_is_not_confirmed_is_not_acknowledged
-    #[ignore = "slow"]
     a_catch_up_beside_a_stream_is_finished_after_an_end
-    #[ignore = "slow"]
     a_catch_up_whose_connection_ends_goes_on
-    #[ignore = "slow"]
     a_consumer_far_behind_holds_up_no_other
 }
 

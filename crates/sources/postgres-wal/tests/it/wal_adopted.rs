@@ -36,7 +36,6 @@ on_both_versions! {
     a_column_list_set_by_hand_is_checked_and_costs_a_catch_up
     a_dropped_mapped_column_is_reported_and_kept_rows_come
     the_types_of_columns_can_change_while_the_log_is_read
-    #[ignore = "slow"]
     a_catch_up_that_meets_a_rewritten_table_starts_again
     a_local_time_is_the_same_instant_from_the_log_and_from_the_table
 }

@@ -12,19 +12,12 @@ use crate::wal_schedules::read_env_number;
 use crate::wal_support::*;
 
 on_both_versions! {
-    #[ignore = "slow"]
     a_large_transaction_brings_what_was_committed_of_it
-    #[ignore = "slow"]
     many_small_transactions_come_in_their_order
-    #[ignore = "slow"]
     clean_stops_and_starts_bring_nothing_twice
-    #[ignore = "slow"]
     an_end_at_each_confirmation_loses_nothing
-    #[ignore = "slow"]
     an_end_within_a_transaction_goes_on_there
-    #[ignore = "slow"]
     changes_of_rows_are_no_events_and_long_payloads_come_whole
-    #[ignore = "slow"]
     parts_of_the_table_come_and_go
 }
 

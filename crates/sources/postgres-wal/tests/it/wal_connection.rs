@@ -16,11 +16,9 @@ use crate::wal_recorder::*;
 use crate::wal_support::*;
 
 on_both_versions! {
-    #[ignore = "slow"]
     events_flow_again_after_each_break
     #[ignore = "slow"]
     an_idle_stream_that_fell_silent_is_found
-    #[ignore = "slow"]
     the_connection_of_a_process_that_ended_is_waited_for
     #[ignore = "slow"]
     a_frozen_server_process_is_reported

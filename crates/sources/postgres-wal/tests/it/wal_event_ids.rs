@@ -53,7 +53,6 @@ async fn wait_until_stopped(sink: &mut TestConsumer) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn a_sequence_that_is_set_back_stops_the_stream_until_init() {
     let cluster = Cluster::new(Version::V15).await;
     let url = cluster.database.url();
@@ -83,7 +82,6 @@ async fn a_sequence_that_is_set_back_stops_the_stream_until_init() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn after_a_restored_dump_the_log_and_the_table_give_new_rows_the_same_new_ids() {
     let cluster = Cluster::new(Version::V15).await;
     let url = cluster.database.url();

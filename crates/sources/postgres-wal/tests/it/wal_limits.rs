@@ -125,7 +125,6 @@ async fn huge_rows_and_messages_leave_head_and_length_and_never_enter_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn a_payload_up_to_the_limit_arrives_whole_and_one_more_byte_does_not() {
     let cluster = Cluster::new(Version::V15).await;
     // Its period does not divide a piece, so pieces in the wrong order would show.
@@ -157,7 +156,6 @@ async fn a_payload_up_to_the_limit_arrives_whole_and_one_more_byte_does_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn a_message_just_before_a_commit_does_not_take_the_position_of_its_first_event() {
     let cluster = Cluster::new(Version::V15).await;
     let mut sink =

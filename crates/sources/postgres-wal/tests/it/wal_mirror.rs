@@ -21,13 +21,9 @@ on_both_versions! {
     what_the_database_lost_is_taken_from_the_copy
     a_catch_up_that_was_interrupted_goes_on_from_the_copy
     an_outbox_that_was_made_anew_is_read_from_its_beginning
-    #[ignore = "slow"]
     a_promoted_standby_that_has_the_seal_goes_on_from_the_copy
-    #[ignore = "slow"]
     a_promoted_standby_of_older_files_refuses_the_copy
-    #[ignore = "slow"]
     a_promoted_standby_without_the_place_refuses_the_copy
-    #[ignore = "slow"]
     a_promoted_standby_without_the_dead_letters_refuses_the_copy
     an_older_copy_of_the_files_refuses_the_copy
     an_older_copy_without_the_consumer_begins_at_the_oldest

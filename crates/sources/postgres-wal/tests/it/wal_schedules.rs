@@ -20,7 +20,6 @@ use crate::wal_recorder::*;
 use crate::wal_support::*;
 
 on_both_versions! {
-    #[ignore = "slow"]
     a_slot_may_be_lost_at_any_moment
 }
 
@@ -42,7 +41,7 @@ async fn a_slot_may_be_lost_at_any_moment(version: Version) {
     let launched = tokio::task::spawn_blocking(move || options.launch().expect("a server"));
     let server = Arc::new(launched.await.expect("it does not panic"));
     let first = read_env_number("POSTRIDER_WAL_SEED", 1);
-    for seed in first..first + read_env_number("POSTRIDER_WAL_SCHEDULES", 20) {
+    for seed in first..first + read_env_number("POSTRIDER_WAL_SCHEDULES", 2) {
         println!("seed {seed}");
         schedule(Arc::clone(&server), seed).await;
     }

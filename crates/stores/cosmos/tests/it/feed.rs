@@ -141,7 +141,6 @@ async fn events_of_one_batch_come_by_their_numbers() {
 /// A page may end in the middle of a batch, whose events stand in no order: they come by their
 /// numbers all the same, and reading goes on exactly after each of them.
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_batch_that_a_page_cuts_comes_by_its_numbers() {
     let fixture = Fixture::new(1).await;
     // The work grows with the cube of this number. Four batches give each cut, and with a step of
@@ -236,7 +235,6 @@ async fn a_split_range_goes_on_in_its_successors() {
 /// one: also within a page, and when that is split and merged with another one. Nothing is missing,
 /// nothing comes twice, keys keep their order.
 #[tokio::test]
-#[ignore = "slow"]
 async fn merged_ranges_go_on_where_each_of_them_stood() {
     const KEYS: u64 = 64;
     let fixture = Fixture::new(4).await;
@@ -345,7 +343,6 @@ async fn partitions_follow_the_ranges() {
 
 /// Every event is in one range, however many there are, and each range comes to its head.
 #[tokio::test]
-#[ignore = "slow"]
 async fn ranges_share_the_events_out() {
     const KEYS: u64 = 40;
     let fixture = Fixture::new(12).await;

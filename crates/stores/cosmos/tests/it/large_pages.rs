@@ -122,7 +122,6 @@ fn numbers(records: &[Record]) -> Vec<u64> {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn one_transaction_of_5000_events_comes_once_and_in_order_from_any_position() {
     let account = Unpaged::start().await;
     account.write_transaction(5_000).await;
@@ -149,7 +148,6 @@ async fn one_transaction_of_5000_events_comes_once_and_in_order_from_any_positio
 
 /// A count alone would skip one event for each that is gone.
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_large_page_that_has_lost_events_skips_no_others() {
     let account = Unpaged::start().await;
     account.write_transaction(400).await;
@@ -166,7 +164,6 @@ async fn a_large_page_that_has_lost_events_skips_no_others() {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_range_that_is_split_within_a_large_page_goes_on_exactly() {
     let account = Unpaged::start().await;
     let others: Vec<_> = (0..20).map(|n| event(&format!("key-{n}"), 1_000 + n)).collect();
@@ -187,7 +184,6 @@ async fn a_range_that_is_split_within_a_large_page_goes_on_exactly() {
 
 /// The releases `e951e3c` and `1516d68` wrote a mark for each event, up to the limit of a position.
 #[tokio::test]
-#[ignore = "slow"]
 async fn the_longest_position_of_a_release_goes_on_exactly() {
     let account = Unpaged::start().await;
     account.write_transaction(500).await;

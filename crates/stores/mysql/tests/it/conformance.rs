@@ -128,21 +128,21 @@ postrider_conformance::source_suite!(FeedHarness<Harness<0>>);
 
 mod mariadb {
     use super::*;
-    postrider_conformance::store_suite! { #[ignore = "slow"] Harness<1> }
-    postrider_conformance::source_suite! { #[ignore = "slow"] FeedHarness<Harness<1>> }
+    postrider_conformance::store_suite! { #[ignore = "matrix"] Harness<1> }
+    postrider_conformance::source_suite! { #[ignore = "matrix"] FeedHarness<Harness<1>> }
 }
 
 mod on_8 {
     use super::*;
-    postrider_conformance::store_suite! { #[ignore = "slow"] Harness<2> }
+    postrider_conformance::store_suite! { #[ignore = "matrix"] Harness<2> }
 }
 
 mod on_8_4 {
     use super::*;
-    postrider_conformance::store_suite! { #[ignore = "slow"] Harness<3> }
+    postrider_conformance::store_suite! { #[ignore = "matrix"] Harness<3> }
 }
 
 mod mariadb_11 {
     use super::*;
-    postrider_conformance::store_suite! { #[ignore = "slow, needs: mariadb11"] Harness<4> }
+    postrider_conformance::store_suite! { #[ignore = "matrix, needs: mariadb11"] Harness<4> }
 }

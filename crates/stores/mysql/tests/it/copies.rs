@@ -11,11 +11,8 @@ use postrider_store_mysql::{MySqlConfig, MySqlStore, SchemaOnOpen};
 use crate::support::{Fixture, TTL, only};
 
 on_all_servers! {
-    #[ignore = "slow"]
     a_dump_keeps_what_is_pending_and_init_adds_what_it_lacks
-    #[ignore = "slow"]
     a_restore_that_loses_only_a_dead_letter_ends_the_lease
-    #[ignore = "slow"]
     a_failover_that_loses_the_tail_skips_nothing
 }
 

@@ -5,10 +5,10 @@
 macro_rules! on_all_servers {
     ($($(#[$mark:meta])* $name:ident)*) => {
         on_all_servers!(@mysql V9 $($(#[$mark])* $name)*);
-        on_all_servers!(@mariadb MariaDb $(#[ignore = "slow"] $name)*);
-        on_all_servers!(@on_8 V8 $(#[ignore = "slow"] $name)*);
-        on_all_servers!(@on_8_4 V84 $(#[ignore = "slow"] $name)*);
-        on_all_servers!(@mariadb_11 MariaDb11 $(#[ignore = "slow, needs: mariadb11"] $name)*);
+        on_all_servers!(@mariadb MariaDb $(#[ignore = "matrix"] $name)*);
+        on_all_servers!(@on_8 V8 $(#[ignore = "matrix"] $name)*);
+        on_all_servers!(@on_8_4 V84 $(#[ignore = "matrix"] $name)*);
+        on_all_servers!(@mariadb_11 MariaDb11 $(#[ignore = "matrix, needs: mariadb11"] $name)*);
     };
     (@$module:ident $version:ident $($(#[$mark:meta])* $name:ident)*) => {
         mod $module {

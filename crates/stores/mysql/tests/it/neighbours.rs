@@ -27,9 +27,7 @@ on_all_servers! {
     a_new_key_that_is_rolled_back_holds_up_no_other
     retention_forgets_only_the_keys_that_are_idle
     the_script_runs_again_beside_an_open_append_whatever_the_session
-    #[ignore = "slow"]
     a_prepared_transaction_keeps_its_key_through_a_restart
-    #[ignore = "slow"]
     an_event_that_fills_a_packet_can_be_parked
 }
 

@@ -441,13 +441,11 @@ async fn run_with_faults(version: Version, mode: Mode) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
 async fn faults_lose_nothing_of_a_debezium_table_with_added_columns() {
     run_with_faults(Version::V15, Mode::Columns).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow"]
 async fn faults_lose_nothing_of_a_debezium_table_as_it_is() {
     run_with_faults(Version::V18, Mode::Ripe).await;
 }

@@ -13,10 +13,8 @@ use crate::upgrade::VERSION_12;
 
 on_both_versions! {
     every_column_can_change_and_no_event_is_lost
-    #[ignore = "slow"]
     renamed_columns_are_followed_and_no_event_changes
     a_read_only_reader_follows_a_rename_and_gets_no_other_column
-    #[ignore = "slow"]
     a_restored_table_is_read_by_names_and_then_follows_a_rename
     a_dropped_table_is_named_and_a_new_one_is_adopted
     an_upgrade_frees_the_columns_and_changes_no_event

@@ -218,6 +218,6 @@ mod on_18 {
     use postrider_conformance::source::FeedHarness;
 
     type Harness = super::PostgresHarness<18>;
-    postrider_conformance::store_suite! { #[ignore = "slow"] Harness }
-    postrider_conformance::source_suite! { #[ignore = "slow"] FeedHarness<Harness> }
+    postrider_conformance::store_suite! { #[ignore = "matrix"] Harness }
+    postrider_conformance::source_suite! { #[ignore = "matrix"] FeedHarness<Harness> }
 }

@@ -101,7 +101,6 @@ async fn create_original() -> (Database, PostgresStore, Position) {
 
 /// The clone's ids lie between those of the last tick and of the pending event.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn a_dump_in_a_clone_of_its_cluster_keeps_the_pending_events() {
     let original = Options::new(Version::V15).launch().expect("a server");
     let url = original.url("postgres", "postgres");
@@ -120,7 +119,6 @@ async fn a_dump_in_a_clone_of_its_cluster_keeps_the_pending_events() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn a_running_reader_goes_on_after_a_restore_in_place() {
     let (database, store, restored) = create_original().await;
     let url = database.url();
@@ -142,7 +140,6 @@ async fn a_running_reader_goes_on_after_a_restore_in_place() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn data_that_is_loaded_after_init_is_read() {
     let (original, _store, mut after) = create_original().await;
     append(&original.url(), "pending");
@@ -154,7 +151,6 @@ async fn data_that_is_loaded_after_init_is_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn a_tick_after_a_savepoint_is_not_taken_for_a_copy() {
     let (database, _store, _) = create_original().await;
     append(&database.url(), "1");
@@ -166,7 +162,6 @@ async fn a_tick_after_a_savepoint_is_not_taken_for_a_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn appends_work_in_empty_tables_and_init_repairs_them() {
     let (original, running, _) = create_original().await;
     let writer = Role::new(&original, "w");
@@ -213,7 +208,6 @@ async fn appends_work_in_empty_tables_and_init_repairs_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn sequences_that_were_left_behind_lose_nothing() {
     let (original, _store, mut after) = create_original().await;
     let adopt = "INSERT INTO box (payload) VALUES ('1'), ('2');
@@ -245,7 +239,6 @@ async fn sequences_that_were_left_behind_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn a_table_whose_numbers_start_again_gets_new_event_ids() {
     let (database, _store, _) = create_original().await;
     let url = database.url();
@@ -317,7 +310,7 @@ async fn only_the_owner_upgrades_and_init_reports_it() {
     let error = PostgresStore::open(config(&relay.url(), "outbox")).await.expect_err("no owner");
     assert!(error.to_string().ends_with("`postrider init` as role \"postgres\""), "{error}");
     let changes = list_changes(&init(&database.url(), "outbox").await);
-    assert_eq!(changes.lines().next(), Some("upgraded the tables from version 19 to 21"));
+    assert_eq!(changes.lines().next(), Some("upgraded the tables from version 19 to 22"));
     assert_eq!(list_changes(&init(&relay.url(), "outbox").await), "");
 
     let store = init(&copy.url(), "outbox").await;

@@ -83,7 +83,6 @@ fn payloads(records: &[(FeedPosition, String)]) -> Vec<&str> {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_restored_feed_goes_on_from_the_old_places() {
     for version in Version::ALL {
         let origin = create_original(version, unchanged).await;
@@ -188,7 +187,6 @@ async fn check_feed_continues(fixture: &Fixture, mut after: FeedPosition) {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_feed_is_restored_a_second_time() {
     let origin = create_original(Version::V15, unchanged).await;
     // Once read in between, once not.
@@ -254,7 +252,6 @@ async fn prune_before_reading(change: impl Fn(String) -> String) -> Vec<String> 
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn retention_waits_for_the_first_tick_in_the_new_cluster() {
     assert_eq!(prune_before_reading(unchanged).await, ["late", "5", "6", "7"]);
     let unaware = |sql: String| mutate(&sql, "highest > t.seq_hi", "false");

@@ -832,7 +832,6 @@ fn schedule_count() -> u64 {
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn no_schedule_deletes_an_unsent_row() {
     for version in Version::ALL {
         let mut pruned = 0;

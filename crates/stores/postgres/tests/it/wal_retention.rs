@@ -225,7 +225,6 @@ async fn run_random_schedule(fixture: &Fixture, seed: u64) -> (i64, i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn no_schedule_deletes_what_a_consumer_of_the_log_has_not_had() {
     for version in Version::ALL {
         let mut gone = 0;

@@ -71,7 +71,6 @@ async fn an_adopted_table_keeps_its_checks_when_the_functions_go_and_come(versio
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
 async fn a_dump_in_a_cluster_with_lower_transaction_ids_loses_nothing() {
     let mut script = "DO $$ BEGIN
         FOR i IN 1..5000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$"
