@@ -87,6 +87,26 @@ class Package(TestCase):
             last = postrider.append(session, EVENT)
             self.assertEqual([one.id == last for one in postrider.appended(session)], [False, True])
 
+    def test_only_a_row_that_the_caller_must_complete_defers_the_flush(self) -> None:
+        class Base(sqlalchemy.orm.DeclarativeBase):
+            pass
+
+        class Row(Base):
+            __tablename__ = "incomplete"
+            id = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)
+            event = sqlalchemy.Column("event_id", sqlalchemy.Uuid, nullable=False)
+            total = sqlalchemy.Column(sqlalchemy.Integer, nullable=False, default=0)
+            state = sqlalchemy.Column(sqlalchemy.Text, nullable=False, server_default="new")
+            double = sqlalchemy.orm.column_property(total * 2)
+
+        with sqlalchemy.orm.Session(self.engine) as session:
+            Base.metadata.create_all(session.connection())
+            session.add(row := Row())
+            row.event = postrider.append(session, EVENT)
+            self.assertIsNone(row.id)
+            postrider.append(session, EVENT)
+            self.assertEqual(row.id, 1)
+
     def test_an_engine_is_an_inbox_and_a_handler_that_never_ran_does_not_count(self) -> None:
         async def forget_to_await(*_: object) -> None:
             pass

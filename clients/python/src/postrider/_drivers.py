@@ -98,13 +98,32 @@ def _fetch(cursor: Any, database: str) -> object:
     return value
 
 
+def _is_incomplete(row: object) -> bool:
+    """Returns whether a new row lacks a required value that a flush would not supply."""
+    state = sys.modules["sqlalchemy"].inspect(row)
+    mapper = state.mapper
+    if mapper.dispatch.before_insert or state.session.dispatch.before_flush:
+        return False  # A listener may supply any value.
+    supplied = {mapper.version_id_col, *(table._autoincrement_column for table in mapper.tables)}
+    return any(
+        state.dict.get(name) is None
+        and not getattr(column, "nullable", True)
+        and column.default is None
+        and column.server_default is None
+        and not (column in supplied or column.foreign_keys)
+        and not (name in state.dict and column.type.should_evaluate_none)
+        for name, column in mapper.columns.items()
+    )
+
+
 def _flush(session: Any) -> Any:
     """Returns the session's connection.
 
     Rows must be locked before the event's key, as in transactions where a query has flushed them.
+    A row that is still incomplete, perhaps for want of this event's id, would fail the flush.
     """
     session = session() if callable(session) else session
-    if session.autoflush and not session._flushing:
+    if session.autoflush and not session._flushing and not any(map(_is_incomplete, session.new)):
         session.flush()
     return session.connection()
 
