@@ -84,9 +84,8 @@ export function viewBytes(value: unknown): Buffer | undefined {
   return value instanceof ArrayBuffer ? Buffer.from(value) : undefined;
 }
 
-/** Returns whether JSON would write `null` or `{}` for the value, and so lose what it holds. */
+/** Returns whether JSON would write `{}` for the value, and so lose what it holds. */
 function isLost(value: unknown): boolean {
-  if (typeof value === "number") return !Number.isFinite(value);
   if (typeof value !== "object" || value === null || Array.isArray(value)) return false;
   if ("then" in value && typeof value.then === "function") return true;
   if (value instanceof Map || value instanceof Set) return true;
@@ -98,9 +97,22 @@ function isLost(value: unknown): boolean {
   return hasGetter || Object.prototype.toString.call(value) !== "[object Object]";
 }
 
+let hasWarnedOfNull = false;
+
+/** Such a value depends on the data, so a refusal would first show in production. */
+function warnOfNull(name: string): void {
+  if (hasWarnedOfNull) return;
+  hasWarnedOfNull = true;
+  const message = `JSON has no form for the number or date in "${name}", so the event has null`;
+  process.emitWarning(message, "PostriderWarning");
+}
+
 function checkValue(this: Record<string, unknown>, name: string, value: unknown): unknown {
-  if (isLost(value) || (value === null && isDate(this[name]))) {
-    const kind = typeof value === "number" ? value : Object(this[name]).constructor?.name;
+  if (typeof value === "number" ? !Number.isFinite(value) : value === null && isDate(this[name])) {
+    warnOfNull(name || "payload");
+  }
+  if (isLost(value)) {
+    const kind = Object(this[name]).constructor?.name;
     throw new TypeError(
       `JSON would lose the ${kind} in "${name || "payload"}"; convert or await it`,
     );

@@ -74,7 +74,7 @@ test("what JSON would lose is refused, unless an encoder takes it", async () => 
   }
   const tx: CustomTransaction = { dialect: "mysql", queryRows: async (_, values) => [values] };
   const lost = [new Map(), new Set([1]), Promise.resolve(1), new Error("a"), /a/, new Private()];
-  for (const value of [...lost, Number.NaN, new Date(Number.NaN)]) {
+  for (const value of lost) {
     for (const payload of [value, { value }]) {
       await assert.rejects(outbox.append(tx, { ...event, payload }), { code: "append.invalid" });
     }
@@ -86,6 +86,16 @@ test("what JSON would lose is refused, unless an encoder takes it", async () => 
   const sets = new Outbox({ encode: (payload) => JSON.stringify([...(payload as Set<number>)]) });
   const sent = await sets.append(tx, new EventType<Set<number>>("t", "T").create(1, new Set([7])));
   assert.equal(atob(JSON.parse(sent)[0].base64), "[7]");
+});
+
+test("a number or date without a JSON form becomes null, with one warning", async (t) => {
+  const warn = t.mock.method(process, "emitWarning", () => {});
+  const tx: CustomTransaction = { dialect: "mysql", queryRows: async (_, values) => [values] };
+  const payload = { mean: Number.NaN, most: 1 / 0, at: new Date(Number.NaN) };
+  const sent = await outbox.append(tx, { ...event, payload });
+  assert.equal(atob(JSON.parse(sent)[0].base64), '{"mean":null,"most":null,"at":null}');
+  assert.equal(warn.mock.callCount(), 1);
+  assert.match(String(warn.mock.calls[0]?.arguments[0]), /"mean"/);
 });
 
 test("an append that is queued behind a rollback is refused", async (t) => {
