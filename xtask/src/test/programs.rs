@@ -40,7 +40,7 @@ pub(super) fn prepare(workspace: &Workspace) -> Result<()> {
         let checkout = check_out(workspace, &release.commit)?;
         write_package(&checkout, &exceptions, &folder.join(&release.name))?;
     }
-    // With our versions and profiles, cargo can reuse the foreign crates that clippy has checked.
+    // With our versions and profiles, cargo can reuse the build scripts and macros of other builds.
     let own = fs::read_to_string(workspace.root.join("Cargo.toml")).context("read Cargo.toml")?;
     let shared = own.find("[workspace.package]").context("find [workspace.package]")?;
     let shared =
