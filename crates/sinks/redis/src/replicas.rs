@@ -52,6 +52,9 @@ struct State {
     is_cluster: bool,
     /// When the server may get its first event. It is `None` before the first connection.
     admitted_at: Option<Instant>,
+    /// Whether to look for Sentinels again at `admitted_at`. At the end of a failover, they all
+    /// leave the old primary, and connect to it again within a second.
+    awaits_sentinels: bool,
     /// The replication id of the primary that last had all required replicas.
     primary_id: Option<String>,
     /// Since when fewer than `required` replicas keep up.
@@ -164,20 +167,30 @@ impl Replicas {
             return Ok(());
         }
         let is_first = self.lock().admitted_at.is_none();
-        let may_be_replaced = is_first
-            && role.has_backlog
-            && has_sentinels(connection).await == Some(true)
+        let sentinels =
+            if is_first && role.has_backlog { has_sentinels(connection).await } else { None };
+        let may_be_replaced = sentinels.is_some_and(|found| found || role.replicas.is_empty())
             && self.can_wait(connection).await;
-        let admitted_at = {
+        let (admitted_at, awaits_sentinels) = {
             let mut state = self.lock();
-            state.required = state.required.max(may_be_replaced.into());
+            if may_be_replaced && sentinels == Some(true) {
+                state.required = state.required.max(1);
+            } else {
+                state.awaits_sentinels |= may_be_replaced;
+            }
             let wait = if may_be_replaced { NEXT_REPLICA_LEAVES_WITHIN } else { Duration::ZERO };
-            *state.admitted_at.get_or_insert(Instant::now() + wait)
+            (*state.admitted_at.get_or_insert(Instant::now() + wait), state.awaits_sentinels)
         };
-        if Instant::now() >= admitted_at {
+        if Instant::now() >= admitted_at && !awaits_sentinels {
             return Ok(());
         }
         sleep_until(admitted_at).await;
+        if awaits_sentinels {
+            let may_be_watched = has_sentinels(connection).await != Some(false);
+            let mut state = self.lock();
+            state.required = state.required.max(may_be_watched.into());
+            state.awaits_sentinels = false;
+        }
         let role = command.ask(connection).await.unwrap_or(role);
         self.update(connection, &role).await
     }

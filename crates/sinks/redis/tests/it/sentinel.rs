@@ -1,5 +1,7 @@
 //! Finding the primary through Sentinels.
 
+use std::io::Write;
+use std::net::TcpStream;
 use std::time::Duration;
 
 use postrider_core::{ErrorKind, Outcome, Secret, Sink};
@@ -123,6 +125,26 @@ async fn start_with_replica(settings: &str) -> (Server, Server) {
     let is_online = async || primary.ask("INFO").is_ok_and(|it| it.contains("state=online"));
     wait::until("the replica is online", is_online).await;
     (primary, replica.expect("a server"))
+}
+
+/// At the end of a failover, the old primary has neither a replica nor a Sentinel for a moment.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lone_primary_is_trusted_only_if_no_sentinel_returns() {
+    let (primary, mut replica) = start_with_replica("").await;
+    replica.kill().unwrap();
+    let shows = |text| primary.ask("INFO all").unwrap().contains(text);
+    wait::until("the replica is gone", async || shows("connected_slaves:0")).await;
+    confirm(&sink(&patient_config(primary.url())), &one("a", 0)).await;
+
+    let mut sentinel = TcpStream::connect(primary.address()).unwrap();
+    primary.ask("CONFIG RESETSTAT").unwrap();
+    let come_back = async {
+        wait::until("the sink has looked for Sentinels", async || shows("cmdstat_pubsub")).await;
+        sentinel.write_all(b"SUBSCRIBE __sentinel__:hello\r\n").unwrap();
+    };
+    let (sink, event) = (sink(&patient_config(primary.url())), one("a", 1));
+    let (error, ()) = tokio::join!(fail(&sink, &event), come_back);
+    assert_eq!(error.code_id(), Some("redis.replicas"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
