@@ -95,13 +95,15 @@ impl PostgresStore {
             // The deletes are counted first, so that no row counts as both deleted and present.
             let rows = self.query(action, "SELECT {schema}.count_deletes({outbox_text})", &[]);
             let deletes: Option<i64> = only_row(&rows.await?)?.cell(0)?;
-            let rows = self.query_events(action, DELETED_UNSEEN, &[(&deletes, Type::INT8)]).await?;
+            let rows =
+                self.query_with_policies(action, DELETED_UNSEEN, &[(&deletes, Type::INT8)]).await?;
             rows.first().map(|row| row.cell::<String>(0)).transpose()
         }
         .await;
         match found {
             // A reader lacks the rights, and other checks report a table that can't be read.
             Err(error) if !error.is_retryable() => Ok(None),
+            Err(error) if error.code() == Some(codes::ADOPTED_MAPPING) => Ok(None),
             found => Ok(found?.map(|text| codes::POSTGRES_DELETED_ROWS.notice(text))),
         }
     }
