@@ -2642,8 +2642,9 @@ BEGIN
             WHERE n.stamp < tick ORDER BY n.stamp DESC LIMIT 1) AS p
         JOIN {schema}.key_digest AS k ON k.outbox = {outbox_text} AND k.stamp = p.stamp
         JOIN {schema}.{outbox_tick} AS t ON t.stamp = tick
-        WHERE (k.stamp - k.since) >> 16 < 86400000 AND deletes >= k.earlier_deletes
-            AND d.events < 1000000;
+        WHERE (k.stamp - k.since) >> 16 < 86400000 AND d.events < 1000000
+            -- A lower count means that the statistics were reset, or that they lag for a moment.
+            AND (deletes >= k.earlier_deletes OR (tick - k.since) >> 16 < 60000);
     IF NOT FOUND THEN
         -- A large table is not counted. Its highest number is an upper bound for its rows.
         SELECT count(*) INTO present FROM (SELECT FROM {schema}.{outbox} LIMIT 100000) AS l;
@@ -3649,14 +3650,16 @@ BEGIN
 END
 $body$;
 
--- Returns how many rows of an adopted table the server's statistics count as deleted.
+-- Returns how many rows of an adopted table the server's statistics count as deleted, with those
+-- that this session has not reported yet.
 CREATE OR REPLACE FUNCTION "postrider".count_deletes(outbox text) RETURNS bigint
 LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     RETURN (WITH RECURSIVE tree (part) AS (
             SELECT a.source::oid FROM "postrider".find_adopted(outbox) AS a
             UNION ALL SELECT i.inhrelid FROM tree JOIN pg_inherits AS i ON i.inhparent = tree.part)
-        SELECT sum(pg_stat_get_tuples_deleted(tree.part)) FROM tree);
+        SELECT sum(pg_stat_get_tuples_deleted(t.part) + pg_stat_get_xact_tuples_deleted(t.part))
+        FROM tree AS t);
 END
 $body$;
 
@@ -3716,6 +3719,7 @@ DECLARE
     name  pg_catalog.name;
     at    pg_catalog.text;
     read  pg_catalog.jsonb;
+    head  pg_catalog.record;
     -- The routines that are here before, others' among them.
     there pg_catalog.oid[] := ARRAY(SELECT p.oid FROM pg_proc p
         WHERE p.pronamespace = to_regnamespace('"postrider"'));
@@ -3802,13 +3806,20 @@ BEGIN
     PERFORM "postrider".create_adopted_routines(a);
     PERFORM "postrider".publish_mapped_columns(a, read);
     PERFORM "postrider".accept_adoption(a);
-    -- Adopting the table again ends the report of rows that were deleted unseen.
-    UPDATE "postrider".key_digest AS k SET since = NULL WHERE k.outbox = a.outbox
-        AND k.stamp = (SELECT max(n.stamp) FROM "postrider".key_digest AS n WHERE n.outbox = a.outbox);
     IF known.source IS NULL AND add_columns THEN
         EXECUTE format('SELECT \00251$I.\00252$I(max(t.stamp)) FROM \00251$I.\00253$I AS t', 'postrider',
             a.outbox || '_note', a.outbox || '_tick');
     END IF;
+    -- Each call begins the totals of adopted_notes.sql, which ends a report of deleted rows.
+    EXECUTE format('SELECT t.stamp, (SELECT CASE WHEN count(*) < 100000 THEN count(*) ELSE t.seq_hi'
+        ' END FROM (SELECT FROM \0025s AS o WHERE o.\0025s::bigint <= t.seq_hi LIMIT 100000) AS l) AS seen'
+        ' FROM \0025I.\0025I AS t ORDER BY t.stamp DESC LIMIT 1', a.source, a.number, 'postrider',
+        a.outbox || '_tick') INTO head;
+    INSERT INTO "postrider".key_digest VALUES (a.outbox, head.stamp, 0, 0, 0,
+            CASE WHEN NOT row_security_active(source) THEN head.stamp END,
+            "postrider".count_deletes(a.outbox), head.seen, 0)
+        ON CONFLICT ON CONSTRAINT key_digest_of_a_tick DO UPDATE SET since = excluded.since,
+            earlier_deletes = excluded.earlier_deletes, seen = excluded.seen, unseen = 0;
     PERFORM "postrider".note_routines(there);
     PERFORM "postrider".apply_grants();
     PERFORM "postrider".save_setup();
