@@ -214,6 +214,8 @@ fn check_readers(home: &Home, flags: &[&str]) -> Demo {
     eventually("the fast reader is ahead", || {
         (list("fast").len() > list("slow").len() + 1).then_some(())
     });
+    // New events of one partition could keep the slow reader from ever reaching the others.
+    assert_eq!(demo.post("quiet=true"), 303);
     let first = eventually("the slow reader reads", || list("slow").first().cloned());
     eventually("both have read that event", || list("fast").contains(&first).then_some(()));
     assert_eq!(demo.post("press=rewind"), 303);
