@@ -37,8 +37,10 @@ fn configure(source: &str) -> Home {
 
 fn assert_all_fail(source: &str) {
     let home = configure(source);
+    // On SQLite, `probe` does its work in a file of its own.
+    let commands = COMMANDS.split("; ").filter(|it| *it != "probe" || !source.contains("'sqlite'"));
     // Side by side, because some drivers retry for seconds.
-    let running = Vec::from_iter(COMMANDS.split("; ").map(|command| {
+    let running = Vec::from_iter(commands.map(|command| {
         let mut child = home.command(&Vec::from_iter(command.split(' ')));
         (command, child.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("started"))
     }));

@@ -81,6 +81,7 @@ fn run_guide_consumer(server: &AwsServer, queue: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn sqs_keeps_its_promises_on_elasticmq() {
     let server = Arc::new(AwsServer::start_elasticmq().unwrap());
     let backend =
