@@ -142,7 +142,8 @@ async fn a_lone_primary_is_trusted_only_if_no_sentinel_returns() {
         wait::until("the sink has looked for Sentinels", async || shows("cmdstat_pubsub")).await;
         sentinel.write_all(b"SUBSCRIBE __sentinel__:hello\r\n").unwrap();
     };
-    let (sink, event) = (sink(&patient_config(primary.url())), one("a", 1));
+    let sink = sink(&patient_config(primary.url()));
+    let event = one("a", 1);
     let (error, ()) = tokio::join!(fail(&sink, &event), come_back);
     assert_eq!(error.code_id(), Some("redis.replicas"));
 }
