@@ -9,6 +9,7 @@ import (
 	"encoding/base64"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"maps"
 	"net/url"
 	"regexp"
@@ -70,7 +71,7 @@ func build(known, all texts, isOwn func(string) bool, payload []byte) (Message, 
 		}
 	}
 	var copies texts
-	err := json.Unmarshal([]byte(cmp.Or(known["headers"], "{}")), &copies)
+	err := blame("headers", json.Unmarshal([]byte(cmp.Or(known["headers"], "{}")), &copies))
 	maps.Copy(own, readTexts(copies))
 	m := Message{
 		ID: known["id"], Key: known["key"], Topic: known["topic"], Type: known["type"],
@@ -78,6 +79,7 @@ func build(known, all texts, isOwn func(string) bool, payload []byte) (Message, 
 	}
 	if err == nil && known["time"] != "" {
 		m.Time, err = time.Parse(time.RFC3339, known["time"])
+		err = blame("time", err)
 	}
 	return m, err
 }
@@ -138,14 +140,33 @@ func readCloudEvent(text []byte) (attributes texts, data []byte, err error) {
 	return attributes, data, err
 }
 
+// blame names the part of the message that caused an error, if there is one.
+func blame(part string, err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("cannot read its %s: %w", part, err)
+}
+
 func check(m Message, err error) (Message, error) {
-	if _, idErr := parseID(m.ID); err == nil && (idErr != nil || m.Topic == "" || m.Key == "") {
-		err = errors.New("it lacks its id, key or topic")
+	var names []string
+	for _, field := range []struct{ name, text string }{{"topic", m.Topic}, {"id", m.ID}, {"key", m.Key}} {
+		if field.text == "" {
+			err = cmp.Or(err, errors.New("it lacks its "+field.name))
+		} else if field.name != "topic" {
+			names = append(names, fmt.Sprintf("%s %.255s", field.name, field.text))
+		}
 	}
-	if err != nil {
-		return Message{}, refuse(ErrMessageInvalid, "the message is not one of Postrider's, or is damaged: %w", err)
+	if _, idErr := parseID(m.ID); err == nil && idErr != nil {
+		err = errors.New("cannot read its id")
 	}
-	return m, nil
+	if err == nil {
+		return m, nil
+	}
+	if names != nil {
+		err = fmt.Errorf("%w (%s)", err, strings.Join(names, ", "))
+	}
+	return Message{}, refuse(ErrMessageInvalid, "the message is not one of Postrider's, or is damaged: %w", err)
 }
 
 // unwrap opens the relay's CloudEvent. One that is the application's own payload stays closed.
@@ -205,15 +226,16 @@ func FromRedis[V any](fields map[string]V) (Message, error) {
 // FromSQS reads a message of SQS. Pass the StringValue of each of its attributes.
 func FromSQS(attributes map[string]string, body string) (Message, error) {
 	all, packed, payload := readTexts(attributes), texts{}, []byte(body)
-	err := json.Unmarshal([]byte(cmp.Or(all["postrider-attributes"], "{}")), &packed)
+	err := blame("attributes", json.Unmarshal([]byte(cmp.Or(all["postrider-attributes"], "{}")), &packed))
 	maps.Copy(all, readTexts(packed))
 	if encoding := all["postrider-body"]; encoding == "empty" {
 		payload = nil
 	} else if encoding != "" && err == nil {
 		payload, err = base64.StdEncoding.DecodeString(body)
+		err = blame("body", err)
 	}
 	if err != nil {
-		return check(Message{}, err)
+		return check(Message{ID: all["postrider-id"], Key: all["postrider-key"]}, err)
 	}
 	return readFlat(texts{"content-type": all["content-type"]}, all, notOwnInSQS, payload)
 }
@@ -222,7 +244,7 @@ func FromSQS(attributes map[string]string, body string) (Message, error) {
 func FromFeed(event []byte) (Message, error) {
 	all, data, err := readCloudEvent(event)
 	if err != nil {
-		return check(Message{}, err)
+		return check(Message{}, blame("content", err))
 	}
 	known := maps.Clone(all)
 	known["id"], known["key"], known["content-type"] = cmp.Or(all["eventid"], all["id"]), all["subject"], all["datacontenttype"]

@@ -1,8 +1,11 @@
 package postrider
 
 import (
+	"crypto/ed25519"
+	"encoding/base64"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"net/http"
 	"net/url"
 	"strconv"
@@ -12,9 +15,17 @@ import (
 	standardwebhooks "github.com/standard-webhooks/standard-webhooks/libraries/go"
 )
 
-var errKeys = errors.New("postrider: pass the sink's signing_keys, which are whsec_ and base 64")
+var errKeys = errors.New("postrider: a key must be whsec_ and base 64, or whpk_ and a public ed25519 key")
+
+const (
+	// The standard's library allows the same for shared secrets.
+	toleranceSeconds = 300
+	// A sink has at most this many keys, and each ed25519 check hashes the whole body.
+	maxSignatures = 16
+)
 
 // FromWebhook returns the request's event if one of the keys signed it within five minutes.
+// A key is a shared secret (whsec_…) or a public ed25519 key (whpk_…).
 // Pass the raw body. The signature covers the id, the time and the body, but no other header.
 func FromWebhook(header http.Header, body []byte, keys ...string) (Message, error) {
 	return unwrap(VerifyWebhook(header, body, keys...))
@@ -24,11 +35,11 @@ func FromWebhook(header http.Header, body []byte, keys ...string) (Message, erro
 func VerifyWebhook(header http.Header, body []byte, keys ...string) (Message, error) {
 	refusal := errKeys
 	for _, key := range keys {
-		verifier, err := standardwebhooks.NewWebhook(key)
-		if err != nil || !strings.HasPrefix(key, "whsec_") {
+		err := verifySignature(key, header, body)
+		if errors.Is(err, errKeys) {
 			return Message{}, errKeys
 		}
-		if err = verifier.Verify(body, header); err == nil {
+		if err == nil {
 			m, err := readHTTP(header.Get("webhook-id"), readTexts(header), body)
 			if err != nil {
 				return check(m, err)
@@ -38,6 +49,38 @@ func VerifyWebhook(header http.Header, body []byte, keys ...string) (Message, er
 		refusal = refuse(ErrSignature, "%w; check the key and both clocks", err)
 	}
 	return Message{}, refusal
+}
+
+func verifySignature(key string, header http.Header, body []byte) error {
+	if text, isPublic := strings.CutPrefix(key, "whpk_"); isPublic {
+		return verifyEd25519(text, header, body)
+	}
+	verifier, err := standardwebhooks.NewWebhook(key)
+	if err != nil || !strings.HasPrefix(key, "whsec_") {
+		return errKeys
+	}
+	return verifier.Verify(body, header)
+}
+
+func verifyEd25519(encodedKey string, header http.Header, body []byte) error {
+	key, err := base64.StdEncoding.DecodeString(encodedKey)
+	if err != nil || len(key) != ed25519.PublicKeySize {
+		return errKeys
+	}
+	id, now := header.Get("webhook-id"), time.Now().Unix()
+	sent, err := strconv.ParseInt(header.Get("webhook-timestamp"), 10, 64)
+	// A dot in the id would move the border between the signed parts.
+	if err != nil || sent < now-toleranceSeconds || sent > now+toleranceSeconds || strings.Contains(id, ".") {
+		return errors.New("the request's time or id is invalid")
+	}
+	signed := fmt.Appendf(nil, "%s.%d.%s", id, sent, body)
+	for _, one := range strings.SplitN(header.Get("webhook-signature"), " ", maxSignatures) {
+		text, isEd25519 := strings.CutPrefix(one, "v1a,")
+		if signature, err := base64.StdEncoding.DecodeString(text); isEd25519 && err == nil && ed25519.Verify(key, signed, signature) {
+			return nil
+		}
+	}
+	return errors.New("no ed25519 signature matches")
 }
 
 // SignWebhook returns the header and the body with which the relay would send the event, for tests.

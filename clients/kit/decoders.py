@@ -18,6 +18,7 @@ from .round_trips import serve
 from .stores import FEED_TOKEN, Servers
 from .webhooks import KEY, Request, sign_again
 
+ID = "01020304-0506-4708-890a-0b0c0d0e0f01"
 ENCODINGS = ["plain", "cloudevents-binary", "cloudevents-structured"]
 
 
@@ -124,9 +125,53 @@ def _check_message(program: Program, transport: str, message: Json, events: dict
     return str(seen["id"])
 
 
+def _build_message(transport: str, changes: dict[str, str | None]) -> Json:
+    """Returns a valid message but for the changed fields. None removes a field."""
+    valid = {"id": ID, "key": "order-7", "topic": "orders", "type": "T"}
+    fields = {name: text for name, text in (valid | changes).items() if text is not None}
+    prefix = "" if transport == "redis" else "postrider-"
+    headers = {prefix + name: text for name, text in fields.items()}
+    headers |= {"content-type": "a/b", "nats-msg-id": fields["id"]}
+    body = b"%%%%"
+    if transport == "feed":
+        others = {"subject": fields["key"], "datacontenttype": "a/b", "data": 1}
+        body = json.dumps(fields | others).encode()
+    if transport == "webhook":
+        headers |= {"webhook-id": ID, "webhook-timestamp": ""}
+        headers = sign_again(Request(headers, body)).headers
+    message = {"id": fields["id"], "key": fields["key"], "type": "T", "contentType": "a/b"}
+    return message | {"headers": headers, "base64": b64encode(body).decode(), "keys": [KEY]}
+
+
+def _check_refusals(program: Program, transport: str) -> None:
+    def expect_refusal(message: Json, *words: str) -> None:
+        answer = program.ask(op="decode", transport=transport, **message)
+        expect(f"error in {answer!r:.500}", answer.get("error"), "message.invalid")
+        missing = [one for one in words if one not in answer["message"]]
+        expect(f"words that {answer!r:.500} lacks", missing, [])
+
+    valid = _build_message(transport, {})
+    expect("id", program.require(op="decode", transport=transport, **valid)[0]["id"], ID)
+    damage: list[tuple[str, str | None]] = [("time", "soon"), ("headers", "{")]
+    damage += [("headers", "[" * 5000)]
+    if transport == "sqs":
+        damage += [("attributes", "{"), ("body", "base64")]
+    # A verifier also accepts other senders of Standard Webhooks, if they have the key.
+    if transport != "webhook":
+        damage += [("topic", None), ("id", "seven")]
+        problem = "cannot read its content" if transport == "feed" else "it lacks its topic"
+        expect_refusal(valid | {"headers": {}, "base64": ""}, problem)
+    for part, text in damage:
+        message = _build_message(transport, {part: text})
+        problem = f"cannot read its {part}" if text else f"it lacks its {part}"
+        expect_refusal(message, problem, f"id {message['id']}", "key order-7")
+
+
 def check_decoders(report: Report, prefix: str, program: Program, recording: Recording) -> None:
     recording.complete()
     for transport in [*brokers.NAMES, "webhook", "feed"]:
+        with report.case(f"{prefix}/{transport} names a damaged message and its damage"):
+            _check_refusals(program, transport)
         if transport not in recording.messages:
             report.skip(f"{prefix}/{transport}", str(brokers.explain_absence(transport)))
             continue
@@ -135,7 +180,7 @@ def check_decoders(report: Report, prefix: str, program: Program, recording: Rec
             ids = {_check_message(program, transport, one, recording.events) for one in messages}
             expect("events", ids, set(recording.events))
     foreign = {
-        "id": "01020304-0506-4708-890a-0b0c0d0e0f01",
+        "id": ID,
         "key": "k",
         "type": "T",
         "contentType": "a/b",

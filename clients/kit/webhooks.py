@@ -4,11 +4,13 @@ import hmac
 import secrets
 from base64 import b64decode, b64encode
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from time import time as now
 from typing import NamedTuple
 
 from .cases import compare, complete, is_large, read_events
 from .language import Json
+from .processes import ROOT, run
 from .report import Report, expect
 from .round_trips import serve
 from .stores import Store
@@ -17,6 +19,8 @@ from .transactions import Session
 KEY, SECOND_KEY, WRONG_KEY = (
     "whsec_" + b64encode(secrets.token_bytes(32)).decode() for _ in range(3)
 )
+# The standard libraries of the other languages have no ed25519.
+HAS_ED25519 = ("go", "java", "typescript")
 
 
 class Request(NamedTuple):
@@ -24,7 +28,7 @@ class Request(NamedTuple):
     body: bytes
 
 
-def catch_requests(store: Store, count: int) -> dict[str, Request]:
+def catch_requests(store: Store, count: int, *more_keys: str) -> dict[str, Request]:
     """Returns the requests by their event's id."""
     requests: dict[str, Request] = {}
 
@@ -38,7 +42,8 @@ def catch_requests(store: Store, count: int) -> dict[str, Request]:
 
     with serve(ThreadingHTTPServer(("127.0.0.1", 0), Receiver)) as port:
         sink = {"kind": "webhook", "url": f"http://127.0.0.1:{port}/events", "allow_private": True}
-        with store.start_relay(sink | {"name": "kit", "signing_keys": [KEY, SECOND_KEY]}) as relay:
+        keys = [KEY, SECOND_KEY, *more_keys]
+        with store.start_relay(sink | {"name": "kit", "signing_keys": keys}) as relay:
             relay.wait_until(f"{count} requests", lambda: len(requests) >= count)
     return requests
 
@@ -53,6 +58,24 @@ def sign_again(request: Request, seconds_later: int | None = 0) -> Request:
     return Request(request.headers | changed, request.body)
 
 
+def _create_key_pair(folder: Path) -> list[str]:
+    """Runs the page's commands, which print the private key and then the public key."""
+    page = (ROOT / "docs/sinks/webhook.md").read_text()
+    script = page.partition("## Signing keys")[2].split("```")[1].removeprefix("sh")
+    return run(["bash", "-ec", script], cwd=folder).split()
+
+
+def _sign_with_ed25519(request: Request, seconds_later: int, folder: Path) -> Request:
+    time = str(int(now()) + seconds_later)
+    (folder / "signed").write_bytes(
+        f"{request.headers['webhook-id']}.{time}.".encode() + request.body
+    )
+    script = "openssl pkeyutl -sign -rawin -inkey webhook.pem -in signed | openssl base64 -A"
+    signature = run(["bash", "-c", script], cwd=folder).strip()
+    changed = {"webhook-timestamp": time, "webhook-signature": f"v1a,% v1a,AAAA v1a,{signature}"}
+    return Request(request.headers | changed, request.body)
+
+
 def check_webhooks(report: Report, prefix: str, session: Session) -> None:
     def describe(request: Request, *keys: str) -> Json:
         body = b64encode(request.body).decode()
@@ -60,7 +83,10 @@ def check_webhooks(report: Report, prefix: str, session: Session) -> None:
 
     events = {name: event for name, event in read_events("valid").items() if not is_large(event)}
     [ids] = session.commit({"do": "appendAll", "events": list(events.values())})
-    requests = catch_requests(session.store, len(ids))
+    folder = session.store.folder
+    _, wrong_public = _create_key_pair(folder)
+    private, public = _create_key_pair(folder)
+    requests = catch_requests(session.store, len(ids), private)
     for (name, event), id in zip(events.items(), ids, strict=True):
         with report.case(f"{prefix}/{name}"):
             compare(session.program.require(**describe(requests[id], KEY))[0], event | {"id": id})
@@ -81,6 +107,14 @@ def check_webhooks(report: Report, prefix: str, session: Session) -> None:
         "any key with any signature": describe(genuine, WRONG_KEY, SECOND_KEY),
         "a clock that is a minute ahead": describe(sign_again(genuine, 60), KEY),
     }
+    has_ed25519 = prefix.partition("/")[0] in HAS_ED25519
+    if has_ed25519:
+        accepted["the relay's ed25519"] = describe(genuine, WRONG_KEY, wrong_public, public)
+        accepted["OpenSSL's ed25519"] = describe(_sign_with_ed25519(genuine, 60, folder), public)
+    with report.case(f"{prefix}/explains an ed25519 key that it cannot use"):
+        for key in [private, "whpk_AAAA" if has_ed25519 else public]:
+            message = session.program.ask(**describe(genuine, key)).get("message", "")
+            expect(message, ("whpk_" if has_ed25519 else "has no ed25519") in message, True)
     for name, request in accepted.items():
         with report.case(f"{prefix}/accepts {name}"):
             expect("id", session.program.require(**request)[0]["id"], headers["webhook-id"])
@@ -95,6 +129,11 @@ def check_webhooks(report: Report, prefix: str, session: Session) -> None:
         "missing headers": Request({}, body),
     }
     refused = {name: describe(request, KEY) for name, request in changed.items()}
+    if has_ed25519:
+        changed["an old request"] = _sign_with_ed25519(genuine, -3600, folder)
+        changed["a request from the future"] = _sign_with_ed25519(genuine, 3600, folder)
+        refused |= {f"{name} with ed25519": describe(one, public) for name, one in changed.items()}
+        refused["a wrong public key"] = describe(genuine, wrong_public)
     for name, request in (refused | {"a wrong key": describe(genuine, WRONG_KEY)}).items():
         with report.case(f"{prefix}/refuses {name}"):
             answer = session.program.ask(**request)

@@ -13,6 +13,7 @@ namespace Postrider;
 public static class Received
 {
     internal static readonly JsonDocumentOptions AnyDepth = new() { MaxDepth = int.MaxValue };
+    private static readonly string[] Required = ["topic", "id", "key", "type"];
     private const string Trace = "^(traceparent|tracestate)$";
 
     /// <summary>Reads a record of Kafka.</summary>
@@ -21,7 +22,7 @@ public static class Received
     {
         var all = ReadTexts(headers);
         return Unwrap(Build(
-            new() { ["key"] = key, ["content-type"] = all["content-type"] }, all, "^(?!ce_|content-type$)", value));
+            new() { ["key"] = key, ["content-type"] = all.GetValueOrDefault("content-type", "") }, all, "^(?!ce_|content-type$)", value));
     });
 
     /// <summary>Reads a message of Azure Service Bus. Pass its application properties.</summary>
@@ -40,43 +41,50 @@ public static class Received
 
     /// <summary>Reads a message of JetStream.</summary>
     public static StoredEvent FromNats<T>(IEnumerable<KeyValuePair<string, T>>? headers, ReadOnlyMemory<byte> data) =>
-        Decode(() => Unwrap(ReadHttp("nats-msg-id", ReadTexts(headers), data)));
+        Decode(() => Unwrap(ReadHttp("nats-msg-id", [], ReadTexts(headers), data)));
 
     /// <summary>Reads the fields of a stream's entry.</summary>
     public static StoredEvent FromRedis(IReadOnlyDictionary<string, byte[]> fields) => Decode(() =>
     {
         var named = fields.Where(field => field.Key != "payload").ToDictionary(
             field => Regex.IsMatch(field.Key, Trace) ? field.Key : $"postrider-{field.Key}", field => field.Value);
-        return Unwrap(Build([], ReadTexts(named), Trace, fields["payload"]));
+        var one = Build([], ReadTexts(named), Trace, default);
+        return Unwrap(one with { Payload = ReadPart("payload", $"{one.Id}", one.Key, () => fields["payload"]) });
     });
 
     /// <summary>Reads a message of SQS. Pass the <c>StringValue</c> of each of its attributes.</summary>
     public static StoredEvent FromSqs(IEnumerable<KeyValuePair<string, string>> attributes, string body) => Decode(() =>
     {
         var all = ReadTexts(attributes);
-        AddPacked(all, all.GetValueOrDefault("postrider-attributes"));
+        var id = all.GetValueOrDefault("postrider-id");
+        var key = all.GetValueOrDefault("postrider-key");
+        ReadPart("attributes", id, key, () => AddPacked(all, all.GetValueOrDefault("postrider-attributes")));
         var payload = all.GetValueOrDefault("postrider-body") switch
         {
-            "base64" => Convert.FromBase64String(body),
+            "base64" => ReadPart("body", id, key, () => Convert.FromBase64String(body)),
             "empty" => [],
             _ => Encoding.UTF8.GetBytes(body),
         };
-        return Unwrap(Build(new() { ["content-type"] = all["content-type"] }, all, "^(?!ce-|content-type$)", payload));
+        return Unwrap(Build(new() { ["content-type"] = all.GetValueOrDefault("content-type", "") }, all, "^(?!ce-|content-type$)", payload));
     });
 
     /// <summary>Reads the JSON text of one event of the HTTP feed.</summary>
     public static StoredEvent FromFeed(string json) => Decode(() =>
     {
         var (all, data) = ReadCloudEvent(Encoding.UTF8.GetBytes(json));
-        var id = all.GetValueOrDefault("eventid") ?? all["id"];
-        return Build(
-            new(all) { ["id"] = id, ["key"] = all["subject"], ["content-type"] = all["datacontenttype"] }, all, Trace, data);
+        var known = new Texts(all) { ["content-type"] = all.GetValueOrDefault("datacontenttype", "") };
+        if (all.TryGetValue("eventid", out var id)) known["id"] = id;
+        if (all.TryGetValue("subject", out var key)) known["key"] = key;
+        return Build(known, all, Trace, data);
     });
 
-    internal static StoredEvent ReadHttp(string idName, Texts all, ReadOnlyMemory<byte> body) => Decode(() => Build(
-        new() { ["id"] = all[idName], ["key"] = "", ["topic"] = "", ["type"] = "", ["content-type"] = all.GetValueOrDefault("content-type", "") },
-        all.ToDictionary(one => one.Key, one => IsOurs(one.Key) ? Uri.UnescapeDataString(one.Value) : one.Value),
-        Trace, body));
+    internal static StoredEvent ReadHttp(string idName, Texts known, Texts all, ReadOnlyMemory<byte> body)
+    {
+        if (all.TryGetValue(idName, out var id)) known["id"] = id;
+        known["content-type"] = all.GetValueOrDefault("content-type", "");
+        var decoded = all.ToDictionary(one => one.Key, one => IsOurs(one.Key) ? Uri.UnescapeDataString(one.Value) : one.Value);
+        return Build(known, decoded, Trace, body);
+    }
 
     /// <summary>Leaves out other values than texts, such as the counters that brokers add.</summary>
     private static Texts ReadTexts<T>(IEnumerable<KeyValuePair<string, T>>? headers)
@@ -126,16 +134,22 @@ public static class Received
             else if (IsOurs(name)) known[name["postrider-".Length..]] = value;
             else if (Regex.IsMatch(name, ownNames)) own[name] = value;
         }
-        AddPacked(own, known.GetValueOrDefault("headers"));
-        return new(Guid.Parse(known["id"]), known["key"], known["topic"], known["type"], known["content-type"], own, body)
+        var id = known.GetValueOrDefault("id");
+        var key = known.GetValueOrDefault("key");
+        if (Array.Find(Required, name => !known.ContainsKey(name)) is { } absent) throw Refuse($"it lacks its {absent}", id, key);
+        ReadPart("headers", id, key, () => AddPacked(own, known.GetValueOrDefault("headers")));
+        var guid = ReadPart("id", id, key, () => Guid.Parse(known["id"]));
+        return new(guid, known["key"], known["topic"], known["type"], known["content-type"], own, body)
         {
-            Time = known.TryGetValue("time", out var time) ? DateTimeOffset.Parse(time, CultureInfo.InvariantCulture) : null,
+            Time = known.TryGetValue("time", out var time)
+                ? ReadPart("time", id, key, () => DateTimeOffset.Parse(time, CultureInfo.InvariantCulture)) : null,
         };
     }
 
-    private static void AddPacked(Texts all, string? json)
+    private static Texts AddPacked(Texts all, string? json)
     {
         foreach (var (name, value) in ReadTexts(JsonSerializer.Deserialize<Texts>(json ?? "{}"))) all[name] = value;
+        return all;
     }
 
     private static bool IsOurs(string name) => name.StartsWith("postrider-", StringComparison.Ordinal);
@@ -143,7 +157,9 @@ public static class Received
     private static bool IsDamage(Exception error) =>
         error is KeyNotFoundException or FormatException or JsonException or InvalidOperationException or ArgumentException;
 
-    private static StoredEvent Decode(Func<StoredEvent> read)
+    private static StoredEvent Decode(Func<StoredEvent> read) => ReadPart("content", null, null, read);
+
+    private static T ReadPart<T>(string part, string? id, string? key, Func<T> read)
     {
         try
         {
@@ -151,8 +167,15 @@ public static class Received
         }
         catch (Exception error) when (IsDamage(error))
         {
-            throw new PostriderException(
-                "message.invalid", $"The message is not one of Postrider's, or is damaged. {error.Message}", error);
+            throw Refuse($"cannot read its {part}", id, key, error);
         }
+    }
+
+    private static PostriderException Refuse(string problem, string? id, string? key, Exception? cause = null)
+    {
+        var names = string.Join(", ", new[] { (Name: "id", Text: id), (Name: "key", Text: key) }
+            .Where(one => !string.IsNullOrEmpty(one.Text)).Select(one => $"{one.Name} {string.Concat(one.Text!.Take(255))}"));
+        var message = $"The message is not one of Postrider's, or is damaged: {problem}";
+        return new("message.invalid", names.Length > 0 ? $"{message} ({names})." : $"{message}.", cause);
     }
 }

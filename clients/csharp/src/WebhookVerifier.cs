@@ -15,6 +15,10 @@ public sealed class WebhookVerifier
     /// <summary>Takes the sink's <c>whsec_…</c> key, or several during a rotation.</summary>
     public WebhookVerifier(params string[] keys)
     {
+        if (keys.Any(key => key?.Split('_')[0] is "whpk" or "whsk"))
+        {
+            throw new ArgumentException(".NET has no ed25519. Add a whsec_ key to the sink, and pass that key.", nameof(keys));
+        }
         _keys = [.. keys.DefaultIfEmpty().Select(key =>
             key?.StartsWith(KeyPrefix, StringComparison.Ordinal) == true
             && Convert.FromBase64String(key[KeyPrefix.Length..]) is { Length: >= 24 } bytes
@@ -73,7 +77,7 @@ public sealed class WebhookVerifier
             && Math.Abs(DateTimeOffset.UtcNow.ToUnixTimeSeconds() - seconds) <= ToleranceSeconds
             && _keys.Any(key => IsSigned(key, $"{Read("webhook-id")}.{time}.", body.Span, Read("webhook-signature"))))
         {
-            return Received.ReadHttp("webhook-id", all, body);
+            return Received.ReadHttp("webhook-id", new() { ["key"] = "", ["topic"] = "", ["type"] = "" }, all, body);
         }
         throw new PostriderException(
             "webhook.signature", "The request has no valid signature. Check the key, the clock and the raw body.");

@@ -32,13 +32,36 @@ export function readTexts(headers: PlainHeaders): Texts {
   );
 }
 
+function refuse(problem: string, known: Known, cause?: unknown): never {
+  const names = ["id", "key"]
+    .filter((name) => known[name])
+    .map((name) => `${name} ${known[name]?.slice(0, 255)}`)
+    .join(", ");
+  const message = `the message is not one of Postrider's, or is damaged: ${problem}`;
+  throw new PostriderError("message.invalid", names ? `${message} (${names})` : message, cause);
+}
+
+function readPart<T>(part: string, known: Known, read: () => T): T {
+  try {
+    return read();
+  } catch (cause) {
+    return refuse(`cannot read its ${part}`, known, cause);
+  }
+}
+
 function refuseDamage(decode: () => StoredEvent): StoredEvent {
   try {
     return decode();
   } catch (cause) {
-    const message = `the message is not one of Postrider's, or is damaged: ${cause}`;
-    throw new PostriderError("message.invalid", message, cause);
+    if (cause instanceof PostriderError) throw cause;
+    return refuse("cannot read its content", {}, cause);
   }
+}
+
+/** Node.js would skip what is not base 64, and so return a wrong payload. */
+function decodeBase64(text: string): Buffer {
+  if (/[^\w\s+/=-]/.test(text)) throw new SyntaxError("the text is not base 64");
+  return Buffer.from(text, "base64");
 }
 
 /** A header `postrider-NAME` takes precedence over `known[NAME]`. */
@@ -49,29 +72,33 @@ function build(known: Known, texts: Texts, isOwn: (name: string) => boolean, bod
     if (field) known[field] = value;
     else if (header || isOwn(name)) own.set(header ?? name, value);
   }
-  const { id = "", key, topic, type, time, headers = "{}" } = known;
-  if (key === undefined || topic === undefined || type === undefined) {
-    throw new TypeError("it lacks its key, topic or type");
-  }
+  const need = (name: string) => known[name] ?? refuse(`it lacks its ${name}`, known);
+  const [topic, id, key, type] = [need("topic"), need("id"), need("key"), need("type")];
+  const { time, headers = "{}" } = known;
+  if (time && Number.isNaN(Date.parse(time))) refuse("cannot read its time", known);
+  const packed = readPart("headers", known, () => readTexts(JSON.parse(headers)));
   return toStored({
-    id: parseId(id, "message.invalid"),
+    id: readPart("id", known, () => parseId(id, "message.invalid")),
     key,
     topic,
     type,
     ...(time ? { time: new Date(time) } : {}),
     contentType: known["content-type"] ?? "",
-    headers: Object.fromEntries([...own, ...readTexts(JSON.parse(headers))]),
+    headers: Object.fromEntries([...own, ...packed]),
     payload: body instanceof Uint8Array ? body : Buffer.from(body ?? ""),
   });
 }
 
-export function readHttp(id: string | undefined, texts: Texts, body: Body): StoredEvent {
-  const known = { id, key: "", topic: "", type: "", "content-type": texts.get("content-type") };
-  const decoded = [...texts].map(
-    ([name, text]) =>
-      [name, name.startsWith("postrider-") ? decodeURIComponent(text) : text] as const,
-  );
-  return build(known, new Map(decoded), isTrace, body);
+export function readHttp(known: Known, texts: Texts, body: Body): StoredEvent {
+  const decoded = new Map(texts);
+  for (const [name, text] of texts) {
+    if (name.startsWith("postrider-"))
+      decoded.set(
+        name,
+        readPart("headers", known, () => decodeURIComponent(text)),
+      );
+  }
+  return build({ ...known, "content-type": texts.get("content-type") }, decoded, isTrace, body);
 }
 
 /** Returns an array's elements or an object's members as written, which a parser would not. */
@@ -94,7 +121,7 @@ export function readCloudEvent(text: string): { attributes: Known; data: Buffer 
   const data = members.find((member) => member.startsWith('"data":'));
   const others = members.filter((member) => member !== data).join();
   const { data_base64: base64, ...attributes } = JSON.parse(`{${others}}`);
-  const bytes = data ? Buffer.from(data.slice(7).trim()) : Buffer.from(base64, "base64");
+  const bytes = data ? Buffer.from(data.slice(7).trim()) : decodeBase64(base64);
   return { attributes, data: bytes };
 }
 
@@ -131,9 +158,13 @@ export function fromServiceBus(message: {
   body: unknown;
 }): StoredEvent {
   const { messageId, sessionId: key, subject: type, contentType, body } = message;
-  if (!(body instanceof Uint8Array)) throw new TypeError("set skipParsingBodyAsJson to true");
   const known = { id: toText(messageId), key, type, "content-type": contentType };
   const texts = readTexts(message.applicationProperties);
+  if (!(body instanceof Uint8Array)) {
+    // Another sender's body may be an AMQP value, whatever the receiver's options are.
+    if (!texts.has("postrider-topic")) refuse("it lacks its topic", known);
+    throw new TypeError("set skipParsingBodyAsJson to true");
+  }
   return readFlat(known, texts, /^cloudevents[:_]|^diagnostic-id$/, body);
 }
 
@@ -155,7 +186,7 @@ export function fromRabbitMQ(
 /** Reads a message of JetStream. */
 export function fromNats(headers: PlainHeaders, data: Body): StoredEvent {
   const texts = readTexts(headers);
-  return refuseDamage(() => unwrap(readHttp(texts.get("nats-msg-id"), texts, data)));
+  return refuseDamage(() => unwrap(readHttp({ id: texts.get("nats-msg-id") }, texts, data)));
 }
 
 /** Reads the fields of a stream's entry. A binary payload needs a client that returns bytes. */
@@ -179,10 +210,13 @@ export function fromRedis(fields: PlainHeaders): StoredEvent {
 export function fromSqs(attributes: PlainHeaders, body: string | undefined = ""): StoredEvent {
   const read = (one: unknown) => Object(one).StringValue ?? Object(one).stringValue ?? one;
   const texts = readTexts(listPairs(attributes).map(([name, one]) => [name, read(one)]));
-  const packed = readTexts(JSON.parse(texts.get("postrider-attributes") ?? "{}"));
+  const names = { id: texts.get("postrider-id"), key: texts.get("postrider-key") };
+  const json = texts.get("postrider-attributes") ?? "{}";
+  const packed = readPart("attributes", names, () => readTexts(JSON.parse(json)));
   for (const [name, value] of packed) texts.set(name, value);
   const encoding = texts.get("postrider-body");
-  const payload = encoding === "empty" ? "" : Buffer.from(body, encoding ? "base64" : "utf8");
+  const payload =
+    encoding === "empty" ? "" : encoding ? readPart("body", names, () => decodeBase64(body)) : body;
   const known = { "content-type": texts.get("content-type") };
   return readFlat(known, texts, /^ce-|^content-type$/, payload);
 }

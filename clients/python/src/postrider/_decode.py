@@ -26,13 +26,20 @@ _AMQP_ATTRIBUTES = ("cloudevents:", "cloudevents_")
 _TOKEN = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"|[][{},]')
 
 
+def _refuse(problem: str, id: str | None, key: str | None) -> Error:
+    names = ", ".join(f"{name} {text[:255]}" for name, text in (("id", id), ("key", key)) if text)
+    text = f"the message is not one of Postrider's, or is damaged: {problem}"
+    return Error("message.invalid", f"{text} ({names})" if names else text)
+
+
 @contextmanager
-def _refusing_damage() -> Iterator[None]:
+def _refusing_damage(
+    part: str = "content", id: str | None = None, key: str | None = None
+) -> Iterator[None]:
     try:
         yield
-    except (AttributeError, LookupError, TypeError, ValueError) as error:
-        text = f"the message is not one of Postrider's, or is damaged: {error!r}"
-        raise Error("message.invalid", text) from error
+    except (AttributeError, LookupError, RecursionError, TypeError, ValueError) as error:
+        raise _refuse(f"cannot read its {part}", id, key) from error
 
 
 def _to_text(value: Text) -> str:
@@ -59,18 +66,26 @@ def _build(known: _Texts, texts: _Texts, is_own: Callable[[str], bool], body: Te
             known[name.removeprefix("postrider-")] = value
         elif is_own(name):
             own[name] = value
-    own |= read_texts(json.loads(known.get("headers", "{}")))
-    # Python 3.10 cannot read the Z.
-    time = datetime.fromisoformat(known["time"].replace("Z", "+00:00")) if "time" in known else None
+    id, key = known.get("id"), known.get("key")
+    for name in ("topic", "id", "key", "type"):
+        if name not in known:
+            raise _refuse(f"it lacks its {name}", id, key)
+    with _refusing_damage("id", id, key):
+        uuid = UUID(id)
+    with _refusing_damage("headers", id, key):
+        own |= read_texts(json.loads(known.get("headers", "{}")))
+    with _refusing_damage("time", id, key):
+        # Python 3.10 cannot read the Z.
+        text = known.get("time")
+        time = datetime.fromisoformat(text.replace("Z", "+00:00")) if text else None
     key, topic, type = known["key"], known["topic"], known["type"]
     payload = body.encode() if isinstance(body, str) else bytes(body or b"")
     content_type = known.get("content-type", "")
-    return Message(UUID(known["id"]), key, topic, type, content_type, own, payload, time=time)
+    return Message(uuid, key, topic, type, content_type, own, payload, time=time)
 
 
 @_refusing_damage()
-def read_http(id: str, texts: _Texts, body: bytes) -> Message:
-    known = {"id": id, "key": "", "topic": "", "type": ""}
+def read_http(known: _Texts, texts: _Texts, body: bytes) -> Message:
     known["content-type"] = texts.get("content-type", "")
     texts = {name: unquote(v) if name.startswith("postrider-") else v for name, v in texts.items()}
     return _build(known, texts, _TRACE.__contains__, body)
@@ -116,7 +131,7 @@ def unwrap(message: Message) -> Message:
 def from_kafka(key: Text, headers: Headers, value: Text) -> Message:
     """Reads a record of Kafka."""
     texts = read_texts(headers)
-    known = {"key": _to_text(key), "content-type": texts.pop("content-type")}
+    known = {"key": _to_text(key), "content-type": texts.pop("content-type", "")}
     return unwrap(_build(known, texts, lambda name: not name.startswith("ce_"), value))
 
 
@@ -144,15 +159,17 @@ def from_rabbitmq(
 def from_nats(headers: Headers, data: bytes) -> Message:
     """Reads a message of JetStream."""
     texts = read_texts(headers)
-    return unwrap(read_http(texts["nats-msg-id"], texts, data))
+    return unwrap(read_http(read_texts({"id": texts.get("nats-msg-id")}), texts, data))
 
 
 @_refusing_damage()
 def from_redis(fields: Mapping[bytes, bytes] | Mapping[str, str]) -> Message:
     """Reads the fields of a stream's entry. A binary payload needs a client that returns bytes."""
     values = {_to_text(name): value for name, value in fields.items()}
-    payload = values.pop("payload")
+    payload = values.pop("payload", None)
     texts = {n if n in _TRACE else f"postrider-{n}": v for n, v in read_texts(values).items()}
+    if payload is None:
+        raise _refuse("it lacks its payload", texts.get("postrider-id"), texts.get("postrider-key"))
     return unwrap(_build({}, texts, _TRACE.__contains__, payload))
 
 
@@ -163,10 +180,13 @@ def from_sqs(attributes: Mapping[str, Any], body: str) -> Message:
         (name, one if isinstance(one, str) else one.get("StringValue", one.get("stringValue")))
         for name, one in attributes.items()
     )
-    texts |= read_texts(json.loads(texts.pop("postrider-attributes", "{}")))
-    encoding = texts.get("postrider-body")
-    payload = b64decode(body) if encoding == "base64" else b"" if encoding else body.encode()
-    known = {"content-type": texts.pop("content-type")}
+    with _refusing_damage("attributes", texts.get("postrider-id"), texts.get("postrider-key")):
+        texts |= read_texts(json.loads(texts.pop("postrider-attributes", "{}")))
+    with _refusing_damage("body", texts.get("postrider-id"), texts.get("postrider-key")):
+        encoding = texts.get("postrider-body")
+        plain = b"" if encoding else body.encode()
+        payload = b64decode(body, validate=True) if encoding == "base64" else plain
+    known = {"content-type": texts.pop("content-type", "")}
     return unwrap(_build(known, texts, lambda name: not name.startswith("ce-"), payload))
 
 
@@ -174,6 +194,6 @@ def from_sqs(attributes: Mapping[str, Any], body: str) -> Message:
 def from_feed(event: str | bytes) -> Message:
     """Reads the JSON text of one event of the HTTP feed."""
     known, payload = read_cloud_event(event.encode() if isinstance(event, str) else event)
-    known.update(id=known.get("eventid", known["id"]), key=known["subject"])
-    known["content-type"] = known["datacontenttype"]
+    names = {"eventid": "id", "subject": "key", "datacontenttype": "content-type"}
+    known |= {ours: known[theirs] for theirs, ours in names.items() if theirs in known}
     return _build(known, dict(known), _TRACE.__contains__, payload)

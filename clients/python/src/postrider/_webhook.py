@@ -16,6 +16,8 @@ from ._events import Event, Message, encode, format_time, to_json
 
 def _check_keys(keys: str | Sequence[str]) -> Sequence[str]:
     keys = keys.split() if isinstance(keys, str) else keys
+    if any(key.startswith(("whpk_", "whsk_")) for key in keys or ()):
+        raise ValueError("Python has no ed25519; add a whsec_ key to the sink, and pass that key")
     if not keys or not all(key.startswith("whsec_") for key in keys):
         raise ValueError("pass the sink's signing_keys, which begin with whsec_")
     return keys
@@ -31,7 +33,7 @@ def verify_webhook(keys: str | Sequence[str], headers: Mapping[str, str], body: 
         except (WebhookVerificationError, ValueError) as error:
             cause = error
             continue
-        return read_http(str(id), texts, body)
+        return read_http({"id": str(id), "key": "", "topic": "", "type": ""}, texts, body)
     raise Error("webhook.signature", f"{cause}; check the key and both clocks") from cause
 
 

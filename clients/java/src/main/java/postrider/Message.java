@@ -1,7 +1,6 @@
 package postrider;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
-import static java.util.Objects.requireNonNull;
 
 import java.net.URLDecoder;
 import java.time.Instant;
@@ -10,6 +9,7 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
+import java.util.StringJoiner;
 import java.util.UUID;
 import java.util.function.Supplier;
 
@@ -31,9 +31,11 @@ public record Message(UUID id, String key, String topic, String type, Instant ti
 
   /** Reads a record of Kafka. Its key may be text or bytes. */
   public static Message fromKafka(Object key, Map<String, ?> headers, byte[] value) {
-    var all = readTexts(headers);
-    all.put("postrider-content-type", all.remove("content-type"));
-    return decode(() -> build(all, "(?!ce_).*", value, "key", toText(key)).unwrap());
+    return decode(() -> {
+      var all = readTexts(headers);
+      all.put("postrider-content-type", all.remove("content-type"));
+      return build(all, "(?!ce_).*", value, "key", toText(key)).unwrap();
+    });
   }
 
   /** Reads a message of Azure Service Bus. Pass its application properties. */
@@ -52,27 +54,35 @@ public record Message(UUID id, String key, String topic, String type, Instant ti
 
   /** Reads a message of JetStream. */
   public static Message fromNats(Map<String, ?> headers, byte[] data) {
-    return decode(() -> readHttp("nats-msg-id", readTexts(headers), data).unwrap());
+    return decode(() -> readHttp("nats-msg-id", null, readTexts(headers), data).unwrap());
   }
 
   /** Reads the fields of a stream's entry. A binary payload needs a client that returns bytes. */
   public static Message fromRedis(Map<?, ?> fields) {
-    Map<String, Object> all = new HashMap<>();
-    fields.forEach((name, value) ->
-        all.put(toText(name).matches(TRACE) ? toText(name) : "postrider-" + toText(name), value));
-    Object payload = all.remove("postrider-payload");
-    return decode(() -> build(readTexts(all), TRACE,
-        payload instanceof byte[] bytes ? bytes : toText(payload).getBytes(UTF_8)).unwrap());
+    return decode(() -> {
+      Map<String, Object> all = new HashMap<>();
+      fields.forEach((name, value) ->
+          all.put(toText(name).matches(TRACE) ? toText(name) : "postrider-" + toText(name), value));
+      Object payload = all.remove("postrider-payload");
+      var texts = readTexts(all);
+      byte[] body = readPart("payload", texts.get("postrider-id"), texts.get("postrider-key"),
+          () -> payload instanceof byte[] bytes ? bytes : toText(payload).getBytes(UTF_8));
+      return build(texts, TRACE, body).unwrap();
+    });
   }
 
   /** Reads a message of SQS. Pass the string value of each of its attributes. */
   public static Message fromSqs(Map<String, String> attributes, String body) {
     return decode(() -> {
       var all = readTexts(attributes);
-      all.putAll(readTexts(Json.readTexts(all.get("postrider-attributes"), null)));
+      String id = all.get("postrider-id");
+      String key = all.get("postrider-key");
+      all.putAll(readPart("attributes", id, key,
+          () -> readTexts(Json.readTexts(all.get("postrider-attributes"), null))));
       String encoding = all.getOrDefault("postrider-body", "");
       byte[] payload = encoding.equals("base64")
-          ? Base64.getDecoder().decode(body) : (encoding.isEmpty() ? body : "").getBytes(UTF_8);
+          ? readPart("body", id, key, () -> Base64.getDecoder().decode(body))
+          : (encoding.isEmpty() ? body : "").getBytes(UTF_8);
       return build(all, "(?!ce-).*", payload, "content-type", all.remove("content-type")).unwrap();
     });
   }
@@ -88,12 +98,15 @@ public record Message(UUID id, String key, String topic, String type, Instant ti
     });
   }
 
-  static Message readHttp(String idName, Map<String, String> all, byte[] body) {
+  /** The text {@code absent} stands for a missing key or topic. Null refuses such a message. */
+  static Message readHttp(String idName, String absent, Map<String, String> all, byte[] body) {
     // URLDecoder is made for forms, where a plus is a space.
     all.replaceAll((name, value) -> name.startsWith("postrider-")
-        ? URLDecoder.decode(value.replace("+", "%2B"), UTF_8) : value);
-    return build(all, TRACE, body, "id", all.get(idName), "key", "", "topic", "", "type", "",
-        "content-type", all.getOrDefault("content-type", ""));
+        ? readPart("headers", all.get(idName), null,
+            () -> URLDecoder.decode(value.replace("+", "%2B"), UTF_8))
+        : value);
+    return build(all, TRACE, body, "id", all.get(idName), "key", absent, "topic", absent,
+        "type", "", "content-type", all.getOrDefault("content-type", ""));
   }
 
   /** Opens the relay's CloudEvent. One that is the application's own payload stays closed. */
@@ -131,10 +144,19 @@ public record Message(UUID id, String key, String topic, String type, Instant ti
         headers.put(name, value);
       }
     });
-    headers.putAll(readTexts(Json.readTexts(known.get("headers"), null)));
-    return new Message(UUID.fromString(requireNonNull(known.get("id"), "no id")),
-        requireNonNull(known.get("key"), "no key"), requireNonNull(known.get("topic"), "no topic"),
-        known.get("type"), known.get("time") == null ? null : Instant.parse(known.get("time")),
+    String id = known.get("id");
+    String key = known.get("key");
+    for (String name : List.of("topic", "id", "key")) {
+      if (known.get(name) == null) {
+        throw refuse("it lacks its " + name, id, key, null);
+      }
+    }
+    headers.putAll(
+        readPart("headers", id, key, () -> readTexts(Json.readTexts(known.get("headers"), null))));
+    Instant time = known.get("time") == null
+        ? null : readPart("time", id, key, () -> Instant.parse(known.get("time")));
+    UUID uuid = readPart("id", id, key, () -> UUID.fromString(id));
+    return new Message(uuid, key, known.get("topic"), known.get("type"), time,
         known.get("content-type"), Map.copyOf(headers), body == null ? new byte[0] : body);
   }
 
@@ -158,11 +180,28 @@ public record Message(UUID id, String key, String topic, String type, Instant ti
   }
 
   private static Message decode(Supplier<Message> read) {
+    return readPart("content", null, null, read);
+  }
+
+  private static <T> T readPart(String part, String id, String key, Supplier<T> read) {
     try {
       return read.get();
+    } catch (PostriderException refusal) {
+      throw refusal;
     } catch (RuntimeException error) {
-      throw new PostriderException("message.invalid",
-          "the message is not one of Postrider's, or is damaged: " + error.getMessage(), error);
+      throw refuse("cannot read its " + part, id, key, error);
     }
+  }
+
+  private static PostriderException refuse(String problem, String id, String key, Exception cause) {
+    var names = new StringJoiner(", ", " (", ")").setEmptyValue("");
+    if (id != null) {
+      names.add("id %.255s".formatted(id));
+    }
+    if (key != null) {
+      names.add("key %.255s".formatted(key));
+    }
+    return new PostriderException("message.invalid",
+        "the message is not one of Postrider's, or is damaged: " + problem + names, cause);
   }
 }

@@ -4,8 +4,12 @@ import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.net.URLEncoder;
 import java.security.GeneralSecurityException;
+import java.security.Key;
+import java.security.KeyFactory;
 import java.security.MessageDigest;
-import java.time.DateTimeException;
+import java.security.PublicKey;
+import java.security.Signature;
+import java.security.spec.X509EncodedKeySpec;
 import java.time.Instant;
 import java.util.Arrays;
 import java.util.Base64;
@@ -23,17 +27,40 @@ import javax.crypto.spec.SecretKeySpec;
  */
 public final class WebhookVerifier {
   private static final int TOLERANCE_SECONDS = 300;
-  private final List<SecretKeySpec> keys;
+  // A sink has at most this many keys, and each ed25519 check hashes the whole body.
+  private static final int MAX_SIGNATURES = 16;
+  // In base 64, these are the 12 bytes that precede an ed25519 key in X.509 (RFC 8410).
+  private static final String X509_PREFIX = "MCowBQYDK2VwAyEA";
+  private final List<Key> keys;
 
-  /** Takes the sink's {@code whsec_} key, or several during a rotation. */
+  /**
+   * Takes the sink's shared secret ({@code whsec_}) or its public ed25519 key ({@code whpk_}), or
+   * several keys during a rotation.
+   */
   public WebhookVerifier(String... keys) {
     if (keys.length == 0 || Arrays.stream(keys).anyMatch(
-        key -> key == null || !key.startsWith("whsec_"))) {
-      throw new IllegalArgumentException("a key must begin with whsec_; pass the sink's key");
+        key -> key == null || !(key.startsWith("whsec_") || key.startsWith("whpk_")))) {
+      throw new IllegalArgumentException(
+          "a key must begin with whsec_, or with whpk_ for a public ed25519 key");
     }
-    this.keys = Arrays.stream(keys)
-        .map(key -> Base64.getDecoder().decode(key.substring("whsec_".length()).strip()))
-        .map(bytes -> new SecretKeySpec(bytes, "HmacSHA256")).toList();
+    this.keys = Arrays.stream(keys).map(WebhookVerifier::parseKey).toList();
+  }
+
+  private static Key parseKey(String key) {
+    String text = key.substring(key.indexOf('_') + 1).strip();
+    byte[] bytes = Base64.getDecoder().decode(text);
+    if (key.startsWith("whsec_")) {
+      return new SecretKeySpec(bytes, "HmacSHA256");
+    }
+    if (bytes.length != 32) {
+      throw new IllegalArgumentException("a whpk_ key must have 32 bytes in base 64");
+    }
+    try {
+      var encoded = new X509EncodedKeySpec(Base64.getDecoder().decode(X509_PREFIX + text));
+      return KeyFactory.getInstance("Ed25519").generatePublic(encoded);
+    } catch (GeneralSecurityException error) {
+      throw new IllegalArgumentException("cannot use the whpk_ key for ed25519", error);
+    }
   }
 
   /**
@@ -62,8 +89,10 @@ public final class WebhookVerifier {
     Map<String, List<String>> all = new HashMap<>();
     fields.forEach((name, value) ->
         all.put("postrider-" + name, List.of(URLEncoder.encode(value, UTF_8).replace("+", "%20"))));
+    Key secret = keys.stream().filter(SecretKeySpec.class::isInstance).findFirst().orElseThrow(
+        () -> new IllegalStateException("a public key cannot sign; use a whsec_ key in tests"));
     String signature =
-        computeSignature(keys.get(0), id + "." + now.getEpochSecond() + ".", event.payload());
+        computeSignature(secret, id + "." + now.getEpochSecond() + ".", event.payload());
     all.putAll(Map.of("content-type", List.of(event.contentType()), "webhook-id", List.of(id),
         "webhook-timestamp", List.of(Long.toString(now.getEpochSecond())),
         "webhook-signature", List.of(signature)));
@@ -83,21 +112,39 @@ public final class WebhookVerifier {
       String signatures = all.getOrDefault("webhook-signature", "");
       if (time >= now - TOLERANCE_SECONDS && time <= now + TOLERANCE_SECONDS && keys.stream()
           .anyMatch(key -> isSigned(key, id + "." + time + ".", rawBody, signatures))) {
-        return Message.readHttp("webhook-id", all, rawBody);
+        // It refuses a dot in the id, which would move the border between the signed parts.
+        UUID.fromString(id);
+        return Message.readHttp("webhook-id", "", all, rawBody);
       }
-    } catch (IllegalArgumentException | IndexOutOfBoundsException | DateTimeException malformed) {
+    } catch (IllegalArgumentException malformed) {
       throw new PostriderException("webhook.signature", message, malformed);
     }
     throw new PostriderException("webhook.signature", message);
   }
 
-  private static boolean isSigned(SecretKeySpec key, String prefix, byte[] body, String given) {
+  private static boolean isSigned(Key key, String prefix, byte[] body, String given) {
+    if (key instanceof PublicKey publicKey) {
+      return Arrays.stream(given.split(" ")).limit(MAX_SIGNATURES).anyMatch(
+          one -> one.startsWith("v1a,") && isEd25519(publicKey, prefix, body, one.substring(4)));
+    }
     byte[] expected = computeSignature(key, prefix, body).getBytes(UTF_8);
     return Arrays.stream(given.split(" "))
         .anyMatch(one -> MessageDigest.isEqual(expected, one.getBytes(UTF_8)));
   }
 
-  private static String computeSignature(SecretKeySpec key, String prefix, byte[] body) {
+  private static boolean isEd25519(PublicKey key, String prefix, byte[] body, String signature) {
+    try {
+      var verifier = Signature.getInstance("Ed25519");
+      verifier.initVerify(key);
+      verifier.update(prefix.getBytes(UTF_8));
+      verifier.update(body);
+      return verifier.verify(Base64.getDecoder().decode(signature));
+    } catch (GeneralSecurityException | IllegalArgumentException malformed) {
+      return false;
+    }
+  }
+
+  private static String computeSignature(Key key, String prefix, byte[] body) {
     try {
       Mac mac = Mac.getInstance(key.getAlgorithm());
       mac.init(key);
