@@ -36,7 +36,10 @@ public record EventType<T>(String topic, String name, Class<T> payloadClass, Cod
     }
   }
 
-  /** Uses Jackson, which must be on the class path, with the settings of Spring Boot. */
+  /**
+   * Uses its own mapper of Jackson, which must be on the class path. That mapper ignores
+   * {@code spring.jackson.*}. For those settings, pass Spring Boot's bean of type {@link Codec}.
+   */
   public EventType(String topic, String name, Class<T> payloadClass) {
     this(topic, name, payloadClass, findJackson());
   }
