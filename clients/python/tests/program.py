@@ -19,6 +19,7 @@ import postrider
 import psycopg
 from drivers import OPENERS, Json, Open
 from opentelemetry import context, propagate
+from pools import execute, open_pool
 from postrider import Event, Message, Outbox, _calls, aio, cosmos
 
 # Each transaction has a thread and a loop of its own, so a blocking driver blocks nobody.
@@ -115,6 +116,55 @@ async def play(request: Json, db: Open, block: Json, scope: Any) -> list[Any]:
     return results
 
 
+def open_inbox(request: Json, db: Any, seen: list[Any]) -> Any:
+    def decide(failure: Any) -> str:
+        seen.append(f"{failure} {getattr(failure.error, 'code', 'other')}")
+        return once["hook"][failure.attempt - 1]
+
+    once, outbox = request["once"], Outbox(request.get("schema", "postrider"))
+    options = {"on_failure": decide} if "hook" in once else {}
+    return choose_api(request).Inbox(db, once["consumer"], outbox=outbox, **options)
+
+
+async def deliver_all(request: Json, db: Any) -> list[Any]:
+    once, is_async = request["once"], choose_api(request) is aio
+    inbox, queue = open_inbox(request, db, []), enumerate(once["deliveries"])
+    results: list[Any] = [None] * len(once["deliveries"])
+
+    async def handle(tx: Any, delivery: Json) -> None:
+        for step in delivery["steps"]:
+            with suppress(Exception if step.get("catch") else ()):
+                await settle(execute(request["driver"], tx, step))
+        if delivery["end"] == "rollback":
+            raise Rollback
+
+    async def work() -> None:
+        for at, delivery in queue:
+
+            def handler(tx: Any, _event: Message, delivery: Json = delivery) -> Any:
+                with suppress(StopIteration):
+                    return handle(tx, delivery) if is_async else handle(tx, delivery).send(None)
+
+            try:
+                results[at] = await settle(inbox.handle_once(make_message(delivery["id"]), handler))
+            except Exception as error:
+                own = "own " * isinstance(error, Rollback)
+                results[at] = own + "".join(traceback.format_exception_only(error))
+
+    async def work_alone() -> None:
+        async with AsyncExitStack() as stack:
+            if request["driver"] == "django":  # Each thread needs the settings of its connection.
+                await OPENERS["django"](request["db"], False, stack)
+            await work()
+
+    if is_async:
+        await asyncio.gather(*(work() for _ in range(once["workers"])))
+    else:
+        with ThreadPoolExecutor(once["workers"]) as pool:
+            list(pool.map(asyncio.run, [work_alone() for _ in range(once["workers"])]))
+    return results
+
+
 async def use_inbox(request: Json, db: Open) -> list[Any]:
     once, seen = request["once"], []
 
@@ -129,7 +179,7 @@ async def use_inbox(request: Json, db: Open) -> list[Any]:
             handle_async(tx, event).send(None)
 
     api = choose_api(request)
-    inbox = api.Inbox(db.tx, once["consumer"], outbox=Outbox(request.get("schema", "postrider")))
+    inbox = open_inbox(request, db.tx, seen)
     handler = handle_async if api is aio else handle
     if not (feed := once.get("feed")):
         return [await settle(inbox.handle_once(make_message(once["id"]), handler))]
@@ -145,6 +195,9 @@ async def transact(request: Json) -> list[Any]:
     async with AsyncExitStack() as stack:
         opener = OPENERS[request["driver"]]
         db = await opener(request["db"], autocommit, stack)
+        if "deliveries" in request.get("once", {}):
+            pool = not request["once"]["single"] and await open_pool(request, stack)
+            return await deliver_all(request, pool or db.tx)
         if "once" in request:
             return await use_inbox(request, db)
         if any(step.get("on") == "second" for step in request["steps"]):
@@ -182,7 +235,7 @@ def record_tsql(outbox: Outbox) -> list[str]:
     postrider.reset(tx, outbox=outbox)
     cursors = [
         _calls.render(one.sql["mssql"], outbox, "format")
-        for one in (_calls.ReadCursor, _calls.SaveCursor)
+        for one in (_calls.ReadCursor, _calls.SaveCursor, _calls.RemoveMark)
     ]
     return [sent.args[0] for sent in cursor.execute.call_args_list] + cursors
 

@@ -26,6 +26,7 @@ from postrider import Error, Event, EventType, Inbox, Message, Outbox, aio, cosm
 URL = os.environ["DATABASE_URL"]
 ID = UUID(int=0xAB)
 EVENT = Event(1, "orders", "OrderPlaced", {})
+RECEIVED = Message(ID, "k", "t", "T", "", {}, b"")
 LONG_TEXTS = [(-9, 0, 0)] * 2
 
 
@@ -115,6 +116,30 @@ class Package(TestCase):
         with self.assertRaisesRegex(TypeError, "aio.Inbox"):
             inbox.handle_once(event, forget_to_await)
         self.assertEqual([inbox.handle_once(event, lambda *_: None) for _ in "12"], [True, False])
+
+    def test_a_handler_that_is_cancelled_after_its_commit_runs_again(self) -> None:
+        async def commit_and_hang(tx: psycopg.AsyncConnection, _event: Message) -> None:
+            await tx.commit()
+            asyncio.current_task().cancel()
+            await asyncio.Event().wait()
+
+        async def receive() -> bool:
+            async with await psycopg.AsyncConnection.connect(URL) as db:
+                inbox = aio.Inbox(db, "cancelled")
+                with self.assertRaises(asyncio.CancelledError):
+                    await asyncio.create_task(inbox.handle_once(RECEIVED, commit_and_hang))
+                return await inbox.handle_once(RECEIVED, lambda *_: asyncio.sleep(0))
+
+        self.assertTrue(asyncio.run(receive()))
+
+    def test_a_handler_does_not_wait_for_its_own_connection(self) -> None:
+        inbox = Inbox(self.tx, "nested")
+        with self.assertRaisesRegex(Error, "open already"):
+            inbox.handle_once(RECEIVED, lambda *_: inbox.handle_once(RECEIVED, print))
+
+    def test_even_stop_iteration_reaches_the_caller(self) -> None:
+        with self.assertRaises(StopIteration):
+            Inbox(self.tx, "empty").handle_once(RECEIVED, lambda *_: next(iter(())))
 
     def test_a_reader_without_transactions_is_refused_before_it_moves_its_cursor(self) -> None:
         engine = self.engine.execution_options(isolation_level="AUTOCOMMIT")

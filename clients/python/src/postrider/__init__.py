@@ -23,13 +23,14 @@ from ._decode import (
 from ._drivers import Transaction, run
 from ._errors import Error
 from ._events import Event, EventType, Message
-from ._inbox import Inbox
+from ._inbox import Failure, Inbox
 from ._webhook import from_webhook, sign_webhook, verify_webhook
 
 __all__ = [
     "Error",
     "Event",
     "EventType",
+    "Failure",
     "Inbox",
     "Message",
     "Outbox",

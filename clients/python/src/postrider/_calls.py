@@ -25,6 +25,8 @@ class Outbox(NamedTuple):
 
 DEFAULT = Outbox()
 MYSQL = ("mysql", "mariadb")
+# A mark is a row of the inbox with a name of its own, and this id.
+MARK_ID = "00000000-0000-0000-0000-000000000000"
 _NOW_MS = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
 
 
@@ -173,6 +175,28 @@ class PruneInbox(Call[int]):
 
     def read(self, result: str) -> int:
         return int(result)
+
+
+class RemoveMark(Call[bool]):
+    """On MySQL and SQL Server, the inbox's rights allow no other way to delete than to prune."""
+
+    guard = "inbox.transaction"
+    sql = _for_each(
+        postgresql='WITH gone AS (DELETE FROM "{0}".inbox WHERE consumer = ?'
+        f" AND id = '{MARK_ID}' RETURNING 1) SELECT count(*) AS result FROM gone",
+        mssql="exec [{0}].[prune_inbox] ?, 0, 1",
+        mysql="CALL postrider_prune_inbox(?, 0, 1)",
+        sqlite="DELETE FROM postrider_inbox WHERE consumer = ?",
+    )
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def bind(self, database: str) -> tuple[str | bytes, ...]:
+        return (self.name,)
+
+    def read(self, result: str) -> bool:
+        return result == "1"
 
 
 class ReadCursor(Call[str]):

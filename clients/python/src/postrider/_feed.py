@@ -2,6 +2,7 @@
 
 import json
 import logging
+import re
 from http.client import HTTPException
 from urllib.error import HTTPError
 from urllib.parse import quote, urlsplit
@@ -14,6 +15,7 @@ from ._events import Message
 # A cursor, and the event that comes with it.
 Step = tuple[str, Message | None]
 log = logging.getLogger("postrider")
+_FILTER = re.compile("(?!pagesizehint=|timeout=).")
 
 
 class Feed:
@@ -24,15 +26,19 @@ class Feed:
         if token and not (token := token.strip()).isprintable():
             raise ValueError("the feed's token has a control character; remove it")
         query = f"{parts.query}&timeout=15000&lastEventId=".lstrip("&")
-        path = parts.path.rstrip("/") + "/cloudevents"
-        self._url = parts._replace(path=path, query=query, fragment="").geturl()
+        base = parts._replace(path=parts.path.rstrip("/"), query="", fragment="").geturl()
+        self._url, self._ack_url = f"{base}/cloudevents?{query}", f"{base}/ack?cursor="
+        self.filter = "?" + "&".join(sorted(filter(_FILTER.match, parts.query.split("&"))))
+        self._must_acknowledge = False
+        self._acknowledged = ""
         self._token = token
         self._restart_when_gone = restart_when_gone
         # The seconds to wait before the next request.
         self.pause = 0.0
 
     def fetch(self, cursor: str) -> list[Step]:
-        """Returns no step after a failure that a retry can cure."""
+        """Returns no step after a failure that a retry can cure. `cursor` is committed."""
+        self._acknowledge(cursor)
         try:
             steps = self._request(cursor)
         except (OSError, HTTPException, LookupError, ValueError) as error:
@@ -45,12 +51,24 @@ class Feed:
         self.pause = 0 if steps else 0.1
         return steps
 
-    def _request(self, cursor: str) -> list[Step]:
-        request = Request(self._url + quote(cursor, safe=""))
+    def _build_request(self, method: str, url: str, cursor: str) -> Request:
+        request = Request(url + quote(cursor, safe=""), method=method)
         if self._token:
             request.add_unredirected_header("Authorization", f"Bearer {self._token}")
+        return request
+
+    def _acknowledge(self, cursor: str) -> None:
+        if self._must_acknowledge and cursor not in ("", self._acknowledged):
+            try:
+                urlopen(self._build_request("POST", self._ack_url, cursor), timeout=60).close()
+                self._acknowledged = cursor
+            except (OSError, HTTPException) as error:  # It only delays retention.
+                log.warning("cannot acknowledge the feed's cursor: %s", error)
+
+    def _request(self, cursor: str) -> list[Step]:
         try:
-            with urlopen(request, timeout=60) as response:
+            with urlopen(self._build_request("GET", self._url, cursor), timeout=60) as response:
+                self._must_acknowledge = "postrider-keep-cursor" in response.headers
                 body, last = response.read(), response.headers["postrider-cursor"]
         except HTTPError as error:
             with error:

@@ -3,40 +3,49 @@
 import asyncio
 import random
 import threading
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
 from dataclasses import KW_ONLY, dataclass
 from datetime import timedelta
 from inspect import isawaitable
-from typing import Any
+from time import monotonic
+from typing import Any, Literal, cast
 
-from ._calls import DEFAULT, FirstTime, Outbox, PruneInbox, ReadCursor, SaveCursor
+from ._attempt import Attempt, Move, Run, Unfinished, find_cursor_name
+from ._calls import DEFAULT, Call, Outbox, PruneInbox, ReadCursor, T
 from ._drivers import run, run_async
 from ._errors import Error
 from ._events import Message
-from ._feed import Feed, log
+from ._feed import Feed, Step, log
 from ._transactions import begin, begin_async
 
 Handler = Callable[[Any, Message], object]
 AsyncHandler = Callable[[Any, Message], Awaitable[object]]
+Decision = Literal["retry", "skip", "stop"]
 
 # One call in a hundred prunes. Chance needs no state, so short processes prune too.
 _PRUNE_CHANCE = 0.01
+# Each try discards one dead connection, and a usual pool has fewer than this.
+_TRIES = 20
+_RETRY_SECONDS = 5
+_LOST = (
+    "the handler's transaction was rolled back, or it committed and another attempt took over;"
+    " leave the transaction open, and let the database's errors escape"
+)
+_COMMITTED = "; its handler has committed some work, which a retry repeats"
 
 
-def _check_still_recorded(is_new: bool) -> None:
-    """A handler that swallowed a database's error may have lost the transaction."""
-    if is_new:
-        text = "the handler's transaction was rolled back; let the database's errors escape"
-        raise Error("inbox.transaction", text)
+@dataclass(frozen=True)
+class Failure:
+    """What `on_failure` decides about. `attempt` starts at 1 in each call."""
 
+    event: Message
+    place: str
+    error: Exception
+    attempt: int
 
-@contextmanager
-def _pruning() -> Iterator[None]:
-    try:
-        yield
-    except Exception as error:  # The event is handled, so its call must not fail.
-        log.warning("cannot prune the inbox: %s", error)
+    def __str__(self) -> str:
+        return f"event {self.event.id} (key {self.event.key}, {self.place})"
 
 
 @dataclass(frozen=True)
@@ -46,24 +55,217 @@ class _Settings:
     _: KW_ONLY
     keep: timedelta = timedelta(days=14)
     outbox: Outbox = DEFAULT
+    on_failure: Callable[[Failure], Decision | Awaitable[Decision]] | None = None
 
     def __post_init__(self) -> None:
         PruneInbox(self.consumer, self.keep)  # It checks both.
 
 
+class _Stopped(BaseException):
+    """The reader's `stop` is set."""
+
+
+class _Receiver:
+    """One call of an inbox."""
+
+    def __init__(self, inbox: _Settings, handler: Handler) -> None:
+        self.inbox, self._handler = inbox, handler
+        self._outlasts_outages = False
+
+    @asynccontextmanager
+    async def begin(self) -> AsyncIterator[tuple[Any, Run]]:
+        async with begin_async(self.inbox.db) as tx:
+            yield tx, lambda call: run_async(tx, self.inbox.outbox, call)
+
+    async def settle(self, result: object) -> object:
+        return await result if isawaitable(result) else result
+
+    async def handle(self, tx: Any, event: Message) -> None:
+        await cast(AsyncHandler, self._handler)(tx, event)
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def fetch(self, feed: Feed, cursor: str) -> list[Step]:
+        return await asyncio.to_thread(feed.fetch, cursor)
+
+    async def read(self, feed: Feed) -> None:
+        self._outlasts_outages = self.inbox.on_failure is not None
+        consumer = self.inbox.consumer
+        name = await self._transact(lambda _, run: find_cursor_name(run, consumer, feed.filter))
+        while True:
+            await self.sleep(feed.pause)
+            cursor = await self._transact(lambda _, run: run(ReadCursor(name)))
+            for after, event in await self.fetch(feed, cursor):
+                await self.sleep(0)
+                move = Move(name, cursor, after)
+                await (self.deliver(event, move) if event else self._pass(move))
+                if move.is_overtaken:
+                    break
+                cursor = after
+
+    async def deliver(self, event: Message, move: Move | None = None) -> bool:
+        hook, number = self.inbox.on_failure, 0
+        while True:
+            number += 1
+            attempt = Attempt(self.inbox.consumer, event.id)
+            try:
+                is_new = await self._try(attempt, event, move)
+            except Exception as error:
+                place = f"topic {event.topic}" + (f", cursor {move.after}" if move else "")
+                failure = Failure(event, place, error, number)
+                await self._explain(attempt, failure)
+                decision = await self.settle(hook(failure)) if hook and attempt.has_begun else None
+                if decision not in ("retry", "skip"):
+                    raise
+                log.warning("%s failed; the inbox will %s it: %r", failure, decision, error)
+            else:
+                await self._prune_sometimes()
+                return is_new
+            if decision == "skip":
+                if move:
+                    await self._pass(move)
+                return False
+            await self.sleep(0.05 * 2 ** min(number, 9))
+
+    async def _try(self, attempt: Attempt, event: Message, move: Move | None) -> bool:
+        is_finishing = False
+
+        async def finish(_tx: object, run: Run) -> bool:
+            nonlocal is_finishing
+            if not await attempt.finish(run):
+                is_finishing = False
+                raise Error("inbox.transaction", _LOST)
+            if move:
+                await move.save(run)
+            is_finishing = False
+            return True
+
+        async def work(tx: object, run: Run) -> bool:
+            nonlocal is_finishing
+            if move and not await move.lock(run):
+                return False
+            if not await attempt.claim(run):
+                if move:
+                    await move.save(run)
+                return False
+            if self.inbox.on_failure and event.type == "postrider.malformed":
+                raise Error("message.invalid", "the sender cannot read this row of its outbox")
+            await self.handle(tx, event)
+            is_finishing = True
+            return await finish(tx, run)
+
+        try:
+            return await self._transact(work, attempt)
+        except Error as error:
+            if not is_finishing or error.code != "inbox.transaction":
+                raise
+        # The handler has ended its transaction. The marks show whether it committed.
+        return await self._transact(finish, attempt)
+
+    async def _explain(self, attempt: Attempt, failure: Failure) -> None:
+        note = f"postrider: {failure} failed"
+        if attempt.has_begun:
+            with suppress(Exception):  # A mark of a past attempt does no harm.
+                async with self.begin() as (_, run):
+                    note += _COMMITTED * await attempt.remove_own_mark(run)
+        # Python 3.10 has no add_note, and a frozen exception refuses it.
+        vars(failure.error).setdefault("__notes__", []).append(note)
+
+    async def _pass(self, move: Move) -> None:
+        async def work(_tx: object, run: Run) -> None:
+            if await move.lock(run):
+                await move.save(run)
+
+        await self._transact(work)
+
+    async def _transact(
+        self, work: Callable[[Any, Run], Awaitable[T]], attempt: Attempt | None = None
+    ) -> T:
+        """Until a handler has begun, a retry repeats nothing but the inbox's own statements."""
+        tries, deadline = 0, 0.0
+        while True:
+            try:
+                async with self.begin() as (tx, run):
+                    return await work(tx, run)
+            except Exception as error:
+                is_refusal = isinstance(error, Error) and error.code != "inbox.locked"
+                if is_refusal or isinstance(error, TypeError) or (attempt and attempt.has_begun):
+                    raise
+                tries, deadline = tries + 1, deadline or monotonic() + _RETRY_SECONDS
+                is_outage = tries >= _TRIES or monotonic() > deadline
+                if is_outage and not self._outlasts_outages:
+                    raise
+                if is_outage:
+                    log.warning("cannot use the inbox's database; retrying: %s", error)
+                is_slow = is_outage or isinstance(error, Unfinished)
+            await self.sleep(1 if is_slow else random.uniform(0, 0.01 * tries))
+
+    async def _prune_sometimes(self) -> None:
+        try:
+            if random.random() < _PRUNE_CHANCE:
+                async with self.begin() as (_, run):
+                    await run(PruneInbox(self.inbox.consumer, self.inbox.keep))
+        except Exception as error:  # The event is handled, so its call must not fail.
+            log.warning("cannot prune the inbox: %s", error)
+
+
+class _BlockingReceiver(_Receiver):
+    """Its coroutines never pause, so they need no event loop."""
+
+    def __init__(self, inbox: _Settings, handler: Handler, stop: threading.Event | None) -> None:
+        super().__init__(inbox, handler)
+        self._stop = stop or threading.Event()
+
+    @asynccontextmanager
+    async def begin(self) -> AsyncIterator[tuple[Any, Run]]:
+        async def run_call(call: Call[T]) -> T:
+            return run(tx, self.inbox.outbox, call)
+
+        with begin(self.inbox.db) as tx:
+            yield tx, run_call
+
+    async def settle(self, result: object) -> object:
+        if isawaitable(result):
+            raise TypeError("an async handler or hook needs postrider.aio.Inbox")
+        return result
+
+    async def handle(self, tx: Any, event: Message) -> None:
+        await self.settle(self._handler(tx, event))
+
+    async def sleep(self, seconds: float) -> None:
+        if self._stop.wait(seconds):
+            raise _Stopped
+
+    async def fetch(self, feed: Feed, cursor: str) -> list[Step]:
+        return feed.fetch(cursor)
+
+
+def _complete(work: Coroutine[Any, Any, T]) -> T:
+    try:
+        work.send(None)
+    except StopIteration as end:
+        return cast(T, end.value)
+    except RuntimeError as error:
+        # The caller must get the handler's own exception, which a coroutine has wrapped.
+        if error.args == ("coroutine raised StopIteration",) and error.__cause__:
+            vars(error.__cause__).update(vars(error))
+            raise error.__cause__ from None
+        raise
+    raise AssertionError("a blocking receiver never pauses")
+
+
 class Inbox(_Settings):
     """A consumer's inbox. It remembers ids for the time `keep`.
 
-    `db` is a connection or session with no open transaction, or SQLAlchemy's engine or session
-    maker. A handler gets the connection or session, and the event.
+    `db` is a pool, SQLAlchemy's engine or session maker, or a connection or session with no open
+    transaction. A handler gets the connection or session, and the event. After a handler has
+    failed, `on_failure` returns "retry", "skip" or "stop". Without it, the inbox stops.
     """
 
     def handle_once(self, event: Message, handler: Handler) -> bool:
-        """Runs the handler in a transaction, and commits. Returns False for a repeated event."""
-        with begin(self.db) as tx:
-            is_new = self._handle(tx, event, handler)
-        self._prune_sometimes()
-        return is_new
+        """Runs the handler in a transaction, and commits. False for a repeated or skipped event."""
+        return _complete(_BlockingReceiver(self, handler, None).deliver(event))
 
     def read_feed(
         self,
@@ -75,44 +277,17 @@ class Inbox(_Settings):
         stop: threading.Event | None = None,
     ) -> None:
         """Handles each event of the HTTP feed once, until `stop` is set or the handler fails."""
-        feed, stop = Feed(url, token, restart_when_gone), stop or threading.Event()
-        while not stop.wait(feed.pause):
-            with begin(self.db) as tx:
-                cursor = run(tx, self.outbox, ReadCursor(self.consumer))
-            for after, event in feed.fetch(cursor):
-                with begin(self.db) as tx:
-                    save = SaveCursor(self.consumer, after, cursor)
-                    if stop.is_set() or not run(tx, self.outbox, save):
-                        break
-                    if event:
-                        self._handle(tx, event, handler)
-                cursor = after
-                self._prune_sometimes()
-
-    def _handle(self, tx: Any, event: Message, handler: Handler) -> bool:
-        record = FirstTime(self.consumer, event.id)
-        if not run(tx, self.outbox, record):
-            return False
-        if isawaitable(handler(tx, event)):
-            raise TypeError("an async handler needs postrider.aio.Inbox")
-        _check_still_recorded(run(tx, self.outbox, record))
-        return True
-
-    def _prune_sometimes(self) -> None:
-        if random.random() < _PRUNE_CHANCE:
-            with _pruning(), begin(self.db) as tx:
-                run(tx, self.outbox, PruneInbox(self.consumer, self.keep))
+        feed = Feed(url, token, restart_when_gone)
+        with suppress(_Stopped):
+            _complete(_BlockingReceiver(self, handler, stop).read(feed))
 
 
 class AsyncInbox(_Settings):
     """`postrider.Inbox` for asyncio."""
 
     async def handle_once(self, event: Message, handler: AsyncHandler) -> bool:
-        """Runs the handler in a transaction, and commits. Returns False for a repeated event."""
-        async with begin_async(self.db) as tx:
-            is_new = await self._handle(tx, event, handler)
-        await self._prune_sometimes()
-        return is_new
+        """Runs the handler in a transaction, and commits. False for a repeated or skipped event."""
+        return await _Receiver(self, handler).deliver(event)
 
     async def read_feed(
         self,
@@ -123,31 +298,4 @@ class AsyncInbox(_Settings):
         restart_when_gone: bool = False,
     ) -> None:
         """Handles each event of the HTTP feed once, until it is cancelled or the handler fails."""
-        feed = Feed(url, token, restart_when_gone)
-        while True:
-            await asyncio.sleep(feed.pause)
-            async with begin_async(self.db) as tx:
-                cursor = await run_async(tx, self.outbox, ReadCursor(self.consumer))
-            for after, event in await asyncio.to_thread(feed.fetch, cursor):
-                async with begin_async(self.db) as tx:
-                    save = SaveCursor(self.consumer, after, cursor)
-                    if not await run_async(tx, self.outbox, save):
-                        break
-                    if event:
-                        await self._handle(tx, event, handler)
-                cursor = after
-                await self._prune_sometimes()
-
-    async def _handle(self, tx: Any, event: Message, handler: AsyncHandler) -> bool:
-        record = FirstTime(self.consumer, event.id)
-        if not await run_async(tx, self.outbox, record):
-            return False
-        await handler(tx, event)
-        _check_still_recorded(await run_async(tx, self.outbox, record))
-        return True
-
-    async def _prune_sometimes(self) -> None:
-        if random.random() < _PRUNE_CHANCE:
-            with _pruning():
-                async with begin_async(self.db) as tx:
-                    await run_async(tx, self.outbox, PruneInbox(self.consumer, self.keep))
+        await _Receiver(self, handler).read(Feed(url, token, restart_when_gone))
