@@ -4,6 +4,7 @@ import (
 	"context"
 	"database/sql"
 	"encoding/json"
+	"sync"
 )
 
 // A Driver adapts the transactions of a library that this package does not know.
@@ -18,11 +19,42 @@ type Driver[T any] struct {
 type Client[T any] struct {
 	driver  Driver[T]
 	options []Option
+	// connection is nil for a pool.
+	connection any
+}
+
+// busy has a channel for each connection that an inbox uses. It closes when that use ends.
+var busy sync.Map
+
+type heldKey struct{ connection any }
+
+// transact makes the calls on one connection take turns, or they would share a transaction.
+func (c *Client[T]) transact(ctx context.Context, work func(context.Context, T) error) error {
+	if c.connection != nil {
+		own := make(chan struct{})
+		for {
+			other, isBusy := busy.LoadOrStore(c.connection, own)
+			if !isBusy {
+				break
+			} else if ctx.Value(heldKey{c.connection}) == other {
+				return refuse(ErrInboxTransaction, "a transaction is open already; call FirstTime inside it")
+			}
+			select {
+			case <-ctx.Done():
+				return ctx.Err()
+			case <-other.(chan struct{}):
+			}
+		}
+		defer close(own)
+		defer busy.Delete(c.connection)
+		ctx = context.WithValue(ctx, heldKey{c.connection}, own)
+	}
+	return c.driver.Transact(ctx, func(tx T) error { return work(ctx, tx) })
 }
 
 // NewClient returns a client for any library.
 func NewClient[T any](driver Driver[T], options ...Option) *Client[T] {
-	return &Client[T]{driver, options}
+	return &Client[T]{driver: driver, options: options}
 }
 
 // NewPgx returns a client for a pool of pgx, or for a connection that only the inbox uses.
@@ -34,7 +66,7 @@ func NewPgx[T interface {
 	Ping(ctx context.Context) error
 }, options ...Option) *Client[T] {
 	wrap := func(tx T, options ...Option) *Tx { return Pgx[R](tx, options...) }
-	return NewClient(Driver[T]{wrap, func(ctx context.Context, work func(T) error) error {
+	client := NewClient(Driver[T]{wrap, func(ctx context.Context, work func(T) error) error {
 		tx, err := pool.Begin(ctx)
 		if err != nil {
 			return err
@@ -45,6 +77,11 @@ func NewPgx[T interface {
 		}
 		return tx.Commit(ctx)
 	}}, options...)
+	switch pool.(type) {
+	case interface{ IsClosed() bool }, interface{ Release() }: // A pool has neither method.
+		client.connection = pool
+	}
+	return client
 }
 
 // NewSQL returns a client for database/sql. Pass [Postgres], [MySQL], [SQLite] or [SQLServer].

@@ -12,6 +12,7 @@ import (
 	"log/slog"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -37,6 +38,9 @@ type feedReader struct {
 	Feed
 	// pause comes before the next request, and least is what the last answer asked for.
 	pause, least time.Duration
+
+	filter, ackURL, acknowledged string
+	mustAcknowledge              bool
 }
 
 func (f Feed) open() (*feedReader, error) {
@@ -44,18 +48,30 @@ func (f Feed) open() (*feedReader, error) {
 	if err != nil || address.Host == "" || !strings.HasPrefix(address.Scheme, "http") {
 		return nil, errors.New("postrider: the feed's URL must be like https://orders.example/feed")
 	}
-	address.RawQuery = strings.TrimPrefix(address.RawQuery+"&timeout=15000&lastEventId=", "&")
-	address.Fragment = ""
-	f.URL = address.JoinPath("cloudevents").String()
-	return &feedReader{Feed: f}, nil
+	query := address.RawQuery
+	filters := slices.DeleteFunc(strings.Split(query, "&"), func(one string) bool {
+		return one == "" || strings.HasPrefix(one, "pagesizehint=") || strings.HasPrefix(one, "timeout=")
+	})
+	slices.Sort(filters)
+	address.RawQuery, address.Fragment, address.ForceQuery = "", "", false
+	f.URL = address.JoinPath("cloudevents").String() + "?" + strings.TrimPrefix(query+"&timeout=15000&lastEventId=", "&")
+	return &feedReader{Feed: f, filter: "?" + strings.Join(filters, "&"), ackURL: address.JoinPath("ack").String() + "?cursor="}, nil
 }
 
-// fetch returns no step after a failure that a retry can cure.
-func (r *feedReader) fetch(ctx context.Context, cursor string) ([]step, error) {
+func sleep(ctx context.Context, pause time.Duration) error {
 	select {
 	case <-ctx.Done():
-	case <-time.After(r.pause):
+	case <-time.After(pause):
 	}
+	return ctx.Err()
+}
+
+// fetch returns no step after a failure that a retry can cure. The cursor is committed.
+func (r *feedReader) fetch(ctx context.Context, cursor string) ([]step, error) {
+	if err := sleep(ctx, r.pause); err != nil {
+		return nil, err
+	}
+	r.acknowledge(ctx, cursor)
 	r.least = 0
 	steps, err := r.request(ctx, cursor)
 	var refusal *Error
@@ -74,26 +90,47 @@ func (r *feedReader) fetch(ctx context.Context, cursor string) ([]step, error) {
 	return steps, nil
 }
 
-func (r *feedReader) request(ctx context.Context, cursor string) ([]step, error) {
+func (r *feedReader) send(ctx context.Context, method, address, cursor string) (*http.Response, []byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	request, err := http.NewRequestWithContext(ctx, "GET", r.URL+url.QueryEscape(cursor), nil)
+	request, err := http.NewRequestWithContext(ctx, method, address+url.QueryEscape(cursor), nil)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	if token := strings.TrimSpace(r.Token); token != "" {
 		request.Header.Set("Authorization", "Bearer "+token)
 	}
 	response, err := cmp.Or(r.Client, http.DefaultClient).Do(request)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	defer func() { _ = response.Body.Close() }()
 	body, err := io.ReadAll(response.Body)
+	return response, body, err
+}
+
+// acknowledge returns no error, because a failure only delays retention.
+func (r *feedReader) acknowledge(ctx context.Context, cursor string) {
+	if !r.mustAcknowledge || cursor == "" || cursor == r.acknowledged {
+		return
+	}
+	response, _, err := r.send(ctx, "POST", r.ackURL, cursor)
+	if err == nil && response.StatusCode < 300 {
+		r.acknowledged = cursor
+		return
+	} else if err == nil {
+		err = errors.New(response.Status)
+	}
+	slog.WarnContext(ctx, "postrider: cannot acknowledge the feed's cursor", "error", err)
+}
+
+func (r *feedReader) request(ctx context.Context, cursor string) ([]step, error) {
+	response, body, err := r.send(ctx, "GET", r.URL, cursor)
 	if err != nil {
 		return nil, err
 	}
 	if response.StatusCode == http.StatusOK {
+		r.mustAcknowledge = response.Header.Get("Postrider-Keep-Cursor") != ""
 		return readSteps(body, cursor, response.Header.Get("Postrider-Cursor"))
 	}
 	seconds, _ := strconv.Atoi(response.Header.Get("Retry-After"))

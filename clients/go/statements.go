@@ -51,6 +51,14 @@ var (
 			SELECT consumer, id FROM postrider_inbox
 			WHERE consumer = ? AND seen_ms <= ` + nowMs + ` - 1000 * ? ORDER BY seen_ms LIMIT 10000)`,
 	}
+	// On MySQL and SQL Server, the inbox's rights allow no other way to delete than to prune.
+	removeMark = statement{
+		postgres: `WITH gone AS (DELETE FROM "%[1]s".inbox WHERE consumer = $1 AND id = '` + markID + `' RETURNING 1)
+			SELECT CAST(count(*) AS text) FROM gone`,
+		sqlServer: `exec [%[1]s].[prune_inbox] @p1, 0, 1`,
+		mysql:     `CALL postrider_prune_inbox(?, 0, 1)`,
+		sqlite:    `DELETE FROM postrider_inbox WHERE consumer = ?`,
+	}
 	readCursor = statement{
 		postgres:  `SELECT "%[1]s".read_inbox_cursor($1)`,
 		sqlServer: `exec [%[1]s].[read_inbox_cursor] @p1`,

@@ -31,12 +31,16 @@ type step struct {
 	Event                       event
 	Events                      []event
 	Steps                       []step
-	Ignore, Catch               bool
+	Ignore, Catch, Own          bool
 	Seconds                     int
 }
 
 type once struct {
 	Consumer, ID string
+	Hook         []string
+	Deliveries   []step
+	Workers      int
+	Single       bool
 	Feed         *struct {
 		URL, Token string
 		Restart    bool

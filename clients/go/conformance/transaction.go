@@ -4,9 +4,12 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"fmt"
+	"slices"
 	"time"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
 	_ "github.com/jackc/pgx/v5/stdlib"
 
 	"postrider"
@@ -17,6 +20,7 @@ type session struct {
 	request
 	wrap func(...postrider.Option) *postrider.Tx
 	exec func(string) error
+	ends map[string]func() error
 }
 
 func transact(ctx context.Context, r request) ([]any, error) {
@@ -43,9 +47,14 @@ func transact(ctx context.Context, r request) ([]any, error) {
 			request: r,
 			wrap:    func(options ...postrider.Option) *postrider.Tx { return wrap(tx, options...) },
 			exec:    func(sql string) error { _, err := tx.ExecContext(ctx, sql); return err },
+			ends:    map[string]func() error{"COMMIT": tx.Commit, "ROLLBACK": tx.Rollback},
 		}
 	}
 	if r.Once != nil {
+		db.SetMaxIdleConns(16)
+		if r.Once.Single {
+			db.SetMaxOpenConns(1)
+		}
 		return useInbox(ctx, r, postrider.NewSQL(db, wrap, postrider.WithSchema(r.Schema)), open)
 	}
 	if r.Driver == "gorm" {
@@ -81,7 +90,19 @@ func transactPgx(ctx context.Context, r request) ([]any, error) {
 			request: r,
 			wrap:    func(options ...postrider.Option) *postrider.Tx { return postrider.Pgx(tx, options...) },
 			exec:    func(sql string) error { _, err := tx.Exec(ctx, sql); return err },
+			ends: map[string]func() error{
+				"COMMIT":   func() error { return tx.Commit(ctx) },
+				"ROLLBACK": func() error { return tx.Rollback(ctx) },
+			},
 		}
+	}
+	if r.Once != nil && r.Once.Workers > 0 && !r.Once.Single {
+		pool, err := pgxpool.New(ctx, r.DB.URL+"?sslmode=disable&pool_max_conns=16")
+		if err != nil {
+			return nil, err
+		}
+		defer pool.Close()
+		return useInbox(ctx, r, postrider.NewPgx(pool), open)
 	}
 	if r.Once != nil {
 		return useInbox(ctx, r, postrider.NewPgx(conn), open)
@@ -105,6 +126,15 @@ func useInbox[T any](ctx context.Context, r request, client *postrider.Client[T]
 		return nil
 	}
 	inbox, feed := client.Inbox(r.Once.Consumer), r.Once.Feed
+	if r.Once.Hook != nil {
+		inbox.OnFailure = func(_ context.Context, failure postrider.Failure) postrider.Decision {
+			seen = append(seen, fmt.Sprintf("%v %s", failure, codeOf(failure.Err)))
+			return postrider.Decision(slices.Index([]string{"stop", "retry", "skip"}, r.Once.Hook[failure.Attempt-1]))
+		}
+	}
+	if r.Once.Deliveries != nil {
+		return deliverAll(ctx, r.Once, inbox, open), nil
+	}
 	if feed == nil {
 		isNew, err := inbox.HandleOnce(ctx, postrider.Message{ID: r.Once.ID}, handle)
 		return []any{isNew}, err
@@ -173,6 +203,9 @@ func (s session) do(ctx context.Context, step step) (any, error) {
 		return nil, tx.Reset(ctx)
 	case "savepoint":
 		return s.nest(ctx, step)
+	}
+	if step.Own {
+		return nil, s.ends[step.Text]()
 	}
 	return nil, s.exec(step.Text)
 }
