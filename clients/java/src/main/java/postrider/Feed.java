@@ -9,7 +9,9 @@ import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse;
 import java.util.ArrayList;
+import java.util.Arrays;
 import java.util.List;
+import java.util.Objects;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
@@ -28,6 +30,13 @@ public record Feed(URI url, String token, boolean restartWhenGone) {
   /** A cursor, and the event that comes with it, or null. */
   record Step(String cursor, Message event) {}
 
+  /** What a reader keeps between its requests. */
+  static final class Client {
+    final HttpClient http = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
+    boolean mustAcknowledge;
+    String acknowledged = "";
+  }
+
   /** Names a feed whose reader fails if it has missed events. */
   public Feed(String url, String token) {
     this(URI.create(url), token, false);
@@ -38,19 +47,48 @@ public record Feed(URI url, String token, boolean restartWhenGone) {
     return "Feed[" + url + "]";
   }
 
-  /** Uses HTTP Feeds, whose one cursor covers all partitions. Retries what a retry can cure. */
-  List<Step> fetch(HttpClient http, String cursor) throws InterruptedException {
-    var request = HttpRequest.newBuilder(url.resolve(url.getRawPath().replaceAll("/+$", "")
-        + "/cloudevents?" + (url.getRawQuery() == null ? "" : url.getRawQuery() + "&")
-        + "timeout=15000&lastEventId=" + URLEncoder.encode(cursor, UTF_8)));
-    if (token != null) {
-      request.header("Authorization", "Bearer " + token.strip());
+  /** Returns the same text for all addresses that select the same events of a feed. */
+  String readFilter() {
+    return "?" + String.join("&", Arrays.stream(Objects.toString(url.getRawQuery(), "").split("&"))
+        .filter(one -> one.matches("(?!pagesizehint=|timeout=).+")).sorted().toList());
+  }
+
+  private HttpRequest.Builder buildRequest(String route, String cursor) {
+    var request = HttpRequest.newBuilder(url.resolve(
+        url.getRawPath().replaceAll("/+$", "") + route + URLEncoder.encode(cursor, UTF_8)));
+    return token == null ? request : request.header("Authorization", "Bearer " + token.strip());
+  }
+
+  /** The cursor must be committed. A failure only delays retention. */
+  void acknowledge(Client client, String cursor) throws InterruptedException {
+    if (!client.mustAcknowledge || cursor.isEmpty() || cursor.equals(client.acknowledged)) {
+      return;
     }
+    var request = buildRequest("/ack?cursor=", cursor).POST(HttpRequest.BodyPublishers.noBody());
+    var call = client.http.sendAsync(request.build(), HttpResponse.BodyHandlers.discarding());
+    try {
+      int status = call.get(1, TimeUnit.MINUTES).statusCode();
+      if (status >= 300) {
+        throw new IOException("status " + status);
+      }
+      client.acknowledged = cursor;
+    } catch (ExecutionException | TimeoutException | IOException error) {
+      LOG.log(System.Logger.Level.WARNING, "cannot acknowledge the feed's cursor: " + error);
+    } finally {
+      call.cancel(true);
+    }
+  }
+
+  /** Uses HTTP Feeds, whose one cursor covers all partitions. Retries what a retry can cure. */
+  List<Step> fetch(Client client, String cursor) throws InterruptedException {
+    String query = url.getRawQuery() == null ? "" : url.getRawQuery() + "&";
+    var request = buildRequest("/cloudevents?" + query + "timeout=15000&lastEventId=", cursor);
     for (long pauseMs = 250; ; pauseMs = Math.min(2 * pauseMs, 30_000)) {
       // A request's own time-out does not cover the body.
-      var call = http.sendAsync(request.build(), HttpResponse.BodyHandlers.ofString(UTF_8));
+      var call = client.http.sendAsync(request.build(), HttpResponse.BodyHandlers.ofString(UTF_8));
       try {
         var response = call.get(1, TimeUnit.MINUTES);
+        client.mustAcknowledge = response.headers().firstValue("postrider-keep-cursor").isPresent();
         String asked = response.headers().firstValue("retry-after").orElse("");
         if (asked.matches("\\d{1,4}")) {
           pauseMs = Math.max(pauseMs, Long.parseLong(asked) * 1000);

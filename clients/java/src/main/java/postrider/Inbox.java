@@ -1,10 +1,8 @@
 package postrider;
 
-import java.net.http.HttpClient;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
-import java.util.concurrent.ThreadLocalRandom;
 import javax.sql.DataSource;
 
 /**
@@ -12,8 +10,27 @@ import javax.sql.DataSource;
  *
  * @param outbox names the schema
  * @param keep how long ids are remembered
+ * @param onFailure is asked after a handler has failed; if it is null, the inbox stops
  */
-public record Inbox(Transactions transactions, String consumer, Outbox outbox, Duration keep) {
+public record Inbox(Transactions transactions, String consumer, Outbox outbox, Duration keep,
+    FailureHook onFailure) {
+  /** A retry follows a pause that grows. A skipped event stays unhandled. A stop throws. */
+  public enum Decision { RETRY, SKIP, STOP }
+
+  /** What the hook decides about. {@code attempt} starts at 1 in each call. */
+  public record Failure(Message event, String place, Exception error, int attempt) {
+    @Override
+    public String toString() {
+      return "event %s (key %s, %s)".formatted(event.id(), event.key(), place);
+    }
+  }
+
+  /** Runs outside the handler's transaction. */
+  public interface FailureHook {
+    /** Returns what the inbox does next. */
+    Decision decide(Failure failure);
+  }
+
   /** It must make its changes in the transaction, and let the database's errors escape. */
   public interface Handler {
     /** Handles an event that is new. */
@@ -32,98 +49,130 @@ public record Inbox(Transactions transactions, String consumer, Outbox outbox, D
     <T> T run(Work<T> work) throws SQLException;
   }
 
+  /** A manager that knows whether the calling thread holds a connection already. */
+  interface Joinable extends Transactions {
+    /** Returns what runs in the caller's transaction, or null if there is none to join. */
+    Transactions findCallers();
+  }
+
+  /** Makes an inbox without a hook. */
+  public Inbox(Transactions transactions, String consumer, Outbox outbox, Duration keep) {
+    this(transactions, consumer, outbox, keep, null);
+  }
+
   /** Uses plain JDBC, and keeps ids for 14 days. With Spring, see {@link SpringOutbox#inbox}. */
   public Inbox(DataSource dataSource, String consumer) {
     this(new Transactions() {
       @Override
       public <T> T run(Work<T> work) throws SQLException {
         try (Connection tx = dataSource.getConnection()) {
-          tx.setAutoCommit(false);
+          return commit(tx, work);
+        }
+      }
+    }, consumer, new Outbox(), Duration.ofDays(14));
+  }
+
+  /** Uses one connection in auto-commit mode, on which concurrent calls take turns. */
+  public Inbox(Connection connection, String consumer) {
+    this(new Transactions() {
+      @Override
+      public <T> T run(Work<T> work) throws SQLException {
+        synchronized (connection) {
+          if (!connection.getAutoCommit()) {
+            throw new PostriderException("inbox.transaction",
+                "a transaction is open already; turn auto-commit on, or call firstTime inside it");
+          }
           try {
-            T result = work.run(tx);
-            tx.commit();
-            return result;
-          } catch (Throwable error) {
+            return commit(connection, work);
+          } finally {
             try {
-              tx.rollback();
-            } catch (SQLException ended) {
-              error.addSuppressed(ended);
+              connection.setAutoCommit(true);
+            } catch (SQLException lost) {
+              // The next call reports it. Here it would hide the outcome of the work.
             }
-            throw error;
           }
         }
       }
     }, consumer, new Outbox(), Duration.ofDays(14));
   }
 
+  private static <T> T commit(Connection tx, Work<T> work) throws SQLException {
+    tx.setAutoCommit(false);
+    try {
+      T result = work.run(tx);
+      tx.commit();
+      return result;
+    } catch (Throwable error) {
+      try {
+        tx.rollback();
+      } catch (SQLException ended) {
+        error.addSuppressed(ended);
+      }
+      throw error;
+    }
+  }
+
   /** Returns a copy for the schema of this outbox. */
   public Inbox withOutbox(Outbox outbox) {
-    return new Inbox(transactions, consumer, outbox, keep);
+    return new Inbox(transactions, consumer, outbox, keep, onFailure);
   }
 
   /** Returns a copy that remembers ids for this long. */
   public Inbox withKeep(Duration keep) {
-    return new Inbox(transactions, consumer, outbox, keep);
+    return new Inbox(transactions, consumer, outbox, keep, onFailure);
   }
 
-  /** Runs the handler in a transaction, and commits. Returns false for a repeated event. */
+  /** Returns a copy that asks this hook after a handler has failed. */
+  public Inbox withOnFailure(FailureHook onFailure) {
+    return new Inbox(transactions, consumer, outbox, keep, onFailure);
+  }
+
+  /** Runs the handler in a transaction, and commits. False for a repeated or skipped event. */
   public boolean handleOnce(Message event, Handler handler) throws SQLException {
-    boolean isNew = transactions.run(tx -> handle(tx, event, handler));
-    pruneSometimes();
-    return isNew;
+    var joined = transactions instanceof Joinable manager ? manager.findCallers() : null;
+    boolean isJoined = joined != null;
+    return new Receiver(this, isJoined ? joined : transactions, handler, isJoined, false)
+        .deliver(event, null);
   }
 
   /** Handles each event of the HTTP feed once, until an interrupt or a failure of the handler. */
   public void readFeed(Feed feed, Handler handler) throws SQLException, InterruptedException {
-    var http = HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).build();
+    try {
+      follow(feed, new Receiver(this, transactions, handler, false, onFailure != null));
+    } catch (SQLException | RuntimeException error) {
+      // An interrupt also ends the pause before a retry.
+      if (onFailure != null && Thread.interrupted()) {
+        throw (InterruptedException) new InterruptedException().initCause(error);
+      }
+      throw error;
+    }
+  }
+
+  private void follow(Feed feed, Receiver receiver) throws SQLException, InterruptedException {
+    var client = new Feed.Client();
+    String filter = feed.readFilter();
+    String name = receiver.transact(tx -> Move.findCursorName(outbox, tx, consumer, filter), null);
     while (true) {
-      String cursor = transactions.run(tx -> outbox.readCursor(tx, consumer));
-      var steps = feed.fetch(http, cursor);
+      String cursor = receiver.transact(tx -> outbox.readCursor(tx, name), null);
+      feed.acknowledge(client, cursor);
+      var steps = feed.fetch(client, cursor);
       // A proxy may answer at once instead of waiting for an event.
       Thread.sleep(steps.isEmpty() ? 100 : 0);
       for (Feed.Step step : steps) {
-        if (Thread.currentThread().isInterrupted() || !follow(cursor, step, handler)) {
+        var move = new Move(outbox, name, cursor, step.cursor());
+        if (step.event() == null) {
+          receiver.transact(move::pass, null);
+        } else {
+          receiver.deliver(step.event(), move);
+        }
+        if (Thread.interrupted()) {
+          throw new InterruptedException();
+        }
+        if (move.isOvertaken) {
           break;
         }
         cursor = step.cursor();
-        pruneSometimes();
       }
-    }
-  }
-
-  /** Returns false if another reader of this consumer has moved the cursor. */
-  private boolean follow(String cursor, Feed.Step step, Handler handler) throws SQLException {
-    return transactions.run(tx -> {
-      boolean isSaved = outbox.saveCursor(tx, consumer, step.cursor(), cursor);
-      if (isSaved && step.event() != null) {
-        handle(tx, step.event(), handler);
-      }
-      return isSaved;
-    });
-  }
-
-  private boolean handle(Connection tx, Message event, Handler handler) throws SQLException {
-    if (!outbox.firstTime(tx, consumer, event.id())) {
-      return false;
-    }
-    handler.handle(tx, event);
-    // A handler that swallowed a database's error may have lost the transaction.
-    if (outbox.firstTime(tx, consumer, event.id())) {
-      throw new PostriderException("inbox.transaction",
-          "the handler's transaction was rolled back; let the database's errors escape");
-    }
-    return true;
-  }
-
-  // Chance needs no state, so short processes prune too. The event is already handled, so a
-  // failure here must not reach the caller.
-  private void pruneSometimes() {
-    try {
-      if (ThreadLocalRandom.current().nextInt(100) == 0) {
-        transactions.run(tx -> outbox.pruneInbox(tx, consumer, keep));
-      }
-    } catch (SQLException | RuntimeException error) {
-      Feed.LOG.log(System.Logger.Level.WARNING, "cannot prune the inbox", error);
     }
   }
 }

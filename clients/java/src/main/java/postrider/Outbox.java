@@ -106,6 +106,11 @@ public final class Outbox {
     run(tx, findStatements(tx).reset());
   }
 
+  boolean removeMark(Connection tx, String name) throws SQLException {
+    checkOpen(tx, "inbox.transaction");
+    return run(tx, findStatements(tx).removeMark(), name).equals("1");
+  }
+
   String readCursor(Connection tx, String consumer) throws SQLException {
     return run(tx, findStatements(tx).readCursor(), checkConsumer(consumer));
   }

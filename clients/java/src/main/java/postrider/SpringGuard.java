@@ -3,12 +3,14 @@ package postrider;
 import static org.springframework.transaction.support.TransactionSynchronizationManager.getResource;
 import static org.springframework.transaction.support.TransactionSynchronizationManager.getSynchronizations;
 import static org.springframework.transaction.support.TransactionSynchronizationManager.isActualTransactionActive;
+import static org.springframework.transaction.support.TransactionSynchronizationManager.isCurrentTransactionReadOnly;
 import static org.springframework.transaction.support.TransactionSynchronizationManager.isSynchronizationActive;
 import static org.springframework.transaction.support.TransactionSynchronizationManager.registerSynchronization;
 
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Savepoint;
+import java.util.List;
 import javax.sql.DataSource;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.ConnectionHolder;
@@ -32,11 +34,7 @@ final class SpringGuard {
     if (!isActualTransactionActive()) {
       throw new PostriderException(code, "no transaction is open; add @Transactional");
     }
-    // Spring reports a transaction during the callbacks after its end. Only the stack tells.
-    var callbacks = STACK.walk(frames -> frames
-        .filter(one -> TransactionSynchronization.class.isAssignableFrom(one.getDeclaringClass())
-            && one.getMethodName().startsWith("afterCom"))
-        .map(StackWalker.StackFrame::getDeclaringClass).toList());
+    var callbacks = listCallbacks();
     ConnectionHolder holder = new Manager(jdbc.getDataSource()).findHolder();
     // A method that joins a transaction with this mark ends without a commit, and without an error.
     boolean isDoomed = holder != null && holder.isRollbackOnly();
@@ -57,6 +55,21 @@ final class SpringGuard {
       }
       return work.run(tx);
     });
+  }
+
+  /** Returns whether this thread has a transaction on the data source that can still write. */
+  static boolean canJoin(JdbcTemplate jdbc) {
+    ConnectionHolder holder = new Manager(jdbc.getDataSource()).findHolder();
+    return isActualTransactionActive() && isSynchronizationActive() && holder != null
+        && !holder.isRollbackOnly() && !isCurrentTransactionReadOnly() && listCallbacks().isEmpty();
+  }
+
+  /** Spring reports a transaction during the callbacks after its end. Only the stack tells. */
+  private static List<Class<?>> listCallbacks() {
+    return STACK.walk(frames -> frames
+        .filter(one -> TransactionSynchronization.class.isAssignableFrom(one.getDeclaringClass())
+            && one.getMethodName().startsWith("afterCom"))
+        .<Class<?>>map(StackWalker.StackFrame::getDeclaringClass).toList());
   }
 
   private static boolean succeeds(Attempt attempt) {

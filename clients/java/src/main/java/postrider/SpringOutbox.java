@@ -67,15 +67,29 @@ public final class SpringOutbox {
     });
   }
 
-  /** Returns a consumer's inbox. Each handler runs in a new transaction of this manager. */
+  /**
+   * Returns a consumer's inbox. Each handler runs in a new transaction of this manager. But inside
+   * {@code @Transactional}, {@code handleOnce} joins that transaction, because a second connection
+   * could exhaust the pool. Then acknowledge the event only after that transaction has committed.
+   */
   public Inbox inbox(String consumer, PlatformTransactionManager manager) {
-    var template = new TransactionTemplate(manager);
-    template.setPropagationBehavior(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
-    return new Inbox(new Inbox.Transactions() {
-      @Override
-      public <T> T run(Inbox.Work<T> work) {
-        return template.execute(status -> SpringGuard.run(jdbc, "inbox.transaction", work));
-      }
-    }, consumer, outbox, Duration.ofDays(14));
+    var transactions = new Managed(jdbc, manager, TransactionDefinition.PROPAGATION_REQUIRES_NEW);
+    return new Inbox(transactions, consumer, outbox, Duration.ofDays(14));
+  }
+
+  private record Managed(JdbcTemplate jdbc, PlatformTransactionManager manager, int propagation)
+      implements Inbox.Joinable {
+    @Override
+    public <T> T run(Inbox.Work<T> work) {
+      var template = new TransactionTemplate(manager);
+      template.setPropagationBehavior(propagation);
+      return template.execute(status -> SpringGuard.run(jdbc, "inbox.transaction", work));
+    }
+
+    @Override
+    public Inbox.Transactions findCallers() {
+      return SpringGuard.canJoin(jdbc)
+          ? new Managed(jdbc, manager, TransactionDefinition.PROPAGATION_REQUIRED) : null;
+    }
   }
 }

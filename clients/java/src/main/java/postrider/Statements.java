@@ -1,8 +1,8 @@
 package postrider;
 
-/** The SQL for one database. */
+/** The SQL for one database. On MySQL and SQL Server, an inbox may delete only by pruning. */
 record Statements(String append, String cancel, String firstTime, String prune, String readCursor,
-    String saveCursor, String appended, String reset) {
+    String saveCursor, String appended, String reset, String removeMark) {
   private static final String NOW_MS = "(julianday('now') - 2440587.5) * 86400000";
 
   static final Statements SQLITE = new Statements(
@@ -18,13 +18,15 @@ record Statements(String append, String cancel, String firstTime, String prune, 
           + " ON CONFLICT DO UPDATE SET feed_cursor = excluded.feed_cursor WHERE feed_cursor = ?",
       "SELECT result FROM postrider_appended",
       "INSERT INTO postrider_reset_for_tests (file)"
-          + " SELECT file FROM pragma_database_list WHERE name = 'main'");
+          + " SELECT file FROM pragma_database_list WHERE name = 'main'",
+      "DELETE FROM postrider_inbox WHERE consumer = ?");
 
   static final Statements MYSQL = new Statements(
       "CALL postrider_append_many(?, ?)", "CALL postrider_cancel(?)",
       "CALL postrider_first_time(?, ?)", "CALL postrider_prune_inbox(?, ?, ?)",
       "CALL postrider_read_inbox_cursor(?)", "CALL postrider_save_inbox_cursor(?, ?, ?)",
-      "CALL postrider_appended()", "CALL postrider_reset_for_tests()");
+      "CALL postrider_appended()", "CALL postrider_reset_for_tests()",
+      "CALL postrider_prune_inbox(?, 0, 1)");
 
   static Statements postgres(String schema, String outbox) {
     String home = quote(schema) + ".";
@@ -38,7 +40,9 @@ record Statements(String append, String cancel, String firstTime, String prune, 
         "SELECT coalesce(json_agg(e), '[]') FROM (SELECT id, key, topic, type, content_type,"
             + " headers, not_before, encode(payload, 'hex') AS hex"
             + " FROM " + home + quote(outbox + "_appended") + "()) AS e",
-        "SELECT " + home + "reset_for_tests()");
+        "SELECT " + home + "reset_for_tests()",
+        "WITH gone AS (DELETE FROM " + home + "inbox WHERE consumer = ? AND id = '"
+            + Attempt.MARK_ID + "' RETURNING 1) SELECT count(*) FROM gone");
   }
 
   static Statements sqlServer(String schema) {
@@ -46,7 +50,8 @@ record Statements(String append, String cancel, String firstTime, String prune, 
     return new Statements(
         exec + "[append_many] ?, ?", exec + "[cancel] ?", exec + "[first_time] ?, ?",
         exec + "[prune_inbox] ?, ?, ?", exec + "[read_inbox_cursor] ?",
-        exec + "[save_inbox_cursor] ?, ?, ?", exec + "[appended]", exec + "[reset_for_tests]");
+        exec + "[save_inbox_cursor] ?, ?, ?", exec + "[appended]", exec + "[reset_for_tests]",
+        exec + "[prune_inbox] ?, 0, 1");
   }
 
   private static String quote(String name) {

@@ -63,6 +63,21 @@ public class PackageTest {
   }
 
   @Test
+  public void springsInboxCommitsAndRollsBackWithItsCaller() throws Exception {
+    var source = openWithoutAutoCommit();
+    var manager = new DataSourceTransactionManager(source);
+    var inbox = new SpringOutbox(source).inbox("joined", manager);
+    var event = new Message(ID, "k", "t", "T", null, "", Map.of(), new byte[0]);
+    var caller = manager.getTransaction(null);
+    assertEquals(true, inbox.handleOnce(event, (tx, one) -> {}));
+    manager.rollback(caller);
+    caller = manager.getTransaction(null);
+    assertEquals(true, inbox.handleOnce(event, (tx, one) -> {}));
+    manager.commit(caller);
+    assertEquals(false, inbox.handleOnce(event, (tx, one) -> {}));
+  }
+
+  @Test
   public void aroundTheCommitSpringFailsExactlyWhatIsNotSaved() {
     var source = openWithoutAutoCommit();
     var outbox = new SpringOutbox(new TransactionAwareDataSourceProxy(source));

@@ -17,13 +17,14 @@ record Request(String op, String driver, Database db, String end, List<Step> ste
     String base64, Given event, int count, List<Step> after, Once once, String transport, String id,
     String key, String type, String contentType) {
 
-  record Once(String consumer, UUID id, Address feed) {}
+  record Once(String consumer, UUID id, Address feed, List<String> hook, List<Step> deliveries,
+      int workers, boolean single) {}
 
   record Address(String url, String token, boolean restart) {}
 
   record Step(@SerializedName("do") String action, Given event, List<Given> events, boolean ignore,
       @SerializedName("catch") boolean isCaught, List<Step> steps, String end, String text,
-      String consumer, String id, long seconds, String on) {}
+      String consumer, String id, long seconds, String on, boolean own) {}
 
   record Database(String kind, String server,
       String host, int port, String user, String password, String name, String path) {

@@ -5,8 +5,13 @@ import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.util.ArrayList;
+import java.util.Arrays;
 import java.util.List;
+import java.util.Locale;
 import java.util.Map;
+import java.util.UUID;
+import java.util.concurrent.Executors;
+import java.util.concurrent.TimeUnit;
 import javax.sql.DataSource;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DataSourceTransactionManager;
@@ -60,9 +65,21 @@ record Steps(DataSource source, Outbox outbox) {
     Inbox inbox = isSpring ? new SpringOutbox(source, outbox).inbox(once.consumer(), manager)
         : new Inbox(source, once.consumer()).withOutbox(outbox);
     List<Object> seen = new ArrayList<>();
+    if (once.hook() != null) {
+      inbox = inbox.withOnFailure(failure -> {
+        String code = failure.error() instanceof PostriderException ours ? ours.code() : "other";
+        seen.add(failure + " " + code);
+        String decision = once.hook().get(failure.attempt() - 1);
+        return Inbox.Decision.valueOf(decision.toUpperCase(Locale.ROOT));
+      });
+    }
+    if (once.deliveries() != null) {
+      try (var one = once.single() && !isSpring ? source.getConnection() : null) {
+        return deliverAll(once, one == null ? inbox : new Inbox(one, once.consumer()), isSpring);
+      }
+    }
     Inbox.Handler handler = (tx, event) -> {
-      runEach(request.steps(), (step, one) -> isSpring
-          ? runSpringStep(step, one) : runJdbcStep(tx, step, one));
+      handle(tx, request.steps(), isSpring);
       if (request.end().equals("rollback") || event.type().equals("Stop")) {
         throw new Stop();
       }
@@ -79,6 +96,39 @@ record Steps(DataSource source, Outbox outbox) {
       return seen;
     }
     throw new IllegalStateException("the reader ended by itself");
+  }
+
+  private void handle(Connection tx, List<Step> steps, boolean isSpring) throws SQLException {
+    runEach(steps, (step, one) -> isSpring && !step.own()
+        ? runSpringStep(step, one) : runJdbcStep(tx, step, one));
+  }
+
+  private List<Object> deliverAll(Request.Once once, Inbox inbox, boolean isSpring)
+      throws InterruptedException {
+    var results = new Object[once.deliveries().size()];
+    var workers = Executors.newFixedThreadPool(once.workers());
+    for (int next = 0; next < results.length; next++) {
+      int at = next;
+      Step delivery = once.deliveries().get(at);
+      var id = UUID.fromString(delivery.id());
+      var event = new Message(id, "k", "t", "T", null, "", Map.of(), new byte[0]);
+      workers.execute(() -> {
+        try {
+          results[at] = inbox.handleOnce(event, (tx, one) -> {
+            handle(tx, delivery.steps(), isSpring);
+            if (delivery.end().equals("rollback")) {
+              throw new Stop();
+            }
+          });
+        } catch (SQLException | RuntimeException error) {
+          String notes = Arrays.toString(error.getSuppressed());
+          results[at] = (error instanceof Stop ? "own" : error) + " " + notes;
+        }
+      });
+    }
+    workers.shutdown();
+    workers.awaitTermination(1, TimeUnit.HOURS);
+    return List.of(results);
   }
 
   private List<Object> runWithJdbc(List<Step> steps, String end) throws SQLException {
@@ -150,7 +200,13 @@ record Steps(DataSource source, Outbox outbox) {
         return runJdbcStep(second, step, chosen);
       }
     }
-    switch (step.action()) {
+    switch (step.own() ? step.text() : step.action()) {
+      case "COMMIT":
+        tx.commit();
+        return null;
+      case "ROLLBACK":
+        tx.rollback();
+        return null;
       case "append":
         return chosen.append(tx, step.event().toEvent());
       case "appendAll":
