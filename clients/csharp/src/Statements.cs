@@ -13,9 +13,10 @@ public enum SqlDialect
     MySql,
 }
 
+/// <summary>On MySQL and SQL Server, the inbox's rights allow no other way to remove a mark than to prune.</summary>
 internal sealed record Statements(
     string Append, string Cancel, string FirstTime, string Prune, string ReadCursor, string SaveCursor,
-    string Appended, string Reset)
+    string Appended, string Reset, string RemoveMark)
 {
     private const string NowMs = "(julianday('now') - 2440587.5) * 86400000";
 
@@ -35,7 +36,9 @@ internal sealed record Statements(
                 $"SELECT {home}.save_inbox_cursor({a}, {b}, {c})::text",
                 "SELECT coalesce(json_agg(e), '[]')::text FROM (SELECT id, key, topic, type, content_type, headers, "
                     + $"not_before, encode(payload, 'hex') AS hex FROM {home}.{Quote(outbox + "_appended")}()) AS e",
-                $"SELECT {home}.reset_for_tests()::text"),
+                $"SELECT {home}.reset_for_tests()::text",
+                $"WITH gone AS (DELETE FROM {home}.inbox WHERE consumer = {a} AND id = '{Guid.Empty}' RETURNING 1) "
+                    + "SELECT count(*)::text FROM gone"),
             SqlDialect.SqlServer => new(
                 $"{exec}.[append_many] {a}, {b}",
                 $"{exec}.[cancel] {a}",
@@ -44,7 +47,8 @@ internal sealed record Statements(
                 $"{exec}.[read_inbox_cursor] {a}",
                 $"{exec}.[save_inbox_cursor] {a}, {b}, {c}",
                 $"{exec}.[appended]",
-                $"{exec}.[reset_for_tests]"),
+                $"{exec}.[reset_for_tests]",
+                $"{exec}.[prune_inbox] {a}, 0, 1"),
             SqlDialect.Sqlite => new(
                 $"INSERT INTO postrider_append_many (events, bytes, on_duplicate) VALUES ({a}, {b}, {c})",
                 $"DELETE FROM postrider_later WHERE id = {a}",
@@ -58,7 +62,8 @@ internal sealed record Statements(
                     + $"ON CONFLICT DO UPDATE SET feed_cursor = excluded.feed_cursor WHERE feed_cursor = {c}",
                 "SELECT result FROM postrider_appended",
                 "INSERT INTO postrider_reset_for_tests (file) "
-                    + "SELECT file FROM pragma_database_list WHERE name = 'main'"),
+                    + "SELECT file FROM pragma_database_list WHERE name = 'main'",
+                $"DELETE FROM postrider_inbox WHERE consumer = {a}"),
             SqlDialect.MySql => new(
                 $"CALL postrider_append_many({a}, {b})",
                 $"CALL postrider_cancel({a})",
@@ -67,7 +72,8 @@ internal sealed record Statements(
                 $"CALL postrider_read_inbox_cursor({a})",
                 $"CALL postrider_save_inbox_cursor({a}, {b}, {c})",
                 "CALL postrider_appended()",
-                "CALL postrider_reset_for_tests()"),
+                "CALL postrider_reset_for_tests()",
+                $"CALL postrider_prune_inbox({a}, 0, 1)"),
             _ => throw new ArgumentOutOfRangeException(nameof(dialect)),
         };
     }

@@ -82,7 +82,17 @@ static async Task<List<object?>> UseInboxAsync(Outbox outbox, JsonNode request, 
         if ((string?)request["end"] == "rollback" || received.Type == "Stop") throw new OperationCanceledException();
         seen.Add(received.Id);
     }
-    var inbox = new Inbox(FindSource(request["db"]!), (string)once["consumer"]!) { Outbox = outbox };
+    Task<InboxDecision> DecideAsync(InboxFailure failure)
+    {
+        seen.Add($"{failure} {(failure.Error as PostriderException)?.Code ?? "other"}");
+        return Task.FromResult(Enum.Parse<InboxDecision>((string)once["hook"]![failure.Attempt - 1]!, ignoreCase: true));
+    }
+    using var single = (bool?)once["single"] == true ? Connect(request["db"]!) : null;
+    var consumer = (string)once["consumer"]!;
+    var inbox = single is null
+        ? new Inbox(FindSource(request["db"]!), consumer) { Outbox = outbox, OnFailure = once["hook"] is null ? null : DecideAsync }
+        : new Inbox(single, consumer);
+    if (once["deliveries"] is JsonArray deliveries) return await DeliverAllAsync(inbox, [.. deliveries], (int)once["workers"]!);
     if (once["feed"] is not { } feed)
     {
         var received = new StoredEvent((Guid)once["id"]!, "k", "t", "T", "", new Dictionary<string, string>(), default);
@@ -98,6 +108,32 @@ static async Task<List<object?>> UseInboxAsync(Outbox outbox, JsonNode request, 
         // The handler has ended the reader.
     }
     return seen;
+}
+
+static async Task<List<object?>> DeliverAllAsync(Inbox inbox, JsonNode?[] deliveries, int workers)
+{
+    // ODBC blocks, so each worker needs a thread.
+    ThreadPool.SetMinThreads(2 * workers, workers);
+    var results = new object?[deliveries.Length];
+    await Parallel.ForAsync(0, results.Length, new ParallelOptions { MaxDegreeOfParallelism = workers }, async (at, token) =>
+    {
+        var delivery = deliveries[at]!;
+        async Task HandleAsync(DbTransaction tx, StoredEvent _)
+        {
+            await RunStepsAsync(inbox.Outbox, tx, delivery);
+            if ((string?)delivery["end"] == "rollback") throw new OperationCanceledException();
+        }
+        try
+        {
+            var received = new StoredEvent((Guid)delivery["id"]!, "k", "t", "T", "", new Dictionary<string, string>(), default);
+            results[at] = await inbox.HandleOnceAsync(received, HandleAsync, token);
+        }
+        catch (Exception error)
+        {
+            results[at] = $"{(error is OperationCanceledException ? "own" : error.Message)} {error.Data["postrider"]}";
+        }
+    });
+    return [.. results];
 }
 
 static async Task<StoredEvent> DecodeAsync(JsonNode raw)
@@ -186,6 +222,9 @@ static async Task<object?> RunStepAsync(Outbox outbox, DbTransaction tx, JsonNod
             return (await outbox.AppendedAsync(tx)).Select(ToSeen);
         case "reset":
             await outbox.ResetAsync(tx);
+            return null;
+        case "sql" when step["own"] is not null:
+            await ((string?)step["text"] == "COMMIT" ? tx.CommitAsync() : tx.RollbackAsync());
             return null;
         case "sql":
             await ExecuteAsync(tx, (string)step["text"]!);
