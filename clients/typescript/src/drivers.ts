@@ -33,6 +33,7 @@ interface Knex {
   raw(sql: string, values: Parameter[]): unknown;
   client: { dialect: string };
   isTransaction?: boolean;
+  isCompleted?(): boolean;
 }
 interface Mssql {
   request(): {
@@ -43,7 +44,7 @@ interface Mssql {
 interface Kysely {
   isTransaction: boolean;
   selectNoFrom(select: never): { compile(): { sql: string } };
-  executeQuery(query: never): Promise<{ rows: unknown[] }>;
+  withoutPlugins(): { executeQuery(query: never): Promise<{ rows: unknown[] }> };
 }
 /** An entity manager, or a data source or query runner with one. */
 interface TypeOrm {
@@ -127,7 +128,8 @@ function describeKysely(tx: Kysely): Driver {
   const dialect = Object.entries(signs).find(([sign]) => sample.includes(sign))?.[1] ?? "sqlite";
   const run: Driver["run"] = async (sql, parameters) => {
     const query = { kind: "RawNode", sqlFragments: [sql], parameters: [] };
-    return (await tx.executeQuery({ sql, parameters, query } as never)).rows;
+    // A plugin may parse a result that looks like JSON.
+    return (await tx.withoutPlugins().executeQuery({ sql, parameters, query } as never)).rows;
   };
   const marks = dialect === "sqlserver" ? "@1 @2 @3" : undefined;
   return { ...describe("kysely", dialect, tx.isTransaction, run), marks };
@@ -190,7 +192,8 @@ export function findDriver(tx: Transaction): Driver {
     return describe("connection", "mysql", !can("getConnection"), run);
   }
   if (has(tx, "raw")) {
-    const driver = describe("orm", tx.client.dialect, !!tx.isTransaction, tx.raw.bind(tx));
+    const isOpen = !!tx.isTransaction && !tx.isCompleted?.();
+    const driver = describe("orm", tx.client.dialect, isOpen, tx.raw.bind(tx));
     return { ...driver, marks: "? ? ?", isUnsure: driver.dialect === "sqlite" };
   }
   if (has(tx, "request")) {

@@ -21,7 +21,14 @@ export function warn(message: string): void {
   process.emitWarning(message, "PostriderWarning");
 }
 
-/** Returns a function that fetches the steps after a cursor. After a failure, it returns none. */
+/** Returns the same text for all addresses that select the same events of a feed. */
+export function readFilter(address: string | URL): string {
+  const parts = new URL(address).search.slice(1).split("&");
+  const filters = parts.filter((one) => /^(?!pagesizehint=|timeout=)./.test(one));
+  return `?${filters.sort().join("&")}`;
+}
+
+/** Returns a function that fetches the steps after a committed cursor, or none after a failure. */
 export function openFeed(address: string | URL, options: FeedOptions) {
   const url = new URL(address);
   if (!/^https?:$/.test(url.protocol) || url.password) {
@@ -31,6 +38,18 @@ export function openFeed(address: string | URL, options: FeedOptions) {
   url.searchParams.set("timeout", "15000");
   const headers = new Headers(options.token ? { authorization: `Bearer ${options.token}` } : {});
   let pauseMs = 0;
+  let mustAcknowledge = false;
+  let acknowledged = "";
+  const acknowledge = async (cursor: string, signal: AbortSignal) => {
+    if (!mustAcknowledge || !cursor || cursor === acknowledged) return;
+    // The next answer sets this again, so an acknowledgement that hangs cannot block reading.
+    mustAcknowledge = false;
+    const target = new URL(`ack?cursor=${encodeURIComponent(cursor)}`, url);
+    const response = await fetch(target, { method: "POST", headers, signal });
+    await response.body?.cancel();
+    if (response.ok) acknowledged = cursor;
+    else warn(`cannot acknowledge the feed's cursor: status ${response.status}`);
+  };
   return async (cursor: string): Promise<Step[]> => {
     url.searchParams.set("lastEventId", cursor);
     const request = new AbortController();
@@ -41,7 +60,9 @@ export function openFeed(address: string | URL, options: FeedOptions) {
     try {
       options.signal?.throwIfAborted();
       await sleep(pauseMs, undefined, { signal: request.signal });
+      await acknowledge(cursor, request.signal);
       const response = await fetch(url, { headers, signal: request.signal });
+      mustAcknowledge = response.headers.has("postrider-keep-cursor");
       leastMs = 1000 * Math.min(Number(response.headers.get("retry-after")), 3600) || leastMs;
       const steps = await readSteps(response, cursor, options);
       // A proxy may answer at once instead of waiting for an event.

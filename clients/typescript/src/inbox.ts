@@ -1,19 +1,45 @@
 // Handles each event once: its id, the reader's cursor and the handler's changes are one commit.
 
+import { setTimeout as sleep } from "node:timers/promises";
 import { isAsyncFunction } from "node:util/types";
-import { findDriver, isSynchronous, type Transaction } from "./drivers.js";
+import type { Rows, Steps } from "./attempt.js";
+import {
+  Attempt,
+  complete,
+  findCursorName,
+  isThenable,
+  Move,
+  openRows,
+  Unfinished,
+} from "./attempt.js";
+import { isSynchronous, type Transaction } from "./drivers.js";
 import { PostriderError } from "./error.js";
 import type { StoredEvent } from "./event.js";
-import { type FeedOptions, openFeed, warn } from "./feed.js";
-import { checkConsumer, Outbox, toBytes } from "./outbox.js";
-import { type Call, createRunner, type Runner, readBoolean } from "./run.js";
+import { type FeedOptions, openFeed, readFilter, warn } from "./feed.js";
+import { checkConsumer, Outbox } from "./outbox.js";
+import { createRunner, type Runner } from "./run.js";
 import { type Database, type TransactionOf, transact } from "./transact.js";
+
+/** A retry follows a pause that grows. A skipped event stays unhandled. `stop` throws the error. */
+export type Decision = "retry" | "skip" | "stop";
+
+/** What `onFailure` decides about. As a string, it names the event's id, key and place. */
+export interface Failure {
+  event: StoredEvent;
+  place: string;
+  error: unknown;
+  /** It starts at 1 in each call. */
+  attempt: number;
+  toString(): string;
+}
 
 export interface InboxOptions {
   /** Postrider's schema on PostgreSQL and SQL Server. Default: `postrider`. */
   schema?: string | undefined;
   /** How long ids are remembered. Default: 14 days. */
   keepSeconds?: number | undefined;
+  /** It is asked after a handler has failed. Without it, the inbox stops. */
+  onFailure?: ((failure: Failure) => Decision | PromiseLike<Decision>) | undefined;
 }
 
 /** It must make its changes through `tx`, and let the database's errors escape. */
@@ -21,23 +47,9 @@ export type Handler<Db> = (tx: TransactionOf<Db>, event: StoredEvent) => unknown
 
 /** One call in a hundred prunes. Chance needs no state, so short processes prune too. */
 const PRUNE_CHANCE = 0.01;
-
-function isThenable(value: unknown): value is PromiseLike<unknown> {
-  return typeof Object(value).then === "function";
-}
-
-/** Like `await`, but a value that is no promise gives other code no turn. */
-function chain<A, B>(
-  value: A | PromiseLike<A>,
-  next: (value: A) => B | Promise<B>,
-): B | Promise<B> {
-  return isThenable(value) ? Promise.resolve(value as PromiseLike<A>).then(next) : next(value);
-}
-
-function refuseLoss(): never {
-  const message = "the handler's transaction was rolled back; let the database's errors escape";
-  throw new PostriderError("inbox.transaction", message);
-}
+/** Each try discards one dead connection, and a usual pool has fewer than this. */
+const TRIES = 20;
+const RETRY_MS = 5000;
 
 /** A consumer's inbox in `db`, which is your driver's pool or client. */
 export class Inbox<Db extends Database> {
@@ -46,6 +58,7 @@ export class Inbox<Db extends Database> {
   readonly #keepSeconds: number;
   readonly #outbox: Outbox;
   readonly #run: Runner;
+  readonly #onFailure: InboxOptions["onFailure"];
 
   constructor(db: Db, consumer: string, options: InboxOptions = {}) {
     const { schema = "postrider", keepSeconds = 14 * 86_400 } = options;
@@ -55,74 +68,132 @@ export class Inbox<Db extends Database> {
     this.#keepSeconds = keepSeconds;
     this.#outbox = new Outbox({ schema });
     this.#run = createRunner(schema, "outbox");
+    this.#onFailure = options.onFailure;
   }
 
-  /** Runs the handler in a transaction, and commits. Returns false for a repeated event. */
-  async handleOnce(event: StoredEvent, handler: Handler<Db>): Promise<boolean> {
-    const isNew = await transact(this.#db, (tx) => this.#handle(tx, event, handler));
-    await this.#pruneSometimes();
-    return isNew;
+  /** Runs the handler in a transaction, and commits. False for a repeated or skipped event. */
+  handleOnce(event: StoredEvent, handler: Handler<Db>): Promise<boolean> {
+    return this.#deliver(event, handler);
   }
 
   /** Handles each event of the HTTP feed once, until `signal` aborts or the handler fails. */
   async readFeed(url: string | URL, handler: Handler<Db>, options: FeedOptions = {}) {
     const fetchSteps = openFeed(url, options);
-    const values = [this.#consumer];
-    while (!options.signal?.aborted) {
-      let previous = await transact(this.#db, (tx) =>
-        this.#run(tx, () => ({ sql: "readCursor", values, read: (rows) => rows.join() })),
-      );
-      for (const { cursor, event } of await fetchSteps(previous)) {
-        const save: Call<boolean> = {
-          sql: "saveCursor",
-          values: [...values, cursor, previous],
-          guard: "inbox",
-          read: readBoolean,
-        };
-        const handle = (tx: Transaction) =>
-          // Another reader of this consumer may have moved the cursor.
-          chain(
-            this.#run(tx, () => save),
-            (isSaved: boolean) =>
-              isSaved && event ? chain(this.#handle(tx, event, handler), () => true) : isSaved,
-          );
-        if (options.signal?.aborted || !(await transact(this.#db, handle))) break;
-        previous = cursor;
-        await this.#pruneSometimes();
+    const findName = (rows: Rows) =>
+      complete(findCursorName(rows, this.#consumer, readFilter(url)));
+    try {
+      const name = await this.#retry(findName, options);
+      while (!options.signal?.aborted) {
+        let previous = await this.#retry((rows) => rows.readCursor(name), options);
+        for (const { cursor, event } of await fetchSteps(previous)) {
+          if (options.signal?.aborted) break;
+          const move = new Move(name, previous, cursor);
+          if (event) await this.#deliver(event, handler, move, options);
+          else await this.#retry((rows) => complete(move.pass(rows)), options);
+          if (move.isOvertaken) break;
+          previous = cursor;
+        }
       }
+    } catch (error) {
+      // The signal also ends the pause before a retry.
+      if (!options.signal?.aborted || Object(error).code !== "ABORT_ERR") throw error;
     }
   }
 
-  #handle(tx: Transaction, event: StoredEvent, handler: Handler<Db>): boolean | Promise<boolean> {
-    const mustFinish = isSynchronous(this.#db as Transaction);
-    const run = () => {
-      const result =
-        mustFinish && isAsyncFunction(handler)
-          ? Promise.resolve()
-          : handler(tx as TransactionOf<Db>, event);
-      if (mustFinish && isThenable(result)) {
-        result.then(undefined, () => {});
-        throw new TypeError("with better-sqlite3, a handler must be synchronous");
-      }
-      // A handler that swallowed a database's error may have lost the transaction.
-      return chain(
-        chain(result, () => this.#isRecorded(tx, event.id)),
-        (isKept: boolean) => isKept || refuseLoss(),
-      );
+  async #deliver(event: StoredEvent, handler: Handler<Db>, move?: Move, reader?: FeedOptions) {
+    const place = `topic ${event.topic}${move ? `, cursor ${move.after}` : ""}`;
+    const named = {
+      event,
+      place,
+      toString: () => `event ${event.id} (key ${event.key}, ${place})`,
     };
-    return chain(
-      this.#outbox.firstTime(tx, this.#consumer, event.id),
-      (isNew: boolean) => isNew && run(),
-    );
+    for (let number = 1; ; number++) {
+      const attempt = new Attempt(this.#consumer, event.id);
+      const work = (rows: Rows) => complete(this.#handle(rows, attempt, event, handler, move));
+      try {
+        const isNew = await this.#retry(work, reader, attempt).catch((error) => {
+          if (!attempt.hasEnded) throw error;
+          // The handler has ended its transaction. The marks show whether it committed.
+          return this.#transact((rows) => complete(attempt.finish(rows, move)));
+        });
+        await this.#pruneSometimes();
+        return isNew;
+      } catch (error) {
+        const failure = { ...named, error, attempt: number };
+        await this.#explain(attempt, failure);
+        const mayAsk = attempt.hasBegun && !reader?.signal?.aborted;
+        const decision = mayAsk && (await this.#onFailure?.(failure));
+        if (decision !== "retry" && decision !== "skip") throw error;
+        warn(`${failure} failed; the inbox will ${decision} it: ${error}`);
+        if (decision === "skip") break;
+      }
+      await sleep(50 << Math.min(number, 9), undefined, { signal: reader?.signal });
+    }
+    if (move) await this.#retry((rows) => complete(move.pass(rows)), reader);
+    return false;
   }
 
-  #isRecorded(tx: Transaction, id: string): boolean | Promise<boolean> {
-    if (findDriver(tx).dialect !== "sqlite") {
-      return chain(this.#outbox.firstTime(tx, this.#consumer, id), (isNew: boolean) => !isNew);
+  *#handle(
+    rows: Rows,
+    attempt: Attempt,
+    event: StoredEvent,
+    handler: Handler<Db>,
+    move?: Move,
+  ): Steps<boolean> {
+    if (move && !(yield* move.lock(rows))) return false;
+    if (!(yield* attempt.claim(rows))) {
+      yield move?.save(rows);
+      return false;
     }
-    // Not every driver notices that SQLite has rolled back, and a write would then be committed.
-    const values = [this.#consumer, toBytes(id)];
-    return this.#run(tx, () => ({ sql: "isRecorded", values, read: readBoolean }));
+    if (this.#onFailure && event.type === "postrider.malformed") {
+      throw new PostriderError("message.invalid", "the sender cannot read this row of its outbox");
+    }
+    const mustFinish = isSynchronous(this.#db as Transaction);
+    const result =
+      mustFinish && isAsyncFunction(handler)
+        ? Promise.resolve()
+        : handler(rows.tx as TransactionOf<Db>, event);
+    if (mustFinish && isThenable(result)) {
+      result.then(undefined, () => {});
+      throw new TypeError("with better-sqlite3, a handler must be synchronous");
+    }
+    yield result;
+    return yield* attempt.finish(rows, move);
+  }
+
+  /** Node prints an error's properties, and callers may rely on its type and message. */
+  async #explain(attempt: Attempt, failure: Failure): Promise<void> {
+    let note = `${failure} failed`;
+    const remove = (rows: Rows) => rows.removeMark(attempt.ownMark);
+    // A mark of a past attempt does no harm, so this may fail.
+    if (attempt.hasBegun && (await this.#transact(remove).catch(() => false))) {
+      note += "; its handler has committed some work, which a retry repeats";
+    }
+    const { error } = failure;
+    if (!(error instanceof Error && Reflect.set(error, "postrider", note))) warn(note);
+  }
+
+  #transact<T>(work: (rows: Rows) => T | Promise<T>): Promise<T> {
+    return transact(this.#db, (tx) => work(openRows(tx, this.#outbox, this.#run)));
+  }
+
+  /** Until a handler has begun, a retry repeats nothing but the inbox's own statements. */
+  async #retry<T>(work: (rows: Rows) => T | Promise<T>, reader?: FeedOptions, attempt?: Attempt) {
+    let deadline = 0;
+    for (let tries = 1; ; tries++) {
+      try {
+        return await this.#transact(work);
+      } catch (error) {
+        const isRefusal = error instanceof PostriderError && error.code !== "inbox.locked";
+        if (isRefusal || error instanceof TypeError || attempt?.hasBegun) throw error;
+        deadline ||= performance.now() + RETRY_MS;
+        const isOutage = tries >= TRIES || performance.now() > deadline;
+        if (isOutage && !(reader && this.#onFailure)) throw error;
+        if (isOutage) warn(`cannot use the inbox's database; retrying: ${error}`);
+        const pauseMs = isOutage || error instanceof Unfinished ? 1000 : Math.random() * 10 * tries;
+        await sleep(pauseMs, undefined, { signal: reader?.signal });
+      }
+    }
   }
 
   async #pruneSometimes(): Promise<void> {

@@ -1,10 +1,20 @@
 import type { Driver } from "./drivers.js";
 
 export type Statements = Record<
-  "append" | "cancel" | "firstTime" | "prune" | "readCursor" | "saveCursor" | "appended" | "reset",
+  | "append"
+  | "cancel"
+  | "firstTime"
+  | "prune"
+  | "removeMark"
+  | "readCursor"
+  | "saveCursor"
+  | "appended"
+  | "reset",
   string
-> & { isRecorded?: string };
+>;
 
+/** A mark is a row of the inbox with a name of its own, and this id. */
+export const MARK_ID = "00000000-0000-0000-0000-000000000000";
 const NOW_MS = "(julianday('now') - 2440587.5) * 86400000";
 const SQLITE: Statements = {
   append: "INSERT INTO postrider_append_many (events, bytes, on_duplicate) VALUES (?, ?, ?)",
@@ -14,7 +24,7 @@ const SQLITE: Statements = {
   prune: `DELETE FROM postrider_inbox WHERE (consumer, id) IN (
     SELECT consumer, id FROM postrider_inbox WHERE consumer = ? AND seen_ms <= ${NOW_MS} - 1000 * ?
     ORDER BY seen_ms LIMIT CAST(? AS INTEGER)) RETURNING '' AS result`,
-  isRecorded: "SELECT 'true' AS result FROM postrider_inbox WHERE consumer = ? AND id = ?",
+  removeMark: "DELETE FROM postrider_inbox WHERE consumer = ? RETURNING '1' AS result",
   readCursor: "SELECT feed_cursor AS result FROM postrider_inbox_cursor WHERE consumer = ?",
   saveCursor: `INSERT INTO postrider_inbox_cursor VALUES (?, ?) ON CONFLICT DO UPDATE
     SET feed_cursor = excluded.feed_cursor WHERE feed_cursor = ? RETURNING 'true' AS result`,
@@ -27,6 +37,8 @@ const MYSQL: Statements = {
   cancel: "CALL postrider_cancel(?)",
   firstTime: "CALL postrider_first_time(?, ?)",
   prune: "CALL postrider_prune_inbox(?, ?, ?)",
+  // Here and on SQL Server, the inbox's rights allow no other way to delete.
+  removeMark: "CALL postrider_prune_inbox(?, 0, 1)",
   readCursor: "CALL postrider_read_inbox_cursor(?)",
   saveCursor: "CALL postrider_save_inbox_cursor(?, ?, ?)",
   appended: "CALL postrider_appended()",
@@ -50,6 +62,7 @@ export function writeStatements(driver: Driver, schema: string, outbox: string):
       cancel: `${NEEDS_TRANSACTION} ${exec}.[cancel] ${a}`,
       firstTime: `${exec}.[first_time] ${a}, ${b}`,
       prune: `${exec}.[prune_inbox] ${a}, ${b}, ${c}`,
+      removeMark: `${exec}.[prune_inbox] ${a}, 0, 1`,
       readCursor: `${exec}.[read_inbox_cursor] ${a}`,
       saveCursor: `${exec}.[save_inbox_cursor] ${a}, ${b}, ${c}`,
       appended: `${exec}.[appended]`,
@@ -63,6 +76,8 @@ export function writeStatements(driver: Driver, schema: string, outbox: string):
     cancel: `SELECT ${own("cancel")}(${a}::text)::text AS result`,
     firstTime: `SELECT ${home}.first_time(${a}, ${b})::text AS result`,
     prune: `SELECT ${home}.prune_inbox(${a}, ${b}::text::interval, ${c}::text::int)::text AS result`,
+    removeMark: `WITH gone AS (DELETE FROM ${home}.inbox WHERE consumer = ${a} AND id = '${MARK_ID}'
+      RETURNING 1) SELECT count(*)::text AS result FROM gone`,
     readCursor: `SELECT ${home}.read_inbox_cursor(${a}) AS result`,
     saveCursor: `SELECT ${home}.save_inbox_cursor(${a}, ${b}, ${c})::text AS result`,
     appended: `SELECT coalesce(json_agg(e), '[]')::text AS result FROM (SELECT id, key, topic, type,

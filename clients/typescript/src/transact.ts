@@ -100,14 +100,40 @@ async function runOnPool<T>(pool: Recognised, work: Work<T>): Promise<T> {
   // Without a listener, a lost connection of pg would end the process. Its statements fail anyway.
   const ignore = () => {};
   tx.on("error", ignore);
+  // The same holds for the idle connections of its pool, which the pool then replaces.
+  if (pool.listenerCount?.("error") === 0) pool.on("error", ignore);
   return runOnConnection(tx, work).finally(() => {
     tx.removeListener("error", ignore);
     tx.release();
   });
 }
 
-async function begin<T>(db: Recognised, name: Driver["name"], work: Work<T>): Promise<T> {
-  const run = async (tx: Transaction) => work(tx);
+/**
+ * Waits for the work as well as the driver. Knex answers as soon as a handler ends its transaction,
+ * and other drivers report a failed rollback in place of the work's error.
+ */
+function begin<T>(db: Recognised, name: Driver["name"], work: Work<T>): Promise<T> {
+  let running: Promise<T> | undefined;
+  const run = (tx: Transaction) => {
+    running = (async () => work(tx))().catch(async (error) => {
+      // If its ROLLBACK found no transaction, TypeORM would take the next one for a savepoint.
+      const connection = findOnlyConnection(db, name);
+      if (connection?.inTransaction === false) connection.exec("BEGIN");
+      throw error;
+    });
+    return running;
+  };
+  // Prisma does not notice a handler's COMMIT, after which SQLite has committed each statement.
+  const acceptIfCommitted = (error: unknown) =>
+    running && /cannot commit - no transaction is active/.test(`${error}`)
+      ? running
+      : Promise.reject(error);
+  return beginInDriver(db, name, run)
+    .catch(acceptIfCommitted)
+    .finally(() => running);
+}
+
+async function beginInDriver<T>(db: Recognised, name: Driver["name"], run: Work<T>): Promise<T> {
   const plain = name === "connection" && (db.promise?.() ?? db);
   if (plain) return (isPool(plain) ? runOnPool : runOnConnection)(plain, run);
   if (name === "prisma") return db.$transaction(run);

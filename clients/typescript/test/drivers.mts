@@ -8,12 +8,14 @@ import type { Kysely } from "kysely";
 import type { TransactionSql } from "postgres";
 import type { EntityManager } from "typeorm";
 import type { Database as Pool, StoredEvent, Transaction, TransactionOf } from "../src/index.js";
-import { type FeedOptions, Inbox } from "../src/index.js";
+import { type FeedOptions, Inbox, type InboxOptions } from "../src/index.js";
 
 export interface Database {
   kind: "postgres" | "mysql" | "sqlite" | "sqlserver";
   url: string;
   path: string;
+  /** Whether the inbox gets one connection, where the driver offers the choice. */
+  single?: boolean | undefined;
 }
 
 /** A pool or a transaction. `nest` opens a transaction in a pool, and else a savepoint. */
@@ -26,7 +28,7 @@ type Work = (scope: Scope, event: StoredEvent) => Promise<void>;
 export interface Opened extends Scope {
   /** The pool that the connection `tx` came from, if `tx` is not the pool itself. */
   pool?: Transaction;
-  inbox(consumer: string, schema?: string): ReturnType<ReturnType<typeof openInbox>>;
+  inbox(consumer: string, options: InboxOptions): ReturnType<ReturnType<typeof openInbox>>;
   close(): unknown;
 }
 type Open = (db: Database) => Promise<Opened>;
@@ -63,8 +65,8 @@ function nestBySql(
 const BEGIN = ["BEGIN", "COMMIT", "ROLLBACK"] as const;
 
 function openInbox<Db extends Pool>(db: Db, wrap: (tx: TransactionOf<Db>) => Scope) {
-  return (consumer: string, schema?: string) => {
-    const inbox = new Inbox(db, consumer, { schema });
+  return (consumer: string, options: InboxOptions) => {
+    const inbox = new Inbox(db, consumer, options);
     return {
       handleOnce: (event: StoredEvent, work: Work) =>
         inbox.handleOnce(event, (tx) => work(wrap(tx), event)),
@@ -74,12 +76,20 @@ function openInbox<Db extends Pool>(db: Db, wrap: (tx: TransactionOf<Db>) => Sco
   };
 }
 
+/** Kysely and Drizzle do not listen to a connection's errors, which would end the process. */
+async function openPgPool(connectionString: string) {
+  const pool = new (await import("pg")).Pool({ connectionString });
+  return pool.on("connect", (client) => client.on("error", () => {})).on("error", () => {});
+}
+
 export const drivers: Record<string, Open> = {
-  async pg({ url }) {
+  async pg({ url, single }) {
     const pool = new (await import("pg")).Pool({ connectionString: url });
     const client = await pool.connect();
     const scope = nestBySql(client, (text) => client.query(text), BEGIN);
-    const inbox = openInbox(pool, (tx) => nestBySql(tx, (text) => tx.query(text)));
+    const inbox = single
+      ? openInbox(client, () => scope)
+      : openInbox(pool, (tx) => nestBySql(tx, (text) => tx.query(text)));
     return { ...scope, pool, inbox, close: () => [client.release(), pool.end()][1] };
   },
 
@@ -96,7 +106,7 @@ export const drivers: Record<string, Open> = {
     const dialects = {
       postgres: async () =>
         new kysely.PostgresDialect({
-          pool: new (await import("pg")).Pool({ connectionString: url }),
+          pool: await openPgPool(url),
         }),
       mysql: async () =>
         new kysely.MysqlDialect({ pool: (await import("mysql2")).createPool(url) as never }),
@@ -104,7 +114,8 @@ export const drivers: Record<string, Open> = {
         new kysely.SqliteDialect({ database: new (await import("better-sqlite3")).default(path) }),
       sqlserver: () => Promise.reject(new Error("not tested")),
     };
-    const db = new kysely.Kysely<object>({ dialect: await dialects[kind]() });
+    const plugins = [new kysely.ParseJSONResultsPlugin()];
+    const db = new kysely.Kysely<object>({ dialect: await dialects[kind](), plugins });
     const wrap = (tx: Kysely<object>) => nestBySql(tx, (text) => kysely.sql.raw(text).execute(tx));
     const nest: Scope["nest"] = (work) => db.transaction().execute((tx) => work(wrap(tx)));
     return { ...wrap(db), nest, inbox: openInbox(db, wrap), close: () => db.destroy() };
@@ -161,7 +172,7 @@ export const drivers: Record<string, Open> = {
 
   async drizzle({ kind, url }) {
     if (kind === "mysql") return openDrizzleOnMysql(url);
-    const db = (await import("drizzle-orm/node-postgres")).drizzle(url);
+    const db = (await import("drizzle-orm/node-postgres")).drizzle(await openPgPool(url));
     const wrap = (tx: Omit<typeof db, "$client">): Scope => ({
       tx,
       sql: (text) => tx.execute(text),
@@ -183,10 +194,12 @@ export const drivers: Record<string, Open> = {
   },
 
   async knex({ kind, url, path }) {
+    // Knex would log a lost connection to stdout, which is for the answers.
+    const log = { warn: console.error, error: console.error };
     const db = (await import("knex")).default(
       kind === "sqlite"
         ? { client: "better-sqlite3", connection: { filename: path }, useNullAsDefault: true }
-        : { client: kind === "mysql" ? "mysql2" : "pg", connection: url },
+        : { client: kind === "mysql" ? "mysql2" : "pg", connection: url, log },
     );
     const wrap = (tx: Knex): Scope => ({
       tx,
@@ -200,12 +213,15 @@ export const drivers: Record<string, Open> = {
     const db = new (await import("better-sqlite3")).default(path, { timeout: TIMEOUT_MS });
     const scope = nestBySql(db, (text) => db.exec(text), ["BEGIN IMMEDIATE", "COMMIT", "ROLLBACK"]);
     // The kit's handlers are asynchronous, so they go through the adapter.
-    const runTransaction = async <T,>(work: (tx: typeof db) => Promise<T>) => {
-      let result: T | undefined;
-      await scope.nest(async () => {
-        result = await work(db);
+    let last: Promise<unknown> = Promise.resolve();
+    const runTransaction = <T,>(work: (tx: typeof db) => Promise<T>) => {
+      const result = last.then(async () => {
+        const value = await work(db.exec("BEGIN IMMEDIATE"));
+        db.exec("COMMIT");
+        return value;
       });
-      return result as T;
+      last = result.catch(() => db.inTransaction && db.exec("ROLLBACK"));
+      return result;
     };
     return { ...scope, inbox: openInbox({ runTransaction }, () => scope), close: () => db.close() };
   },

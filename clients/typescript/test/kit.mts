@@ -22,7 +22,7 @@ type Step = { on?: "pool" | "second"; catch?: boolean } & (
   | { do: "appendAll"; events: Given[]; ignore?: boolean }
   | ({ do: "savepoint" } & Block)
   | { do: "cancel"; id: string }
-  | { do: "sql"; text: string }
+  | { do: "sql"; text: string; own?: boolean }
   | { do: "firstTime" | "handleOnce"; consumer: string; id: string }
   | { do: "pruneInbox"; consumer: string; seconds: number }
   | { do: "appended" | "reset" }
@@ -36,7 +36,15 @@ interface Work extends Block {
   traceparent?: string;
   copies?: number;
   after?: Step[];
-  once?: { consumer: string; id: string; feed?: { url: string; token: string; restart: boolean } };
+  once?: {
+    consumer: string;
+    id: string;
+    hook?: api.Decision[];
+    deliveries?: (Block & { id: string })[];
+    workers: number;
+    single: boolean;
+    feed?: { url: string; token: string; restart: boolean };
+  };
 }
 interface Raw {
   op: "decode";
@@ -116,7 +124,10 @@ async function runStep(all: Context, own: Scope, step: Step): Promise<unknown> {
     case "savepoint":
       return runBlock(all, scope, step);
     case "sql":
-      await scope.sql(step.text);
+      // Only Knex gives a handler methods that end its transaction.
+      if (step.own && Object(scope.tx).isCompleted)
+        await Object(scope.tx)[step.text.toLowerCase()]();
+      else await scope.sql(step.text);
       return null;
     case "firstTime":
       return outbox.firstTime(scope.tx, step.consumer, step.id);
@@ -166,7 +177,32 @@ async function useInbox(all: Context, opened: Opened, work: Work, once: NonNulla
     if (work.end === "rollback" || event.type === "Stop") throw ROLLBACK;
     seen.push(event.id);
   };
-  const inbox = opened.inbox(once.consumer, work.schema);
+  const decide = (failure: api.Failure) => {
+    seen.push(`${failure} ${readCode(failure.error)}`);
+    return once.hook?.[failure.attempt - 1] ?? "stop";
+  };
+  const inbox = opened.inbox(once.consumer, {
+    schema: work.schema,
+    onFailure: once.hook && decide,
+  });
+  if (once.deliveries) {
+    const results: unknown[] = [];
+    const queue = once.deliveries.entries();
+    const deliver = async () => {
+      for (const [at, { id, steps, end }] of queue) {
+        const own = new Error("the handler fails");
+        const play = async (scope: Scope) => {
+          await runSteps(all, scope, steps);
+          if (end === "rollback") throw own;
+        };
+        results[at] = await inbox
+          .handleOnce({ id, key: "k", topic: "t" } as StoredEvent, play)
+          .catch((error) => `${error === own ? "own" : error} ${error.postrider}`);
+      }
+    };
+    await Promise.all(Array.from({ length: once.workers }, deliver));
+    return results;
+  }
   if (!once.feed) return [await inbox.handleOnce({ id: once.id } as StoredEvent, handle)];
   const { url, token, restart: restartWhenGone } = once.feed;
   await inbox.readFeed(url, handle, { token, restartWhenGone }).catch(ignoreRollback);
@@ -174,7 +210,7 @@ async function useInbox(all: Context, opened: Opened, work: Work, once: NonNulla
 }
 
 async function runWork(work: Work) {
-  const scope = await drivers[work.driver]?.(work.db);
+  const scope = await drivers[work.driver]?.({ ...work.db, single: work.once?.single });
   if (!scope) throw new Error(`unknown driver ${work.driver}`);
   const [, traceId = "", spanId = "", flags] = work.traceparent?.split("-") ?? [];
   const span = trace.setSpanContext(context.active(), {
@@ -214,8 +250,12 @@ async function recordTsql(schema: string) {
   await outbox.pruneInbox(tx, "a");
   await outbox.appended(tx);
   await outbox.reset(tx);
-  const { readCursor, saveCursor } = writeStatements({ dialect: "sqlserver" } as never, schema, "");
-  return [...sent, readCursor, saveCursor];
+  const { readCursor, saveCursor, removeMark } = writeStatements(
+    { dialect: "sqlserver" } as never,
+    schema,
+    "",
+  );
+  return [...sent, readCursor, saveCursor, removeMark];
 }
 
 async function bench(url: string, event: OutboxEvent, count: number) {
