@@ -85,6 +85,15 @@ class Store:
             with closing(sqlite3.connect(self.db["path"], 60)) as db:
                 db.executescript(sql)
 
+    def list_numbers(self, sql: str) -> list[int]:
+        """Like `execute`, for a query with one column."""
+        if self.db["kind"] == "sqlite":
+            with closing(sqlite3.connect(self.db["path"], 60)) as db:
+                return [number for [number] in db.execute(sql)]
+        if self.db["kind"] == "mysql":
+            return list(map(int, run_mysql(self.db, f"USE {self.db['name']}; {sql}").split()))
+        return list(map(int, self.query(sql.replace("postrider_", "postrider.")).split()))
+
     def append(self, events: list[Json]) -> list[str]:
         """Appends on PostgreSQL without a package, and returns the ids."""
         file = self.folder / "append.sql"
@@ -125,9 +134,9 @@ def describe_mysql(server: str, name: str) -> Json:
     return db | {"dsn": "{user}:{password}@tcp({host}:{port})/{name}".format(**db)}
 
 
-def run_mysql(db: Json, sql: str) -> None:
+def run_mysql(db: Json, sql: str) -> str:
     login = [f"--{part}={db[part]}" for part in ("host", "port", "user", "password")]
-    run(["mariadb", "--no-defaults", "--protocol=tcp", *login, "--execute", sql])
+    return run(["mariadb", "--no-defaults", "-N", "--protocol=tcp", *login, "--execute", sql])
 
 
 @dataclass

@@ -9,6 +9,7 @@ from .cases import Case, complete
 from .consumers import check_consumers
 from .decoders import Recording, check_decoders
 from .feed_reader import check_feed_reader
+from .handlers import check_handlers
 from .language import Driver, Language, Program
 from .microsoft import check_cosmos, check_tsql
 from .pages import check_page, check_readme
@@ -65,10 +66,14 @@ class Suite:
 
     def _run_program(self, language: Language, program: Program) -> None:
         report = self.report
+        covered = {"mariadb"}
         for driver in language.drivers:
             for kind in driver.databases + ["mariadb"] * ("mysql" in driver.databases):
+                # The long run of careless handlers takes a language's first driver for a database.
+                size = 2000 if self.is_full and kind not in covered else 16
+                covered.add(kind)
                 with report.guard(name := f"{language.name}/{driver.name}/{kind}"):
-                    self._run_driver(name, program, driver, kind)
+                    self._run_driver(name, program, driver, kind, size)
         if report.wants(name := f"{language.name}/webhook"):
             with report.guard(name):
                 store = self.servers.create("postgres").init()
@@ -92,7 +97,9 @@ class Suite:
                 answer = program.ask(**session.build_request(steps=[step]))
                 expect(f"error in {answer!r:.500}", answer.get("error"), "append.invalid")
 
-    def _run_driver(self, prefix: str, program: Program, driver: Driver, kind: str) -> None:
+    def _run_driver(
+        self, prefix: str, program: Program, driver: Driver, kind: str, size: int
+    ) -> None:
         report = self.report
         dialect = "mysql" if kind == "mariadb" else kind
         cases = [case for case in self.cases if dialect in case.databases]
@@ -130,6 +137,8 @@ class Suite:
         ):
             with report.case(name):
                 check_feed_reader(Session(program, driver.name, self.servers.create(kind)))
+        if kind != "sqlserver":
+            check_handlers(report, prefix, program, driver, lambda: self.servers.create(kind), size)
         if kind == "postgres" and report.wants(name := f"{prefix}/1,000 events are one statement"):
             with report.case(name):
                 store = stores.get("") or self.servers.create(kind).init()
