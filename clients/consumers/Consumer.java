@@ -1,11 +1,23 @@
+import com.azure.core.amqp.AmqpRetryOptions;
 import com.azure.messaging.servicebus.ServiceBusClientBuilder;
 import com.azure.messaging.servicebus.ServiceBusReceiverClient;
+import com.azure.messaging.servicebus.models.DeadLetterOptions;
+import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.function.Supplier;
+import org.apache.kafka.clients.consumer.CommitFailedException;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
+import org.apache.kafka.clients.consumer.OffsetAndMetadata;
+import org.apache.kafka.clients.producer.KafkaProducer;
+import org.apache.kafka.clients.producer.ProducerRecord;
+import org.apache.kafka.common.TopicPartition;
+import org.apache.kafka.common.errors.RebalanceInProgressException;
 import org.apache.kafka.common.serialization.ByteArrayDeserializer;
+import org.apache.kafka.common.serialization.ByteArraySerializer;
 import org.postgresql.ds.PGPoolingDataSource;
 import postrider.Feed;
 import postrider.Inbox;
@@ -13,22 +25,35 @@ import postrider.Message;
 
 /** The application around the pages' consumers. Each block goes below its name. */
 final class Consumer {
+  final Inbox inbox;
+  final Inbox.Handler ship = (tx, event) -> {
+    try (var insert = tx.prepareStatement("INSERT INTO shipments (details) VALUES (?)")) {
+      insert.setString(1, event.text());
+      insert.execute();
+    }
+  };
+
+  Consumer(Inbox inbox) {
+    this.inbox = inbox;
+  }
+
   @SuppressWarnings("deprecation") // The driver's own pool saves a dependency.
   public static void main(String[] args) throws Exception {
     var env = System.getenv();
     var pool = new PGPoolingDataSource();
     pool.setUrl("jdbc:postgresql://%s:%s/%s?user=%s".formatted(
         env.get("PGHOST"), env.get("PGPORT"), env.get("PGDATABASE"), env.get("PGUSER")));
-    var inbox = new Inbox(pool, "shipping");
-    Inbox.Handler ship = (tx, event) -> {
-      try (var insert = tx.prepareStatement("INSERT INTO shipments (details) VALUES (?)")) {
-        insert.setString(1, event.text());
-        insert.execute();
-      }
-    };
-    if (env.get("TRANSPORT").equals("feed")) {
+    new Consumer(new Inbox(pool, "shipping")).read(env.get("TRANSPORT"));
+    // After a signal, the JVM's exit status does not show whether the loop has ended.
+    System.out.println("the loop has ended");
+  }
+
+  // block: handle
+
+  void read(String transport) throws Exception {
+    if (transport.equals("feed")) {
       // block: feed
-    } else if (env.get("TRANSPORT").equals("kafka")) {
+    } else if (transport.equals("kafka")) {
       // block: kafka
     } else {
       // block: servicebus

@@ -1,13 +1,17 @@
 // The application around the pages' consumers. Each block goes below its name.
 
-import { isServiceBusError, ServiceBusClient } from "@azure/service-bus";
+import { once } from "node:events";
+import { isServiceBusError, ServiceBusClient, type ServiceBusSessionReceiver } from "@azure/service-bus";
 import { Kafka } from "kafkajs";
 import pg from "pg";
-import { fromKafka, fromServiceBus, type Handler, Inbox } from "./src/index.js";
+import { fromKafka, fromServiceBus, type Handler, Inbox, type StoredEvent } from "./src/index.js";
 
-const inbox = new Inbox(new pg.Pool(), "shipping");
+const pool = new pg.Pool().on("error", (error) => console.warn(error.message));
+const inbox = new Inbox(pool, "shipping");
 const ship: Handler<pg.Pool> = (tx, event) =>
   tx.query("INSERT INTO shipments (details) VALUES ($1)", [event.json()]);
+
+// block: handle
 
 if (process.env.TRANSPORT === "feed") {
   // block: feed
@@ -16,3 +20,4 @@ if (process.env.TRANSPORT === "feed") {
 } else {
   // block: servicebus
 }
+await pool.end();

@@ -4,8 +4,13 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log"
 	"os"
+	"os/signal"
+	"strings"
+	"syscall"
+	"time"
 
 	"github.com/Azure/azure-sdk-for-go/sdk/messaging/azservicebus"
 	"github.com/confluentinc/confluent-kafka-go/v2/kafka"
@@ -30,6 +35,7 @@ func ship(ctx context.Context, tx pgx.Tx, event postrider.Message) error {
 func main() {
 	ctx := context.Background()
 	inbox := postrider.NewPgx(must(pgxpool.New(ctx, ""))).Inbox("shipping")
+	// block: handle
 	switch os.Getenv("TRANSPORT") {
 	case "feed":
 		// block: feed

@@ -1,4 +1,7 @@
-"""Creates or reads sinks' destinations: broker_clients.py create|read SINKS COUNT OUTPUT.
+"""Creates or reads sinks' destinations: broker_clients.py ACTION SINKS COUNT OUTPUT.
+
+`create` and `read` act on the destination. `prepare` creates it with a place for dead letters, and
+sends a message without headers. `read-dead` reads that place.
 
 It runs in the tests' Python environment, which has each broker's own client. A message that it
 reads has the arguments of a package's decoder.
@@ -17,15 +20,26 @@ from urllib.request import Request, urlopen
 
 Json = dict[str, Any]
 action, sinks, count, output = sys.argv[1:]
-is_creating = action == "create"
+is_creating = action in ("create", "prepare")
+is_preparing = action == "prepare"
+reads_dead = action == "read-dead"
+FOREIGN = b"foreign"
 
 
 def describe(headers: Any, body: bytes | None, **fields: str) -> Json:
     def to_text(value: object) -> object:
         return value.decode() if isinstance(value, bytes) else value
 
-    texts = {to_text(name): to_text(value) for name, value in dict(headers).items()}
+    texts = {to_text(name): to_text(value) for name, value in dict(headers or {}).items()}
     return {"headers": texts, "base64": b64encode(body or b"").decode(), **fields}
+
+
+def name_dead(sink: Json) -> str:
+    return f"{sink['name']}-dead"
+
+
+def name_source(sink: Json) -> str:
+    return name_dead(sink) if reads_dead else str(sink["name"])
 
 
 def use_kafka(sink: Json) -> Iterator[Json]:
@@ -34,19 +48,33 @@ def use_kafka(sink: Json) -> Iterator[Json]:
         admin = import_module("confluent_kafka.admin")
         client = admin.AdminClient(settings)
         client.create_topics([admin.NewTopic(sink["name"], 3, 1)])[sink["name"]].result()
+        if is_preparing:
+            client.create_topics([admin.NewTopic(name_dead(sink), 1, 1)])[name_dead(sink)].result()
+            producer = sdk.Producer(settings)
+            producer.produce(sink["name"], FOREIGN)
+            producer.flush()
         return
-    consumer = sdk.Consumer(settings | {"group.id": sink["name"], "auto.offset.reset": "earliest"})
-    consumer.subscribe([sink["name"]])
+    topic = name_source(sink)
+    consumer = sdk.Consumer(settings | {"group.id": topic, "auto.offset.reset": "earliest"})
+    consumer.subscribe([topic])
     while True:
         if (record := consumer.poll(1.0)) is not None and not record.error():
-            yield describe(record.headers(), record.value(), key=record.key().decode())
+            yield describe(record.headers(), record.value(), key=(record.key() or b"").decode())
 
 
 def use_servicebus(sink: Json) -> Iterator[Json]:
-    while not is_creating:
+    while action != "create":
         sdk = import_module("azure.servicebus")
         client = sdk.ServiceBusClient.from_connection_string(sink["connection_string"])
-        options = {"session_id": sdk.NEXT_AVAILABLE_SESSION, "receive_mode": "receiveanddelete"}
+        if is_preparing:
+            with client, client.get_queue_sender(sink["name"]) as sender:
+                sender.send_messages(sdk.ServiceBusMessage(FOREIGN, session_id="foreign"))
+            return
+        options = {"receive_mode": "receiveanddelete"} | (
+            {"sub_queue": "deadletter"}
+            if reads_dead
+            else {"session_id": sdk.NEXT_AVAILABLE_SESSION}
+        )
         with client, client.get_queue_receiver(sink["name"], **options) as receiver:
             for one in receiver.receive_messages(100, max_wait_time=1):
                 fields = {"id": one.message_id, "key": one.session_id, "type": one.subject}
@@ -61,8 +89,15 @@ def use_nats(sink: Json) -> Iterator[Json]:
         connection = await import_module("nats").connect(sink["servers"])
         streams = connection.jetstream(timeout=60)
         await streams.add_stream(name=sink["name"], subjects=[sink["name"]])
-        reader = await streams.subscribe(sink["name"])
+        if is_preparing:
+            advisories = "$JS.EVENT.ADVISORY.CONSUMER.MSG_TERMINATED.>"
+            await streams.add_stream(name=name_dead(sink), subjects=[advisories])
+            await streams.publish(sink["name"], FOREIGN)
+        reader = await streams.subscribe(">", stream=name_source(sink))
         messages = [await reader.next_msg(200) for _ in range(int(count))]
+        if reads_dead:
+            numbers = [json.loads(one.data)["stream_seq"] for one in messages]
+            messages = [await streams.get_msg(sink["name"], number) for number in numbers]
         await connection.close()
         return [describe(one.headers, one.data) for one in messages]
 
@@ -72,8 +107,15 @@ def use_nats(sink: Json) -> Iterator[Json]:
 def use_rabbitmq(sink: Json) -> Iterator[Json]:
     sdk = import_module("pika")
     channel = sdk.BlockingConnection(sdk.URLParameters(sink["servers"][0])).channel()
-    channel.queue_declare(sink["name"], durable=True)
-    for _, one, body in () if is_creating else channel.consume(sink["name"], auto_ack=True):
+    if is_preparing:
+        route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": name_dead(sink)}
+        channel.queue_declare(name_dead(sink), durable=True)
+        channel.queue_declare(sink["name"], durable=True, arguments=route)
+        channel.confirm_delivery()
+        channel.basic_publish("", sink["name"], FOREIGN)
+    elif is_creating:
+        channel.queue_declare(sink["name"], durable=True)
+    for _, one, body in () if is_creating else channel.consume(name_source(sink), auto_ack=True):
         yield describe(
             one.headers, body, id=one.message_id, type=one.type, contentType=one.content_type
         )
@@ -81,8 +123,11 @@ def use_rabbitmq(sink: Json) -> Iterator[Json]:
 
 def use_redis(sink: Json) -> Iterator[Json]:
     server, last = import_module("redis").from_url(sink["url"], protocol=2), "0"
+    if is_preparing:
+        server.xgroup_create(sink["name"], sink["name"], "0", mkstream=True)
+        server.xadd(sink["name"], {"payload": FOREIGN})
     while not is_creating:
-        for _, entries in server.xread({sink["name"]: last}, block=1000):
+        for _, entries in server.xread({name_source(sink): last}, block=1000):
             for _, fields in entries:
                 payload = fields.pop(b"payload")
                 yield describe(fields, payload)
@@ -96,17 +141,22 @@ def use_sqs(sink: Json) -> Iterator[Json]:
             "x-amz-target": f"AmazonSQS.{operation}",
         }
         with urlopen(Request(sink["endpoint"], json.dumps(body).encode(), headers)) as response:
-            return json.load(response)
+            return json.loads(response.read() or "{}")
 
-    call("CreateQueue", QueueName=sink["name"])
+    url = call("CreateQueue", QueueName=name_source(sink))["QueueUrl"]
+    if is_preparing:
+        dead = call("CreateQueue", QueueName=name_dead(sink))["QueueUrl"]
+        found = call("GetQueueAttributes", QueueUrl=dead, AttributeNames=["QueueArn"])
+        policy = {"deadLetterTargetArn": found["Attributes"]["QueueArn"], "maxReceiveCount": 3}
+        call("SetQueueAttributes", QueueUrl=url, Attributes={"RedrivePolicy": json.dumps(policy)})
+        call("SendMessage", QueueUrl=url, MessageBody=FOREIGN.decode())
     options = {"MessageAttributeNames": ["All"], "MaxNumberOfMessages": 10, "WaitTimeSeconds": 1}
     while not is_creating:
-        answer = call(
-            "ReceiveMessage", QueueUrl=sink["queue_url"], VisibilityTimeout=3600, **options
-        )
+        answer = call("ReceiveMessage", QueueUrl=url, VisibilityTimeout=3600, **options)
         for one in answer.get("Messages", []):
             attributes = {
-                name: value["StringValue"] for name, value in one["MessageAttributes"].items()
+                name: value["StringValue"]
+                for name, value in one.get("MessageAttributes", {}).items()
             }
             yield describe(attributes, one["Body"].encode())
 
@@ -117,4 +167,4 @@ for sink in json.loads(sinks):
     messages += [
         one | {"encoding": sink.get("encoding")} for one in islice(found, int(count) or None)
     ]
-Path(output).write_text(json.dumps(messages))
+Path(output).write_text(json.dumps(messages, default=str))

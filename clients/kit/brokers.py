@@ -89,10 +89,12 @@ def _describe_sink(broker: str, address: str, name: str) -> Json:
 
 
 @contextmanager
-def start_broker(broker: str, count: int, folder: Path) -> Iterator[list[Json]]:
+def start_broker(
+    broker: str, count: int, folder: Path, action: str = "create"
+) -> Iterator[list[Json]]:
     """Yields the settings of sinks. Each has a new topic or queue, whose name is the sink's."""
     names = [f"{broker}-{secrets.token_hex(4)}" for _ in range(count)]
     with _start_server(broker, names, folder) as address:
         sinks = [_describe_sink(broker, address, name) for name in names]
-        call_client("create", sinks, folder)
+        call_client(action, sinks, folder)
         yield sinks

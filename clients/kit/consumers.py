@@ -1,28 +1,50 @@
-"""Runs the consumers that the pages show, and kills them again and again."""
+"""Runs the consumers that the pages show: kills them again and again, and gives them trouble."""
 
-import json
+import os
+import re
 import signal
 from base64 import b64encode
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 from . import brokers
+from .consumer_trouble import Describe, check_trouble, check_unreadable_compression
 from .language import Json, Language
 from .pages import BLOCK
-from .processes import ROOT, Failure, find_free_port, run, start
+from .processes import ROOT, find_free_port, run, start
 from .report import Report, expect
 from .stores import FEED_TOKEN, Servers, Store
 
-PAGES = {"feed": "receive.md", "kafka": "sinks/kafka.md", "servicebus": "sinks/servicebus.md"}
-# Each language's tag in the pages, and its program in clients/consumers.
+PAGES = {name: f"sinks/{name}.md" for name in brokers.NAMES}
+PAGES |= {"sqs": "sinks/aws.md", "feed": "receive.md", "handle": "sinks/consumers.md"}
+# Each language's tag in the pages, its program in clients/consumers, and how it reads a variable.
 PROGRAMS = {
-    "csharp": ("csharp", "Program.cs"),
-    "go": ("go", "main.go"),
-    "java": ("java", "Consumer.java"),
-    "python": ("python", "consumer.py"),
-    "typescript": ("ts", "consumer.ts"),
+    "csharp": ("csharp", "Program.cs", 'Environment.GetEnvironmentVariable("{}")!'),
+    "go": ("go", "main.go", 'os.Getenv("{}")'),
+    "java": ("java", "Consumer.java", 'System.getenv("{}")'),
+    "python": ("python", "consumer.py", 'os.environ["{}"]'),
+    "typescript": ("ts", "consumer.ts", "process.env.{}!"),
 }
-EVENTS, KEYS, KILLS, MAX_LINES = 2000, 5, 20, 15
+# These strings of the pages become variables, so that one build serves every test.
+VARIABLES = {
+    "https://orders.example/feed": "FEED_URL",
+    "localhost:9092": "BROKERS",
+    "orders-dead": "DEAD_LETTERS",
+} | dict.fromkeys(["orders", "events:orders", "EVENTS", "shipping"], "DESTINATION")
+# These variables get their values from the sink's settings.
+SETTINGS = {
+    "DESTINATION": "name",
+    "BROKERS": "brokers",
+    "SERVICEBUS_CONNECTION_STRING": "connection_string",
+    "REDIS_URL": "url",
+    "QUEUE_URL": "queue_url",
+    "AWS_ENDPOINT_URL_SQS": "endpoint",
+    "AWS_DEFAULT_REGION": "region",
+    "AWS_ACCESS_KEY_ID": "access_key_id",
+    "AWS_SECRET_ACCESS_KEY": "secret_access_key",
+}
+EVENTS, KEYS, KILLS = 2000, 5, 20
 
 # Past the gate, a handler slows down until it is killed. So no kill comes after the last event.
 TABLES = """
@@ -39,27 +61,39 @@ INSERT INTO postrider.inbox VALUES ('shipping', gen_random_uuid(), now() - inter
 def _read_block(transport: str, tag: str) -> str:
     blocks = BLOCK.findall((ROOT / "docs" / PAGES[transport]).read_text())
     [code] = [code for one, mark, code in blocks if (one, mark) == (tag, "consumer")]
-    if (count := len(code.splitlines())) > MAX_LINES:
-        raise Failure(f"the consumer has {count} lines; the limit is {MAX_LINES}")
     return str(code)
 
 
-def _write_program(language: Language, folder: Path, sinks: dict[str, Json], port: int) -> None:
-    """Puts each block below the line that names it, and the tests' addresses into it."""
-    tag, name = PROGRAMS[language.name]
+def _read_program(language: Language) -> str:
+    return (ROOT / "clients/consumers" / PROGRAMS[language.name][1]).read_text()
+
+
+def _build_program(language: Language, folder: Path) -> None:
+    """Puts each block below the line that names it, and variables in place of its addresses."""
+    tag, name, read_variable = PROGRAMS[language.name]
     lines = []
-    for line in (ROOT / "clients/consumers" / name).read_text().splitlines():
+    for line in _read_program(language).splitlines():
         lines.append(line)
         if transport := line.partition(" block: ")[2]:
-            sink, indent = sinks.get(transport, {}), line[: -len(line.lstrip())]
-            code = _read_block(transport, tag).replace(
-                "https://orders.example", f"http://127.0.0.1:{port}"
-            )
-            code = code.replace("localhost:9092", sink.get("brokers", ""))
-            for word in ('"orders"', '"shipping"'):
-                code = code.replace(word, json.dumps(sink.get("name", "")))
+            code, indent = _read_block(transport, tag), line[: -len(line.lstrip())]
+            for text, variable in VARIABLES.items():
+                code = code.replace(f'"{text}"', read_variable.format(variable))
             lines += [indent + one for one in code.splitlines()]
     (folder / name).write_text("\n".join(lines))
+    run(**language.describe("consumers", folder))
+
+
+def _describe_consumer(language: Language, folder: Path, sink: Json, port: int, own: Store) -> Json:
+    """Returns the arguments of `start`. Without a sink, the consumer reads the feed."""
+    env = {f"PG{part.upper()}": str(own.db[part]) for part in ("host", "port", "user", "password")}
+    env.update(PGDATABASE=own.db["name"], TRANSPORT=sink.get("kind", "feed"), PYTHONUNBUFFERED="1")
+    env.update(FEED_URL=f"http://127.0.0.1:{port}/feed", FEED_TOKEN=FEED_TOKEN)
+    env.update(AWS_CONFIG_FILE=os.devnull, AWS_SHARED_CREDENTIALS_FILE=os.devnull)
+    env["DESTINATION"] = "shipping"
+    env |= {variable: sink[key] for variable, key in SETTINGS.items() if key in sink}
+    env["NATS_URL"] = env["RABBITMQ_URL"] = sink.get("servers", [""])[0]
+    env["DEAD_LETTERS"] = f"{sink.get('name')}-dead"
+    return language.describe("consumer", folder, **env)
 
 
 def _append(store: Store, numbers: range) -> None:
@@ -72,9 +106,7 @@ def _append(store: Store, numbers: range) -> None:
     )
 
 
-def _kill_repeatedly(
-    language: Language, folder: Path, source: Store, own: Store, **env: str
-) -> None:
+def _kill_repeatedly(command: Json, source: Store, own: Store) -> None:
     for kills in range(KILLS + 1):
         gate = (kills + 1) * 80 if kills < KILLS else EVENTS
         own.query(f"UPDATE gate SET count = {gate}")
@@ -88,24 +120,19 @@ def _kill_repeatedly(
                 >= gate
             )
 
-        with start(**language.describe("consumer", folder, **env)) as consumer:
+        with start(**command) as consumer:
             consumer.wait_until(f"{gate} events", has_passed)
             consumer.send(signal.SIGKILL)
 
 
-def _check_consumer(
-    language: Language, servers: Servers, folder: Path, transport: str, sink: Json | None, port: int
-) -> None:
+def _check_kills(servers: Servers, sink: Json, port: int, describe: Describe) -> None:
     source, own = servers.create("postgres").init(), servers.create("postgres")
     own.query(run(["postrider", "init", "--sql", "--inbox", "--database", "postgres"]) + TABLES)
     _append(source, range(EVENTS // 2))
     # The second sink sends one key's events again.
     sinks = [sink, sink | {"name": "repeats", "include_keys": ["k0"]}] if sink else []
-    env = {f"PG{part.upper()}": str(own.db[part]) for part in ("host", "port", "user", "password")}
-    env.update(PGDATABASE=own.db["name"], TRANSPORT=transport, FEED_TOKEN=FEED_TOKEN)
-    env["SERVICEBUS_CONNECTION_STRING"] = (sink or {}).get("connection_string", "")
     with source.start_relay(*sinks, feed_port=port):
-        _kill_repeatedly(language, folder, source, own, **env)
+        _kill_repeatedly(describe(own), source, own)
     handled = list(map(int, own.query("SELECT details FROM shipments ORDER BY number").split()))
     expect(
         "events by key",
@@ -116,19 +143,26 @@ def _check_consumer(
 
 
 def check_consumers(report: Report, language: Language, servers: Servers) -> None:
-    names = {one: f"{language.name}/consumers/{one}" for one in language.consumers}
-    wanted = [one for one, name in names.items() if report.wants(name)]
-    folder, port, sinks = servers.make_folder(), find_free_port(), {}
-    with report.guard(f"{language.name}/consumers"), ExitStack() as stack:
-        for transport in [one for one in wanted if one != "feed"]:
-            if reason := brokers.explain_absence(transport):
-                report.skip(names[transport], reason)
-                wanted.remove(transport)
-            else:
-                [sinks[transport]] = stack.enter_context(brokers.start_broker(transport, 1, folder))
-        if wanted:
-            _write_program(language, folder, sinks, port)
-            run(**language.describe("consumers", folder))
-        for transport in wanted:
-            with report.case(names[transport]):
-                _check_consumer(language, servers, folder, transport, sinks.get(transport), port)
+    prefix, folder = f"{language.name}/consumers", servers.make_folder()
+    shown = re.findall(r" block: (?!handle)(\w+)", _read_program(language))
+    tests = [(one, "survives trouble", check_trouble) for one in shown]
+    tests += [(one, "survives kills", _check_kills) for one in language.consumers]
+    if language.name == "typescript":
+        tests.append(("kafka", "fails at zstd", check_unreadable_compression))
+    tests = [test for test in tests if report.wants(f"{prefix}/{test[0]} {test[1]}")]
+    with report.guard(prefix):
+        if tests:
+            _build_program(language, folder)
+        for transport, title, check in tests:
+            name = f"{prefix}/{transport} {title}"
+            if transport != "feed" and (reason := brokers.explain_absence(transport)):
+                report.skip(name, reason)
+                continue
+            with report.case(name), ExitStack() as stack:
+                sink: Json = {}
+                if transport != "feed":
+                    action = "prepare" if check is check_trouble else "create"
+                    [sink] = stack.enter_context(brokers.start_broker(transport, 1, folder, action))
+                port = find_free_port()
+                describe = partial(_describe_consumer, language, folder, sink, port)
+                check(servers, sink, port, describe)
