@@ -44,6 +44,7 @@ BEGIN
         WHERE NOT {schema}.is_allowed({outbox_text}, 'idle_writers');
     PERFORM set_config({schema}.name_lock_setting('locks', {lock_class}),
         'the whole outbox is locked', true);
+    PERFORM {schema}.use_up_key_share();
     -- Status finds the age of another role's transaction by its id.
     PERFORM pg_current_xact_id();
 END
@@ -59,33 +60,49 @@ $body$;
 CREATE OR REPLACE FUNCTION {schema}.{outbox_lock_keys}(keys text[]) RETURNS void
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    hashes bigint[] := ARRAY(SELECT DISTINCT hashtextextended(k.key COLLATE "C", {lock_class})
-        FROM (SELECT unnest(keys)) AS k (key) WHERE k.key IS NOT NULL ORDER BY 1);
-    state  pg_catalog.text :=
-        coalesce(current_setting({schema}.name_lock_setting('locks', {lock_class}), true), '');
-    before pg_catalog.text := current_setting('lock_timeout');
-    key    pg_catalog.text;
-    unused pg_catalog.text;
+    sorted  pg_catalog.text[] := ARRAY(
+        SELECT DISTINCT ON (hashtextextended(k.key COLLATE "C", {lock_class})) k.key
+        FROM (SELECT unnest(keys)) AS k (key) WHERE k.key IS NOT NULL
+        ORDER BY hashtextextended(k.key COLLATE "C", {lock_class}));
+    counted pg_catalog.text := {schema}.name_lock_setting('keys', 0);
+    setting pg_catalog.text := {schema}.name_lock_setting('locks', {lock_class});
+    state   pg_catalog.text := coalesce(current_setting(setting, true), '');
+    hashes  bigint[];
+    key     pg_catalog.text;
 BEGIN
-    IF ltrim(state, '.') = '' AND length(state) + cardinality(hashes) > 16 THEN
+    IF state = '' AND cardinality(sorted) > 100 THEN
         PERFORM {schema}.spill_key_locks({lock_class});
-        state := current_setting({schema}.name_lock_setting('locks', {lock_class}), true);
-    END IF;
-    -- The usual case of many keys: nobody held one of them, so one statement locks all rows.
-    IF starts_with(state, 'spilled;') THEN
-        PERFORM FROM unnest(keys) AS k WHERE state <> 'spilled; others hold '
-            AND to_hex(hashtext(k COLLATE "C")) IN (SELECT string_to_table(state, ' ')) LIMIT 1;
+        state := current_setting(setting, true);
+    ELSIF cardinality(sorted) BETWEEN 17 AND 100
+        AND coalesce(current_setting(counted, true), '') = ''
+    THEN
+        -- This does the work of try_lock_key, but counts all keys at once.
+        PERFORM FROM unnest(sorted) AS k
+            WHERE CASE WHEN pg_try_advisory_xact_lock({lock_class}, hashtext(k COLLATE "C"))
+                THEN NOT {schema}.is_spill_flag_down({lock_class}) ELSE true END LIMIT 1;
         IF NOT FOUND THEN
-            unused := set_config('lock_timeout', coalesce(nullif(before, '0'), '30s'), true);
-            INSERT INTO {schema}.key_lock SELECT unnest(hashes)
-                ON CONFLICT (hash) DO UPDATE SET hash = excluded.hash WHERE false;
-            unused := set_config('lock_timeout', before, true);
+            PERFORM set_config(counted,
+                string_agg(to_hex(hashtext(k COLLATE "C") # ({lock_class})), ''), true)
+            FROM unnest(sorted) AS k;
             RETURN;
         END IF;
     END IF;
-    FOREACH key IN ARRAY ARRAY(SELECT k COLLATE "C" FROM unnest(keys) AS k WHERE k IS NOT NULL
-        GROUP BY 1 ORDER BY hashtextextended(k COLLATE "C", {lock_class}))
-    LOOP
+    -- The usual case of many keys: nobody held one of them, so one statement locks them all.
+    IF starts_with(state, 'spilled;') AND cardinality(sorted) > 16 THEN
+        PERFORM FROM unnest(sorted) AS k WHERE state <> 'spilled; others hold '
+            AND to_hex(hashtext(k COLLATE "C")) IN (SELECT string_to_table(state, ' ')) LIMIT 1;
+        IF NOT FOUND THEN
+            hashes := ARRAY(SELECT k.hash
+                FROM (SELECT hashtextextended(unnest(sorted) COLLATE "C", {lock_class})) AS k (hash)
+                WHERE NOT {schema}.has_key_hash(k.hash));
+            PERFORM {schema}.lock_key_hashes(hashes);
+            PERFORM {schema}.note_key_hashes({schema}.name_key_list(h),
+                string_agg({schema}.format_key_hash(h), ''))
+            FROM unnest(hashes) AS h GROUP BY {schema}.name_key_list(h);
+            RETURN;
+        END IF;
+    END IF;
+    FOREACH key IN ARRAY sorted LOOP
         IF NOT {schema}.try_lock_key({lock_class}, key) THEN
             PERFORM {schema}.lock_key({lock_class}, key, true);
         END IF;

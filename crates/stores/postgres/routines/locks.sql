@@ -38,7 +38,8 @@ RETURN CASE WHEN pid IS NULL
         (SELECT to_json(pg_get_userbyid(a.usesysid)) FROM pg_stat_get_activity(pid) AS a)) END;
 
 -- Waits for the advisory lock of a key: for the session's lock_timeout, or 30 s if it has none.
--- The error names the holder, because any role can take such a lock.
+-- The error names the holder, because any role can take such a lock. It names nobody who waits for
+-- a lock too: that session may only be next in line for the key.
 CREATE OR REPLACE FUNCTION {schema}.wait_for_key(class integer, lock integer) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
@@ -55,6 +56,7 @@ EXCEPTION WHEN lock_not_available THEN
         JOIN pg_database AS d ON d.oid = l.database AND d.datname = current_database()
         WHERE l.locktype = 'advisory' AND l.granted
             AND (l.classid, l.objid, l.objsubid) = (class::oid, lock::oid, 2)
+            AND coalesce(pg_blocking_pids(l.pid), '{}') = '{}'
         LIMIT 1), 'another transaction') USING ERRCODE = 'lock_not_available';
 END
 $body$;

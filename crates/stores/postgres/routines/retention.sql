@@ -229,7 +229,7 @@ END
 $body$;
 
 -- Takes the next segment into use if it is time, moves the horizon by at most so many ticks, and
--- forgets as many ids that callers gave, and as many rows of key_lock that nobody holds.
+-- forgets as many ids that callers gave, and as many rows that version 21 has left in key_lock.
 -- Returns the horizon, whether there is more to do, and the segments that can be emptied, the one
 -- taken into use longest ago first: a caller that empties one at a time would else empty those that
 -- have just been filled again, and never come to the others.
@@ -269,12 +269,9 @@ BEGIN
             WHERE i <> pg_sequence_last_value({outbox_segment_text}::regclass)
                 AND {schema}.{outbox_occupied}(i) AND {schema}.{outbox_settled}(i, horizon)
             ORDER BY r.after_seq NULLS FIRST, i);
-        -- Last, because a writer of such a key waits for the commit. The first rows stay, so the
-        -- busy keys of most applications are added only once.
+        -- Last, because a writer of such a key waits for the commit.
         DELETE FROM {schema}.key_lock AS k WHERE k.ctid = ANY (ARRAY(
-            SELECT f.ctid FROM {schema}.key_lock AS f WHERE f.ctid = ANY (ARRAY(
-                SELECT o.ctid FROM {schema}.key_lock AS o OFFSET 10000 LIMIT most))
-            FOR UPDATE SKIP LOCKED));
+            SELECT f.ctid FROM {schema}.key_lock AS f LIMIT most FOR UPDATE SKIP LOCKED));
         GET DIAGNOSTICS ids = ROW_COUNT;
         more := more OR ids >= most;
     ELSE

@@ -54,7 +54,8 @@ const FUNCTIONS: &str = "\
     request_rewind reset_for_tests restart_emptied_feeds restart_feed resume_sequences \
     resume_shared_sequences salt_event_ids save_setup saved_setup set_default_segment spill_flag \
     spill_key_locks translate_mapping try_lock_key uuid7_array watch_keys widen_xid \
-    write_id_mark write_row_function claim_event_ids count_deletes";
+    write_id_mark write_row_function claim_event_ids count_deletes format_key_hash \
+    lock_key_hashes reserve_key_hash use_up_key_share has_key_hash name_key_list note_key_hashes";
 
 /// Lists the objects in the schema `$1` whose names end in `$pr`, without that suffix. A fleet's
 /// database can have 100,000 functions, and only `pg_depend` has an index that finds those of one

@@ -22,7 +22,11 @@ on_both_versions! {
     transactions_of_twenty_thousand_keys_never_wait
     shared_keys_are_stored_in_the_order_of_the_commits
     a_busy_key_leaves_no_row_versions_beside_a_load
-    retention_forgets_the_rows_that_nobody_holds
+    no_row_is_committed_and_those_of_version_21_go
+    an_old_snapshot_beside_a_load_fails_no_append
+    repeated_keys_count_once
+    a_timeout_names_no_waiter
+    a_load_waits_for_a_key_that_was_locked_beside_it
     #[ignore = "slow"]
     every_way_of_appending_keeps_the_lock_table_small
 }
@@ -30,8 +34,10 @@ on_both_versions! {
 const OWN_LOCKS: &str =
     "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()";
 
-/// Sixteen keys and the flag.
-const SHARE: i64 = 17;
+/// A hundred keys, up to three more whose hashes are short, sixteen reservations and the flag.
+const SHARE: i64 = 120;
+
+const LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
 
 fn load(prefix: &str, keys: u32) -> String {
     format!(
@@ -149,10 +155,13 @@ async fn shared_keys_are_stored_in_the_order_of_the_commits(version: Version) {
         let mut rng = StdRng::seed_from_u64(writer);
         let client = fixture.connect().await;
         for round in 0..15 {
-            let size = [1, 1, 3, 16, 17, 40][rng.random_range(0..6)];
-            let keys = Vec::from_iter(sample(&mut rng, 300, size).iter().map(|n| n.to_string()));
+            let size = [1, 1, 3, 17, 100, 110][rng.random_range(0..6)];
+            let keys = Vec::from_iter(sample(&mut rng, 600, size).iter().map(|n| n.to_string()));
             let name = format!("{writer}-{round}");
-            run(&client, &format!("BEGIN; {}", append_batch(&keys, &name))).await;
+            let level = LEVELS[rng.random_range(0..3)];
+            let batch = append_batch(&keys, &name);
+            // The second batch locks each key again, while others may wait for it.
+            run(&client, &format!("BEGIN ISOLATION LEVEL {level}; {batch}; {batch}")).await;
             let pause = rng.random_range(0.0..0.004);
             let turn = format!("INSERT INTO turn (name) VALUES ('{name}')");
             run(&client, &format!("SELECT pg_sleep({pause}); {turn}; COMMIT")).await;
@@ -167,32 +176,98 @@ async fn shared_keys_are_stored_in_the_order_of_the_commits(version: Version) {
     assert_eq!(query_value::<i64>(&watch, "SELECT count(*) FROM turn").await, 300);
 }
 
-/// Each dead row or entry of the index would make the key's next append slower.
+/// Each row version that the load's snapshot keeps would make the key's next append slower.
 async fn a_busy_key_leaves_no_row_versions_beside_a_load(version: Version) {
     let fixture = Fixture::new(version, 1).await;
     let [bulk, busy] = [fixture.connect().await, fixture.connect().await];
-    run(&bulk, &format!("BEGIN; {}", load("a", 20))).await;
-    let repeat = "DO $$ BEGIN FOR i IN 1..1000 LOOP
+    run(&bulk, &format!("BEGIN; {}", load("a", 110))).await;
+    let repeat = "DO $$ BEGIN FOR i IN 1..200 LOOP
         PERFORM postrider.append('busy', 't', 'T', ''); COMMIT; END LOOP; END $$";
-    run(&busy, repeat).await;
+    // A page has room for 226 rows.
+    for _ in 0..5 {
+        run(&busy, repeat).await;
+        run(&busy, "VACUUM (INDEX_CLEANUP ON) postrider.key_lock").await;
+    }
     let size: i64 = query_value(&busy, "SELECT pg_relation_size('postrider.key_lock')").await;
     assert_eq!(size, 8_192);
 }
 
-async fn retention_forgets_the_rows_that_nobody_holds(version: Version) {
+async fn no_row_is_committed_and_those_of_version_21_go(version: Version) {
     let fixture = Fixture::new(version, 1).await;
-    let holder = fixture.connect().await;
-    let lock = "SELECT postrider.outbox_lock_keys(array_agg(n::text))
-        FROM generate_series(1, 10100) AS n";
-    run(&holder, lock).await;
-    run(&holder, &format!("BEGIN; {lock}")).await;
+    let [bulk, other] = [fixture.connect().await, fixture.connect().await];
+    let count = "SELECT count(*) FROM postrider.key_lock";
+    run(&bulk, &format!("BEGIN; {}", load("a", 110))).await;
+    let old_rows = "INSERT INTO postrider.key_lock
+        SELECT DISTINCT hashtextextended('b' || n, classid::integer)
+        FROM generate_series(1, 3) AS n, pg_locks JOIN pg_database AS d ON d.oid = database
+        WHERE locktype = 'advisory' AND objsubid = 2 AND d.datname = current_database()";
+    run(&other, old_rows).await;
+    run(&other, &append("b1", "")).await;
+    run(&bulk, &format!("{}; COMMIT", append("b2", ""))).await;
+    assert_eq!(query_value::<i64>(&other, count).await, 1);
     let policy = RetentionPolicy { keep: Duration::ZERO, batch: 1_000, dry_run: false };
-    for (end, rows) in [("SELECT", 10_100), ("COMMIT", 10_000)] {
-        run(&holder, end).await;
-        fixture.store.prune(None, &policy).await.expect("prune");
-        let count = "SELECT count(*) FROM postrider.key_lock";
-        assert_eq!(query_value::<i64>(&holder, count).await, rows);
+    fixture.store.prune(None, &policy).await.expect("prune");
+    assert_eq!(query_value::<i64>(&other, count).await, 0);
+}
+
+async fn an_old_snapshot_beside_a_load_fails_no_append(version: Version) {
+    let fixture = Fixture::new(version, 1).await;
+    let [bulk, early, late] =
+        [fixture.connect().await, fixture.connect().await, fixture.connect().await];
+    run(&bulk, &format!("BEGIN; {}", load("a", 110))).await;
+    for level in LEVELS {
+        run(&early, &format!("BEGIN ISOLATION LEVEL {level}; SELECT")).await;
+        run(&late, &format!("BEGIN ISOLATION LEVEL {level}; {}; COMMIT", load(level, 150))).await;
+        run(&early, &format!("{}; COMMIT", load(level, 150))).await;
     }
+    assert_eq!(query_value::<i64>(&late, "SELECT count(*) FROM postrider.outbox").await, 900);
+}
+
+async fn repeated_keys_count_once(version: Version) {
+    let fixture = Fixture::new(version, 1).await;
+    let client = fixture.connect().await;
+    let batch = append_batch(&Vec::from_iter((1..=100).map(|n| format!("a{n}"))), "");
+    run(&client, &format!("BEGIN; {0}; {batch}; {0}; {batch}", load("a", 100))).await;
+    assert_eq!(query_value::<i64>(&client, OWN_LOCKS).await, 100);
+    let batch = append_batch(&Vec::from_iter((1..=500).map(|n| format!("b{n}"))), "");
+    run(&client, &format!("{0}; {batch}; {0}; {batch}", load("b", 400))).await;
+    let entries = "SELECT pg_stat_get_xact_tuples_inserted('postrider.key_lock'::regclass)";
+    assert_eq!(query_value::<i64>(&client, entries).await, 500);
+}
+
+async fn a_timeout_names_no_waiter(version: Version) {
+    let fixture = Fixture::new(version, 1).await;
+    let [bulk, first, second] =
+        [fixture.connect().await, fixture.connect().await, fixture.connect().await];
+    run(&bulk, &format!("BEGIN; {}", load("a", 120))).await;
+    run(&second, "SET lock_timeout = 200").await;
+    let holder: i32 = query_value(&bulk, "SELECT pg_backend_pid()").await;
+    let (_, text) = expect_error(&second, &append("a1", "")).await;
+    assert!(text.contains(&format!("pg_terminate_backend({holder})")), "{text}");
+    let last = append("a120", "");
+    let nobody = "the key of the event is locked by another transaction [append.locked]";
+    assert!(expect_error(&second, &last).await.1.contains(nobody));
+    tokio::join!(run(&first, &last), async {
+        wait_for_lock_waiter(&second).await;
+        assert!(expect_error(&second, &last).await.1.contains(nobody));
+        run(&bulk, "COMMIT").await;
+    });
+}
+
+async fn a_load_waits_for_a_key_that_was_locked_beside_it(version: Version) {
+    let fixture = Fixture::new(version, 1).await;
+    let [small, bulk, watch] =
+        [fixture.connect().await, fixture.connect().await, fixture.connect().await];
+    run(&bulk, &format!("BEGIN; {}", load("a", 110))).await;
+    run(&small, &format!("BEGIN; {}", append("b0", "1"))).await;
+    let last = format!("{}; COMMIT", append("b0", "4"));
+    tokio::join!(run(&bulk, &last), async {
+        wait_for_lock_waiter(&watch).await;
+        // The holder becomes a load too, and locks its key again in both ways.
+        let batch = append_batch(&Vec::from_iter((0..20).map(|n| format!("b{n}"))), "3");
+        run(&small, &format!("{}; {}; {batch}; COMMIT", load("c", 400), append("b0", "2"))).await;
+    });
+    assert_eq!(list_payloads(&watch, "b0").await, "1,2,3,4");
 }
 
 async fn every_way_of_appending_keeps_the_lock_table_small(version: Version) {
