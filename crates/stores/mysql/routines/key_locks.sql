@@ -1,6 +1,9 @@
 -- Locks a key until the transaction ends, by changing the key's own row. Only a changed row keeps
 -- its lock when a prepared transaction outlives a restart.
 --
+-- If the first writer of a new key rolls back, two waiters deadlock. An exclusive lock on the slot
+-- would deadlock different keys instead. GET_LOCK would hide waits from the detection of deadlocks.
+--
 -- Invariant: nothing here reads without a lock. That would fix the transaction's snapshot before it
 -- has waited for the key.
 
