@@ -11,15 +11,18 @@ DJANGO = "clients/python/src/postrider/django/migrations"
 
 
 def _list_files(binary: Path) -> dict[str, str]:
-    # The first script for PostgreSQL was released, so the second one upgrades what it creates.
-    numbers = {"postgresql": "0002", "mysql": "0001", "sqlite": "0001"}
-    flags = {"postgresql": ["--from-version", "21"], "mysql": ["--plain"], "sqlite": []}
-    scripts = {
-        vendor: run([binary, "init", "--sql", "--database", vendor, *more])
+    def print_script(vendor: str, *flags: str) -> str:
+        return run([binary, "init", "--sql", "--database", vendor, *flags])
+
+    # The first scripts were released, so the second ones upgrade what those create.
+    flags = {"postgresql": ["21"], "mysql": ["2", "--plain"], "sqlite": ["5"]}
+    files = {
+        f"{DJANGO}/0002_{vendor}.sql": print_script(vendor, "--from-version", *more)
         for vendor, more in flags.items()
     }
+    scripts = print_script("mysql") + print_script("sqlite")
     pattern = r"^CREATE TABLE (?:IF NOT EXISTS )?(postrider_\w+)"
-    names = sorted(set(re.findall(pattern, scripts["mysql"] + scripts["sqlite"], re.MULTILINE)))
+    names = sorted(set(re.findall(pattern, scripts, re.MULTILINE)))
     tables = (
         "// `python3 -m clients.kit generate` writes this file.\n\n"
         "/** Postrider's tables on MySQL and SQLite, for Prisma's `tables.external`. */\n"
@@ -27,7 +30,6 @@ def _list_files(binary: Path) -> dict[str, str]:
         + "".join(f"  {json.dumps(name)},\n" for name in names)
         + "];\n"
     )
-    files = {f"{DJANGO}/{numbers[vendor]}_{vendor}.sql": text for vendor, text in scripts.items()}
     return files | {"clients/typescript/src/tables.ts": tables}
 
 

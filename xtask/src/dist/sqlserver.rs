@@ -11,8 +11,8 @@ use crate::workspace::read_output;
 
 const MIGRATIONS: &str = "crates/stores/sqlserver/migrations";
 /// In the order in which they run.
-const SCRIPTS: [&str; 6] =
-    ["changefeed", "relay", "applications", "checks", "feeds", "transactions"];
+const SCRIPTS: [&str; 7] =
+    ["changefeed", "relay", "applications", "checks", "feeds", "transactions", "members"];
 
 /// Returns each file's path in the package, and its text.
 fn list_files(root: &Path) -> Result<Vec<(String, String)>> {
@@ -25,10 +25,10 @@ fn list_files(root: &Path) -> Result<Vec<(String, String)>> {
     ] {
         files.push((to.to_owned(), read(&root.join(from))?));
     }
-    let last = read(&root.join(MIGRATIONS).join("0006_transactions.sql"))?;
+    let last = read(&root.join(MIGRATIONS).join("0007_members.sql"))?;
     let after = last.split("[migration] (version) values (").nth(1);
     let version = after.and_then(|rest| rest.split(')').next()?.parse::<u32>().ok());
-    let version = version.context("find the schema version in 0006_transactions.sql")?;
+    let version = version.context("find the schema version in 0007_members.sql")?;
     for (number, name) in (1..).zip(SCRIPTS) {
         let file = format!("{number:04}_{name}.sql");
         let text = read(&root.join(MIGRATIONS).join(&file))?;

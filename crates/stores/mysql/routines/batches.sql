@@ -138,12 +138,16 @@ usual: BEGIN
 END$$
 
 -- Inserts the drafts of any batch. Returns their rows as a JSON array, and all ids joined by
--- commas.
+-- commas. It has the rights of the procedure that calls it, whichever account has upgraded it.
 CREATE PROCEDURE IF NOT EXISTS postrider_insert_drafts(
     p_first BIGINT, p_events LONGTEXT CHARSET utf8mb4, p_count INT,
     p_on_duplicate LONGTEXT CHARSET utf8mb4, OUT p_rows LONGTEXT CHARSET utf8mb4,
     OUT p_ids LONGTEXT CHARSET utf8mb4)
+SQL SECURITY INVOKER
 BEGIN
+    DECLARE v_known TEXT CHARSET utf8mb4
+        DEFAULT '["key","topic","type","base64","content_type","headers","id","not_before"]';
+    DECLARE v_misspelt TEXT CHARSET utf8mb4;
     DECLARE v_names, v_key, v_topic, v_type, v_base64, v_content_type, v_headers, v_id, v_due
         LONGTEXT CHARSET utf8mb4;
     DECLARE v_ids, v_part, v_rows, v_new_rows LONGTEXT CHARSET utf8mb4 DEFAULT '';
@@ -170,12 +174,22 @@ BEGIN
     WHILE v_at < p_count DO
         FETCH v_events
         INTO v_names, v_key, v_topic, v_type, v_base64, v_content_type, v_headers, v_id, v_due;
-        SET v_names = REGEXP_REPLACE(v_names,
-            '(?-i)"(key|topic|type|base64|content_type|headers|id|not_before)"(, *)?', '');
-        IF v_names <> '[]' THEN
-            CALL postrider_refuse(CONCAT('an event has the unknown member ',
-                LEFT(REGEXP_SUBSTR(v_names, '"[^"]*"'), 32), '; correct or remove it'),
-                'append.invalid');
+        -- A misspelt not_before would send its event at once. Other extra members are ignored.
+        -- A misspelling differs in case and separators, and in at most two adjacent letters.
+        IF NOT JSON_CONTAINS(v_known, v_names) THEN
+            SELECT MIN(m.k) INTO v_misspelt
+            FROM (SELECT j.k, REPLACE(REPLACE(REPLACE(LOWER(j.k), '_', ''), '-', ''), ' ', '') name
+                    FROM JSON_TABLE(v_names, '$[*]' COLUMNS (k TEXT CHARSET utf8mb4 PATH '$')) j) m,
+                JSON_TABLE('["contenttype","headers","notbefore"]',
+                    '$[*]' COLUMNS (ours CHAR(11) CHARSET utf8mb4 PATH '$')) o,
+                JSON_TABLE('[0,1,2,3,4,5,6,7,8,9]', '$[*]' COLUMNS (i INT PATH '$')) p
+            WHERE NOT JSON_CONTAINS(v_known, JSON_QUOTE(m.k)) AND (m.name = 'id'
+                OR LENGTH(m.name) BETWEEN LENGTH(o.ours) - 1 AND LENGTH(o.ours) + 1
+                    AND m.name LIKE CONCAT(LEFT(o.ours, p.i), '%', SUBSTRING(o.ours, p.i + 3)));
+        END IF;
+        IF v_misspelt IS NOT NULL THEN
+            CALL postrider_refuse(CONCAT('an event has the unknown member "', LEFT(v_misspelt, 32),
+                '"; correct or remove it'), 'append.invalid');
         END IF;
         BEGIN
             DECLARE CONTINUE HANDLER FOR 1958 SET v_payload = NULL;

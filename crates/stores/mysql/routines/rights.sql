@@ -30,7 +30,7 @@ BEGIN
 END$$
 
 -- Fails if appends would. It only prepares their statements, so it changes and locks nothing.
--- It is created last, and tells the version of all procedures in @postrider_version.
+-- It is created last, and says in @postrider_version that no procedure is older than version 2.
 CREATE PROCEDURE IF NOT EXISTS postrider_check()
 BEGIN
     DECLARE v_statements TEXT CHARSET utf8mb4 DEFAULT CONCAT(

@@ -17,7 +17,8 @@ use crate::config::MySqlConfig;
 use crate::member_query::query_members;
 use crate::migrate::SCHEMA_VERSION;
 use crate::script::{
-    Replacement, format_inbox_script, format_install, format_upgrade, mark_statements,
+    Replacement, format_inbox_script, format_install, format_upgrade, format_upgrade_from_2,
+    mark_statements,
 };
 use crate::store::{LEASE_CONNECTIONS, MySqlStore};
 use crate::{codes, probe};
@@ -67,8 +68,10 @@ impl SourceAdapter for MySqlKind {
         let heading = migration.format_heading("MySQL", SCHEMA_VERSION)?;
         let script = if migration.from == 0 {
             format_install(&MySqlConfig::read(section))
-        } else if i64::from(migration.from) < SCHEMA_VERSION {
+        } else if migration.from == 1 {
             format_upgrade(Replacement { keeps_grants: true, is_atomic: false })
+        } else if migration.from == 2 {
+            format_upgrade_from_2(false)
         } else {
             return Ok(heading);
         };

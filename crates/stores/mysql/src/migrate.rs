@@ -13,11 +13,13 @@ use crate::codes;
 use crate::config::MySqlConfig;
 use crate::connections::Session;
 use crate::error::{LOCK_TIMEOUT, NO_TABLE, has_number};
-use crate::script::{Replacement, format_install, format_upgrade, remove_delimiters};
+use crate::script::{
+    Replacement, format_install, format_upgrade, format_upgrade_from_2, remove_delimiters,
+};
 use crate::state::missing_state_error;
 
 /// The version of the tables that this program creates.
-pub const SCHEMA_VERSION: i64 = 2;
+pub const SCHEMA_VERSION: i64 = 3;
 
 /// How often a script is tried while an open transaction blocks it. Appends continue during the
 /// pause between attempts.
@@ -27,7 +29,7 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// The state of the installed procedures, as a call of `postrider_check` shows it.
 pub(crate) enum Procedures {
     Current,
-    /// The procedures work, but belong to an older version.
+    /// The procedures work, but belong to version 1.
     Outdated,
     Failing(Error),
 }
@@ -57,7 +59,12 @@ pub(crate) async fn open(
 async fn is_complete(session: &mut Session<'_>) -> Result<bool> {
     Ok(find_identity(session).await?.is_some()
         && matches!(check_procedures(session).await?, Procedures::Current)
-        && has_key_locks(session).await?)
+        && has_key_locks(session).await?
+        && !is_version_2(session).await?)
+}
+
+async fn is_version_2(session: &mut Session<'_>) -> Result<bool> {
+    Ok(!session.run("SELECT 1 FROM postrider_state WHERE version = 2").await?.is_empty())
 }
 
 async fn repair(
@@ -88,6 +95,15 @@ async fn repair(
     let found = check_procedures(session).await?;
     if matches!(found, Procedures::Current) {
         repairs.extend(failure.map(|_| created));
+        if is_version_2(session).await? {
+            repairs.push(match run_script(session, &format_upgrade_from_2(is_mariadb)).await {
+                Ok(()) => "upgraded the procedures to version 3".to_owned(),
+                Err(error) if lacks_rights(&error) => {
+                    "left the procedures of version 2; run postrider init as their owner".to_owned()
+                }
+                Err(error) => return Err(error),
+            });
+        }
         return Ok(repairs);
     }
     let replacement = Replacement { keeps_grants: true, is_atomic: is_mariadb };
@@ -159,7 +175,7 @@ async fn find_identity(session: &mut Session<'_>) -> Result<Option<String>> {
 pub(crate) async fn check_procedures(session: &mut Session<'_>) -> Result<Procedures> {
     let sql = "SET @postrider_version = 1; CALL postrider_check(); SELECT @postrider_version";
     match session.query_one(sql, Vec::new()).await {
-        Ok(row) if row.read_signed(0)? < SCHEMA_VERSION => Ok(Procedures::Outdated),
+        Ok(row) if row.read_signed(0)? < 2 => Ok(Procedures::Outdated),
         Ok(_) => Ok(Procedures::Current),
         Err(error) if error.is_retryable() => Err(error),
         Err(error) => Ok(Procedures::Failing(error)),

@@ -56,6 +56,10 @@ const FIND_WRITER: &str = "\
 SET @postrider_has_writer = EXISTS (SELECT 1 FROM information_schema.columns
     WHERE table_schema = DATABASE() AND table_name = 'postrider_ids' AND column_name = 'writer');
 ";
+const RECORD_VERSION: &str = "\
+UPDATE postrider_state SET version = 3 WHERE only_row = 1 AND version = 2;
+COMMIT;
+";
 
 /// How a script replaces the procedures.
 #[derive(Clone, Copy)]
@@ -102,35 +106,51 @@ pub(crate) fn format_install(config: &MySqlConfig) -> String {
 DELIMITER $$\n\n{PROCEDURES}\nDELIMITER ;\n
 {FIND_WRITER}INSERT IGNORE INTO postrider_state
     (only_row, version, compatible_from, identity, generations, horizon)
-VALUES (1, IF(@postrider_has_writer, 2, 1), 1, LOWER(HEX(RANDOM_BYTES(16))), '{generations}',
+VALUES (1, IF(@postrider_has_writer, 3, 1), 1, LOWER(HEX(RANDOM_BYTES(16))), '{generations}',
     UNHEX(REPEAT('00', 16)));
 COMMIT;\n\n{END}"
     ))
+}
+
+/// Returns each procedure's name and definition.
+fn list_definitions() -> impl Iterator<Item = (&'static str, &'static str)> {
+    list_names(PROCEDURES, CREATE_PROCEDURE).zip(PROCEDURES.split_inclusive("END$$\n"))
+}
+
+fn format_replacement(name: &str, definition: &str, is_atomic: bool) -> String {
+    if is_atomic {
+        return definition.replace(CREATE_PROCEDURE, "CREATE OR REPLACE PROCEDURE ");
+    }
+    // After the `DROP`, a caller that finds the procedure missing holds a lock on its name. The
+    // `CREATE` gets a long timeout, because giving up would leave the procedure missing.
+    let drop = format!(
+        "DROP PROCEDURE IF EXISTS {name}$$
+SET SESSION lock_wait_timeout = 300$$\n{CREATE_PROCEDURE}"
+    );
+    definition.replace(CREATE_PROCEDURE, &drop)
+}
+
+/// Returns the script that upgrades version 2, for the `mysql` client. It needs no administrator,
+/// because nobody is granted the one procedure that differs.
+pub(crate) fn format_upgrade_from_2(is_atomic: bool) -> String {
+    let changed = list_definitions().filter(|(name, _)| *name == "postrider_insert_drafts");
+    let procedures: String =
+        changed.map(|(name, definition)| format_replacement(name, definition, is_atomic)).collect();
+    format!("{BEGIN}\nDELIMITER $$\n\n{procedures}\nDELIMITER ;\n\n{RECORD_VERSION}{END}")
 }
 
 /// Returns the script that upgrades the tables and replaces every procedure, for the `mysql`
 /// client.
 pub(crate) fn format_upgrade(replacement: Replacement) -> String {
     let mut procedures = String::new();
-    for (name, definition) in
-        list_names(PROCEDURES, CREATE_PROCEDURE).zip(PROCEDURES.split_inclusive("END$$\n"))
-    {
-        procedures += &if replacement.is_atomic {
-            definition.replace(CREATE_PROCEDURE, "CREATE OR REPLACE PROCEDURE ")
-        } else {
-            // After the `DROP`, a caller that finds the procedure missing holds a lock on its name.
-            // The `CREATE` gets a long timeout, because giving up would leave the procedure
-            // missing.
-            let drop = format!(
-                "DROP PROCEDURE IF EXISTS {name}$$
-SET SESSION lock_wait_timeout = 300$$\n{CREATE_PROCEDURE}"
-            );
-            let grant = format!(
+    for (name, definition) in list_definitions() {
+        procedures += &format_replacement(name, definition, replacement.is_atomic);
+        if !replacement.is_atomic {
+            procedures += &format!(
                 "CALL postrider_grant_again(@postrider_grants, '{name}')$$
 SET SESSION lock_wait_timeout = 1$$\n"
             );
-            definition.replace(CREATE_PROCEDURE, &drop) + &grant
-        };
+        }
     }
     let grants =
         if replacement.keeps_grants { SAVE_GRANTS } else { "SET @postrider_grants = NULL;\n" };
@@ -138,7 +158,7 @@ SET SESSION lock_wait_timeout = 1$$\n"
     fill_in_names(&format!(
         "{BEGIN}\n{NEW_TABLES}\n{drop}\nDELIMITER $$\n\n{GRANT_AGAIN}\nDELIMITER ;\n\n{grants}
 {FIND_WRITER}{UPGRADE_TABLES}\n{FENCES}\nDELIMITER $$\n\n{procedures}\nDELIMITER ;\n\n{drop}
-SET @postrider_grants = NULL;\n{END}"
+SET @postrider_grants = NULL;\n{RECORD_VERSION}{END}"
     ))
 }
 

@@ -127,8 +127,16 @@ BEGIN
         IF octet_length(events) - octet_length(replace(events, ':', '')) <> batch.members
             + octet_length(batch.texts) - octet_length(replace(batch.texts, ':', ''))
         THEN
-            SELECT k INTO rule FROM json_array_elements(events::json) AS e, json_object_keys(e) AS k
-                WHERE k <> ALL ('{key,topic,type,base64,content_type,headers,id,not_before}');
+            -- A misspelt not_before would send its event at once. Other extra members are ignored.
+            -- A misspelling differs in case and separators, and in at most two adjacent letters.
+            SELECT m.k INTO rule
+            FROM (SELECT DISTINCT k, translate(lower(k COLLATE "C"), '_- ', '') AS name
+                    FROM json_array_elements(events::json) AS e, json_object_keys(e) AS k
+                    WHERE k <> ALL ('{content_type,headers,id,not_before}')) AS m,
+                unnest('{contenttype,headers,notbefore}'::text[]) AS ours,
+                generate_series(0, 9) AS i
+            WHERE m.name = 'id' OR abs(length(m.name) - length(ours)) < 2
+                AND m.name LIKE left(ours, i) || '%' || substr(ours, i + 3);
             IF FOUND THEN
                 RAISE EXCEPTION 'an event has the unknown member %; correct or remove it',
                     to_json(left(rule, 32)) USING ERRCODE = 'invalid_parameter_value';

@@ -21,6 +21,7 @@ pub(crate) const MIGRATIONS: &[&str] = &[
     include_str!("../migrations/0003_history.sql"),
     include_str!("../migrations/0004_applications.sql"),
     include_str!("../migrations/0005_checks.sql"),
+    include_str!("../migrations/0006_extra_members.sql"),
 ];
 
 /// The version of the tables that this program writes and reads, for `status`.
@@ -51,7 +52,8 @@ pub(crate) fn adapt(migration: &str) -> String {
 /// alone or a DELETE, the version is derived from the objects that each migration created. Takes no
 /// lock.
 const READ_VERSION: &str = "SELECT coalesce((SELECT max(version) FROM main.postrider_migration),
-    (SELECT max(CASE name WHEN 'postrider_check_members' THEN 5 WHEN 'postrider_appended' THEN 4
+    (SELECT max(CASE name WHEN 'postrider_check_spelling' THEN 6
+        WHEN 'postrider_check_members' THEN 5 WHEN 'postrider_appended' THEN 4
         WHEN 'postrider_compatibility' THEN 3
         WHEN 'postrider_append' THEN 2 WHEN 'postrider_inbox' THEN 1 END)
     FROM main.sqlite_schema), 0)";

@@ -20,17 +20,18 @@ use crate::sql;
 /// The scripts in the order in which they run, each with the schema version that last changed it.
 /// They create feeds on any table, the relay's tables, the procedures for applications, readers'
 /// cursors, and the current procedures for feeds and for appending.
-const SCRIPTS: [(i64, &str); 6] = [
+const SCRIPTS: [(i64, &str); 7] = [
     (5, include_str!("../migrations/0001_changefeed.sql")),
     (5, include_str!("../migrations/0002_relay.sql")),
     (6, include_str!("../migrations/0003_applications.sql")),
     (8, include_str!("../migrations/0004_checks.sql")),
     (8, include_str!("../migrations/0005_feeds.sql")),
     (8, include_str!("../migrations/0006_transactions.sql")),
+    (9, include_str!("../migrations/0007_members.sql")),
 ];
 
 /// The version of the tables that this program writes and reads, for `status`.
-pub const SCHEMA_VERSION: i64 = 8;
+pub const SCHEMA_VERSION: i64 = 9;
 /// The last schema version in which applications insert into the outbox with their own `INSERT`
 /// permission. An upgrade from it lets them keep that permission.
 const LAST_WITH_INSERTS: i64 = 2;

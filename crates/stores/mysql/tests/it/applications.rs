@@ -40,6 +40,7 @@ async fn a_refused_batch_adds_nothing_and_says_why(version: Version) {
         ("headers", json!({ "a b": "" }), "name"),
         ("headers", json!({ "a": "1", "A": "2" }), "case"),
         ("notBefore", json!("2027-01-01T00:00:00Z"), "unknown member \"notBefore\""),
+        ("contnet_type", json!(""), "unknown member"),
         ("Headers", json!({}), "unknown member"),
         ("not_before", json!({}), "zone"),
         ("not_before", json!("2027-01-01T00:00:00"), "zone"),

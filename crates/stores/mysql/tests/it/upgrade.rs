@@ -1,4 +1,4 @@
-//! From version 1 to 2, and the repair of procedures whose creator has lost its privileges.
+//! Upgrades, and the repair of procedures whose creator has lost its privileges.
 
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
@@ -11,6 +11,7 @@ use crate::support::{Account, Fixture, connect};
 
 on_all_servers! {
     an_upgrade_keeps_events_and_grants_and_waits_for_an_administrator
+    the_owner_upgrades_version_2_and_a_batch_may_then_have_extra_members
     old_and_new_writers_exclude_each_other
     the_check_fails_when_appends_do_and_init_repairs_them
     a_grant_creates_no_account
@@ -70,6 +71,36 @@ async fn an_upgrade_keeps_events_and_grants_and_waits_for_an_administrator(versi
     append_as(&mut writer, [5, 6]).await.unwrap();
     assert_eq!(fixture.read_numbers(&Position::START).await, [1, 2, 3, 4, 5, 6]);
     connect(&relay.url).await.query_drop("DELETE FROM postrider_keys").await.unwrap();
+}
+
+async fn the_owner_upgrades_version_2_and_a_batch_may_then_have_extra_members(version: Version) {
+    let database = shared(version).unwrap();
+    let (_, owner) = create_owner(&database);
+    let script = include_str!(
+        "../../../../../clients/python/src/postrider/django/migrations/0001_mysql.sql"
+    );
+    let mut installer = connect(&owner).await;
+    for statement in script.split("#--> statement-breakpoint") {
+        installer.query_drop(statement).await.unwrap();
+    }
+    let mut writer = connect(&Account::create(&database, &["writer"]).url).await;
+    let event = r#"{"key":"k","topic":"t","type":"T","base64":"","created_at":1,"note":2}"#;
+    let mut append = async |events: String| {
+        writer.query_drop("BEGIN").await.unwrap();
+        let result = writer.exec_drop("CALL postrider_append_many(?, 'fail')", (events,)).await;
+        writer.query_drop("COMMIT").await.unwrap();
+        result
+    };
+    append(format!("[{event}]")).await.unwrap_err();
+    let relay = Account::create(&database, &["relay"]);
+    for (url, repair) in [(&relay.url, "left"), (&owner, "upgraded"), (&owner, "")] {
+        let store = MySqlStore::open(MySqlConfig::new(url.clone())).await.unwrap();
+        assert_eq!(store.repairs().concat().split(' ').next(), Some(repair));
+    }
+    append(format!("[{event}]")).await.unwrap();
+    append(format!("[{event},{event}]")).await.unwrap();
+    let count = "SELECT COUNT(*) FROM postrider_outbox";
+    assert_eq!(connect(&owner).await.query_first(count).await.unwrap(), Some(3));
 }
 
 /// An upgrade leaves `postrider_insert`, which the first version's procedures call.

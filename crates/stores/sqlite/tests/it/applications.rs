@@ -32,7 +32,7 @@ async fn a_batch_is_appended_in_order_or_refused_whole_with_a_code() {
     let fixture = Fixture::new(1).await;
     let connection = fixture.connect();
     connection.execute_batch("PRAGMA trusted_schema = OFF; BEGIN").unwrap();
-    let good = r#""key":"\\u0000\ufffd","headers":{"a":"\t"}"#;
+    let good = r#""key":"\\u0000\ufffd","headers":{"a":"\t"},"created_at":1,"note":2"#;
     append(&connection, &[(2, good), (1, r#""key":7"#), (2, r#""key":8"#)], "ignore").unwrap();
     let error = append(&connection, &[(3, good), (1, good)], "fail").unwrap_err();
     assert!(error.to_string().contains("[append.duplicate]"), "{error}");
@@ -44,6 +44,7 @@ async fn a_batch_is_appended_in_order_or_refused_whole_with_a_code() {
         r#""key":1,"at":19"#,
         r#""key":1,"notBefore":"2099-01-01T00:00:00Z""#,
         r#""key":1,"content_type":"""#,
+        r#""key":1,"heders":{}"#,
         r#""key":1,"headers":"x""#,
         r#""key":1,"headers":{"a":1}"#,
         r#""key":1,"headers":{"a b":""}"#,

@@ -55,7 +55,7 @@ async fn newer_compatible_tables_are_used_and_no_script_runs_on_them() {
 
 #[test]
 fn the_script_records_this_version_and_its_compatibility() {
-    let script = include_str!("../../migrations/0006_transactions.sql");
+    let script = include_str!("../../migrations/0007_members.sql");
     assert!(script.contains(&format!("[migration] (version) values ({SCHEMA_VERSION})")));
     assert!(script.contains(&format!("compatible_from) values ({SCHEMA_VERSION}, ")));
 }

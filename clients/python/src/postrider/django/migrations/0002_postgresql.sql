@@ -384,7 +384,8 @@ RETURN CASE WHEN pid IS NULL
         (SELECT to_json(pg_get_userbyid(a.usesysid)) FROM pg_stat_get_activity(pid) AS a)) END;
 
 -- Waits for the advisory lock of a key: for the session's lock_timeout, or 30 s if it has none.
--- The error names the holder, because any role can take such a lock.
+-- The error names the holder, because any role can take such a lock. It names nobody who waits for
+-- a lock too: that session may only be next in line for the key.
 CREATE OR REPLACE FUNCTION "postrider".wait_for_key(class integer, lock integer) RETURNS void
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
@@ -401,6 +402,7 @@ EXCEPTION WHEN lock_not_available THEN
         JOIN pg_database AS d ON d.oid = l.database AND d.datname = current_database()
         WHERE l.locktype = 'advisory' AND l.granted
             AND (l.classid, l.objid, l.objsubid) = (class::oid, lock::oid, 2)
+            AND coalesce(pg_blocking_pids(l.pid), '{}') = '{}'
         LIMIT 1), 'another transaction') USING ERRCODE = 'lock_not_available';
 END
 $body$;
@@ -417,17 +419,20 @@ $body$;
 -- Locks the keys of an outbox until the transaction ends, however many they are. `class` is the
 -- outbox's number for advisory locks.
 --
--- A transaction's first 16 keys are advisory locks, which fit in its share of the server's lock
--- table. Then it spills: it raises a flag, and from then on locks each key's row in key_lock. While
--- the flag is up, all others take both kinds of lock.
+-- A transaction's first 100 different keys are advisory locks, which is near its share of the
+-- server's lock table. Then it spills: it raises a flag, and from then on locks each key by an
+-- entry in the index of key_lock. While the flag is up, all others take both kinds of lock.
 --
 -- Invariant: two transactions with one key meet at a lock. A writer looks at the flag after it has
 -- the advisory lock. If the flag was down, a transaction that spills later finds that lock in
 -- pg_locks, and takes it for that key.
 --
--- The transaction's state is one local setting, so a rollback to a savepoint undoes it together
--- with the locks. It is a dot for each advisory lock. Or it begins with "spilled", and lists the
--- advisory locks that others held then. Or it says that the whole outbox is locked.
+-- The transaction's state is in local settings, so a rollback to a savepoint undoes it together
+-- with the locks:
+--
+-- - keys: the hash of each advisory lock, in up to eight characters. All outboxes share it.
+-- - locks: "spilled" with the advisory locks that others held then, or that the outbox is locked.
+-- - reserved, and 64 lists named indexed: the keys of reserve_key_hash and of lock_key_hashes.
 --
 -- The functions with a RETURN body are inlined, and their constants are computed once in a session.
 
@@ -445,18 +450,24 @@ LANGUAGE sql VOLATILE
 RETURN CASE WHEN pg_try_advisory_lock("postrider".spill_flag(class))
     THEN pg_advisory_unlock("postrider".spill_flag(class)) ELSE false END;
 
--- Whether the key that was just counted is one too many. Each other state is longer than 16 dots.
+-- Whether the key that was just counted is one too many for the lock table.
 CREATE OR REPLACE FUNCTION "postrider".has_many_keys(class integer) RETURNS boolean
 LANGUAGE sql VOLATILE
-RETURN octet_length(current_setting("postrider".name_lock_setting('locks', class), true)) > 16
+RETURN octet_length(current_setting("postrider".name_lock_setting('keys', 0), true)) > 800
     IS TRUE;
+
+-- Makes try_lock_key return false for the rest of the transaction.
+CREATE OR REPLACE FUNCTION "postrider".use_up_key_share() RETURNS text
+LANGUAGE sql VOLATILE
+RETURN set_config("postrider".name_lock_setting('keys', 0), repeat('.', 801), true);
 
 -- Counts a key, and handles the usual case of lock_key in one expression. After false, call that.
 CREATE OR REPLACE FUNCTION "postrider".try_lock_key(class integer, key text) RETURNS boolean
 LANGUAGE sql VOLATILE
-RETURN CASE WHEN octet_length(set_config("postrider".name_lock_setting('locks', class),
-        coalesce(current_setting("postrider".name_lock_setting('locks', class), true), '') || '.',
-        true)) > 16 THEN false
+RETURN CASE WHEN octet_length(set_config("postrider".name_lock_setting('keys', 0),
+        replace(coalesce(current_setting("postrider".name_lock_setting('keys', 0), true), ''),
+            to_hex(hashtext(key COLLATE "C") # class), '')
+        || to_hex(hashtext(key COLLATE "C") # class), true)) > 800 THEN false
     WHEN pg_try_advisory_xact_lock(class, hashtext(key COLLATE "C"))
         THEN "postrider".is_spill_flag_down(class)
     ELSE false END;
@@ -474,26 +485,111 @@ BEGIN
         WHERE d.datname = current_database() AND l.locktype = 'advisory'
             AND (l.classid, l.objsubid) = (class::oid, 2)
             AND l.pid IS DISTINCT FROM pg_backend_pid();
+        PERFORM "postrider".use_up_key_share();
         RETURN;
     END LOOP;
 END
 $body$;
 
--- Locks a key's row in key_lock, and adds it if there is none. Locking writes no new version of
--- the row, so a busy key costs the same whatever snapshots are open. The wait is bounded as in
--- wait_for_key.
-CREATE OR REPLACE FUNCTION "postrider".lock_key_by_index(class integer, key text) RETURNS void
-LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+-- Locks keys by their 64-bit hashes, in the given order. With 32 bits, two loads of 100,000
+-- different keys would wait for each other. Each wait is bounded as in wait_for_key.
+--
+-- Whoever inserts the same hash waits until this transaction ends, although its row is deleted. No
+-- row is committed, because a row that is newer than a snapshot would cause a serialization error.
+CREATE OR REPLACE FUNCTION "postrider".lock_key_hashes(hashes bigint[]) RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET enable_seqscan = off
+SET jit = off SET plan_cache_mode = force_generic_plan AS $body$
 DECLARE
     before pg_catalog.text := current_setting('lock_timeout');
     unused pg_catalog.text :=
         set_config('lock_timeout', coalesce(nullif(before, '0'), '30s'), true);
+    places pg_catalog.tid[];
 BEGIN
-    -- With 32 bits, two loads of 100,000 different keys would wait for each other.
-    INSERT INTO "postrider".key_lock SELECT hashtextextended(key COLLATE "C", class)
-        WHERE key IS NOT NULL
-        ON CONFLICT (hash) DO UPDATE SET hash = excluded.hash WHERE false;
+    WITH locked AS (
+        INSERT INTO "postrider".key_lock AS k SELECT unnest(hashes)
+        -- Version 21 committed its rows.
+        ON CONFLICT (hash) DO UPDATE SET hash = excluded.hash
+        -- Before it inserts the next row, this waits for a transaction that has reserved the key.
+        RETURNING k.ctid AS place,
+            CASE WHEN pg_try_advisory_lock_shared(k.hash) THEN pg_advisory_unlock_shared(k.hash)
+                ELSE pg_advisory_xact_lock_shared(k.hash) IS NOT NULL END
+    )
+    SELECT array_agg(l.place) INTO places FROM locked AS l;
+    DELETE FROM "postrider".key_lock AS k WHERE k.ctid = ANY (places);
     unused := set_config('lock_timeout', before, true);
+END
+$body$;
+
+-- Has the effect of lock_key_hashes for one key, but leaves no deleted row. While a load is open,
+-- the server cannot remove such rows, and each would make a busy key's next append slower.
+--
+-- It reserves the key by an advisory lock, and then checks by an insert, which it rolls back, that
+-- nobody has the entry. lock_key_hashes goes the other way round, so one of the two sees the other.
+CREATE OR REPLACE FUNCTION "postrider".reserve_key_hash(hash bigint) RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    BEGIN
+        IF pg_try_advisory_xact_lock(hash) THEN
+            BEGIN
+                PERFORM set_config('lock_timeout', '10ms', true);
+                INSERT INTO "postrider".key_lock VALUES (hash);
+                RAISE no_data_found;
+            EXCEPTION WHEN no_data_found THEN
+                RETURN;
+            END;
+        END IF;
+    EXCEPTION WHEN lock_not_available OR unique_violation OR deadlock_detected THEN
+        -- This has given up the reservation, so the key's holder can lock the key again.
+    END;
+    BEGIN
+        PERFORM "postrider".lock_key_hashes(ARRAY[hash]);
+    EXCEPTION WHEN lock_not_available THEN
+        RAISE EXCEPTION 'the key of the event is locked by another transaction [append.locked]'
+            USING ERRCODE = 'lock_not_available';
+    END;
+END
+$body$;
+
+-- Returns how a setting lists a hash, in 17 characters.
+CREATE OR REPLACE FUNCTION "postrider".format_key_hash(hash bigint) RETURNS text
+LANGUAGE sql IMMUTABLE RETURN rpad(to_hex(hash), 17);
+
+-- Returns the setting that lists a key once this transaction has its entry in the index.
+CREATE OR REPLACE FUNCTION "postrider".name_key_list(hash bigint) RETURNS text
+LANGUAGE sql IMMUTABLE RETURN "postrider".name_lock_setting('indexed', (hash & 63)::integer);
+
+-- Whether this transaction is known to have a key. Each further entry would make the next one
+-- slower, and locking a reserved key again would deadlock with whoever waits for it.
+CREATE OR REPLACE FUNCTION "postrider".has_key_hash(hash bigint) RETURNS boolean
+LANGUAGE sql STABLE
+RETURN strpos(concat(current_setting("postrider".name_lock_setting('reserved', 0), true),
+    current_setting("postrider".name_key_list(hash), true)), "postrider".format_key_hash(hash)) > 0;
+
+-- Adds hashes to a list. A long list starts again, which keeps has_key_hash quick.
+CREATE OR REPLACE FUNCTION "postrider".note_key_hashes(list text, hashes text) RETURNS text
+LANGUAGE sql VOLATILE
+RETURN set_config(list, CASE WHEN octet_length(current_setting(list, true)) < 256 * 17
+    THEN current_setting(list) ELSE '' END || left(hashes, 256 * 17), true);
+
+-- Locks a key against the transactions that have spilled.
+CREATE OR REPLACE FUNCTION "postrider".lock_key_by_index(class integer, key text) RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    hash   bigint := hashtextextended(key COLLATE "C", class);
+    list   pg_catalog.text := "postrider".name_lock_setting('reserved', 0);
+    unused pg_catalog.text;
+BEGIN
+    IF hash IS NULL OR "postrider".has_key_hash(hash) THEN
+        RETURN;
+    END IF;
+    -- A reservation keeps a subtransaction, and over 64 of those slow down the whole server.
+    IF octet_length(current_setting(list, true)) >= 16 * 17 OR "postrider".has_many_keys(class) THEN
+        PERFORM "postrider".lock_key_hashes(ARRAY[hash]);
+        list := "postrider".name_key_list(hash);
+    ELSE
+        PERFORM "postrider".reserve_key_hash(hash);
+    END IF;
+    unused := "postrider".note_key_hashes(list, "postrider".format_key_hash(hash));
 END
 $body$;
 
@@ -505,13 +601,12 @@ DECLARE
     setting pg_catalog.text := "postrider".name_lock_setting('locks', class);
     state   pg_catalog.text := coalesce(current_setting(setting, true), '');
 BEGIN
-    -- A transaction that was open during the upgrade to version 21 may have 'spilled' or 'all'.
-    IF NOT starts_with(state, '.') AND NOT starts_with(state, 'spilled.') THEN
-        -- Only advisory locks are counted.
-        state := set_config(setting, rtrim(state, '.'), true);
+    IF starts_with(state, 'spilled;') OR state IN ('the whole outbox is locked', 'all') THEN
+        -- The list of counted keys must not grow any further.
+        setting := "postrider".use_up_key_share();
     ELSIF may_spill AND "postrider".has_many_keys(class) THEN
         PERFORM "postrider".spill_key_locks(class);
-        state := current_setting(setting);
+        state := coalesce(current_setting(setting, true), '');
     END IF;
     IF starts_with(state, 'spilled;') THEN
         IF strpos(state, ' ' || to_hex(lock) || ' ') > 0 THEN
@@ -541,7 +636,7 @@ BEGIN
         RETURN false;
     END IF;
     IF NOT "postrider".is_spill_flag_down(class) THEN
-        PERFORM "postrider".lock_key_by_index(class, key);
+        PERFORM "postrider".lock_key_hashes(ARRAY[hashtextextended(key COLLATE "C", class)]);
     END IF;
     RETURN true;
 EXCEPTION WHEN lock_not_available THEN
@@ -6996,6 +7091,7 @@ BEGIN
         WHERE NOT "postrider".is_allowed('outbox', 'idle_writers');
     PERFORM set_config("postrider".name_lock_setting('locks', 1594044588),
         'the whole outbox is locked', true);
+    PERFORM "postrider".use_up_key_share();
     -- Status finds the age of another role's transaction by its id.
     PERFORM pg_current_xact_id();
 END
@@ -7011,33 +7107,49 @@ $body$;
 CREATE OR REPLACE FUNCTION "postrider"."outbox_lock_keys"(keys text[]) RETURNS void
 LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    hashes bigint[] := ARRAY(SELECT DISTINCT hashtextextended(k.key COLLATE "C", 1594044588)
-        FROM (SELECT unnest(keys)) AS k (key) WHERE k.key IS NOT NULL ORDER BY 1);
-    state  pg_catalog.text :=
-        coalesce(current_setting("postrider".name_lock_setting('locks', 1594044588), true), '');
-    before pg_catalog.text := current_setting('lock_timeout');
-    key    pg_catalog.text;
-    unused pg_catalog.text;
+    sorted  pg_catalog.text[] := ARRAY(
+        SELECT DISTINCT ON (hashtextextended(k.key COLLATE "C", 1594044588)) k.key
+        FROM (SELECT unnest(keys)) AS k (key) WHERE k.key IS NOT NULL
+        ORDER BY hashtextextended(k.key COLLATE "C", 1594044588));
+    counted pg_catalog.text := "postrider".name_lock_setting('keys', 0);
+    setting pg_catalog.text := "postrider".name_lock_setting('locks', 1594044588);
+    state   pg_catalog.text := coalesce(current_setting(setting, true), '');
+    hashes  bigint[];
+    key     pg_catalog.text;
 BEGIN
-    IF ltrim(state, '.') = '' AND length(state) + cardinality(hashes) > 16 THEN
+    IF state = '' AND cardinality(sorted) > 100 THEN
         PERFORM "postrider".spill_key_locks(1594044588);
-        state := current_setting("postrider".name_lock_setting('locks', 1594044588), true);
-    END IF;
-    -- The usual case of many keys: nobody held one of them, so one statement locks all rows.
-    IF starts_with(state, 'spilled;') THEN
-        PERFORM FROM unnest(keys) AS k WHERE state <> 'spilled; others hold '
-            AND to_hex(hashtext(k COLLATE "C")) IN (SELECT string_to_table(state, ' ')) LIMIT 1;
+        state := current_setting(setting, true);
+    ELSIF cardinality(sorted) BETWEEN 17 AND 100
+        AND coalesce(current_setting(counted, true), '') = ''
+    THEN
+        -- This does the work of try_lock_key, but counts all keys at once.
+        PERFORM FROM unnest(sorted) AS k
+            WHERE CASE WHEN pg_try_advisory_xact_lock(1594044588, hashtext(k COLLATE "C"))
+                THEN NOT "postrider".is_spill_flag_down(1594044588) ELSE true END LIMIT 1;
         IF NOT FOUND THEN
-            unused := set_config('lock_timeout', coalesce(nullif(before, '0'), '30s'), true);
-            INSERT INTO "postrider".key_lock SELECT unnest(hashes)
-                ON CONFLICT (hash) DO UPDATE SET hash = excluded.hash WHERE false;
-            unused := set_config('lock_timeout', before, true);
+            PERFORM set_config(counted,
+                string_agg(to_hex(hashtext(k COLLATE "C") # (1594044588)), ''), true)
+            FROM unnest(sorted) AS k;
             RETURN;
         END IF;
     END IF;
-    FOREACH key IN ARRAY ARRAY(SELECT k COLLATE "C" FROM unnest(keys) AS k WHERE k IS NOT NULL
-        GROUP BY 1 ORDER BY hashtextextended(k COLLATE "C", 1594044588))
-    LOOP
+    -- The usual case of many keys: nobody held one of them, so one statement locks them all.
+    IF starts_with(state, 'spilled;') AND cardinality(sorted) > 16 THEN
+        PERFORM FROM unnest(sorted) AS k WHERE state <> 'spilled; others hold '
+            AND to_hex(hashtext(k COLLATE "C")) IN (SELECT string_to_table(state, ' ')) LIMIT 1;
+        IF NOT FOUND THEN
+            hashes := ARRAY(SELECT k.hash
+                FROM (SELECT hashtextextended(unnest(sorted) COLLATE "C", 1594044588)) AS k (hash)
+                WHERE NOT "postrider".has_key_hash(k.hash));
+            PERFORM "postrider".lock_key_hashes(hashes);
+            PERFORM "postrider".note_key_hashes("postrider".name_key_list(h),
+                string_agg("postrider".format_key_hash(h), ''))
+            FROM unnest(hashes) AS h GROUP BY "postrider".name_key_list(h);
+            RETURN;
+        END IF;
+    END IF;
+    FOREACH key IN ARRAY sorted LOOP
         IF NOT "postrider".try_lock_key(1594044588, key) THEN
             PERFORM "postrider".lock_key(1594044588, key, true);
         END IF;
@@ -7696,8 +7808,16 @@ BEGIN
         IF octet_length(events) - octet_length(replace(events, '\003A', '')) <> batch.members
             + octet_length(batch.texts) - octet_length(replace(batch.texts, '\003A', ''))
         THEN
-            SELECT k INTO rule FROM json_array_elements(events::json) AS e, json_object_keys(e) AS k
-                WHERE k <> ALL ('{key,topic,type,base64,content_type,headers,id,not_before}');
+            -- A misspelt not_before would send its event at once. Other extra members are ignored.
+            -- A misspelling differs in case and separators, and in at most two adjacent letters.
+            SELECT m.k INTO rule
+            FROM (SELECT DISTINCT k, translate(lower(k COLLATE "C"), '_- ', '') AS name
+                    FROM json_array_elements(events::json) AS e, json_object_keys(e) AS k
+                    WHERE k <> ALL ('{content_type,headers,id,not_before}')) AS m,
+                unnest('{contenttype,headers,notbefore}'::text[]) AS ours,
+                generate_series(0, 9) AS i
+            WHERE m.name = 'id' OR abs(length(m.name) - length(ours)) < 2
+                AND m.name LIKE left(ours, i) || '\0025' || substr(ours, i + 3);
             IF FOUND THEN
                 RAISE EXCEPTION 'an event has the unknown member \0025; correct or remove it',
                     to_json(left(rule, 32)) USING ERRCODE = 'invalid_parameter_value';
@@ -8004,7 +8124,7 @@ END
 $body$;
 
 -- Takes the next segment into use if it is time, moves the horizon by at most so many ticks, and
--- forgets as many ids that callers gave, and as many rows of key_lock that nobody holds.
+-- forgets as many ids that callers gave, and as many rows that version 21 has left in key_lock.
 -- Returns the horizon, whether there is more to do, and the segments that can be emptied, the one
 -- taken into use longest ago first: a caller that empties one at a time would else empty those that
 -- have just been filled again, and never come to the others.
@@ -8044,12 +8164,9 @@ BEGIN
             WHERE i <> pg_sequence_last_value('"postrider"."outbox_segment"'::regclass)
                 AND "postrider"."outbox_occupied"(i) AND "postrider"."outbox_settled"(i, horizon)
             ORDER BY r.after_seq NULLS FIRST, i);
-        -- Last, because a writer of such a key waits for the commit. The first rows stay, so the
-        -- busy keys of most applications are added only once.
+        -- Last, because a writer of such a key waits for the commit.
         DELETE FROM "postrider".key_lock AS k WHERE k.ctid = ANY (ARRAY(
-            SELECT f.ctid FROM "postrider".key_lock AS f WHERE f.ctid = ANY (ARRAY(
-                SELECT o.ctid FROM "postrider".key_lock AS o OFFSET 10000 LIMIT most))
-            FOR UPDATE SKIP LOCKED));
+            SELECT f.ctid FROM "postrider".key_lock AS f LIMIT most FOR UPDATE SKIP LOCKED));
         GET DIAGNOSTICS ids = ROW_COUNT;
         more := more OR ids >= most;
     ELSE

@@ -65,12 +65,12 @@ fn every_function_that_is_made_for_one_engine_parses() {
 
 #[test]
 fn what_the_later_files_run_by_exec_parses() {
-    let mut texts = [FILES[2].1, FILES[3].1, FILES[5].1].map(find_literals).concat();
+    let mut texts = [FILES[2].1, FILES[3].1, FILES[5].1, FILES[6].1].map(find_literals).concat();
     texts.retain(|text| {
         ["alter table", "create ", "set lock_timeout"].iter().any(|it| text.starts_with(it))
     });
     texts.retain(|text| text.contains("[changefeed]"));
-    assert_eq!(texts.len(), 16);
+    assert_eq!(texts.len(), 18);
     assert_all_parse("run by exec", texts);
 }
 

@@ -330,7 +330,7 @@ fn each_procedure_that_an_older_file_would_replace_is_kept() {
     }
     // Today's procedures do not call it.
     replaced.remove("check_event");
-    let (_, newest) = FILES[FILES.len() - 1];
+    let (_, newest) = FILES[5];
     assert!(!newest.contains("check_event"));
     let list = newest.split("from (values ").nth(1).and_then(|rest| rest.split(" as v ").next());
     assert_eq!(BTreeSet::from_iter(find_literals(list.expect("a list of names"))), replaced);

@@ -4,13 +4,14 @@
 use sha2::{Digest, Sha256};
 
 /// Every file of `migrations/`, in order.
-pub(crate) const FILES: [(&str, &str); 6] = [
+pub(crate) const FILES: [(&str, &str); 7] = [
     ("0001_changefeed.sql", include_str!("../../../migrations/0001_changefeed.sql")),
     ("0002_relay.sql", include_str!("../../../migrations/0002_relay.sql")),
     ("0003_applications.sql", include_str!("../../../migrations/0003_applications.sql")),
     ("0004_checks.sql", include_str!("../../../migrations/0004_checks.sql")),
     ("0005_feeds.sql", include_str!("../../../migrations/0005_feeds.sql")),
     ("0006_transactions.sql", include_str!("../../../migrations/0006_transactions.sql")),
+    ("0007_members.sql", include_str!("../../../migrations/0007_members.sql")),
 ];
 
 /// The guide's pages that have SQL, in the order in which their blocks run.

@@ -236,7 +236,7 @@ fn running_an_older_file_again_undoes_nothing() {
         let before = read_texts().await;
         assert!(before.len() > 30, "{before:?}");
         // The first file brings back its procedures for feeds, until the fifth has run again.
-        for files in [&[1][..], &[2], &[1], &[3], &[4], &[0, 4], &[5]] {
+        for files in [&[1][..], &[2], &[1], &[3], &[4], &[0, 4], &[5, 6]] {
             for at in files {
                 fixture.migrate(FILES[*at].1).await;
             }
