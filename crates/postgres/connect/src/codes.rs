@@ -133,6 +133,9 @@ postrider_core::codes! {
         Advice Note POSTGRES_STANDBY_FEEDBACK "postgres.standby-feedback"
             "retention waits for the queries on a standby only if it reports them"
             or "set hot_standby_feedback = on there";
+        Advice Problem POSTGRES_STANDBY_BUSY "postgres.standby-busy"
+            "old events stay on disk while a standby lags or always has a long query"
+            or "pause the long queries there and long transactions here, and run postrider prune";
         Advice Problem ADOPTED_ROW_SECURITY "adopted.row-security"
             "the relay stops to avoid skipping rows that row-level security hides"
             or "give the view's owner BYPASSRLS, or a policy that shows all rows";

@@ -173,6 +173,7 @@ impl PostgresStore {
         for row in self.query("check the privileges of PUBLIC", OPEN_TO_ALL, &[]).await? {
             found.push(codes::POSTGRES_PUBLIC.notice(row.cell::<&str>(0)?));
         }
+        found.extend(self.find_blocking_standby().await?);
         Ok(found)
     }
 

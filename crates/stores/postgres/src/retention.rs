@@ -131,7 +131,7 @@ impl Retention for PostgresStore {
         pruned.horizon = to_horizon(row.cell(0)?, row.cell(1)?);
         pruned.more = row.cell(2)?;
         let mut segments: Vec<i32> = row.cell(3)?;
-        let is_held = !segments.is_empty() && !self.wait_for_standbys().await?;
+        let is_held = !segments.is_empty() && !self.ask_standbys(policy.keep).await?;
         self.inner.is_pruning_delayed.store(is_held, Ordering::Relaxed);
         if is_held {
             segments.clear();

@@ -22,7 +22,7 @@ on_both_versions! {
     privileges_from_before_stay_until_the_remedy_is_run
     an_upgrade_takes_nothing_from_a_role_with_default_privileges
     every_table_works_under_a_publication_of_all_tables
-    a_batch_with_an_unknown_member_is_refused
+    a_batch_may_have_extra_members_but_no_misspelt_one
 }
 
 /// What the role may use in the schema `public`.
@@ -111,14 +111,21 @@ async fn every_table_works_under_a_publication_of_all_tables(version: Version) {
     assert_eq!(query_column(&fixture.connect().await, without_identity).await, [""; 0]);
 }
 
-async fn a_batch_with_an_unknown_member_is_refused(version: Version) {
+async fn a_batch_may_have_extra_members_but_no_misspelt_one(version: Version) {
     let fixture = Fixture::new(version, 1).await;
     let event = r#"{"key":"k","topic":"t","type":"T","base64":"""#;
-    let sql = format!(
-        r#"SELECT postrider.outbox_append_many('[{event}}}, {event},"notBefore":"2099"}}]')"#
-    );
-    let (code, text) = expect_error(&fixture.connect().await, &sql).await;
-    assert!(code == "22023" && text.contains(r#"unknown member "notBefore""#), "{text}");
+    let append = |name: &str| {
+        format!(r#"SELECT postrider.outbox_append_many('[{event}}}, {event},"{name}":"2099"}}]')"#)
+    };
+    let client = fixture.connect().await;
+    for name in ["notBefore", "not_befor", "Content-Type", "header", "haeders", "ID"] {
+        let (code, text) = expect_error(&client, &append(name)).await;
+        assert!(code == "22023" && text.contains(&format!("unknown member {name:?}")), "{text}");
+    }
+    for name in ["created_at", "order_id", "not_billed", "content_quality"] {
+        run(&client, &append(name)).await;
+    }
+    assert_eq!(query_value::<i64>(&client, "SELECT count(*) FROM postrider.outbox").await, 8);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -173,9 +180,16 @@ async fn retention_waits_for_a_query_on_a_standby_and_only_for_that() {
     let policy = RetentionPolicy { keep: Duration::ZERO, batch: 99, dry_run: false };
     assert_eq!(fixture.store.prune(None, &policy).await.expect("prune").events, 0);
     assert!(fixture.store.explain_delay().is_some());
+    let list_warnings = async || fixture.store.warnings().await.expect("warnings").concat();
+    assert_eq!(list_warnings().await, "");
+    let age = "UPDATE postrider.lease SET expires_at = expires_at - interval '2 minutes'";
+    run(&fixture.connect().await, age).await;
+    assert_eq!(fixture.store.prune(None, &policy).await.expect("prune").events, 0);
+    assert!(list_warnings().await.contains("keeps waiting for standby \""));
     wait_for_standby(&primary, &standby);
     assert_eq!(query_value::<i64>(&dump, "SELECT count(*) FROM postrider.outbox").await, 1);
     run(&dump, "COMMIT").await;
     assert_eq!(fixture.store.prune(None, &policy).await.expect("prune").events, 1);
     assert_eq!(fixture.store.explain_delay(), None);
+    assert_eq!(list_warnings().await, "");
 }
