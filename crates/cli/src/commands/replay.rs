@@ -16,7 +16,6 @@ use postrider_host::config::{Config, Deployment, Requirement, SinkConfig};
 use postrider_host::control::Operator;
 use postrider_host::error::{SourceContext, Usage};
 use postrider_host::open;
-use postrider_host::owner;
 use postrider_host::replay::{Range, find_end, warn_of_dropping};
 use postrider_relay::ReplayDetails;
 use serde_json::{Value as Json, json};
@@ -139,7 +138,6 @@ async fn replay<'a>(
     let found = config.build_sinks()?.into_iter().find(|(config, _)| config.name == *name);
     let (_, sink) = found.expect("the name was chosen among these sinks");
     let opened = open(config).await?;
-    owner::check(&opened, config).await?;
     let is_real = mode == Mode::Apply;
     let range = ranges.find(config, &opened).await?;
     let mut replay = range.prepare(&opened, chosen, args.new_ids).await?;

@@ -3,14 +3,16 @@
 //! The owner is the last holder of a lease that nobody renews. Every store can keep a lease, and
 //! grants it to only one of two that ask at once. A file's single route records no owner, even if
 //! a program names it: the commands read the same file, and would not know that name.
-//! Invariant: a recorded owner changes only by [`take_over`].
+//! Invariant: a recorded owner changes only by [`take_over`], or in a blank copy of its outbox.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use postrider_adapter::OpenSource;
 use postrider_adapter::fleet_codes::{FLEET_OWNER, FLEET_SAME_DATABASE};
-use postrider_core::{Acquired, Error, GroupName, HeldLease, PartitionId, RelayId, SchemaOnOpen};
+use postrider_core::{
+    Acquired, BatchLimit, Error, GroupName, HeldLease, PartitionId, Position, RelayId, SchemaOnOpen,
+};
 use sha2::{Digest, Sha256};
 
 use crate::config::Config;
@@ -29,11 +31,48 @@ const CLAIM_TTL: Duration = Duration::from_secs(60);
 /// the outbox.
 pub fn name_lease(config: &Config) -> (&'static str, String) {
     // The group's name is hashed, because it may be too long for a partition's name.
-    let hash = Sha256::digest(config.group.as_str());
-    (GROUP, hash[..8].iter().map(|byte| format!("{byte:02x}")).collect())
+    (GROUP, hash_name(config.group.as_str()))
 }
 
-/// The lease that records an outbox's owner for one group of relays.
+fn hash_name(name: &str) -> String {
+    Sha256::digest(name)[..8].iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Returns a hash of the names of the database and of its outbox. The server's address is left out,
+/// because one server often has several.
+fn name_place(config: &Config) -> Option<String> {
+    let at = config.source.adapter.locate(&config.source.section)?;
+    Some(hash_name(&format!("{}\0{}", at.database, at.outbox)))
+}
+
+/// Returns whether the outbox has no event, has never delivered one, and has no running relay.
+async fn is_blank(opened: &OpenSource, config: &Config) -> Result<bool, Error> {
+    let progress = opened.store.checkpoints.progress().await?;
+    if progress.iter().any(|one| one.checkpoint.published > 0 || one.parked > 0)
+        || !opened.store.leases.relays(&config.group).await?.is_empty()
+    {
+        return Ok(false);
+    }
+    if !config.source.adapter.has_outbox() {
+        return Ok(true);
+    }
+    if let Some(later) = opened.feed.later_events()
+        && later.count_later().await?.waiting > 0
+    {
+        return Ok(false);
+    }
+    let limit = BatchLimit { records: 1, bytes: 1 };
+    for partition in opened.feed.list_partitions().await? {
+        // This makes every committed event readable.
+        opened.feed.mark(&partition.id).await?;
+        if !opened.feed.read(&partition.id, &Position::START, limit).await?.entries.is_empty() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// The lease that records an outbox's owner, or its place, for one group of relays.
 struct Record<'a> {
     opened: &'a OpenSource,
     group: GroupName,
@@ -44,6 +83,38 @@ impl<'a> Record<'a> {
     fn locate(opened: &'a OpenSource, config: &Config) -> Result<Self, Error> {
         let (group, partition) = name_lease(config);
         Ok(Self { opened, group: GroupName::new(group)?, partition: PartitionId::new(partition)? })
+    }
+
+    /// Returns the record of where the outbox was when its owner last used it.
+    fn locate_place(&self) -> Result<Self, Error> {
+        let partition = PartitionId::new(format!("{}-place", self.partition))?;
+        Ok(Self { opened: self.opened, group: self.group.clone(), partition })
+    }
+
+    /// Returns the owner's lease if this is a blank copy of another's outbox, such as a new
+    /// tenant's copy of a template. Such a copy has no event that could reach the wrong sink.
+    async fn find_copied_owner(&self, config: &Config) -> Result<Option<HeldLease>, Error> {
+        let is_other = |lease: &HeldLease| Some(lease.holder().as_str()) != config.route();
+        let Some(lease) = self.read().await?.filter(is_other) else { return Ok(None) };
+        let places = self.locate_place()?.read_owner().await?.zip(name_place(config));
+        if places.is_none_or(|(recorded, own)| recorded == own) {
+            return Ok(None);
+        }
+        match is_blank(self.opened, config).await {
+            Err(error) if !error.is_retryable() => Ok(None),
+            is_blank => Ok(is_blank?.then_some(lease)),
+        }
+    }
+
+    async fn write_place(&self, config: &Config) -> Result<(), Error> {
+        let Some(place) = name_place(config) else { return Ok(()) };
+        let record = self.locate_place()?;
+        match record.read().await? {
+            Some(lease) if lease.holder().as_str() == place => return Ok(()),
+            Some(lease) => self.opened.store.leases.release(&lease).await?,
+            None => {}
+        }
+        record.write(&place).await.map(drop)
     }
 
     async fn read(&self) -> Result<Option<HeldLease>, Error> {
@@ -92,10 +163,15 @@ fn compare(owner: Option<String>, config: &Config) -> Result<(), Error> {
 /// When the outbox has another owner, or the store fails. A role that may not read the leases
 /// passes the check, because it cannot deliver either.
 pub async fn check(opened: &OpenSource, config: &Config) -> Result<(), Error> {
-    match Record::locate(opened, config)?.read_owner().await {
+    let record = Record::locate(opened, config)?;
+    let verdict = match record.read_owner().await {
         Err(error) if !error.is_retryable() => Ok(()),
         owner => compare(owner?, config),
+    };
+    if verdict.is_err() && record.find_copied_owner(config).await?.is_some() {
+        return Ok(());
     }
+    verdict
 }
 
 /// Runs [`check`] before the `init` of a source that captures table changes. That `init` would
@@ -121,6 +197,10 @@ pub async fn check_before_init(config: &Config) -> Result<()> {
 pub async fn claim(opened: &OpenSource, config: &Config, is_contested: bool) -> Result<()> {
     let claim = async {
         let record = Record::locate(opened, config)?;
+        if !is_contested && let Some(copied) = record.find_copied_owner(config).await? {
+            opened.store.leases.release(&copied).await?;
+            record.write(config.route().filter(|_| !config.is_single()).unwrap_or(NOBODY)).await?;
+        }
         let owner = match (record.read_owner().await?, config.route()) {
             (None, Some(_)) if is_contested => {
                 let error = Error::permanent("another member has this outbox");
@@ -130,6 +210,9 @@ pub async fn claim(opened: &OpenSource, config: &Config, is_contested: bool) -> 
             (None, Some(name)) if !config.is_single() => Some(record.write(name).await?),
             (owner, _) => owner,
         };
+        if owner.is_some() && owner.as_deref() == config.route() {
+            record.write_place(config).await?;
+        }
         compare(owner, config)
     };
     claim.await.with_context(|| NotReady(format!("use {}", opened.shown)))

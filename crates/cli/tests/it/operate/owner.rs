@@ -47,21 +47,50 @@ fn a_member_with_the_address_of_an_idle_outbox_of_another_is_reported() {
     assert!(relay.process.wait_for_line("fleet.owner").contains("t01"));
 }
 
+fn add_copy(fleet: &Tenants, name: &str) {
+    let template = rusqlite::Connection::open(fleet.home.path("t00.db")).expect("opened");
+    let copy = fleet.home.path(&format!("{name}.db"));
+    template.execute("VACUUM INTO ?1", [copy.to_str().expect("text")]).expect("copied");
+    fleet.home.write(&format!("members/{name}.toml"), "");
+}
+
 #[test]
-fn a_copy_of_a_members_database_becomes_a_new_member_by_the_printed_command() {
+fn a_copy_of_a_blank_template_gets_its_owner_by_itself_and_keeps_it() {
     let fleet = Tenants::new(1, "");
     fleet.run("init").expect(0);
-    let template = rusqlite::Connection::open(fleet.home.path("t00.db")).expect("opened");
-    let copy = fleet.home.path("new.db");
-    template.execute("VACUUM INTO ?1", [copy.to_str().expect("text")]).expect("copied");
-    fleet.home.write("members/new.toml", "");
+    add_copy(&fleet, "new");
+    fleet.run("init --member new").expect(0);
+    std::fs::remove_file(fleet.home.path("members/new.toml")).expect("removed");
+    fleet.home.write("members/wrong.toml", "source.url = 'new.db'");
+    fleet.run("init --member wrong").expect(3).expect_stderr(&["member new"]);
+}
+
+#[test]
+fn a_file_for_one_database_replays_a_members_events_but_does_not_deliver_them() {
+    let fleet = Tenants::new(1, "");
+    fleet.run("init").expect(0);
+    fleet.append("t00", "Placed");
+    let file = "source = { kind = 'sqlite', url = 't00.db' }\nadmin.listen = 'off'\n\
+        sink = [{ kind = 'jsonl', path = 'audit.jsonl' }]";
+    fleet.home.write("one.toml", file);
+    fleet.run("--config one.toml replay --from oldest").expect(0);
+    assert_eq!(fleet.home.read_lines("audit.jsonl").lines().count(), 1);
+    fleet.run("--config one.toml run --once").expect_stderr(&["belongs to"]);
+}
+
+#[test]
+fn a_copy_with_an_event_becomes_a_new_member_by_the_printed_command() {
+    let fleet = Tenants::new(1, "");
+    fleet.run("init").expect(0);
+    fleet.append("t00", "Placed");
+    add_copy(&fleet, "new");
     let remedy = "init --take-over --member new";
     assert!(fleet.run("init").expect(1).out.contains(remedy));
     fleet.run("init --take-over").expect(2).expect_stderr(&["add --member"]);
     assert!(fleet.run(remedy).expect(0).out.contains("took the outbox over from t00"));
 
+    std::fs::remove_file(fleet.home.path("members/t00.toml")).expect("removed");
     let _relay = Relay::start(&fleet.home);
-    fleet.append("new", "Placed");
     fleet.wait_for_deliveries(1);
     assert_eq!(fleet.list_paths(), ["/new"]);
 }
