@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use postrider_core::{
-    Acquired, ConsumerName, Error, ErrorKind, GroupName, HeldLease, PartitionId, PartitionState,
-    Position, RelayId, RelayStore, Result, Successor, Tally,
+    Acquired, BatchLimit, ConsumerName, Error, ErrorKind, GroupName, HeldLease, PartitionId,
+    PartitionState, Position, RelayId, RelayStore, Result, Successor, Tally,
 };
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -22,6 +22,8 @@ use crate::problem::{ACK_REFUSED, ApiResult, NO_CONSUMER, PARENT_UNFINISHED, RED
 const LEASE_TTL: Duration = Duration::from_secs(5);
 /// How often a write asks again for a lease that another server has.
 const LEASE_POLL: Duration = Duration::from_millis(50);
+/// The pages in which acknowledged events are counted. Small pages read little beyond the cursor.
+const COUNTED_PAGE: BatchLimit = BatchLimit { records: 128, bytes: 1 << 20 };
 
 /// One write to a consumer's checkpoint, made while holding the partition's lease.
 enum Write<'a> {
@@ -205,6 +207,73 @@ impl Consumers {
             current.contains(&listed.id) && listed.list_ancestors(&listing).any(|a| a.id == *id)
         });
         Ok(children.map(|listed| listed.id.clone()).collect())
+    }
+
+    /// Acknowledges a cursor of the whole feed in each of the consumer's partitions.
+    pub(crate) async fn acknowledge_whole(
+        &self,
+        database: &Database,
+        name: &ConsumerName,
+        cursor: &Cursor,
+    ) -> ApiResult<()> {
+        // After a restore, the cursor may be ahead of events that the reader has not seen.
+        for position in &cursor.positions {
+            database.read(position, ONE_ENTRY).await?;
+        }
+        let listing = database.list_since(Instant::now()).await?;
+        let whole = database.feed.whole();
+        let find = |id: &PartitionId| {
+            let mut positions = cursor.positions.iter();
+            positions.find(|at| at.partition == *id || Some(&at.partition) == whole.as_ref())
+        };
+        // Parents are listed first, so they are finished before their successors begin.
+        for listed in listing.iter() {
+            let end = find(&listed.id);
+            let mut entered = listing.iter().filter(|other| find(&other.id).is_some());
+            let is_reached = end.is_some()
+                || listed.state == PartitionState::Closed
+                    && entered.any(|one| one.list_ancestors(&listing).any(|a| a.id == listed.id));
+            let done = match end {
+                // Cosmos DB's positions have no order, so its events cannot be counted.
+                Some(end) if listed.id.to_numbers().is_none() => {
+                    self.acknowledge(database, name, &Cursor::new([end.clone()])).await
+                }
+                _ if is_reached => {
+                    let end = end.map(|end| &end.position);
+                    self.acknowledge_until(database, name, &listed.id, end).await
+                }
+                _ => Ok(()),
+            };
+            if done != Err(PARENT_UNFINISHED) {
+                done?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Acknowledges a partition up to `end`, or all of it. It reads the events again, because a
+    /// checkpoint needs their number.
+    async fn acknowledge_until(
+        &self,
+        database: &Database,
+        name: &ConsumerName,
+        id: &PartitionId,
+        end: Option<&Position>,
+    ) -> ApiResult<()> {
+        let mut cursor = self.find(database, name, id).await?;
+        let is_beyond = |at: &Position| end.is_some_and(|end| at.as_bytes() > end.as_bytes());
+        while !cursor.is_end {
+            let page = database.read(&cursor.positions[0], COUNTED_PAGE).await?;
+            let covered = page.entries.iter().filter(|entry| !is_beyond(entry.position())).count();
+            let stop = end.filter(|_| is_beyond(&page.position));
+            cursor.positions[0].position = stop.unwrap_or(&page.position).clone();
+            cursor.count = cursor.count.map(|count| count + covered as u64);
+            self.acknowledge(database, name, &cursor).await?;
+            if stop.is_some() || page.entries.is_empty() {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Moves the consumer's checkpoint to `cursor`. Repeating an acknowledgement changes nothing.

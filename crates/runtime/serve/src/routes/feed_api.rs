@@ -21,6 +21,7 @@ use crate::problem::{
 };
 use crate::reading::{FIRST, LAST, ReadSession};
 use crate::response::{LONGEST_STREAM, send_page, send_stream};
+use crate::slice::Slice;
 use crate::state::Call;
 
 /// The cursor that stands for the reader's last acknowledgement.
@@ -166,7 +167,12 @@ pub(super) async fn acknowledge(call: &Call) -> ApiResult<Response> {
         .query
         .get("cursor")
         .ok_or(Problem::bad_parameter("the parameter cursor is required"))?;
-    let cursor = call.state.cursors.decode(text, None)?;
-    call.state.consumers.acknowledge(call.state.database(), consumer, &cursor).await?;
+    let database = call.state.database();
+    if let Ok(cursor) = call.state.cursors.decode(text, Some(Slice::WHOLE)) {
+        call.state.consumers.acknowledge_whole(database, consumer, &cursor).await?;
+    } else {
+        let cursor = call.state.cursors.decode(text, None)?;
+        call.state.consumers.acknowledge(database, consumer, &cursor).await?;
+    }
     Ok(StatusCode::NO_CONTENT.into_response())
 }

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::http::HeaderValue;
 use axum::response::Response;
 
 use crate::format::Format;
@@ -27,10 +28,17 @@ pub(super) async fn send_batch(call: &Arc<Call>) -> ApiResult<Response> {
     let wait = Duration::from_millis(wait.unwrap_or(0)).min(call.state.config.heartbeat_interval);
     let mut reading = start(call, text, Format::HttpFeeds).await?;
     let (chunk, budget) = reading.next_chunk(wait).await?;
-    if chunk.events == 0 && chunk.stop != StopReason::Head {
-        return Ok(RARE_MATCH.with_cursor(&chunk.cursor));
+    let mut response = if chunk.events == 0 && chunk.stop != StopReason::Head {
+        RARE_MATCH.with_cursor(&chunk.cursor)
+    } else {
+        let content_type = reading.format.content_type();
+        send_page(call, content_type, (chunk, budget), !text.starts_with('_')).await?
+    };
+    // The header tells a reader that retention waits for its acknowledgements.
+    if call.reader.consumer.is_some() {
+        response.headers_mut().insert("postrider-keep-cursor", HeaderValue::from_static("true"));
     }
-    send_page(call, reading.format.content_type(), (chunk, budget), !text.starts_with('_')).await
+    Ok(response)
 }
 
 pub(super) async fn send_events(call: &Arc<Call>) -> ApiResult<Response> {

@@ -104,9 +104,39 @@ async fn an_acknowledgement_never_moves_back_or_past_a_parent() {
         assert_eq!(other.ack(&second).await.problem(), "403 no_consumer");
         assert_eq!(other.get(&format!("{parent}_ack")).await.problem(), "403 no_consumer");
     }
-    let whole = client.get("/cloudevents").await.cursor();
-    assert_eq!(client.ack(&whole).await.problem(), "400 bad_cursor");
+    let half = client.get("?n=2&cursor0=_first").await.cursor();
+    assert_eq!(client.ack(&half).await.problem(), "400 bad_cursor");
 }
+
+async fn a_cursor_of_the_whole_feed_acknowledges_exactly_what_it_has_passed(store: Store) {
+    let server = start(&store).await;
+    let client = server.client(Some("billing"));
+    store.append(0..20).await;
+    store.grow(0).await;
+    store.append(20..40).await;
+    let mut cursors = vec!["_first".to_owned()];
+    let mut seen = Vec::new();
+    while seen.len() < 40 {
+        let last = cursors.last().unwrap();
+        let reply = client.get(&format!("/cloudevents?pagesizehint=7&lastEventId={last}")).await;
+        assert_eq!(reply.header("postrider-keep-cursor"), "true");
+        seen.extend(reply.numbers());
+        cursors.push(reply.cursor());
+        for cursor in [&reply.cursor(), &cursors[1]] {
+            let answer = client.ack(cursor).await;
+            assert_eq!(answer.status, 204, "{}", answer.text());
+        }
+        let progress = store.parts().1.checkpoints.progress().await.unwrap();
+        let acknowledged: u64 = progress.iter().map(|one| one.checkpoint.published).sum();
+        assert_eq!(acknowledged, seen.len() as u64);
+    }
+    store.append(40..50).await;
+    assert_eq!(client.ack(cursors.last().unwrap()).await.status, 204);
+    assert_complete(&acknowledge_all(&client).await, 40..50);
+    let plain = server.client(Some("plain")).get("/cloudevents").await;
+    assert!(!plain.headers.contains_key("postrider-keep-cursor"));
+}
+on_stores!(a_cursor_of_the_whole_feed_acknowledges_exactly_what_it_has_passed: sqlite, postgres);
 
 #[cfg(feature = "_cosmos-tests")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
