@@ -24,8 +24,15 @@ pub(crate) struct BenchArgs {
 
 /// Returns one of the kit's commands. With `is_full` it covers all drivers and the pages.
 pub(crate) fn kit(workspace: &Workspace, name: &str, is_full: bool) -> Command {
+    let mut command = run_module(workspace, "clients.kit");
+    command.arg(name).args(is_full.then_some("--full"));
+    command
+}
+
+/// Returns the command that runs a Python module of the kit.
+pub(crate) fn run_module(workspace: &Workspace, module: &str) -> Command {
     let mut command = workspace.command("python3");
-    command.args(["-m", "clients.kit", name]).args(is_full.then_some("--full"));
+    command.args(["-m", module]);
     if let Ok(programs) = Version::V15.find_programs() {
         command.env(Version::V15.programs_variable(), programs);
     }

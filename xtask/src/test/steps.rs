@@ -182,6 +182,14 @@ pub(super) const STEPS: &[Step] = &[
         "releases",
         &[Nextest, Compilers, Tools, Postgres, Mysql, Cosmos, Need::Prometheus, Need::LastRelease],
     ),
+    Step::new(
+        Full,
+        "callers",
+        "no error that the last two releases did not raise",
+        compare_callers,
+    )
+    .of("releases", &[Compilers, Postgres, Mysql, Need::Clients, Need::LastRelease])
+    .with_servers(),
     Step::new(Full, "semver", "cargo semver-checks against the last release", |at, _| {
         semver::check(at)
     })
@@ -338,6 +346,18 @@ fn run_upgrades(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
         return Ok(Outcome::Passed(total));
     }
     Ok(Outcome::Failed(total, failures.concat()))
+}
+
+/// Runs one workload of callers on the schemas and Python packages of the releases and of today.
+fn compare_callers(workspace: &Workspace, _: &Plan) -> Result<Outcome> {
+    let mut command = clients::run_module(workspace, "clients.kit.releases");
+    command.arg("--today").arg(&workspace.root);
+    command.arg(build_test_binaries(workspace)?.join("postrider"));
+    for release in last_release::list(workspace, last_release::UPGRADED_FROM)? {
+        command.arg("--release").arg(last_release::prepare(workspace, &release.commit)?.root);
+        command.arg(last_release::build_binary(workspace, &release.commit)?);
+    }
+    run_and_tally("callers", &mut command)
 }
 
 /// The randomized tests of loss have a short form by default. These counts give the long one.
