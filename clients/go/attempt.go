@@ -11,6 +11,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"strings"
 )
 
 // A mark is a row of the inbox with a name of its own, and this id.
@@ -70,8 +71,33 @@ func (m *move) save(ctx context.Context, tx *Tx) (err error) {
 	return err
 }
 
+type mark struct {
+	name  string
+	added string // The result of addMark.
+}
+
+func (m *mark) add(ctx context.Context, tx *Tx) (isNew bool, err error) {
+	if tx.database != postgres {
+		return tx.FirstTime(ctx, m.name, markID)
+	}
+	m.added, err = tx.run(ctx, addMark, m.name)
+	return err == nil && m.added != "false", err
+}
+
+// Under SERIALIZABLE, a search by name takes predicate locks that fail other handlers.
+func (m *mark) remove(ctx context.Context, tx *Tx) (bool, error) {
+	if !strings.HasPrefix(m.added, "(") {
+		return tx.change(ctx, removeMark, m.name)
+	}
+	setting, err := tx.run(ctx, disableSeqScan)
+	if err != nil {
+		return false, err
+	}
+	return tx.change(ctx, removeMarkAt, m.added, m.name, setting)
+}
+
 type attempt struct {
-	unfinished, own             string
+	unfinished, own             mark
 	hasWaited, hasBegun, isKept bool
 }
 
@@ -82,9 +108,9 @@ func (a *attempt) claim(ctx context.Context, tx *Tx, consumer, id string) error 
 		return err
 	}
 	parsed, _ := parseID(id) // FirstTime has checked it.
-	a.unfinished = nameRow("unfinished", consumer, formatID(parsed))
-	a.own = nameRow("attempt", consumer, fmt.Sprint(rand.Uint64(), rand.Uint64()))
-	isUnmarked, err := tx.FirstTime(ctx, a.unfinished, markID)
+	a.unfinished.name = nameRow("unfinished", consumer, formatID(parsed))
+	a.own.name = nameRow("attempt", consumer, fmt.Sprint(rand.Uint64(), rand.Uint64()))
+	isUnmarked, err := a.unfinished.add(ctx, tx)
 	if err != nil {
 		return err
 	}
@@ -94,18 +120,18 @@ func (a *attempt) claim(ctx context.Context, tx *Tx, consumer, id string) error 
 	}
 	// Writing an old mark anew locks it. A repeated event must leave no mark.
 	if !isNew || !isUnmarked {
-		isOurs, err := tx.change(ctx, removeMark, a.unfinished)
+		isOurs, err := a.unfinished.remove(ctx, tx)
 		if isOurs && isUnmarked {
 			return nil
 		} else if isOurs {
-			isOurs, err = tx.FirstTime(ctx, a.unfinished, markID)
+			isOurs, err = a.unfinished.add(ctx, tx)
 		}
 		if !isOurs {
 			a.hasWaited = false
 			return cmp.Or(err, refuse(ErrInboxLocked, "%v", errUnfinished))
 		}
 	}
-	_, err = tx.FirstTime(ctx, a.own, markID)
+	_, err = a.own.add(ctx, tx)
 	a.hasBegun = err == nil
 	return err
 }
@@ -113,8 +139,8 @@ func (a *attempt) claim(ctx context.Context, tx *Tx, consumer, id string) error 
 // finish leaves isKept false after a rollback, or if another attempt has taken the event over.
 func (a *attempt) finish(ctx context.Context, tx *Tx) (err error) {
 	if !a.isKept {
-		if a.isKept, err = tx.change(ctx, removeMark, a.own); a.isKept {
-			a.isKept, err = tx.change(ctx, removeMark, a.unfinished)
+		if a.isKept, err = a.own.remove(ctx, tx); a.isKept {
+			a.isKept, err = a.unfinished.remove(ctx, tx)
 		}
 	}
 	return err

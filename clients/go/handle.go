@@ -131,7 +131,7 @@ func (in Inbox[T]) decide(ctx context.Context, a *attempt, failure Failure) (dec
 	if a.hasBegun && ctx.Err() == nil {
 		// A mark of a past attempt does no harm, so this may fail.
 		_ = in.client.transact(ctx, func(ctx context.Context, tx T) error {
-			hasCommitted, err := in.client.Tx(tx).change(ctx, removeMark, a.own)
+			hasCommitted, err := a.own.remove(ctx, in.client.Tx(tx))
 			if hasCommitted {
 				note += "; its handler has committed some work, which a retry repeats"
 			}

@@ -59,6 +59,26 @@ var (
 		mysql:     `CALL postrider_prune_inbox(?, 0, 1)`,
 		sqlite:    `DELETE FROM postrider_inbox WHERE consumer = ?`,
 	}
+	// Like first_time, but under SERIALIZABLE it returns a new row's ctid instead of true.
+	addMark = statement{
+		postgres: `WITH added AS (INSERT INTO "%[1]s".inbox (consumer, id)
+			VALUES ($1, '` + markID + `') ON CONFLICT DO NOTHING RETURNING ctid)
+			SELECT coalesce(max(CASE current_setting('transaction_isolation')
+			WHEN 'serializable' THEN CAST(ctid AS text) ELSE 'true' END), 'false') FROM added`,
+	}
+	// Returns the former setting. The planner would scan a small table even for a ctid.
+	// The verb prints nothing, and keeps Sprintf from reporting unused arguments.
+	disableSeqScan = statement{
+		postgres: `SELECT CASE current_setting('enable_seqscan')
+			WHEN set_config('enable_seqscan', 'off', true) THEN 'off' ELSE 'on' END%.0[1]s`,
+	}
+	// Restores that setting. The name guards against a reused ctid, and || avoids its index.
+	removeMarkAt = statement{
+		postgres: `WITH gone AS (DELETE FROM "%[1]s".inbox
+			WHERE ctid = CAST(CAST($1 AS text) AS tid) AND consumer || '' = $2 RETURNING 1)
+			SELECT (SELECT CAST(count(*) AS text) FROM gone)
+			FROM set_config('enable_seqscan', $3, true)`,
+	}
 	readCursor = statement{
 		postgres:  `SELECT "%[1]s".read_inbox_cursor($1)`,
 		sqlServer: `exec [%[1]s].[read_inbox_cursor] @p1`,

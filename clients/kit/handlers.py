@@ -29,6 +29,20 @@ DISCONNECT = {
     "postgres": "SELECT pg_terminate_backend(pg_backend_pid())",
     "mysql": "KILL CONNECTION_ID()",
 }
+INSPECT = "DO $$ BEGIN ASSERT current_setting('enable_seqscan') = 'on'; END $$"
+# At each commit, it sees what the inbox's statements have left behind.
+REFUSE_PREDICATE_LOCKS = """
+CREATE FUNCTION inspect() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    ASSERT current_setting('transaction_isolation') = 'serializable', 'another isolation level';
+    ASSERT current_setting('enable_seqscan') = 'on', 'a changed setting';
+    ASSERT NOT EXISTS (SELECT FROM pg_locks WHERE mode = 'SIReadLock' AND virtualtransaction IN (
+        SELECT virtualxid FROM pg_locks WHERE pid = pg_backend_pid())), 'a predicate lock';
+    RETURN NULL;
+END $$;
+CREATE CONSTRAINT TRIGGER inspect AFTER INSERT ON postrider_inbox INITIALLY DEFERRED
+    FOR EACH ROW EXECUTE FUNCTION inspect();
+ANALYZE postrider_inbox
+"""
 Plan = list[tuple[int, str]]
 
 
@@ -46,6 +60,7 @@ def _deliver(session: Session, plan: Plan, **options: object) -> list[Any]:
             "swallow": {"text": failure, "catch": True},
             "disconnect": {"text": DISCONNECT.get(kind), "catch": "commit" not in handler},
             "linger": {"text": "DO $$ BEGIN PERFORM pg_sleep(0.2); END $$"},
+            "inspect": {"text": INSPECT},
         }
         steps = [{"do": "sql"} | words[word] for word in handler.split() if word != "throw"]
         end = "rollback" if "throw" in handler else "commit"
@@ -90,6 +105,21 @@ def _check_conflict(session: Session) -> None:
     results = _deliver(session, [(5, "first linger")] * 3, workers=3)
     session.store.execute(f"{alter} DEFAULT")
     expect("results", Counter(results), {True: 1, False: 2})
+
+
+def _check_serializable(session: Session) -> None:
+    store = session.store
+    alter = f"ALTER DATABASE {store.db['name']} SET default_transaction_isolation ="
+    store.execute(f"{alter} serializable")
+    try:
+        plan = [(7, "first commit throw"), (8, "first rollback"), (9, "first commit")]
+        results = _deliver(session, plan + [(number, "inspect") for number in (7, 8, 9)])
+        expect(f"results of {results}", results[2:], [True, True, True, False])
+        store.execute(REFUSE_PREDICATE_LOCKS)
+        results = _deliver(session, [(at, CAREFUL) for at in range(30, 46)] * 2, workers=4)
+        expect("results", Counter(results), {True: 16, False: 16})
+    finally:
+        store.execute(f"{alter} DEFAULT; DROP FUNCTION IF EXISTS inspect CASCADE")
 
 
 def _check_disconnect(session: Session) -> None:
@@ -159,6 +189,7 @@ def check_handlers(
         checks["a dead connection is replaced"] = _check_disconnect
     if kind == "postgres":
         checks["a conflict over an id is retried"] = _check_conflict
+        checks["marks take no predicate lock under SERIALIZABLE"] = _check_serializable
     checks = {f"{prefix}/inbox/{name}": check for name, check in checks.items()}
     if names := list(filter(report.wants, checks)):
         session = Session(program, driver.name, create())

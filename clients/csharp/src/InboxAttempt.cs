@@ -10,10 +10,23 @@ internal sealed record InboxRows(Outbox Outbox, DbTransaction Tx, CancellationTo
     public static string Name(string kind, string consumer, object detail) =>
         $"postrider:{kind}:{Convert.ToHexString(SHA256.HashData(Encoding.UTF8.GetBytes($"{consumer}\n{detail}"))).ToLowerInvariant()}";
 
-    /// <summary>A mark is a row of the inbox with a name of its own, and the empty id.</summary>
-    public Task<bool> RecordAsync(string name, Guid id = default) => Outbox.FirstTimeAsync(Tx, name, id, Token);
+    public Task<bool> RecordAsync(string name, Guid id) => Outbox.FirstTimeAsync(Tx, name, id, Token);
 
-    public async Task<bool> RemoveMarkAsync(string name) => await RunAsync(sql => sql.RemoveMark, name).ConfigureAwait(false) == "1";
+    public async Task<bool> AddMarkAsync(InboxMark mark)
+    {
+        var session = new Session(Outbox, Tx, "inbox.transaction");
+        if (session.Sql.AddMark.Length == 0) return await RecordAsync(mark.Name, Guid.Empty).ConfigureAwait(false);
+        mark.Added = await session.RunAsync(session.Sql.AddMark, [mark.Name], Token).ConfigureAwait(false);
+        return mark.Added != "false";
+    }
+
+    /// <summary>Under SERIALIZABLE, a search by name takes predicate locks that fail other handlers.</summary>
+    public async Task<bool> RemoveMarkAsync(InboxMark mark)
+    {
+        if (!mark.Added.StartsWith('(')) return await RunAsync(sql => sql.RemoveMark, mark.Name).ConfigureAwait(false) == "1";
+        var setting = await RunAsync(sql => sql.DisableSeqScan).ConfigureAwait(false);
+        return await RunAsync(sql => sql.RemoveMarkAt, mark.Added, mark.Name, setting).ConfigureAwait(false) == "1";
+    }
 
     public Task<string> ReadCursorAsync(string name) => RunAsync(sql => sql.ReadCursor, name);
 
@@ -34,6 +47,13 @@ internal sealed record InboxRows(Outbox Outbox, DbTransaction Tx, CancellationTo
         var session = new Session(Outbox, Tx, "inbox.transaction");
         return session.RunAsync(choose(session.Sql), values, Token);
     }
+}
+
+/// <summary>A row of the inbox with a name of its own, and the empty id.</summary>
+internal sealed record InboxMark(string Name)
+{
+    /// <summary>The result of <see cref="Statements.AddMark"/>, which only PostgreSQL has.</summary>
+    public string Added { get; set; } = "";
 }
 
 /// <summary>A reader's step from one cursor to the next.</summary>
@@ -66,8 +86,8 @@ internal sealed class CursorMove(string name, string before, string after)
 internal sealed class InboxAttempt(string consumer, Guid id)
 {
     private const string Busy = "Another handler has this event. Try again.";
-    private readonly string _unfinished = InboxRows.Name("unfinished", consumer, id);
-    private readonly string _own = InboxRows.Name("attempt", consumer, Guid.NewGuid());
+    private readonly InboxMark _unfinished = new(InboxRows.Name("unfinished", consumer, id));
+    private readonly InboxMark _own = new(InboxRows.Name("attempt", consumer, Guid.NewGuid()));
     private bool _isKept;
 
     public bool HasBegun { get; private set; }
@@ -82,7 +102,7 @@ internal sealed class InboxAttempt(string consumer, Guid id)
     public async Task<bool> ClaimAsync(InboxRows rows)
     {
         var isNew = await rows.RecordAsync(consumer, id).ConfigureAwait(false);
-        var isUnmarked = await rows.RecordAsync(_unfinished).ConfigureAwait(false);
+        var isUnmarked = await rows.AddMarkAsync(_unfinished).ConfigureAwait(false);
         IsWaiting = !isUnmarked && !IsWaiting;
         if (IsWaiting) throw new PostriderException("inbox.locked", Busy);
         // Writing an old mark anew locks it. A repeated event must leave no mark.
@@ -90,9 +110,9 @@ internal sealed class InboxAttempt(string consumer, Guid id)
         {
             var isRemoved = await rows.RemoveMarkAsync(_unfinished).ConfigureAwait(false);
             if (isRemoved && isUnmarked) return false;
-            if (!isRemoved || !await rows.RecordAsync(_unfinished).ConfigureAwait(false)) throw new PostriderException("inbox.locked", Busy);
+            if (!isRemoved || !await rows.AddMarkAsync(_unfinished).ConfigureAwait(false)) throw new PostriderException("inbox.locked", Busy);
         }
-        await rows.RecordAsync(_own).ConfigureAwait(false);
+        await rows.AddMarkAsync(_own).ConfigureAwait(false);
         return HasBegun = true;
     }
 

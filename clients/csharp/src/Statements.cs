@@ -16,7 +16,7 @@ public enum SqlDialect
 /// <summary>On MySQL and SQL Server, the inbox's rights allow no other way to remove a mark than to prune.</summary>
 internal sealed record Statements(
     string Append, string Cancel, string FirstTime, string Prune, string ReadCursor, string SaveCursor,
-    string Appended, string Reset, string RemoveMark)
+    string Appended, string Reset, string RemoveMark, string AddMark = "", string DisableSeqScan = "", string RemoveMarkAt = "")
 {
     private const string NowMs = "(julianday('now') - 2440587.5) * 86400000";
 
@@ -38,7 +38,20 @@ internal sealed record Statements(
                     + $"not_before, encode(payload, 'hex') AS hex FROM {home}.{Quote(outbox + "_appended")}()) AS e",
                 $"SELECT {home}.reset_for_tests()::text",
                 $"WITH gone AS (DELETE FROM {home}.inbox WHERE consumer = {a} AND id = '{Guid.Empty}' RETURNING 1) "
-                    + "SELECT count(*)::text FROM gone"),
+                    + "SELECT count(*)::text FROM gone",
+                // Like first_time, but under SERIALIZABLE it returns a new row's ctid instead of true.
+                $"WITH added AS (INSERT INTO {home}.inbox (consumer, id)"
+                    + $" VALUES ({a}, '{Guid.Empty}') ON CONFLICT DO NOTHING RETURNING ctid)"
+                    + " SELECT coalesce(max(CASE current_setting('transaction_isolation')"
+                    + " WHEN 'serializable' THEN CAST(ctid AS text) ELSE 'true' END), 'false') FROM added",
+                // Returns the former setting. The planner would scan a small table even for a ctid.
+                "SELECT CASE current_setting('enable_seqscan')"
+                    + " WHEN set_config('enable_seqscan', 'off', true) THEN 'off' ELSE 'on' END",
+                // Restores that setting. The name guards against a reused ctid, and || avoids its index.
+                $"WITH gone AS (DELETE FROM {home}.inbox"
+                    + $" WHERE ctid = CAST(CAST({a} AS text) AS tid) AND consumer || '' = {b} RETURNING 1)"
+                    + " SELECT (SELECT CAST(count(*) AS text) FROM gone)"
+                    + $" FROM set_config('enable_seqscan', {c}, true)"),
             SqlDialect.SqlServer => new(
                 $"{exec}.[append_many] {a}, {b}",
                 $"{exec}.[cancel] {a}",

@@ -3,7 +3,7 @@
 // Invariant: an event is handled if the inbox has its id, and no mark says that it is unfinished.
 
 import { createHash, randomUUID } from "node:crypto";
-import type { Transaction } from "./drivers.js";
+import { findDriver, type Transaction } from "./drivers.js";
 import { PostriderError } from "./error.js";
 import { parseId } from "./event.js";
 import type { Outbox } from "./outbox.js";
@@ -34,7 +34,19 @@ export function complete<T>(steps: Steps<T>, step = steps.next()): T | Promise<T
 export function openRows(tx: Transaction, outbox: Outbox, run: Runner) {
   return {
     tx,
-    record: (name: string, id = MARK_ID) => outbox.firstTime(tx, name, id),
+    record: (name: string, id: string) => outbox.firstTime(tx, name, id),
+    addMark: (name: string) =>
+      findDriver(tx).dialect === "postgres"
+        ? run(tx, () => ({ sql: "addMark", values: [name], read: (rows) => rows.join() }))
+        : outbox.firstTime(tx, name, MARK_ID),
+    disableSeqScan: () =>
+      run(tx, ({ isOpen }) => ({
+        sql: "disableSeqScan",
+        ...(isOpen ? {} : { guard: "inbox" }),
+        read: (rows) => rows.join(),
+      })),
+    removeMarkAt: (...values: [ctid: string, name: string, setting: string]) =>
+      run(tx, () => ({ sql: "removeMarkAt", values, read: ([count]) => count === "1" })),
     removeMark: (name: string) =>
       run(tx, ({ dialect, isOpen }) => ({
         sql: "removeMark",
@@ -93,40 +105,60 @@ export class Move {
   }
 }
 
+class Mark {
+  readonly #name: string;
+  #added = "";
+
+  constructor(name: string) {
+    this.#name = name;
+  }
+
+  *add(rows: Rows): Steps<boolean> {
+    this.#added = `${yield rows.addMark(this.#name)}`;
+    return this.#added !== "false";
+  }
+
+  /** Under SERIALIZABLE, a search by name takes predicate locks that fail other handlers. */
+  *remove(rows: Rows): Steps<unknown> {
+    if (!this.#added.startsWith("(")) return yield rows.removeMark(this.#name);
+    return yield rows.removeMarkAt(this.#added, this.#name, `${yield rows.disableSeqScan()}`);
+  }
+}
+
 export class Attempt {
   hasBegun = false;
   /** Whether the handler has returned after it ended its transaction. */
   hasEnded = false;
-  readonly ownMark: string;
-  readonly #unfinished: string;
+  readonly ownMark: Mark;
+  readonly #unfinished: Mark;
   readonly #record: [consumer: string, id: string];
   #hasWaited = false;
   #isKept: unknown = false;
 
   constructor(consumer: string, id: string) {
     this.#record = [consumer, id];
-    this.#unfinished = nameRow("unfinished", consumer, parseId(id, "inbox.invalid"));
-    this.ownMark = nameRow("attempt", consumer, randomUUID());
+    this.#unfinished = new Mark(nameRow("unfinished", consumer, parseId(id, "inbox.invalid")));
+    this.ownMark = new Mark(nameRow("attempt", consumer, randomUUID()));
   }
 
   /** Returns whether the handler must run. Duplicates wait for this transaction. */
   *claim(rows: Rows): Steps<boolean> {
     const isNew = yield rows.record(...this.#record);
-    const isUnmarked = yield rows.record(this.#unfinished);
+    const isUnmarked = yield* this.#unfinished.add(rows);
     if (!isUnmarked && !this.#hasWaited) {
       this.#hasWaited = true;
       throw new Unfinished("inbox.locked", BUSY);
     }
     // Writing an old mark anew locks it. A repeated event must leave no mark.
     if (!isNew || !isUnmarked) {
-      const isRemoved = yield rows.removeMark(this.#unfinished);
+      const isRemoved = yield* this.#unfinished.remove(rows);
       if (isRemoved && isUnmarked) return false;
-      if (!isRemoved || !(yield rows.record(this.#unfinished))) {
+      if (!isRemoved || !(yield* this.#unfinished.add(rows))) {
         this.#hasWaited = false;
         throw new PostriderError("inbox.locked", BUSY);
       }
     }
-    yield rows.record(this.ownMark);
+    yield* this.ownMark.add(rows);
     this.hasBegun = true;
     // An adapter may run the whole transaction again after a conflict.
     this.#isKept = false;
@@ -135,8 +167,7 @@ export class Attempt {
 
   *finish(rows: Rows, move: Move | undefined): Steps<boolean> {
     try {
-      this.#isKept ||=
-        (yield rows.removeMark(this.ownMark)) && (yield rows.removeMark(this.#unfinished));
+      this.#isKept ||= (yield* this.ownMark.remove(rows)) && (yield* this.#unfinished.remove(rows));
       if (this.#isKept) yield move?.save(rows);
     } catch (error) {
       // The second code is that of mssql.

@@ -164,7 +164,7 @@ export class Inbox<Db extends Database> {
   /** Node prints an error's properties, and callers may rely on its type and message. */
   async #explain(attempt: Attempt, failure: Failure): Promise<void> {
     let note = `${failure} failed`;
-    const remove = (rows: Rows) => rows.removeMark(attempt.ownMark);
+    const remove = (rows: Rows) => complete(attempt.ownMark.remove(rows));
     // A mark of a past attempt does no harm, so this may fail.
     if (attempt.hasBegun && (await this.#transact(remove).catch(() => false))) {
       note += "; its handler has committed some work, which a retry repeats";

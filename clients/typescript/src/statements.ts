@@ -11,7 +11,8 @@ export type Statements = Record<
   | "appended"
   | "reset",
   string
->;
+> &
+  Partial<Record<"addMark" | "disableSeqScan" | "removeMarkAt", string>>;
 
 /** A mark is a row of the inbox with a name of its own, and this id. */
 export const MARK_ID = "00000000-0000-0000-0000-000000000000";
@@ -78,6 +79,19 @@ export function writeStatements(driver: Driver, schema: string, outbox: string):
     prune: `SELECT ${home}.prune_inbox(${a}, ${b}::text::interval, ${c}::text::int)::text AS result`,
     removeMark: `WITH gone AS (DELETE FROM ${home}.inbox WHERE consumer = ${a} AND id = '${MARK_ID}'
       RETURNING 1) SELECT count(*)::text AS result FROM gone`,
+    // Like first_time, but under SERIALIZABLE it returns a new row's ctid instead of true.
+    addMark: `WITH added AS (INSERT INTO ${home}.inbox (consumer, id)
+      VALUES (${a}, '${MARK_ID}') ON CONFLICT DO NOTHING RETURNING ctid)
+      SELECT coalesce(max(CASE current_setting('transaction_isolation')
+      WHEN 'serializable' THEN CAST(ctid AS text) ELSE 'true' END), 'false') AS result FROM added`,
+    // Returns the former setting. The planner would scan a small table even for a ctid.
+    disableSeqScan: `SELECT CASE current_setting('enable_seqscan')
+      WHEN set_config('enable_seqscan', 'off', true) THEN 'off' ELSE 'on' END AS result`,
+    // Restores that setting. The name guards against a reused ctid, and || avoids its index.
+    removeMarkAt: `WITH gone AS (DELETE FROM ${home}.inbox
+      WHERE ctid = CAST(CAST(${a} AS text) AS tid) AND consumer || '' = ${b} RETURNING 1)
+      SELECT (SELECT CAST(count(*) AS text) FROM gone) AS result
+      FROM set_config('enable_seqscan', ${c}, true)`,
     readCursor: `SELECT ${home}.read_inbox_cursor(${a}) AS result`,
     saveCursor: `SELECT ${home}.save_inbox_cursor(${a}, ${b}, ${c})::text AS result`,
     appended: `SELECT coalesce(json_agg(e), '[]')::text AS result FROM (SELECT id, key, topic, type,

@@ -9,7 +9,16 @@ from hashlib import sha256
 from typing import Any
 from uuid import uuid4
 
-from ._calls import MARK_ID, Call, FirstTime, ReadCursor, RemoveMark, SaveCursor
+from ._calls import (
+    AddMark,
+    Call,
+    DisableSeqScan,
+    FirstTime,
+    ReadCursor,
+    RemoveMark,
+    RemoveMarkAt,
+    SaveCursor,
+)
 from ._errors import Error
 
 # Runs a call in the current transaction.
@@ -62,34 +71,46 @@ class Attempt:
         self._record = FirstTime(consumer, id)
         self._unfinished = _name_row("unfinished", consumer, self._record.id)
         self._own = _name_row("attempt", consumer, uuid4())
+        self._added: dict[str, str] = {}
         self._has_waited = False
         self._is_kept = False
         self.has_begun = False
 
     async def claim(self, run: Run) -> bool:
         """Returns whether the handler must run. Duplicates wait for this transaction."""
-        mark = FirstTime(self._unfinished, MARK_ID)
-        is_new, is_unmarked = await run(self._record), await run(mark)
+        is_new = await run(self._record)
+        is_unmarked = await self._add_mark(run, self._unfinished)
         if not (is_unmarked or self._has_waited):
             self._has_waited = True
             raise Unfinished("inbox.locked", _BUSY)
         # Writing an old mark anew locks it. A repeated event must leave no mark.
         if not (is_new and is_unmarked):
-            if not (await run(RemoveMark(self._unfinished)) and (is_unmarked or await run(mark))):
+            is_removed = await self._remove_mark(run, self._unfinished)
+            if not (is_removed and (is_unmarked or await self._add_mark(run, self._unfinished))):
                 self._has_waited = False
                 raise Error("inbox.locked", _BUSY)
             if is_unmarked:
                 return False
-        await run(FirstTime(self._own, MARK_ID))
+        await self._add_mark(run, self._own)
         self.has_begun = True
         return True
 
     async def finish(self, run: Run) -> bool:
         """Returns False after a rollback, or if another attempt has taken the event over."""
         self._is_kept = self._is_kept or (
-            await self.remove_own_mark(run) and await run(RemoveMark(self._unfinished))
+            await self.remove_own_mark(run) and await self._remove_mark(run, self._unfinished)
         )
         return self._is_kept
 
     async def remove_own_mark(self, run: Run) -> bool:
-        return bool(await run(RemoveMark(self._own)))
+        return await self._remove_mark(run, self._own)
+
+    async def _add_mark(self, run: Run, name: str) -> bool:
+        self._added[name] = await run(AddMark(name))
+        return self._added[name] not in ("false", "0")
+
+    async def _remove_mark(self, run: Run, name: str) -> bool:
+        """Under SERIALIZABLE, a search by name takes predicate locks that fail other handlers."""
+        if (ctid := self._added[name]).startswith("("):
+            return bool(await run(RemoveMarkAt(ctid, name, await run(DisableSeqScan()))))
+        return bool(await run(RemoveMark(name)))

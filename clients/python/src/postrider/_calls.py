@@ -177,6 +177,62 @@ class PruneInbox(Call[int]):
         return int(result)
 
 
+class AddMark(Call[str]):
+    """Like first_time, but under SERIALIZABLE it returns a new row's ctid instead of true."""
+
+    guard = "inbox.transaction"
+    sql: ClassVar[Mapping[str, str]] = {
+        **FirstTime.sql,
+        "postgresql": 'WITH added AS (INSERT INTO "{0}".inbox (consumer, id)'
+        " VALUES (?, CAST(CAST(? AS text) AS uuid)) ON CONFLICT DO NOTHING RETURNING ctid)"
+        " SELECT coalesce(max(CASE current_setting('transaction_isolation')"
+        " WHEN 'serializable' THEN CAST(ctid AS text) ELSE 'true' END), 'false')"
+        " AS result FROM added",
+    }
+
+    def __init__(self, name: str) -> None:
+        self.row = FirstTime(name, MARK_ID)
+
+    def bind(self, database: str) -> tuple[str | bytes, ...]:
+        return self.row.bind(database)
+
+    def read(self, result: str) -> str:
+        return result
+
+
+class DisableSeqScan(Call[str]):
+    """Returns the former setting. The planner would scan a small table even for a ctid."""
+
+    guard = "inbox.transaction"
+    sql: ClassVar[Mapping[str, str]] = {
+        "postgresql": "SELECT CASE current_setting('enable_seqscan')"
+        " WHEN set_config('enable_seqscan', 'off', true) THEN 'off' ELSE 'on' END AS result"
+    }
+
+    def read(self, result: str) -> str:
+        return result
+
+
+class RemoveMarkAt(Call[bool]):
+    """Restores that setting. The name guards against a reused ctid, and || avoids its index."""
+
+    sql: ClassVar[Mapping[str, str]] = {
+        "postgresql": 'WITH gone AS (DELETE FROM "{0}".inbox'
+        " WHERE ctid = CAST(CAST(? AS text) AS tid) AND consumer || '' = ? RETURNING 1)"
+        " SELECT (SELECT CAST(count(*) AS text) FROM gone) AS result"
+        " FROM set_config('enable_seqscan', ?, true)"
+    }
+
+    def __init__(self, ctid: str, name: str, setting: str) -> None:
+        self.parameters = ctid, name, setting
+
+    def bind(self, database: str) -> tuple[str | bytes, ...]:
+        return self.parameters
+
+    def read(self, result: str) -> bool:
+        return result == "1"
+
+
 class RemoveMark(Call[bool]):
     """On MySQL and SQL Server, the inbox's rights allow no other way to delete than to prune."""
 

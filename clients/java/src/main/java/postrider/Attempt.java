@@ -6,7 +6,9 @@ import java.security.MessageDigest;
 import java.security.NoSuchAlgorithmException;
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.util.HashMap;
 import java.util.HexFormat;
+import java.util.Map;
 import java.util.UUID;
 
 /**
@@ -30,6 +32,7 @@ final class Attempt {
   private final UUID id;
   private final String unfinished;
   private final String own;
+  private final Map<String, String> added = new HashMap<>();
 
   Attempt(Outbox outbox, String consumer, UUID id) {
     this.outbox = outbox;
@@ -51,22 +54,22 @@ final class Attempt {
   /** Returns whether the handler must run. Duplicates wait for this transaction. */
   boolean claim(Connection tx) throws SQLException {
     boolean isNew = outbox.firstTime(tx, consumer, id);
-    boolean isUnmarked = outbox.firstTime(tx, unfinished, MARK_ID);
+    boolean isUnmarked = addMark(tx, unfinished);
     isWaiting = !isUnmarked && !isWaiting;
     if (isWaiting) {
       throw new PostriderException("inbox.locked", BUSY);
     }
     // Writing an old mark anew locks it. A repeated event must leave no mark.
     if (!isNew || !isUnmarked) {
-      boolean isRemoved = outbox.removeMark(tx, unfinished);
+      boolean isRemoved = removeMark(tx, unfinished);
       if (isRemoved && isUnmarked) {
         return false;
       }
-      if (!isRemoved || !outbox.firstTime(tx, unfinished, MARK_ID)) {
+      if (!isRemoved || !addMark(tx, unfinished)) {
         throw new PostriderException("inbox.locked", BUSY);
       }
     }
-    outbox.firstTime(tx, own, MARK_ID);
+    addMark(tx, own);
     hasBegun = true;
     // An adapter may run the whole transaction again after a conflict.
     isKept = false;
@@ -75,7 +78,7 @@ final class Attempt {
 
   boolean finish(Connection tx, Move move) throws SQLException {
     try {
-      isKept = isKept || removeOwnMark(tx) && outbox.removeMark(tx, unfinished);
+      isKept = isKept || removeOwnMark(tx) && removeMark(tx, unfinished);
       if (isKept && move != null) {
         move.save(tx);
       }
@@ -92,6 +95,15 @@ final class Attempt {
   }
 
   boolean removeOwnMark(Connection tx) throws SQLException {
-    return outbox.removeMark(tx, own);
+    return removeMark(tx, own);
+  }
+
+  private boolean addMark(Connection tx, String name) throws SQLException {
+    added.put(name, outbox.addMark(tx, name));
+    return !added.get(name).equals("false");
+  }
+
+  private boolean removeMark(Connection tx, String name) throws SQLException {
+    return outbox.removeMark(tx, name, added.get(name));
   }
 }

@@ -106,8 +106,18 @@ public final class Outbox {
     run(tx, findStatements(tx).reset());
   }
 
-  boolean removeMark(Connection tx, String name) throws SQLException {
+  String addMark(Connection tx, String name) throws SQLException {
+    String sql = findStatements(tx).addMark();
+    return sql == null ? String.valueOf(firstTime(tx, name, Attempt.MARK_ID)) : run(tx, sql, name);
+  }
+
+  /** Under SERIALIZABLE, a search by name takes predicate locks that fail other handlers. */
+  boolean removeMark(Connection tx, String name, String added) throws SQLException {
     checkOpen(tx, "inbox.transaction");
+    if (added.startsWith("(")) {
+      String setting = run(tx, postgres.disableSeqScan());
+      return run(tx, postgres.removeMarkAt(), added, name, setting).equals("1");
+    }
     return run(tx, findStatements(tx).removeMark(), name).equals("1");
   }
 

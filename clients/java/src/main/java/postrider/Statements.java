@@ -1,8 +1,12 @@
 package postrider;
 
-/** The SQL for one database. On MySQL and SQL Server, an inbox may delete only by pruning. */
+/**
+ * The SQL for one database. On MySQL and SQL Server, an inbox may delete only by pruning.
+ * Only PostgreSQL has the last three statements.
+ */
 record Statements(String append, String cancel, String firstTime, String prune, String readCursor,
-    String saveCursor, String appended, String reset, String removeMark) {
+    String saveCursor, String appended, String reset, String removeMark,
+    String addMark, String disableSeqScan, String removeMarkAt) {
   private static final String NOW_MS = "(julianday('now') - 2440587.5) * 86400000";
 
   static final Statements SQLITE = new Statements(
@@ -19,14 +23,14 @@ record Statements(String append, String cancel, String firstTime, String prune, 
       "SELECT result FROM postrider_appended",
       "INSERT INTO postrider_reset_for_tests (file)"
           + " SELECT file FROM pragma_database_list WHERE name = 'main'",
-      "DELETE FROM postrider_inbox WHERE consumer = ?");
+      "DELETE FROM postrider_inbox WHERE consumer = ?", null, null, null);
 
   static final Statements MYSQL = new Statements(
       "CALL postrider_append_many(?, ?)", "CALL postrider_cancel(?)",
       "CALL postrider_first_time(?, ?)", "CALL postrider_prune_inbox(?, ?, ?)",
       "CALL postrider_read_inbox_cursor(?)", "CALL postrider_save_inbox_cursor(?, ?, ?)",
       "CALL postrider_appended()", "CALL postrider_reset_for_tests()",
-      "CALL postrider_prune_inbox(?, 0, 1)");
+      "CALL postrider_prune_inbox(?, 0, 1)", null, null, null);
 
   static Statements postgres(String schema, String outbox) {
     String home = quote(schema) + ".";
@@ -42,7 +46,20 @@ record Statements(String append, String cancel, String firstTime, String prune, 
             + " FROM " + home + quote(outbox + "_appended") + "()) AS e",
         "SELECT " + home + "reset_for_tests()",
         "WITH gone AS (DELETE FROM " + home + "inbox WHERE consumer = ? AND id = '"
-            + Attempt.MARK_ID + "' RETURNING 1) SELECT count(*) FROM gone");
+            + Attempt.MARK_ID + "' RETURNING 1) SELECT count(*) FROM gone",
+        // Like first_time, but under SERIALIZABLE it returns a new row's ctid instead of true.
+        "WITH added AS (INSERT INTO " + home + "inbox (consumer, id)"
+            + " VALUES (?, '" + Attempt.MARK_ID + "') ON CONFLICT DO NOTHING RETURNING ctid)"
+            + " SELECT coalesce(max(CASE current_setting('transaction_isolation')"
+            + " WHEN 'serializable' THEN CAST(ctid AS text) ELSE 'true' END), 'false') FROM added",
+        // Returns the former setting. The planner would scan a small table even for a ctid.
+        "SELECT CASE current_setting('enable_seqscan')"
+            + " WHEN set_config('enable_seqscan', 'off', true) THEN 'off' ELSE 'on' END",
+        // Restores that setting. The name guards against a reused ctid, and || avoids its index.
+        "WITH gone AS (DELETE FROM " + home + "inbox"
+            + " WHERE ctid = CAST(CAST(? AS text) AS tid) AND consumer || '' = ? RETURNING 1)"
+            + " SELECT (SELECT CAST(count(*) AS text) FROM gone)"
+            + " FROM set_config('enable_seqscan', ?, true)");
   }
 
   static Statements sqlServer(String schema) {
@@ -51,7 +68,7 @@ record Statements(String append, String cancel, String firstTime, String prune, 
         exec + "[append_many] ?, ?", exec + "[cancel] ?", exec + "[first_time] ?, ?",
         exec + "[prune_inbox] ?, ?, ?", exec + "[read_inbox_cursor] ?",
         exec + "[save_inbox_cursor] ?, ?, ?", exec + "[appended]", exec + "[reset_for_tests]",
-        exec + "[prune_inbox] ?, 0, 1");
+        exec + "[prune_inbox] ?, 0, 1", null, null, null);
   }
 
   private static String quote(String name) {
