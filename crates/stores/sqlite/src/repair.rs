@@ -22,8 +22,8 @@ const HAS_ROWS: &str = "SELECT EXISTS (SELECT 1 FROM main.postrider_state)
 
 /// Restores the version rows that the migrations write. Runs under the write lock.
 const RECORD_VERSIONS: &str = "INSERT OR IGNORE INTO main.postrider_migration (version, applied_ms)
-        SELECT column1, unixepoch() * 1000 FROM (VALUES (1), (2), (3), (4), (5));
-    INSERT OR IGNORE INTO main.postrider_compatibility VALUES (3, 3), (4, 3), (5, 3);";
+        SELECT column1, unixepoch() * 1000 FROM (VALUES (1), (2), (3), (4), (5), (6));
+    INSERT OR IGNORE INTO main.postrider_compatibility VALUES (3, 3), (4, 3), (5, 3), (6, 3);";
 
 /// Returns whether there is nothing to repair. Writes nothing.
 pub(crate) fn is_intact(tx: &Connection) -> Result<bool> {
