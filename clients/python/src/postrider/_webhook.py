@@ -17,7 +17,7 @@ from ._events import Event, Message, encode, format_time, to_json
 def _check_keys(keys: str | Sequence[str]) -> Sequence[str]:
     keys = keys.split() if isinstance(keys, str) else keys
     if any(key.startswith(("whpk_", "whsk_")) for key in keys or ()):
-        raise ValueError("Python has no ed25519; add a whsec_ key to the sink, and pass that key")
+        raise ValueError("Python has no ed25519; add a whsec_ key to signing_keys, and pass it")
     if not keys or not all(key.startswith("whsec_") for key in keys):
         raise ValueError("pass the sink's signing_keys, which begin with whsec_")
     return keys
