@@ -482,7 +482,9 @@ impl Connections {
                     let (switched, done) = join(switch, working).await;
                     switched.map_err(|error| classify_begin_error(action, error))?;
                     done.map_err(CallError::Failed)?;
-                    tx.commit().await.map_err(|error| CallError::Failed(failed(action)(error)))?;
+                    commit(tx, path)
+                        .await
+                        .map_err(|error| CallError::Failed(failed(action)(error)))?;
                     connection.path = Some(path);
                     Ok(())
                 };
@@ -496,6 +498,15 @@ impl Connections {
             }
         })
     }
+}
+
+/// Fails if the application's code has ignored an error. PostgreSQL would answer the `COMMIT` with
+/// a rollback, which the driver reports as a success, but it refuses any other statement.
+async fn commit(tx: Transaction<'_>, path: SearchPath) -> Result<(), tokio_postgres::Error> {
+    if path == SearchPath::Application {
+        tx.batch_execute("SELECT").await?;
+    }
+    tx.commit().await
 }
 
 /// Changes a session's search path if it differs. Polled first in a `join`, it is sent ahead of the

@@ -1,7 +1,11 @@
-//! Limits what a server may send after the login.
+//! Limits what a server may send after the login, and notices the errors that can end a
+//! transaction.
 //!
 //! Invariant: for a call with `AnswerSize::Bounded`, the driver never allocates much more than
 //! `MAX_ANSWER_BYTES`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use postrider_transport::{AnswerLimit, AnswerSize, MAX_ANSWER_BYTES, Scanner, Violation};
 
@@ -9,6 +13,9 @@ use postrider_transport::{AnswerLimit, AnswerSize, MAX_ANSWER_BYTES, Scanner, Vi
 const FULL_PACKET: usize = 0xff_ffff;
 /// The memory that the driver allocates for a row besides its values, roughly.
 const ROW_BYTES: usize = 128;
+/// The errors with which InnoDB may roll back a whole transaction: a changed record (MariaDB), a
+/// lock's timeout, a full lock table, and a deadlock.
+const ROLLBACK_ERRORS: [u16; 4] = [1020, 1205, 1206, 1213];
 
 /// Checks the packets that one connection receives. A packet has a length of three bytes, a
 /// sequence number, and a body.
@@ -20,11 +27,25 @@ pub(crate) struct PacketScanner {
     missing: usize,
     is_continuation: bool,
     answer_bytes: usize,
+    /// The body's first three bytes, which in an error are `0xff` and its number.
+    start: Vec<u8>,
+    /// Is set at each of `ROLLBACK_ERRORS`, even if the application's code ignores the error.
+    pub(crate) saw_conflict: Arc<AtomicBool>,
 }
 
 impl PacketScanner {
     pub(crate) fn new(limit: AnswerLimit) -> Self {
         Self { limit, ..Self::default() }
+    }
+
+    fn note_conflict(&mut self, body: &[u8]) {
+        self.start.extend(body.iter().take(3 - self.start.len()));
+        if let [0xff, low, high] = self.start[..]
+            && !self.is_continuation
+            && ROLLBACK_ERRORS.contains(&u16::from_le_bytes([low, high]))
+        {
+            self.saw_conflict.store(true, Ordering::Release);
+        }
     }
 }
 
@@ -40,6 +61,7 @@ impl Scanner for PacketScanner {
                     return Err("an impossible number of columns");
                 }
                 let passed = self.missing.min(bytes.len());
+                self.note_conflict(&bytes[..passed]);
                 self.missing -= passed;
                 bytes = &bytes[passed..];
                 continue;
@@ -48,6 +70,7 @@ impl Scanner for PacketScanner {
             self.head.push(first);
             let [low, middle, high, _] = self.head[..] else { continue };
             self.head.clear();
+            self.start.clear();
             self.is_continuation = self.length == FULL_PACKET;
             self.length = u32::from_le_bytes([low, middle, high, 0]) as usize;
             self.missing = self.length;

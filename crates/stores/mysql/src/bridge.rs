@@ -63,6 +63,8 @@ pub(crate) struct Connection {
     pub(crate) filter: FilterHandle,
     /// Whether no statement is running, so that `COM_QUIT` can be sent when the connection closes.
     pub(crate) is_idle: Arc<AtomicBool>,
+    /// Whether the server has sent an error that may have rolled a transaction back.
+    pub(crate) saw_conflict: Arc<AtomicBool>,
     bridge: JoinSet<()>,
 }
 
@@ -117,7 +119,9 @@ impl Connection {
         };
         let (driver, (mut client, server)) = tokio::try_join!(login, forward)?;
         let limit = AnswerLimit::default();
-        let (stream, filter) = Filter::new(server, PacketScanner::new(limit.clone()));
+        let scanner = PacketScanner::new(limit.clone());
+        let saw_conflict = Arc::clone(&scanner.saw_conflict);
+        let (stream, filter) = Filter::new(server, scanner);
         filter.finish_login();
         let is_idle = Arc::default();
         let mut server = ServerSocket { stream, is_idle: Arc::clone(&is_idle) };
@@ -130,7 +134,7 @@ impl Connection {
             let _ =
                 copy_bidirectional_with_sizes(&mut client, &mut server.stream, size, size).await;
         });
-        Ok(Self { driver, limit, filter, is_idle, bridge })
+        Ok(Self { driver, limit, filter, is_idle, saw_conflict, bridge })
     }
 
     /// Returns whether the forwarding task has ended. That also happens when the runtime that

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use mysql_async::consts::StatusFlags;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, OptsBuilder, Value};
 use postrider_core::{Error, Result, Secret};
@@ -297,6 +298,18 @@ impl Session<'_> {
         self.run(&format!("{verb}; SET wait_timeout = {IDLE_SECONDS}")).await?;
         self.is_reusable = true;
         Ok(())
+    }
+
+    /// Returns whether the server has reported a conflict since the last call.
+    pub(crate) fn take_conflict(&self) -> bool {
+        self.connection.as_ref().is_some_and(|one| one.saw_conflict.swap(false, Ordering::AcqRel))
+    }
+
+    /// Asks the server whether a transaction is open. An error's packet does not say so.
+    pub(crate) async fn is_in_transaction(&mut self) -> Result<bool> {
+        self.run("DO 0").await?;
+        let status = self.driver().last_ok_packet().map(|packet| packet.status_flags());
+        Ok(status.is_some_and(|flags| flags.contains(StatusFlags::SERVER_STATUS_IN_TRANS)))
     }
 
     /// Runs one or more statements without parameters, and returns the rows of all result sets.

@@ -104,7 +104,8 @@ impl MySqlStore {
     /// process's readers.
     ///
     /// # Errors
-    /// The errors of `work`, and the store's own.
+    /// The errors of `work`, and the store's own. `Transient` if `work` has ignored a deadlock: its
+    /// earlier statements are then rolled back, and each later one has committed by itself.
     ///
     /// # Cancellation
     /// A dropped call is rolled back, unless the commit was under way.
@@ -116,8 +117,16 @@ impl MySqlStore {
         session.set_answer_size(AnswerSize::Unbounded);
         session.retire();
         session.run("START TRANSACTION").await?;
+        session.take_conflict();
         let result = work(session.driver()).await;
         if result.is_ok() {
+            // Without a conflict, a transaction that has ended was ended by `work`, as by DDL.
+            if session.take_conflict() && !session.is_in_transaction().await? {
+                let problem = "the server rolled the transaction back after a conflict, and the \
+                    code inside it went on";
+                let remedy = "return the database's errors, and repeat the whole transaction";
+                return Err(Error::transient(problem).with_remedy(remedy).into());
+            }
             session.commit().await?;
             self.ring();
         } else {

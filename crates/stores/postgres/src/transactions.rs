@@ -94,7 +94,8 @@ impl PostgresStore {
     ///
     /// # Errors
     /// Those of `work`, after which the transaction is rolled back, and the store's own. If the
-    /// connection is lost during the commit, the outcome is unknown.
+    /// connection is lost during the commit, the outcome is unknown. The call also fails if `work`
+    /// has ignored a statement's error, because PostgreSQL then commits nothing.
     ///
     /// # Cancellation
     /// A dropped call rolls back, unless the commit was sent.

@@ -18,6 +18,8 @@ on_all_servers! {
     text_that_the_server_would_change_is_refused_without_strict_mode
     a_writer_appends_whole_calls_and_reads_nothing
     the_inbox_handles_an_event_once
+    a_transaction_that_ignores_its_deadlock_fails
+    a_transaction_commits_after_a_lock_timeout_or_ddl
 }
 
 async fn a_refused_batch_adds_nothing_and_says_why(version: Version) {
@@ -153,6 +155,43 @@ async fn the_inbox_handles_an_event_once(version: Version) {
     assert_eq!(handle("C", Ok(())).await, Some(Handled::Now(())));
     assert_eq!(inbox.prune(&consumer("c"), Some(Timestamp::from_millis(1)), 9).await.unwrap(), 0);
     assert_eq!(inbox.prune(&consumer("c"), None, 9).await.unwrap(), 1);
+}
+
+async fn a_transaction_that_ignores_its_deadlock_fails(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    fixture.sql("CREATE TABLE t (n INT PRIMARY KEY)");
+    let mut rival = fixture.begin().await;
+    // InnoDB rolls back the transaction that has written less.
+    rival.query_drop("INSERT INTO t VALUES (1), (3), (4), (5), (6), (7), (8)").await.unwrap();
+    let result = fixture.store.transaction(move |tx| {
+        Box::pin(async move {
+            tx.query_drop("INSERT INTO t VALUES (2)").await.unwrap();
+            let own = tx.query_drop("INSERT INTO t VALUES (1)");
+            let (own, other) = tokio::join!(own, rival.query_drop("INSERT INTO t VALUES (2)"));
+            assert!(own.is_err() && other.is_ok(), "{own:?} {other:?}");
+            Ok::<_, Error>(())
+        })
+    });
+    assert!(result.await.unwrap_err().to_string().contains("rolled the transaction back"));
+}
+
+async fn a_transaction_commits_after_a_lock_timeout_or_ddl(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    fixture.sql("CREATE TABLE t (n INT PRIMARY KEY)");
+    let mut rival = fixture.begin().await;
+    rival.query_drop("INSERT INTO t VALUES (1)").await.unwrap();
+    let wait = "SET innodb_lock_wait_timeout = 1; INSERT INTO t VALUES (2)";
+    for [first, failing] in [[wait, "INSERT INTO t VALUES (1)"], ["CREATE TABLE u (n INT)"; 2]] {
+        let result = fixture.store.transaction(move |tx| {
+            Box::pin(async move {
+                tx.query_drop(first).await.unwrap();
+                tx.query_drop(failing).await.unwrap_err();
+                Ok::<_, Error>(())
+            })
+        });
+        result.await.unwrap();
+    }
+    assert_eq!(fixture.sql("SELECT n FROM t").trim(), "2");
 }
 
 #[cfg(feature = "sqlx")]

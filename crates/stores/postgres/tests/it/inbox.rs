@@ -1,7 +1,9 @@
-//! The inbox in a transaction of `sqlx`; the shared suite covers `tokio-postgres`.
+//! What the shared suite leaves out of the inbox: `sqlx`, and a handler that ignores an error.
 
 use postrider_conformance::samples::fresh_id;
+use postrider_core::{Error, Handled, InboxOptions};
 use postrider_servers::postgres::Version;
+use postrider_store_postgres::PostgresInbox;
 use sqlx::Connection as _;
 
 use crate::support::*;
@@ -19,5 +21,27 @@ async fn a_note_shares_the_fate_of_its_sqlx_transaction(version: Version) {
         let mut tx = connection.begin().await.expect("begin");
         assert_eq!(outbox.first_time(&mut tx, &me, id).await.expect("note"), expected);
         if commit { tx.commit().await } else { tx.rollback().await }.expect("end");
+    }
+}
+
+on_both_versions! { an_ignored_error_fails_the_call_unless_a_savepoint_has_undone_it }
+
+async fn an_ignored_error_fails_the_call_unless_a_savepoint_has_undone_it(version: Version) {
+    let fixture = Fixture::new(version, 1).await;
+    let inbox = PostgresInbox::new(fixture.store.clone(), InboxOptions::default()).expect("inbox");
+    let me = consumer("billing");
+    let id = fresh_id();
+    let undo = "ROLLBACK TO s";
+    for (after, expected) in
+        [("", None), (undo, Some(Handled::Now(()))), ("", Some(Handled::Before))]
+    {
+        let handled = inbox.handle(&me, id, move |tx| {
+            Box::pin(async move {
+                tx.batch_execute("SAVEPOINT s; SELECT 1 / 0").await.expect_err("a failure");
+                tx.batch_execute(after).await.expect("the next statement");
+                Ok::<_, Error>(())
+            })
+        });
+        assert_eq!(handled.await.ok(), expected);
     }
 }
