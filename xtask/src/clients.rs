@@ -1,4 +1,4 @@
-//! Calls the kit in `clients/kit`, which knows the packages of the five languages.
+//! Calls the kit in `clients/kit`, which knows the packages of the six languages.
 
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};

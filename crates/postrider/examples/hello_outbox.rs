@@ -1,6 +1,4 @@
 //! Hello outbox: a business row and its event in one transaction, delivered as a line of JSON.
-//!
-//! Invariant: everything below this head is the README's first block of Rust.
 
 use std::io::stdout;
 

@@ -5,35 +5,30 @@
 //! outbox pattern. You need only this crate, with the [features](#features) of your database and
 //! your sink.
 //!
+//! This program saves an order with its event, and delivers the event as a line of JSON:
+//!
+//! ```no_run
+#![cfg_attr(
+    all(feature = "jsonl", feature = "relay", feature = "sqlite"),
+    doc = include_str!("../examples/hello_outbox.rs")
+)]
+//! ```
+//!
 //! # 1. Define an event
 //!
 //! A [`DomainEvent`] is a struct with a topic, a name and a version. One field is its key. Events
 //! with the same key keep their order.
 //!
-//! ```
-//! use postrider::DomainEvent;
-//!
-//! #[derive(serde::Serialize, DomainEvent)]
-//! #[event(topic = "orders", name = "OrderPlaced", version = 1)]
-//! struct OrderPlaced {
-//!     #[event(key)]
-//!     order: u64,
-//!     total: u64,
-//! }
-//!
-//! # fn main() -> postrider::Result<()> {
-//! let event = OrderPlaced { order: 42, total: 1999 }.to_event()?;
-//! # assert!(event.id().is_none());
-//! # Ok(())
-//! # }
-//! ```
-//!
 //! # 2. Append it in your transaction
 //!
 //! On every store, call `store.outbox().append(&mut tx, &events)` with your own transaction. The
 //! events exist only if that transaction commits. Each store has its own outbox type:
-//! [`sqlite::Outbox`], [`postgres::Outbox`], [`sqlserver::Outbox`] and [`cosmos::Outbox`].
-//! If `tx` is already a `&mut` reference, pass `&mut *tx`.
+//! [`sqlite::Outbox`], [`postgres::Outbox`], [`mysql::Outbox`], [`sqlserver::Outbox`] and
+//! [`cosmos::Outbox`]. If `tx` is already a `&mut` reference, pass `&mut *tx`.
+//!
+//! For Diesel, SeaORM, sqlx 0.8 or a driver of your own, use [`app::Outbox`], and add the crate
+//! `postrider-app` with your driver's feature. If the relay runs as a program of its own, that
+//! light crate is all you need.
 //!
 //! If you store entities as documents, a [`UnitOfWork`] saves them and their events in one commit.
 //!
@@ -51,7 +46,7 @@
 //! # 4. Handle duplicates
 //!
 //! After a crash, an event can arrive again with the same [`EventId`]. An
-//! [inbox](sqlite::SqliteInbox) records the id in the same transaction as the handler's changes, so
+//! [inbox](app::Inbox) records the id in the same transaction as the handler's changes, so
 //! each event takes effect once.
 //!
 //! # Go further
@@ -102,6 +97,8 @@
 //! | `servicebus` | no | [`sinks::servicebus`](sinks): events as Azure Service Bus messages |
 //! | `servicebus-entra` | no | the same with tokens of Microsoft Entra ID |
 
+#![cfg_attr(docsrs, feature(doc_cfg))]
+
 extern crate self as postrider;
 
 pub mod adapter;
@@ -120,6 +117,8 @@ pub mod sinks;
 
 #[doc(hidden)]
 pub use compat::*;
+#[doc(inline)]
+pub use postrider_app as app;
 #[cfg(feature = "console")]
 #[doc(inline)]
 pub use postrider_console as console;
@@ -127,9 +126,9 @@ pub use postrider_console as console;
 pub use postrider_core::{
     Clock, Code, ConsumerName, ContentType, DocumentError, DocumentStore, ETag, EntraCredential,
     Error, ErrorKind, Event, EventId, EventType, GroupName, Handled, Headers, InboxOptions, Key,
-    Level, NewEvent, NewEventBuilder, Notice, OnDuplicate, PartitionId, Position, Record, Result,
-    SchemaOnOpen, Secret, TRACEPARENT, TRACESTATE, Timestamp, Topic, TraceContext, Unroutable,
-    codes, limits,
+    Level, NewEvent, NewEventBuilder, Notice, OnDuplicate, PartitionId, Position, Received, Record,
+    Result, SchemaOnOpen, Secret, TRACEPARENT, TRACESTATE, Timestamp, Topic, TraceContext,
+    Unroutable, codes, limits,
 };
 #[cfg(feature = "doctor")]
 #[doc(inline)]

@@ -66,8 +66,8 @@ pub(super) enum Need {
     /// The crates of the last releases.
     LastRelease,
     SemverChecks,
-    /// A project with the oldest accepted rusqlite, and its crates.
-    OldestRusqlite,
+    /// Projects with the oldest and the newest accepted rusqlite, and their crates.
+    Rusqlites,
 }
 
 /// Why each of some needs could not be met.
@@ -137,7 +137,7 @@ impl Need {
                 Ok(())
             }
             Self::SemverChecks => semver::install(workspace),
-            Self::OldestRusqlite => rusqlite::prepare(workspace),
+            Self::Rusqlites => rusqlite::prepare(workspace),
         }
     }
 }

@@ -131,7 +131,7 @@ pub(super) const STEPS: &[Step] = &[
     })
     .of("system", &[Compilers, Tools, Python, Postgres])
     .with_servers(),
-    Step::new(Test, "clients", "the kit, on the packages of five languages", test_clients)
+    Step::new(Test, "clients", "the kit, on the packages of six languages", test_clients)
         .of("clients", &[Compilers, Postgres, Mysql, Cosmos, Need::Clients])
         .with_servers(),
     Step::new(Test, "faults", "schedules of faults for each source and sink", run_faults)
@@ -156,10 +156,10 @@ pub(super) const STEPS: &[Step] = &[
         sign_in::run(at, nextest(at, plan))
     })
     .of("system", &[Nextest, Compilers, Tools, Cosmos]),
-    Step::new(Full, "rusqlite", "a program with the oldest accepted rusqlite delivers", |at, _| {
+    Step::new(Full, "rusqlite", "the oldest and the newest rusqlite deliver", |at, _| {
         rusqlite::run(at)
     })
-    .of("system", &[Need::OldestRusqlite]),
+    .of("system", &[Need::Rusqlites]),
     Step::new(Full, "hostile", "peers that misbehave: memory, aborts, other sinks", |at, _| {
         run_hostile_smoke(at)
     })

@@ -2,19 +2,28 @@
 //!
 //! Invariant: every error points at the code and says what to write there.
 
-use proc_macro_crate::{FoundCrate, crate_name};
-use proc_macro2::{Span, TokenStream};
+use proc_macro2::TokenStream;
 use quote::quote;
 use syn::punctuated::Punctuated;
-use syn::{Data, DeriveInput, Error, Field, Fields, Ident, LitStr, Result, Token};
+use syn::{Data, DeriveInput, Error, Field, Fields, LitStr, Result, Token};
 
 /// The longest name or topic, in bytes. The same limit applies at run time.
 const MAX_NAME_BYTES: usize = 255;
 
-/// Returns the path by which the user's crate reaches the traits: through `postrider`, or else
-/// through `postrider-unit-of-work`.
+/// Returns the path by which the user's crate reaches the traits. Only `postrider-app` turns the
+/// feature off, which spares its users a parser of TOML.
+#[cfg(not(feature = "read-manifest"))]
 pub(crate) fn find_crate_path() -> Result<TokenStream> {
-    for name in ["postrider", "postrider-unit-of-work"] {
+    Ok(quote!(::postrider_app))
+}
+
+/// Returns the path by which the user's crate reaches the traits.
+#[cfg(feature = "read-manifest")]
+pub(crate) fn find_crate_path() -> Result<TokenStream> {
+    use proc_macro_crate::{FoundCrate, crate_name};
+    use proc_macro2::{Ident, Span};
+
+    for name in ["postrider", "postrider-unit-of-work", "postrider-app"] {
         let found = match crate_name(name) {
             Ok(FoundCrate::Itself) => name.replace('-', "_"),
             Ok(FoundCrate::Name(renamed)) => renamed,

@@ -1,7 +1,7 @@
 //! Derives for domain events and entities.
 //!
-//! Invariant: the generated code needs no dependency except `postrider`, or
-//! `postrider-unit-of-work` in a crate that has only that one.
+//! Invariant: the generated code needs only one dependency: `postrider`, `postrider-app` or
+//! `postrider-unit-of-work`.
 
 mod domain_event;
 mod entity;

@@ -4,8 +4,9 @@
 
 use std::any::Any;
 
+use postrider_core::application_codes::MESSAGE_INVALID;
 use postrider_core::{
-    ContentType, Error, EventType, Headers, Key, NewEvent, NewEventBuilder, Result, Topic,
+    ContentType, Error, EventType, Headers, Key, NewEvent, NewEventBuilder, Received, Result, Topic,
 };
 
 /// Name of the header that carries [`DomainEvent::VERSION`].
@@ -46,6 +47,29 @@ pub trait DomainEvent: ToJson {
         Self: Sized,
     {
         to_builder(self, to_json(self)?)?.build()
+    }
+
+    /// Returns whether a received event has this type's topic and name, in any version.
+    fn matches(event: &Received) -> bool {
+        event.topic == Self::TOPIC && event.event_type == Self::TYPE
+    }
+
+    /// Reads the JSON payload of an event that [matches](Self::matches).
+    ///
+    /// # Errors
+    /// The code `message.invalid`, if the event does not match, or its payload does not fit.
+    fn read(event: &Received) -> Result<Self>
+    where
+        Self: serde::de::DeserializeOwned,
+    {
+        let refuse = |problem: &str| {
+            Error::permanent(format!("{event} {problem} {}", Self::TYPE)).with_code(MESSAGE_INVALID)
+        };
+        if !Self::matches(event) {
+            return Err(refuse("is no").with_remedy("call matches first"));
+        }
+        serde_json::from_slice(&event.payload)
+            .map_err(|error| refuse("has a payload that does not fit").with_source(error))
     }
 }
 

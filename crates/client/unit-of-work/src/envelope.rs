@@ -125,9 +125,8 @@ pub(crate) fn encode_event_data(raised: &RaisedEvent, at: Timestamp) -> Result<V
 }
 
 fn format_rfc3339(at: Timestamp) -> Result<String> {
-    let ms = i64::try_from(at.as_millis()).expect("a timestamp has 48 bits");
-    let time = jiff::Timestamp::from_millisecond(ms).map_err(|e| {
-        Error::permanent("the clock shows a year after 9999; correct it").with_source(e)
-    })?;
-    Ok(format!("{time:.3}"))
+    if at.as_millis() > postrider_core::limits::MAX_NOT_BEFORE_MS {
+        return Err(Error::permanent("the clock shows a year after 9999; correct it"));
+    }
+    Ok(at.to_string())
 }

@@ -6,6 +6,8 @@
 //!
 //! Invariant: this crate depends on no store, broker or relay, and every other crate may use it.
 
+#[doc(hidden)]
+pub mod application_codes;
 mod backoff;
 mod checkpoint;
 mod clock;
@@ -33,12 +35,16 @@ mod names;
 mod partition;
 mod plural;
 mod position;
+mod received;
 mod record;
 mod relay_store;
 mod retention;
 mod retry;
 mod schema;
 mod secret;
+#[cfg(feature = "signature")]
+#[doc(hidden)]
+pub mod signature;
 mod sink;
 mod source;
 pub mod store;
@@ -80,6 +86,7 @@ pub use partition::{ListedPartition, PartitionId, PartitionState, key_hash};
 #[doc(hidden)]
 pub use plural::pluralise;
 pub use position::Position;
+pub use received::Received;
 pub use record::{Batch, BatchLimit, Entry, Malformed, Record};
 pub use relay_store::RelayStore;
 pub use retention::{Pruned, Retention, RetentionPolicy};

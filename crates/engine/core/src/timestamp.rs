@@ -10,6 +10,8 @@ pub struct Timestamp(u64);
 
 /// The largest value that fits a ULID's 48 bits (the year 10889).
 const MAX_MS: u64 = (1 << 48) - 1;
+/// The number of 1 January 1970, if 1 March of the year 0 is day 1.
+const DAY_OF_1970: u64 = 719_469;
 
 impl Timestamp {
     /// Creates a timestamp from milliseconds. Values above 48 bits are clamped.
@@ -20,6 +22,24 @@ impl Timestamp {
     /// Returns the milliseconds since 1970-01-01T00:00:00Z.
     pub const fn as_millis(self) -> u64 {
         self.0
+    }
+
+    /// Reads exactly the form that `Display` writes, which every sink uses. Not public API.
+    #[doc(hidden)]
+    pub fn parse(text: &str) -> Option<Self> {
+        let numbers = text.strip_suffix('Z')?.splitn(7, ['-', 'T', ':', '.']);
+        let numbers: Option<Vec<u16>> = numbers.map(|digits| digits.parse().ok()).collect();
+        let [year, month, day, hour, minute, second, ms] =
+            <[u16; 7]>::try_from(numbers?).ok()?.map(u64::from);
+        // If a year begins in March, the leap day is its last, and five months have 153 days.
+        let months = (year * 12 + month).checked_sub(3)?;
+        let years = months / 12;
+        let days =
+            years * 365 + years / 4 - years / 100 + years / 400 + (months % 12 * 153 + 2) / 5;
+        let days = (days + day).checked_sub(DAY_OF_1970)?;
+        let time =
+            Self::from_millis((((days * 24 + hour) * 60 + minute) * 60 + second) * 1_000 + ms);
+        (time.to_string() == text).then_some(time)
     }
 
     /// Returns this time plus `duration`, clamped to the largest value.
@@ -93,6 +113,18 @@ pub fn format_duration(duration: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_written_form_reads_back() {
+        for ms in (0..=crate::limits::MAX_NOT_BEFORE_MS).step_by(99_999_999_977) {
+            assert_eq!(Timestamp::parse(&Timestamp(ms).to_string()), Some(Timestamp(ms)));
+        }
+        for (date, is_valid) in
+            [("2028-02-29", true), ("2027-02-29", false), ("1969-12-31", false), ("0-0-0", false)]
+        {
+            assert_eq!(Timestamp::parse(&format!("{date}T00:00:00.000Z")).is_some(), is_valid);
+        }
+    }
 
     #[test]
     fn a_time_is_shown_in_utc_with_the_leap_years() {

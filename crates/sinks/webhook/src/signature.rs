@@ -6,13 +6,10 @@
 use std::fmt;
 
 use base64::Engine;
-use base64::alphabet;
-use base64::engine::DecodePaddingMode;
-use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig, STANDARD};
+use base64::engine::general_purpose::STANDARD;
 use ed25519_dalek::Signer;
-use hmac::{Hmac, KeyInit, Mac};
+use postrider_core::signature::{HMAC_PREFIX, HmacKey, decode, signed_content};
 use postrider_core::{Error, Result, Secret};
-use sha2::Sha256;
 
 /// Header with the event's id.
 pub const WEBHOOK_ID_HEADER: &str = "webhook-id";
@@ -21,17 +18,7 @@ pub const TIMESTAMP_HEADER: &str = "webhook-timestamp";
 /// Header with the signatures, one for each active key, separated by spaces.
 pub const SIGNATURE_HEADER: &str = "webhook-signature";
 
-pub(crate) const HMAC_PREFIX: &str = "whsec_";
 const ED25519_PREFIX: &str = "whsk_";
-/// Bounds of a symmetric key, from the specification: 192 to 512 bits.
-const HMAC_KEY_BYTES: std::ops::RangeInclusive<usize> = 24..=64;
-
-/// The base64 decoder for keys and signatures. It accepts them with or without padding, as tools
-/// write them both ways.
-const LENIENT: GeneralPurpose = GeneralPurpose::new(
-    &alphabet::STANDARD,
-    GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
-);
 
 /// A key to sign with.
 #[derive(Clone)]
@@ -87,11 +74,7 @@ impl SigningKey {
         body: &[u8],
     ) {
         match &self.0 {
-            KeyKind::Hmac(key) => {
-                let mac = key.compute_mac(id, timestamp, body).finalize().into_bytes();
-                out.push_str("v1,");
-                STANDARD.encode_string(mac, out);
-            }
+            KeyKind::Hmac(key) => key.append_signature(out, id, timestamp, body),
             KeyKind::Ed25519(key) => {
                 let content = signed_content(id, timestamp, body);
                 out.push_str("v1a,");
@@ -108,39 +91,4 @@ impl fmt::Debug for SigningKey {
             KeyKind::Ed25519(_) => "SigningKey(ed25519)",
         })
     }
-}
-
-/// An HMAC state that is initialised with its key. It is cloned for each message.
-#[derive(Clone)]
-pub(crate) struct HmacKey(Hmac<Sha256>);
-
-impl HmacKey {
-    pub(crate) fn parse(text: &str) -> Result<Self> {
-        let bad = |what: String| Error::permanent(format!("signing key whsec_… {what}"));
-        let encoded = text.strip_prefix(HMAC_PREFIX).unwrap_or(text);
-        let bytes =
-            decode(encoded).ok_or_else(|| bad("is not valid base64 after its prefix".into()))?;
-        if !HMAC_KEY_BYTES.contains(&bytes.len()) {
-            return Err(bad(format!("has {} bytes; 24 to 64 are allowed", bytes.len())));
-        }
-        let mac = Hmac::new_from_slice(&bytes).expect("HMAC takes a key of any length");
-        Ok(Self(mac))
-    }
-
-    /// Computes the MAC over `id.timestamp.body`, with the timestamp as written in its header.
-    pub(crate) fn compute_mac(&self, id: &str, timestamp: &str, body: &[u8]) -> Hmac<Sha256> {
-        let mut mac = self.0.clone();
-        for part in [id.as_bytes(), b".", timestamp.as_bytes(), b".", body] {
-            mac.update(part);
-        }
-        mac
-    }
-}
-
-pub(crate) fn signed_content(id: &str, timestamp: &str, body: &[u8]) -> Vec<u8> {
-    [id.as_bytes(), timestamp.as_bytes(), body].join(&b'.')
-}
-
-pub(crate) fn decode(text: &str) -> Option<Vec<u8>> {
-    LENIENT.decode(text).ok()
 }

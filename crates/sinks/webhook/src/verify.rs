@@ -8,18 +8,8 @@
 use std::fmt;
 use std::time::Duration;
 
-use ed25519_dalek::{Signature, VerifyingKey};
-use hmac::Mac;
-use postrider_core::{Error, Result, Secret, Timestamp};
-
-use crate::signature::{HMAC_PREFIX, HmacKey, decode, signed_content};
-
-const ED25519_PREFIX: &str = "whpk_";
-/// The default for how far the sender's clock may be off, as in the reference implementations.
-const TOLERANCE: Duration = Duration::from_secs(300);
-/// The most signatures that are checked in one request. A sender usually has two or three active
-/// keys.
-const MAX_SIGNATURES: usize = 16;
+use postrider_core::signature::{TOLERANCE, VerificationKeys};
+use postrider_core::{Result, Secret, Timestamp};
 
 /// A request's signed parts, as they arrived.
 #[derive(Clone, Copy)]
@@ -37,14 +27,8 @@ pub struct SignedRequest<'a> {
 /// Checks requests against the active keys. During a key rotation, give it the old and the new key.
 #[derive(Clone)]
 pub struct Verifier {
-    keys: Vec<VerificationKey>,
+    keys: VerificationKeys,
     tolerance: Duration,
-}
-
-#[derive(Clone)]
-enum VerificationKey {
-    Hmac(HmacKey),
-    Ed25519(Box<VerifyingKey>),
 }
 
 /// Why a request is not to be trusted.
@@ -75,13 +59,7 @@ impl Verifier {
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) if there is no key, or one
     /// has another form.
     pub fn new(keys: &[Secret]) -> Result<Self> {
-        if keys.is_empty() {
-            return Err(Error::permanent("no verification key was given; pass at least one"));
-        }
-        let keys = keys
-            .iter()
-            .map(|key| VerificationKey::parse(key.expose().trim()))
-            .collect::<Result<_>>()?;
+        let keys = VerificationKeys::parse(keys.iter().map(Secret::expose))?;
         Ok(Self { keys, tolerance: TOLERANCE })
     }
 
@@ -112,51 +90,14 @@ impl Verifier {
         if signed_at.since(now) > self.tolerance {
             return Err(VerifyError::TooNew);
         }
-        let signatures = request.signature.split(' ').take(MAX_SIGNATURES);
-        let mut versioned = signatures.filter_map(|signature| signature.split_once(','));
-        let fits = versioned.any(|(version, encoded)| {
-            decode(encoded).is_some_and(|bytes| {
-                self.keys.iter().any(|key| key.has_signed(version, request, &bytes))
-            })
-        });
+        let content = (request.id, request.timestamp, request.body);
+        let fits = self.keys.has_signer(content, request.signature);
         if fits { Ok(()) } else { Err(VerifyError::NoMatch) }
-    }
-}
-
-impl VerificationKey {
-    fn parse(text: &str) -> Result<Self> {
-        if text.starts_with(HMAC_PREFIX) {
-            return Ok(Self::Hmac(HmacKey::parse(text)?));
-        }
-        let encoded = text.strip_prefix(ED25519_PREFIX).ok_or_else(|| {
-            Error::permanent("key must start with whsec_ (HMAC) or whpk_ (ed25519)")
-        })?;
-        let bytes = decode(encoded).and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
-        let key = bytes.and_then(|bytes| VerifyingKey::from_bytes(&bytes).ok());
-        key.map(|key| Self::Ed25519(Box::new(key)))
-            .ok_or_else(|| Error::permanent("key whpk_… is not an ed25519 public key of 32 bytes"))
-    }
-
-    fn has_signed(&self, version: &str, request: &SignedRequest<'_>, signature: &[u8]) -> bool {
-        let SignedRequest { id, timestamp, body, .. } = *request;
-        match self {
-            Self::Hmac(key) => {
-                version == "v1"
-                    && key.compute_mac(id, timestamp, body).verify_slice(signature).is_ok()
-            }
-            Self::Ed25519(key) => {
-                version == "v1a"
-                    && Signature::from_slice(signature).is_ok_and(|signature| {
-                        let content = signed_content(id, timestamp, body);
-                        key.verify_strict(&content, &signature).is_ok()
-                    })
-            }
-        }
     }
 }
 
 impl fmt::Debug for Verifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Verifier({} keys, ±{:?})", self.keys.len(), self.tolerance)
+        write!(f, "Verifier({} keys, ±{:?})", self.keys.count(), self.tolerance)
     }
 }

@@ -1,0 +1,34 @@
+//! The adapter for rusqlite.
+
+use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::{Connection, Savepoint, params_from_iter};
+
+use crate::transaction::Rows;
+use crate::{Dialect, Transaction, Value};
+
+fn query(connection: &Connection, sql: &str, values: &[Value<'_>]) -> Rows {
+    let values = values.iter().map(|value| match *value {
+        Value::Text(text) => ToSqlOutput::Borrowed(ValueRef::Text(text.as_bytes())),
+        Value::Bytes(bytes) => ToSqlOutput::Borrowed(ValueRef::Blob(bytes)),
+    });
+    let mut statement = connection.prepare_cached(sql)?;
+    let rows = statement.query_map(params_from_iter(values), |row| row.get(0))?;
+    Ok(rows.collect::<Result<_, _>>()?)
+}
+
+macro_rules! adapt {
+    ($($reference:ty),*) => {$(
+        impl Transaction for $reference {
+            fn dialect(&self) -> Option<Dialect> {
+                Some(Dialect::Sqlite)
+            }
+
+            fn query_texts(&mut self, sql: &str, values: &[Value<'_>]) -> Rows {
+                query(self, sql, values)
+            }
+        }
+    )*};
+}
+
+adapt!(&Connection, &rusqlite::Transaction<'_>, &Savepoint<'_>);
+adapt!(&mut Connection, &mut rusqlite::Transaction<'_>, &mut Savepoint<'_>);

@@ -1,0 +1,66 @@
+//! Gives a driver's error a kind and a code.
+//!
+//! It goes by the error's text, because that is all that every driver offers.
+
+use postrider_core::Code;
+use postrider_core::application_codes::{APPEND_LOCKED, APPLICATIONS, INBOX_LOCKED};
+
+use crate::{BoxError, Error, ErrorKind};
+
+/// How the three databases say that our tables or routines are missing, or are not permitted.
+const NOT_INSTALLED: [&str; 5] =
+    ["does not exist", "no such table", "no column named", "permission denied", "command denied"];
+
+pub(crate) fn refuse(code: &'static Code, problem: impl Into<String>) -> Error {
+    Error::permanent(problem.into()).with_code(code)
+}
+
+/// Returns the texts of an error and of all its causes.
+pub(crate) fn describe(error: &BoxError) -> String {
+    let layers =
+        std::iter::successors(Some(&**error as &dyn std::error::Error), |at| (*at).source());
+    Vec::from_iter(layers.map(ToString::to_string)).join(": ")
+}
+
+/// Keeps the driver's error as the source, so that a caller's retry loop can inspect it.
+pub(crate) fn classify(action: &str, cause: BoxError) -> Error {
+    let cause = match cause.downcast::<Error>() {
+        Ok(own) => return *own,
+        Err(cause) => cause,
+    };
+    let text = describe(&cause);
+    // A server's details may quote the event, but they follow the message with its code.
+    let place = |code: &&'static Code| Some((text.find(&format!("[{}]", code.id))?, *code));
+    let error = match APPLICATIONS.iter().filter_map(place).min_by_key(|(at, _)| *at) {
+        Some((_, code)) => {
+            let is_locked = [APPEND_LOCKED, INBOX_LOCKED].contains(&code);
+            let kind = if is_locked { ErrorKind::Transient } else { ErrorKind::Permanent };
+            Error::new(kind, format!("cannot {action}: {}", code.why)).with_code(code)
+        }
+        None if NOT_INSTALLED.iter().any(|words| text.contains(words)) => {
+            Error::permanent(format!("cannot {action}"))
+                .with_remedy("apply Postrider's migration, and check the account's rights")
+        }
+        None => Error::transient(format!("cannot {action}")),
+    };
+    error.with_source(cause)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_text_decides_the_kind_and_the_first_code_counts() {
+        for (text, is_retryable, code) in [
+            ("appended before [append.duplicate] key [append.locked]", false, "append.duplicate"),
+            ("timed out [append.locked]", true, "append.locked"),
+            ("no such table: postrider_inbox", false, ""),
+            ("deadlock detected", true, ""),
+        ] {
+            let error = classify("append", text.into());
+            assert_eq!((error.is_retryable(), error.code_id().unwrap_or("")), (is_retryable, code));
+            assert!(error.chain().ends_with(text));
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! Brings one event through its attempts: transactions, retries, the hook and pruning.
+//!
+//! Invariant: only the hook repeats a handler. Other retries repeat only the inbox's statements.
+
+use std::time::{Duration, Instant};
+
+use futures_timer::Delay;
+use postrider_core::application_codes::{INBOX_LOCKED, INBOX_TRANSACTION, MESSAGE_INVALID};
+use tracing::warn;
+use uuid::Uuid;
+
+use super::attempt::{Attempt, Claim};
+use super::cursor::CursorStep;
+use super::worker::Worker;
+use super::{Decision, Failure, Options};
+use crate::error::{classify, refuse};
+use crate::session::{Session, check_consumer};
+use crate::{BoxError, Error, ErrorKind, Received, Result};
+
+/// Each try discards one dead connection, and a usual pool has fewer than this.
+const MAX_TRIES: u32 = 20;
+const RETRY_TIME: Duration = Duration::from_secs(5);
+/// The wait for another attempt's handler, and for a database that is down.
+const LONG_PAUSE: Duration = Duration::from_secs(1);
+/// One call in so many prunes. Chance needs no state, so short processes prune too.
+const CALLS_PER_PRUNING: u32 = 100;
+
+/// The failures of one transaction so far.
+#[derive(Default)]
+pub(super) struct Tries {
+    count: u32,
+    since: Option<Instant>,
+}
+
+pub(super) struct Delivery<'a> {
+    worker: Box<dyn Worker + 'a>,
+    pub(super) options: &'a Options,
+    /// Only a reader of a feed has one.
+    pub(super) step: Option<CursorStep>,
+    pub(super) outlasts_outages: bool,
+}
+
+impl<'a> Delivery<'a> {
+    pub(super) fn new(worker: Box<dyn Worker + 'a>, options: &'a Options) -> Result<Self> {
+        check_consumer(&options.consumer)?;
+        Ok(Self { worker, options, step: None, outlasts_outages: false })
+    }
+
+    /// Returns whether the handler has run, and its work is committed.
+    pub(super) async fn deliver(&mut self, event: &Received) -> Result<bool> {
+        let cursor = self.step.as_ref().map(|step| format!(", cursor {}", step.after));
+        let place = format!("topic {}{}", event.topic, cursor.unwrap_or_default());
+        let name_event = |cause: BoxError, note: &str| {
+            let kind = cause.downcast_ref().map_or(ErrorKind::Transient, Error::kind);
+            let Received { id, key, .. } = event;
+            Error::new(kind, format!("event {id} (key {key}, {place}) failed{note}"))
+                .with_source(cause)
+        };
+        let mut number = 0_u32;
+        loop {
+            number = number.saturating_add(1);
+            let mut attempt = Attempt::new(&self.options.consumer, event.id);
+            if !self.claim(&mut attempt).await.map_err(|cause| name_event(cause.into(), ""))? {
+                return Ok(false);
+            }
+            let Err(cause) = self.handle(&attempt, event).await else {
+                self.prune_sometimes().await;
+                return Ok(true);
+            };
+            let error = name_event(cause, self.clean_up(&attempt).await);
+            let Some(hook) = &self.options.on_failure else { return Err(error) };
+            let failure = Failure {
+                event: event.clone(),
+                place: place.clone(),
+                error: error.clone(),
+                attempt: number,
+            };
+            match hook(failure).await {
+                Decision::Stop => return Err(error),
+                Decision::Retry => Delay::new(Duration::from_millis(50 << number.min(9))).await,
+                Decision::Skip => {
+                    warn!(event = "inbox_event_skipped", error = error.chain(), "skipped an event");
+                    return self.pass().await.map(|()| false);
+                }
+            }
+        }
+    }
+
+    /// Returns true with an open transaction if the handler must run.
+    async fn claim(&mut self, attempt: &mut Attempt<'_>) -> Result<bool> {
+        let mut tries = Tries::default();
+        loop {
+            match self.try_claim(attempt).await {
+                Ok(is_won) => return Ok(is_won),
+                Err(error) => self.recover(&mut tries, error).await?,
+            }
+        }
+    }
+
+    async fn try_claim(&mut self, attempt: &mut Attempt<'_>) -> Result<bool> {
+        self.begin().await?;
+        if self.lock_cursor().await? {
+            let claim = attempt.claim(&mut self.session()?).await?;
+            match claim {
+                Claim::Won => return Ok(true),
+                Claim::Repeated => self.save_cursor().await?,
+                Claim::Unfinished => {
+                    let problem = "another handler has this event; try again";
+                    return Err(Error::transient(problem).with_code(INBOX_LOCKED));
+                }
+            }
+        }
+        self.commit().await.map(|()| false)
+    }
+
+    async fn handle(&mut self, attempt: &Attempt<'_>, event: &Received) -> Result<(), BoxError> {
+        if self.options.on_failure.is_some() && event.event_type == "postrider.malformed" {
+            let problem = "the sender cannot read this row of its outbox";
+            return Err(refuse(MESSAGE_INVALID, problem).into());
+        }
+        let outcome = self.worker.handle(event).await;
+        // If the transaction has ended, a driver for SQLite could neither commit nor roll back.
+        let reopened = self.session()?.reopen_sqlite().await;
+        outcome?;
+        reopened?;
+        attempt.finish(&mut self.session()?).await?;
+        match self.save_cursor().await {
+            Ok(()) => Ok(self.commit().await?),
+            // The handler has committed, and MySQL saves a cursor only in a transaction.
+            Err(error) if error.code() == Some(INBOX_TRANSACTION) => {
+                self.commit().await?;
+                Ok(self.pass().await?)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Rolls a failed attempt back, and returns what its error must add.
+    async fn clean_up(&mut self, attempt: &Attempt<'_>) -> &'static str {
+        self.worker.roll_back().await;
+        // The mark of a past attempt does no harm, so this may fail.
+        let has_committed = self.forget(attempt).await.unwrap_or(false);
+        self.worker.roll_back().await;
+        if has_committed { "; its handler has committed work, which a retry repeats" } else { "" }
+    }
+
+    async fn forget(&mut self, attempt: &Attempt<'_>) -> Result<bool> {
+        self.begin().await?;
+        let has_committed = attempt.forget(&mut self.session()?).await?;
+        self.commit().await.map(|()| has_committed)
+    }
+
+    /// Moves a reader's cursor without handling an event.
+    pub(super) async fn pass(&mut self) -> Result<()> {
+        let mut tries = Tries::default();
+        while self.step.is_some()
+            && let Err(error) = self.try_pass().await
+        {
+            self.recover(&mut tries, error).await?;
+        }
+        Ok(())
+    }
+
+    async fn try_pass(&mut self) -> Result<()> {
+        self.begin().await?;
+        if self.lock_cursor().await? {
+            self.save_cursor().await?;
+        }
+        self.commit().await
+    }
+
+    /// Rolls back, and then either waits for the next try or returns the error.
+    pub(super) async fn recover(&mut self, tries: &mut Tries, error: Error) -> Result<()> {
+        self.worker.roll_back().await;
+        tries.count = tries.count.saturating_add(1);
+        let elapsed = tries.since.get_or_insert_with(Instant::now).elapsed();
+        let is_outage = tries.count >= MAX_TRIES || elapsed > RETRY_TIME;
+        if !error.is_retryable() || (is_outage && !self.outlasts_outages) {
+            return Err(error);
+        }
+        if is_outage {
+            warn!(event = "inbox_unavailable", error = error.chain(), "cannot use the inbox");
+        }
+        let pause = if is_outage || error.code() == Some(INBOX_LOCKED) {
+            LONG_PAUSE
+        } else {
+            Duration::from_millis(draw_below(10 * tries.count).into())
+        };
+        Delay::new(pause).await;
+        Ok(())
+    }
+
+    async fn prune_sometimes(&mut self) {
+        // The event is handled, so its call must not fail.
+        if draw_below(CALLS_PER_PRUNING) == 0
+            && let Err(error) = self.prune().await
+        {
+            self.worker.roll_back().await;
+            warn!(event = "inbox_prune_failed", error = error.chain(), "cannot prune the inbox");
+        }
+    }
+
+    async fn prune(&mut self) -> Result<()> {
+        let Options { consumer, keep, .. } = self.options;
+        self.begin().await?;
+        self.session()?.prune_inbox(consumer, *keep).await?;
+        self.commit().await
+    }
+
+    async fn lock_cursor(&mut self) -> Result<bool> {
+        let Some(step) = &mut self.step else { return Ok(true) };
+        step.lock(&mut self.worker.session(&self.options.names)?).await
+    }
+
+    async fn save_cursor(&mut self) -> Result<()> {
+        let Some(step) = &self.step else { return Ok(()) };
+        step.save(&mut self.worker.session(&self.options.names)?).await
+    }
+
+    pub(super) async fn begin(&mut self) -> Result<()> {
+        self.worker.begin().await.map_err(|cause| classify("begin a transaction", cause))
+    }
+
+    pub(super) async fn commit(&mut self) -> Result<()> {
+        self.worker.commit().await.map_err(|cause| classify("commit", cause))
+    }
+
+    pub(super) fn session(&mut self) -> Result<Session<'_>> {
+        self.worker.session(&self.options.names)
+    }
+}
+
+/// Returns a random number. A UUID's first field has 32 random bits, which spares a dependency.
+fn draw_below(limit: u32) -> u32 {
+    Uuid::new_v4().as_fields().0 % limit
+}

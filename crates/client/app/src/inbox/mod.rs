@@ -1,0 +1,176 @@
+//! The inbox, which lets each received event take effect once.
+//!
+//! Invariant: an event counts as handled only if its handler has returned, and its work is
+//! committed.
+
+mod attempt;
+#[cfg(feature = "blocking")]
+mod blocking;
+mod cursor;
+mod delivery;
+#[cfg(feature = "feed")]
+mod reading;
+mod worker;
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use postrider_core::InboxOptions;
+
+use self::delivery::Delivery;
+use self::worker::AsyncWorker;
+use crate::statements::Names;
+use crate::{AsyncPool, BoxError, Error, Received, Result};
+
+/// Remembers which events a consumer has handled, in the consumer's own database.
+///
+/// ```
+/// use postrider_app::{Inbox, Received};
+///
+/// async fn ship(tx: &mut sqlx::PgConnection, event: &Received) -> sqlx::Result<()> {
+///     let insert = sqlx::query("INSERT INTO shipments VALUES ($1)").bind(&event.key);
+///     insert.execute(tx).await.map(drop)
+/// }
+///
+/// # #[cfg(feature = "sqlx")]
+/// # fn receive(pool: sqlx::PgPool, event: Received) -> impl Future + Send { async move {
+/// let inbox = Inbox::new(pool, "shipping");
+/// inbox.handle_once(&event, ship).await
+/// # }}
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct Inbox<P> {
+    pool: P,
+    options: Options,
+}
+
+type Hook = dyn Fn(Failure) -> Pin<Box<dyn Future<Output = Decision> + Send>> + Send + Sync;
+
+#[derive(Clone)]
+struct Options {
+    consumer: String,
+    names: Names,
+    keep: Duration,
+    on_failure: Option<Arc<Hook>>,
+}
+
+/// What the hook of [`Inbox::on_failure`] decides about. Its text names the event and its place.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Failure {
+    /// The event.
+    pub event: Received,
+    /// The event's topic and, in the HTTP feed, its cursor.
+    pub place: String,
+    /// What the call returns if you stop. Its `source()` is the handler's own error.
+    pub error: Error,
+    /// The attempt's number, which starts at 1 in each call.
+    pub attempt: u32,
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "event {} (key {}, {})", self.event.id, self.event.key, self.place)
+    }
+}
+
+/// What an inbox does after a handler has failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Decision {
+    /// Returns the error.
+    Stop,
+    /// Runs the handler again, after a pause that doubles from 0.1 to 25.6 seconds.
+    Retry,
+    /// Goes on, and leaves the event unhandled.
+    Skip,
+}
+
+/// An async function or closure whose future is `Send`. Each attempt calls a clone of it.
+///
+/// Every such function has this trait. It exists because `AsyncFnOnce` cannot demand `Send`.
+pub trait Handler<Tx, Event, Output>: Clone + Send {
+    /// Starts the function.
+    fn start(self, tx: Tx, event: Event) -> impl Future<Output = Output> + Send;
+}
+
+impl<H, Tx, Event, F> Handler<Tx, Event, F::Output> for H
+where
+    H: FnOnce(Tx, Event) -> F + Clone + Send,
+    F: Future + Send,
+{
+    fn start(self, tx: Tx, event: Event) -> impl Future<Output = F::Output> + Send {
+        self(tx, event)
+    }
+}
+
+impl<P> Inbox<P> {
+    /// Returns the inbox of a consumer, whose name you choose. It takes a [`Pool`](crate::Pool)
+    /// or an [`AsyncPool`].
+    pub fn new(pool: P, consumer: impl Into<String>) -> Self {
+        let options = Options {
+            consumer: consumer.into(),
+            names: Names::default(),
+            keep: InboxOptions::default().dedup_window,
+            on_failure: None,
+        };
+        Self { pool, options }
+    }
+
+    /// Names the inbox's schema on PostgreSQL, if that is not `postrider`.
+    pub fn schema(mut self, schema: impl Into<String>) -> Self {
+        self.options.names.schema = schema.into();
+        self
+    }
+
+    /// Sets how long ids are remembered. The default is 14 days. The inbox deletes older ones.
+    pub fn keep(mut self, keep: Duration) -> Self {
+        self.options.keep = keep;
+        self
+    }
+
+    /// Asks `hook` after a handler or its commit has failed. Without a hook, the call stops.
+    ///
+    /// A blocking call runs the hook's future on its own thread, where it may block.
+    pub fn on_failure<F>(mut self, hook: impl Fn(Failure) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Decision> + Send + 'static,
+    {
+        self.options.on_failure = Some(Arc::new(move |failure| Box::pin(hook(failure))));
+        self
+    }
+
+    /// Runs `handler` in a new transaction, and commits. Returns false for a repeated or skipped
+    /// event. Acknowledge the broker's message only after this call has returned `Ok`.
+    ///
+    /// # Errors
+    /// The error names the event, and its `source()` is the error of the handler or the database.
+    /// The next delivery runs the handler again.
+    ///
+    /// # Cancellation
+    /// A dropped call rolls back, unless the commit was sent.
+    pub fn handle_once<'a, D: 'a, H, E>(
+        &'a self,
+        event: &'a Received,
+        handler: H,
+    ) -> impl Future<Output = Result<bool>> + Send
+    where
+        P: AsyncPool<D>,
+        H: AsyncFnOnce(&mut P::Transaction, &Received) -> Result<(), E> + 'a,
+        H: for<'t, 'e> Handler<&'t mut P::Transaction, &'e Received, Result<(), E>>,
+        E: Into<BoxError> + 'a,
+    {
+        let worker = AsyncWorker::new(&self.pool, handler);
+        let delivery = Delivery::new(Box::new(worker), &self.options);
+        async move { delivery?.deliver(event).await }
+    }
+}
+
+impl<P> fmt::Debug for Inbox<P> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Inbox").field("consumer", &self.options.consumer).finish_non_exhaustive()
+    }
+}
