@@ -51,6 +51,8 @@ class Suite:
         elif report.wants(name := f"{language.name}/page"):
             with report.case(name):
                 check_page(report, language, self.servers)
+        if not language.consumers:
+            return
         if self.is_full:
             check_consumers(report, language, self.servers)
         else:
@@ -81,7 +83,8 @@ class Suite:
         if report.wants(name := f"{language.name}/decodes"):
             with report.guard(name):
                 check_decoders(report, name, program, self.recording)
-        if report.wants(name := f"{language.name}/tsql"):
+        has_tsql = any("sqlserver" in driver.databases for driver in language.drivers)
+        if has_tsql and report.wants(name := f"{language.name}/tsql"):
             with report.case(name):
                 check_tsql(program, self.servers.make_folder())
         if language.cosmos and report.wants(name := f"{language.name}/cosmos"):

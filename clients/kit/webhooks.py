@@ -20,7 +20,7 @@ KEY, SECOND_KEY, WRONG_KEY = (
     "whsec_" + b64encode(secrets.token_bytes(32)).decode() for _ in range(3)
 )
 # The standard libraries of the other languages have no ed25519.
-HAS_ED25519 = ("go", "java", "typescript")
+HAS_ED25519 = ("go", "java", "rust", "typescript")
 
 
 class Request(NamedTuple):

@@ -1,0 +1,34 @@
+# Builds the package of docs/languages/rust.md against the files of `cargo package`, and runs it.
+tar -xf "$PACKAGE"
+sed -i 's/git = "[^"]*"/version = "*"/' Cargo.toml
+cat >> Cargo.toml <<'END'
+postgres = "0.19"
+reqwest = { version = "0.13", default-features = false }
+sqlx = { version = "0.9", default-features = false, features = ["migrate", "postgres", "runtime-tokio"] }
+diesel_migrations = "2.4"
+sea-orm-migration = { version = "2", default-features = false, features = ["sqlx-postgres"] }
+[features]
+default = ["postrider-app/sqlx", "postrider-app/feed"]
+[profile.dev]
+debug = false
+[patch.crates-io]
+END
+for file in *.crate; do
+  tar -xzf "$file"
+  echo "${file%-*} = { path = '${file%.crate}' }" >> Cargo.toml
+done
+cp "$SOURCE/Cargo.lock" .
+. ./migrate.sh
+psql -c 'CREATE TABLE orders (id bigint); CREATE TABLE shipments (order_id bigint NOT NULL)'
+psql -c "CREATE DATABASE ${PGDATABASE}_sqlx" -c "CREATE DATABASE ${PGDATABASE}_sea"
+
+mkdir -p tests sqlx diesel/2027-01-01-000000_postrider
+cp postrider.sql sqlx/1_postrider.sql
+cp postrider.sql diesel/2027-01-01-000000_postrider/up.sql
+cp "$SOURCE/page_test.rs" tests/page.rs
+cargo test --offline --test page
+cargo test --offline --lib
+
+"$CARGO_TARGET_DIR/debug/orders" &
+trap 'kill $!; wait $! || true' EXIT
+curl --fail --silent --retry 30 --retry-connrefused --retry-delay 1 -X POST "127.0.0.1:$PORT/orders/42"
