@@ -2,7 +2,7 @@
 
 use diesel::Connection;
 use diesel_migrations::{FileBasedMigrations, MigrationHarness};
-use postrider_app::{BoxError, DomainEvent, Outbox};
+use postrider_app::{BoxError, DomainEvent, Inbox, Outbox, Received};
 use sea_orm_migration::prelude::*;
 use shop::{OrderPlaced, place_order};
 
@@ -36,6 +36,29 @@ async fn sqlx_and_sea_orm_apply_the_script() -> Result<(), BoxError> {
         place_order(&mut tx, 1).await?;
         assert_eq!(Outbox::new().appended(&mut tx).await?.len(), 1);
     }
+    check_nested_transactions(&pool, db).await
+}
+
+/// In both cases, the driver's transaction is not the one that is open on the server.
+async fn check_nested_transactions(
+    pool: &sqlx::PgPool,
+    db: sea_orm::DatabaseConnection,
+) -> Result<(), BoxError> {
+    let events = [OrderPlaced { order: 3 }.to_event()?];
+    let mut tx = pool.begin().await?;
+    sqlx::query("SELECT 1 / 0").execute(&mut *tx).await.unwrap_err();
+    sqlx::Connection::begin(&mut *tx).await.unwrap_err();
+    for _ in 0..2 {
+        Outbox::new().append(&mut tx, &events).await.unwrap_err();
+    }
+
+    let inbox = Inbox::new(db, "nested");
+    let event = Received::new("01020304-0506-4708-890a-0b0c0d0e0f01".parse()?);
+    let kept = std::sync::OnceLock::new();
+    let leaks = inbox.handle_once(&event, async |tx, _| {
+        sea_orm::TransactionTrait::begin(tx).await.map(|nested| drop(kept.set(nested)))
+    });
+    assert!(leaks.await.is_err());
     Ok(())
 }
 

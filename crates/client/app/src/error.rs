@@ -10,9 +10,19 @@ use crate::{BoxError, Error, ErrorKind};
 /// How the three databases say that our tables or routines are missing, or are not permitted.
 const NOT_INSTALLED: [&str; 5] =
     ["does not exist", "no such table", "no column named", "permission denied", "command denied"];
+/// What a single connection can lack, so that another may work.
+const SESSION_STATE: [&str; 3] = ["prepared statement", "savepoint", "SAVEPOINT"];
 
 pub(crate) fn refuse(code: &'static Code, problem: impl Into<String>) -> Error {
     Error::permanent(problem.into()).with_code(code)
+}
+
+/// The driver's commit would only release a savepoint, and unsaved work would be acknowledged.
+#[cfg(any(feature = "diesel", feature = "sqlx", feature = "sqlx-0-8"))]
+pub(crate) fn nesting_error() -> Error {
+    Error::permanent("another transaction is open on the inbox's connection")
+        .with_remedy("end it, or call first_time inside it")
+        .with_code(postrider_core::application_codes::INBOX_TRANSACTION)
 }
 
 /// Returns the texts of an error and of all its causes.
@@ -29,6 +39,7 @@ pub(crate) fn classify(action: &str, cause: BoxError) -> Error {
         Err(cause) => cause,
     };
     let text = describe(&cause);
+    let has_any = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
     // A server's details may quote the event, but they follow the message with its code.
     let place = |code: &&'static Code| Some((text.find(&format!("[{}]", code.id))?, *code));
     let error = match APPLICATIONS.iter().filter_map(place).min_by_key(|(at, _)| *at) {
@@ -37,7 +48,7 @@ pub(crate) fn classify(action: &str, cause: BoxError) -> Error {
             let kind = if is_locked { ErrorKind::Transient } else { ErrorKind::Permanent };
             Error::new(kind, format!("cannot {action}: {}", code.why)).with_code(code)
         }
-        None if NOT_INSTALLED.iter().any(|words| text.contains(words)) => {
+        None if has_any(&NOT_INSTALLED) && !has_any(&SESSION_STATE) => {
             Error::permanent(format!("cannot {action}"))
                 .with_remedy("apply Postrider's migration, and check the account's rights")
         }
@@ -56,6 +67,7 @@ mod tests {
             ("appended before [append.duplicate] key [append.locked]", false, "append.duplicate"),
             ("timed out [append.locked]", true, "append.locked"),
             ("no such table: postrider_inbox", false, ""),
+            ("prepared statement s1 does not exist", true, ""),
             ("deadlock detected", true, ""),
         ] {
             let error = classify("append", text.into());

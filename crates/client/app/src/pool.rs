@@ -42,7 +42,7 @@ impl<P: Pool> Pool for Arc<P> {
 /// A pool of an async driver. Implement it with `#[async_trait]`.
 #[async_trait]
 #[diagnostic::on_unimplemented(
-    note = "turn on the features of your driver and its pool",
+    note = "give the inbox a clone of your pool, and turn on the features that it needs",
     note = "for Diesel and rusqlite, call the method that ends in `_blocking`"
 )]
 pub trait AsyncPool<Driver = ()>: Sync {

@@ -12,9 +12,8 @@ use diesel::row::NamedRow;
 use diesel::serialize::ToSql;
 use diesel::sql_types::{Binary, Text, Untyped};
 use diesel::{QueryResult, QueryableByName};
-use postrider_core::application_codes::INBOX_TRANSACTION;
 
-use crate::error::refuse;
+use crate::error::nesting_error;
 use crate::transaction::Rows;
 use crate::{BoxError, Control, Dialect, Error, Transaction, Value};
 
@@ -123,12 +122,6 @@ fn check_mysql_library(connection: &mut impl SimpleConnection) -> Result<(), Box
 /// Returns how many transactions and savepoints Diesel has open.
 pub(super) fn count_levels(status: &TransactionManagerStatus) -> QueryResult<u32> {
     Ok(status.transaction_depth()?.map_or(0, u32::from))
-}
-
-/// Diesel would only release a savepoint, and the caller would acknowledge unsaved work.
-pub(super) fn nesting_error() -> Error {
-    refuse(INBOX_TRANSACTION, "another transaction is open on the inbox's connection")
-        .with_remedy("end it, or call first_time inside it")
 }
 
 impl<C, DB: Backend> Transaction<Diesel> for &mut C

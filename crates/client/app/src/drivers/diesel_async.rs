@@ -8,7 +8,8 @@ use diesel::sql_types::{Binary, Text};
 use diesel_async::pooled_connection::AsyncDieselConnectionManager as Connector;
 use diesel_async::{AsyncConnection, RunQueryDsl, TransactionManager};
 
-use super::diesel::{Backend, Diesel, Query, Row, count_levels, nesting_error};
+use super::diesel::{Backend, Diesel, Query, Row, count_levels};
+use crate::error::nesting_error;
 use crate::transaction::Rows;
 use crate::{AsyncTransaction, BoxError, Control, Dialect, Value};
 

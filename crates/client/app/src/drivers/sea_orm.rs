@@ -1,4 +1,6 @@
 //! The adapter for SeaORM. Its `DatabaseConnection` is a pool, and so takes no append.
+//!
+//! SeaORM does not show how deeply its transaction is nested, or whether it has ended.
 
 use async_trait::async_trait;
 use sea_orm::{
@@ -34,10 +36,6 @@ macro_rules! adapt {
             async fn query_texts(&mut self, sql: &str, values: &[Value<'_>]) -> Rows {
                 query(self, sql, values).await
             }
-
-            fn is_known_open(&mut self) -> bool {
-                true
-            }
         }
     )*};
 }
@@ -54,6 +52,8 @@ impl AsyncPool for DatabaseConnection {
     }
 
     async fn commit(tx: DatabaseTransaction) -> Result<(), BoxError> {
+        // While a nested transaction lives on, SeaORM's commit would only release a savepoint.
+        tx.execute_unprepared("COMMIT; BEGIN").await?;
         Ok(tx.commit().await?)
     }
 

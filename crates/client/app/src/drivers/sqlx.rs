@@ -23,7 +23,7 @@ macro_rules! adapt {
         use $sqlx::executor::Executor;
         use $sqlx::pool::Pool;
         use $sqlx::row::Row;
-        use $sqlx::transaction::Transaction;
+        use $sqlx::transaction::{Transaction, TransactionManager};
         use $sqlx::types::Type;
 
         use crate::transaction::Rows;
@@ -84,7 +84,8 @@ macro_rules! adapt {
             }
 
             fn is_known_open(&mut self) -> bool {
-                true
+                // A nested `begin` that fails or is cancelled also ends the outer transaction.
+                self.is_in_transaction()
             }
         }
 
@@ -98,6 +99,9 @@ macro_rules! adapt {
             }
 
             async fn commit(tx: Self::Guard) -> Result<(), BoxError> {
+                if DB::TransactionManager::get_transaction_depth(&tx) > 1 {
+                    return Err(crate::error::nesting_error().into());
+                }
                 Ok(tx.commit().await?)
             }
 

@@ -104,7 +104,12 @@ impl<'a> Attempt<'a> {
 
     /// Removes both marks, and fails if the handler's work is gone.
     pub(super) async fn finish(&self, session: &mut Session<'_>) -> Result<()> {
-        if self.own.remove(session).await? && self.unfinished.remove(session).await? {
+        let is_kept = match self.own.remove(session).await {
+            // This is PostgreSQL's answer after a handler has ignored an error.
+            Err(error) if error.chain().contains("transaction is aborted") => false,
+            result => result?,
+        };
+        if is_kept && self.unfinished.remove(session).await? {
             return Ok(());
         }
         let problem = "the handler's transaction was rolled back, or it committed and another \

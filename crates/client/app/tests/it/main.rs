@@ -73,6 +73,17 @@ async fn a_dropped_call_leaves_the_event_unhandled() {
 }
 
 #[tokio::test]
+async fn a_nested_transaction_that_stays_open_fails_the_call() {
+    let (folder, _db) = create_database().await;
+    let pool = sqlx::SqlitePool::connect(folder.path().join("db").to_str().unwrap()).await.unwrap();
+    let inbox = Inbox::new(pool, "c");
+    let event = event(1);
+    let leaks = inbox
+        .handle_once(&event, async |tx, _| sqlx::Connection::begin(tx).await.map(std::mem::forget));
+    assert_eq!(leaks.await.unwrap_err().code_id(), Some("inbox.transaction"));
+}
+
+#[tokio::test]
 async fn an_inbox_forgets_only_its_old_ids() {
     let (_folder, db) = create_database().await;
     let old = "INSERT INTO postrider_inbox (consumer, id, seen_ms) VALUES ('c', zeroblob(16), 1)";
