@@ -13,9 +13,15 @@ use postrider_transport::{AnswerLimit, AnswerSize, MAX_ANSWER_BYTES, Scanner, Vi
 const FULL_PACKET: usize = 0xff_ffff;
 /// The memory that the driver allocates for a row besides its values, roughly.
 const ROW_BYTES: usize = 128;
-/// The errors with which InnoDB may roll back a whole transaction: a changed record (MariaDB), a
-/// lock's timeout, a full lock table, and a deadlock.
-const ROLLBACK_ERRORS: [u16; 4] = [1020, 1205, 1206, 1213];
+
+/// The errors that a connection has received, even if the application's code has ignored them.
+#[derive(Default)]
+pub(crate) struct Conflicts {
+    /// A deadlock, a full lock table or MariaDB's changed record. Each ends the transaction.
+    pub(crate) has_rollback: AtomicBool,
+    /// A lock's timeout, which ends it only with `innodb_rollback_on_timeout`.
+    pub(crate) has_timeout: AtomicBool,
+}
 
 /// Checks the packets that one connection receives. A packet has a length of three bytes, a
 /// sequence number, and a body.
@@ -29,8 +35,7 @@ pub(crate) struct PacketScanner {
     answer_bytes: usize,
     /// The body's first three bytes, which in an error are `0xff` and its number.
     start: Vec<u8>,
-    /// Is set at each of `ROLLBACK_ERRORS`, even if the application's code ignores the error.
-    pub(crate) saw_conflict: Arc<AtomicBool>,
+    pub(crate) conflicts: Arc<Conflicts>,
 }
 
 impl PacketScanner {
@@ -42,9 +47,12 @@ impl PacketScanner {
         self.start.extend(body.iter().take(3 - self.start.len()));
         if let [0xff, low, high] = self.start[..]
             && !self.is_continuation
-            && ROLLBACK_ERRORS.contains(&u16::from_le_bytes([low, high]))
         {
-            self.saw_conflict.store(true, Ordering::Release);
+            match u16::from_le_bytes([low, high]) {
+                1213 | 1206 | 1020 => self.conflicts.has_rollback.store(true, Ordering::Release),
+                1205 => self.conflicts.has_timeout.store(true, Ordering::Release),
+                _ => {}
+            }
         }
     }
 }

@@ -39,7 +39,7 @@ use tokio_rustls::TlsConnector;
 use uuid::Uuid;
 
 use crate::address::Address;
-use crate::bounds::PacketScanner;
+use crate::bounds::{Conflicts, PacketScanner};
 use crate::codes;
 use crate::error::mysql_error;
 
@@ -63,8 +63,7 @@ pub(crate) struct Connection {
     pub(crate) filter: FilterHandle,
     /// Whether no statement is running, so that `COM_QUIT` can be sent when the connection closes.
     pub(crate) is_idle: Arc<AtomicBool>,
-    /// Whether the server has sent an error that may have rolled a transaction back.
-    pub(crate) saw_conflict: Arc<AtomicBool>,
+    pub(crate) conflicts: Arc<Conflicts>,
     bridge: JoinSet<()>,
 }
 
@@ -120,7 +119,7 @@ impl Connection {
         let (driver, (mut client, server)) = tokio::try_join!(login, forward)?;
         let limit = AnswerLimit::default();
         let scanner = PacketScanner::new(limit.clone());
-        let saw_conflict = Arc::clone(&scanner.saw_conflict);
+        let conflicts = Arc::clone(&scanner.conflicts);
         let (stream, filter) = Filter::new(server, scanner);
         filter.finish_login();
         let is_idle = Arc::default();
@@ -134,7 +133,7 @@ impl Connection {
             let _ =
                 copy_bidirectional_with_sizes(&mut client, &mut server.stream, size, size).await;
         });
-        Ok(Self { driver, limit, filter, is_idle, saw_conflict, bridge })
+        Ok(Self { driver, limit, filter, is_idle, conflicts, bridge })
     }
 
     /// Returns whether the forwarding task has ended. That also happens when the runtime that

@@ -300,16 +300,13 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Returns whether the server has reported a conflict since the last call.
-    pub(crate) fn take_conflict(&self) -> bool {
-        self.connection.as_ref().is_some_and(|one| one.saw_conflict.swap(false, Ordering::AcqRel))
-    }
-
-    /// Asks the server whether a transaction is open. An error's packet does not say so.
-    pub(crate) async fn is_in_transaction(&mut self) -> Result<bool> {
-        self.run("DO 0").await?;
-        let status = self.driver().last_ok_packet().map(|packet| packet.status_flags());
-        Ok(status.is_some_and(|flags| flags.contains(StatusFlags::SERVER_STATUS_IN_TRANS)))
+    /// Returns whether an error has rolled a transaction back since the last call.
+    pub(crate) async fn take_rollback(&mut self) -> Result<bool> {
+        let Some(Connection { conflicts, .. }) = &self.connection else { return Ok(false) };
+        let has_timeout = conflicts.has_timeout.swap(false, Ordering::AcqRel);
+        let sql = "SELECT 1 FROM DUAL WHERE @@innodb_rollback_on_timeout";
+        Ok(conflicts.has_rollback.swap(false, Ordering::AcqRel)
+            || (has_timeout && !self.run(sql).await?.is_empty()))
     }
 
     /// Runs one or more statements without parameters, and returns the rows of all result sets.
@@ -358,6 +355,13 @@ impl Drop for Session<'_> {
             }
         }
     }
+}
+
+/// Asks the server whether a transaction is open. An error's packet does not say so.
+pub(crate) async fn is_in_transaction(driver: &mut Conn) -> Result<bool> {
+    driver.query_drop("DO 0").await.map_err(|error| mysql_error("check the transaction", error))?;
+    let status = driver.last_ok_packet().map(|packet| packet.status_flags());
+    Ok(status.is_some_and(|flags| flags.contains(StatusFlags::SERVER_STATUS_IN_TRANS)))
 }
 
 /// Runs `sql` and returns its rows. With parameters, it is a prepared statement. Without, it is

@@ -4,10 +4,12 @@
 
 use futures_util::future::BoxFuture;
 use mysql_async::Conn;
-use postrider_core::store::to_i64;
+use postrider_core::store::{handler_rolled_back_error, to_i64};
 use postrider_core::{ConsumerName, Error, EventId, Handled, InboxOptions, Result, Timestamp};
 
 use crate::append::Outbox;
+use crate::connections::{fetch, is_in_transaction};
+use crate::error::mysql_error;
 use crate::row::{NOW, values};
 use crate::store::MySqlStore;
 
@@ -44,7 +46,9 @@ impl MySqlInbox {
                 if !Outbox.first_time(tx, &consumer, id).await? {
                     return Ok(Handled::Before);
                 }
-                handler(tx).await.map(Handled::Now)
+                let value = handler(tx).await?;
+                check_kept(tx, &consumer, id).await?;
+                Ok(Handled::Now(value))
             })
         });
         handled.await
@@ -72,4 +76,16 @@ impl MySqlInbox {
         let values = values![consumer.as_str(), window, oldest, batch];
         session.query_one(&sql, values).await?.read_count(0)
     }
+}
+
+/// Fails if the handler's transaction was rolled back, which has made the id new again.
+async fn check_kept(tx: &mut Conn, consumer: &ConsumerName, id: EventId) -> Result<()> {
+    if !is_in_transaction(tx).await? {
+        let begun = fetch(tx, "START TRANSACTION", Vec::new()).await;
+        begun.map_err(|error| mysql_error("check the transaction", error))?;
+    }
+    if Outbox.first_time(tx, consumer, id).await? {
+        return Err(handler_rolled_back_error());
+    }
+    Ok(())
 }

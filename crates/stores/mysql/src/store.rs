@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::commit_probe::CommitProbe;
 use crate::config::MySqlConfig;
-use crate::connections::{Pool, Session};
+use crate::connections::{Pool, Session, is_in_transaction};
 use crate::losses::LossDetector;
 use crate::migrate;
 use crate::tail::Tail;
@@ -117,11 +117,11 @@ impl MySqlStore {
         session.set_answer_size(AnswerSize::Unbounded);
         session.retire();
         session.run("START TRANSACTION").await?;
-        session.take_conflict();
+        session.take_rollback().await?;
         let result = work(session.driver()).await;
         if result.is_ok() {
             // Without a conflict, a transaction that has ended was ended by `work`, as by DDL.
-            if session.take_conflict() && !session.is_in_transaction().await? {
+            if session.take_rollback().await? && !is_in_transaction(session.driver()).await? {
                 let problem = "the server rolled the transaction back after a conflict, and the \
                     code inside it went on";
                 let remedy = "return the database's errors, and repeat the whole transaction";

@@ -3,7 +3,7 @@
 //! Invariant: an id is forgotten only when the broker can no longer deliver it again.
 
 use futures_util::future::BoxFuture;
-use postrider_core::store::to_i64;
+use postrider_core::store::{handler_rolled_back_error, to_i64};
 use postrider_core::{ConsumerName, Error, EventId, Handled, InboxOptions, Result, Timestamp};
 use postrider_postgres_session::{Param, ReadCell, only_row, query_rows};
 use tokio_postgres::Transaction;
@@ -66,6 +66,21 @@ async fn record_event(tx: Driver<'_>, sql: String, consumer: &str, id: EventId) 
     }
 }
 
+async fn read_xid(tx: &Transaction<'_>) -> Result<i64> {
+    let rows = query_rows(tx.client(), "SELECT pg_catalog.txid_current()", &[]).await;
+    only_row(&rows.map_err(failed(ACTION))?)?.cell(0)
+}
+
+/// Fails if the handler has rolled back. It reads no table, so the handler may change its role.
+async fn check_kept(tx: &Transaction<'_>, xid: i64) -> Result<()> {
+    let params: [Param<'_>; 1] = [(&xid, Type::INT8)];
+    let rows = query_rows(tx.client(), "SELECT pg_catalog.txid_status($1)", &params).await;
+    match only_row(&rows.map_err(failed(ACTION))?)?.cell::<&str>(0)? {
+        "aborted" => Err(handler_rolled_back_error()),
+        _ => Ok(()),
+    }
+}
+
 /// An inbox in the same database as the handler's own tables.
 #[derive(Debug, Clone)]
 pub struct PostgresInbox {
@@ -112,7 +127,10 @@ impl PostgresInbox {
             .transaction(move |tx| {
                 Box::pin(async move {
                     if outbox.first_time(tx, &consumer, id).await? {
-                        handler(tx).await.map(Handled::Now)
+                        let xid = read_xid(tx).await?;
+                        let value = handler(tx).await?;
+                        check_kept(tx, xid).await?;
+                        Ok(Handled::Now(value))
                     } else {
                         Ok(Handled::Before)
                     }

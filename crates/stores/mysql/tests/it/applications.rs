@@ -19,7 +19,7 @@ on_all_servers! {
     a_writer_appends_whole_calls_and_reads_nothing
     the_inbox_handles_an_event_once
     a_transaction_that_ignores_its_deadlock_fails
-    a_transaction_commits_after_a_lock_timeout_or_ddl
+    a_transaction_commits_after_a_lock_timeout_and_ddl
 }
 
 async fn a_refused_batch_adds_nothing_and_says_why(version: Version) {
@@ -152,6 +152,13 @@ async fn the_inbox_handles_an_event_once(version: Version) {
     assert_eq!(handle("c", Err(Error::permanent("the handler fails"))).await, None);
     assert_eq!(handle("c", Ok(())).await, Some(Handled::Now(())));
     assert_eq!(handle("c", Ok(())).await, Some(Handled::Before));
+    for (sql, is_ok) in [("ROLLBACK", false), ("ROLLBACK AND CHAIN", false), ("COMMIT", true)] {
+        let name = consumer("ends");
+        let handled = inbox.handle(&name, id, move |tx| {
+            Box::pin(async move { Ok::<_, Error>(tx.query_drop(sql).await.is_ok()) })
+        });
+        assert_eq!(handled.await.ok(), is_ok.then_some(Handled::Now(true)), "{sql}");
+    }
     assert_eq!(handle("C", Ok(())).await, Some(Handled::Now(())));
     assert_eq!(inbox.prune(&consumer("c"), Some(Timestamp::from_millis(1)), 9).await.unwrap(), 0);
     assert_eq!(inbox.prune(&consumer("c"), None, 9).await.unwrap(), 1);
@@ -175,22 +182,21 @@ async fn a_transaction_that_ignores_its_deadlock_fails(version: Version) {
     assert!(result.await.unwrap_err().to_string().contains("rolled the transaction back"));
 }
 
-async fn a_transaction_commits_after_a_lock_timeout_or_ddl(version: Version) {
+async fn a_transaction_commits_after_a_lock_timeout_and_ddl(version: Version) {
     let fixture = Fixture::quick(version, 1).await;
     fixture.sql("CREATE TABLE t (n INT PRIMARY KEY)");
     let mut rival = fixture.begin().await;
     rival.query_drop("INSERT INTO t VALUES (1)").await.unwrap();
     let wait = "SET innodb_lock_wait_timeout = 1; INSERT INTO t VALUES (2)";
-    for [first, failing] in [[wait, "INSERT INTO t VALUES (1)"], ["CREATE TABLE u (n INT)"; 2]] {
-        let result = fixture.store.transaction(move |tx| {
-            Box::pin(async move {
-                tx.query_drop(first).await.unwrap();
-                tx.query_drop(failing).await.unwrap_err();
-                Ok::<_, Error>(())
-            })
-        });
-        result.await.unwrap();
-    }
+    let result = fixture.store.transaction(move |tx| {
+        Box::pin(async move {
+            tx.query_drop(wait).await.unwrap();
+            tx.query_drop("INSERT INTO t VALUES (1)").await.unwrap_err();
+            tx.query_drop("CREATE TABLE u (n INT)").await.unwrap();
+            Ok::<_, Error>(())
+        })
+    });
+    result.await.unwrap();
     assert_eq!(fixture.sql("SELECT n FROM t").trim(), "2");
 }
 

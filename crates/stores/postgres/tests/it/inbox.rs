@@ -32,9 +32,12 @@ async fn an_ignored_error_fails_the_call_unless_a_savepoint_has_undone_it(versio
     let me = consumer("billing");
     let id = fresh_id();
     let undo = "ROLLBACK TO s";
-    for (after, expected) in
-        [("", None), (undo, Some(Handled::Now(()))), ("", Some(Handled::Before))]
-    {
+    for (after, expected) in [
+        ("", None),
+        ("ROLLBACK", None),
+        (undo, Some(Handled::Now(()))),
+        ("", Some(Handled::Before)),
+    ] {
         let handled = inbox.handle(&me, id, move |tx| {
             Box::pin(async move {
                 tx.batch_execute("SAVEPOINT s; SELECT 1 / 0").await.expect_err("a failure");
@@ -44,4 +47,8 @@ async fn an_ignored_error_fails_the_call_unless_a_savepoint_has_undone_it(versio
         });
         assert_eq!(handled.await.ok(), expected);
     }
+    let ignores = fixture.store.transaction(|tx| {
+        Box::pin(async { Ok::<_, Error>(tx.batch_execute("SELECT 1 / 0").await.is_ok()) })
+    });
+    ignores.await.expect_err("nothing is committed");
 }
