@@ -122,7 +122,7 @@ async fn an_idle_stream_that_fell_silent_is_found(version: Version) {
 
 /// The message names the slot and who holds it, and the wait is the server's own.
 async fn the_connection_of_a_process_that_ended_is_waited_for(version: Version) {
-    let cluster = Cluster::with(Options::new(version).setting("wal_sender_timeout = 3s")).await;
+    let cluster = Cluster::with(Options::new(version).setting("wal_sender_timeout = 60s")).await;
     let (proxy, url) = start_proxy(&cluster);
     let mut recorder = RecordingConsumer::new(url);
     append(&cluster, 0).await;
@@ -132,10 +132,15 @@ async fn the_connection_of_a_process_that_ended_is_waited_for(version: Version) 
     proxy.lose_all(Direction::ToServer);
     proxy.lose_all(Direction::ToClient);
     recorder.end();
-    let began = Instant::now();
     append(&cluster, 1).await;
     recorder.set_url(cluster.database.url());
-    recorder.wait_for_error(&[SLOT, &pid.to_string()], Duration::from_secs(3)).await;
+    recorder.wait_for_error(&[SLOT, &pid.to_string()], PATIENCE).await;
+    // The timeout becomes short only now, or a busy machine would miss the time of waiting.
+    let session = cluster.connect().await;
+    for sql in ["ALTER SYSTEM SET wal_sender_timeout = '3s'", "SELECT pg_reload_conf()"] {
+        session.batch_execute(sql).await.expect("shorten the timeout");
+    }
+    let began = Instant::now();
     recorder.confirm_until("1", PATIENCE).await;
     let took = began.elapsed();
     println!("{took:?}");
