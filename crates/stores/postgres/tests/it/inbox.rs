@@ -8,7 +8,10 @@ use sqlx::Connection as _;
 
 use crate::support::*;
 
-on_both_versions! { a_note_shares_the_fate_of_its_sqlx_transaction }
+on_both_versions! {
+    a_note_shares_the_fate_of_its_sqlx_transaction
+    an_ignored_error_fails_the_call_unless_a_savepoint_has_undone_it
+}
 
 async fn a_note_shares_the_fate_of_its_sqlx_transaction(version: Version) {
     let fixture = Fixture::new(version, 1).await;
@@ -23,8 +26,6 @@ async fn a_note_shares_the_fate_of_its_sqlx_transaction(version: Version) {
         if commit { tx.commit().await } else { tx.rollback().await }.expect("end");
     }
 }
-
-on_both_versions! { an_ignored_error_fails_the_call_unless_a_savepoint_has_undone_it }
 
 async fn an_ignored_error_fails_the_call_unless_a_savepoint_has_undone_it(version: Version) {
     let fixture = Fixture::new(version, 1).await;
