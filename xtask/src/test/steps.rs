@@ -156,7 +156,7 @@ pub(super) const STEPS: &[Step] = &[
         sign_in::run(at, nextest(at, plan))
     })
     .of("system", &[Nextest, Compilers, Tools, Cosmos]),
-    Step::new(Full, "rusqlite", "the oldest and the newest rusqlite deliver", |at, _| {
+    Step::new(Full, "rusqlite", "the oldest and the newest rusqlite work", |at, _| {
         rusqlite::run(at)
     })
     .of("system", &[Need::Rusqlites]),

@@ -1,18 +1,17 @@
 //! The adapter for rusqlite.
 
-use rusqlite::types::{ToSqlOutput, ValueRef};
-use rusqlite::{Connection, Savepoint, params_from_iter};
+use rusqlite::{Connection, Savepoint, ToSql};
 
 use crate::transaction::Rows;
 use crate::{Dialect, Transaction, Value};
 
 fn query(connection: &Connection, sql: &str, values: &[Value<'_>]) -> Rows {
-    let values = values.iter().map(|value| match *value {
-        Value::Text(text) => ToSqlOutput::Borrowed(ValueRef::Text(text.as_bytes())),
-        Value::Bytes(bytes) => ToSqlOutput::Borrowed(ValueRef::Blob(bytes)),
-    });
+    let values = Vec::from_iter(values.iter().map(|value| match value {
+        Value::Text(text) => text as &dyn ToSql,
+        Value::Bytes(bytes) => bytes,
+    }));
     let mut statement = connection.prepare_cached(sql)?;
-    let rows = statement.query_map(params_from_iter(values), |row| row.get(0))?;
+    let rows = statement.query_map(values.as_slice(), |row| row.get(0))?;
     Ok(rows.collect::<Result<_, _>>()?)
 }
 
