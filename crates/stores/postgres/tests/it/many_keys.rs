@@ -151,6 +151,8 @@ async fn shared_keys_are_stored_in_the_order_of_the_commits(version: Version) {
     let fixture = Fixture::new(version, 1).await;
     let watch = fixture.connect().await;
     run(&watch, "CREATE TABLE turn (number serial, name text)").await;
+    // The first append reads the outbox to check its sequence, so under SERIALIZABLE it can fail.
+    run(&watch, &append("first", "")).await;
     let write = async |writer: u64| {
         let mut rng = StdRng::seed_from_u64(writer);
         let client = fixture.connect().await;
