@@ -199,7 +199,8 @@ pub async fn claim(opened: &OpenSource, config: &Config, is_contested: bool) -> 
         let record = Record::locate(opened, config)?;
         if !is_contested && let Some(copied) = record.find_copied_owner(config).await? {
             opened.store.leases.release(&copied).await?;
-            record.write(config.route().filter(|_| !config.is_single()).unwrap_or(NOBODY)).await?;
+            let route = if config.is_single() { None } else { config.route() };
+            record.write(route.unwrap_or(NOBODY)).await?;
         }
         let owner = match (record.read_owner().await?, config.route()) {
             (None, Some(_)) if is_contested => {

@@ -265,7 +265,7 @@ impl Consumers {
         while !cursor.is_end {
             let page = database.read(&cursor.positions[0], COUNTED_PAGE).await?;
             let covered = page.entries.iter().filter(|entry| !is_beyond(entry.position())).count();
-            let stop = end.filter(|_| is_beyond(&page.position));
+            let stop = if is_beyond(&page.position) { end } else { None };
             cursor.positions[0].position = stop.unwrap_or(&page.position).clone();
             cursor.count = cursor.count.map(|count| count + covered as u64);
             self.acknowledge(database, name, &cursor).await?;

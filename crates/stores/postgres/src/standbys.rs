@@ -29,8 +29,8 @@ const STANDBYS: &str = "WITH standby AS (
 
 /// The shortest and the longest wait that is no problem yet. In between, it is the retention's own
 /// time, during which the outbox at most doubles. The longest leaves room for a nightly dump.
-const MIN_PATIENCE: Duration = Duration::from_secs(120);
-const MAX_PATIENCE: Duration = Duration::from_secs(12 * 3_600);
+const MIN_TOLERATED_WAIT: Duration = Duration::from_secs(120);
+const MAX_TOLERATED_WAIT: Duration = Duration::from_secs(12 * 3_600);
 
 /// Records that retention waits, as a lease that expires after `$1` seconds and is never renewed.
 /// So every process sees how long the wait has lasted. It locks only that lease's row.
@@ -54,7 +54,7 @@ impl PostgresStore {
             let sql = format!("UPDATE {{schema}}.lease SET released = true WHERE {IS_WAIT}");
             self.query(action, &sql, &[]).await?;
         } else {
-            let seconds = keep.clamp(MIN_PATIENCE, MAX_PATIENCE).as_secs_f64();
+            let seconds = keep.clamp(MIN_TOLERATED_WAIT, MAX_TOLERATED_WAIT).as_secs_f64();
             self.query(action, BEGIN_WAIT, &[(&seconds, Type::FLOAT8)]).await?;
         }
         Ok(is_free)
