@@ -147,7 +147,7 @@ fn a_row_without_a_key_is_logged() {
     let keyless = "alter table app.outboxevent alter aggregateid drop not null;
         insert into app.outboxevent (aggregatetype, type, payload) values ('order', 'T', '{}')";
     database.psql(keyless).expect("written");
-    let line = relay.wait_for_line("has no valid key; storing it as a skipped dead letter");
+    let line = relay.wait_for_line("has no valid key; storing it as a dead letter");
     assert!(line.contains("position") && line.contains("key is missing"), "{line}");
     stop(relay);
 }

@@ -185,7 +185,7 @@ pub async fn a_page_after_a_letter_leaves_out_the_keys_up_to_it<H: StoreHarness>
 /// An unreadable entry is kept with its bytes, blocks its key if it has one, and never comes back.
 pub async fn an_unreadable_entry_is_kept_and_never_released<H: StoreHarness>() {
     let fixture = DeadLetterFixture::<H>::with(&[]).await;
-    append(&fixture.harness, &[event("a", 1), event("b", 2)]).await;
+    append(&fixture.harness, &[event("a", 1), event("b", 2), event("c", 3)]).await;
     let records = read_all(&*fixture.store, &partition(0, 1)).await;
     let keys = [Some(key("a")), None];
     let letters: Vec<_> =
@@ -194,9 +194,12 @@ pub async fn an_unreadable_entry_is_kept_and_never_released<H: StoreHarness>() {
     let kept = fixture.store.list(&DeadLetterFilter::default(), None, 10).await.expect("listed");
     let entries: Vec<_> = kept.iter().map(|letter| letter.entry.clone()).collect();
     assert_eq!(entries, letters.iter().map(|new| new.entry.clone()).collect::<Vec<_>>());
-    assert_eq!(fixture.read_blocked(&["a", "b"]).await.0, ["a"]);
+    assert_eq!(fixture.read_blocked(&["a", "b"]).await, (vec!["a".to_owned()], 2));
+    fixture.park(&[dead_letter(&records[2], Requeued)]).await;
+    advance(&fixture.harness, &fixture.lease, &consumer("sink"), &records[2].position, 0).await;
+    assert_eq!(fixture.released_numbers().await, [3]);
     requeue_all(&*fixture.store).await;
-    assert!(fixture.read_released(WHOLE).await.is_empty());
+    assert_eq!(fixture.released_numbers().await, [3]);
     fixture.store.discard(&DeadLetterFilter::default()).await.expect("dropped");
     assert!(fixture.read_blocked(&["a"]).await.0.is_empty());
 }

@@ -126,6 +126,21 @@ pub(crate) async fn count_later(opened: &OpenSource) -> Option<LaterCounts> {
     opened.source.later_events()?.count_later().await.ok()
 }
 
+/// Returns whether a dead letter waits for an operator. An unreadable one still does after a
+/// requeue, because no relay can send it.
+async fn is_any_parked(opened: &OpenSource) -> postrider_core::Result<bool> {
+    for state in [DeadLetterState::Parked, DeadLetterState::Requeued] {
+        let filter = DeadLetterFilter { state: Some(state), ..DeadLetterFilter::default() };
+        // Read only one dead letter, because each comes with its payload.
+        if let Some(first) = opened.store.dead_letters.list(&filter, None, 1).await?.first()
+            && (state == DeadLetterState::Parked || first.entry.event().is_none())
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 fn describe_consumer(name: &ConsumerName, config: &Config) -> String {
     let kind = if config.find_rules(name).is_some() { "sink" } else { "consumer" };
     format!("{kind} {:?}", name.as_str())
@@ -178,11 +193,7 @@ impl Progress {
         let filtered = opened.store.checkpoints.count_filtered().await;
         let filtered = filtered.source_context("read checkpoints")?;
         let later = count_later(opened).await;
-        let state = Some(DeadLetterState::Parked);
-        let filter = DeadLetterFilter { state, ..DeadLetterFilter::default() };
-        // Read only one dead letter, because each comes with its payload.
-        let parked = opened.store.dead_letters.list(&filter, None, 1).await;
-        let any_parked = !parked.source_context("read dead letters")?.is_empty();
+        let any_parked = is_any_parked(opened).await.source_context("read dead letters")?;
         let (_, controls) = opened.store.history.latest().await.source_context("read controls")?;
         let relays = opened.store.leases.relays(&group).await.source_context("list relays")?;
         let now = SystemClock.now();

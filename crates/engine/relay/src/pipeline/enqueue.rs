@@ -70,8 +70,8 @@ impl Pipeline {
         self.window.push_position(batch.position);
     }
 
-    /// Stores an unreadable entry without a key as a skipped dead letter, which blocks no other
-    /// event.
+    /// Stores an unreadable entry without a key as a dead letter, which blocks no other event. It
+    /// is parked, so that the checks fail until an operator has seen it.
     fn park_keyless(&mut self, entry: Entry, seq: u64) {
         let reason = match &entry {
             Entry::Malformed(malformed) => malformed.to_notice(),
@@ -81,10 +81,10 @@ impl Pipeline {
             event = "row_key_invalid",
             partition = %self.partition(), sink = %self.context.writer.consumer,
             position = %entry.position(), error = %reason, code = reason.code_id(),
-            "row has no valid key; storing it as a skipped dead letter"
+            "row has no valid key; storing it as a dead letter"
         );
         let reason = reason.to_reason();
-        let state = DeadLetterState::Skipped;
+        let state = DeadLetterState::Parked;
         let letter = NewDeadLetter { entry, state, reason, attempts: 0 };
         self.park(vec![letter], vec![seq], None, AttemptLog::default());
     }
