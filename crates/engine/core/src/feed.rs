@@ -109,6 +109,13 @@ pub trait Feed: Send + Sync {
         position.as_bytes() > mark.as_bytes()
     }
 
+    /// Returns whether a single run must move its checkpoint on towards `reached`, although no
+    /// record lies between, because the next run would pay to read that part again. Not public API.
+    #[doc(hidden)]
+    fn must_checkpoint(&self, _from: &Position, _reached: &Position, _mark: &Position) -> bool {
+        false
+    }
+
     /// Returns the position that precedes all records appended at or after `time`.
     ///
     /// # Errors

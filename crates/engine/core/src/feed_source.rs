@@ -138,6 +138,9 @@ impl<F: Feed + ?Sized + 'static> Source for FeedSource<F> {
             if let Some(next) = page.entries.first() {
                 return Ok(self.feed.is_after_mark(next.position(), mark));
             }
+            if self.feed.must_checkpoint(checkpoint, &page.position, mark) {
+                return Ok(false);
+            }
             if page.ended.is_some() || self.feed.is_head(&page, &after) {
                 return Ok(page.ended.is_none());
             }

@@ -103,7 +103,11 @@ impl Agenda {
             Duty::Prune => {
                 let Some(policy) = &self.retention else { return Ok(DutyTurn::Done) };
                 let pruned = self.store.retention.prune(None, policy).await;
-                let pruned = pruned.inspect_err(retention::log_failure)?;
+                let pruned = pruned.inspect_err(|error| {
+                    if error.kind() != ErrorKind::Unsupported {
+                        retention::log_failure(error);
+                    }
+                })?;
                 self.pruned_events += pruned.events;
                 // A store may leave the rest to a steady relay's next round, without `more`.
                 let has_more = pruned.more || pruned.events > 0 && !policy.dry_run;

@@ -37,6 +37,7 @@
 //!   and that are not captured; `unpublished` or `unsupported`
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_adapter::{Log, LogConsumer, RowCounter, rank_state};
@@ -51,8 +52,13 @@ use crate::start::log_notice;
 /// How often the database is asked for lag; counting a long backlog is not free.
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 
-/// Updates the metrics that come from the database, until `stop`.
-pub(crate) async fn watch_progress(relay: RunningRelay, stop: CancellationToken) {
+/// Updates the metrics that come from the database, until `stop`. While nothing is pending, it
+/// waits at least twice `idle_poll`, which is long on a database that charges for each request.
+pub(crate) async fn watch_progress(
+    relay: RunningRelay,
+    idle_poll: Duration,
+    stop: CancellationToken,
+) {
     let mut interval = tokio::time::interval(PROGRESS_EVERY);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut had_answer = true;
@@ -72,6 +78,10 @@ pub(crate) async fn watch_progress(relay: RunningRelay, stop: CancellationToken)
         }
         if let Some(rows) = &relay.opened.rows {
             unaccounted = record_unaccounted(&relay, &**rows, unaccounted).await;
+        }
+        let rows = Arc::clone(&relay.progress.borrow().rows);
+        if !rows.is_empty() && rows.iter().all(|row| row.pending == 0) {
+            stop.run_until_cancelled(tokio::time::sleep(2 * idle_poll)).await;
         }
     }
 }

@@ -58,11 +58,12 @@ impl RecentAttempts {
 pub(crate) type AttemptsBySink = BTreeMap<ConsumerName, RecentAttempts>;
 
 /// Posts this relay's faults and reads those of the others until `stop`. `known` are the codes that
-/// this build knows.
+/// this build knows. A relay that has nothing to post reads at most every `idle_poll`.
 pub(crate) async fn share_faults(
     relay: RunningRelay,
     group: GroupName,
     known: Vec<&'static Code>,
+    idle_poll: Duration,
     stop: CancellationToken,
 ) {
     let leases = Arc::clone(&relay.opened.store.leases);
@@ -81,6 +82,9 @@ pub(crate) async fn share_faults(
         relay.peer_faults.send_replace(faults.collect());
         let details = postings.values().flat_map(|posting| &posting.details);
         relay.peer_attempts.send_replace(details.filter_map(|text| parse_attempts(text)).collect());
+        if format_faults(&relay).is_empty() {
+            stop.run_until_cancelled(tokio::time::sleep(idle_poll)).await;
+        }
     }
     bulletin.withdraw().await;
 }

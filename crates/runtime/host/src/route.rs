@@ -176,10 +176,10 @@ impl Route {
         };
         let opened = opened?;
         let relay = build_relay(&config, &opened, &sinks, &options)?;
-        stop.run_until_cancelled(log_start(&config, &opened, relay.id())).await;
         let running = RunningRelay::new(&relay, Arc::new(opened), config.route());
-        started.send_modify(|started| *started = Ok(running));
         let mut tasks = JoinSet::new();
+        log_start(&config, &running, &mut tasks).await;
+        started.send_modify(|started| *started = Ok(running));
         check_sinks(&sinks, &mut tasks);
         let run = relay.run_once_with(stop, options.has_deadline);
         let result = run.boxed().await.context("deliver events");
@@ -216,11 +216,12 @@ impl Route {
         let (_, controls) = running.opened.store.history.latest().await.unwrap_or_default();
         let handled = find_request(&controls, &config.group).unwrap_or(0);
         let RouteOptions { is_member, metrics, .. } = options.clone();
-        let mut counting = watch_progress(running.clone(), stop.clone()).boxed();
+        let idle_poll = running.opened.store.leases.idle_poll_interval(config.relay.lease_ttl);
+        let mut counting = watch_progress(running.clone(), idle_poll, stop.clone()).boxed();
         if is_member {
             counting = tokio::time::sleep(COUNT_AFTER_WAKE).then(|()| counting).boxed();
         } else {
-            log_start(&config, &running.opened, relay.id()).await;
+            log_start(&config, &running, &mut tasks).await;
         }
         tasks.spawn(capture(metrics.clone(), counting).in_current_span());
         if running.opened.tables.is_some() && !is_member {
@@ -230,7 +231,8 @@ impl Route {
         let mut sharing = JoinSet::new();
         if !is_member {
             let codes = config.kinds.list_codes();
-            sharing.spawn(share_faults(running.clone(), config.group.clone(), codes, stop.clone()));
+            let group = config.group.clone();
+            sharing.spawn(share_faults(running.clone(), group, codes, idle_poll, stop.clone()));
         }
         let handle = relay.sinks();
         let reloader = Reloader { running, config: current, options, handle, sinks, observer };

@@ -19,10 +19,13 @@ use crate::error::{NotReady, Usage, find_code};
 use crate::local_metrics::LocalMetrics;
 use crate::owner;
 use crate::progress::describe_unknown_consumers;
+use crate::running::RunningRelay;
 
 /// The timeout of `Sink::check`, which tests each sink when the relay starts. A check that times
 /// out is logged.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long delivery waits for the first lines of the log.
+const MAX_START_DELAY: Duration = Duration::from_secs(3);
 /// The backoff between attempts to open the source, with `--wait`.
 const OPEN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
 
@@ -117,11 +120,28 @@ pub(crate) fn log_notice(notice: &Notice) {
     tracing::warn!(event = "check_failed", code, check = code, "{notice}");
 }
 
-/// Logs what needs attention, and then what the relay delivers.
-pub(crate) async fn log_start(config: &Config, opened: &OpenSource, relay: &RelayId) {
+/// Logs what needs attention, and then what the relay delivers. If the database is slow to count,
+/// one of `tasks` logs what needs attention later.
+pub(crate) async fn log_start(config: &Config, relay: &RunningRelay, tasks: &mut JoinSet<()>) {
+    let mut logging = Box::pin(log_findings(config.clone(), Arc::clone(&relay.opened)));
+    if tokio::time::timeout(MAX_START_DELAY, &mut logging).await.is_err() {
+        tasks.spawn(logging.in_current_span());
+    }
+    let names: Vec<_> = config.sinks.iter().map(|sink| sink.options.name.as_str()).collect();
+    tracing::info!(
+        event = "relay_started",
+        source = relay.opened.shown,
+        sinks = names.join(","),
+        group = config.group.as_str(),
+        relay = relay.id.as_str(),
+        "delivering"
+    );
+}
+
+async fn log_findings(config: Config, opened: Arc<OpenSource>) {
     match opened.store.checkpoints.progress().await {
         Ok(progress) => {
-            describe_unknown_consumers(&progress, config).iter().for_each(log_notice);
+            describe_unknown_consumers(&progress, &config).iter().for_each(log_notice);
         }
         // This is only a warning, because the relay meets the same error and retries.
         Err(error) => tracing::warn!(
@@ -134,15 +154,6 @@ pub(crate) async fn log_start(config: &Config, opened: &OpenSource, relay: &Rela
     let advice = opened.collect_advice().await;
     let findings = advice.attention.iter().chain(&advice.weaker);
     findings.for_each(log_notice);
-    let names: Vec<_> = config.sinks.iter().map(|sink| sink.options.name.as_str()).collect();
-    tracing::info!(
-        event = "relay_started",
-        source = opened.shown,
-        sinks = names.join(","),
-        group = config.group.as_str(),
-        relay = relay.as_str(),
-        "delivering"
-    );
 }
 
 /// Opens the source and checks that a relay can read it.

@@ -80,6 +80,13 @@ pub trait SourceAdapter: Adapter {
         Ok(())
     }
 
+    /// Returns the settings of `[relay]` that have another default for this kind, each with that
+    /// default. Not public API.
+    #[doc(hidden)]
+    fn list_relay_defaults(&self) -> &'static [(&'static str, &'static str)] {
+        &[]
+    }
+
     // --- Opening ---
 
     /// Connects, and checks or migrates the tables.

@@ -97,6 +97,8 @@ pub(crate) struct Coordinator {
     /// Whether startup is complete. After that, no error ends the relay.
     has_started: bool,
     listed_at: Duration,
+    /// When the leases are next read.
+    poll_at: Duration,
     /// Partitions whose lease was just lost, and when they may be acquired again.
     cooldowns: HashMap<PartitionId, Duration>,
     retry: Retry,
@@ -125,6 +127,7 @@ impl Coordinator {
             members_read_at: Duration::ZERO,
             has_started: false,
             listed_at: Duration::ZERO,
+            poll_at: Duration::ZERO,
             cooldowns: HashMap::new(),
             retry: Retry::new("database access", Backoff::fixed(HOLDING_POLL)),
             free_monitor: FreePartitionMonitor::default(),
@@ -211,6 +214,7 @@ impl Coordinator {
                 }
                 // A finished partition may have successors to work on.
                 self.joined_at = None;
+                self.poll_at = Duration::ZERO;
             }
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             Err(_) => {}
@@ -221,7 +225,14 @@ impl Coordinator {
     /// next call.
     async fn rebalance(&mut self, stop: &CancellationToken) -> Result<Duration> {
         let now = self.clock.elapsed();
-        if self.controls.is_due(self.news.get(now).and_then(|news| news.history), now) {
+        // A relay without a partition has nothing to pause, and may get no more `News`. If polls
+        // are rare, it reads the controls with each poll.
+        let are_controls_due = if self.stops.is_empty() && !self.poll_at.is_zero() {
+            now >= self.poll_at && self.controls.is_due(None, now)
+        } else {
+            self.controls.is_due(self.news.get(now).and_then(|news| news.history), now)
+        };
+        if are_controls_due {
             self.read_controls(now).await?;
         }
         let due = self.joined_at.is_none_or(|at| now >= at + self.options.renew_every());
@@ -234,6 +245,9 @@ impl Coordinator {
         if self.stops.len() >= self.partitions.len() {
             self.free_monitor = FreePartitionMonitor::default();
             return Ok(HOLDING_POLL);
+        }
+        if now < self.poll_at {
+            return Ok(HOLDING_POLL.min(self.poll_at - now));
         }
         let leases = self.store.leases.leases(&self.options.group).await?;
         let mut free = self.list_free(&leases);
@@ -256,9 +270,24 @@ impl Coordinator {
         }
         self.release_extra();
         self.free_monitor.record(&free, &self.options, now);
-        // Relays poll at this interval, so a planned hand-over of a partition takes at most two
-        // intervals.
-        Ok(self.store.leases.poll_interval())
+        let shortest = self.store.leases.poll_interval();
+        let wait = self.compute_idle_wait(&leases);
+        if wait > shortest {
+            self.poll_at = self.clock.elapsed() + wait;
+        }
+        Ok(shortest)
+    }
+
+    /// Returns how long the leases need no poll: at most until the first of the others' expires.
+    fn compute_idle_wait(&self, leases: &[LeaseInfo]) -> Duration {
+        let others = self.partitions.iter().filter(|one| !self.stops.contains_key(*one));
+        let remaining = others.map(|partition| {
+            let lease = leases.iter().find(|lease| lease.partition == *partition);
+            let foreign = lease.filter(|lease| lease.holder != self.options.relay);
+            foreign.map_or(Duration::ZERO, |lease| lease.remaining)
+        });
+        let longest = self.store.leases.idle_poll_interval(self.options.lease_ttl);
+        remaining.min().unwrap_or_default().min(longest)
     }
 
     async fn read_controls(&mut self, now: Duration) -> Result<()> {

@@ -20,6 +20,9 @@ use crate::leases::trust::Trust;
 use crate::options::{Keeper, RelayOptions};
 use crate::shared::start_lease_thread;
 
+/// The first renewal comes early, because workers poll the store until it has brought `News`.
+const FIRST_RENEWAL_WITHIN: Duration = Duration::from_secs(2);
+
 /// A held lease, with its trust window and the `News` that its renewals return.
 #[derive(Clone)]
 pub(crate) struct ActiveLease {
@@ -143,7 +146,8 @@ pub(crate) fn start(
 
 async fn renew_leases(context: RenewalContext, stop: CancellationToken) {
     let renew_every = context.options.renew_every();
-    let mut wait = renew_every;
+    let first_wait = renew_every.min(FIRST_RENEWAL_WITHIN);
+    let mut wait = first_wait;
     let mut retry = Retry::new("renewing leases", Backoff::fixed(renew_every / 6));
     loop {
         tokio::select! {
@@ -152,12 +156,11 @@ async fn renew_leases(context: RenewalContext, stop: CancellationToken) {
             () = context.clock.sleep(wait) => {}
         }
         wait = match renew(&context).await {
-            Ok(renewed) => {
-                if renewed {
-                    retry.record_success();
-                }
+            Ok(true) => {
+                retry.record_success();
                 renew_every
             }
+            Ok(false) => first_wait,
             Err(error) => retry.record_failure(&error, context.clock.elapsed()),
         };
     }

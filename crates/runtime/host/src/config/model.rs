@@ -389,7 +389,12 @@ pub(super) struct ParsedSections {
 
 /// Builds a configuration, and reports each broken rule to `reader`. Returns `None` only after a
 /// problem was reported.
-pub(super) fn build(parts: ParsedSections, file: &Path, reader: &mut Reader<'_>) -> Option<Config> {
+pub(super) fn build(
+    mut parts: ParsedSections,
+    file: &Path,
+    reader: &mut Reader<'_>,
+) -> Option<Config> {
+    set_relay_defaults(&mut parts);
     let [relay_section, admin, log_section, trace] = &parts.fixed;
     let relay = read_relay(reader, relay_section);
     let group = accept(reader, relay_section, "group", GroupName::new(relay.group.as_str()));
@@ -461,6 +466,23 @@ fn refuse_pair(reader: &mut Reader<'_>, section: &Section, [key, other]: [&str; 
     }
     let place = section.place_of(key).or(section.place_of(other));
     reader.problems.push(Problem { place, ..section.refuse(key, text) });
+}
+
+/// Gives the settings of `[relay]` that the file leaves out the defaults of the source's kind.
+fn set_relay_defaults(parts: &mut ParsedSections) {
+    let Some(source) = &parts.source else { return };
+    let [relay, ..] = &mut parts.fixed;
+    for key in RelayConfig::keys() {
+        let mut defaults = source.adapter.list_relay_defaults().iter();
+        if let Some((_, text)) = defaults.find(|(name, _)| *name == key.name)
+            && let Some(place) = source.section.place
+            && relay.place_of(key.name).is_none()
+            && !relay.unresolved.contains(&key.name)
+        {
+            let done = relay.set(key, (*text).to_owned().into(), place);
+            done.expect("a kind's default fits its key");
+        }
+    }
 }
 
 fn read_relay(reader: &mut Reader<'_>, section: &Section) -> RelayConfig {

@@ -79,7 +79,8 @@ pub struct RelayConfig {
     /// Relays of one group share the partitions between them.
     #[setting(default = "default")]
     pub(super) group: String,
-    /// How long other relays wait before they take over the partitions of a dead relay.
+    /// How long other relays wait before they take over the partitions of a dead relay. On
+    /// Cosmos DB, the default is 60 s.
     #[setting(default = "5s", range = 200 * MS..=10 * MINUTE)]
     pub lease_ttl: Duration,
     /// How long a stopping relay waits for events that are being published.
