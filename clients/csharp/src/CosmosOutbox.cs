@@ -1,3 +1,4 @@
+using System.Globalization;
 using System.Text;
 using System.Text.Json;
 using System.Text.RegularExpressions;
@@ -8,28 +9,41 @@ namespace Postrider;
 /// <summary>Builds event documents for a transactional batch of Azure Cosmos DB.</summary>
 public static class CosmosOutbox
 {
+    private const string OwnFields = "id|type|data|dataText|dataBase64|ttl|seq|eventType|topic|contentType|headers";
+
     // A payload has up to 64 levels, and the document adds one.
     private static readonly JsonSerializerOptions DocumentJson = new() { MaxDepth = 128 };
 
     /// <summary>Returns a stream for each event, for <c>CreateItemStream</c> of the entity's batch.</summary>
     /// <param name="events">Up to 99 events, whose key is the batch's partition key.</param>
     /// <param name="lastSeq">The entity's <c>lastSeq</c>. Add the count of events to it in the same batch.</param>
-    /// <param name="ttlSeconds">The relay's <c>event_ttl</c>, or -1 for no expiry.</param>
+    /// <param name="ttlSeconds">How long an event lives, or -1 for no expiry.</param>
     /// <param name="jsonOptions">How payloads become JSON. By default, with ASP.NET Core's conventions.</param>
     public static IReadOnlyList<Stream> CreateDocuments(
         IReadOnlyList<OutboxEvent> events, long lastSeq, int ttlSeconds = 864_000,
-        JsonSerializerOptions? jsonOptions = null)
+        JsonSerializerOptions? jsonOptions = null) => CreateDocuments(events, [], lastSeq, ttlSeconds, jsonOptions);
+
+    /// <summary>Returns the streams for a container that has other paths than <c>/partitionKey</c>.</summary>
+    /// <param name="events">Up to 99 events, whose key is the values of the partition key, joined by ':'.</param>
+    /// <param name="partitionKey">Each path with its value, in order: <c>[("/tenantId", "acme"), ("/userId", 7)]</c>.</param>
+    /// <param name="lastSeq">The entity's <c>lastSeq</c>. Add the count of events to it in the same batch.</param>
+    /// <param name="ttlSeconds">How long an event lives, or -1 for no expiry.</param>
+    /// <param name="jsonOptions">How payloads become JSON. By default, with ASP.NET Core's conventions.</param>
+    public static IReadOnlyList<Stream> CreateDocuments(
+        IReadOnlyList<OutboxEvent> events, IReadOnlyList<(string Path, object Value)> partitionKey, long lastSeq,
+        int ttlSeconds = 864_000, JsonSerializerOptions? jsonOptions = null)
     {
         Require(events.Count <= 99, "A batch holds at most 99 events beside their entity. Split it.");
         Require(events.All(one => one.Key == events[0].Key), "The events of a batch must have one key. Split it.");
         Require(events.All(one => one.NotBefore is null), "Cosmos DB cannot delay an event. Remove WithNotBefore.");
         Require(lastSeq >= 0, "lastSeq must be 0 or more.");
         Require(ttlSeconds is > 0 or -1, "ttlSeconds must be over 0, or -1.");
-        return [.. events.Select((one, at) => Encode(one, lastSeq + at + 1, ttlSeconds, jsonOptions))];
+        return [.. events.Select((one, at) => Encode(one, partitionKey, lastSeq + at + 1, ttlSeconds, jsonOptions))];
     }
 
     // Cosmos DB would save an invalid event, which the relay could only park. So the limits are checked here.
-    private static MemoryStream Encode(OutboxEvent one, long seq, int ttl, JsonSerializerOptions? options)
+    private static MemoryStream Encode(
+        OutboxEvent one, IReadOnlyList<(string, object)> levels, long seq, int ttl, JsonSerializerOptions? options)
     {
         var (payload, contentType) = one.EncodePayload(options);
         Require(payload.Length <= 2 << 20, "The payload exceeds the 2 MiB of a batch. Shorten it.");
@@ -52,7 +66,30 @@ public static class CosmosOutbox
         };
         if (!isText) document["dataBase64"] = Convert.ToBase64String(payload);
         else if (document["data"] is null) document["dataText"] = Encoding.UTF8.GetString(payload);
+        AddLevels(document, one.Key, levels);
         return new(JsonSerializer.SerializeToUtf8Bytes(document, DocumentJson));
+    }
+
+    private static void AddLevels(Dictionary<string, object?> document, string key, IReadOnlyList<(string, object)> levels)
+    {
+        const string Rule = "The key must be the values of partitionKey, joined by ':'. Only the last may have one.";
+        var parts = key.Split(':', levels.Count);
+        Require(parts.Length == levels.Count, Rule);
+        foreach (var ((path, value), part) in levels.Zip(parts))
+        {
+            var isFree = Regex.IsMatch(path, $"^(?!/({OwnFields})(/|$))(/[^/]+)+$");
+            Require(isFree, $"partitionKey needs a path of your own such as /tenantId, not {path}.");
+            var text = Convert.ToString(value, CultureInfo.InvariantCulture);
+            Require(text == (path == "/partitionKey" ? key : part), Rule);
+            var names = path.Split('/');
+            var target = document;
+            foreach (var name in names[1..^1])
+            {
+                target.TryAdd(name, new Dictionary<string, object?>());
+                target = (Dictionary<string, object?>)target[name]!;
+            }
+            target[names[^1]] = value is short or int or long or uint or double ? value : text;
+        }
     }
 
     private static JsonElement? ParseObject(byte[] payload)

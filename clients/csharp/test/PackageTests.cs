@@ -23,7 +23,8 @@ internal static class PackageTests
             ["password"] = login[1],
         };
         var database = Providers.OpenPostgres(parts.GetValueOrDefault);
-        Func<DbDataSource, Task>[] tests = [AScopeDecidesTheEventsFate, WhatJsonWouldLoseIsRefused, ADecimalStaysExactOnCosmos];
+        Func<DbDataSource, Task>[] tests =
+            [AScopeDecidesTheEventsFate, WhatJsonWouldLoseIsRefused, ADecimalStaysExactOnCosmos, ADocumentHasItsPartitionKey];
         foreach (var test in tests) await test(database);
         Console.WriteLine($"test result: ok. {tests.Length} passed; 0 failed; 0 ignored");
     }
@@ -66,6 +67,17 @@ internal static class PackageTests
             using var document = JsonDocument.Parse(CosmosOutbox.CreateDocuments([new(1, "t", "T", new { amount })], 0)[0]);
             Expect(isText, document.RootElement.TryGetProperty("dataText", out var _));
         }
+        return Task.CompletedTask;
+    }
+
+    private static Task ADocumentHasItsPartitionKey(DbDataSource _)
+    {
+        OutboxEvent[] events = [new("acme:7", "t", "T", new { amount = 1 })];
+        using var document = JsonDocument.Parse(CosmosOutbox.CreateDocuments(events, [("/tenant", "acme"), ("/user/id", 7)], 0)[0]);
+        Expect("acme", document.RootElement.GetProperty("tenant").GetString());
+        Expect(7, document.RootElement.GetProperty("user").GetProperty("id").GetInt32());
+        ExpectRefusal("append.invalid", () => CosmosOutbox.CreateDocuments(events, [("/tenant", "acme")], 0));
+        ExpectRefusal("append.invalid", () => CosmosOutbox.CreateDocuments(events, [("/id", "acme:7")], 0));
         return Task.CompletedTask;
     }
 

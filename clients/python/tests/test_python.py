@@ -208,6 +208,14 @@ class Package(TestCase):
         self.addCleanup(context.detach, context.attach(propagate.extract(trace)))
         self.assertEqual(dict(cosmos.documents([EVENT], 0)[0]["headers"]), trace)
 
+    def test_a_cosmos_document_has_its_containers_partition_key(self) -> None:
+        events = [Event("acme:7", "t", "T", {})]
+        [made] = cosmos.documents(events, 0, partition_key={"/tenant": "acme", "/user/id": 7})
+        self.assertEqual([made["tenant"], made["user"]], ["acme", {"id": 7}])
+        for wrong in ({"/tenant": "acme"}, {"/id": "acme:7"}, {"tenant": "acme:7"}):
+            with self.assertRaisesRegex(Error, "partition_key"):
+                cosmos.documents(events, 0, partition_key=wrong)
+
     def test_a_missing_key_is_not_the_senders_fault(self) -> None:
         for keys in ("", [], "whpk_AAAA"):
             with self.assertRaisesRegex(ValueError, "signing_keys"):

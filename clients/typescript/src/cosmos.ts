@@ -13,9 +13,19 @@ export type CosmosDocument = {
 };
 
 export interface CosmosOptions {
-  /** The relay's `event_ttl`, or -1 for no expiry. Default: 10 days. */
+  /** How long an event lives, or -1 for no expiry. Default: 10 days. */
   ttlSeconds?: number | undefined;
+  /**
+   * The container's paths with their values, in order, unless its only path is `/partitionKey`:
+   * `{ "/tenantId": "acme", "/userId": 7 }` for the key `acme:7`.
+   */
+  partitionKey?: Levels | undefined;
 }
+
+type Levels = Readonly<Record<string, string | number>>;
+
+const OWN_FIELDS = "id|type|data|dataText|dataBase64|ttl|seq|eventType|topic|contentType|headers";
+const FREE_PATH = new RegExp(`^(?!/(${OWN_FIELDS})(/|$))(/(?!__proto__)[^/]+)+$`);
 
 /**
  * Builds the documents of up to 99 events of one key, numbered from `lastSeq + 1`. Create them in
@@ -24,7 +34,7 @@ export interface CosmosOptions {
 export function cosmosDocuments(
   events: readonly OutboxEvent[],
   lastSeq: number,
-  { ttlSeconds: ttl = 864_000 }: CosmosOptions = {},
+  { ttlSeconds: ttl = 864_000, partitionKey = {} }: CosmosOptions = {},
 ): CosmosDocument[] {
   if (events.length > 99) refuse("a batch holds at most 99 events beside their entity; split it");
   if (!Number.isSafeInteger(lastSeq) || lastSeq < 0) refuse("lastSeq must be 0 or more");
@@ -39,6 +49,7 @@ export function cosmosDocuments(
     return {
       id: event.id ?? randomUUID(),
       partitionKey: event.key,
+      ...buildLevels(event.key, partitionKey),
       type: "domainEvent",
       eventType: event.type,
       topic: event.topic,
@@ -49,6 +60,26 @@ export function cosmosDocuments(
       seq: lastSeq + at + 1,
     };
   });
+}
+
+function buildLevels(key: string, levels: Levels): Record<string, Json> {
+  const fields: Record<string, Json> = {};
+  const parts = key.split(":");
+  Object.entries(levels).forEach(([path, value], at, all) => {
+    if (!FREE_PATH.test(path)) refuse(`partitionKey: use a path such as /tenantId, not ${path}`);
+    const part = at + 1 < all.length ? parts[at] : parts.slice(at).join(":");
+    if (at >= parts.length || String(value) !== (path === "/partitionKey" ? key : part)) {
+      refuse("the key must be partitionKey's values, joined by ':'; only the last may have one");
+    }
+    const names = path.split("/");
+    let target = fields;
+    for (const name of names.slice(1, -1)) {
+      if (!Object.hasOwn(target, name)) target[name] = {};
+      target = target[name] as Record<string, Json>;
+    }
+    target[names.at(-1) ?? ""] = value;
+  });
+  return fields;
 }
 
 /** Cosmos DB would save an invalid event, which the relay could only park. */

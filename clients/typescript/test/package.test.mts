@@ -232,3 +232,12 @@ test("a payload that would stop the change feed is saved as text", () => {
   );
   assert.equal(operations[0]?.resourceBody.dataText, '{"cut":"\\ud83d"}');
 });
+
+test("a Cosmos DB document has its container's partition key", () => {
+  const build = (partitionKey: Record<string, string | number>) =>
+    cosmosDocuments([{ ...event, key: "acme:7" }], 0, { partitionKey })[0];
+  const made = build({ "/tenant": "acme", "/user/id": 7 });
+  assert.deepEqual([made?.tenant, made?.user], ["acme", { id: 7 }]);
+  assert.throws(() => build({ "/tenant": "acme" }), /partitionKey/);
+  assert.throws(() => build({ "/id": "acme:7" }), /partitionKey/);
+});

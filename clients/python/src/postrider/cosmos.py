@@ -3,7 +3,7 @@
 import json
 import re
 from base64 import b64encode
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 from uuid import uuid4
@@ -13,13 +13,21 @@ from ._events import Event, encode
 
 __all__ = ["documents"]
 
+_OWN_FIELDS = "id|type|data|dataText|dataBase64|ttl|seq|eventType|topic|contentType|headers"
+
 
 def documents(
-    events: Sequence[Event], last_seq: int, *, ttl: int = 864_000
+    events: Sequence[Event],
+    last_seq: int,
+    *,
+    ttl: int = 864_000,
+    partition_key: Mapping[str, str | int] | None = None,
 ) -> list[dict[str, Any]]:
     """Returns the documents to create in the batch that saves their entity.
 
-    Pass the entity's `lastSeq`, and add `len(events)` to it. `ttl` is the relay's `event_ttl`.
+    Pass the entity's `lastSeq`, and add `len(events)` to it. An event lives for `ttl` seconds.
+    If the container has other paths than `/partitionKey`, pass each with its value, in order:
+    `partition_key={"/tenantId": "acme", "/userId": 7}` for the key `acme:7`.
     """
     _require(len(events) <= 99, "a batch has room for its entity and 99 events")
     made: list[dict[str, Any]] = []
@@ -31,9 +39,26 @@ def documents(
         document.update(contentType=fields["content_type"], ttl=ttl, seq=last_seq + at + 1)
         if "headers" in fields:
             document["headers"] = [list(pair) for pair in fields["headers"].items()]
+        _add_levels(document, partition_key or {})
         made.append(document | _encode_payload(event, payload))
     _require(len({one["partitionKey"] for one in made}) <= 1, "a batch must have only one key")
     return made
+
+
+def _add_levels(document: dict[str, Any], levels: Mapping[str, str | int]) -> None:
+    key = document["partitionKey"]
+    parts = key.split(":", len(levels) - 1)
+    rule = "the key must be the values of partition_key, joined by ':'; only the last may have one"
+    _require(len(parts) >= len(levels), rule)
+    for (path, value), part in zip(levels.items(), parts, strict=False):
+        is_free = re.fullmatch(rf"(?!/({_OWN_FIELDS})(/|$))(/[^/]+)+", path)
+        _require(is_free, f"partition_key: use a path of your own such as /tenantId, not {path}")
+        _require(str(value) == (key if path == "/partitionKey" else part), rule)
+        *outer, last = path[1:].split("/")
+        target = document
+        for name in outer:
+            target = target.setdefault(name, {})
+        target[last] = value if type(value) is int else str(value)
 
 
 def _require(holds: object, rule: str) -> None:
