@@ -142,8 +142,11 @@ groups:
           summary: Mirror {{ $labels.mirror }} is behind the checkpoint of sink {{ $labels.sink }}.
           runbook: docs/runbook.md#postridermirrorbehind
       - alert: PostriderEventsExpireSoon
-        expr: min by (job, route) (postrider_seconds_until_unsent_event_expires) < 86400
-        for: 5m
+        expr: >-
+          min by (job, route) (postrider_seconds_until_unsent_event_expires) < 86400
+          unless min by (job, route) (postrider_seconds_until_unsent_event_expires)
+          > 3 * max by (job, route) (postrider_lag_seconds)
+        for: 1m
         labels: {severity: critical}
         annotations:
           summary: Cosmos DB will delete unsent events of {{ $labels.job }} within a day.

@@ -4,6 +4,7 @@
 mod entra;
 
 use std::collections::{HashMap, HashSet};
+use std::time::Duration;
 
 use postrider::cosmos::azure_data_cosmos::TransactionalBatch;
 use postrider::cosmos::azure_data_cosmos::clients::ContainerClient;
@@ -63,6 +64,10 @@ impl Fixture {
 
     /// A batch of one key: its entity anew, and some events.
     fn write(&self, key: usize, round: usize) {
+        self.write_with_ttl(key, round, 864_000);
+    }
+
+    fn write_with_ttl(&self, key: usize, round: usize, ttl: u64) {
         let key = format!("order-{key}");
         let mut batch = TransactionalBatch::new(key.clone());
         let last = (round + 1) * EACH;
@@ -76,10 +81,14 @@ impl Fixture {
             let event = json!({
                 "id": id, "partitionKey": key, "type": "domainEvent",
                 "data": { "action": "OrderChanged", "id": id, "n": seq },
-                "ttl": 864_000, "seq": seq,
+                "ttl": ttl, "seq": seq,
             });
             batch = batch.create_item(event).expect("it is JSON");
         }
+        self.execute(batch);
+    }
+
+    fn execute(&self, batch: TransactionalBatch) {
         let answer = self.runtime.block_on(async {
             let answer = self.container.execute_transactional_batch(batch, None).await;
             answer.and_then(|answer| answer.into_model())
@@ -227,13 +236,13 @@ fn relays_share_the_ranges_evenly() {
 #[ignore = "needs: cosmos"]
 fn unsent_events_that_may_expire_are_reported() {
     let fixture = Fixture::new(1);
-    fixture.configure("event_ttl = \"4s\"\n");
+    fixture.configure("");
     let relay = fixture.home.start(&["run"]);
     fixture.write(0, 0);
     eventually("it arrives", || (fixture.count_ids() == EACH).then_some(()));
     relay.send_signal(Signal::TERM);
     assert_eq!(relay.wait_for_exit(), Some(0));
-    fixture.write(0, 1);
+    fixture.write_with_ttl(0, 1, 20);
     eventually("it is reported", || {
         let done = fixture.home.postrider(&["status"]);
         done.out.contains("that expire in").then_some(())
@@ -245,22 +254,31 @@ fn unsent_events_that_may_expire_are_reported() {
 #[ignore = "slow, needs: cosmos, prometheus"]
 fn waiting_and_deleted_events_raise_alerts() {
     let fixture = Fixture::new(1);
-    // The alert warns a day ahead, so these events raise it after five seconds.
+    let receiver = crate::harness::Receiver::start();
     let config = format!(
         "[source]\nkind = 'cosmos'\nurl = '{}'\ndatabase = 'shop'\ncontainer = 'orders'\n\
-         event_ttl = '86405s'\n[admin]\nlisten = '127.0.0.1:0'\n[[sink]]\nkind = 'webhook'\n\
-         url = 'http://127.0.0.1:1/'\nallow_private = true\nunsigned = true\nfrom = 'oldest'",
-        fixture.account.connection_string()
+         [relay]\nlease_ttl = '8s'\n[admin]\nlisten = '127.0.0.1:0'\n[[sink]]\nkind = 'webhook'\n\
+         url = 'http://{}/'\nallow_private = true\nunsigned = true\nfrom = 'oldest'",
+        fixture.account.connection_string(),
+        receiver.address
     );
     fixture.home.write("postrider.toml", config);
+    fixture.write_with_ttl(0, 0, 1);
+    fixture.home.postrider(&["run", "--once"]).expect(0);
+    std::thread::sleep(Duration::from_secs(4));
+    fixture.write(0, 1);
     let relay = fixture.home.start(&["run"]);
     let admin = parse_address(&relay.wait_for_line("metrics and health at"));
     let monitor = crate::prometheus::Monitor::start(admin);
+    relay.wait_for_line("events may have expired");
     monitor.wait_for_quiet();
-    fixture.write(0, 0);
     // The emulator lets nothing expire. Leaving out a round makes the same gap.
-    fixture.write(0, 2);
+    fixture.write(0, 3);
     monitor.wait_for_alert("PostriderEventsExpired");
+    receiver.set_answer(503, "");
+    receiver.refuse_bodies_with(Some("OrderChanged"));
+    fixture.write_with_ttl(0, 4, 20);
+    relay.wait_for_line("has undelivered events");
     monitor.wait_for_alert("PostriderEventsExpireSoon");
     crate::names::check_metrics(
         admin,
@@ -287,7 +305,7 @@ fn settings_are_reported_at_the_key_that_they_name() {
     refused(&format!("{named}url = \"https://example.com\""), "source.key: is missing");
     let https = format!("{named}url = \"https://example.com\"\nkey = \"eA==\"\n");
     refused(&format!("{https}lease_container = \"b\""), "source.lease_container");
-    refused(&format!("{https}max_items = 101"), "source.max_items");
+    refused(&format!("{https}max_items = 1001"), "source.max_items");
     refused(&format!("{https}event_ttl = \"10ms\""), "source.event_ttl");
 }
 
@@ -337,7 +355,7 @@ fn a_replay_up_to_a_position_ends_with_that_events_second() {
     fixture.configure("");
     for round in 0..5 {
         if round == 4 {
-            std::thread::sleep(std::time::Duration::from_millis(1_100));
+            std::thread::sleep(Duration::from_millis(1_100));
         }
         fixture.write(0, round);
     }
@@ -348,4 +366,65 @@ fn a_replay_up_to_a_position_ends_with_that_events_second() {
     let replay = |to| run(&["replay", "--from", "oldest", "--to", to, "--dry-run", "--json"]);
     assert_eq!(replay(position).expect(0).json()["matching"], 4 * EACH);
     replay("01GNSG5PM8ZZZVZZZZZZZZZZZZ").expect(2).expect_stderr(&["another kind of source"]);
+}
+
+#[test]
+#[ignore = "needs: cosmos"]
+fn a_run_warns_of_no_pruning_and_fails_on_an_event_without_a_key_until_that_is_skipped() {
+    let fixture = Fixture::new(1);
+    fixture.configure("");
+    let run = |args: &[&str]| fixture.home.postrider(args);
+    fixture.write(0, 0);
+    let log = run(&["run", "--once"]).expect(0).err;
+    assert!(!log.contains("pruning"), "{log}");
+    let event = json!({ "id": Uuid::new_v4(), "partitionKey": "", "type": "domainEvent" });
+    fixture.execute(TransactionalBatch::new("").create_item(event).expect("JSON"));
+    fixture.write(0, 1);
+    run(&["run", "--once"]).expect(6);
+    assert_eq!(fixture.count_ids(), 2 * EACH);
+    run(&["status", "--check"]).expect(1);
+    run(&["dead-letters", "requeue", "--id=1"]).expect(0);
+    run(&["status", "--check"]).expect(1);
+    run(&["dead-letters", "skip", "--id=1"]).expect(0);
+    run(&["run", "--once"]).expect(0);
+    run(&["status", "--check"]).expect(0);
+}
+
+#[test]
+#[ignore = "needs: cosmos"]
+fn a_run_moves_its_checkpoint_past_documents_without_events() {
+    let fixture = Fixture::new(1);
+    fixture.configure("");
+    let run = || {
+        fixture.home.postrider(&["run", "--once"]).expect(0);
+        let status = fixture.home.postrider(&["status", "--json"]).expect(0).json();
+        status["consumers"][0]["partitions"][0]["position"].clone()
+    };
+    let before = run();
+    let product = json!({ "id": "p", "partitionKey": "p" });
+    fixture.execute(TransactionalBatch::new("p").create_item(product).expect("JSON"));
+    assert_ne!(run(), before);
+}
+
+#[test]
+#[ignore = "slow, needs: cosmos"]
+fn two_idle_relays_send_the_lease_container_at_most_a_request_a_second() {
+    let fixture = Fixture::new(1);
+    fixture.configure("");
+    let config = fixture.home.read_lines("postrider.toml").replace("lease_ttl", "# lease_ttl");
+    fixture.home.write("postrider.toml", config);
+    let relays = [(); 2].map(|()| fixture.home.start(&["run"]));
+    for relay in &relays {
+        relay.wait_for_line("delivering");
+    }
+    std::thread::sleep(Duration::from_secs(25));
+    fixture.account.send_command("DELETE", "requests", "").expect("reset");
+    std::thread::sleep(Duration::from_secs(72));
+    let counts = fixture.account.fetch_request_counts().expect("counters");
+    let counts: Value = serde_json::from_str(&counts).expect("JSON");
+    let count = |value: &Value| value.as_u64().expect("a count");
+    assert!(
+        count(&counts["total"]) - count(&counts["byOperation"]["changeFeed"]) <= 72,
+        "{counts}"
+    );
 }

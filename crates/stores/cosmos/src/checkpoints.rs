@@ -93,7 +93,7 @@ impl Checkpoints for CosmosStore {
         tally: Tally,
         filtered: u64,
     ) -> Result<()> {
-        let new_ordinal = FeedPosition::read(to)?.ordinal();
+        let target = FeedPosition::read(to)?;
         let partition = lease.partition().as_str();
         let control = &self.inner.control;
         let id = CheckpointDocument::new(consumer.as_str(), partition).id();
@@ -104,11 +104,12 @@ impl Checkpoints for CosmosStore {
                 None => CheckpointUpdate::read(control, consumer.as_str(), partition).await?,
             };
             let checkpoint = &mut change.checkpoint;
-            match checkpoint.decode_position()? {
+            let previous = checkpoint.decode_position()?;
+            match &previous {
                 // This call repeats a write whose response was lost, so don't add to `published`
                 // and `filtered` again.
-                Some(current) if current == *to => {}
-                Some(current) if FeedPosition::read(&current)?.ordinal() > new_ordinal => {
+                Some(current) if current == to => {}
+                Some(current) if FeedPosition::read(current)?.ordinal() > target.ordinal() => {
                     return Err(moved_back_error(consumer.as_str(), lease.partition(), to));
                 }
                 _ => {
@@ -126,6 +127,10 @@ impl Checkpoints for CosmosStore {
             let written = writer.write_returning_etags(vec![change.write(control)?]).await?;
             if let Some(etag) = written.and_then(|etags| etags.into_iter().next()) {
                 self.inner.checkpoints.store(id, next, etag);
+                if let Some(previous) = previous.filter(|previous| previous != to) {
+                    let previous = FeedPosition::read(&previous)?;
+                    self.report_possible_losses(lease.partition(), &previous, &target).await;
+                }
                 return Ok(());
             }
         }
@@ -177,13 +182,9 @@ impl Checkpoints for CosmosStore {
     }
 
     async fn progress(&self) -> Result<Vec<ConsumerProgress>> {
-        let mut all = Vec::new();
-        for found in list_checkpoints(&self.inner.control, None).await? {
-            let Some(position) = found.body.decode_position()? else { continue };
-            all.push(self.compute_progress(found, position).await?);
-        }
-        self.record_expiry_metric(&all, self.estimate_now().await?);
-        Ok(all)
+        let all = self.list_progress().await?;
+        self.report_expiry(&all);
+        Ok(all.into_iter().map(|(progress, _)| progress).collect())
     }
 
     async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {

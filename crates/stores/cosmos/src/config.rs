@@ -65,8 +65,8 @@ pub struct CosmosConfig {
     /// default the account's order.
     #[setting(comma_separated)]
     pub preferred_regions: Vec<String>,
-    /// The time to live of an event's document. It must be longer than any outage of the relay or
-    /// the sink. `status` warns before an undelivered event expires.
+    /// The time to live of the events that the Rust library saves. It must be longer than any
+    /// outage of the relay or the sink. The relay's warnings go by each event's own `ttl`.
     ///
     /// Azure Cosmos DB stores it as whole seconds, up to about 68 years.
     #[setting(default = "10d", range = SECOND..=i32::MAX as u64 * SECOND)]
@@ -74,11 +74,11 @@ pub struct CosmosConfig {
     /// The topic for event documents that have no `topic` property.
     #[setting(default = "events")]
     pub topic: String,
-    /// The maximum number of documents in one page of the change feed.
+    /// The maximum number of documents in one page of the change feed. Larger pages drain a backlog
+    /// faster, but a restart may repeat part of a page that has over 50.
     ///
-    /// The service returns more documents if that keeps a transaction whole. The limit is 50,
-    /// because a checkpoint holds a hash of each event that was read from an ordinary page.
-    #[setting(default = "50", range = 1..=50)]
+    /// The service returns more documents if that keeps a transaction whole.
+    #[setting(default = "50", range = 1..=1_000)]
     pub max_items: u32,
     /// The longest wait between two polls of an idle range. Each poll costs a request unit.
     #[setting(default = "1s", range = 50 * MS..=MINUTE)]

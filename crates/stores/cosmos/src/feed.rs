@@ -5,13 +5,17 @@
 //! if the page size has changed or the feed range was split. Within a page, a key's events come in
 //! the order of their sequence numbers (`seq`).
 
-mod advice;
 mod batch_order;
-pub(crate) mod expired;
+pub(crate) mod change;
+pub(crate) mod expiry;
+mod gaps;
+pub(crate) mod page_cache;
 pub(crate) mod position;
 pub(crate) mod ranges;
+mod unread;
 
 use std::num::NonZeroU32;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -23,19 +27,19 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures_util::StreamExt;
 use postrider_core::store::to_i64;
 use postrider_core::{
-    BatchLimit, ConsumerName, Entry, Error, Feed, FeedPage, ListedPartition, PartitionId, Position,
+    BatchLimit, ConsumerName, Error, Feed, FeedPage, ListedPartition, PartitionId, Position,
     Result, Successor, Timestamp,
 };
 use serde_json::Value;
 
-use crate::cache::Page;
+use crate::CosmosStore;
 use crate::client::sdk::{self, Pages};
+use crate::clock::to_timestamp;
 use crate::control::MAX_BATCH_OPERATIONS;
-use crate::documents::event::{decode_entry, is_event, read_text, read_written_seconds};
 use crate::error::map_error;
-use crate::feed::batch_order::{LSN, sort_within_batches};
-use crate::feed::position::{FeedPosition, Fingerprints, TokenPosition, compute_fingerprint};
-use crate::{CosmosStore, Inner};
+use crate::feed::change::Change;
+use crate::feed::page_cache::Page;
+use crate::feed::position::{FeedPosition, TokenPosition};
 
 const READ: &str = "read the change feed";
 
@@ -45,19 +49,44 @@ const MAX_PIN_ATTEMPTS: usize = 5;
 /// After this many pages without documents, a read returns its position without events.
 const MAX_EMPTY_PAGES: usize = 8;
 /// After this time without an event, a read returns its position so that it can be checkpointed.
-const MAX_SCAN_TIME: Duration = Duration::from_secs(60);
+const MAX_SCAN_TIME: Duration = Duration::from_secs(5);
 /// The property that holds the log sequence number in the change feed's ETag, which is a JSON
 /// object in the Cosmos DB emulator.
 const EMULATED_LSN: &str = "lsn";
 
-/// Whether a read checks for events that expired before they were read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ExpiryCheck {
-    /// A relay or a replay reads, so missing events are reported.
-    Yes,
-    /// The read only counts pending events. It must not change `ExpiryTracker`, which remembers the
-    /// last event number that a relay has read for each key.
-    No,
+/// What follows a continuation token.
+pub(crate) enum Following<T> {
+    Documents(T),
+    /// Nothing follows yet.
+    Head,
+    /// The range was split, and is read no further.
+    Successors(Vec<Successor>),
+}
+
+/// A page, and the later pages that may continue its last transactional batch. The change feed
+/// gives a batch's events in any order, so only a whole batch can be sorted.
+pub(crate) struct WholeBatches {
+    pub(crate) page: Arc<Page>,
+    later: Vec<Arc<Page>>,
+}
+
+impl WholeBatches {
+    /// Returns the documents of the later pages that may belong to the last batch.
+    pub(crate) fn list_rest(&self) -> Vec<&Change> {
+        let key = self.page.changes.last().map(|last| &last.key);
+        let later = self.later.iter().flat_map(|page| &page.changes);
+        // A position marks each of these documents as read, and has no room for more.
+        later.take_while(|change| Some(&change.key) == key).take(MAX_BATCH_OPERATIONS).collect()
+    }
+
+    /// Returns the token of the next page, if that page may continue the last batch too.
+    fn find_continuation(&self) -> Option<&str> {
+        self.page.changes.last()?.key.as_ref()?;
+        let last = self.later.last().unwrap_or(&self.page);
+        let read: usize = self.later.iter().map(|page| page.changes.len()).sum();
+        let is_open = read < MAX_BATCH_OPERATIONS && self.list_rest().len() == read;
+        (last.is_full && is_open).then_some(&last.after)
+    }
 }
 
 impl CosmosStore {
@@ -76,7 +105,7 @@ impl CosmosStore {
             0 => Err(Error::permanent(
                 "this position follows no event; use the position of an event, or a time",
             )),
-            seconds => Ok(Timestamp::from_millis(seconds.saturating_mul(1_000))),
+            seconds => Ok(to_timestamp(seconds)),
         }
     }
 
@@ -91,14 +120,8 @@ impl CosmosStore {
         pages.map_err(map_error(READ))
     }
 
-    /// Parses a partition's feed range and a position. Refuses a position from a deleted container
-    /// of the same name.
-    fn parse_range_and_position(
-        &self,
-        partition: &PartitionId,
-        after: &Position,
-    ) -> Result<(FeedRange, FeedPosition)> {
-        let range = ranges::parse(partition)?;
+    /// Parses a position. Refuses one from a deleted container of the same name.
+    pub(crate) fn parse_position(&self, after: &Position) -> Result<FeedPosition> {
         let position = FeedPosition::read(after)?;
         if let FeedPosition::At(at) = &position
             && at.container != self.inner.container_rid
@@ -110,16 +133,12 @@ impl CosmosStore {
             ))
             .with_remedy("to read the new container, remove the consumer"));
         }
-        Ok((range, position))
+        Ok(position)
     }
 
     /// Reads the change feed's page after a continuation token, or the feed range's first page.
     /// Returns `None` if nothing follows.
-    async fn read_changes(&self, range: &FeedRange, token: Option<&str>) -> Result<Option<Page>> {
-        let cache_key = build_cache_key(range, token);
-        if let Some(page) = self.inner.read_ahead.take(&cache_key) {
-            return Ok(Some(page));
-        }
+    async fn request_page(&self, range: &FeedRange, token: Option<&str>) -> Result<Option<Page>> {
         let max_items = NonZeroU32::new(self.inner.max_items).unwrap_or(NonZeroU32::MIN);
         let mut options =
             ChangeFeedOptions::default().with_max_item_count(MaxItemCountHint::Limit(max_items));
@@ -135,7 +154,7 @@ impl CosmosStore {
         for _ in 0..count_token_parts(&before) {
             let Some(page) = pages.next().await else { return Ok(None) };
             let page = page.map_err(map_error(READ))?;
-            documents.extend(page.into_items().iter().filter_map(extract_document));
+            documents.extend(page.into_items().iter().filter_map(|item| self.decode_change(item)));
             if !documents.is_empty() {
                 break;
             }
@@ -153,41 +172,65 @@ impl CosmosStore {
             ))
             .with_remedy("try again"));
         }
-        let entities = documents.iter_mut().filter(|document| !is_event(document));
-        entities.for_each(|entity| self.inner.keys.add_whole_key(entity));
-        sort_within_batches(&mut documents);
-        let full = documents.len() >= max_items.get() as usize;
-        Ok(Some(Page { documents, before, after, full }))
+        let is_full = documents.len() >= max_items.get() as usize;
+        Ok(Some(Page { changes: documents, before, after, is_full }))
     }
 
-    /// Returns the documents of later pages that may belong to a full page's last transactional
-    /// batch. The change feed gives a batch's events in any order, so only a whole batch can be
-    /// sorted. The pages that are read ahead are cached.
-    async fn read_rest_of_batch(&self, range: &FeedRange, page: &Page) -> Result<Vec<Value>> {
-        let mut rest: Vec<Value> = Vec::new();
-        let key = page.documents.last().and_then(|last| read_text(last, "partitionKey"));
-        let key = match key {
-            Some(key) if page.full => key,
-            _ => return Ok(rest),
+    fn decode_change(&self, item: &ChangeFeedItem<Value>) -> Option<Change> {
+        let lsn = item.metadata().and_then(|metadata| metadata.lsn());
+        let lsn = lsn.and_then(|lsn| Value::from(lsn.value()).as_u64());
+        Some(Change::decode(item.current()?, lsn, &self.inner))
+    }
+
+    /// Returns the page after a token, from the cache if possible. Successors start at `after`.
+    async fn load_page(
+        &self,
+        partition: &PartitionId,
+        token: Option<&str>,
+        after: &Position,
+    ) -> Result<Following<Arc<Page>>> {
+        let range = ranges::parse(partition)?;
+        let key = (partition.clone(), token.map(str::to_owned));
+        let _request = self.inner.pages.wait_for_request(&key).await;
+        // A cached page is finished even after a split, because successors can repeat a large one.
+        if let Some(page) = self.inner.pages.find(&key) {
+            return Ok(Following::Documents(page));
+        }
+        if let Some(successors) = self.find_successors(&range, after).await? {
+            return Ok(Following::Successors(successors));
+        }
+        let page = self.request_page(&range, token).await?;
+        // The SDK may have learned of a split during this read, and returned the page of only one
+        // child range. Such a page must not be used.
+        if let Some(successors) = self.find_successors(&range, after).await? {
+            return Ok(Following::Successors(successors));
+        }
+        let Some(page) = page.map(Arc::new) else { return Ok(Following::Head) };
+        self.inner.pages.store(key, Arc::clone(&page));
+        Ok(Following::Documents(page))
+    }
+
+    /// Returns the page at a position, with the rest of its last transactional batch.
+    pub(crate) async fn load_batches(
+        &self,
+        partition: &PartitionId,
+        from: &FeedPosition,
+        after: &Position,
+    ) -> Result<Following<WholeBatches>> {
+        let token = from.as_token().map(|at| at.token.as_str());
+        let mut batches = match self.load_page(partition, token, after).await? {
+            Following::Documents(page) => WholeBatches { page, later: Vec::new() },
+            Following::Head => return Ok(Following::Head),
+            Following::Successors(next) => return Ok(Following::Successors(next)),
         };
-        let of_key = |document: &&Value| read_text(document, "partitionKey") == Some(key);
-        let mut after = page.after.clone();
-        while rest.len() < MAX_BATCH_OPERATIONS {
-            let Some(next) = self.read_changes(range, Some(&after)).await? else { break };
-            let some: Vec<Value> = next.documents.iter().take_while(of_key).cloned().collect();
-            let whole = some.len() == next.documents.len() && next.full;
-            rest.extend(some);
-            let cache_key = build_cache_key(range, Some(&after));
-            after.clone_from(&next.after);
-            self.inner.read_ahead.store(cache_key, next);
-            if !whole {
-                break;
+        while let Some(token) = batches.find_continuation() {
+            match self.load_page(partition, Some(token), after).await? {
+                Following::Documents(page) => batches.later.push(page),
+                Following::Head => break,
+                Following::Successors(next) => return Ok(Following::Successors(next)),
             }
         }
-        // A position stores a hash of each of these documents, to mark it as read, and has no room
-        // for more.
-        rest.truncate(MAX_BATCH_OPERATIONS);
-        Ok(rest)
+        Ok(Following::Documents(batches))
     }
 
     /// Reads one page, which may have no event. The flag is true if the service returned no
@@ -197,81 +240,39 @@ impl CosmosStore {
         partition: &PartitionId,
         after: &Position,
         limit: BatchLimit,
-        expiry_check: ExpiryCheck,
     ) -> Result<(FeedPage, bool)> {
-        let (range, from) = self.parse_range_and_position(partition, after)?;
-        // A range that was split is read no further. Its successors start at the position `after`.
-        let ended = |ended: Vec<Successor>| {
-            if expiry_check == ExpiryCheck::Yes {
-                self.inner.expiry.copy_to_successors(partition, after, &ended);
+        let from = self.parse_position(after)?;
+        let ended = match self.load_batches(partition, &from, after).await? {
+            Following::Documents(batches) => {
+                let rest = batches.list_rest();
+                let unread = self.take_unread(&batches.page, &rest, &from, limit).await?;
+                let position = unread.next.write()?;
+                if unread.next.token == batches.page.after {
+                    self.report_gaps(partition, &batches.page);
+                }
+                let page = FeedPage { entries: unread.entries, position, ended: None };
+                return Ok((page, batches.page.changes.is_empty()));
             }
-            let position = after.clone();
-            (FeedPage { entries: Vec::new(), position, ended: Some(ended) }, false)
+            Following::Head => None,
+            Following::Successors(successors) => Some(successors),
         };
-        if let Some(successors) = self.find_successors(&range, after).await? {
-            return Ok(ended(successors));
-        }
-        let token = from.as_token().map(|at| at.token.as_str());
-        let page = self.read_changes(&range, token).await?;
-        let rest = match &page {
-            Some(page) => self.read_rest_of_batch(&range, page).await?,
-            None => Vec::new(),
-        };
-        // The SDK may have learned of a split during this read, and returned the page of only one
-        // child range. Such a page must not be used.
-        if let Some(successors) = self.find_successors(&range, after).await? {
-            return Ok(ended(successors));
-        }
-        let Some(page) = page else {
-            let position = after.clone();
-            return Ok((FeedPage { entries: Vec::new(), position, ended: None }, true));
-        };
-        let is_empty = page.documents.is_empty();
-        let mut whole = [&page.documents[..], &rest[..]].concat();
-        sort_within_batches(&mut whole);
-        let now = match expiry_check {
-            ExpiryCheck::Yes => Some(self.estimate_now().await?),
-            ExpiryCheck::No => None,
-        };
-        let mut builder = PageBuilder { store: self, limit, entries: Vec::new(), bytes: 0 };
-        let (at, read) = builder.take(&page, &whole, &rest, &from)?;
-        let position = at.write()?;
-        if at.is_in_large_page() {
-            // The relay has stopped inside a page with very many events, so cache the page.
-            // Otherwise the service would send and charge for the whole page again for each part
-            // that the relay reads.
-            self.inner.read_ahead.store(build_cache_key(&range, Some(&at.token)), page);
-        }
-        // Leave out the events that an earlier read returned. They can be any of their batch's
-        // events, so the numbers between theirs would look like expired events.
-        whole.retain(|document| !is_event(document) || !read.has(compute_fingerprint(document)));
-        // `take_or_create` removes the reader's event numbers from the tracker. Nothing below can
-        // fail, so they are always put back.
-        if let Some(now) = now {
-            let Inner { expiry, labels, .. } = &*self.inner;
-            let mut state = expiry.take_or_create(partition, after);
-            let ttl = self.inner.event_ttl_seconds.unsigned_abs();
-            expiry.report_gaps(partition, &mut state, &whole, now, ttl, labels);
-            expiry.store_state(partition, &position, state);
-        }
-        Ok((FeedPage { entries: builder.entries, position, ended: None }, is_empty))
+        Ok((FeedPage { entries: Vec::new(), position: after.clone(), ended }, true))
     }
 
     /// Reads pages until one has events, the head is reached, or `MAX_EMPTY_PAGES` or
     /// `MAX_SCAN_TIME` is reached. A container of long-lived documents has many pages without
     /// events.
-    pub(crate) async fn read_until_events(
+    async fn read_until_events(
         &self,
         partition: &PartitionId,
         after: &Position,
         limit: BatchLimit,
-        expiry_check: ExpiryCheck,
     ) -> Result<FeedPage> {
         let started_at = Instant::now();
         let mut current = after.clone();
         let mut empty = 0;
         loop {
-            let read = self.read_one(partition, &current, limit, expiry_check).await;
+            let read = self.read_one(partition, &current, limit).await;
             let (page, is_empty) = match read {
                 // Keep the progress of the earlier pages. If the error persists, the next read
                 // returns it.
@@ -318,16 +319,6 @@ impl CosmosStore {
     }
 }
 
-/// Returns the document of a change, with the change's LSN added if the service provides it.
-fn extract_document(item: &ChangeFeedItem<Value>) -> Option<Value> {
-    let mut document = item.current()?.clone();
-    let lsn = item.metadata().and_then(|metadata| metadata.lsn());
-    if let (Some(lsn), Some(fields)) = (lsn, document.as_object_mut()) {
-        fields.entry(LSN).or_insert_with(|| lsn.value().into());
-    }
-    Some(document)
-}
-
 /// Returns the parts of a continuation token, one for each physical range that it covers. There is
 /// one part, unless the range was split or merged. The token has the SDK's own format; an unknown
 /// format gives no parts.
@@ -364,69 +355,9 @@ fn describe_token_position(at: &TokenPosition) -> String {
     }
 }
 
-/// Builds the page cache's key for a feed range and a continuation token.
-fn build_cache_key(range: &FeedRange, token: Option<&str>) -> String {
-    format!("{range} {}", token.unwrap_or_default())
-}
-
 fn read_token(pages: &Pages) -> Result<String> {
     let action = "get the change feed's continuation token";
     Ok(pages.to_continuation_token().map_err(map_error(action))?.as_str().to_owned())
-}
-
-/// Collects the unread events of a change feed page, up to the reader's `BatchLimit`.
-struct PageBuilder<'a> {
-    store: &'a CosmosStore,
-    limit: BatchLimit,
-    entries: Vec<Entry>,
-    bytes: usize,
-}
-
-impl PageBuilder<'_> {
-    /// Collects the unread events of `whole`, up to the limit. `whole` is the sorted documents of
-    /// `page` and of `rest`, which continues the page's last transactional batch. Returns the
-    /// position to continue at, and hashes of the events that an earlier read had returned.
-    fn take(
-        &mut self,
-        page: &Page,
-        whole: &[Value],
-        rest: &[Value],
-        from: &FeedPosition,
-    ) -> Result<(TokenPosition, Fingerprints)> {
-        let inner = &self.store.inner;
-        let mut at = TokenPosition::from_token(&inner.container_rid, page.before.clone());
-        (at.ordinal, at.seconds, at.since) = (from.ordinal(), from.seconds(), from.since());
-        let is_wanted = |document: &&Value| {
-            is_event(document) && read_written_seconds(document) >= from.since()
-        };
-        let fingerprints: Vec<u64> =
-            whole.iter().filter(is_wanted).map(compute_fingerprint).collect();
-        let read = from.find_read(&fingerprints);
-        at.enter_page(&fingerprints, &read);
-        for (document, &fingerprint) in whole.iter().filter(is_wanted).zip(&fingerprints) {
-            if read.has(fingerprint) {
-                at.pass(fingerprint);
-                continue;
-            }
-            let mut after = at.clone();
-            after.ordinal += 1;
-            after.seconds = after.seconds.max(read_written_seconds(document));
-            after.pass(fingerprint);
-            let entry = decode_entry(document, after.write()?, &inner.default_topic, &inner.keys);
-            let cost = entry.cost_bytes();
-            let full = self.entries.len() >= self.limit.records
-                || (!self.entries.is_empty() && self.bytes + cost > self.limit.bytes);
-            if full {
-                return Ok((at, read));
-            }
-            self.bytes += cost;
-            self.entries.push(entry);
-            at = after;
-        }
-        let ahead: Vec<u64> = rest.iter().filter(is_wanted).map(compute_fingerprint).collect();
-        at.leave_page(page.after.clone(), &fingerprints, &ahead);
-        Ok((at, read))
-    }
 }
 
 #[async_trait]
@@ -455,7 +386,7 @@ impl Feed for CosmosStore {
         after: &Position,
         limit: BatchLimit,
     ) -> Result<FeedPage> {
-        self.read_until_events(partition, after, limit, ExpiryCheck::Yes).await
+        self.read_until_events(partition, after, limit).await
     }
 
     /// A page without events is the head only if its position has not moved. A position that has
@@ -487,7 +418,15 @@ impl Feed for CosmosStore {
 
     fn is_after_mark(&self, position: &Position, mark: &Position) -> bool {
         let Ok(FeedPosition::At(at)) = FeedPosition::read(position) else { return false };
-        at.seconds.to_be_bytes().as_slice() > mark.as_bytes()
+        at.seconds.max(at.scanned).to_be_bytes().as_slice() > mark.as_bytes()
+    }
+
+    fn must_checkpoint(&self, checkpoint: &Position, reached: &Position, mark: &Position) -> bool {
+        let [checkpoint, reached] = [checkpoint, reached].map(|position| {
+            let Ok(FeedPosition::At(at)) = FeedPosition::read(position) else { return 0 };
+            at.scanned
+        });
+        checkpoint < reached && checkpoint.to_be_bytes().as_slice() <= mark.as_bytes()
     }
 
     async fn position_at(&self, partition: &PartitionId, time: Timestamp) -> Result<Position> {

@@ -58,6 +58,12 @@ impl SourceAdapter for CosmosKind {
         CosmosConfig::read(section).check()
     }
 
+    /// Each request is charged, so leases last as long as those of Microsoft's change feed
+    /// processor. There is nothing to prune.
+    fn list_relay_defaults(&self) -> &'static [(&'static str, &'static str)] {
+        &[("lease_ttl", "60s"), ("prune_every", "1d")]
+    }
+
     fn format_schema_sql(&self, _section: &Section) -> Result<String> {
         Err(Error::permanent(
             "Cosmos DB needs no SQL; docs/stores/cosmos.md shows how to create the two \
@@ -157,7 +163,14 @@ fn read_config(section: &Section) -> CosmosConfig {
 async fn collect_advice(store: &CosmosStore) -> Result<Advice> {
     let attention = store.advice().await?.into_iter().map(Notice::from).collect();
     let weaker = store.inner.account_warning.map(|text| Notice::from(text.to_owned()));
-    Ok(Advice { attention, weaker: Vec::from_iter(weaker) })
+    let expiring = store.inner.default_ttl.map(|ttl| {
+        Notice::from(format!(
+            "the container deletes every document without a ttl after {} s; unless you want that, \
+             set its time to live to \"On (no default)\" (defaultTtl -1)",
+            ttl.as_secs()
+        ))
+    });
+    Ok(Advice { attention, weaker: weaker.into_iter().chain(expiring).collect() })
 }
 
 /// Saves events of one key in one batch, or sends them in a batch that the service rolls back.

@@ -5,8 +5,8 @@
 //! relay has taken the lease since, the whole batch fails.
 //!
 //! No two clocks are compared. A lease has expired once the relay that wants it has seen no renewal
-//! for the whole time to live. The first read of a lease does not show its age, so a new relay
-//! always waits one whole time to live.
+//! for the whole time to live. Only at the first read of a long lease does the database's own
+//! clock give its age.
 
 pub(crate) mod document;
 mod relays;
@@ -14,15 +14,17 @@ mod relays;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::{StreamExt, stream};
 use postrider_core::store::fenced_error;
 use postrider_core::{
     Acquired, Epoch, Error, GroupName, Heartbeat, HeldLease, LeaseInfo, Leases, PartitionId,
-    RelayId, Renewal, Result,
+    RelayId, Renewal, Result, Timestamp,
 };
 
 use crate::CosmosStore;
 use crate::cache::LeaseSlot;
-use crate::control::{ControlContainer, MAX_BATCH_OPERATIONS, Versioned, Write, WriteOutcome};
+use crate::clock::CLOCK_STEP;
+use crate::control::{ControlContainer, Versioned, Write, WriteOutcome};
 use crate::leases::document::{LEASE, Lease, RELAY, build_lease_id, to_ms};
 
 /// After renewing, a heartbeat reads the group's state (`News`). The timeout of that read is the
@@ -30,9 +32,16 @@ use crate::leases::document::{LEASE, Lease, RELAY, build_lease_id, to_ms};
 const NEWS_TIMEOUT_DIVISOR: u32 = 10;
 /// How many times a write that conflicts is tried before the caller gets an error.
 pub(crate) const TRIES: u32 = 20;
-/// The time between two polls of other relays' leases. An expired lease is noticed after at most
-/// two intervals plus its time to live, so the extra delay stays below a second.
+/// The shortest time between two polls of other relays' leases.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// A lease up to this length was chosen for quick takeovers, so it is polled at `POLL_INTERVAL`.
+/// The database's clock is too coarse to tell its age.
+const SHORT_TTL: Duration = Duration::from_secs(5);
+/// How often a longer lease is polled within its time to live. Microsoft's change feed processor
+/// polls a lease of 60 s every 13 s.
+const POLLS_PER_TTL: u32 = 5;
+/// The most renewals that are under way at once.
+const MAX_RENEWALS: usize = 64;
 
 /// Writes documents only while a lease is held, by replacing the lease's document in the same
 /// batch. After a conflict, the caller reads its documents again and repeats the write.
@@ -109,8 +118,34 @@ impl CosmosStore {
 
     /// Returns the lease's remaining time, counted from when this process first saw its latest
     /// renewal. A released lease has none.
-    pub(crate) fn compute_lease_remaining(&self, id: &str, lease: &Versioned<Lease>) -> Duration {
-        if lease.body.released { Duration::ZERO } else { self.observe_lease(id, &lease.body) }
+    pub(crate) async fn compute_lease_remaining(
+        &self,
+        id: &str,
+        found: &Versioned<Lease>,
+    ) -> Result<Duration> {
+        let lease = &found.body;
+        if lease.released {
+            return Ok(Duration::ZERO);
+        }
+        self.compute_remaining(id, &lease.format_renewal_id(), found.written_at, lease.ttl()).await
+    }
+
+    /// Returns how much of `ttl` is left to a version of a document. A new process asks the
+    /// database for the document's age. Otherwise, after a crash, no run that is shorter than `ttl`
+    /// would ever get the lease.
+    async fn compute_remaining(
+        &self,
+        id: &str,
+        version: &str,
+        written_at: Timestamp,
+        ttl: Duration,
+    ) -> Result<Duration> {
+        let observations = &self.inner.observations;
+        if ttl > SHORT_TTL && !observations.has_seen(id) {
+            let age = self.estimate_now().await?.since(written_at.plus(CLOCK_STEP));
+            observations.backdate(id, version, age.min(ttl));
+        }
+        Ok(observations.compute_remaining(id, version, ttl))
     }
 
     /// Returns the lease's remaining time. If this process sees the lease's latest renewal for the
@@ -152,38 +187,6 @@ impl CosmosStore {
             }
         }
         Err(contention_error("renew a lease"))
-    }
-
-    /// Renews all leases in one batch. Renews none if any has changed since this process saw it.
-    async fn renew_together(&self, leases: &[&HeldLease], ttl: Duration) -> Result<bool> {
-        let mut slots = Vec::new();
-        for lease in leases {
-            let id = build_held_id(lease);
-            slots.push((self.inner.observations.get_slot(&id), id));
-        }
-        let mut guards = Vec::new();
-        let mut writes = Vec::new();
-        let mut nexts = Vec::new();
-        for ((slot, id), lease) in slots.iter().zip(leases) {
-            // If a fenced write is using this lease now, the caller renews the leases one by one.
-            let Ok(mut guard) = slot.try_lock() else { return Ok(false) };
-            let Some(current) = guard.take().filter(|found| found.body.is_of(lease)) else {
-                return Ok(false);
-            };
-            let next = current.body.with_renewal(ttl);
-            writes.push(self.control().plan_write(LEASE, id, &next, Some(current.etag))?);
-            nexts.push((id, next, current.written_at));
-            guards.push(guard);
-        }
-        let WriteOutcome::All(etags) = self.control().write(&writes).await? else {
-            return Ok(false);
-        };
-        for ((mut guard, (id, body, written_at)), etag) in guards.into_iter().zip(nexts).zip(etags)
-        {
-            self.observe_lease(id, &body);
-            *guard = Some(Versioned { body, etag, written_at });
-        }
-        Ok(true)
     }
 }
 
@@ -232,7 +235,7 @@ impl Leases for CosmosStore {
                 beat: 0,
             };
             if let Some(found) = &found {
-                let remaining = self.compute_lease_remaining(&lease_id, found);
+                let remaining = self.compute_lease_remaining(&lease_id, found).await?;
                 if !remaining.is_zero() && found.body.holder != relay.as_str() {
                     let holder = RelayId::new(found.body.holder.clone())?;
                     return Ok(Acquired::Busy { holder, remaining });
@@ -242,7 +245,14 @@ impl Leases for CosmosStore {
                 next.epoch = found.body.epoch + 1;
                 next.beat = found.body.beat.wrapping_add(1);
             }
-            if self.put_lease(&lease_id, &next, found.map(|found| found.etag)).await? {
+            let (etag, written_at) = found.map(|found| (found.etag, found.written_at)).unzip();
+            if self.put_lease(&lease_id, &next, etag).await? {
+                // The previous holder may have moved dead letters to the partition's successors. A
+                // page from before that split would let later events overtake them.
+                self.inner.pages.forget(partition);
+                if let Some(written_at) = written_at {
+                    self.record_takeover(partition, written_at);
+                }
                 let group = group.clone();
                 let partition = partition.clone();
                 let epoch = Epoch::new(next.epoch);
@@ -284,23 +294,20 @@ impl Leases for CosmosStore {
     }
 
     async fn renew(&self, leases: &[&HeldLease], ttl: Duration) -> Result<Vec<Renewal>> {
-        let mut answers = Vec::with_capacity(leases.len());
-        for chunk in leases.chunks(MAX_BATCH_OPERATIONS) {
-            if chunk.len() > 1 && self.renew_together(chunk, ttl).await? {
-                answers.extend(chunk.iter().map(|_| Renewal::Renewed));
-                continue;
-            }
-            for lease in chunk {
-                answers.push(self.renew_one(lease, ttl).await?);
-            }
-        }
-        Ok(answers)
+        let renewals: Vec<_> = leases.iter().map(|lease| self.renew_one(lease, ttl)).collect();
+        // A failure must not cancel the other renewals, which would lose their ETags.
+        let answers: Vec<_> = stream::iter(renewals).buffered(MAX_RENEWALS).collect().await;
+        answers.into_iter().collect()
     }
 
     /// Returns the time between two polls of other relays' leases. Each poll is a query, and costs
     /// request units.
     fn poll_interval(&self) -> Duration {
         POLL_INTERVAL
+    }
+
+    fn idle_poll_interval(&self, ttl: Duration) -> Duration {
+        if ttl > SHORT_TTL { ttl / POLLS_PER_TTL } else { POLL_INTERVAL }
     }
 
     async fn release(&self, lease: &HeldLease) -> Result<()> {
@@ -329,7 +336,7 @@ impl Leases for CosmosStore {
                 partition: PartitionId::new(found.body.partition.clone())?,
                 holder: RelayId::new(found.body.holder.clone())?,
                 epoch: Epoch::new(found.body.epoch),
-                remaining: self.compute_lease_remaining(&id, &found),
+                remaining: self.compute_lease_remaining(&id, &found).await?,
             });
         }
         leases.sort_unstable_by(|a, b| a.partition.cmp(&b.partition));

@@ -14,6 +14,7 @@ mod append;
 mod cache;
 mod checkpoints;
 mod client;
+mod clock;
 mod compat;
 mod config;
 mod control;
@@ -29,20 +30,22 @@ mod leases;
 mod migrate;
 mod retention;
 
-use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
 
 use azure_data_cosmos::PartitionKey;
 use azure_data_cosmos::clients::ContainerClient;
+use azure_data_cosmos::models::TimeToLive;
 use futures_util::future::BoxFuture;
-use postrider_core::{Result, Timestamp, Topic};
+use postrider_core::{PartitionId, Result, Timestamp, Topic};
 
 use crate::checkpoints::document::CheckpointDocument;
 use crate::client::connect;
 use crate::client::connection::Connection;
 use crate::documents::key_layout::KeyLayout;
 use crate::documents::sequence_cache::SequenceCache;
-use crate::feed::expired::ExpiryTracker;
+use crate::feed::expiry::ExpiryState;
+use crate::feed::page_cache::PageCache;
 use crate::leases::document::RelayDocument;
 
 pub use append::{CosmosTransaction, Numbering, Outbox};
@@ -91,6 +94,8 @@ struct Inner {
     default_topic: Topic,
     /// How long an event's document lives.
     event_ttl_seconds: i64,
+    /// How long a document without a `ttl` lives, if the container lets it expire.
+    default_ttl: Option<Duration>,
     /// Most documents in one page of the change feed.
     max_items: u32,
     /// The lease container.
@@ -106,10 +111,11 @@ struct Inner {
     relays: cache::WriteCache<RelayDocument>,
     /// When the database's time was last read, and what it was.
     clock: Mutex<Option<(Instant, Timestamp)>>,
-    /// Pages of the change feed that were read ahead.
-    read_ahead: cache::PageCache,
-    /// Tracks the event numbers that were read, to detect expired events.
-    expiry: ExpiryTracker,
+    /// Recent pages of the change feed.
+    pages: PageCache,
+    /// The ranges that consumers start with.
+    initial_ranges: OnceLock<Vec<PartitionId>>,
+    expiry: Mutex<ExpiryState>,
     /// The labels that all metrics of the store have.
     labels: Vec<metrics::Label>,
 }
@@ -139,6 +145,10 @@ impl CosmosStore {
                 keys: config.parse_key_layout()?,
                 default_topic: config.parse_topic()?,
                 event_ttl_seconds: config.event_ttl_seconds(),
+                default_ttl: match properties.default_ttl {
+                    TimeToLive::Seconds(seconds) => Some(Duration::from_secs(seconds.into())),
+                    _ => None,
+                },
                 max_items: config.max_items,
                 control,
                 sequences: SequenceCache::default(),
@@ -146,8 +156,9 @@ impl CosmosStore {
                 checkpoints: cache::WriteCache::new(),
                 relays: cache::WriteCache::new(),
                 clock: Mutex::default(),
-                read_ahead: cache::PageCache::default(),
-                expiry: ExpiryTracker::default(),
+                pages: PageCache::default(),
+                initial_ranges: OnceLock::new(),
+                expiry: Mutex::default(),
                 labels: config.list_labels(),
             };
             Ok(Self { inner: Arc::new(inner), reads: Replica::Nearest })

@@ -44,7 +44,11 @@ pub(crate) async fn open(
     let containers = find_containers(create_client(config, health).await?, config).await?;
     let read = sdk::read_properties(&containers.documents).await;
     let properties = read.map_err(map_error("read the container's settings"))?;
-    let remedy = "create a new container, or set partition_key_paths to this container's paths";
+    let paths = Vec::from_iter(properties.partition_key.paths().iter().map(ToString::to_string));
+    let remedy = match KeyLayout::parse(&paths) {
+        Ok(_) => "create a new container, or set partition_key_paths to this container's paths",
+        Err(_) => "create a new container whose partition key a document can share with its events",
+    };
     check_key(&config.container, &properties, &config.parse_key_layout()?, remedy)?;
     check_ttl(&config.container, &properties)?;
     check_leases(config, &containers.leases).await?;
@@ -94,7 +98,7 @@ async fn find_containers(client: CosmosClient, config: &CosmosConfig) -> Result<
 async fn check_leases(config: &CosmosConfig, container: &ContainerClient) -> Result<()> {
     let read = sdk::read_properties(container).await;
     let properties = read.map_err(map_error("look up the lease container"))?;
-    let remedy = "create a new lease container";
+    let remedy = "create a new lease container, and set lease_container to its name";
     check_key(&config.lease_container, &properties, &KeyLayout::default(), remedy)?;
     match properties.default_ttl {
         TimeToLive::NoDefault => Ok(()),
@@ -107,13 +111,12 @@ async fn check_leases(config: &CosmosConfig, container: &ContainerClient) -> Res
     }
 }
 
-/// Refuses a container in which events would never expire, or business documents would.
+/// Refuses a container in which events would never expire.
 fn check_ttl(name: &str, properties: &ContainerProperties) -> Result<()> {
-    let problem = match properties.default_ttl {
-        TimeToLive::NoDefault => return Ok(()),
-        TimeToLive::Forever => "has time to live turned off, so events would never be removed",
-        _ => "has a default time to live, so your own documents would expire",
-    };
+    if !properties.default_ttl.is_forever() {
+        return Ok(());
+    }
+    let problem = "has time to live turned off, so events would never be removed";
     Err(Error::permanent(format!("container {name:?} {problem}"))
         .with_remedy("set it to \"On (no default)\" (defaultTtl -1)"))
 }

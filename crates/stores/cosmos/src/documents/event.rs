@@ -139,7 +139,7 @@ pub(crate) fn decode_entry(
     keys: &KeyLayout,
 ) -> Entry {
     let appended_at = Timestamp::from_millis(read_written_seconds(document).saturating_mul(1_000));
-    let key = read_text(document, "partitionKey").map(Key::new).transpose();
+    let key = keys.find_key(document).map(Key::new).transpose();
     let (key, why) = match key {
         Ok(Some(key)) => match keys
             .check_levels(document, key.as_str())
@@ -148,7 +148,10 @@ pub(crate) fn decode_entry(
             Ok(event) => return Entry::Record(Record { position, appended_at, event }),
             Err(why) => (Some(key), why),
         },
-        Ok(None) => (None, Error::corrupt("partitionKey is missing or is not a string")),
+        Ok(None) => {
+            let paths = keys.to_paths().join(" or ");
+            (None, Error::corrupt(format!("{paths} is missing, so the event has no key")))
+        }
         Err(why) => (None, why),
     };
     let raw = Bytes::from(document.to_string());
@@ -312,7 +315,7 @@ mod tests {
         for (name, value, reason) in [
             ("id", json!("7"), "not a UUID"),
             ("id", json!(7), "not a UUID"),
-            ("partitionKey", json!(7), "partitionKey is missing"),
+            ("partitionKey", Value::Null, "partitionKey is missing"),
             ("partitionKey", json!(""), "empty"),
             ("data", Value::Null, "data is missing"),
             ("data", json!({}), "the event has no type"),

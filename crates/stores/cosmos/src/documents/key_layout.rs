@@ -1,7 +1,7 @@
 //! Maps an event's key to the container's partition key, which may be hierarchical.
 //!
 //! Invariant: a key names exactly one logical partition, so its events have one order. The property
-//! `partitionKey` always holds the whole key.
+//! `partitionKey` holds the whole key, if a document has it.
 
 use azure_data_cosmos::PartitionKey;
 use azure_data_cosmos::models::PartitionKeyValue;
@@ -19,16 +19,44 @@ const SEPARATOR: char = ':';
 const MAX_LEVELS: usize = 3;
 /// The properties that can't be a level of the partition key. They differ between a document and
 /// its events, or the store uses them for something else.
-const RESERVED: &str =
-    "id type data dataText dataBase64 ttl seq lastSeq deleted eventType topic contentType headers";
+const RESERVED: &str = "id type data dataText dataBase64 ttl seq lastSeq deleted eventType topic \
+    contentType headers _ts _etag _rid _self _attachments _lsn";
 
-/// The names of the properties that form the partition key, from the top level down.
+/// The partition key's paths without their first `/`, from the top level down.
 #[derive(Debug, Clone)]
 pub(crate) struct KeyLayout(Vec<String>);
 
 impl Default for KeyLayout {
     fn default() -> Self {
         Self(vec![WHOLE_KEY.to_owned()])
+    }
+}
+
+/// Returns whether a path is `outer`, or leads through it.
+fn is_within(path: &str, outer: &str) -> bool {
+    path.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+fn find_value<'a>(document: &'a Value, path: &str) -> &'a Value {
+    path.split('/').fold(document, |value, name| &value[name])
+}
+
+/// Returns the value at a path as it appears in a key.
+fn read_level(document: &Value, path: &str) -> Option<String> {
+    match find_value(document, path) {
+        Value::String(text) => Some(text.clone()),
+        // The service has only floats, so 42 and 42.0 are one partition.
+        Value::Number(number) => number.as_f64().map(|number| number.to_string()),
+        Value::Bool(flag) => Some(flag.to_string()),
+        Value::Null | Value::Array(_) | Value::Object(_) => None,
+    }
+}
+
+/// Returns the number or boolean that a part of a key may stand for.
+fn parse_typed(text: &str) -> Option<PartitionKeyValue> {
+    match text.parse::<f64>() {
+        Ok(number) => number.try_into().ok(),
+        Err(_) => text.parse::<bool>().ok().map(Into::into),
     }
 }
 
@@ -44,18 +72,18 @@ impl KeyLayout {
         let mut members: Vec<String> = Vec::new();
         for path in paths {
             let name = path.strip_prefix('/').unwrap_or_default();
-            let is_plain = name.starts_with(|c: char| c.is_ascii_alphabetic())
-                && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-            if !is_plain {
-                let why = format!("{path:?} is not a top-level property such as \"/tenantId\"");
+            if name.split('/').any(|part| part.is_empty() || part.contains(['"', '\'', '*', '?'])) {
+                let why = format!("{path:?} is not a path such as \"/tenantId\" or \"/owner/id\"");
                 return Err(refuse(why));
             }
-            if RESERVED.split(' ').any(|reserved| reserved == name) {
+            let is_in_key = name != WHOLE_KEY && is_within(name, WHOLE_KEY);
+            if is_in_key || RESERVED.split(' ').any(|reserved| is_within(name, reserved)) {
                 let why =
                     format!("{path} would put a document and its events in different partitions");
                 return Err(refuse(why).with_remedy("use another property"));
             }
-            if members.iter().any(|earlier| earlier == name || earlier == WHOLE_KEY) {
+            let overlaps = |other: &str| is_within(name, other) || is_within(other, name);
+            if members.iter().any(|earlier| overlaps(earlier) || earlier == WHOLE_KEY) {
                 let why =
                     format!("list each path only once, and put /{WHOLE_KEY} last if you use it");
                 return Err(refuse(why));
@@ -98,33 +126,55 @@ impl KeyLayout {
     /// `:`-separated values in `key`.
     pub(crate) fn add_levels(&self, mut document: Value, key: &str) -> Result<Value> {
         for (name, value) in self.split(key)? {
-            document[name] = value.into();
+            *name.split('/').fold(&mut document, |outer, name| &mut outer[name]) = value.into();
         }
         Ok(document)
     }
 
-    /// Sets `partitionKey` to the values of the document's partition key properties, joined by `:`.
-    /// An entity that was not written through Postrider may lack `partitionKey`, and would then
-    /// seem to belong to another batch than its events.
-    pub(crate) fn add_whole_key(&self, document: &mut Value) {
+    /// Returns the other logical partitions that a key can name: those with a number or a boolean
+    /// in place of its text.
+    pub(crate) fn list_typed_keys(&self, key: &str) -> Result<Vec<PartitionKey>> {
+        let mut all: Vec<Vec<PartitionKeyValue>> = vec![Vec::new()];
+        for (_, text) in self.split(key)? {
+            let values = [Some(text.to_owned().into()), parse_typed(text)];
+            let mut longer = Vec::new();
+            for value in values.into_iter().flatten() {
+                longer
+                    .extend(all.iter().map(|start| [start.clone(), vec![value.clone()]].concat()));
+            }
+            all = longer;
+        }
+        Ok(all.into_iter().skip(1).filter_map(|values| values.try_into().ok()).collect())
+    }
+
+    /// Returns the key of a document's logical partition: the values at the paths, joined by `:`.
+    pub(crate) fn join_levels(&self, document: &Value) -> Option<String> {
         if self.0.iter().any(|name| name == WHOLE_KEY) {
-            return;
+            return read_level(document, WHOLE_KEY);
         }
-        let levels: Option<Vec<&str>> = self.0.iter().map(|name| document[name].as_str()).collect();
-        if let Some(key) = levels.map(|levels| levels.join(&SEPARATOR.to_string())) {
-            document[WHOLE_KEY] = key.into();
-        }
+        let levels: Option<Vec<_>> = self.0.iter().map(|path| read_level(document, path)).collect();
+        Some(levels?.join(&SEPARATOR.to_string()))
+    }
+
+    /// Returns an event's key: the one that its writer has stated, or else that of its partition.
+    pub(crate) fn find_key(&self, document: &Value) -> Option<String> {
+        read_level(document, WHOLE_KEY).or_else(|| self.join_levels(document))
     }
 
     /// Checks that a document's partition key properties match the `:`-separated values in `key`.
     /// They may differ in a document that was not written through Postrider.
     pub(crate) fn check_levels(&self, document: &Value, key: &str) -> Result<()> {
-        match self.split(key)?.into_iter().find(|(name, value)| document[*name] != *value) {
+        // The service rounds a large number, whereas a stated key has all its digits.
+        let is_equal = |path: &str, text: &str| match find_value(document, path).as_f64() {
+            Some(number) => text.parse() == Ok(number),
+            None => read_level(document, path).as_deref() == Some(text),
+        };
+        match self.split(key)?.into_iter().find(|(path, text)| !is_equal(path, text)) {
             None => Ok(()),
             Some((name, _)) => Err(Error::corrupt(format!(
-                "property {name} does not match the corresponding value in {WHOLE_KEY}; the \
-                 writer must build {WHOLE_KEY} by joining the partition key values with \
-                 '{SEPARATOR}'"
+                "property {name} does not match its part of the key; only the last partition key \
+                 value may contain '{SEPARATOR}', and {WHOLE_KEY}, if it is there, must be the \
+                 values joined by '{SEPARATOR}'"
             ))),
         }
     }
@@ -143,14 +193,19 @@ mod tests {
     #[test]
     fn an_entity_with_only_its_levels_gets_the_key_of_its_events() {
         let layout = parse("/tenant /user").expect("valid");
-        let mut entity = json!({ "tenant": "a", "user": "b:c" });
-        layout.add_whole_key(&mut entity);
-        assert_eq!(entity[WHOLE_KEY], "a:b:c");
-        for mut other in [json!({ "tenant": "a" }), json!(7)] {
-            let before = other.clone();
-            layout.add_whole_key(&mut other);
-            assert_eq!(other, before);
+        let entity = json!({ "tenant": 7.0, "user": "b:c" });
+        assert_eq!(layout.join_levels(&entity).as_deref(), Some("7:b:c"));
+        for other in [json!({ "tenant": "a" }), json!(7)] {
+            assert_eq!(layout.join_levels(&other), None);
         }
+    }
+
+    #[test]
+    fn a_stated_key_keeps_the_digits_that_the_service_rounds() {
+        let layout = parse("/user").expect("valid");
+        let event = json!({ "user": 1_234_567_890_123_456_000_u64 });
+        layout.check_levels(&event, "1234567890123456001").expect("the same partition");
+        layout.check_levels(&event, "12").expect_err("another partition");
     }
 
     #[test]
@@ -158,6 +213,7 @@ mod tests {
         for (paths, members) in [
             ("", json!({ "partitionKey": "a:b:c" })),
             ("/customer", json!({ "customer": "a:b:c" })),
+            ("/_pk /owner/id", json!({ "_pk": "a", "owner": { "id": "b:c" } })),
             ("/tenant /user", json!({ "tenant": "a", "user": "b:c" })),
             ("/t /u /partitionKey", json!({ "t": "a", "u": "b", "partitionKey": "a:b:c" })),
         ] {
@@ -170,9 +226,12 @@ mod tests {
     fn paths_that_cannot_hold_a_document_with_its_events_are_refused() {
         for (paths, reason) in [
             ("/a /b /c /d", "at most 3"),
-            ("tenant", "top-level"),
-            ("/data/tenant", "top-level"),
-            ("/_ts", "top-level"),
+            ("tenant", "not a path"),
+            ("/a//b", "not a path"),
+            ("/data/tenant", "different partitions"),
+            ("/partitionKey/a", "different partitions"),
+            ("/_ts", "different partitions"),
+            ("/a /a/b", "once"),
             ("/tenant /id", "its events in different partitions"),
             ("/a /a", "once"),
             ("/partitionKey /a", "put /partitionKey last"),

@@ -5,25 +5,20 @@
 
 use std::collections::HashMap;
 
-use serde_json::Value;
-
-use crate::documents::event::{read_seq, read_text};
-
-/// The property with a document's log sequence number, if the service provides it.
-pub(crate) const LSN: &str = "_lsn";
+use crate::feed::change::Change;
 
 /// Returns a document's LSN, or else its timestamp. The documents of one batch share an LSN.
-fn read_write_order(document: &Value) -> Option<u64> {
-    document.get(LSN).or_else(|| document.get("_ts")).and_then(Value::as_u64)
+fn read_write_order(document: &Change) -> u64 {
+    document.lsn.unwrap_or(document.seconds)
 }
 
 /// Returns whether two consecutive events of a key may belong to one transactional batch although
 /// their timestamps differ. Timestamps are whole seconds, and a batch can be written across two
 /// seconds.
-fn may_share_batch(one: &Value, other: &Value) -> bool {
-    let second = |document: &Value| {
-        let has_entity = read_seq(document).is_some_and(|number| number > 0);
-        if has_entity && document.get(LSN).is_none() { read_write_order(document) } else { None }
+fn may_share_batch(one: &Change, other: &Change) -> bool {
+    let second = |document: &Change| {
+        let has_entity = document.seq.is_some_and(|number| number > 0);
+        (has_entity && document.lsn.is_none()).then_some(document.seconds)
     };
     matches!((second(one), second(other)), (Some(one), Some(other)) if one.abs_diff(other) <= 1)
 }
@@ -39,26 +34,22 @@ fn may_share_batch(one: &Value, other: &Value) -> bool {
 /// the same or neighbouring seconds are also sorted together if their numbers have no gap. This
 /// misjudges one case: an entity that is recreated within that time, and whose new numbers end just
 /// before its old ones begin.
-pub(crate) fn sort_within_batches(documents: &mut [Value]) {
-    let mut by_key: HashMap<String, Vec<EventLocation>> = HashMap::new();
+pub(crate) fn sort_within_batches(documents: &mut [&Change]) {
+    let mut by_key: HashMap<&str, Vec<EventLocation>> = HashMap::new();
     let mut run = 0;
     let mut before = None;
-    for (at, document) in documents.iter().enumerate() {
-        let key = read_text(document, "partitionKey");
+    for (at, &document) in documents.iter().enumerate() {
+        let key = document.key.as_deref();
         run += usize::from(key != before);
         before = key;
-        if read_seq(document).is_some() {
-            by_key
-                .entry(key.unwrap_or_default().to_owned())
-                .or_default()
-                .push(EventLocation { at, run });
+        if document.seq.is_some() {
+            by_key.entry(key.unwrap_or_default()).or_default().push(EventLocation { at, run });
         }
     }
     let chains = by_key.values().flat_map(|locations| group_by_batch(documents, locations));
     for chain in chains.collect::<Vec<_>>() {
-        let mut sorted: Vec<Value> =
-            chain.iter().map(|at| std::mem::take(&mut documents[*at])).collect();
-        sorted.sort_by_key(read_seq);
+        let mut sorted: Vec<&Change> = chain.iter().map(|at| documents[*at]).collect();
+        sorted.sort_by_key(|document| document.seq);
         for (at, document) in chain.into_iter().zip(sorted) {
             documents[at] = document;
         }
@@ -75,12 +66,12 @@ struct EventLocation {
 
 /// Groups a key's events by the transactional batch that wrote them, and returns their indexes in
 /// the page. Without an LSN, the batch is inferred from timestamps and sequence numbers.
-fn group_by_batch(documents: &[Value], locations: &[EventLocation]) -> Vec<Vec<usize>> {
-    let document = |location: &EventLocation| &documents[location.at];
+fn group_by_batch(documents: &[&Change], locations: &[EventLocation]) -> Vec<Vec<usize>> {
+    let document = |location: &EventLocation| documents[location.at];
     let is_negative =
-        |location: &EventLocation| read_seq(document(location)).is_some_and(|number| number < 0);
+        |location: &EventLocation| document(location).seq.is_some_and(|number| number < 0);
     let together = |a: &EventLocation, b: &EventLocation| {
-        let side_by_side = a.run == b.run || document(a).get(LSN).is_some();
+        let side_by_side = a.run == b.run || document(a).lsn.is_some();
         side_by_side
             && read_write_order(document(a)) == read_write_order(document(b))
             && is_negative(a) == is_negative(b)
@@ -89,13 +80,13 @@ fn group_by_batch(documents: &[Value], locations: &[EventLocation]) -> Vec<Vec<u
         together(a, b) || may_share_batch(document(a), document(b))
     };
     let numbered =
-        |location: &EventLocation| (read_seq(document(location)).unwrap_or_default(), location.at);
+        |location: &EventLocation| (document(location).seq.unwrap_or_default(), location.at);
     let to_indexes =
         |nearby: &[EventLocation]| nearby.iter().map(|location| location.at).collect::<Vec<_>>();
     let mut all = Vec::new();
     for nearby in locations.chunk_by(close) {
         // An LSN identifies a batch exactly, whatever numbers its events have.
-        if nearby.iter().all(|location| document(location).get(LSN).is_some()) {
+        if nearby.iter().all(|location| document(location).lsn.is_some()) {
             all.extend(nearby.chunk_by(together).map(to_indexes));
             continue;
         }
@@ -139,17 +130,20 @@ fn find_sequences(mut numbered: Vec<(i64, usize)>) -> Vec<Vec<usize>> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::feed::change::LSN;
 
     fn event(key: &str, second: u64, seq: i64) -> Value {
         json!({ "type": "domainEvent", "partitionKey": key, "_ts": second, "seq": seq })
     }
 
-    fn sort_numbers(mut documents: Vec<Value>) -> Vec<i64> {
-        sort_within_batches(&mut documents);
-        documents.iter().filter_map(read_seq).collect()
+    fn sort_numbers(documents: Vec<Value>) -> Vec<i64> {
+        let changes: Vec<_> = documents.into_iter().map(|one| Change::read_order(&one)).collect();
+        let mut sorted = Vec::from_iter(&changes);
+        sort_within_batches(&mut sorted);
+        sorted.iter().filter_map(|change| change.seq).collect()
     }
 
     #[test]

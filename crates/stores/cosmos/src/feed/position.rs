@@ -16,8 +16,8 @@ use crate::control::hash_parts;
 
 /// The format version. A position with another version is refused.
 const VERSION: u8 = 1;
-/// The most fingerprints (hashes of events already read) in a position: 50 for a full page, and 100
-/// for a transactional batch that continues after it. In base64 they take 1,600 bytes.
+/// The most fingerprints (hashes of events already read) in a position: 50 for a default page, and
+/// 100 for a transactional batch that continues after it. In base64 they take 1,600 bytes.
 const MAX_FINGERPRINTS: usize = 150;
 /// The most hashes of events already read that a position keeps in case those events come again in
 /// a later page. The limit is needed because a document that was changed or deleted never appears
@@ -46,6 +46,16 @@ pub(crate) struct TokenPosition {
     /// clock.
     #[serde(rename = "s")]
     pub(crate) seconds: u64,
+    /// The time to live of the last event that was read, in seconds; 0 if it is unknown.
+    #[serde(rename = "l", default, skip_serializing_if = "is_zero")]
+    pub(crate) ttl: u64,
+    /// When the newest document of the pages before this position was written, in seconds.
+    #[serde(rename = "d", default, skip_serializing_if = "is_zero")]
+    pub(crate) scanned: u64,
+    /// The number of entities before this position whose events may have expired unread. An older
+    /// release drops this field, `scanned` and `ttl`, so no event's delivery may depend on them.
+    #[serde(rename = "x", default, skip_serializing_if = "is_zero")]
+    pub(crate) overdue: u64,
     /// If the consumer started at a time: events written before this second are skipped.
     #[serde(rename = "f", default, skip_serializing_if = "is_zero")]
     pub(crate) since: u64,
@@ -65,8 +75,8 @@ pub(crate) struct TokenPosition {
 }
 
 /// A count and checksum of the events that were read from a page after the position had no room for
-/// more of their hashes (`MAX_FINGERPRINTS`). A stored procedure can fill one page with thousands
-/// of events.
+/// more of their hashes (`MAX_FINGERPRINTS`). A large `max_items` or a stored procedure causes such
+/// a page.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ReadRun {
     #[serde(rename = "n")]
@@ -98,9 +108,9 @@ pub(crate) struct Fingerprints(BTreeSet<u64>);
 
 /// Returns a hash of a document's logical partition, id and version. Two fingerprints collide with
 /// a chance of one in 2^64.
-pub(crate) fn compute_fingerprint(document: &Value) -> u64 {
+pub(crate) fn compute_fingerprint(document: &Value, key: Option<&str>) -> u64 {
     let read = |name| document.get(name).and_then(Value::as_str).unwrap_or_default();
-    u64::from_be_bytes(hash_parts(&["partitionKey", "id", "_etag"].map(read)))
+    u64::from_be_bytes(hash_parts(&[key.unwrap_or_default(), read("id"), read("_etag")]))
 }
 
 impl Fingerprints {
@@ -158,11 +168,6 @@ impl TokenPosition {
     /// Returns how many events after the token were read.
     pub(crate) fn count_read(&self) -> usize {
         self.passed.0.len().saturating_add(self.run.count)
-    }
-
-    /// Returns whether more events of the page were read than `MAX_FINGERPRINTS` can record.
-    pub(crate) fn is_in_large_page(&self) -> bool {
-        !self.run.is_empty()
     }
 
     /// Prepares to read a page. `page` has the hashes of its events, and `read` those of the events
@@ -237,6 +242,20 @@ impl FeedPosition {
     /// start of the feed.
     pub(crate) fn as_token(&self) -> Option<&TokenPosition> {
         if let Self::At(at) = self { Some(at) } else { None }
+    }
+
+    /// Returns a position with the same counts at a token, with no event after it read yet.
+    pub(crate) fn move_to_token(&self, container: &str, token: String) -> TokenPosition {
+        let new = TokenPosition::from_token(container, token);
+        let &Self::At(TokenPosition { ordinal, seconds, ttl, scanned, overdue, since, .. }) = self
+        else {
+            return new;
+        };
+        TokenPosition { ordinal, seconds, ttl, scanned, overdue, since, ..new }
+    }
+
+    pub(crate) fn overdue(&self) -> u64 {
+        self.as_token().map_or(0, |at| at.overdue)
     }
 
     /// Returns how many events the consumer has read up to here, which orders its positions in a

@@ -4,7 +4,9 @@
 //! Invariant: the initial ranges are stored once, before any consumer reads. A consumer reaches a
 //! child range only by finishing its parent, so the partitions of one consumer never overlap.
 
-use azure_data_cosmos::feed::FeedRange;
+use azure_data_cosmos::feed::{FeedRange, FeedScope};
+use azure_data_cosmos::{PartitionKey, Query};
+use futures_util::TryStreamExt;
 use postrider_core::{
     ConsumerName, Error, ListedPartition, PartitionId, PartitionState, Position, Result, Successor,
 };
@@ -166,8 +168,16 @@ impl CosmosStore {
         }
     }
 
-    /// Returns the ranges that consumers start with. The first caller stores them.
+    /// Returns the ranges that consumers start with, which never change.
     async fn load_initial_ranges(&self) -> Result<Vec<PartitionId>> {
+        if let Some(known) = self.inner.initial_ranges.get() {
+            return Ok(known.clone());
+        }
+        let ranges = self.read_or_store_initial_ranges().await?;
+        Ok(self.inner.initial_ranges.get_or_init(|| ranges).clone())
+    }
+
+    async fn read_or_store_initial_ranges(&self) -> Result<Vec<PartitionId>> {
         let control = &self.inner.control;
         let id = build_id(RANGES, &[self.inner.container_rid.as_bytes()]);
         loop {
@@ -185,6 +195,22 @@ impl CosmosStore {
         }
     }
 
+    /// Returns the key's logical partition, if its documents have a number or a boolean at one of
+    /// the paths. A key such as `42` does not show that, but the number's hash is not the text's.
+    async fn find_typed_key(&self, key: &str) -> Result<Option<PartitionKey>> {
+        let action = "look up a key's documents";
+        for candidate in self.inner.keys.list_typed_keys(key)? {
+            let query = Query::from("SELECT TOP 1 c.id FROM c");
+            let scope = FeedScope::partition(candidate.clone());
+            let found = sdk::query_values(&self.container(), query, scope).await;
+            let first = found.map_err(map_error(action))?.try_next().await;
+            if first.map_err(map_error(action))?.is_some() {
+                return Ok(Some(candidate));
+            }
+        }
+        Ok(None)
+    }
+
     /// Returns the successor whose range contains the key.
     pub(crate) async fn find_successor_for_key<'a>(
         &self,
@@ -192,7 +218,8 @@ impl CosmosStore {
         successors: &'a [Successor],
     ) -> Result<Option<&'a PartitionId>> {
         // Only the dead letter of a malformed event has a key that names no logical partition.
-        let Ok(key) = self.to_partition_key(key) else { return Ok(None) };
+        let Ok(as_text) = self.to_partition_key(key) else { return Ok(None) };
+        let key = self.find_typed_key(key).await?.unwrap_or(as_text);
         let points = sdk::find_range(&self.container(), key).await;
         let points = points.map_err(map_error("look up a key's range"))?;
         let Some(point) = points.first() else { return Ok(None) };

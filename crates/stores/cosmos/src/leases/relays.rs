@@ -9,6 +9,7 @@ use postrider_core::{GroupName, HeldLease, News, RelayId, Result};
 use serde_json::{Value, json};
 
 use crate::CosmosStore;
+use crate::clock::CLOCK_STEP;
 use crate::control::{Versioned, Write, WriteOutcome, build_id, parse_versioned};
 use crate::dead_letters::document::is_any_requeued;
 use crate::history::{EntryNumber, NEWEST};
@@ -17,8 +18,6 @@ use crate::leases::{TRIES, contention_error};
 
 /// How long the database keeps a relay's document after its last write.
 const RELAY_TTL_SECONDS: u64 = 3_600;
-/// The resolution of the database's timestamps.
-const CLOCK_STEP: Duration = Duration::from_secs(1);
 
 fn build_relay_id(group: &str, relay: &str) -> String {
     build_id(RELAY, &[group.as_bytes(), relay.as_bytes()])
@@ -46,12 +45,22 @@ impl GroupSnapshot {
 }
 
 impl CosmosStore {
+    /// Returns a relay's document and its ETag. Reads it unless this process has written it last.
+    async fn find_relay(&self, id: &str) -> Result<Option<(RelayDocument, String)>> {
+        if let Some(known) = self.inner.relays.take(id) {
+            return Ok(Some(known));
+        }
+        Ok(self.inner.control.read(id).await?.map(|found| (found.body, found.etag)))
+    }
+
     /// Creates a relay's document, or replaces the given version.
     async fn put_relay(&self, id: &str, next: RelayDocument, etag: Option<String>) -> Result<bool> {
         let control = &self.inner.control;
         let write = control.plan_write(RELAY, id, &next, etag)?;
         let WriteOutcome::All(etags) = control.write(&[write]).await? else { return Ok(false) };
-        self.inner.relays.store(id.to_owned(), next, etags.into_iter().next().unwrap_or_default());
+        let etag = etags.into_iter().next().unwrap_or_default();
+        self.inner.observations.backdate(id, &etag, Duration::ZERO);
+        self.inner.relays.store(id.to_owned(), next, etag);
         Ok(true)
     }
 
@@ -64,13 +73,13 @@ impl CosmosStore {
     ) -> Result<()> {
         let id = build_relay_id(group.as_str(), relay.as_str());
         for _ in 0..TRIES {
-            let found = self.inner.control.read::<RelayDocument>(&id).await?;
-            let beat = found.as_ref().map_or(0, |found| found.body.beat.wrapping_add(1));
+            let (last, etag) = self.find_relay(&id).await?.unzip();
+            let beat = last.map_or(0, |last| last.beat.wrapping_add(1));
             let group = group.as_str().to_owned();
             let relay = relay.as_str().to_owned();
             let next =
                 RelayDocument { group, relay, ttl_ms: to_ms(ttl), beat, ttl: RELAY_TTL_SECONDS };
-            if self.put_relay(&id, next, found.map(|found| found.etag)).await? {
+            if self.put_relay(&id, next, etag).await? {
                 return Ok(());
             }
         }
@@ -82,13 +91,7 @@ impl CosmosStore {
     async fn renew_relay(&self, group: &GroupName, relay: &RelayId, ttl: Duration) -> Result<()> {
         let id = build_relay_id(group.as_str(), relay.as_str());
         for _ in 0..TRIES {
-            let (last, etag) = match self.inner.relays.take(&id) {
-                Some(known) => known,
-                None => match self.inner.control.read::<RelayDocument>(&id).await? {
-                    Some(found) => (found.body, found.etag),
-                    None => return Ok(()),
-                },
-            };
+            let Some((last, etag)) = self.find_relay(&id).await? else { return Ok(()) };
             let next =
                 RelayDocument { beat: last.beat.wrapping_add(1), ttl_ms: to_ms(ttl), ..last };
             if self.put_relay(&id, next, Some(etag)).await? {
@@ -143,7 +146,7 @@ impl CosmosStore {
             let stored: Versioned<RelayDocument> = parse_versioned(stored.body)?;
             let id = build_relay_id(&stored.body.group, &stored.body.relay);
             let ttl = Duration::from_millis(stored.body.ttl_ms);
-            if !self.inner.observations.compute_remaining(&id, &stored.etag, ttl).is_zero() {
+            if !self.compute_remaining(&id, &stored.etag, stored.written_at, ttl).await?.is_zero() {
                 found.relays.push(stored);
             }
         }
@@ -154,6 +157,9 @@ impl CosmosStore {
     /// relays over time, so each relay's last write is also compared with the database's time.
     pub(crate) async fn list_recent_relays(&self, group: &GroupName) -> Result<Vec<RelayId>> {
         let mut found = self.read_group(group, &[RELAY]).await?;
+        if found.relays.is_empty() {
+            return Ok(Vec::new());
+        }
         let now = self.estimate_now().await?;
         found.relays.retain(|stored| {
             now.since(stored.written_at) <= Duration::from_millis(stored.body.ttl_ms) + CLOCK_STEP

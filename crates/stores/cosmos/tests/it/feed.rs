@@ -1,5 +1,4 @@
-//! Tests where the change feed differs from a SQL store's feed: positions, splits, order and
-//! expiry.
+//! Tests where the change feed differs from a SQL store's feed: positions, splits and order.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -17,7 +16,7 @@ use postrider_store_cosmos::CosmosStore;
 
 use crate::support::{CONTAINER, DATABASE, Fixture, WHOLE, config, read_from};
 
-fn whole_range() -> PartitionId {
+pub(crate) fn whole_range() -> PartitionId {
     PartitionId::new("00-FF").expect("a valid name")
 }
 
@@ -69,7 +68,8 @@ async fn a_page_is_left_and_entered_in_the_middle() {
         let container = fixture.store.container();
         container.delete_item("k", &id.to_string(), None).await.expect("it is there");
     }
-    let (rest, _, _) = read_from(&fixture.store, &whole_range(), &first.position, limit).await;
+    let other = fixture.open_another_store().await;
+    let (rest, _, _) = read_from(&other, &whole_range(), &first.position, limit).await;
     assert_eq!(numbers(&rest), (count as u64..9).collect::<Vec<_>>());
 }
 
@@ -165,7 +165,7 @@ async fn a_batch_that_a_page_cuts_comes_by_its_numbers() {
 }
 
 #[tokio::test]
-async fn a_reader_that_begins_within_a_cut_batch_reports_no_deleted_events() {
+async fn a_reader_that_begins_within_a_cut_batch_repeats_nothing() {
     let fixture = Fixture::with(1, |config| config.max_items = 10).await;
     fixture.append(&(0..30).map(|number| event("k", number)).collect::<Vec<_>>()).await;
     let first =
@@ -174,8 +174,6 @@ async fn a_reader_that_begins_within_a_cut_batch_reports_no_deleted_events() {
     let other = fixture.open_another_store().await;
     let (rest, _, _) = read_from(&other, &whole_range(), &first.position, WHOLE).await;
     assert_eq!(rest.len(), 0);
-    let advice = other.advice().await.expect("advice");
-    assert!(!advice.concat().contains("were deleted"), "{advice:?}");
 }
 
 /// A range that is split ends for each of its readers just where it stands, also within a page;
@@ -511,7 +509,8 @@ async fn a_source_reads_it() {
 async fn a_container_made_anew_is_refused() {
     let fixture = Fixture::new(1).await;
     fixture.append(&[event("k", 1)]).await;
-    let (records, _, _) = read_from(&fixture.store, &whole_range(), &Position::START, WHOLE).await;
+    let (records, head, _) =
+        read_from(&fixture.store, &whole_range(), &Position::START, WHOLE).await;
     // As a process that starts later finds it: the same name, another identifier.
     let mut place: Value = serde_json::from_slice(records[0].position.as_bytes()).expect("JSON");
     place["r"] = json!("AAAAAYAAAAI=");
@@ -523,65 +522,6 @@ async fn a_container_made_anew_is_refused() {
     // Who has it open while it is deleted and made again reads no emptiness.
     fixture.store.container().delete(None).await.expect("it is there");
     fixture.account.create_container(DATABASE, CONTAINER, 1).expect("a container");
-    let open = Feed::read(&fixture.store, &whole_range(), &records[0].position, WHOLE).await;
+    let open = Feed::read(&fixture.store, &whole_range(), &head, WHOLE).await;
     assert!(open.is_err(), "{open:?}");
-}
-
-/// An event that was deleted before it was read leaves a gap, which is reported.
-#[tokio::test]
-async fn an_event_that_expired_unsent_is_reported() {
-    let fixture = Fixture::new(1).await;
-    let ids = fixture.append(&[event("k", 1), event("k", 2), event("k", 3)]).await;
-    // The emulator lets nothing expire: it is deleted, as the service would.
-    let container = fixture.store.container();
-    container.delete_item("k", &ids[1].to_string(), None).await.expect("it is there");
-    let (records, _, _) = read_from(&fixture.store, &whole_range(), &Position::START, WHOLE).await;
-    assert_eq!(numbers(&records), [1, 3]);
-    let advice = fixture.store.advice().await.expect("advice");
-    assert!(advice.iter().any(|text| text.contains("1 event was deleted")), "{advice:?}");
-}
-
-/// Whoever counts what is pending leaves alone what a relay has seen of the numbers.
-#[tokio::test]
-async fn counting_hides_no_gap() {
-    use postrider_core::Leases;
-    let fixture = Fixture::new(1).await;
-    let group = postrider_conformance::samples::group("relays");
-    let relay = postrider_conformance::samples::relay("r");
-    let ttl = Duration::from_secs(60);
-    let held = fixture.store.acquire(&group, &whole_range(), &relay, ttl).await.expect("an answer");
-    let postrider_core::Acquired::Held(lease) = held else { panic!("it is free") };
-    fixture.append(&[event("k", 1)]).await;
-    let (_, place, _) = read_from(&fixture.store, &whole_range(), &Position::START, WHOLE).await;
-    let none = postrider_core::Tally::default();
-    fixture.store.advance(&lease, &consumer("sink"), &place, none).await.expect("noted");
-    let ids = fixture.append(&[event("k", 2)]).await;
-    assert_eq!(fixture.store.progress().await.expect("readable")[0].pending, 1);
-    let container = fixture.store.container();
-    container.delete_item("k", &ids[0].to_string(), None).await.expect("it is there");
-    fixture.append(&[event("k", 3)]).await;
-    let (records, _, _) = read_from(&fixture.store, &whole_range(), &place, WHOLE).await;
-    assert_eq!(numbers(&records), [3]);
-    let advice = fixture.store.advice().await.expect("advice");
-    assert!(advice.iter().any(|text| text.contains("1 event was deleted")), "{advice:?}");
-}
-
-/// A range that was with another relay for a while comes back without a false alarm: what the other
-/// one has read is not missing here.
-#[tokio::test]
-async fn a_range_that_comes_back_has_no_gap() {
-    let fixture = Fixture::new(1).await;
-    let other = fixture.open_another_store().await;
-    fixture.append(&[event("k", 1), event("k", 2)]).await;
-    let (records, here, _) =
-        read_from(&fixture.store, &whole_range(), &Position::START, WHOLE).await;
-    assert_eq!(numbers(&records), [1, 2]);
-    fixture.append(&[event("k", 3), event("k", 4)]).await;
-    let (records, there, _) = read_from(&other, &whole_range(), &here, WHOLE).await;
-    assert_eq!(numbers(&records), [3, 4]);
-    fixture.append(&[event("k", 5)]).await;
-    let (records, _, _) = read_from(&fixture.store, &whole_range(), &there, WHOLE).await;
-    assert_eq!(numbers(&records), [5]);
-    let advice = fixture.store.advice().await.expect("advice");
-    assert!(!advice.iter().any(|text| text.contains("were deleted")), "{advice:?}");
 }

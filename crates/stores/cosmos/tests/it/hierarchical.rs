@@ -190,3 +190,42 @@ async fn a_container_is_made_with_the_paths_and_opens_only_with_them() {
     let refused = CosmosStore::open(config(&account)).await.expect_err("other paths").to_string();
     assert!(refused.contains("/tenantId, /userId instead of /partitionKey"), "{refused}");
 }
+
+#[tokio::test]
+async fn events_with_only_their_partitions_values_keep_their_dead_letters_across_a_split() {
+    const KEYS: u32 = 12;
+    let fixture = Fixture::with_paths(&["/customer/id", "/_region"]).await;
+    let store = &fixture.store;
+    let save_round = async || {
+        for n in 0..KEYS {
+            let (id, partition): (_, PartitionKey) = match n % 3 {
+                0 => (json!(n.to_string()), (n.to_string(), "eu").into()),
+                _ => (json!(n), (n, "eu").into()),
+            };
+            let event = json!({
+                "id": Uuid::new_v4(), "customer": { "id": id }, "_region": "eu",
+                "type": "domainEvent", "data": { "action": "Renamed" },
+            });
+            execute(&fixture, TransactionalBatch::new(partition).create_item(event).expect("JSON"))
+                .await;
+        }
+    };
+    save_round().await;
+    let (first, at, _) = read_from(store, &whole_range(), &Position::START, WHOLE).await;
+    let keys = first.iter().map(|record| record.event.key().to_string());
+    assert_eq!(Vec::from_iter(keys), Vec::from_iter((0..KEYS).map(|n| format!("{n}:eu"))));
+    let sink = consumer("sink");
+    let lease = acquire_lease(store, &whole_range(), "one").await;
+    let letters: Vec<_> = first.into_iter().map(|record| parked(Entry::Record(record))).collect();
+    store.park(&lease, &sink, &letters).await.expect("parked");
+    fixture.account.split(DATABASE, CONTAINER, 0).expect("split");
+    let (_, _, successors) = read_to_the_end(&fixture, &whole_range(), &at).await;
+    store.finish(&lease, &sink, &successors).await.expect("finished");
+    save_round().await;
+    for next in &successors {
+        let (records, _, _) = read_from(store, &next.partition, &next.from, WHOLE).await;
+        let keys = Vec::from_iter(records.iter().map(|record| record.event.key().clone()));
+        let blocked = store.blocked_keys(&sink, &next.partition, &keys).await.expect("read");
+        assert!(!keys.is_empty() && blocked.len() == keys.len(), "{blocked:?} of {keys:?}");
+    }
+}

@@ -142,8 +142,6 @@ async fn one_transaction_of_5000_events_comes_once_and_in_order_from_any_positio
     }
     account.fixture.append(&[event("other", 5_000)]).await;
     assert_eq!(account.resume(&head).await, [5_000]);
-    let advice = store.advice().await.expect("advice");
-    assert!(!advice.concat().contains("were deleted"), "{advice:?}");
 }
 
 /// A count alone would skip one event for each that is gone.

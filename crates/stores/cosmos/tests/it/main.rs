@@ -2,7 +2,9 @@
 
 mod conformance;
 mod control;
+mod costs;
 mod documents;
+mod expiry;
 mod feed;
 mod hierarchical;
 mod hostile;

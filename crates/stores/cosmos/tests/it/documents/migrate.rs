@@ -24,7 +24,6 @@ async fn a_container_that_will_not_do_is_refused_by_name() {
         (r#""partitionKey": ["/id"]"#, "/partitionKey"),
         (r#""partitionKey": ["/partitionKey", "/id"]"#, "/partitionKey"),
         (r#""defaultTtl": null"#, "defaultTtl -1"),
-        (r#""defaultTtl": 60"#, "defaultTtl -1"),
     ] {
         let account = Cosmos::start().expect("the emulator starts");
         account.create_container(DATABASE, "leases", 1).expect("it is new");

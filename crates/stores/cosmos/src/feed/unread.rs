@@ -1,0 +1,87 @@
+//! Finds the events of a page that a reader has not read yet, and gives them their positions.
+//!
+//! Invariant: reading on from any of these positions skips no later event.
+
+use std::collections::HashSet;
+
+use postrider_core::{BatchLimit, Entry, Result};
+
+use crate::CosmosStore;
+use crate::feed::batch_order::sort_within_batches;
+use crate::feed::change::Change;
+use crate::feed::page_cache::Page;
+use crate::feed::position::{FeedPosition, TokenPosition};
+
+/// What a reader gets from one page.
+pub(crate) struct Unread<'a> {
+    pub(crate) entries: Vec<Entry>,
+    /// The document of each entry.
+    pub(crate) changes: Vec<&'a Change>,
+    /// Where the reader continues.
+    pub(crate) next: TokenPosition,
+}
+
+impl CosmosStore {
+    /// Collects the unread events of `page` and of `rest`, which continues the page's last
+    /// transactional batch, up to the limit.
+    pub(crate) async fn take_unread<'a>(
+        &self,
+        page: &'a Page,
+        rest: &[&'a Change],
+        from: &FeedPosition,
+        limit: BatchLimit,
+    ) -> Result<Unread<'a>> {
+        let mut whole: Vec<&Change> = page.changes.iter().chain(rest.iter().copied()).collect();
+        sort_within_batches(&mut whole);
+        let list_fingerprints = |changes: &[&Change]| -> Vec<u64> {
+            let wanted = changes.iter().filter(|change| change.seconds >= from.since());
+            wanted.filter_map(|change| Some(change.event.as_ref()?.fingerprint)).collect()
+        };
+        let fingerprints = list_fingerprints(&whole);
+        let read = from.find_read(&fingerprints);
+        let events = whole.iter().filter(|change| change.event.is_some());
+        let numbers: HashSet<_> = events.map(|change| (&change.key, change.seq)).collect();
+        let mut next = from.move_to_token(&self.inner.container_rid, page.before.clone());
+        next.enter_page(&fingerprints, &read);
+        let mut entries = Vec::new();
+        let mut changes = Vec::new();
+        let mut bytes = 0;
+        let mut overdue = next.overdue;
+        for (index, &change) in whole.iter().enumerate() {
+            if change.seconds < from.since() {
+                continue;
+            }
+            let Some(event) = &change.event else {
+                // An entity in `rest` is judged with its own page.
+                let last_seq = change.entity.as_ref().map(|(_, last_seq)| *last_seq);
+                let lacks_event = index < page.changes.len()
+                    && last_seq > Some(0)
+                    && !numbers.contains(&(&change.key, last_seq));
+                if lacks_event && self.has_outlived_events(change, &next).await? {
+                    overdue = overdue.saturating_add(1);
+                }
+                continue;
+            };
+            if read.has(event.fingerprint) {
+                next.pass(event.fingerprint);
+                continue;
+            }
+            bytes += event.cost_bytes();
+            if entries.len() >= limit.records || (!entries.is_empty() && bytes > limit.bytes) {
+                return Ok(Unread { entries, changes, next });
+            }
+            next.ordinal += 1;
+            next.seconds = next.seconds.max(change.seconds);
+            next.ttl = event.ttl.map_or(u32::MAX.into(), |ttl| ttl.as_secs());
+            next.overdue = overdue;
+            next.pass(event.fingerprint);
+            entries.push(event.to_entry(next.write()?));
+            changes.push(change);
+        }
+        next.overdue = overdue;
+        next.scanned =
+            page.changes.iter().map(|change| change.seconds).fold(next.scanned, u64::max);
+        next.leave_page(page.after.clone(), &fingerprints, &list_fingerprints(rest));
+        Ok(Unread { entries, changes, next })
+    }
+}
