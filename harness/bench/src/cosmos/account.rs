@@ -62,7 +62,17 @@ impl Account {
         Arc::clone(&self.store)
     }
 
-    /// The maximum number of documents in one page that the relay reads.
+    /// Opens a store with this page size, and with an empty cache of pages.
+    pub(super) async fn open_store(&self, page: u32) -> Result<Arc<CosmosStore>> {
+        let mut config = CosmosConfig::new(self.emulator.connection_string(), DATABASE, CONTAINER);
+        config.max_items = page;
+        let store = CosmosStore::open(config).await?;
+        // The baseline's client knows the ranges too.
+        store.container().read_feed_ranges(None).await?;
+        Ok(Arc::new(store))
+    }
+
+    /// The default number of documents in one page that the relay reads.
     pub(super) fn page(&self) -> u32 {
         self.page
     }

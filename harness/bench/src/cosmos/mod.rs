@@ -13,6 +13,7 @@ use anyhow::Result;
 use postrider_core::{FeedSource, PollInterval};
 use postrider_relay::Relay;
 use postrider_sink_memory::MemorySink;
+use postrider_store_cosmos::CosmosStore;
 use tokio_util::sync::CancellationToken;
 
 use crate::figure::{Goal, Report, Samples};
@@ -24,7 +25,7 @@ const RANGES: u32 = 4;
 /// As `kind = "cosmos"` has it by default.
 const POLL: PollInterval =
     PollInterval { busy: Duration::from_millis(50), idle: Duration::from_secs(1) };
-/// Pages of the second baseline, as large as a loop without exact places might ask for.
+/// The largest `max_items`.
 const LARGE_PAGE: u32 = 1_000;
 const DRAIN: &str = "drain against the SDK's change feed";
 const DRAIN_LARGE: &str = "drain against the same in pages of 1,000";
@@ -71,40 +72,48 @@ async fn measure_drain(report: &mut Report, events: u64, runs: usize) -> Result<
     let mut requests = Vec::new();
     // The first round finds everything cold.
     for round in 0..=runs {
-        // First or last in turn, so that a drift of the machine favours neither.
-        let ours_first = round % 2 == 0;
-        let early =
-            if ours_first { Some(time_relay(&account, events, round).await?) } else { None };
-        let bare = read(&account, events, account.page()).await?;
-        let other = read(&account, events, LARGE_PAGE).await?;
-        let ours = match early {
-            Some(ours) => ours,
-            None => time_relay(&account, events, round).await?,
-        };
+        let (ours, bare) = time_pair(&account, events, account.page(), round).await?;
+        let (ours_large, bare_large) = time_pair(&account, events, LARGE_PAGE, round).await?;
         if round > 0 || runs == 1 {
             same.push((ours.rate, bare.rate));
-            large.push((ours.rate, other.rate));
+            large.push((ours_large.rate, bare_large.rate));
             let charge = |turn: &RunResult| scale_per_thousand(turn.asked.charge, events);
             charges.push((charge(&ours), charge(&bare)));
             requests.push(scale_per_thousand(ours.asked.requests, events));
         }
     }
     report.add_ratio(DRAIN, &same, "events/s", Goal::AtLeast(0.7));
-    report.add_ratio_without_goal(DRAIN_LARGE, &large, "events/s");
+    report.add_ratio(DRAIN_LARGE, &large, "events/s", Goal::AtLeast(0.8));
     report.add_ratio_without_goal("request units per 1,000 events", &charges, "RU");
     report.add_absolute("requests per 1,000 events", &Samples(requests), "", None);
     Ok(())
 }
 
-fn build_relay(account: &Account, name: &str) -> Result<Relay> {
-    let store = account.store();
+/// Times the relay and the SDK. They go first in turn, so that a drift favours neither.
+async fn time_pair(
+    account: &Account,
+    events: u64,
+    page: u32,
+    round: usize,
+) -> Result<(RunResult, RunResult)> {
+    let ours = time_relay(account, events, page, round);
+    let bare = read(account, events, page);
+    if round.is_multiple_of(2) {
+        return Ok((ours.await?, bare.await?));
+    }
+    let bare = bare.await?;
+    Ok((ours.await?, bare))
+}
+
+fn build_relay(store: Arc<CosmosStore>, name: &str) -> Result<Relay> {
     let source = Arc::new(FeedSource::new(Arc::clone(&store), clock(), POLL));
     build_relay_from(name, source, store, Arc::new(MemorySink::counting(clock())))
 }
 
-async fn time_relay(account: &Account, events: u64, round: usize) -> Result<RunResult> {
+async fn time_relay(account: &Account, events: u64, page: u32, round: usize) -> Result<RunResult> {
+    let store = account.open_store(page).await?;
     account.forget()?;
-    let took = drain(build_relay(account, &format!("drain-{round}"))?, events).await?;
+    let took = drain(build_relay(store, &format!("drain-{page}-{round}"))?, events).await?;
     Ok(RunResult { rate: per_second(events, took), asked: account.read_request_counts()? })
 }
 
@@ -119,7 +128,7 @@ async fn measure_idle(report: &mut Report, smoke: bool) -> Result<()> {
     let seconds = report.size().pick(3, 12, 60);
     let account = Account::start(RANGES).await?;
     account.fill(90).await?;
-    let relay = build_relay(&account, "idle")?;
+    let relay = build_relay(account.store(), "idle")?;
     let stop = CancellationToken::new();
     let status = relay.status();
     let mut tasks = tokio::task::JoinSet::new();

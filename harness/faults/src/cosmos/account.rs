@@ -31,6 +31,8 @@ use crate::writer::volume::Volume;
 pub(crate) const DATABASE: &str = "shop";
 pub(crate) const CONTAINER: &str = "orders";
 pub(super) const LEASES: &str = "leases";
+pub(super) const DEFAULT_KEY: &str = "partitionKey";
+pub(super) const OWN_KEY: &str = "customerId";
 /// The topic of events whose documents name none.
 const TOPIC: &str = "events";
 /// How the emulator tells of ranges that it would merge otherwise than the service does.
@@ -41,6 +43,7 @@ const AGAIN: Duration = Duration::from_millis(15);
 /// An emulated account with its two containers.
 pub(crate) struct Account {
     pub(crate) emulator: Cosmos,
+    pub(super) key_property: &'static str,
     store: CosmosStore,
     runtime: Runtime,
 }
@@ -48,21 +51,37 @@ pub(crate) struct Account {
 impl Account {
     /// With two regions, if one is to go.
     pub(crate) fn start(ranges: u32, regions: &[&str]) -> Result<Self> {
+        Self::start_with_key(ranges, regions, DEFAULT_KEY)
+    }
+
+    /// The documents have their key in `key_property`, and in no other property.
+    pub(super) fn start_with_key(
+        ranges: u32,
+        regions: &[&str],
+        key_property: &'static str,
+    ) -> Result<Self> {
         let arguments: Vec<&str> = regions.iter().flat_map(|name| ["--region", *name]).collect();
         let emulator = Cosmos::start_with(&arguments).context("start the Cosmos DB emulator")?;
-        emulator.create_container(DATABASE, CONTAINER, ranges).context("make a container")?;
+        let paths = vec![format!("/{key_property}")];
+        let container = json!({
+            "database": DATABASE, "container": CONTAINER, "ranges": ranges, "partitionKey": paths,
+        });
+        emulator
+            .send_command("POST", "containers", &container.to_string())
+            .context("make a container")?;
         emulator.create_container(DATABASE, LEASES, 1).context("make the lease container")?;
         let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build();
         let runtime = runtime.context("start a runtime")?;
         let mut config = CosmosConfig::new(emulator.connection_string(), DATABASE, CONTAINER);
         LEASES.clone_into(&mut config.lease_container);
+        config.partition_key_paths = paths;
         let store = runtime.block_on(CosmosStore::open(config)).context("open the store")?;
-        Ok(Self { emulator, store, runtime })
+        Ok(Self { emulator, key_property, store, runtime })
     }
 
     /// Writes for a while, on a thread of the caller's.
     pub(super) fn write(&self, task: &WriterTask, volume: &Volume) -> Result<u64> {
-        self.runtime.block_on(write(&self.store, task, volume))
+        self.runtime.block_on(write(self, task, volume))
     }
 
     /// How many events are not settled yet: pending, among the dead letters, or of a range that no
@@ -88,7 +107,7 @@ impl Account {
             for at in 0..keys {
                 let key = format!("probe {at}");
                 let last = round as u64;
-                let batch = build_documents(&key, last, 1, &mut rng);
+                let batch = build_documents(self.key_property, &key, last, 1, &mut rng);
                 while !is_written(&container, &key, &batch, last + 1).await? {
                     tokio::time::sleep(AGAIN).await;
                 }
@@ -100,7 +119,8 @@ impl Account {
 
     /// Saves `count` events after number `last` of a key, and returns what must arrive.
     pub(crate) fn append(&self, key: &str, last: u64, count: u64) -> Result<Vec<ReceivedMessage>> {
-        let batch = build_documents(key, last, count, &mut create_rng(1, last, key));
+        let batch =
+            build_documents(self.key_property, key, last, count, &mut create_rng(1, last, key));
         let container = self.store.container();
         let is_saved = self.runtime.block_on(is_written(&container, key, &batch, last + count))?;
         ensure!(is_saved, "the account did not take the events of {key}");
@@ -169,7 +189,7 @@ pub(super) struct WriterTask {
 }
 
 /// Writes until the time is over; returns how many events. Each key is this writer's own.
-async fn write(store: &CosmosStore, task: &WriterTask, volume: &Volume) -> Result<u64> {
+async fn write(account: &Account, task: &WriterTask, volume: &Volume) -> Result<u64> {
     let mut rng = create_rng(task.seed, task.index, format!("cosmos writer {}", task.writer));
     let begun = Instant::now();
     let mut last: Vec<u64> = vec![0; task.keys];
@@ -178,9 +198,9 @@ async fn write(store: &CosmosStore, task: &WriterTask, volume: &Volume) -> Resul
         let at = rng.random_range(0..task.keys);
         let key = format!("w{}/köln {at}", task.writer);
         let count = if rng.random_bool(0.03) { 40 } else { rng.random_range(1..=4) };
-        let batch = build_documents(&key, last[at], count, &mut rng);
+        let batch = build_documents(account.key_property, &key, last[at], count, &mut rng);
         let next = last[at] + count;
-        while !is_written(&store.current_container().await, &key, &batch, next).await? {
+        while !is_written(&account.store.current_container().await, &key, &batch, next).await? {
             ensure!(begun.elapsed() < task.length * 30, "a writer gets nothing written");
             tokio::time::sleep(AGAIN).await;
         }
@@ -192,9 +212,15 @@ async fn write(store: &CosmosStore, task: &WriterTask, volume: &Volume) -> Resul
 }
 
 /// An entity with its new number, and the events that lead to it.
-fn build_documents(key: &str, last: u64, count: u64, rng: &mut StdRng) -> Vec<Value> {
+fn build_documents(
+    key_property: &str,
+    key: &str,
+    last: u64,
+    count: u64,
+    rng: &mut StdRng,
+) -> Vec<Value> {
     let entity = json!({
-        "id": key.replace('/', "-"), "partitionKey": key, "type": "order",
+        "id": key.replace('/', "-"), key_property: key, "type": "order",
         "data": { "id": key }, "ttl": -1, "lastSeq": last + count,
     });
     let mut all = vec![entity];
@@ -203,7 +229,7 @@ fn build_documents(key: &str, last: u64, count: u64, rng: &mut StdRng) -> Vec<Va
         let size = if rng.random_bool(0.02) { 30_000 } else { rng.random_range(0..300) };
         let text: String = (0..size).map(|_| rng.random_range(' '..'~')).collect();
         all.push(json!({
-            "id": id, "partitionKey": key, "type": "domainEvent",
+            "id": id, key_property: key, "type": "domainEvent",
             "data": { "action": "OrderChanged", "id": id, "n": seq, "text": text },
             "ttl": 864_000, "seq": seq,
         }));
@@ -247,7 +273,8 @@ async fn read_all(container: &ContainerClient) -> Result<Vec<Value>> {
 fn extract_committed(documents: &[Value]) -> Result<(Vec<CommittedEvent>, i64, i64)> {
     let mut keys: BTreeMap<&str, (u64, BTreeMap<u64, &Value>)> = BTreeMap::new();
     for document in documents {
-        let key = document["partitionKey"].as_str().context("a document has a key")?;
+        let key = document[DEFAULT_KEY].as_str().or(document[OWN_KEY].as_str());
+        let key = key.context("a document has a key")?;
         let of_key = keys.entry(key).or_default();
         match document["seq"].as_u64() {
             Some(seq) => ensure!(of_key.1.insert(seq, document).is_none(), "{seq} of {key} twice"),

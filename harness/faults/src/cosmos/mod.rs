@@ -21,7 +21,7 @@ use crate::destination::Destination;
 use crate::driver::ScheduleOutcome;
 use crate::fixture::{SINK, create_folder};
 use crate::relays::{Failpoint, NOT_READY, RESTART_AFTER, Relay, RelaySource, STOP_WITHIN, Setup};
-use crate::schedule::{LEASE_TTL, Schedule};
+use crate::schedule::Schedule;
 use crate::sinks::{SinkKind, servicebus};
 use crate::writer::volume::{FaultClock, Volume};
 use account::{Account, WriterTask};
@@ -30,6 +30,9 @@ use plan::{Fault, Plan, REGIONS};
 pub(crate) use plan::THEMES;
 pub use takeover::measure_takeovers;
 
+/// A lease must outlast four answers, and a busy emulator needs over half a second for one. Each
+/// freeze in `plan.rs` is longer.
+const LEASE_TTL: Duration = Duration::from_secs(3);
 /// Longest that healed relays may need for everything left over, also on a busy machine.
 const SETTLE_WITHIN: Duration = Duration::from_secs(90);
 /// Longest wait for anything that is measured.
@@ -79,7 +82,9 @@ pub fn run_schedule(schedule: &Schedule, sink: SinkKind, binary: &Path) -> Resul
         plan.adapt_to_feed(schedule);
     }
     let folder = create_folder("cosmos", schedule.index)?;
-    let account = Account::start(plan.ranges, plan.regions())?;
+    // Readers of the HTTP feed must see no repetition, so they keep the default pages.
+    let key = if schedule.sink.is_feed() { account::DEFAULT_KEY } else { account::OWN_KEY };
+    let account = Account::start_with_key(plan.ranges, plan.regions(), key)?;
     let destination =
         sink.start(&Schedule { relays: plan.relays, ..schedule.clone() }, folder.path())?;
     let setup = build_setup(binary, folder.path(), &account, &*destination);
@@ -136,11 +141,14 @@ fn build_setup(
     account: &Account,
     destination: &dyn Destination,
 ) -> Setup {
-    let settings = format!(
+    let mut settings = format!(
         "kind = \"cosmos\"\nurl = {:?}\ndatabase = \"shop\"\n\
          container = \"orders\"\npoll_interval = \"100ms\"\n",
         account.emulator.connection_string()
     );
+    if account.key_property == account::OWN_KEY {
+        settings += &format!("partition_key_paths = '/{}'\nmax_items = 1000\n", account::OWN_KEY);
+    }
     let source = RelaySource { settings: vec![settings], from: "" };
     Setup::new(binary, folder, source, destination.list_targets(SINK), LEASE_TTL)
 }
@@ -337,10 +345,10 @@ impl Runner<'_> {
         self.account.emulator.clear_faults().context("heal the account")?;
         self.destination.heal()?;
         self.outage_until = None;
-        for slot in &mut self.slots {
-            if let RelayState::Frozen(_, until) = slot {
-                *until = Instant::now();
-            }
+        // A freeze lasts its whole time, so that the relay wakes without its leases.
+        while self.slots.iter().any(|slot| matches!(slot, RelayState::Frozen(..))) {
+            std::thread::sleep(TICK);
+            self.tick()?;
         }
         Ok(())
     }

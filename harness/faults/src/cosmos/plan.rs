@@ -169,7 +169,7 @@ impl Plan {
         let faults = match theme {
             0 => vec![Fault::Kill { slot }, Fault::Kill { slot: 0 }],
             1 => vec![Fault::Leave { slot, away: pick_millis(rng, 0, 600) }],
-            2 => vec![Fault::Freeze { slot, length: pick_millis(rng, 750, 1_300) }],
+            2 => vec![Fault::Freeze { slot, length: pick_millis(rng, 3_750, 6_500) }],
             3 => vec![split(rng)],
             4 => vec![split(rng), merge(rng)],
             11 => vec![merge(rng)],
@@ -203,7 +203,7 @@ impl Plan {
         let slot = rng.random_range(0..self.relays);
         match rng.random_range(0..12) {
             0 | 1 => Fault::Kill { slot },
-            2 => Fault::Freeze { slot, length: pick_millis(rng, 750, 1_300) },
+            2 => Fault::Freeze { slot, length: pick_millis(rng, 3_750, 6_500) },
             3 => Fault::Leave { slot, away: pick_millis(rng, 0, 600) },
             4 => Fault::Account(pick_throttling(rng)),
             5 => Fault::Account(pick_lost_answer(rng)),
