@@ -40,6 +40,12 @@ pub(crate) struct Args {
     /// Run the postrider in this folder, and build nothing.
     #[arg(long, value_name = "FOLDER", global = true)]
     built: Option<PathBuf>,
+    /// The console's address (default: 127.0.0.1:9180, or a free port).
+    #[arg(long, value_name = "ADDRESS", global = true)]
+    admin: Option<String>,
+    /// The service's address (default: 127.0.0.1:8080, or a free port).
+    #[arg(long, value_name = "ADDRESS", global = true)]
+    listen: Option<String>,
 }
 
 #[derive(clap::Subcommand)]
@@ -88,7 +94,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     };
     let Some(url) = url else { return Ok(ExitCode::SUCCESS) };
     let mut demo = Command::new(folder.join("postrider"));
-    running.start_shown("the demo", demo.arg("demo").args(flags).env(DATABASE, url))?;
+    demo.arg("demo").args(flags);
+    demo.args(args.admin.iter().flat_map(|address| ["--admin", address]));
+    demo.args(args.listen.iter().flat_map(|address| ["--listen", address]));
+    running.start_shown("the demo", demo.env(DATABASE, url))?;
     running.wait_until_stopped()?;
     running.end().map(|()| ExitCode::SUCCESS)
 }
@@ -98,7 +107,7 @@ fn build(setup: &Setup, feature: &str) -> Result<PathBuf> {
     eprintln!("building what is not built yet: a first time takes minutes");
     match setup {
         Setup::Cosmos => excluded::build(&workspace)?,
-        Setup::Postgres => servers::install_postgres()?,
+        Setup::Postgres => servers::install_systems_postgres()?,
         Setup::Sqlserver { .. } => {}
     }
     let mut cargo = workspace.cargo();

@@ -220,6 +220,9 @@ pub(crate) struct DemoArgs {
     /// The address of the contacts service (default: 127.0.0.1:8080, or a free port)
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen)]
     pub(crate) listen: Option<SocketAddr>,
+    /// The address of the console (default: 127.0.0.1:9180, or a free port)
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_listen)]
+    pub(crate) admin: Option<SocketAddr>,
     /// An extra host name for the demo's web page; localhost and IP addresses always work
     #[arg(long, value_name = "NAME")]
     pub(crate) host: Vec<String>,

@@ -204,11 +204,14 @@ fn build_relay_config(
          allow_plain = true\nsigning_keys = [\"{key}\"]\ninclude_types = [\"Contact*\"]\n\n\
          [admin]\ntrust_local_users = true\n"
     );
+    text.extend(args.admin.map(|address| format!("listen = \"{address}\"\n")));
     text.extend(bus.map(Bus::describe_sink));
     if args.wal {
-        // The lease is short, because after a kill the visitor has to wait until it expires.
-        text += &format!("max_rate = {}\n\n[relay]\nlease_ttl = \"5s\"\n", faults::RATE);
+        text += &format!("max_rate = {}\n", faults::RATE);
     }
+    // The lease is short, because a visitor waits for it after a kill, and for a renewal after
+    // a requeue.
+    text += "\n[relay]\nlease_ttl = \"5s\"\n";
     let mut config =
         configuration::from_text(KINDS, &text, "demo", configuration::Requirement::SourceAndSinks)?;
     // Warnings about unsafe settings such as `allow_plain` would not help: the user cannot edit
@@ -263,6 +266,7 @@ async fn show(args: &DemoArgs, data: &Data<'_>, output: Output) -> Result<()> {
     let admin_listener = admin::bind(&config.admin).await?;
     let admin_address = admin_listener.as_ref().map(|bound| bound.url.clone());
     let demo = start_traffic(args, &mut tasks, &service, own, &stop);
+    demo.note.send_replace(data.scratch.map(Scratch::describe_origin).unwrap_or_default());
     let (relays, handle) = Relays::new(config, &route);
     if let Some(listener) = admin_listener {
         service.console_url().get_or_init(|| listener.url.clone());
@@ -368,9 +372,10 @@ fn print_greeting(
         }))?;
         return Ok(());
     }
-    output.print_line(
-        "A contacts service runs here, and Postrider delivers its events to a receiver.",
-    )?;
+    output.print_line(format!(
+        "A contacts service runs here on {}. Postrider delivers its events.",
+        data.scratch.map_or("SQLite", Scratch::name_server)
+    ))?;
     output.print_line("")?;
     output.print_line(format!("  page     http://{address}/"))?;
     output.print_line(format!("  API      http://{address}/docs"))?;

@@ -90,7 +90,7 @@ impl Demo {
                         a href=(self.page) { "contacts service" } " to a receiver."
                     }
                 }
-                button.primary name="fail" value=(!is_failing) {
+                button.primary[self.buttons.is_empty()] name="fail" value=(!is_failing) {
                     (if is_failing { "Repair the receiver" } else { "Make the receiver fail" })
                 }
                 button name="quiet" value=(!is_quiet) {
@@ -101,7 +101,7 @@ impl Demo {
                 form.banner.demo method="post" action=(PATH) {
                     p { strong #figures { (figures) } " " span #note { (note) } }
                     @for button in &self.buttons {
-                        button name="press" value=(button.name) { (button.label) }
+                        button.primary name="press" value=(button.name) { (button.label) }
                     }
                 }
             }

@@ -111,6 +111,20 @@ impl Scratch {
         format!("{} {}", if is_schema { "schema" } else { "database" }, self.name)
     }
 
+    pub(super) fn name_server(&self) -> &'static str {
+        match self.server {
+            Server::Postgres => "PostgreSQL",
+            Server::MySql => "MySQL",
+            Server::SqlServer => "SQL Server",
+            Server::Cosmos => "Cosmos DB",
+        }
+    }
+
+    /// Returns the console's first note.
+    pub(super) fn describe_origin(&self) -> String {
+        format!("The events come from {}.", self.name_server())
+    }
+
     /// Returns the command that removes the schema or database. The command leaves out the URL,
     /// which may hold a password.
     fn format_removal(&self) -> String {
