@@ -88,7 +88,8 @@ postrider_core::codes! {
             "delivery pauses briefly each time the relay moves its slot"
             or "list the standbys by name in synchronous_standby_names";
         Advice Warning WAL_KEEP_SIZE "wal.keep-size" "a stopped relay can fill the server's disk"
-            => "choose a size that fits on the disk, for example 10GB; then, as a superuser, run \
+            => "choose a size that fits on the disk, for example 10GB; set it in your provider's \
+                server parameters, or as a superuser run \
                 ALTER SYSTEM SET max_slot_wal_keep_size = '10GB'; SELECT pg_reload_conf()";
         Progress Problem SLOT_READER "slot.reader"
             "a slot has one reader at a time, so this group gets no events"

@@ -242,7 +242,7 @@ pub(crate) async fn build_advice(shared: &SharedState, report: &ChangesReport) -
     if only_row(&rows)?.cell(0)? {
         advice.weaker.push(codes::WAL_KEEP_SIZE.notice(
             "max_slot_wal_keep_size is -1, so a slow or stopped sink can fill the server's disk \
-             with WAL; set a limit with ALTER SYSTEM. A sink that exceeds the limit needs a new \
+             with WAL; give that parameter a limit. A sink that exceeds the limit needs a new \
              snapshot",
         ));
     }

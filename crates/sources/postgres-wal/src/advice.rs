@@ -272,7 +272,7 @@ impl AdviceBuilder<'_> {
         if settings.keep == "-1" {
             found.push(codes::WAL_KEEP_SIZE.notice(format!(
                 "max_slot_wal_keep_size is -1, so WAL can fill the server's disk while no relay \
-                 reads; set a limit with ALTER SYSTEM. If the slot exceeds the limit, {after_loss}"
+                 reads; give that parameter a limit. If the slot exceeds the limit, {after_loss}"
             )));
         }
         if settings.sender_timeout == "0" {

@@ -39,11 +39,13 @@ postrider_core::codes! {
             or "keep the table's rows until the sink has caught up";
         Advice Warning SLOT_IDLE_TIMEOUT "slot.idle-timeout"
             "the server drops the slot while no relay runs"
-            => "as a superuser run ALTER SYSTEM SET idle_replication_slot_timeout = 0; SELECT \
+            => "change it in your provider's server parameters, or \
+                as a superuser run ALTER SYSTEM SET idle_replication_slot_timeout = 0; SELECT \
                 pg_reload_conf()";
         Advice Warning WAL_SENDER_TIMEOUT "wal.sender-timeout"
             "after a relay's host dies, no other relay can take the slot for a long time"
-            => "as a superuser run ALTER SYSTEM SET wal_sender_timeout = '60s'; SELECT \
+            => "change it in your provider's server parameters, or \
+                as a superuser run ALTER SYSTEM SET wal_sender_timeout = '60s'; SELECT \
                 pg_reload_conf()";
         Advice Note WAL_SPILLS "wal.spills" "large transactions are decoded more slowly"
             or "raise logical_decoding_work_mem for the relay's role";

@@ -234,7 +234,8 @@ impl Wal {
             return refuse(codes::POSTGRES_READ_ONLY, problem, "connect to the primary");
         }
         if level != "logical" {
-            let remedy = "run ALTER SYSTEM SET wal_level = logical and restart the server";
+            let remedy = "set it to logical in your provider's server parameters, or as a \
+                 superuser run ALTER SYSTEM SET wal_level = logical and restart the server";
             return refuse(codes::WAL_LEVEL, &format!("the server's wal_level is {level}"), remedy);
         }
         if !is(0)? {

@@ -62,7 +62,10 @@ pub(crate) async fn check(shared: &SharedState) -> Result<()> {
     for (name, found) in shared.config.list_publications().iter().zip(&found) {
         if found.wal_level != "logical" {
             return Err(Error::permanent(format!("the server's wal_level is {}", found.wal_level))
-                .with_remedy("run ALTER SYSTEM SET wal_level = logical and restart the server")
+                .with_remedy(
+                    "set it to logical in your provider's server parameters, or as a \
+                 superuser run ALTER SYSTEM SET wal_level = logical and restart the server",
+                )
                 .with_code(codes::WAL_LEVEL));
         }
         if !found.has_options {

@@ -270,7 +270,10 @@ async fn examine_switches(connections: &Connections, checklist: &mut Checklist) 
         let remedy = scope.map(|scope| match scope {
             Some(command) => format!("as a superuser run {command} SET {name} = on"),
             None => {
-                format!("as a superuser run ALTER SYSTEM SET {name} = on; SELECT pg_reload_conf()")
+                format!(
+                    "turn it on in your provider's server parameters, or as a superuser run \
+                     ALTER SYSTEM SET {name} = on; SELECT pg_reload_conf()"
+                )
             }
         });
         checklist.record(code, remedy.map(|remedy| Finding::new(format!("{name} is off"), remedy)));
