@@ -16,6 +16,7 @@ import javax.sql.DataSource;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DataSourceTransactionManager;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
+import org.springframework.jdbc.datasource.DriverManagerDataSource;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
@@ -239,8 +240,16 @@ record Steps(DataSource source, Outbox outbox) {
     }
   }
 
+  /** On the same SQLite file, a second connection would wait for the first before any append. */
+  private DataSource openSecondSource() {
+    boolean isSqlite = source instanceof DriverManagerDataSource plain
+        && plain.getUrl().startsWith("jdbc:sqlite:");
+    return new ManualSource(
+        isSqlite ? new DriverManagerDataSource("jdbc:sqlite::memory:") : source);
+  }
+
   private Object runSpringStep(Step step, Outbox one) {
-    var chosen = new SpringOutbox(step.on() == null ? source : new ManualSource(source), one);
+    var chosen = new SpringOutbox(step.on() == null ? source : openSecondSource(), one);
     switch (step.action()) {
       case "append":
         return chosen.append(step.event().toEvent());
