@@ -62,6 +62,12 @@ impl Fixture {
         );
     }
 
+    fn configure_with_default_lease(&self) {
+        self.configure("");
+        let config = self.home.read_lines("postrider.toml").replace("lease_ttl", "# lease_ttl");
+        self.home.write("postrider.toml", config);
+    }
+
     /// A batch of one key: its entity anew, and some events.
     fn write(&self, key: usize, round: usize) {
         self.write_with_ttl(key, round, 864_000);
@@ -236,7 +242,7 @@ fn relays_share_the_ranges_evenly() {
 #[ignore = "needs: cosmos"]
 fn unsent_events_that_may_expire_are_reported() {
     let fixture = Fixture::new(1);
-    fixture.configure("");
+    fixture.configure_with_default_lease();
     let relay = fixture.home.start(&["run"]);
     fixture.write(0, 0);
     eventually("it arrives", || (fixture.count_ids() == EACH).then_some(()));
@@ -372,7 +378,7 @@ fn a_replay_up_to_a_position_ends_with_that_events_second() {
 #[ignore = "needs: cosmos"]
 fn a_run_warns_of_no_pruning_and_fails_on_an_event_without_a_key_until_that_is_skipped() {
     let fixture = Fixture::new(1);
-    fixture.configure("");
+    fixture.configure_with_default_lease();
     let run = |args: &[&str]| fixture.home.postrider(args);
     fixture.write(0, 0);
     let log = run(&["run", "--once"]).expect(0).err;
@@ -394,7 +400,7 @@ fn a_run_warns_of_no_pruning_and_fails_on_an_event_without_a_key_until_that_is_s
 #[ignore = "needs: cosmos"]
 fn a_run_moves_its_checkpoint_past_documents_without_events() {
     let fixture = Fixture::new(1);
-    fixture.configure("");
+    fixture.configure_with_default_lease();
     let run = || {
         fixture.home.postrider(&["run", "--once"]).expect(0);
         let status = fixture.home.postrider(&["status", "--json"]).expect(0).json();
@@ -410,9 +416,7 @@ fn a_run_moves_its_checkpoint_past_documents_without_events() {
 #[ignore = "slow, needs: cosmos"]
 fn two_idle_relays_send_the_lease_container_at_most_a_request_a_second() {
     let fixture = Fixture::new(1);
-    fixture.configure("");
-    let config = fixture.home.read_lines("postrider.toml").replace("lease_ttl", "# lease_ttl");
-    fixture.home.write("postrider.toml", config);
+    fixture.configure_with_default_lease();
     let relays = [(); 2].map(|()| fixture.home.start(&["run"]));
     for relay in &relays {
         relay.wait_for_line("delivering");
