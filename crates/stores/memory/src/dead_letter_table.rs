@@ -15,6 +15,8 @@ use postrider_core::{
 pub(crate) struct DeadLetterIndex {
     pub(crate) by_position: HashMap<Position, DeadLetterId>,
     pub(crate) queues: BTreeMap<Key, BTreeSet<DeadLetterId>>,
+    /// How many are not skipped, including those without a key.
+    pub(crate) blocking: u64,
 }
 
 /// All dead letters by number, and their indexes.
@@ -42,6 +44,7 @@ impl DeadLetterTable {
         let indexes = self.indexes.entry(letter.consumer.clone()).or_default();
         let index = indexes.entry(letter.partition.clone()).or_default();
         index.by_position.insert(letter.entry.position().clone(), letter.id);
+        index.blocking += u64::from(letter.state != DeadLetterState::Skipped);
         if let Some(key) = letter.entry.key()
             && letter.state != DeadLetterState::Skipped
         {
@@ -56,6 +59,7 @@ impl DeadLetterTable {
             .and_then(|indexes| indexes.get_mut(&letter.partition))
             .expect("a letter that is kept stands on its shelf");
         index.by_position.remove(letter.entry.position());
+        index.blocking -= u64::from(letter.state != DeadLetterState::Skipped);
         if let Some(key) = letter.entry.key()
             && let Some(queue) = index.queues.get_mut(key)
         {

@@ -65,9 +65,7 @@ impl DeadLetters for MemoryStore {
         partition: &PartitionId,
     ) -> Result<u64> {
         let tables = self.inner.tables();
-        let queues =
-            tables.letters.find_index(consumer, partition).into_iter().flat_map(|s| &s.queues);
-        Ok(queues.map(|(_, queue)| queue.len() as u64).sum())
+        Ok(tables.letters.find_index(consumer, partition).map_or(0, |index| index.blocking))
     }
 
     async fn released_after(
