@@ -80,6 +80,11 @@ impl Account {
         self.write(self.encode(event, 2));
     }
 
+    /// Saves the entity of a key, with the number of its latest event.
+    pub(super) fn save_entity(&self, key: &str, last_seq: u64) {
+        self.put(&self.orders, &json!({"id": key, "partitionKey": key, "lastSeq": last_seq}));
+    }
+
     /// Appends an event in which these fields replace the usual ones.
     pub(super) fn append_with(&self, event: Event, fields: &Value) {
         let mut document = self.encode(event, 1);

@@ -264,8 +264,12 @@ fn what_a_relay_on_cosmos_shows_is_kept() {
     let account = Account::start();
     let mut seen = Observation::new(&home, &account, |_| String::new());
     let (relay, admin) = seen.deliver(1);
+    // A loss is proven only once the relay has read the entity before and after the gap.
+    account.save_entity("a", 1);
     account.append_after_gap(Event { key: "a", number: 9 });
     eventually("the event arrives", || (seen.receiver.list_accepted().len() == 3).then_some(()));
+    account.save_entity("a", 3);
+    relay.wait_for_line("events were deleted before they were read");
     seen.call("status", "");
     seen.measure(relay, admin);
     seen.finish();
