@@ -1,7 +1,8 @@
 //! Builds the scripts that an application runs with its own migration tool.
 //!
 //! Invariant: the scripts' transactions nest inside the tool's transaction, so they never commit
-//! the tool's work.
+//! the tool's work. No transaction spans batches, which MARS would refuse. No variable is declared
+//! outside dynamic SQL, because EF Core's scripts join the batches.
 
 use postrider_adapter::Migration;
 use postrider_core::Result;
@@ -10,18 +11,22 @@ use crate::config::SqlServerConfig;
 use crate::migrate::{SCHEMA_VERSION, format_first_partitions, select_scripts, split_batches};
 use crate::names::SchemaName;
 
-const SAVE_OPTIONS: &str = "declare @options int = @@options;
-exec sp_set_session_context N'postrider.options', @options;
+const SAVE_OPTIONS: &str = "exec (N'declare @options int = @@options;
+    exec sp_set_session_context N''postrider.options'', @options;');
 go
 ";
 
-const RESTORE_OPTIONS: &str =
-    "declare @options int = convert(int, session_context(N'postrider.options'));
-exec sp_set_session_context N'postrider.options', null;
-if @options & 32 = 0
+const RESTORE_OPTIONS: &str = "if convert(int, session_context(N'postrider.options')) & 32 = 0
     set ansi_nulls off;
-if @options & 16384 = 0
+if convert(int, session_context(N'postrider.options')) & 16384 = 0
     set xact_abort off;
+exec sp_set_session_context N'postrider.options', null;
+go
+";
+
+/// Repeats the setting of `sql/prepare_babelfish.sql`, which ends with the dynamic SQL around it.
+const ALLOW_ROWVERSION: &str = "if serverproperty(N'BabelfishVersion') is not null
+    exec sp_babelfish_configure 'babelfishpg_tsql.escape_hatch_rowversion', 'ignore';
 go
 ";
 
@@ -44,7 +49,14 @@ fn scope_options(script: &str) -> String {
     let is_plain =
         |line: &&str| line.is_empty() || line.starts_with("--") || SESSION_LINES.contains(line);
     let mut scoped = String::new();
-    for run in lines.chunk_by(|a, b| SESSION_LINES.contains(a) == SESSION_LINES.contains(b)) {
+    let mut is_in_transaction = false;
+    for run in lines.chunk_by(|a, b| !SESSION_LINES.contains(a) && !SESSION_LINES.contains(b)) {
+        match run {
+            ["begin transaction;"] => is_in_transaction = true,
+            ["commit transaction;"] => is_in_transaction = false,
+            ["go"] if is_in_transaction => continue,
+            _ => {}
+        }
         let mut text = run.join("\n");
         if !run.iter().all(is_plain) {
             text = format!(
@@ -66,7 +78,7 @@ pub(crate) fn format_tool_script(
     let scripts = select_scripts(migration.from.into());
     let scripts = scope_options(&SchemaName::new(&config.schema).fill(&scripts));
     let partitions = format_first_partitions(config);
-    Ok(format!("{heading}{SAVE_OPTIONS}{scripts}{RESTORE_OPTIONS}{partitions}"))
+    Ok(format!("{heading}{ALLOW_ROWVERSION}{SAVE_OPTIONS}{scripts}{RESTORE_OPTIONS}{partitions}"))
 }
 
 /// Returns the script that `init --sql --inbox` prints.
@@ -91,19 +103,37 @@ fn select_cursor_batches() -> String {
 mod tests {
     use super::*;
 
+    fn strip_texts(script: &str) -> String {
+        let code = Vec::from_iter(script.lines().filter(|line| !line.starts_with("--"))).join("\n");
+        code.split('\'').step_by(2).collect()
+    }
+
+    #[test]
+    fn batches_declare_nothing_and_end_their_own_transactions() {
+        let config = SqlServerConfig::new("");
+        let whole =
+            format_tool_script(&config, Migration { from: 0, statements: &[] }).expect("a script");
+        for script in [whole, format_inbox_script(&config)] {
+            let outside = strip_texts(&script);
+            assert!(!outside.contains('@') && outside.contains("begin transaction;"), "{outside}");
+            for batch in split_batches(&outside) {
+                let count = |text| batch.matches(text).count();
+                assert_eq!(count("begin transaction;"), count("commit transaction;"), "{batch}");
+            }
+        }
+    }
+
     #[test]
     fn only_transactions_and_options_that_are_restored_reach_the_session() {
         let script = select_scripts(0);
-        let scoped = scope_options(&script);
-        let code = Vec::from_iter(scoped.lines().filter(|line| !line.starts_with("--"))).join("\n");
-        let outside: String = code.split('\'').step_by(2).collect();
+        let outside = strip_texts(&scope_options(&script));
         for line in outside.lines().filter(|line| !line.is_empty()) {
             assert!(
                 line == "exec sp_executesql N, N, N;" || SESSION_LINES.contains(&line),
                 "{line}"
             );
         }
-        for line in SESSION_LINES {
+        for line in SESSION_LINES.into_iter().filter(|line| *line != "go") {
             let count = |text: &str| text.lines().filter(|one| *one == line).count();
             assert_eq!(count(&outside), count(&script), "{line}");
         }
