@@ -29,8 +29,8 @@ use crate::output::{Cell, Output, TextStyle};
 const PAGE: BatchLimit = BatchLimit { records: 1024, bytes: 4 * 1024 * 1024 };
 /// The WAL source counts pending events exactly below this number, and may estimate above it.
 const EXACT_PENDING_EVENTS: u64 = 10_000;
-const UNSUPPORTED: &str = "postrider verify does not support Cosmos DB, or events that are \
-     written as WAL messages; use postrider status --check";
+const UNSUPPORTED: &str = "postrider verify does not support Cosmos DB, a feed on a SQL Server \
+     table, or events that are written as WAL messages; use postrider status --check";
 
 /// One consumer's counts. They are summed over all partitions, because dead letters move to
 /// successor partitions.

@@ -141,8 +141,13 @@ impl Checkpoints for SqlServerStore {
 
     async fn progress(&self) -> Result<Vec<ConsumerProgress>> {
         let action = "read the consumers' progress";
-        let rows = self.select(action, sql::CHECKPOINT_PROGRESS, &[]).await?;
-        rows.iter().map(decode_progress).collect()
+        let sets = match &self.inner.table {
+            Some(table) => {
+                self.inner.connections.run(action, &table.statements.progress, &[]).await?
+            }
+            None => self.run(action, sql::CHECKPOINT_PROGRESS, &[]).await?,
+        };
+        sets.iter().flatten().map(decode_progress).collect()
     }
 
     async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {

@@ -12,6 +12,7 @@ use postrider_transport::TlsConfig;
 use postrider_transport::connection_string::url_error;
 
 use crate::address::Address;
+use crate::table::TableConfig;
 use crate::tokens::AccessTokens;
 
 /// Longest name of a schema, in characters: the names of its objects and locks are built from it.
@@ -74,6 +75,9 @@ pub struct SqlServerConfig {
     /// The TLS certificates, and whether unencrypted connections to other hosts are allowed.
     #[setting(flatten)]
     pub tls: TlsConfig,
+    /// A feed on a table of your own, to read in place of the outbox.
+    #[setting(flatten)]
+    pub table: TableConfig,
     /// What to do on opening if the tables are missing or have an older version.
     #[setting(skip)]
     pub on_open: SchemaOnOpen,
@@ -95,6 +99,7 @@ impl SqlServerConfig {
     pub fn check(&self) -> Result<()> {
         self.check_ranges()?;
         check_schema(&self.schema)?;
+        self.table.check()?;
         self.build_tokens()?;
         self.parse_address().map(drop)
     }

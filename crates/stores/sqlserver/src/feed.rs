@@ -8,21 +8,23 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use postrider_core::limits::MAX_PARTITIONS;
 use postrider_core::store::{RowDecoder, to_i64, to_timestamp, unknown_partition_error};
 use postrider_core::ulid::Ulid;
 use postrider_core::{
-    BatchLimit, ConsumerName, Entry, Error, Feed, FeedPage, LaterEvents, PartitionId, Position,
-    Result, Successor, Timestamp,
+    BatchLimit, ConsumerName, Entry, Error, Feed, FeedPage, LaterEvents, ListedPartition,
+    PartitionId, PartitionState, Position, Result, Successor, Timestamp,
 };
 use postrider_transport::AnswerSize;
 use tiberius::Row;
 
 use crate::SqlServerStore;
-use crate::connections::Param;
+use crate::connections::{Param, ResultSets};
 use crate::error::short_answer_error;
 use crate::names::check_no_trailing_space;
 use crate::row::{RowCells, get_number, get_optional_number, get_position};
 use crate::sql;
+use crate::table::TableFeed;
 
 /// A reader of an idle partition gets the partition's stored time as its position. That time is
 /// moved to the present when it is this old, in milliseconds.
@@ -32,13 +34,6 @@ const IDLE_ADVANCE_MS: i64 = 1_000;
 const LARGE_ROW_BYTES: i64 = 1 << 20;
 /// The latest time that `datetime2` can hold, in milliseconds since 1970.
 const LAST_MS: i64 = 253_402_300_799_999;
-
-/// Returns a partition's index and count as SQL integers.
-fn to_sql_numbers(id: &PartitionId) -> Result<(i32, i32)> {
-    let numbers = id.to_numbers().ok_or_else(|| unknown_partition_error(id))?;
-    let whole = |number| i32::try_from(number).map_err(|_| unknown_partition_error(id));
-    Ok((whole(numbers.0)?, whole(numbers.1)?))
-}
 
 fn decode_partition(row: &Row) -> Result<PartitionId> {
     let part = |at, what| -> Result<u32> {
@@ -61,16 +56,24 @@ fn pick_later(after: &Position, time_ms: Option<i64>) -> Result<Position> {
 }
 
 /// Decodes a page's entries up to its limit. Also returns how many rows the server found.
-fn decode_entries(rows: &[Row], limit: BatchLimit) -> Result<(Vec<Entry>, usize)> {
+fn decode_entries(
+    rows: &[Row],
+    limit: BatchLimit,
+    table: Option<&TableFeed>,
+) -> Result<(Vec<Entry>, usize)> {
     let mut decoder = RowDecoder::default();
     let mut page: Vec<Entry> = Vec::with_capacity(rows.len());
     let mut bytes = 0usize;
     let mut found = 0;
     for row in rows {
         found = usize::try_from(get_number(row, 10, "found")?).unwrap_or(usize::MAX);
-        let at = get_position(row, 0, "ulid")?;
-        let appended_at = to_timestamp(get_number(row, 1, "appended_ms")?);
-        let entry = decoder.read_bounded_entry(&RowCells(row), 2, at, appended_at)?;
+        let entry = if let Some(table) = table {
+            table.decode(&mut decoder, row)?
+        } else {
+            let at = get_position(row, 0, "ulid")?;
+            let appended_at = to_timestamp(get_number(row, 1, "appended_ms")?);
+            decoder.read_bounded_entry(&RowCells(row), 2, at, appended_at)?
+        };
         bytes = bytes.saturating_add(entry.cost_bytes());
         if !page.is_empty() && bytes > limit.bytes {
             break;
@@ -84,8 +87,36 @@ fn decode_entries(rows: &[Row], limit: BatchLimit) -> Result<(Vec<Entry>, usize)
 const POSITION_PAGE: i64 = 1_000;
 
 impl SqlServerStore {
+    /// Returns a partition's index and count as SQL integers.
+    fn to_sql_numbers(&self, id: &PartitionId) -> Result<(i32, i32)> {
+        if let Some(table) = &self.inner.table {
+            return table.find_shard(id);
+        }
+        let numbers = id.to_numbers().ok_or_else(|| unknown_partition_error(id))?;
+        let whole = |number| i32::try_from(number).map_err(|_| unknown_partition_error(id));
+        Ok((whole(numbers.0)?, whole(numbers.1)?))
+    }
+
+    async fn query_page(&self, action: &'static str, params: &[Param<'_>]) -> Result<ResultSets> {
+        match &self.inner.table {
+            Some(table) => self.inner.connections.run(action, &table.statements.read, params).await,
+            None => self.run(action, sql::FEED_READ, params).await,
+        }
+    }
+
+    /// Returns the row of `feed_position.sql`. For a user's table, its position is always the head.
+    async fn query_position(&self, id: &PartitionId, time_ms: Option<i64>) -> Result<Row> {
+        let (index, count) = self.to_sql_numbers(id)?;
+        let action = "find a position";
+        let Some(table) = &self.inner.table else {
+            return self.read_row(action, sql::FEED_POSITION, &[&index, &count, &time_ms]).await;
+        };
+        let sets = self.inner.connections.run(action, &table.statements.head, &[&index]).await?;
+        sets.into_iter().flatten().next().ok_or_else(|| short_answer_error(action))
+    }
+
     async fn find_successors(&self, id: &PartitionId, generation: i64) -> Result<Vec<Successor>> {
-        let (index, count) = to_sql_numbers(id)?;
+        let (index, count) = self.to_sql_numbers(id)?;
         let params: [Param<'_>; 3] = [&index, &count, &generation];
         let action = "find the successor partitions";
         let rows = self.select(action, sql::PARTITION_SUCCESSORS, &params).await?;
@@ -103,13 +134,17 @@ impl SqlServerStore {
         after: &Position,
         status: &Row,
     ) -> Result<Position> {
+        // Moving the time of a user's feed would override the `time_hint` of its writers.
+        if self.inner.table.is_some() {
+            return Ok(after.clone());
+        }
         let now_ms = get_number(status, 4, "now_ms")?;
         let state_ms = get_optional_number(status, 3, "state_ms")?;
         let known = state_ms.filter(|ms| now_ms - ms < IDLE_ADVANCE_MS);
         if known.is_some() {
             return pick_later(after, known);
         }
-        let (index, count) = to_sql_numbers(id)?;
+        let (index, count) = self.to_sql_numbers(id)?;
         let params: [Param<'_>; 3] = [&index, &count, &after.as_bytes()];
         let action = "advance the position of an idle partition";
         let row = self.read_row(action, sql::FEED_QUIET, &params).await?;
@@ -117,9 +152,7 @@ impl SqlServerStore {
     }
 
     async fn find_position(&self, id: &PartitionId, time_ms: Option<i64>) -> Result<Position> {
-        let (index, count) = to_sql_numbers(id)?;
-        let params: [Param<'_>; 3] = [&index, &count, &time_ms];
-        let row = self.read_row("find a position", sql::FEED_POSITION, &params).await?;
+        let row = self.query_position(id, time_ms).await?;
         get_optional_number(&row, 0, "number")?.ok_or_else(|| unknown_partition_error(id))?;
         get_position(&row, 1, "position")
     }
@@ -130,6 +163,10 @@ impl SqlServerStore {
     /// # Errors
     /// `Permanent` if `count` is too large, or is not a multiple of the present number.
     pub async fn raise_partitions(&self, count: u32) -> Result<()> {
+        if self.inner.table.is_some() {
+            return Err(Error::unsupported("the writers of a table's feed choose its shards")
+                .with_remedy("see docs/stores/sqlserver-tables.md"));
+        }
         let count = i32::try_from(count).unwrap_or(i32::MAX);
         self.run("raise the number of partitions", sql::PARTITION_RAISE, &[&count]).await.map(drop)
     }
@@ -142,14 +179,34 @@ impl Feed for SqlServerStore {
     }
 
     fn later_events(&self) -> Option<Arc<dyn LaterEvents>> {
-        Some(Arc::new(self.clone()))
+        self.inner.table.is_none().then(|| Arc::new(self.clone()) as _)
     }
 
     async fn partitions(&self, consumer: &ConsumerName) -> Result<Vec<PartitionId>> {
         check_no_trailing_space("consumer", consumer.as_str())?;
+        if let Some(table) = &self.inner.table {
+            return Ok(table.partitions.clone());
+        }
         let action = "list the partitions";
         let rows = self.select(action, sql::PARTITIONS_OF_CONSUMER, &[&consumer.as_str()]).await?;
         rows.iter().map(decode_partition).collect()
+    }
+
+    async fn list_partitions(&self) -> Result<Vec<ListedPartition>> {
+        if let Some(table) = &self.inner.table {
+            let state = PartitionState::Open;
+            let list = |(number, id)| ListedPartition { id, number, parent: None, state };
+            return Ok((0..).zip(table.partitions.clone()).map(list).collect());
+        }
+        let rows = self.select("list the partitions", sql::PARTITION_COUNTS, &[]).await?;
+        let first = rows.iter().map(decode_partition).collect::<Result<Vec<_>>>()?;
+        let counts = first.iter().filter_map(PartitionId::to_numbers).map(|(_, count)| count);
+        let counts = Vec::from_iter(counts);
+        if !counts.is_sorted_by(|a, b| a < b) || counts.iter().any(|count| *count > MAX_PARTITIONS)
+        {
+            return Err(Error::corrupt("the database lists invalid numbers of partitions"));
+        }
+        Ok(ListedPartition::list_generations(&counts))
     }
 
     async fn read(
@@ -159,7 +216,7 @@ impl Feed for SqlServerStore {
         limit: BatchLimit,
     ) -> Result<FeedPage> {
         after.to_ulid()?;
-        let (index, count) = to_sql_numbers(partition)?;
+        let (index, count) = self.to_sql_numbers(partition)?;
         let records = self.inner.page_size.choose(limit);
         let bytes = to_i64(limit.bytes);
         let action = "read the feed";
@@ -169,7 +226,7 @@ impl Feed for SqlServerStore {
         // The guard is declared before the rows, so that it is released only after the rows are
         // freed.
         let mut large_read_guard = None;
-        let read = self.run(action, sql::FEED_READ, &params);
+        let read = self.query_page(action, &params);
         let mut sets = AnswerSize::for_page(limit.bytes).apply_to(read).await?;
         // Only the first row can exceed the page's limit. The server has then sent only the start
         // of that row, and a second read fetches it whole.
@@ -180,13 +237,13 @@ impl Feed for SqlServerStore {
             let params: [Param<'_>; 6] = [&index, &count, &cursor, &1i32, &bytes, &i64::MAX];
             let found = usize::try_from(get_number(first, 10, "found")?).unwrap_or(usize::MAX);
             self.inner.page_size.adjust(found, 1);
-            sets = self.run(action, sql::FEED_READ, &params).await?;
+            sets = self.query_page(action, &params).await?;
         }
         let [status, rows] = &sets[..] else { return Err(short_answer_error(action)) };
         let status = status.first().ok_or_else(|| short_answer_error(action))?;
         get_optional_number(status, 0, "number")?
             .ok_or_else(|| unknown_partition_error(partition))?;
-        let (entries, found) = decode_entries(rows, limit)?;
+        let (entries, found) = decode_entries(rows, limit, self.inner.table.as_ref())?;
         if let Some(last) = entries.last() {
             if large_read_guard.is_none() {
                 self.inner.page_size.adjust(found, entries.len());
@@ -204,16 +261,18 @@ impl Feed for SqlServerStore {
     }
 
     async fn head(&self, partition: &PartitionId) -> Result<Position> {
+        // A back-fill can put more into a table's outbox than one statement moves.
+        if self.inner.table.is_some() {
+            return self.mark(partition).await;
+        }
         self.find_position(partition, None).await
     }
 
     /// Moves all committed events into the feed, and returns the head. One statement moves a
     /// limited number of pages, so it is repeated while its last page is full.
     async fn mark(&self, partition: &PartitionId) -> Result<Position> {
-        let (index, count) = to_sql_numbers(partition)?;
-        let params: [Param<'_>; 3] = [&index, &count, &None::<i64>];
         loop {
-            let row = self.read_row("find a position", sql::FEED_POSITION, &params).await?;
+            let row = self.query_position(partition, None).await?;
             if get_number(&row, 2, "found")? < POSITION_PAGE {
                 return get_position(&row, 1, "position");
             }
@@ -222,8 +281,11 @@ impl Feed for SqlServerStore {
 
     async fn position_at(&self, partition: &PartitionId, time: Timestamp) -> Result<Position> {
         if time == Timestamp::default() {
-            to_sql_numbers(partition)?;
+            self.to_sql_numbers(partition)?;
             return Ok(Position::START);
+        }
+        if self.inner.table.is_some() {
+            return Ok(self.mark(partition).await?.to_ulid()?.min(Ulid::from_time(time)).into());
         }
         self.find_position(partition, Some(to_i64(time.as_millis()).min(LAST_MS))).await
     }

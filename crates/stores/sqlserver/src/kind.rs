@@ -2,6 +2,8 @@
 //!
 //! Invariant: the connection string is never shown, because it may hold a password.
 
+use std::sync::LazyLock;
+
 use async_trait::async_trait;
 use postrider_adapter::text::escape;
 use postrider_adapter::{
@@ -13,7 +15,9 @@ use postrider_core::{Error, GroupName, Notice, Result, SchemaOnOpen, Step, codes
 use postrider_settings::{Section, Settings};
 
 use crate::tool_script::format_tool_script;
-use crate::{SCHEMA_VERSION, SqlServerConfig, SqlServerStore, schema_sql, sqlserver_error};
+use crate::{
+    SCHEMA_VERSION, SqlServerConfig, SqlServerStore, TableConfig, schema_sql, sqlserver_error,
+};
 
 const ASSUMPTIONS: Assumptions = &[
     ("login", "the server accepts the client's handshake and login"),
@@ -67,7 +71,9 @@ impl Declare for SqlServerKind {
 #[async_trait]
 impl SourceAdapter for SqlServerKind {
     fn describe(&self, section: &Section) -> String {
-        format!("sqlserver {}.outbox", escape(&SqlServerConfig::read(section).schema))
+        let config = SqlServerConfig::read(section);
+        let outbox = config.table.outbox.unwrap_or_else(|| format!("{}.outbox", config.schema));
+        format!("sqlserver {}", escape(&outbox))
     }
 
     fn check(&self, section: &Section) -> Result<()> {
@@ -145,7 +151,10 @@ impl SourceAdapter for SqlServerKind {
     }
 
     fn plan_probe(&self, _: &Section, probe: &ProbeRequest<'_>) -> Result<ScratchSettings> {
-        Ok(ScratchSettings::new(&[("schema", probe.name)], &[]))
+        // A probe must not read the user's table, or it would send real events.
+        static TABLE_KEYS: LazyLock<Vec<&str>> =
+            LazyLock::new(|| TableConfig::keys().iter().map(|key| key.name).collect());
+        Ok(ScratchSettings::new(&[("schema", probe.name)], &TABLE_KEYS))
     }
 
     async fn open_writer(&self, section: &Section) -> Result<Writer> {

@@ -33,6 +33,7 @@ mod page_size;
 mod retention;
 mod row;
 mod sql;
+mod table;
 mod tls;
 mod tokens;
 #[cfg(feature = "kind")]
@@ -56,6 +57,7 @@ pub use inbox::SqlServerInbox;
 pub use migrate::{SCHEMA_VERSION, schema_sql};
 pub use postrider_core::{EntraCredential, SchemaOnOpen};
 pub use postrider_transport::TlsConfig;
+pub use table::TableConfig;
 pub use tiberius;
 pub use tokens::AccessTokens;
 
@@ -75,6 +77,7 @@ struct Inner {
     connections: Connections,
     names: SchemaName,
     identity: String,
+    table: Option<table::TableFeed>,
     page_size: page_size::PageSize,
     /// Held while a large event is fetched, so that the partitions do not all fetch one at the same
     /// moment.
@@ -103,11 +106,13 @@ impl SqlServerStore {
             let connections = Connections::new(&options)?;
             let names = SchemaName::new(&options.schema);
             let id = migrate::open(&connections, &options, &names).await?;
-            let identity = format!("sqlserver:{id}");
+            let table = table::TableFeed::open(&connections, &options, &names).await?;
+            let identity = format!("sqlserver:{id}{}", table.as_ref().map_or("", |it| &it.suffix));
             let inner = Inner {
                 connections,
                 names,
                 identity,
+                table,
                 page_size: page_size::PageSize::new(),
                 large_read: tokio::sync::Mutex::new(()),
                 new_events: Notify::default(),

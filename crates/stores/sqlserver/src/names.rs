@@ -17,7 +17,7 @@ pub(crate) struct SchemaName {
 
 impl SchemaName {
     pub(crate) fn new(schema: &str) -> Self {
-        Self { schema: format!("[{}]", schema.replace(']', "]]")) }
+        Self { schema: quote_name(schema) }
     }
 
     /// Replaces the schema name in `text`. String literals need no escaping, because a schema name
@@ -25,6 +25,10 @@ impl SchemaName {
     pub(crate) fn fill(&self, text: &str) -> String {
         text.replace(PLACEHOLDER, &self.schema)
     }
+}
+
+pub(crate) fn quote_name(name: &str) -> String {
+    format!("[{}]", name.replace(']', "]]"))
 }
 
 /// Refuses a name with a trailing space, which SQL Server ignores in comparisons.

@@ -1,8 +1,8 @@
 //! Embeds the statements that the store sends, one file each in `sql/`.
 //!
-//! Invariant: all other SQL is for installing or removing a schema, so tests that check these files
-//! cover everything that a relay or an append sends. The files name the schema as `[changefeed]`
-//! (`names.rs`).
+//! Invariant: all other SQL installs or removes a schema, or reads a user's table (`table/`). So
+//! tests that check these files cover everything that an append or the outbox's relay sends. The
+//! files name the schema as `[changefeed]` (`names.rs`).
 
 macro_rules! texts {
     ($($name:ident = $file:literal;)*) => {
@@ -25,6 +25,7 @@ texts! {
     CHECKPOINT_ADVANCE = "checkpoint_advance";
     CHECKPOINT_FILTERED = "checkpoint_filtered";
     CHECKPOINT_FINISH = "checkpoint_finish";
+    CHECKPOINT_FOREIGN = "checkpoint_foreign";
     CHECKPOINT_PROGRESS = "checkpoint_progress";
     CHECKPOINT_READ = "checkpoint_read";
     CHECKPOINT_REMOVE = "checkpoint_remove";
@@ -65,6 +66,7 @@ texts! {
     LEASE_LIST = "lease_list";
     LEASE_RELAYS = "lease_relays";
     LEASE_RELEASE = "lease_release";
+    PARTITION_COUNTS = "partition_counts";
     PARTITION_FIRST = "partition_first";
     PARTITION_RAISE = "partition_raise";
     PARTITION_SUCCESSORS = "partition_successors";

@@ -12,4 +12,5 @@ mod parser;
 mod quoting;
 mod rights;
 mod rules;
+mod tables;
 mod text;

@@ -10,7 +10,7 @@ use crate::sql::rights::read_statements;
 use crate::sql::text::{FILES, Feed, Mode, find_literals, split_batches};
 
 /// Returns the code without comments, with `Q` for each quoted name and `L` for each literal.
-fn strip_quoted(text: &str) -> String {
+pub(super) fn strip_quoted(text: &str) -> String {
     let mut code = String::new();
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {

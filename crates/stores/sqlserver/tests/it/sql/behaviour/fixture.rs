@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use postrider_store_sqlserver::{SqlServerConfig, TableConfig};
 use tiberius::error::Error;
 use tiberius::{AuthMethod, Client, Config, Row};
 use tokio::net::TcpStream;
@@ -154,6 +155,13 @@ impl Fixture {
         text.replace("[changefeed", &format!("[{}", self.schema))
             .replace("changefeed.", &format!("{}.", self.schema))
             .replace("myservice", &self.mine)
+    }
+
+    /// Returns the settings of a store that reads the feed of `myservice.MyEvent`.
+    pub(crate) fn configure_store(&self, table: TableConfig) -> SqlServerConfig {
+        let table = table.outbox(format!("{}.MyEvent", self.mine)).feed_schema(&self.schema);
+        let url = std::env::var(SERVER).expect("it names a server");
+        SqlServerConfig::new(url).schema(&self.schema).table(table)
     }
 
     /// A new connection as the user of the connection string.

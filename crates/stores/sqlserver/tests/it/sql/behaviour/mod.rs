@@ -20,6 +20,7 @@ mod ready_made;
 mod retention;
 mod scenarios;
 mod serialised;
+mod tables;
 mod transactions;
 mod ulids;
 mod upgrade;
