@@ -129,6 +129,8 @@ jobs:
       GIT_CONFIG_COUNT: "1"
       GIT_CONFIG_KEY_0: safe.directory
       GIT_CONFIG_VALUE_0: "*"
+      # The part `clients` then tests C# with its real drivers, EF Core and the Cosmos DB client.
+      POSTRIDER_TEST_NUGET: "1"
       POSTRIDER_TEST_SQLSERVER: Server=sqlserver,1433;Database=shop_test;User ID=sa;Password=Only-in-CI-1;TrustServerCertificate=true
     steps:
       - uses: actions/checkout@v4
@@ -146,39 +148,30 @@ jobs:
           key: ${{ matrix.part }}
       - run: cargo xtask test ${{ matrix.part }}
 
-  servicebus:
-    name: Microsoft's Service Bus emulator
+  emulators:
+    name: Microsoft's emulator (${{ matrix.part }})
+    strategy:
+      fail-fast: false
+      # Both keys are the public ones of the emulators.
+      matrix:
+        include:
+          - part: servicebus
+            servicebus: Endpoint=sb://127.0.0.1;SharedAccessKeyName=RootManageSharedAccessKey;SharedAccessKey=SAS_KEY_VALUE;UseDevelopmentEmulator=true
+          - part: cosmos
+            cosmos: AccountEndpoint=https://127.0.0.1:8081/;AccountKey=C2y6yDjf5/R+ob0N8A7Cgv30VRDJIWEHLM+4QDU5DE2nQ9nDuVTqobD4b8mGGyPMbIZnqyMsEcaGQy67XIw/Jw==;
     runs-on: ubuntu-latest
-    timeout-minutes: 60
-    container:
-      image: buildpack-deps:bookworm
-      options: --init --privileged
-    services:
-      # The emulator keeps its messages here.
-      sqlserver:
-        image: mcr.microsoft.com/mssql/server:2022-latest
-        env:
-          ACCEPT_EULA: "Y"
-          MSSQL_SA_PASSWORD: Only-in-CI-1
-      # It starts before the checkout, so it has the image's own queues. The image has no shell for
-      # a health check, so the test waits for it.
-      servicebus:
-        image: mcr.microsoft.com/azure-messaging/servicebus-emulator:latest
-        env:
-          ACCEPT_EULA: "Y"
-          SQL_SERVER: sqlserver
-          MSSQL_SA_PASSWORD: Only-in-CI-1
-          SQL_WAIT_INTERVAL: "60"
+    timeout-minutes: 90
     env:
       CARGO_INCREMENTAL: "0"
-      GIT_CONFIG_COUNT: "1"
-      GIT_CONFIG_KEY_0: safe.directory
-      GIT_CONFIG_VALUE_0: "*"
-      POSTRIDER_TEST_SERVICEBUS: Endpoint=sb://servicebus;SharedAccessKeyName=RootManageSharedAccessKey;SharedAccessKey=SAS_KEY_VALUE;UseDevelopmentEmulator=true
+      POSTRIDER_TEST_SERVICEBUS: ${{ matrix.servicebus }}
+      POSTRIDER_TEST_COSMOS: ${{ matrix.cosmos }}
+      # The Cosmos DB emulator signs its own certificate.
+      AZURE_COSMOS_EMULATOR_SERVER_CERT_VALIDATION_DISABLED: "true"
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      - run: docker compose --file harness/emulators/microsoft/compose.yaml up --detach ${{ matrix.part }}
       - uses: dtolnay/rust-toolchain@master
         with:
           toolchain: 1.95.0
@@ -188,5 +181,5 @@ jobs:
           node-version: 20.20.2
       - uses: Swatinem/rust-cache@v2
         with:
-          key: servicebus
-      - run: cargo xtask test servicebus
+          key: ${{ matrix.part }}
+      - run: cargo xtask test ${{ matrix.part }}

@@ -165,12 +165,14 @@ fn run_relay(stage: &Stage, launcher: &[&str]) -> Result<RelayExit> {
     sandbox.deliver(relay.args(["run", "--init", "--config"]).arg(config), state.path())
 }
 
-/// Lints the workflows, and checks that their only commands are xtask's and `cargo test`.
+/// Lints the workflows, and checks that they run only xtask, `cargo test` and Docker Compose.
 pub(super) fn lint_workflows(stage: &Stage) -> Result<()> {
     for file in std::fs::read_dir(stage.workspace.root.join(".github/workflows"))? {
         let path = file?.path();
         for (_, command) in read(&path)?.lines().filter_map(|line| line.split_once(" run: ")) {
-            let is_ours = ["cargo xtask ", "cargo test "].iter().any(|it| command.starts_with(it));
+            let is_ours = ["cargo xtask ", "cargo test ", "docker compose "]
+                .iter()
+                .any(|it| command.starts_with(it));
             // The runner replaces `${{ … }}` before the shell sees the command.
             let pieces =
                 command.split("${{").map(|piece| piece.rsplit("}}").next().unwrap_or(piece));

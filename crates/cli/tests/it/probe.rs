@@ -205,6 +205,26 @@ fn cosmos_db_reaches_service_bus_and_only_what_was_seen_is_claimed() {
     expect_assumptions(&report, "not-observed", &seen);
 }
 
+/// `POSTRIDER_TEST_COSMOS` names Microsoft's full emulator. Without it, the in-memory one is used.
+#[cfg(feature = "cosmos")]
+#[test]
+#[ignore = "needs: cosmos"]
+fn the_named_cosmos_emulator_behaves_as_assumed() {
+    use postrider::cosmos::{CosmosConfig, create_containers};
+    let home = Home::new();
+    let runtime = Runtime::new().expect("a runtime");
+    let own = postrider_servers::cosmos::Cosmos::start().expect("the emulator starts");
+    let named = std::env::var("POSTRIDER_TEST_COSMOS").ok().filter(|text| !text.is_empty());
+    let url = named.unwrap_or_else(|| own.connection_string().into());
+    let config = CosmosConfig::new(url.clone(), "shop", "test").lease_container("test-leases");
+    eventually("the containers are created", || runtime.block_on(create_containers(&config)).ok());
+    let source = format!("kind = 'cosmos'\nurl = '{url}'\ndatabase = 'shop'\ncontainer = 'orders'");
+    configure(&home, &source, &["kind = 'jsonl'\npath = 'out.jsonl'"]);
+    let report = probe(&home, &["--container", "test", "--lease-container", "test-leases"], 0);
+    let seen = ["cosmos.complete", "cosmos.order", "cosmos.rollback", "cosmos.lease"];
+    expect_assumptions(&report, "as-assumed", &seen);
+}
+
 #[cfg(feature = "sqlserver")]
 #[test]
 #[ignore = "slow"]

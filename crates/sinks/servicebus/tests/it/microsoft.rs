@@ -12,22 +12,23 @@ use postrider_sink_servicebus::ServiceBusConfig;
 
 use crate::{confirm, record, sink};
 
-/// Microsoft's image has this queue unless it is given a configuration. It requires no sessions.
-const QUEUE: &str = "queue.1";
+/// `harness/emulators/microsoft` gives this queue sessions and duplicate detection.
+const QUEUE: &str = "orders";
 /// Microsoft's emulator first waits for its SQL Server, and then creates its databases.
 const START_WITHIN: Duration = Duration::from_secs(180);
 
-/// Prints one line for each message, until the queue stays empty.
+/// Prints one line for each message, until each session stays empty.
 const RECEIVE: &str = r#"
 import sys
 from azure.servicebus import ServiceBusClient
 with ServiceBusClient.from_connection_string(sys.argv[1]) as bus:
-    with bus.get_queue_receiver(sys.argv[2], max_wait_time=5) as receiver:
-        for one in receiver:
-            tenant = one.application_properties[b"Tenant"].hex()
-            body = b"".join(one.body).hex()
-            print(one.session_id, one.message_id, one.subject, one.content_type, tenant, body)
-            receiver.complete_message(one)
+    for key in ["order-0", "order-1", "order-2", "order-3"]:
+        with bus.get_queue_receiver(sys.argv[2], session_id=key, max_wait_time=3) as receiver:
+            for one in receiver:
+                tenant = one.application_properties[b"Tenant"].hex()
+                body = b"".join(one.body).hex()
+                print(one.session_id, one.message_id, one.subject, one.content_type, tenant, body)
+                receiver.complete_message(one)
 "#;
 
 fn describe(record: &Record) -> String {
@@ -39,8 +40,10 @@ fn describe(record: &Record) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn microsofts_client_receives_each_keys_events_whole_and_in_order() {
-    let own = Emulator::start(Config::default().with_queue(QUEUE, Entity::default())).await;
+async fn microsofts_client_receives_each_keys_events_once_and_in_order() {
+    let duplicate_detection_window = Some(Duration::from_secs(300));
+    let queue = Entity { requires_session: true, duplicate_detection_window, ..Entity::default() };
+    let own = Emulator::start(Config::default().with_queue(QUEUE, queue)).await;
     let own = own.expect("started");
     let named = std::env::var("POSTRIDER_TEST_SERVICEBUS").ok().filter(|text| !text.is_empty());
     let address = named.unwrap_or_else(|| own.connection_string());
@@ -58,6 +61,8 @@ async fn microsofts_client_receives_each_keys_events_whole_and_in_order() {
     let make =
         |number: u8| record(number.into(), &format!("order-{}", number / 10), &[number, 255]);
     let records = Vec::from_iter((0..=30).map(make));
+    confirm(&sink, &records[..15]).await;
+    // As after a crash, one batch has both repeated and new events.
     confirm(&sink, &records).await;
 
     let python = Sdk::Python.find_program().expect("`cargo xtask services install` has the SDK");
@@ -65,7 +70,6 @@ async fn microsofts_client_receives_each_keys_events_whole_and_in_order() {
     let output = tokio::task::spawn_blocking(receive).await.expect("no panic").expect("it starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let printed = String::from_utf8(output.stdout).expect("a text");
-    let mut received = Vec::from_iter(printed.lines());
-    received.sort_by_key(|line| line.split(' ').next());
+    let received = Vec::from_iter(printed.lines());
     assert_eq!(received, Vec::from_iter(records.iter().map(describe)));
 }
