@@ -20,6 +20,8 @@ from typing import Any
 from .processes import CACHE, ROOT, WAIT_SECONDS, Child, Failure, run, start
 
 Json = dict[str, Any]
+# If this variable is set, C# restores the real libraries from NuGet, and tests with them.
+NUGET = "POSTRIDER_TEST_NUGET"
 
 
 @dataclass
@@ -29,6 +31,7 @@ class Driver:
     quick: bool = False
     # For the language's ORM: the one database on which a quick run includes it.
     quick_on: str = ""
+    needs_nuget: bool = False
     lacks: list[str] = field(default_factory=list)
 
     def has(self, ability: str, dialect: str) -> bool:
@@ -119,6 +122,8 @@ class Language:
         self.cache.mkdir(parents=True, exist_ok=True)
         conda = " ".join(self.conda)
         texts = [(self.source / pin).read_text() for pin in self.pins]
+        if NUGET in self.commands["install"]:
+            texts.append(os.getenv(NUGET, ""))
         pins = hashlib.sha256(repr([conda, self.commands["install"], texts]).encode()).hexdigest()
         with (self.cache / "lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)

@@ -3,6 +3,8 @@
 import json
 import re
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from subprocess import PIPE
 
@@ -62,14 +64,17 @@ def check_cosmos(
             if "base64" in event:
                 expect("a member that the service would rewrite", document["data"], None)
 
-    lines = _deliver(documents, folder, emulator)
+    with start_account(documents, folder, emulator) as store:
+        lines = store.deliver(*(batch[-1]["id"] for batch in documents))
     for (name, events), batch in zip(batches.items(), documents, strict=True):
         with report.case(f"{prefix}/{name}"):
             wanted = [{"id": one["id"]} | event for event, one in zip(events, batch, strict=True)]
             compare_all([line for line in lines if line["topic"] == events[0]["topic"]], wanted)
 
 
-def _deliver(batches: list[list[Json]], folder: Path, emulator: Path) -> list[Json]:
+@contextmanager
+def start_account(batches: list[list[Json]], folder: Path, emulator: Path) -> Iterator[Store]:
+    """Starts an emulator whose container has these batches."""
     (folder / "batches.json").write_text(json.dumps(batches))
     with start([emulator, "--with-parent"], stdin=PIPE, stdout=PIPE) as account:
         assert account.process.stdout
@@ -77,4 +82,4 @@ def _deliver(batches: list[list[Json]], folder: Path, emulator: Path) -> list[Js
         save = Path(__file__).with_name("save_batches.py")
         run([PROGRAMS / "python3", "-P", save, url, folder / "batches.json"])
         source = {"kind": "cosmos", "url": url, "database": "shop", "container": "orders"}
-        return Store(folder, source).deliver(*(batch[-1]["id"] for batch in batches))
+        yield Store(folder, source)

@@ -26,6 +26,13 @@ class Report:
             # Indented, so that nobody counts a child's own closing line.
             print(f"test {name} ... {verdict}{detail}".replace("\n", "\n    "), flush=True)
 
+    def add_counts(self, name: str, output: str) -> None:
+        """Counts the tests of a command that has succeeded, or the command as one."""
+        counts = re.search(r"test result: ok\. (\d+) passed; 0 failed; (\d+) ignored", output)
+        self.add(name, "ok", count=int(counts[1]) if counts else 1)
+        if counts and int(counts[2]):
+            self.skip(name, "by its own tests", int(counts[2]))
+
     def skip(self, name: str, reason: str, count: int = 1) -> None:
         if self.wants(name):
             self.add(name, "ignored", f", {reason}", count)

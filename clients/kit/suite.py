@@ -1,16 +1,16 @@
 """Chooses and runs the tests of one language."""
 
 import os
-import re
 from dataclasses import dataclass
 from pathlib import Path
 
 from .cases import Case, complete
 from .consumers import check_consumers
+from .csharp import check_entities, check_nuget_packages
 from .decoders import Recording, check_decoders
 from .feed_reader import check_feed_reader
 from .handlers import check_handlers
-from .language import Driver, Language, Program
+from .language import NUGET, Driver, Language, Program
 from .microsoft import check_cosmos, check_tsql
 from .pages import check_page, check_readme
 from .processes import run
@@ -61,10 +61,7 @@ class Suite:
     def _run_own_tests(self, name: str, language: Language) -> None:
         url = self.servers.create("postgres").init().db["url"]
         output = run(**language.describe("test", DATABASE_URL=url))
-        counts = re.search(r"test result: ok\. (\d+) passed; 0 failed; (\d+) ignored", output)
-        self.report.add(name, "ok", count=int(counts[1]) if counts else 1)
-        if counts and int(counts[2]):
-            self.report.skip(name, "by its own tests", int(counts[2]))
+        self.report.add_counts(name, output)
 
     def _run_program(self, language: Language, program: Program) -> None:
         report = self.report
@@ -90,6 +87,10 @@ class Suite:
         if language.cosmos and report.wants(name := f"{language.name}/cosmos"):
             with report.guard(name):
                 check_cosmos(report, name, program, self.servers.make_folder(), self.emulator)
+        if language.name == "csharp":
+            if report.wants("csharp/entities"):
+                check_entities(report, language, program, self.servers.make_folder(), self.emulator)
+            check_nuget_packages(report, language, self.servers)
         if not self.is_full:
             report.skip(f"{language.name}/refuses 100,001 events", ONLY_IN_FULL)
         elif report.wants(name := f"{language.name}/refuses 100,001 events"):
@@ -114,6 +115,9 @@ class Suite:
         is_quick = driver.quick and (dialect != "mysql" or driver.databases == [kind])
         if not (self.is_full or is_quick or driver.quick_on == kind):
             # The same cases run on other pairs of driver and database, so none is skipped.
+            return
+        if driver.needs_nuget and not os.getenv(NUGET):
+            report.skip(prefix, f"{NUGET} is not set", len(cases))
             return
         if kind in VARIABLES and not os.getenv(VARIABLES[kind]):
             report.skip(prefix, f"{VARIABLES[kind]} names no server", len(cases))

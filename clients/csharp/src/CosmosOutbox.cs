@@ -1,6 +1,8 @@
+using System.Diagnostics.CodeAnalysis;
 using System.Globalization;
 using System.Text;
 using System.Text.Json;
+using System.Text.Json.Nodes;
 using System.Text.RegularExpressions;
 using System.Text.Unicode;
 
@@ -10,9 +12,6 @@ namespace Postrider;
 public static class CosmosOutbox
 {
     private const string OwnFields = "id|type|data|dataText|dataBase64|ttl|seq|eventType|topic|contentType|headers";
-
-    // A payload has up to 64 levels, and the document adds one.
-    private static readonly JsonSerializerOptions DocumentJson = new() { MaxDepth = 128 };
 
     /// <summary>Returns a stream for each event, for <c>CreateItemStream</c> of the entity's batch.</summary>
     /// <param name="events">Up to 99 events, whose key is the batch's partition key.</param>
@@ -33,16 +32,23 @@ public static class CosmosOutbox
         IReadOnlyList<OutboxEvent> events, IReadOnlyList<(string Path, object Value)> partitionKey, long lastSeq,
         int ttlSeconds = 864_000, JsonSerializerOptions? jsonOptions = null)
     {
+        Require(lastSeq >= 0, "lastSeq must be 0 or more.");
+        return [.. EncodeAll(events, partitionKey, lastSeq, ttlSeconds, jsonOptions).Select(document => OwnJson.ToStream(document))];
+    }
+
+    internal static JsonObject[] EncodeAll(
+        IReadOnlyList<OutboxEvent> events, IReadOnlyList<(string, object)> partitionKey, long lastSeq, int ttlSeconds,
+        JsonSerializerOptions? jsonOptions)
+    {
         Require(events.Count <= 99, "A batch holds at most 99 events beside their entity. Split it.");
         Require(events.All(one => one.Key == events[0].Key), "The events of a batch must have one key. Split it.");
         Require(events.All(one => one.NotBefore is null), "Cosmos DB cannot delay an event. Remove WithNotBefore.");
-        Require(lastSeq >= 0, "lastSeq must be 0 or more.");
         Require(ttlSeconds is > 0 or -1, "ttlSeconds must be over 0, or -1.");
         return [.. events.Select((one, at) => Encode(one, partitionKey, lastSeq + at + 1, ttlSeconds, jsonOptions))];
     }
 
     // Cosmos DB would save an invalid event, which the relay could only park. So the limits are checked here.
-    private static MemoryStream Encode(
+    private static JsonObject Encode(
         OutboxEvent one, IReadOnlyList<(string, object)> levels, long seq, int ttl, JsonSerializerOptions? options)
     {
         var (payload, contentType) = one.EncodePayload(options);
@@ -50,15 +56,15 @@ public static class CosmosOutbox
         var headers = one.AddTrace()?.Select(header => CheckHeader(header.Key, header.Value)).ToArray() ?? [];
         Require(headers.Length <= 64, "An event may have at most 64 headers.");
         var isText = Utf8.IsValid(payload);
-        var document = new Dictionary<string, object?>
+        var document = new JsonObject
         {
-            ["id"] = one.Id ?? Guid.NewGuid(),
+            ["id"] = (one.Id ?? Guid.NewGuid()).ToString(),
             ["partitionKey"] = CheckText("key", one.Key, 1, 1024),
             ["type"] = "domainEvent",
             ["eventType"] = CheckText("type", one.Type, 1, 255),
             ["topic"] = CheckText("topic", one.Topic, 1, 255),
             ["contentType"] = CheckText("content type", contentType, 1, 255),
-            ["headers"] = headers,
+            ["headers"] = new JsonArray(headers),
             // The service rewrites JSON, so bytes that the caller chose are stored as text.
             ["data"] = !one.HasBytes && contentType.Contains("json") ? ParseObject(payload) : null,
             ["ttl"] = ttl,
@@ -67,10 +73,10 @@ public static class CosmosOutbox
         if (!isText) document["dataBase64"] = Convert.ToBase64String(payload);
         else if (document["data"] is null) document["dataText"] = Encoding.UTF8.GetString(payload);
         AddLevels(document, one.Key, levels);
-        return new(JsonSerializer.SerializeToUtf8Bytes(document, DocumentJson));
+        return document;
     }
 
-    private static void AddLevels(Dictionary<string, object?> document, string key, IReadOnlyList<(string, object)> levels)
+    internal static void AddLevels(JsonObject document, string key, IReadOnlyList<(string, object)> levels)
     {
         const string Rule = "The key must be the values of partitionKey, joined by ':'. Only the last may have one.";
         var parts = key.Split(':', levels.Count);
@@ -82,22 +88,18 @@ public static class CosmosOutbox
             var text = Convert.ToString(value, CultureInfo.InvariantCulture);
             Require(text == (path == "/partitionKey" ? key : part), Rule);
             var names = path.Split('/');
-            var target = document;
-            foreach (var name in names[1..^1])
-            {
-                target.TryAdd(name, new Dictionary<string, object?>());
-                target = (Dictionary<string, object?>)target[name]!;
-            }
-            target[names[^1]] = value is short or int or long or uint or double ? value : text;
+            JsonNode target = document;
+            foreach (var name in names[1..^1]) target = target[name] ??= new JsonObject();
+            target[names[^1]] = value is short or int or long or uint or double ? JsonNode.Parse(text!) : text;
         }
     }
 
-    private static JsonElement? ParseObject(byte[] payload)
+    private static JsonObject? ParseObject(byte[] payload)
     {
         try
         {
-            var value = JsonSerializer.Deserialize<JsonElement>(payload);
-            return value.ValueKind == JsonValueKind.Object && CanStore(value) ? value : null;
+            var value = JsonSerializer.Deserialize(payload, OwnJson.Default.JsonElement);
+            return value.ValueKind == JsonValueKind.Object && CanStore(value) ? JsonObject.Create(value) : null;
         }
         catch (Exception error) when (error is JsonException or InvalidOperationException)
         {
@@ -109,7 +111,7 @@ public static class CosmosOutbox
     private static bool CanStore(JsonElement value) => value.ValueKind switch
     {
         JsonValueKind.Number => value.TryGetDouble(out var number) && Math.Abs(number) < 1L << 53
-            && (!value.TryGetDecimal(out var exact) || JsonSerializer.SerializeToElement(number).GetDecimal() == exact),
+            && (!value.TryGetDecimal(out var exact) || JsonSerializer.SerializeToElement(number, OwnJson.Default.Double).GetDecimal() == exact),
         JsonValueKind.String => value.GetString() is not null,
         JsonValueKind.Array => value.EnumerateArray().All(CanStore),
         JsonValueKind.Object => value.EnumerateObject().All(member =>
@@ -117,13 +119,13 @@ public static class CosmosOutbox
         _ => true,
     };
 
-    private static string[] CheckHeader(string name, string value)
+    private static JsonArray CheckHeader(string name, string value)
     {
         Require(
             Regex.IsMatch(name, @"^[A-Za-z0-9!#$%&'*+.^_`|~-]{1,128}\z"),
             "A header name must have 1 to 128 letters, digits or !#$%&'*+-.^_`|~");
         CheckText($"header {name}", value?.Replace('\t', ' '), 0, 8192);
-        return [name, value!];
+        return new(name, value);
     }
 
     private static string CheckText(string what, string? text, int min, int max)
@@ -134,7 +136,7 @@ public static class CosmosOutbox
         return text!;
     }
 
-    private static void Require(bool isValid, string message)
+    internal static void Require([DoesNotReturnIf(false)] bool isValid, string message)
     {
         if (!isValid) throw new PostriderException("append.invalid", message);
     }

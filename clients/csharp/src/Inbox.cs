@@ -18,6 +18,7 @@ public sealed class Inbox
     private static readonly AsyncLocal<StrongBox<DbConnection?>> Held = new();
     private readonly DbDataSource? _database;
     private readonly DbConnection? _connection;
+    private readonly IInboxContext? _context;
     private readonly string _consumer;
 
     /// <summary>Takes a connection from a pool for each transaction.</summary>
@@ -27,6 +28,8 @@ public sealed class Inbox
 
     /// <summary>Uses one open connection, on which concurrent calls take turns.</summary>
     public Inbox(DbConnection connection, string consumer) => (_connection, _consumer) = (connection, Outbox.CheckConsumer(consumer));
+
+    internal Inbox(IInboxContext context, string consumer) => (_context, _consumer) = (context, Outbox.CheckConsumer(consumer));
 
     /// <summary>Names the schema and the dialect.</summary>
     public Outbox Outbox { get; init; } = Outbox.Default;
@@ -68,6 +71,7 @@ public sealed class Inbox
 
     private async Task<bool> DeliverAsync(StoredEvent received, Handler handler, CursorMove? move, CancellationToken token)
     {
+        using var activity = HandlerTrace.Start(received);
         var place = $"topic {received.Topic}" + (move is null ? "" : $", cursor {move.After}");
         for (var number = 1; ; number++)
         {
@@ -130,7 +134,14 @@ public sealed class Inbox
                 throw new PostriderException("message.invalid", "The sender cannot read this row of its outbox.");
             }
             await handler(rows.Tx, received).ConfigureAwait(false);
-            return await attempt.FinishAsync(rows, move).ConfigureAwait(false);
+            return await FinishAsync(rows).ConfigureAwait(false);
+        }
+        // A context saves only once the marks have shown that the handler's transaction was not rolled back.
+        async Task<bool> FinishAsync(InboxRows rows)
+        {
+            await attempt.FinishAsync(rows, move).ConfigureAwait(false);
+            if (_context is not null) await _context.SaveAsync(token).ConfigureAwait(false);
+            return true;
         }
         try
         {
@@ -139,7 +150,7 @@ public sealed class Inbox
         catch (Exception) when (attempt.HasEnded)
         {
             // The handler has ended its transaction. The marks show whether it committed.
-            return await TransactAsync(rows => attempt.FinishAsync(rows, move), token).ConfigureAwait(false);
+            return await TransactAsync(FinishAsync, token).ConfigureAwait(false);
         }
     }
 
@@ -173,6 +184,7 @@ public sealed class Inbox
             throw new PostriderException(
                 "inbox.transaction", "A TransactionScope or transaction is open already. Call FirstTimeAsync inside it.");
         }
+        if (_context is not null) return await _context.TransactAsync(tx => work(new(Outbox, tx, token)), token).ConfigureAwait(false);
         using var pooled = _database is null ? null : await _database.OpenConnectionAsync(token).ConfigureAwait(false);
         var turn = _connection is null ? null : Locks.GetValue(_connection, _ => new(1));
         if (turn is not null) await turn.WaitAsync(token).ConfigureAwait(false);

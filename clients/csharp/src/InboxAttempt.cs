@@ -116,7 +116,7 @@ internal sealed class InboxAttempt(string consumer, Guid id)
         return HasBegun = true;
     }
 
-    public async Task<bool> FinishAsync(InboxRows rows, CursorMove? move)
+    public async Task FinishAsync(InboxRows rows, CursorMove? move)
     {
         try
         {
@@ -129,7 +129,7 @@ internal sealed class InboxAttempt(string consumer, Guid id)
             HasEnded = error.Code == "inbox.transaction";
             throw;
         }
-        if (_isKept) return true;
+        if (_isKept) return;
         throw new PostriderException(
             "inbox.transaction",
             "The handler's transaction was rolled back, or it committed and another attempt took over. "

@@ -174,12 +174,12 @@ public sealed record Outbox : IOutbox
     private static StoredEvent Decode(JsonElement row)
     {
         string Text(string name) => row.GetProperty(name).ToString();
-        var headers = row.TryGetProperty("headers", out var all) ? all.Deserialize<Dictionary<string, string>>() : null;
+        var headers = row.TryGetProperty("headers", out var all) ? all.Deserialize(OwnJson.Default.DictionaryStringString) : null;
         return new(
             Guid.Parse(Text("id")), Text("key"), Text("topic"), Text("type"), Text("content_type"),
             headers ?? [], Convert.FromHexString(Text("hex")))
         {
-            NotBefore = row.TryGetProperty("not_before", out var due) ? due.Deserialize<DateTimeOffset?>() : null,
+            NotBefore = row.TryGetProperty("not_before", out var due) ? due.Deserialize(OwnJson.Default.NullableDateTimeOffset) : null,
         };
     }
 

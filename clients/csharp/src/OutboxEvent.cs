@@ -72,7 +72,7 @@ public sealed record OutboxEvent(string Key, string Topic, string Type, object? 
         try
         {
             if (Payload is Task) throw new JsonException("It is a Task. Await it.");
-            var json = JsonSerializer.SerializeToUtf8Bytes(Payload, options);
+            var json = PayloadJson.Serialize(Payload, options);
             return json is [(byte)'{', (byte)'}'] && !options.IncludeFields && Payload!.GetType().GetFields().Any(one => !one.IsStatic)
                 ? throw new JsonException("It has only fields, as a tuple does. Use a record, or set IncludeFields.")
                 : json;

@@ -136,7 +136,7 @@ public static class Received
         }
         var id = known.GetValueOrDefault("id");
         var key = known.GetValueOrDefault("key");
-        if (Array.Find(Required, name => !known.ContainsKey(name)) is { } absent) throw Refuse($"it lacks its {absent}", id, key);
+        if (Array.Find(Required, name => known.GetValueOrDefault(name) is null) is { } absent) throw Refuse($"it lacks its {absent}", id, key);
         ReadPart("headers", id, key, () => AddPacked(own, known.GetValueOrDefault("headers")));
         var guid = ReadPart("id", id, key, () => Guid.Parse(known["id"]));
         return new(guid, known["key"], known["topic"], known["type"], known["content-type"], own, body)
@@ -148,7 +148,8 @@ public static class Received
 
     private static Texts AddPacked(Texts all, string? json)
     {
-        foreach (var (name, value) in ReadTexts(JsonSerializer.Deserialize<Texts>(json ?? "{}"))) all[name] = value;
+        var packed = JsonSerializer.Deserialize(json ?? "{}", OwnJson.Default.DictionaryStringString);
+        foreach (var (name, value) in ReadTexts(packed)) all[name] = value;
         return all;
     }
 

@@ -28,7 +28,7 @@ internal sealed class ScopeTransaction(DbConnection connection) : DbTransaction
             connection.EnlistTransaction(
                 Transaction.Current is { TransactionInformation.Status: TransactionStatus.Active } current
                     ? current
-                    : throw new InvalidOperationException("No scope is active. Async code needs TransactionScopeAsyncFlowOption.Enabled."));
+                    : throw new InvalidOperationException("No scope is active, or it has timed out. Async code needs TransactionScopeAsyncFlowOption.Enabled."));
         }
         catch (Exception error) when (error is InvalidOperationException or NotSupportedException or TransactionException)
         {

@@ -9,8 +9,14 @@ namespace Postrider;
 internal sealed class Session
 {
     private const string Closed = "No transaction is open. Pass the transaction that saves your own changes.";
+    // A scope can time out at any moment, and PostgreSQL would then commit a statement by itself. This prefix
+    // fails with the state below outside a transaction. The other servers' procedures have their own check.
+    private const string NeedsTransaction = "SAVEPOINT postrider_probe; RELEASE postrider_probe; ";
+    private const string NoActiveTransaction = "25P01";
     private static readonly ConcurrentDictionary<(SqlDialect, bool, string, string), Statements> Cache = new();
     private readonly DbTransaction? _transaction;
+    private readonly ScopeTransaction? _scope;
+    private readonly string _codeIfClosed;
     private readonly bool _isAsync;
     private readonly DbConnection _connection;
     private readonly SqlDialect _dialect;
@@ -19,8 +25,10 @@ internal sealed class Session
     /// <summary>Unless <paramref name="isAsync"/> is set, each task is complete when it is returned.</summary>
     public Session(Outbox outbox, DbTransaction transaction, string codeIfClosed, bool isAsync = true)
     {
-        (transaction as ScopeTransaction)?.Enlist(codeIfClosed);
-        _transaction = transaction is ScopeTransaction ? null : transaction;
+        _scope = transaction as ScopeTransaction;
+        _scope?.Enlist(codeIfClosed);
+        _transaction = _scope is null ? transaction : null;
+        _codeIfClosed = codeIfClosed;
         _isAsync = isAsync;
         _connection = FindConnection(transaction) ?? throw new PostriderException(codeIfClosed, Closed);
         _isOdbc = _connection.GetType().Name.EndsWith("OdbcConnection", StringComparison.Ordinal);
@@ -38,9 +46,12 @@ internal sealed class Session
     /// <summary>Returns the statement's one value. For a write on SQLite, that is the count of changed rows.</summary>
     public async Task<string> RunAsync(string sql, object[] values, CancellationToken token)
     {
+        // The scope may have ended while the events were encoded.
+        _scope?.Enlist(_codeIfClosed);
+        var isProbed = _scope is not null && _dialect == SqlDialect.Postgres;
         using var command = _connection.CreateCommand();
         command.Transaction = _transaction;
-        command.CommandText = sql;
+        command.CommandText = isProbed ? NeedsTransaction + sql : sql;
         foreach (var value in values)
         {
             var parameter = command.CreateParameter();
@@ -68,6 +79,10 @@ internal sealed class Session
             when (Regex.Match(error.Message, @"\[((?:append|inbox|reset)\.[a-z-]+)\]") is { Success: true } code)
         {
             throw new PostriderException(code.Groups[1].Value, error.Message, error);
+        }
+        catch (DbException error) when (isProbed && (error.SqlState ?? error.Message).Contains(NoActiveTransaction))
+        {
+            throw new PostriderException(_codeIfClosed, "The TransactionScope has ended, perhaps by its time-out.", error);
         }
     }
 

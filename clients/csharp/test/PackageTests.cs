@@ -3,6 +3,7 @@ using System.Data.Common;
 using System.Diagnostics.CodeAnalysis;
 using System.Text.Json;
 using System.Transactions;
+using static Postrider.Kit.Checks;
 
 namespace Postrider.Kit;
 
@@ -23,10 +24,12 @@ internal static class PackageTests
             ["password"] = login[1],
         };
         var database = Providers.OpenPostgres(parts.GetValueOrDefault);
-        Func<DbDataSource, Task>[] tests =
-            [AScopeDecidesTheEventsFate, WhatJsonWouldLoseIsRefused, ADecimalStaysExactOnCosmos, ADocumentHasItsPartitionKey];
-        foreach (var test in tests) await test(database);
-        Console.WriteLine($"test result: ok. {tests.Length} passed; 0 failed; 0 ignored");
+        await RunAllAsync(
+            () => Task.FromResult(database),
+            AScopeDecidesTheEventsFate, AScopeThatEndsAtTheLastMomentSavesNothing, WhatJsonWouldLoseIsRefused,
+            ADecimalStaysExactOnCosmos, ADocumentHasItsPartitionKey, PayloadTests.NewtonsoftsTokensAreSavedAsTheirJson,
+            PayloadTests.NewtonsoftsAttributesGetOneWarning, PayloadTests.AContextThatOnlySerialisesWorks,
+            InboxTests.AHandlersEventsContinueTheReceivedTrace, InboxTests.AContextSavesOnlyForAnEventThatIsHandled);
     }
 
     private static async Task AScopeDecidesTheEventsFate(DbDataSource database)
@@ -43,6 +46,18 @@ internal static class PackageTests
         ExpectRefusal("append.transaction", () => outbox.Append(connection.InScope(), Placed.Create(1, new(3))));
         using var count = database.CreateCommand("SELECT count(*) FROM postrider.outbox WHERE type = 'Order'");
         Expect(2L, await count.ExecuteScalarAsync());
+    }
+
+    private static async Task AScopeThatEndsAtTheLastMomentSavesNothing(DbDataSource database)
+    {
+        var outbox = new Outbox { Dialect = SqlDialect.Postgres };
+        using var connection = new EnlistingOdbcConnection(await database.OpenConnectionAsync()) { TimesOutBeforeCommands = true };
+        using (new TransactionScope())
+        {
+            ExpectRefusal("append.transaction", () => outbox.Append(connection.InScope(), new(1, "t", "Late", 1)));
+        }
+        using var count = database.CreateCommand("SELECT count(*) FROM postrider.outbox WHERE type = 'Late'");
+        Expect(0L, await count.ExecuteScalarAsync());
     }
 
     private static async Task WhatJsonWouldLoseIsRefused(DbDataSource database)
@@ -81,11 +96,6 @@ internal static class PackageTests
         return Task.CompletedTask;
     }
 
-    private static void Expect(object? wanted, object? found)
-    {
-        if (!Equals(wanted, found)) throw new InvalidOperationException($"Expected {wanted}, found {found}.");
-    }
-
     private static void ExpectRefusal(string code, Action call)
     {
         try
@@ -105,6 +115,8 @@ internal static class PackageTests
     private sealed class EnlistingOdbcConnection(DbConnection real) : DbConnection, IEnlistmentNotification
     {
         private Transaction? _enlisted;
+
+        public bool TimesOutBeforeCommands { get; init; }
 
         [AllowNull]
         public override string ConnectionString { get; set; } = "";
@@ -129,7 +141,12 @@ internal static class PackageTests
         public override void Close() => real.Close();
         public override void ChangeDatabase(string databaseName) { }
         protected override DbTransaction BeginDbTransaction(System.Data.IsolationLevel isolationLevel) => throw new NotSupportedException();
-        protected override DbCommand CreateDbCommand() => real.CreateCommand();
+
+        protected override DbCommand CreateDbCommand()
+        {
+            if (TimesOutBeforeCommands) _enlisted!.Rollback();
+            return real.CreateCommand();
+        }
 
         private void Send(string sql)
         {

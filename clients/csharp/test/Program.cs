@@ -14,7 +14,15 @@ if (args is ["test"])
     await PackageTests.RunAsync(new Uri(Environment.GetEnvironmentVariable("DATABASE_URL")!));
     return;
 }
-var json = new JsonSerializerOptions(JsonSerializerDefaults.Web) { MaxDepth = 512 };
+// As in a native or trimmed application. The tests above cover the default.
+AppContext.SetSwitch("System.Text.Json.JsonSerializer.IsReflectionEnabledByDefault", false);
+Checks.Expect(false, JsonSerializer.IsReflectionEnabledByDefault);
+if (args is ["entities", var account])
+{
+    await CosmosTests.RunAsync(account);
+    return;
+}
+var json = KitJson.Options;
 using var input = new StreamReader(Console.OpenStandardInput());
 while (input.ReadLine() is { } line)
 {
@@ -33,14 +41,16 @@ while (input.ReadLine() is { } line)
 async Task<IEnumerable<object?>> AnswerAsync(JsonNode request) => (string?)request["op"] switch
 {
     "transaction" => await RunCopiesAsync(request),
-    "verify" => [ToSeen(new WebhookVerifier(request["keys"].Deserialize<string[]>()!).Verify(
-        request["headers"].Deserialize<Dictionary<string, string>>()!, request["base64"].Deserialize<byte[]>()))],
+    "verify" => [ToSeen(new WebhookVerifier(request["keys"].To<string[]>()!).Verify(
+        request["headers"].To<Dictionary<string, string>>()!, request["base64"].To<byte[]>()))],
     "decode" => [ToSeen(await DecodeAsync(request))],
     "sign" => [await SignAsync(request)],
     "cosmos" => CosmosOutbox.CreateDocuments(ToEvents(request), (long)request["lastSeq"]!, jsonOptions: json)
         .Select(document => JsonSerializer.Deserialize<JsonNode>(document, json)),
+    "share" => [await CosmosTests.ShareAsync((string)request["account"]!)],
+    "continue" => [await CosmosTests.ContinueAsync((string)request["account"]!, (string)request["id"]!, (string)request["copy"]!)],
     "tsql" => await Recorder.RecordAsync((string)request["schema"]!),
-    "bench" => await BenchAsync(request["db"]!, ToEvent(request["event"]!), (int)request["count"]!),
+    "bench" => await BenchAsync(request, ToEvent(request["event"]!), (int)request["count"]!),
     var other => throw new NotSupportedException(other),
 };
 
@@ -62,7 +72,7 @@ async Task<List<object?>> RunAsync(JsonNode request)
         JsonOptions = json,
     };
     if (request["once"] is { } once) return await UseInboxAsync(outbox, request, once);
-    await using var connection = Connect(request["db"]!);
+    await using var connection = Connect(request);
     await using var tx = await connection.BeginTransactionAsync();
     // The API takes no connection, so the nearest mistake is a transaction that has ended.
     if ((string?)request["end"] == "none") await tx.CommitAsync();
@@ -87,11 +97,11 @@ static async Task<List<object?>> UseInboxAsync(Outbox outbox, JsonNode request, 
         seen.Add($"{failure} {(failure.Error as PostriderException)?.Code ?? "other"}");
         return Task.FromResult(Enum.Parse<InboxDecision>((string)once["hook"]![failure.Attempt - 1]!, ignoreCase: true));
     }
-    using var single = (bool?)once["single"] == true ? Connect(request["db"]!) : null;
+    using var single = (bool?)once["single"] == true ? Connect(request) : null;
     var consumer = (string)once["consumer"]!;
     var inbox = single is null
-        ? new Inbox(FindSource(request["db"]!), consumer) { Outbox = outbox, OnFailure = once["hook"] is null ? null : DecideAsync }
-        : new Inbox(single, consumer);
+        ? new Inbox(FindSource(request), consumer) { Outbox = outbox, OnFailure = once["hook"] is null ? null : DecideAsync }
+        : new Inbox(single, consumer) { Outbox = outbox };
     if (once["deliveries"] is JsonArray deliveries) return await DeliverAllAsync(inbox, [.. deliveries], (int)once["workers"]!);
     if (once["feed"] is not { } feed)
     {
@@ -139,11 +149,11 @@ static async Task<List<object?>> DeliverAllAsync(Inbox inbox, JsonNode?[] delive
 static async Task<StoredEvent> DecodeAsync(JsonNode raw)
 {
     string Read(string name) => (string)raw[name]!;
-    var headers = raw["headers"].Deserialize<Dictionary<string, string>>()!;
-    var body = raw["base64"].Deserialize<byte[]>()!;
+    var headers = raw["headers"].To<Dictionary<string, string>>()!;
+    var body = raw["base64"].To<byte[]>()!;
     return Read("transport") switch
     {
-        "webhook" => await new WebhookVerifier(raw["keys"].Deserialize<string[]>()!).ReceiveAsync(headers, new MemoryStream(body)),
+        "webhook" => await new WebhookVerifier(raw["keys"].To<string[]>()!).ReceiveAsync(headers, new MemoryStream(body)),
         "kafka" => Received.FromKafka(Read("key"), headers, body),
         "servicebus" => Received.FromServiceBus(Read("id"), Read("key"), Read("type"), Read("contentType"), headers, body),
         "rabbitmq" => Received.FromRabbitMQ(Read("id"), Read("type"), Read("contentType"), headers, body),
@@ -157,7 +167,7 @@ static async Task<StoredEvent> DecodeAsync(JsonNode raw)
 
 static async Task<object> SignAsync(JsonNode request)
 {
-    using var content = new WebhookVerifier(request["keys"].Deserialize<string[]>()!).Sign(ToEvent(request["event"]!));
+    using var content = new WebhookVerifier(request["keys"].To<string[]>()!).Sign(ToEvent(request["event"]!), KitJson.Options);
     var headers = content.Headers.ToDictionary(one => one.Key, one => one.Value.First());
     return new { Headers = headers, Base64 = await content.ReadAsByteArrayAsync() };
 }
@@ -171,9 +181,23 @@ static Activity StartSpan(string traceparent)
     return span;
 }
 
-static DbConnection Connect(JsonNode db) => FindSource(db).OpenConnection();
+static DbConnection Connect(JsonNode request) => FindSource(request).OpenConnection();
 
-static DbDataSource FindSource(JsonNode db) => (string?)db["kind"] switch
+static DbDataSource FindSource(JsonNode request)
+{
+    var db = request["db"]!;
+    var server = $"Server={db["host"]};Port={db["port"]};Database={db["name"]};User ID={db["user"]};Password={db["password"]};Pooling=false";
+    var driver = (string)request["driver"]!;
+    return driver switch
+    {
+        "Npgsql" or "MySqlConnector" => Providers.LoadRestored(driver).CreateDataSource(server),
+        "Microsoft.Data.Sqlite" => Providers.LoadRestored(driver).CreateDataSource($"Data Source={db["path"]};Pooling=false"),
+        "Microsoft.Data.SqlClient" => Providers.LoadRestored(driver).CreateDataSource((string)db["url"]!),
+        _ => FindPowerShellSource(db),
+    };
+}
+
+static DbDataSource FindPowerShellSource(JsonNode db) => (string?)db["kind"] switch
 {
     "postgres" => Providers.OpenPostgres(name => db[name == "database" ? "name" : name]?.ToString()),
     "mysql" => Providers.Odbc.CreateDataSource(
@@ -257,20 +281,21 @@ static async Task<object?> ExecuteAsync(DbTransaction tx, string sql, params str
     return await command.ExecuteScalarAsync();
 }
 
-static async Task<double[][]> BenchAsync(JsonNode db, OutboxEvent one, int count)
+static async Task<double[][]> BenchAsync(JsonNode request, OutboxEvent one, int count)
 {
-    await using var connection = Connect(db);
+    await using var connection = Connect(request);
     await using var tx = await connection.BeginTransactionAsync();
+    var outbox = new Outbox { JsonOptions = KitJson.Options };
     double[][] times = [new double[count], new double[count]];
     for (var at = 0; at < count; at++)
     {
         var start = Stopwatch.GetTimestamp();
-        await Outbox.Default.AppendAsync(tx, one);
+        await outbox.AppendAsync(tx, one);
         times[0][at] = Stopwatch.GetElapsedTime(start).TotalNanoseconds;
         start = Stopwatch.GetTimestamp();
-        var base64 = JsonSerializer.SerializeToUtf8Bytes(one.Payload);
+        var base64 = JsonSerializer.SerializeToUtf8Bytes(one.Payload, KitJson.Options);
         var row = new { key = one.Key, topic = one.Topic, type = one.Type, content_type = "application/json", base64 };
-        var events = JsonSerializer.Serialize(new[] { row });
+        var events = JsonSerializer.Serialize(new[] { row }, KitJson.Options);
         _ = Guid.Parse((string)(await ExecuteAsync(tx, "SELECT postrider.outbox_append_many(?, ?)", events, "fail"))!);
         times[1][at] = Stopwatch.GetElapsedTime(start).TotalNanoseconds;
     }
@@ -285,7 +310,7 @@ static OutboxEvent[] ToEvents(JsonNode parent) => [.. parent["events"]!.AsArray(
 
 static OutboxEvent ToEvent(JsonNode given)
 {
-    var payload = (object?)given["base64"]?.Deserialize<byte[]>() ?? given["json"];
+    var payload = (object?)given["base64"]?.To<byte[]>() ?? given["json"];
     var topic = (string)given["topic"]!;
     var type = (string)given["type"]!;
     OutboxEvent one = given["key"]!.AsValue().TryGetValue(out long number)
@@ -299,7 +324,7 @@ static OutboxEvent ToEvent(JsonNode given)
     {
         Id = given["id"] is { } id ? ParseId(id, "append.invalid") : null,
         ContentType = (string?)given["contentType"],
-        Headers = given["headers"]?.Deserialize<Dictionary<string, string>>(),
+        Headers = given["headers"]?.To<Dictionary<string, string>>(),
     };
 }
 

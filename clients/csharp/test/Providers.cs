@@ -22,6 +22,10 @@ internal static class Providers
         $"Driver=PostgreSQL Unicode;Server={read("host")};Port={read("port")};Database={read("database")};"
         + $"Uid={read("user")};Pwd={read("password")};Protocol=7.4-0");
 
+    /// <summary>Returns the factory of a provider from NuGet, which is there only with <c>POSTRIDER_TEST_NUGET</c>.</summary>
+    public static DbProviderFactory LoadRestored(string assembly) => (DbProviderFactory)Type
+        .GetType($"{assembly}.{assembly.Split('.')[^1]}Factory, {assembly}", throwOnError: true)!.GetField("Instance")!.GetValue(null)!;
+
     private static DbProviderFactory Load(string assembly, string factory) => (DbProviderFactory)Assembly
         .LoadFrom($"{Environment.GetEnvironmentVariable("PROVIDERS")}/{assembly}.dll")
         .GetType($"{assembly}.{factory}")!.GetField("Instance")!.GetValue(null)!;
