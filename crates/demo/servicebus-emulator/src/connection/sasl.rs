@@ -13,10 +13,12 @@ use crate::wire;
 
 const ANONYMOUS: &str = "ANONYMOUS";
 const PLAIN: &str = "PLAIN";
+/// Microsoft's name for an anonymous login that tokens follow. The .NET client offers no other.
+const MSSBCBS: &str = "MSSBCBS";
 
 /// Sends the list of supported SASL mechanisms.
 pub(crate) fn offer_mechanisms(context: &mut ConnectionContext) -> Result<(), Refusal> {
-    let names = [ANONYMOUS, PLAIN].map(Symbol::from).to_vec();
+    let names = [ANONYMOUS, PLAIN, MSSBCBS].map(Symbol::from).to_vec();
     context.out.push_sasl(&SaslMechanisms { sasl_server_mechanisms: Array::from(names) })
 }
 
@@ -24,7 +26,7 @@ pub(crate) fn offer_mechanisms(context: &mut ConnectionContext) -> Result<(), Re
 pub(crate) fn authenticate(context: &mut ConnectionContext, body: &Bytes) -> Result<(), Refusal> {
     let init: SaslInit = wire::decode(body)?;
     let is_accepted = match init.mechanism.as_str() {
-        ANONYMOUS => true,
+        ANONYMOUS | MSSBCBS => true,
         PLAIN => {
             let response = init.initial_response.unwrap_or_default();
             let known = is_valid_login(context, &response);

@@ -11,7 +11,7 @@ use fe2o3_amqp_types::performatives::{Begin, Detach, End, Flow, Performative, Tr
 use uuid::Uuid;
 
 use super::ConnectionContext;
-use super::link::{Link, Node};
+use super::link::{Link, Node, SessionHold};
 use crate::refusal::{Refusal, condition};
 
 /// The session's incoming window: how many transfer frames the peer may send before it gets a new
@@ -222,6 +222,13 @@ impl Session {
         let Some(link) = self.links.remove(&handle) else { return Ok(()) };
         let known = !matches!(link.node, Node::Detached);
         self.release(handle, &link, context);
+        // The client does not know our handle until its attach is answered.
+        if let Node::Egress(egress) = &link.node
+            && let SessionHold::Waiting { attach, .. } = &egress.hold
+        {
+            let refusal = Refusal::new(condition::TIMEOUT, "The receiver gave up waiting.");
+            return self.refuse(attach, &refusal, context);
+        }
         if known {
             let answer = Detach { handle: Handle(handle), closed: detach.closed, error: None };
             context.out.push_frame(self.channel, &answer, &[])?;

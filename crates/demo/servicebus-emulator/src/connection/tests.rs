@@ -7,8 +7,9 @@ use fe2o3_amqp_types::definitions::{Error, Role};
 use fe2o3_amqp_types::messaging::{
     ApplicationProperties, DeliveryState, MessageId, Properties, Rejected, TargetArchetype,
 };
-use fe2o3_amqp_types::performatives::{Attach, Close, Disposition, Flow, Performative};
+use fe2o3_amqp_types::performatives::{Attach, Close, Detach, Disposition, Flow, Performative};
 use fe2o3_amqp_types::primitives::SimpleValue;
+use fe2o3_amqp_types::sasl::SaslInit;
 use serde_amqp::Value;
 use serde_amqp::described::Described;
 use serde_amqp::descriptor::Descriptor;
@@ -414,4 +415,37 @@ proptest::proptest! {
             client.connection.receive(&mut BytesMut::from(&frame[..]));
         }
     }
+}
+
+#[test]
+fn the_login_of_dotnet_is_offered_and_grants_nothing_without_a_token() {
+    let mut client = Client::start(Config::default().with_queue("q", Entity::default()));
+    client.connection = Connection::new(Arc::clone(&client.shared));
+    client.push(&SASL_HEADER);
+    assert!(String::from_utf8_lossy(&client.raw_output()).contains("MSSBCBS"));
+    let init = SaslInit { mechanism: "MSSBCBS".into(), initial_response: None, hostname: None };
+    client.push(&frame::write(Kind::Sasl, 0, &init, &[]).expect("it can be encoded"));
+    client.push(&AMQP_HEADER);
+    client.raw_output();
+    client.send(&open(4_096), &[]);
+    client.send(&begin(), &[]);
+    client.send(&link("l", 0, Role::Sender, "me", "q"), &[]);
+    let answers: [_; 4] = std::array::from_fn(|_| client.next().0);
+    assert!(matches!(answers[3], Performative::Detach(Detach { error: Some(_), .. })));
+}
+
+/// A session processor of .NET does this when it stops.
+#[test]
+fn a_receiver_may_detach_while_it_waits_for_a_session() {
+    let queue = Entity { requires_session: true, ..Entity::default() };
+    let mut client = Client::start(Config::default().with_queue("q", queue));
+    let mut attach = link("l", 0, Role::Receiver, "q", "me");
+    let any = (Symbol::from("com.microsoft:session-filter"), Value::Null);
+    attach.source.as_mut().expect("a source").filter = Some(OrderedMap::from_iter([any]));
+    client.send(&attach, &[]);
+    assert!(client.raw_output().is_empty());
+    client.send(&Detach { handle: attach.handle, closed: true, error: None }, &[]);
+    assert!(matches!(client.next().0, Performative::Attach(_)));
+    assert!(matches!(client.next().0, Performative::Detach(_)));
+    assert!(!client.connection.is_over());
 }
