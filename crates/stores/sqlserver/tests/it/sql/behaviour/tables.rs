@@ -30,8 +30,7 @@ async fn read_payloads(store: &SqlServerStore, after: &mut Position) -> Vec<Stri
 }
 
 fn insert(shard: i32, aggregate: i64) -> String {
-    let entry = enqueue(shard, aggregate, 1, "2024-01-01T00:00:00");
-    format!("insert into myservice.MyEvent values ({aggregate}, 1, 38); {entry}")
+    enqueue(shard, aggregate, 1, "2024-01-01T00:00:00")
 }
 
 #[test]
