@@ -112,9 +112,11 @@ fn classify_permanent(number: u32) -> Option<(ErrorKind, &'static str)> {
              docs/stores/sqlserver.md, and `postrider init` needs permission to create a \
              schema and tables",
         ),
-        208 | 207 | 2812 | 4121 => {
-            (Permanent, "Postrider's tables or procedures are missing; run `postrider init`")
-        }
+        208 | 207 | 2812 | 4121 => (
+            Permanent,
+            "a table, column or procedure is missing; run `postrider init`, or, if the relay reads \
+             a table of your own, correct its settings and restart",
+        ),
         // 2759 only says that CREATE SCHEMA failed, and follows the error with the cause.
         2760 | 2759 => (
             Permanent,

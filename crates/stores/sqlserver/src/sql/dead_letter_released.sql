@@ -22,7 +22,8 @@ join (
             and l.malformed is null and l.number > @P5
             and (l.[position] <= (select k.[position] from [changefeed].[checkpoint] as k
                     where k.consumer = @P1 and k.[partition] = @P2)
-                or not exists (select 1
+                -- The shards of a user's table, which have an @ in their names, never end.
+                or @P2 not like N'%@%' and not exists (select 1
                     from [changefeed].[feed:outbox] as f
                     join [changefeed].[partition] as p on p.number = f.shard_id
                     where f.ulid = l.[position] and l.[partition] =

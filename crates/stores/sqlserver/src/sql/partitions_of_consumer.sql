@@ -1,5 +1,10 @@
 -- What consumer @P1 has to read: the first generation and every successor that it has begun,
 -- without those that it has finished. Takes no lock.
+declare @problem nvarchar(2048) = N'changefeed: this schema has the checkpoints of a feed on your '
+    + N'own table; set outbox to that table, or give this source a schema of its own';
+if exists (select 1 from [changefeed].[checkpoint] where [partition] like N'%@%')
+    and not exists (select 1 from [changefeed].[checkpoint] where [partition] like N'%/%')
+    throw 77206, @problem, 1;
 select p.index_no, p.count_no
 from [changefeed].[partition] as p
 left join [changefeed].[checkpoint] as c

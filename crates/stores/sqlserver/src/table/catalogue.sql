@@ -25,6 +25,6 @@ begin
         max(case k.key_ordinal when 2 then col_name(@table, k.column_id) end) as second_column
     from sys.indexes as i
     join sys.index_columns as k on k.object_id = i.object_id and k.index_id = i.index_id
-    where i.object_id = @table and i.is_unique = 1 and k.key_ordinal > 0
+    where i.object_id = @table and i.is_unique = 1 and i.is_disabled = 0 and k.key_ordinal > 0
     group by i.index_id having count(*) = 2;
 end;

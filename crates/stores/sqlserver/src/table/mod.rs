@@ -111,7 +111,7 @@ impl TableFeed {
             topic: get_optional_text(row, 4, "topic")?,
             event_type: get_optional_text(row, 5, "type")?,
             content_type: get_optional_text(row, 6, "content_type")?,
-            headers: get_optional_text(row, 7, "headers")?,
+            headers: get_optional_text(row, 7, "headers")?.filter(|text| !text.is_empty()),
             payload: match get_optional_text(row, 8, "payload") {
                 Ok(text) => text.map(str::as_bytes),
                 Err(_) => get_optional_bytes(row, 8, "payload")?,

@@ -15,5 +15,5 @@ select c.consumer, c.[partition], c.[position], c.published, c.dropped, 0 as end
         as oldest_ms
 from (select k.*, try_convert(int, replace(k.[partition], N'{suffix}', N'')) as shard_id
     from {schema}.[checkpoint] as k) as c
-where c.[position] is not null
+where c.[position] is not null and c.shard_id is not null
 order by c.consumer, c.shard_id;

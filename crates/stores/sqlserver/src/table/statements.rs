@@ -108,6 +108,10 @@ fn convert_to_text(column: &Column, text_type: &str) -> String {
 
 /// Returns the row as JSON. The star includes columns that are added while the relay runs.
 fn select_row(table: &Table, config: &TableConfig) -> Result<String> {
+    if table.columns.iter().any(|it| matches!(it.sql_type.as_str(), "geography" | "geometry")) {
+        return Err(setting_error("payload_column", "SQL Server has no JSON for a spatial column")
+            .with_remedy("name a column with the payload, which may be a computed one"));
+    }
     let mut columns = "e.*".to_owned();
     // Babelfish cannot write bytes as JSON, so the ULID is left out there.
     if table.is_on_babelfish && table.outbox_key.is_none() {
@@ -137,7 +141,8 @@ fn select_event(table: &Table, config: &TableConfig) -> Result<(String, &'static
         Some(column) if is_binary(column) => {
             (format!("convert(varbinary(max), e.{})", quote_name(&column.name)), "varbinary(max)")
         }
-        column => (select(column, LONG_TEXT, &select_row(table, config)?), LONG_TEXT),
+        Some(column) => (convert_to_text(column, LONG_TEXT), LONG_TEXT),
+        None => (select(None, LONG_TEXT, &select_row(table, config)?), LONG_TEXT),
     };
     let list = format!(
         "{} as id, {} as [key], {} as topic, {} as [type], {} as headers, {payload} as payload",

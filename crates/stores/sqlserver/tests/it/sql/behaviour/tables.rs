@@ -96,6 +96,9 @@ fn serialised_rows_are_read_and_counted_and_their_checkpoints_fit_no_other_feed(
             assert_eq!(store.progress().await.expect("read")[0].pending, pending);
         }
         open(&fixture, table.clone()).await.expect("the same feed opens again");
+        let plain = fixture.configure_store(table.clone()).table(TableConfig::new());
+        let plain = SqlServerStore::open(plain).await.expect("an application may use the inbox");
+        plain.partitions(&consumer("c")).await.expect_err("the schema belongs to the table");
         let other = SqlServerStore::open(fixture.configure_store(table.shards(4))).await;
         assert!(other.expect_err("more shards").to_string().contains("checkpoints of c"));
     });
