@@ -10,7 +10,8 @@ public static class PostriderExtensions
     public static TBuilder UsePostrider<TBuilder>(this TBuilder options, IOutbox? outbox = null)
         where TBuilder : DbContextOptionsBuilder
     {
-        options.ReplaceService<IDatabase, OutboxDatabase>().AddInterceptors(new OutboxInterceptor(outbox ?? Outbox.Default));
+        options.ReplaceService<IDatabase, OutboxDatabase>()
+            .AddInterceptors(new OutboxInterceptor(outbox ?? Outbox.Default), LoadInterceptor.Instance);
         return options;
     }
 
@@ -25,22 +26,33 @@ public static class PostriderExtensions
         this DbContext context, string consumer, StoredEvent received, Func<CancellationToken, Task> handler, TimeSpan keep,
         CancellationToken cancellationToken = default)
     {
-        if (context.ChangeTracker.HasChanges() || context.Database.CurrentTransaction is not null)
+        if (context.ChangeTracker.HasChanges() || OutboxDatabase.FindRaisers(context).Count > 0 || context.Database.CurrentTransaction is not null)
         {
             throw new PostriderException("inbox.transaction", "The context has unsaved changes or a transaction. Do that work in the handler.");
         }
         var outbox = OutboxInterceptor.FindOutbox(context) as Outbox ?? Outbox.Default;
         var inbox = new Inbox(new InboxContext(context), consumer) { Outbox = outbox, Keep = keep };
+        var hadEntities = context.ChangeTracker.Entries().Any();
+        Exception? failure = null;
         return context.Database.CreateExecutionStrategy().ExecuteAsync(AttemptAsync, cancellationToken);
 
         async Task<bool> AttemptAsync(CancellationToken token)
         {
+            // The failure has detached those entities, so the handler's changes to them would be lost.
+            if (hadEntities && failure is not null)
+            {
+                throw new PostriderException(
+                    "inbox.transaction",
+                    "The handler cannot be retried, because the context tracked entities before it. Use a new context, and load them in the handler.",
+                    failure);
+            }
             try
             {
                 return await inbox.HandleOnceAsync(received, (_, _) => handler(token), token).ConfigureAwait(false);
             }
-            catch
+            catch (Exception error)
             {
+                failure = error;
                 // Otherwise the next attempt would save this one's changes and events too.
                 context.ChangeTracker.Clear();
                 (context as IRaisesEvents)?.ClearEvents();
