@@ -7,11 +7,12 @@ namespace Postrider;
 public static class PostriderExtensions
 {
     /// <summary>Makes <c>SaveChanges</c> append the events of each tracked <see cref="IRaisesEvents"/>, and of the context.</summary>
+    /// <remarks>Do not pool a context that raises events itself, because its unsaved events would reach the next request.</remarks>
     public static TBuilder UsePostrider<TBuilder>(this TBuilder options, IOutbox? outbox = null)
         where TBuilder : DbContextOptionsBuilder
     {
         options.ReplaceService<IDatabase, OutboxDatabase>()
-            .AddInterceptors(new OutboxInterceptor(outbox ?? Outbox.Default), LoadInterceptor.Instance);
+            .AddInterceptors(new OutboxInterceptor(outbox ?? Outbox.Default), LoadInterceptor.Instance, new RepeatedSaves());
         return options;
     }
 

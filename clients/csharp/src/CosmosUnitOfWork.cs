@@ -75,6 +75,7 @@ public sealed class CosmosUnitOfWork(ICosmosContainer container, string key)
             commit = BuildCommit(changes);
         }
 
+        var clears = changes.ConvertAll(change => RaisesEvents.PrepareClear(change.Entry.Entity));
         _failed = (commit, changes);
         var etags = await commit.SendAsync(token).ConfigureAwait(false);
         _failed = null;
@@ -83,8 +84,8 @@ public sealed class CosmosUnitOfWork(ICosmosContainer container, string key)
         {
             change.Entry.Stored = operation.Document!;
             change.Entry.ETag = etag;
-            change.Entry.Entity.ClearEvents();
         }
+        clears.ForEach(clear => clear());
         _entries.RemoveAll(one => one.IsRemoved);
     }
 

@@ -32,22 +32,26 @@ internal static class PayloadJson
         }
     }
 
-    // Our converter comes last, so that the caller's own converters win.
-    private static JsonSerializerOptions Extend(JsonSerializerOptions options) => new(options)
+    private static JsonSerializerOptions Extend(JsonSerializerOptions options)
     {
-        Converters = { Tokens },
-        TypeInfoResolver = options.TypeInfoResolver?.WithAddedModifier(WarnOfAttributes) ?? DefaultResolver,
-    };
+        var resolver = options.TypeInfoResolver?.WithAddedModifier(WarnOfAttributes) ?? DefaultResolver;
+        // The copy would miss a later change, so that change must fail.
+        options.MakeReadOnly(populateMissingResolver: true);
+        // Our converter comes last, so that the caller's own converters win.
+        return new(options) { Converters = { Tokens }, TypeInfoResolver = resolver };
+    }
 
     private static void WarnOfAttributes(JsonTypeInfo info)
     {
         if (info.Kind != JsonTypeInfoKind.Object || !Checked.TryAdd(info.Type, true)) return;
-        static bool HasAttribute(MemberInfo member, string space) =>
-            member.CustomAttributes.Any(one => one.AttributeType.Namespace == space);
+        static bool HasAttribute(MemberInfo member, string prefix) =>
+            member.CustomAttributes.Any(one => $"{one.AttributeType}".StartsWith(prefix, StringComparison.Ordinal));
+        static bool LacksTwin(MemberInfo member, string name) =>
+            HasAttribute(member, $"Newtonsoft.Json.{name}") && !HasAttribute(member, $"System.Text.Json.Serialization.{name}");
         var names = info.Type.GetMembers(BindingFlags.Instance | BindingFlags.Public | BindingFlags.NonPublic)
             .Where(member => member is PropertyInfo or FieldInfo)
             .Append(info.Type)
-            .Where(member => HasAttribute(member, "Newtonsoft.Json") && !HasAttribute(member, "System.Text.Json.Serialization"))
+            .Where(member => LacksTwin(member, "Json") || LacksTwin(member, "JsonIgnore"))
             .Select(member => member.Name)
             .ToList();
         if (names.Count == 0) return;
