@@ -189,6 +189,7 @@ def check_handlers(
         checks["a dead connection is replaced"] = _check_disconnect
     if kind == "postgres":
         checks["a conflict over an id is retried"] = _check_conflict
+    if kind == "postgres" and driver.has("the default isolation", kind):
         checks["marks take no predicate lock under SERIALIZABLE"] = _check_serializable
     checks = {f"{prefix}/inbox/{name}": check for name, check in checks.items()}
     if names := list(filter(report.wants, checks)):
