@@ -203,7 +203,7 @@ static DbDataSource FindPowerShellSource(JsonNode db) => (string?)db["kind"] swi
     "mysql" => Providers.Odbc.CreateDataSource(
         $"Driver=MariaDB Unicode;Server={db["host"]};Port={db["port"]};Database={db["name"]};"
         + $"Uid={db["user"]};Pwd={db["password"]};Charset=utf8mb4"),
-    "sqlite" => Providers.Odbc.CreateDataSource($"Driver=SQLite3;Database={db["path"]};Timeout=30000;JournalMode=WAL"),
+    "sqlite" => new SqliteOdbcSource((string)db["path"]!),
     _ => Providers.SqlClient.CreateDataSource((string)db["url"]!),
 };
 
