@@ -37,7 +37,7 @@ fn an_invalid_setting_is_reported_before_any_connection_and_without_its_password
         ("Server=db;User ID=a;Pwd=hunter2;Encrypt=strict", "", &["source.url", "Encrypt"]),
         (good, "schema = \"a-name-that-is-too-long\"", &["source.schema", "1 to 19 are allowed"]),
         (good, "connections = 0", &["source.connections"]),
-        (good, "outbox = \"x\"", &["source.outbox: unknown key"]),
+        (good, "outbox = \"x\"", &["source.shards: a table"]),
         (good, "auth = \"sspi\"", &["source.auth", "\"sql\""]),
         (good, "auth = \"entra\"", &["entra"]),
     ] {
