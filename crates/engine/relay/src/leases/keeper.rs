@@ -148,17 +148,22 @@ async fn renew_leases(context: RenewalContext, stop: CancellationToken) {
     let renew_every = context.options.renew_every();
     let first_wait = renew_every.min(FIRST_RENEWAL_WITHIN);
     let mut wait = first_wait;
-    let mut retry = Retry::new("renewing leases", Backoff::fixed(renew_every / 6));
+    let shortest_wait = renew_every / 6;
+    let mut retry = Retry::new("renewing leases", Backoff::fixed(shortest_wait));
     loop {
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
             () = context.clock.sleep(wait) => {}
         }
+        let began_at = context.clock.elapsed();
         wait = match renew(&context).await {
             Ok(true) => {
                 retry.record_success();
-                renew_every
+                // A lease is trusted from when its renewal was asked for, so the time that a slow
+                // store took to answer is already part of the interval.
+                let took = context.clock.elapsed().saturating_sub(began_at);
+                renew_every.saturating_sub(took).max(shortest_wait)
             }
             Ok(false) => first_wait,
             Err(error) => retry.record_failure(&error, context.clock.elapsed()),

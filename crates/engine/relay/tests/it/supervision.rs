@@ -276,3 +276,20 @@ async fn a_database_too_slow_for_the_lease_is_named_once() {
         assert_eq!(log.count("too slowly to keep a lease"), warnings, "{slow_call:?} {delay:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_lease_lasts_while_each_renewal_takes_a_third_of_its_time() {
+    let log = Log::default();
+    let _guard = log.capture();
+    let fixture = Fixture::new(1);
+    let options = Fixture::options("a");
+    let delay = options.lease_ttl / 3;
+    let hook =
+        Arc::new(move |call| (if call == Call::Heartbeat { delay } else { Duration::ZERO }, None));
+    let store = HookedStore { inner: fixture.store.clone(), hook, heartbeats: HeartbeatMode::Bare };
+    let relay =
+        fixture.start_on(fixture.source(), Arc::new(store), options, Fixture::sink_options());
+    wait(60).await;
+    relay.stop().await;
+    assert_eq!(log.count("not renewed in time"), 0);
+}
