@@ -15,7 +15,7 @@ pub(crate) fn install_systems_postgres() -> Result<()> {
     Ok(Version::V15.find_programs().map(drop)?)
 }
 
-/// Installs both versions of PostgreSQL, PostGIS for the older one, and PgBouncer.
+/// Installs both versions of PostgreSQL, two extensions for the older one, and PgBouncer.
 pub(crate) fn install_postgres() -> Result<()> {
     if Version::V18.find_programs().is_err() {
         let (packages, folder) = postgres::conda_release();
@@ -27,6 +27,9 @@ pub(crate) fn install_postgres() -> Result<()> {
     if !Version::V15.has_extension("postgis")? {
         let postgis = format!("postgresql-{}-postgis-3", Version::V15.read_major()?);
         missing.extend([format!("{postgis}-scripts"), postgis]);
+    }
+    if !Version::V15.has_extension("plpgsql_check")? {
+        missing.push(format!("postgresql-{}-plpgsql-check", Version::V15.read_major()?));
     }
     missing.extend(pgbouncer::find_program().is_err().then(|| "pgbouncer".to_owned()));
     system_packages::install(&missing)

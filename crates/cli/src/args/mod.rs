@@ -236,6 +236,12 @@ pub(crate) struct InitArgs {
     pub(crate) sql: bool,
     #[command(flatten)]
     pub(crate) script: ScriptArgs,
+    /// For postgres-feed: install only what a writer and a relay need
+    #[arg(long, conflicts_with_all = ["full", "inbox", "tables", "remove"])]
+    pub(crate) outbox_only: bool,
+    /// Add all other features to an installation that was made with --outbox-only
+    #[arg(long, conflicts_with_all = ["inbox", "from_version", "tables", "remove"])]
+    pub(crate) full: bool,
     /// For postgres-changes: show the tables, the SQL and the first snapshot's size; change nothing
     #[arg(long, conflicts_with_all = ["sql", "remove"])]
     pub(crate) tables: bool,

@@ -28,6 +28,10 @@ pub(super) async fn migrate(
     if !args.approve.is_empty() && config.source.adapter.has_outbox() {
         return Err(refuse_kind("--approve", config).into());
     }
+    if args.outbox_only {
+        // Only a kind that has this script has such an installation.
+        super::script::format_outbox_script(config, true)?;
+    }
     let Some(role) = &args.owner else { return migrate_as_configured(config, args).await };
     let server = config.source.adapter.administration().ok_or_else(|| {
         let kind = config.source.kind;
@@ -59,7 +63,13 @@ async fn migrate_as_configured(config: &Config, args: &InitArgs) -> Result<OpenS
     } else if let Ok(opened) = config.source.open(SchemaOnOpen::Require).await {
         former = take_over(&opened).await?;
     }
+    let mut installed = Vec::new();
+    if args.outbox_only || args.full {
+        let install = config.source.adapter.install(&config.source.section, args.outbox_only);
+        installed = install.await.source_context("install the tables")?;
+    }
     let mut opened = open_unchecked(config, SchemaOnOpen::Migrate).await?;
+    opened.changes.splice(..0, installed);
     if args.take_over && former.is_none() {
         former = take_over(&opened).await?;
     }

@@ -52,7 +52,7 @@ pub(crate) fn run(cli: Cli, output: Output) -> Result<ExitCode> {
         Command::Init(args) if args.removal.remove => remove::run(&global, &args, output)?,
         Command::Init(args) if args.tables => table_plan::run(&global, output)?,
         Command::Init(args) if args.sql => {
-            script::print_sql(&script::format_script(&global, &args.script)?, output)?;
+            script::print_sql(&script::format_script(&global, &args)?, output)?;
         }
         Command::Init(args) => return init::run(&global, &args, output),
         Command::Run(args) => return run::run(&global, &args),

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::prepare::{block_on, find_selection, load_source_config};
 use super::table_plan::make_plan;
-use crate::args::{Database, GlobalArgs, ScriptArgs};
+use crate::args::{Database, GlobalArgs, InitArgs};
 use crate::output::Output;
 
 /// Prints a SQL script, without running it.
@@ -24,11 +24,15 @@ pub(super) fn print_sql(sql: &str, output: Output) -> Result<()> {
 ///
 /// # Errors
 /// When the source has no SQL script, or no upgrade from the given version.
-pub(super) fn format_script(global: &GlobalArgs, args: &ScriptArgs) -> Result<String> {
+pub(super) fn format_script(global: &GlobalArgs, init: &InitArgs) -> Result<String> {
+    let args = &init.script;
     let config = choose_config(global, args.database)?;
     let source = &config.source;
     let from = args.from_version.unwrap_or(0);
     let is_first_install = from == 0 && !args.inbox;
+    if init.outbox_only && is_first_install {
+        return format_outbox_script(&config, args.plain);
+    }
     let plan = if is_first_install { block_on(make_plan(&config))? } else { None };
     if args.plain && is_first_install {
         let schema = source.adapter.format_schema_sql(&source.section)?;
@@ -45,6 +49,21 @@ pub(super) fn format_script(global: &GlobalArgs, args: &ScriptArgs) -> Result<St
     }
     let text = "only MySQL has a plain form of this script; leave out --plain";
     Ok(source.adapter.rewrite_for_drivers(&script).ok_or_else(|| Usage(text.to_owned()))?)
+}
+
+/// Returns the script of `--outbox-only`.
+///
+/// # Errors
+/// When the source's kind has no such installation.
+pub(super) fn format_outbox_script(config: &Config, is_plain: bool) -> Result<String> {
+    let source = &config.source;
+    let Some(script) = source.adapter.format_outbox_script(&source.section, is_plain) else {
+        let kind = source.kind;
+        let text =
+            format!("--outbox-only needs kind = \"postgres-feed\", not {kind:?}; leave it out");
+        return Err(Usage(text).into());
+    };
+    Ok(script?)
 }
 
 fn choose_config(global: &GlobalArgs, database: Option<Database>) -> Result<Config> {

@@ -144,13 +144,13 @@ fn the_script_of_sqlite_runs_one_statement_at_a_time_and_rolls_back() {
 #[cfg(feature = "sqlserver")]
 #[test]
 #[ignore = "needs: python"]
-fn the_upgrade_of_sql_server_has_only_the_new_steps_and_parses() {
+fn the_upgrade_of_sql_server_has_only_the_needed_migrations_and_parses() {
     use postrider_servers::tsql_parser::{Grammar, find_syntax_errors};
 
     let home = Home::new();
     let script = print(&home, &["--database", "sqlserver", "--from-version", "5"]);
     assert!(script.contains("[postrider].[append_many]"));
-    assert!(!script.contains("create table [postrider].[outbox]"));
+    assert!(!script.contains("revoke insert on [postrider].[outbox]"));
     home.write("upgrade.sql", script);
     for grammar in Grammar::ALL {
         assert_eq!(find_syntax_errors(&home.path("upgrade.sql"), grammar).expect("a parser"), None);
@@ -177,4 +177,27 @@ fn explain_knows_every_code_in_the_sql() {
             assert!(known.contains(&format!("{code} (problem)")), "{code}");
         }
     }
+}
+
+#[test]
+#[ignore = "needs: postgres"]
+fn the_outbox_alone_delivers_and_a_missing_feature_names_its_command() {
+    let database = shared(Version::V15).expect("a database");
+    let home = configure(&database.url(), "[[sink]]\nkind = 'jsonl'\npath = 'events.jsonl'");
+    let tables = "SELECT count(*) FROM pg_class WHERE relnamespace = 'postrider'::regnamespace
+        AND relkind IN ('r', 'p') AND NOT relispartition";
+    assert!(print(&home, &["--outbox-only"]).len() < print(&home, &[]).len() / 2);
+    home.postrider(&["init", "--outbox-only"]).expect(0);
+    database.psql("SELECT postrider.append(7, 't', 'T', '')").expect("append");
+    home.postrider(&["run", "--init", "--once"]).expect(0);
+    home.postrider(&["status"]).expect(0);
+    let published = "SELECT sum(published) FROM postrider.checkpoint";
+    assert_eq!(database.psql(published).expect("read"), "1");
+    assert_eq!(database.psql(tables).expect("count"), "20");
+
+    let url = database.url();
+    home.write("postrider.toml", format!("[source]\nkind = 'postgres-wal'\nurl = '{url}'"));
+    assert!(home.postrider(&["init", "--outbox-only"]).expect(2).err.contains("postgres-feed"));
+    assert!(home.postrider(&["init"]).err.contains("postrider init --full"));
+    assert!(home.postrider(&["init", "--full"]).expect(0).out.contains("added all features"));
 }

@@ -92,9 +92,11 @@ pub fn classify(code: &str) -> (ErrorKind, &'static str) {
              init` as that owner. A first `postrider init` needs CREATE on the database (see \
              Roles in docs/stores/postgres.md)",
         ),
-        "3F000" | "42P01" | "42883" | "42703" => {
-            (Permanent, "Postrider's tables are missing; run `postrider init`")
-        }
+        "3F000" | "42P01" | "42883" | "42703" => (
+            Permanent,
+            "Postrider's tables are missing; run `postrider init`, with --full if only the outbox \
+             is installed",
+        ),
         "42P06" | "42P07" | "42710" | "42723" | "42701" => (
             Permanent,
             "an object of that name already exists and is not Postrider's; choose another schema \

@@ -160,6 +160,11 @@ impl SourceAdapter for ChangesKind {
         format_tool_script(&ChangesSource::read(section).database, migration)
     }
 
+    async fn install(&self, section: &Section, is_outbox_only: bool) -> Result<Vec<String>> {
+        let database = ChangesSource::read(section).database;
+        postrider_store_postgres::kind::install(database, is_outbox_only).await
+    }
+
     fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>> {
         let config = ChangesSource::read(section);
         Ok(Box::new(prepare_removal(&config.database, &config.changes)?))
@@ -185,6 +190,7 @@ impl SourceAdapter for ChangesKind {
     async fn open(&self, opening: Opening<'_>) -> Result<OpenSource> {
         let ChangesSource { database, changes: config } = ChangesSource::read(opening.section);
         let store = PostgresStore::open(database.on_open(opening.schema)).await?;
+        postrider_store_postgres::tables::Database(store.clone()).check_features().await?;
         let source = PostgresChanges::new(store.clone(), config.clone())?;
         if opening.schema == SchemaOnOpen::Migrate {
             source.prepare_unattended().await?;

@@ -154,6 +154,10 @@ impl SourceAdapter for WalKind {
         format_tool_script(&config.database, Migration { statements, ..migration })
     }
 
+    async fn install(&self, section: &Section, is_outbox_only: bool) -> Result<Vec<String>> {
+        FeedKind.install(section, is_outbox_only).await
+    }
+
     fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>> {
         let config = WalSource::read(section);
         Ok(Box::new(prepare_removal(&config.database, &config.log)?))
@@ -180,6 +184,7 @@ impl SourceAdapter for WalKind {
     async fn open(&self, opening: Opening<'_>) -> Result<OpenSource> {
         let config = WalSource::read(opening.section);
         let store = PostgresStore::open(config.database.on_open(opening.schema)).await?;
+        postrider_store_postgres::tables::Database(store.clone()).check_features().await?;
         let payload = read_given_payload(opening.section);
         let rows = config.log.messages.is_none().then(|| Arc::new(store.clone()) as _);
         let selection = opening.section.selection().to_owned();

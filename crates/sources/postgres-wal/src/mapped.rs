@@ -35,7 +35,7 @@ pub(crate) struct RowMapper {
     pub(crate) ids_renewed_at: Option<Timestamp>,
     /// Keeps event ids unique after a restore, which makes the sequence give numbers again. Each
     /// restore adds a pair, newest first: the last number that was restored, and a salt. A higher
-    /// number is hashed with that salt (`routines/event_ids.sql`).
+    /// number is hashed with that salt (`schema/adopted/event_ids.sql`).
     pub(crate) id_epochs: Vec<(i64, String)>,
     /// Whether the table was adopted under version 12 of Postrider's schema. If the headers' column
     /// holds JSON that is not an object, the event then has no headers.

@@ -1,7 +1,7 @@
 //! Resolves which column of an adopted table holds which part of an event.
 //!
 //! Invariant: the rules are those of the table's view (`mapped_field` and `mapped_columns` in
-//! `routines/adopted_table.sql`), so the log and the table give the same event for a row.
+//! `schema/adopted/mapping.sql`), so the log and the table give the same event for a row.
 
 use std::collections::{HashMap, HashSet};
 

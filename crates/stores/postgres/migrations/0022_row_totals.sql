@@ -1,5 +1,5 @@
 -- Running totals that show whether an adopted table's rows are deleted before a tick has seen them:
--- see routines/adopted_notes.sql.
+-- see schema/adopted/each/notes.sql.
 --
 -- An upgrade from version 12 commits version 13 first, and ticks need the columns by then. So this
 -- file is listed under both versions.

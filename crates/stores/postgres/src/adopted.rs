@@ -15,7 +15,7 @@ use crate::{PostgresStore, codes};
 const WARNINGS: &str = "SELECT {schema}.adopted_warnings($1, $2)";
 
 /// Has a row if the outbox is a table that was adopted under schema version 12. It repeats
-/// `is_from_version_12` of `routines/upgrade.sql`, which a relay may have no right to call. Locks
+/// `is_from_version_12` of `version_12.sql`, which a relay may have no right to call. Locks
 /// nothing.
 const FROM_VERSION_12: &str = "SELECT 1 FROM pg_proc AS p
     JOIN pg_namespace AS n ON n.oid = p.pronamespace
@@ -38,7 +38,7 @@ pub async fn is_from_version_12(connections: &Connections, names: &Names) -> Res
 const CHECK: &str = "SELECT {schema}.{outbox_check}(NULL)";
 
 /// Has a row if the server counts more deletes (`$1`) than the rows that ticks have seen can
-/// explain; see `routines/adopted_notes.sql`. It counts rows only if numbers are missing and
+/// explain; see `adopted/each/notes.sql`. It counts rows only if numbers are missing and
 /// something was deleted. Takes a reader's lock.
 const DELETED_UNSEEN: &str = "SELECT format('about %s rows of %s were deleted before the relay '
         || 'could read them, so their events are lost; read the table from the log, with kind = '
@@ -54,12 +54,6 @@ const DELETED_UNSEEN: &str = "SELECT format('about %s rows of %s were deleted be
             AND (l.xid IS NULL OR l.seq <= t.floor OR pg_visible_in_snapshot(l.xid, t.snap))
             LIMIT 100000) AS present) AS n
     WHERE k.since IS NOT NULL AND n.lost > 0";
-
-/// Returns whether the outbox is an adopted table.
-pub(crate) async fn is_adopted(connections: &Connections, names: &Names) -> Result<bool> {
-    let sql = names.fill("SELECT 1 FROM {schema}.adopted WHERE outbox = {outbox_text}");
-    Ok(!connections.query("check the outbox", &sql, &[]).await?.is_empty())
-}
 
 impl PostgresStore {
     /// Runs a statement that reads the outbox's rows. The store's other statements fail if row
@@ -120,6 +114,9 @@ impl PostgresStore {
     /// Returns the warnings about an adopted table. `log` says whether the table is read from the
     /// write-ahead log instead of as a feed.
     pub(crate) async fn read_adopted_warnings(&self, log: bool) -> Result<Vec<Notice>> {
+        if !self.inner.is_adopted {
+            return Ok(Vec::new());
+        }
         let params: [Param<'_>; 2] = [(&self.inner.names.outbox(), Type::TEXT), (&log, Type::BOOL)];
         let rows = self.query("check an adopted table", WARNINGS, &params).await?;
         rows.iter().map(|row| read_notice(row, |level| level != Level::Problem)).collect()

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use postrider_core::{Level, Notice, Result};
-use postrider_postgres_session::{Param, ReadCell, quote_identifier, quote_literal};
+use postrider_postgres_session::{Param, ReadCell, only_row, quote_identifier, quote_literal};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -31,7 +31,7 @@ const OLD_TRANSACTIONS: &str = "WITH since AS (
             AND l.granted AND (l.locktype = 'relation' AND l.mode = 'RowExclusiveLock'
                     AND l.relation IN (SELECT i.inhrelid FROM pg_inherits AS i WHERE i.inhparent
                         = format('%I.%I', {schema_text}::text, {outbox_text}::text)::regclass
-                        UNION ALL SELECT a.source FROM {schema}.find_adopted({outbox_text}) AS a)
+                        UNION ALL SELECT {adopted_table})
                 OR l.relation = {outbox_table_text}::regclass AND l.mode = 'ShareRowExclusiveLock'
                 OR l.locktype = 'advisory'
                     AND l.classid::bigint = {lock_class}::bigint & 4294967295)
@@ -55,7 +55,7 @@ const OLD_TRANSACTIONS: &str = "WITH since AS (
 /// that this connection can't see are left out; their value is a sentence, not a number.
 const MISSING_TIMEOUTS: &str = "WITH appended_to AS (
         SELECT c.oid, c.relowner FROM pg_class AS c
-        JOIN {schema}.find_adopted({outbox_text}) AS a ON c.oid = coalesce(a.source, a.view)
+        WHERE c.oid = coalesce({adopted_table}, to_regclass({outbox_table_text}))
     ), writer AS (
         SELECT r.rolname FROM pg_roles AS r, appended_to AS t
         WHERE r.rolcanlogin AND NOT r.rolsuper
@@ -71,8 +71,8 @@ const MISSING_TIMEOUTS: &str = "WITH appended_to AS (
     GROUP BY 1 ORDER BY 1 LIMIT 20";
 
 /// Lists the sessions that hold key locks although their role can't append, either directly or
-/// through a table's trigger. A session that has appended through another role's function is left
-/// out. Takes no lock.
+/// through a trigger of the tables `$1`. A session that has appended through another role's
+/// function is left out. Takes no lock.
 const NON_WRITER_LOCKS: &str = "WITH held AS MATERIALIZED (
         SELECT l.* FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
         WHERE d.datname = current_database() AND l.granted)
@@ -85,8 +85,8 @@ const NON_WRITER_LOCKS: &str = "WITH held AS MATERIALIZED (
         AND NOT EXISTS (SELECT FROM pg_roles AS r WHERE pg_has_role(a.usesysid, r.oid, 'MEMBER')
             AND (has_function_privilege(r.oid, to_regprocedure({outbox_lock_all_text} || '()'),
                     'EXECUTE')
-                OR EXISTS (SELECT FROM {schema}.table_feed AS f WHERE f.outbox = {outbox_text}
-                    AND has_table_privilege(r.oid, f.source, 'INSERT, UPDATE, DELETE'))))
+                OR EXISTS (SELECT FROM unnest($1) AS f (source)
+                    WHERE has_table_privilege(r.oid, f.source, 'INSERT, UPDATE, DELETE'))))
     ORDER BY a.pid LIMIT 20";
 
 /// Roles that may create objects in the schema without being its owner. Takes no lock.
@@ -135,13 +135,19 @@ const OPEN_TO_ALL: &str =
         || 'restore without privileges; run `postrider init` as that owner'
     WHERE has_function_privilege('public', {schema_ident_text} || '.apply_grants()', 'EXECUTE')";
 
-/// Lists the problems of the outbox's sequence numbers, of an adopted table, and of the tables
-/// whose triggers append their changes (`table_feed`). The second column is the notice's code,
-/// unless a known phrase in the text selects another. Blocks no writer.
-const TABLE_PROBLEMS: &str = "SELECT {schema}.table_feed_warnings($1), 'postgres.triggers'
-    UNION ALL SELECT {schema}.list_adopted_problems($1), ''
-    UNION ALL SELECT p, 'postgres.numbers' FROM {schema}.{outbox_problem}() AS p
-        WHERE p IS NOT NULL";
+/// Lists the tables whose triggers append their changes to the outbox. Blocks no writer.
+const FED_TABLES: &str =
+    "SELECT ARRAY(SELECT source::oid FROM {schema}.table_feed WHERE outbox = {outbox_text})";
+
+/// Lists the problems of those tables, and of an adopted table. The second column is the notice's
+/// code, unless a known phrase in the text selects another. Blocks no writer.
+const TABLE_PROBLEMS: &str =
+    "SELECT {schema}.table_feed_warnings({outbox_text}::text), 'postgres.triggers'
+    UNION ALL SELECT {schema}.list_adopted_problems({outbox_text}::text), ''";
+
+/// Like [`TABLE_PROBLEMS`], for the outbox's sequence numbers.
+const NUMBER_PROBLEMS: &str =
+    "SELECT p, 'postgres.numbers' FROM {schema}.{outbox_problem}() AS p WHERE p IS NOT NULL";
 
 impl PostgresStore {
     /// Returns the current problems, one sentence each, with the remedy. It reports transactions,
@@ -160,11 +166,19 @@ impl PostgresStore {
 
     pub(crate) async fn list_problems(&self) -> Result<Vec<Notice>> {
         let (mut found, _) = self.list_open_transactions(MAX_TRANSACTION_AGE).await?;
-        for row in self.query("check the key locks", NON_WRITER_LOCKS, &[]).await? {
+        let mut fed = Vec::<u32>::new();
+        let mut problems = Vec::new();
+        if self.has_all_features().await? {
+            let action = "check the table feeds";
+            fed = only_row(&self.query(action, FED_TABLES, &[]).await?)?.cell(0)?;
+            problems = self.query(action, TABLE_PROBLEMS, &[]).await?;
+        }
+        problems.extend(self.query("check the outbox's numbers", NUMBER_PROBLEMS, &[]).await?);
+        let params: [Param<'_>; 1] = [(&fed, Type::OID_ARRAY)];
+        for row in self.query("check the key locks", NON_WRITER_LOCKS, &params).await? {
             found.push(codes::POSTGRES_KEY_LOCKS.notice(row.cell::<&str>(0)?));
         }
-        let params: [Param<'_>; 1] = [(&self.inner.names.outbox(), Type::TEXT)];
-        for row in self.query("check the table feeds", TABLE_PROBLEMS, &params).await? {
+        for row in problems {
             let id: &str = row.cell(1)?;
             let usual = codes::POSTGRES_OUTBOX.iter().copied().find(|code| code.id == id);
             let Notice { code, text } = read_notice(&row, |level| level == Level::Problem)?;
@@ -240,6 +254,9 @@ impl PostgresStore {
     /// `allowance`, as is the case for a reader.
     #[cfg(feature = "kind")]
     pub(crate) async fn list_shared_roles(&self) -> Result<Vec<Notice>> {
+        if !self.has_all_features().await? {
+            return Ok(Vec::new());
+        }
         let rows = self.query("look for shared roles", SHARED_ROLES, &[]).await.unwrap_or_default();
         rows.iter()
             .map(|row| Ok(codes::POSTGRES_SHARED_ROLE.notice(row.cell::<&str>(0)?)))

@@ -219,22 +219,7 @@ const REMOVE: &str = "WITH advanced AS MATERIALIZED (
     dropped AS (
         DELETE FROM {schema}.dead_letter AS d USING at_work
         WHERE d.outbox = {outbox_text} AND d.consumer = $1 AND at_work.partition IS NULL
-        RETURNING 1),
-    base AS (
-        DELETE FROM {schema}.wal_base AS b USING at_work
-        WHERE b.outbox = {outbox_text} AND b.consumer = $1 AND at_work.partition IS NULL),
-    after AS (
-        DELETE FROM {schema}.wal_after AS a USING at_work
-        WHERE a.outbox = {outbox_text} AND a.consumer = $1 AND at_work.partition IS NULL),
-    recovery AS (
-        DELETE FROM {schema}.wal_recovery AS r USING at_work
-        WHERE r.outbox = {outbox_text} AND r.consumer = $1 AND at_work.partition IS NULL),
-    rate AS (
-        DELETE FROM {schema}.sink_rate AS r USING at_work
-        WHERE r.outbox = {outbox_text} AND r.consumer = $1 AND at_work.partition IS NULL),
-    seal AS (
-        DELETE FROM {schema}.wal_seal AS s USING at_work
-        WHERE s.outbox = {outbox_text} AND s.consumer = $1 AND at_work.partition IS NULL)
+        RETURNING 1){further_deletes}
     SELECT at_work.partition,
         (SELECT count(*) FROM forgotten) + (SELECT count(*) FROM dropped)
     FROM at_work";
@@ -417,7 +402,15 @@ impl Checkpoints for PostgresStore {
 
     async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool> {
         let params: [Param<'_>; 1] = [(&consumer.as_str(), Type::TEXT)];
-        let rows = self.query("remove the consumer", REMOVE, &params).await?;
+        let mut tables = vec!["sink_rate"];
+        if self.has_all_features().await? {
+            tables.extend(["wal_base", "wal_after", "wal_recovery", "wal_seal"]);
+        }
+        let deletes = tables.iter().map(|table| format!(
+                ", from_{table} AS (DELETE FROM {{schema}}.{table} AS t USING at_work
+                WHERE t.outbox = {{outbox_text}} AND t.consumer = $1 AND at_work.partition IS NULL)"));
+        let sql = REMOVE.replace("{further_deletes}", &String::from_iter(deletes));
+        let rows = self.query("remove the consumer", &sql, &params).await?;
         if let Some(partition) = only_row(&rows)?.cell::<Option<&str>>(0)? {
             return Err(still_active_error(consumer.as_str(), partition));
         }

@@ -43,7 +43,7 @@ const MAX_PREFETCH_PAUSE: Duration = Duration::from_secs(1);
 /// A smaller pool reads one chunk at a time, so that lease renewal still gets a connection.
 const MIN_POOL_FOR_TWO_READS: usize = 4;
 
-/// Returns the statement that reads the feed after a position; `routines/feed.sql` describes its
+/// Returns the statement that reads the feed after a position; `outbox/read.sql` describes its
 /// rows. Each tick begins with a row that has the tick's id, its stamp. The rows of the tick's
 /// events leave the stamp out.
 fn read_sql(event_columns: &str) -> String {

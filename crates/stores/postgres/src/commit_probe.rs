@@ -23,9 +23,7 @@ use crate::PostgresStore;
 /// belongs to the application, so a relay may lack that right. A cast to `regclass` would fail
 /// without a right on the sequence's schema. Reads only the catalogue, so it blocks no writer.
 const FIND_SEQUENCE: &str = "SELECT c.oid, has_sequence_privilege(c.oid, 'SELECT, USAGE')
-    FROM parse_ident(coalesce(
-        (SELECT sequence FROM {schema}.adopted WHERE outbox = {outbox_text}), {outbox_seq_text}))
-        AS p (parts)
+    FROM parse_ident({sequence}) AS p (parts)
     JOIN pg_namespace AS n ON n.nspname = p.parts[1]
     JOIN pg_class AS c ON c.relnamespace = n.oid AND c.relname = p.parts[2]";
 
@@ -118,7 +116,13 @@ impl CommitProbe {
     async fn read(&mut self, store: &PostgresStore) -> Result<Option<(Option<i64>, String)>> {
         let action = "probe for new events";
         if self.sequence.is_none() {
-            let rows = store.query(action, FIND_SEQUENCE, &[]).await?;
+            let sequence = if store.inner.is_adopted {
+                "(SELECT sequence FROM {schema}.adopted WHERE outbox = {outbox_text})"
+            } else {
+                "{outbox_seq_text}"
+            };
+            let sql = FIND_SEQUENCE.replace("{sequence}", sequence);
+            let rows = store.query(action, &sql, &[]).await?;
             let row = only_row(&rows)?;
             self.sequence = row.cell::<bool>(1)?.then_some(row.cell::<u32>(0)?);
         }

@@ -1,5 +1,5 @@
 //! Moves, counts and finds the events that wait for their `not_before` time. The locking is in
-//! `routines/due.sql`.
+//! `schema/later/due.sql`.
 
 use async_trait::async_trait;
 use postrider_core::store::{RowDecoder, to_duration, to_timestamp};
@@ -58,6 +58,9 @@ impl PostgresStore {
 #[async_trait]
 impl LaterEvents for PostgresStore {
     async fn move_due(&self, limit: u32) -> Result<Moved> {
+        if !self.has_all_features().await? {
+            return Ok(Moved { events: 0, next_due_in: None });
+        }
         // A migration tool's script leaves the last step of an upgrade to the relay. It runs here,
         // because every relay calls this regularly, and commands that only read never do.
         self.inner.upgrade.finish(self).await?;
@@ -77,6 +80,9 @@ impl LaterEvents for PostgresStore {
     }
 
     async fn count_later(&self) -> Result<LaterCounts> {
+        if !self.has_all_features().await? {
+            return Ok(LaterCounts::default());
+        }
         let rows = self.query("count the events for later", COUNT, &[]).await?;
         let row = only_row(&rows)?;
         Ok(LaterCounts {
@@ -87,6 +93,9 @@ impl LaterEvents for PostgresStore {
     }
 
     async fn find_later(&self, id: EventId) -> Result<Option<LaterEvent>> {
+        if !self.has_all_features().await? {
+            return Ok(None);
+        }
         let params: [Param<'_>; 1] = [(id.as_uuid(), Type::UUID)];
         let rows = self.query("look for an event for later", FIND, &params).await?;
         rows.first().map(|row| RowDecoder::default().read_later(&RowCells(row))).transpose()

@@ -18,7 +18,6 @@ mod dead_letters;
 mod documents;
 mod driver;
 mod error;
-mod excerpts;
 mod feed;
 mod head;
 mod history;
@@ -36,7 +35,9 @@ mod positions;
 mod remove;
 mod repair;
 mod retention;
+mod schema;
 mod scripts;
+mod size;
 mod stall;
 mod standbys;
 mod store;
@@ -83,14 +84,13 @@ impl PostgresStore {
         Box::pin(async move {
             options.check()?;
             let connections = Arc::new(Connections::new(&options)?);
-            let migrate::Opened { names, upgraded_version_12, changes, .. } =
-                migrate::open(&connections, &options).await?;
+            let migrate::Opened { names, upgraded_version_12, changes, size, is_adopted, .. } =
+                migrate::open(&connections, &options, None).await?;
             feed::observe_ticks(&connections, &names).await?;
             let identity = feed::read_identity(&connections, &names).await?;
             let event_columns =
                 select_bounded_event(&connections, names.schema(), names.outbox()).await?;
             let is_from_version_12 = adopted::is_from_version_12(&connections, &names).await?;
-            let is_adopted = adopted::is_adopted(&connections, &names).await?;
             let shared = Arc::clone(&connections);
             let inner = Inner {
                 chunks: chunks::ChunkCache::new(shared, &names, &event_columns, is_from_version_12),
@@ -98,6 +98,7 @@ impl PostgresStore {
                 names,
                 identity,
                 is_adopted,
+                has_all_features: (size == size::Size::Full).into(),
                 upgraded_version_12,
                 changes,
                 head: head::FeedHead::new(options.tick_interval),

@@ -17,8 +17,11 @@ use crate::config::{PayloadType, PostgresConfig};
 use crate::error::{failed, script_error};
 use crate::names::Names;
 use crate::repair::{self, EmptiedSchema};
-use crate::scripts::{self, BEFORE_REVOKE, VERSION};
-use crate::substitutes::{CURSOR_TABLE, OUTBOX_TABLES, SUFFIX, Substitutes, TABLES};
+use crate::scripts::{self, BEFORE_REVOKE, OLDEST_VERSION, VERSION};
+use crate::size::Size;
+use crate::substitutes::{
+    CURSOR_TABLE, FEATURE_TABLES, OUTBOX_TABLES, SUFFIX, Substitutes, TABLES,
+};
 
 /// PostgreSQL 14, the first version with the SQL-standard function bodies that the migrations use.
 const OLDEST_SERVER: i32 = 140_000;
@@ -32,12 +35,25 @@ const CHECK_VIEW: &str =
 struct SchemaState {
     of_schema: i32,
     of_outbox: i32,
+    has_all_features: bool,
     payload: Option<PayloadType>,
     /// The name of the table's sequence, if the outbox is an adopted table.
     adopted: Option<String>,
     /// Set if the tables exist but lack the rows with their version or outbox, as after `TRUNCATE`.
     emptied: Option<EmptiedSchema>,
     substitutes: Substitutes,
+}
+
+impl SchemaState {
+    /// Returns the size that the schema must have. Only a first installation is full by default.
+    fn choose_size(&self, asked: Option<Size>) -> Size {
+        let is_new = self.of_schema == 0 && self.emptied.is_none();
+        if self.has_all_features {
+            Size::Full
+        } else {
+            asked.unwrap_or(if is_new { Size::Full } else { Size::Outbox })
+        }
+    }
 }
 
 /// The role that owns the shared tables, and whether the connected role is its member and has its
@@ -52,6 +68,8 @@ struct Owner {
 pub(crate) struct Opened {
     /// The outbox's names, with the payload type that the database has.
     pub(crate) names: Names,
+    pub(crate) size: Size,
+    pub(crate) is_adopted: bool,
     pub(crate) upgraded_version_12: bool,
     /// A sentence for each upgrade and repair.
     pub(crate) changes: Vec<String>,
@@ -67,9 +85,9 @@ async fn read_schema_state(tx: &Transaction<'_>, names: &mut Names) -> Result<Sc
     let mut found = SchemaState::default();
     let tables = query_rows(
         tx.client(),
-        "SELECT c.relname = 'adopted' FROM pg_class c JOIN pg_namespace n
+        "SELECT c.relname = 'wal_seal' FROM pg_class c JOIN pg_namespace n
                  ON n.oid = c.relnamespace
-             WHERE n.nspname = $1 AND c.relname IN ('migration', 'adopted')",
+             WHERE n.nspname = $1 AND c.relname IN ('migration', 'wal_seal')",
         &[(&names.schema(), Type::TEXT)],
     )
     .await
@@ -91,6 +109,7 @@ async fn read_schema_state(tx: &Transaction<'_>, names: &mut Names) -> Result<Sc
     }
     for row in &tables {
         if row.cell::<bool>(0)? {
+            found.has_all_features = true;
             found.adopted = read_adopted_sequence(tx, names).await?;
         }
     }
@@ -151,8 +170,17 @@ async fn read_adopted_sequence(tx: &Transaction<'_>, names: &Names) -> Result<Op
 
 /// Refuses tables of a newer version if they are incompatible with this program, or if it would
 /// have to add the outbox to them.
-async fn check_versions(tx: &Transaction<'_>, names: &Names, found: &SchemaState) -> Result<()> {
+async fn check_versions(
+    tx: &Transaction<'_>,
+    names: &Names,
+    found: &SchemaState,
+    asked: Option<Size>,
+) -> Result<()> {
     let version = found.of_schema.max(found.of_outbox);
+    if (1..OLDEST_VERSION).contains(&version) {
+        let text = format!("the tables have version {version}, which no release has written");
+        return Err(Error::permanent(text).with_remedy("run `init` of Postrider 0.1.1 first"));
+    }
     if version <= VERSION {
         return Ok(());
     }
@@ -161,7 +189,7 @@ async fn check_versions(tx: &Transaction<'_>, names: &Names, found: &SchemaState
     let rows = rows.map_err(failed("read the schema version"))?;
     let oldest: i32 = rows.first().map_or(Ok(version), |row| row.cell(0))?;
     check_compatible(version.into(), oldest.into(), VERSION.into())?;
-    if !is_current(found) {
+    if !is_current(found, asked) {
         return Err(Error::corrupt(format!(
             "can't create outbox {:?}: the tables have version {version}, but this program \
              knows versions only up to {VERSION}",
@@ -174,8 +202,11 @@ async fn check_versions(tx: &Transaction<'_>, names: &Names, found: &SchemaState
 }
 
 /// Returns whether there is nothing to migrate.
-fn is_current(found: &SchemaState) -> bool {
-    found.of_schema >= VERSION && found.of_outbox >= VERSION && found.emptied.is_none()
+fn is_current(found: &SchemaState, asked: Option<Size>) -> bool {
+    found.of_schema >= VERSION
+        && found.of_outbox >= VERSION
+        && found.emptied.is_none()
+        && (found.has_all_features || asked != Some(Size::Full))
 }
 
 /// Refuses a server that is too old, or a database that is not in UTF-8.
@@ -234,11 +265,12 @@ async fn check_sequence(tx: &Transaction<'_>, sequence: &str) -> Result<()> {
 }
 
 /// Creates or upgrades missing or older tables if `on_open` allows it, and refuses them otherwise.
-/// Idempotent; several processes may do so at once.
+/// Idempotent; several processes may do so at once. `asked` is the size that `init` was given.
 #[inline(never)]
 pub(crate) fn open<'a>(
     connections: &'a Connections,
     options: &'a PostgresConfig,
+    asked: Option<Size>,
 ) -> BoxFuture<'a, Result<Opened>> {
     Box::pin(async move {
         let mut names = Names::new(&options.schema, &options.outbox, options.payload);
@@ -246,7 +278,7 @@ pub(crate) fn open<'a>(
         let mut opened = loop {
             let options = options.clone();
             let step = connections
-                .transaction("open the outbox", |tx| Box::pin(open_in(tx, options, names)));
+                .transaction("open the outbox", |tx| Box::pin(open_in(tx, options, names, asked)));
             match step.await? {
                 ControlFlow::Break(opened) => break opened,
                 ControlFlow::Continue(next) => (names, changes) = next,
@@ -254,7 +286,7 @@ pub(crate) fn open<'a>(
         };
         opened.changes.extend(changes);
         if opened.can_repair {
-            opened.changes.extend(repair::repair(connections, &opened.names).await?);
+            opened.changes.extend(repair::repair(connections, &opened.names, opened.size).await?);
         }
         Ok(opened)
     })
@@ -266,6 +298,7 @@ async fn open_in(
     tx: &Transaction<'_>,
     options: PostgresConfig,
     mut names: Names,
+    asked: Option<Size>,
 ) -> Result<ControlFlow<Opened, (Names, Vec<String>)>> {
     let action = "create Postrider's tables";
     check_server(tx).await?;
@@ -276,23 +309,27 @@ async fn open_in(
         owner = read_owner(tx, &names).await?;
     }
     let mut present = read_schema_state(tx, &mut names).await?;
-    check_versions(tx, &names, &present).await?;
+    check_versions(tx, &names, &present, asked).await?;
     let mut changes = Vec::new();
-    if !is_current(&present) {
+    if !is_current(&present, asked) {
         let other = owner.as_ref().filter(|owner| !owner.is_member).map(|owner| &*owner.name);
         if !can_migrate || other.is_some() {
             return Err(outdated_error(&options, &present, other));
         }
         tx.batch_execute(&names.fill(scripts::BEGIN)).await.map_err(script_error)?;
         present = read_schema_state(tx, &mut names).await?;
-        check_versions(tx, &names, &present).await?;
+        check_versions(tx, &names, &present, asked).await?;
         if let Some(emptied) = &present.emptied {
-            emptied.refill(tx, &names, options.partitions).await?;
+            emptied.refill(tx, &names, options.partitions, present.choose_size(None)).await?;
             changes.push("repaired: wrote the setup into the empty tables again".to_owned());
             present = read_schema_state(tx, &mut names).await?;
         }
-        if !is_current(&present) {
-            let reached = apply(tx, &mut names, &present, options.partitions).await?;
+        if !is_current(&present, asked) {
+            let size = present.choose_size(asked);
+            let reached = apply(tx, &mut names, &present, options.partitions, size).await?;
+            if size == Size::Full && present.choose_size(None) == Size::Outbox {
+                changes.push("added all features".to_owned());
+            }
             changes.extend(describe_taken_names(tx, &names, &present).await?);
             if reached < VERSION {
                 return Ok(ControlFlow::Continue((names, changes)));
@@ -309,12 +346,21 @@ async fn open_in(
     let can_repair = can_migrate
         && present.of_schema <= VERSION
         && owner.is_some_and(|owner| owner.has_privileges);
-    if present.adopted.is_some() {
+    let size = present.choose_size(asked);
+    let is_adopted = present.adopted.is_some();
+    if is_adopted {
         tx.batch_execute(&names.fill(CHECK_VIEW)).await.map_err(failed("open the outbox"))?;
     }
     let own = || names.fill("{schema}.{outbox_seq}");
     check_sequence(tx, &present.adopted.unwrap_or_else(own)).await?;
-    Ok(ControlFlow::Break(Opened { names, upgraded_version_12, changes, can_repair }))
+    Ok(ControlFlow::Break(Opened {
+        names,
+        size,
+        is_adopted,
+        upgraded_version_12,
+        changes,
+        can_repair,
+    }))
 }
 
 /// Returns a sentence for each object that was created with the suffix `$pr` since `before` was
@@ -333,10 +379,10 @@ async fn describe_taken_names(
     Ok(now.0.difference(&before.substitutes.0).map(describe).chain(warning).collect())
 }
 
-/// Every outbox below version `$1`, except adopted tables.
-const OUTDATED_OUTBOXES: &str = "SELECT f.outbox, f.payload, max(m.version)
+/// Every outbox with its version, except adopted tables.
+const OWN_OUTBOXES: &str = "SELECT f.outbox, f.payload, max(m.version)
     FROM {schema}.feed AS f JOIN {schema}.migration AS m ON m.part = f.outbox
-    GROUP BY f.outbox HAVING max(m.version) < $1 ORDER BY f.outbox";
+    GROUP BY f.outbox ORDER BY f.outbox";
 
 /// Waits up to 5 s until the transactions that are open in this database have ended.
 const AWAIT_OPEN_TRANSACTIONS: &str = "DO $do$
@@ -362,6 +408,7 @@ async fn apply(
     names: &mut Names,
     found: &SchemaState,
     partitions: u32,
+    size: Size,
 ) -> Result<i32> {
     let action = "create Postrider's tables";
     let to = if (1..BEFORE_REVOKE).contains(&found.of_schema) { BEFORE_REVOKE } else { VERSION };
@@ -376,34 +423,54 @@ async fn apply(
     if lacks_added_tables(found.of_schema) {
         names.substitutes.add_tables(tx, &schema, "", TABLES).await?;
     }
+    let adds_features = size == Size::Full && !found.has_all_features;
+    if adds_features || lacks_added_tables(found.of_schema) {
+        names.substitutes.add_tables(tx, &schema, "", FEATURE_TABLES).await?;
+    }
     let sql = names.fill(&format!("SELECT WHERE {}", scripts::IS_INBOX_DUE));
     if !query_rows(tx.client(), &sql, &[]).await.map_err(failed(action))?.is_empty() {
         names.substitutes.add_tables(tx, &schema, "", CURSOR_TABLE).await?;
     }
-    if found.of_schema < to {
-        let sql = scripts::upgrade_schema(names, found.of_schema, to);
-        tx.batch_execute(&sql).await.map_err(script_error)?;
+    if found.of_schema == 0 {
+        run_script(tx, &scripts::create_schema(names)).await?;
+    } else if is_upgrade {
+        let upgrade = scripts::upgrade_schema(names, found.of_schema, to);
+        run_script(tx, &upgrade.into_sql(found.choose_size(None))).await?;
     }
-    // A role's grants cover all outboxes of the schema, so all of them are upgraded together.
-    let sql = names.fill(OUTDATED_OUTBOXES);
-    let outdated = query_rows(tx.client(), &sql, &[(&to, Type::INT4)]).await;
-    for row in outdated.map_err(failed(action))? {
-        if lacks_added_tables(row.cell(2)?) {
+    if adds_features {
+        run_script(tx, &scripts::create_features(names)).await?;
+    }
+    // A role's grants cover all outboxes of the schema, so all of them change together.
+    let outboxes = query_rows(tx.client(), &names.fill(OWN_OUTBOXES), &[]).await;
+    for row in outboxes.map_err(failed(action))? {
+        let version: i32 = row.cell(2)?;
+        if adds_features || lacks_added_tables(version) {
             names.substitutes.add_tables(tx, &schema, row.cell(0)?, OUTBOX_TABLES).await?;
         }
         let outbox = names.with_outbox(row.cell(0)?, PayloadType::from_column(row.cell(1)?));
-        let sql = scripts::upgrade_outbox(&outbox, row.cell(2)?, to);
-        tx.batch_execute(&sql).await.map_err(script_error)?;
+        if version < to {
+            let upgrade = scripts::upgrade_outbox(&outbox, version, to);
+            run_script(tx, &upgrade.into_sql(found.choose_size(None))).await?;
+        }
+        if adds_features {
+            run_script(tx, &scripts::create_later(&outbox)).await?;
+        }
     }
     if found.of_outbox == 0 && to == VERSION {
         let outbox = names.outbox().to_owned();
         names.substitutes.add_tables(tx, &schema, &outbox, OUTBOX_TABLES).await?;
-        let sql = scripts::create_outbox(names, partitions);
-        tx.batch_execute(&sql).await.map_err(script_error)?;
+        run_script(tx, &scripts::create_outbox(names, partitions)).await?;
+        if size == Size::Full {
+            run_script(tx, &scripts::create_later(names)).await?;
+        }
     }
     if is_upgrade {
         tx.batch_execute(&names.fill(scripts::CHECK_OVERLOADS)).await.map_err(failed(action))?;
     }
     tx.batch_execute(&names.fill(scripts::FINISH)).await.map_err(script_error)?;
     Ok(to)
+}
+
+async fn run_script(tx: &Transaction<'_>, sql: &str) -> Result<()> {
+    tx.batch_execute(sql).await.map_err(script_error)
 }

@@ -10,29 +10,20 @@ use postrider_postgres_session::{Connections, ReadCell, quote_identifier, quote_
 use tokio_postgres::types::Type;
 
 use crate::config::PayloadType;
-use crate::excerpts::{find_horizon_functions, find_tick_table};
+use crate::schema::find_template;
+use crate::scripts::VERSION;
 use crate::substitutes::{self, Substitutes};
 
 /// The estimated size of a record without its payload, in bytes. SQL counts it against a page's
 /// limit.
 const RECORD_BYTES: usize = 256;
 
-/// Returns the SQL template that the placeholder `name` stands for. The database's own functions
-/// fill in such templates to build the feed of an adopted table. Most templates are an ordinary
-/// outbox's own SQL, so that both feeds behave alike.
-fn find_template(name: &str) -> Option<&'static str> {
-    Some(match name {
-        "ticks_template_text" => find_tick_table(),
-        "first_tick_template_text" => include_str!("../migrations/0020_first_tick.sql"),
-        "locks_template_text" => include_str!("../migrations/0013_outbox_locks.sql"),
-        "functions_template_text" => include_str!("../routines/feed.sql"),
-        "passed_template_text" => find_horizon_functions(),
-        "ripe_template_text" => include_str!("../routines/ripe_ticks.sql"),
-        "notes_template_text" => include_str!("../routines/adopted_notes.sql"),
-        "adopted_retention_template_text" => include_str!("../routines/adopted_retention.sql"),
-        _ => return None,
-    })
-}
+/// Selects the table behind the outbox's view, or NULL if the outbox is not an adopted table. It
+/// reads only the catalogue, so it needs none of the functions for adopted tables.
+const ADOPTED_TABLE: &str = "(SELECT d.refobjid FROM pg_rewrite AS r JOIN pg_depend AS d
+        ON d.classid = r.tableoid AND d.objid = r.oid AND d.refclassid = 'pg_class'::regclass
+    WHERE r.ev_class = to_regclass({outbox_table_text}) AND r.rulename = '_RETURN'
+        AND d.refobjid <> r.ev_class LIMIT 1)";
 
 /// The names of one outbox.
 #[derive(Debug, Clone)]
@@ -92,7 +83,7 @@ impl Names {
     }
 
     /// Replaces placeholders such as `{schema}` and `{outbox_tick}` with quoted names. Unknown
-    /// placeholders stay. `migrations/0001_outbox.sql` explains them.
+    /// placeholders stay. `schema/README.md` explains them.
     pub fn fill(&self, sql: &str) -> String {
         let mut text = String::with_capacity(sql.len() + sql.len() / 4);
         let sql = self.protect_quoting(sql);
@@ -159,6 +150,10 @@ impl Names {
             "text_settings" => format_text_settings(" SET ", ""),
             "row_security" => "off".to_owned(),
             "lock_class" => self.lock_class().to_string(),
+            "version" => VERSION.to_string(),
+            "adopted_table" => self.fill(ADOPTED_TABLE),
+            // Only an adopted table has statements at these places.
+            _ if name.starts_with("hook_") => String::new(),
             _ if name.ends_with("_template_text") => {
                 quote_literal(&self.substitutes.apply(find_template(name)?))
             }

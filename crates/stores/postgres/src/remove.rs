@@ -10,16 +10,13 @@ use tokio_postgres::types::Type;
 use crate::config::PostgresConfig;
 use crate::error::failed;
 use crate::names::Names;
-use crate::scripts::{CHECK_SUBSTITUTES, VERSION};
+use crate::scripts::CHECK_SUBSTITUTES;
 
 /// A waiting `DROP` blocks every later statement on its table, so it must not wait for long.
 const SETTINGS: &str =
     "SET LOCAL search_path = pg_catalog, pg_temp;\nSET LOCAL lock_timeout = '5s';\n";
 
-const STEPS: &str = concat!(
-    include_str!("../migrations/0020_remove.sql"),
-    include_str!("../migrations/remove.sql")
-);
+const STEPS: &str = include_str!("../scripts/remove.sql");
 
 const HAS_SCHEMA: &str = "SELECT count(*) = 2 FROM pg_class
     WHERE relnamespace = to_regnamespace({schema_ident_text}) AND relname IN ('feed', 'migration')";
@@ -63,7 +60,7 @@ impl Removal {
     }
 
     fn format_steps(&self, names: &Names, check: &str) -> String {
-        let own = names.fill(&STEPS.replace("{version}", &VERSION.to_string()));
+        let own = names.fill(STEPS);
         [SETTINGS, &names.fill(check), &self.before, &own, &self.after].concat()
     }
 

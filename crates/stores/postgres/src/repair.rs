@@ -13,6 +13,7 @@ use crate::config::PayloadType;
 use crate::error::failed;
 use crate::names::Names;
 use crate::scripts::{self, VERSION};
+use crate::size::Size;
 
 /// The last schema version without the function `saved_setup`, which keeps the list of outboxes
 /// when the tables are emptied. Empty tables of this version are recognised by the table
@@ -95,11 +96,12 @@ impl EmptiedSchema {
         tx: &Transaction<'_>,
         names: &Names,
         partitions: u32,
+        size: Size,
     ) -> Result<()> {
         let from = self.read_version(tx, names).await?;
         let shared = [
             names.fill("DELETE FROM {schema}.migration;\n"),
-            scripts::upgrade_schema(names, from, VERSION),
+            scripts::upgrade_schema(names, from, VERSION).into_sql(size),
             names.fill(&format!("SELECT {{schema}}.refill_setup({partitions});\n")),
         ];
         tx.batch_execute(&shared.concat()).await.map_err(failed(ACTION))?;
@@ -107,11 +109,12 @@ impl EmptiedSchema {
         for row in own.map_err(failed(ACTION))? {
             let payload = PayloadType::from_column(row.cell(1)?);
             let outbox = names.with_outbox(row.cell(0)?, payload);
-            let sql = scripts::upgrade_outbox(&outbox, from, VERSION);
+            let sql = scripts::upgrade_outbox(&outbox, from, VERSION).into_sql(size);
             tx.batch_execute(&sql).await.map_err(failed(ACTION))?;
         }
-        let rest = "SELECT {schema}.renew_adopted(); SELECT {schema}.refill_records();\n";
-        let rest = names.fill(rest) + &names.fill(scripts::FINISH);
+        let adopted = if size == Size::Full { scripts::UPGRADE_ADOPTED } else { "" };
+        let rest =
+            names.fill(&[adopted, "SELECT {schema}.refill_records();\n", scripts::FINISH].concat());
         tx.batch_execute(&rest).await.map_err(failed(ACTION))?;
         let rows = query_rows(tx.client(), &names.fill(IS_REGISTERED), &[]).await;
         let is_registered: bool = only_row(&rows.map_err(failed(ACTION))?)?.cell(0)?;
@@ -129,10 +132,17 @@ fn too_old_error(names: &Names) -> Error {
 }
 
 /// Repairs privileges, ticks and sequences, and returns a sentence for each repair.
-pub(crate) async fn repair(connections: &Connections, names: &Names) -> Result<Vec<String>> {
+pub(crate) async fn repair(
+    connections: &Connections,
+    names: &Names,
+    size: Size,
+) -> Result<Vec<String>> {
     let sql = names.fill("SELECT {schema}.repair($1)");
     let rows = connections.query(ACTION, &sql, &[(&names.outbox(), Type::TEXT)]).await?;
-    // This is a separate transaction, so that it holds its lock only for a moment.
-    connections.query(ACTION, &names.fill("SELECT {schema}.renew_default_segments()"), &[]).await?;
+    if size == Size::Full {
+        // This is a separate transaction, so that it holds its lock only for a moment.
+        let sql = names.fill("SELECT {schema}.renew_default_segments()");
+        connections.query(ACTION, &sql, &[]).await?;
+    }
     rows.iter().map(|row| Ok(format!("repaired: {}", row.cell::<&str>(0)?))).collect()
 }

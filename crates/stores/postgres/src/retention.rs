@@ -1,6 +1,6 @@
 //! Prunes whole segments of events that every consumer has passed.
 //!
-//! Invariant: the functions in `routines/retention.sql` make every decision. Each call is a
+//! Invariant: the functions in `outbox/retention.sql` make every decision. Each call is a
 //! transaction of its own, so an interrupted pruning leaves the outbox consistent, and the next one
 //! continues.
 
@@ -143,7 +143,7 @@ impl Retention for PostgresStore {
                 break;
             }
         }
-        if !pruned.more {
+        if !pruned.more && self.has_all_features().await? {
             // Documents come last: a failure here must not keep a segment full, and the calls above
             // have checked the lease.
             let batch = policy.batch.max(1);

@@ -1,17 +1,20 @@
-//! The SQL that creates and upgrades a schema and its outboxes, in the order in which it runs.
+//! Puts together the scripts that create, enlarge and upgrade a schema and its outboxes.
 //!
-//! A file in `migrations/` changes tables and runs once. A file in `routines/` holds the current
-//! definition of its functions and runs again in every upgrade. `migrate.rs` executes both.
-//! Invariant: a change to any of these files raises [`VERSION`].
+//! A new installation runs the files of `schema.rs`. An upgrade runs migrations in place of their
+//! tables, and then the same routines. Invariant: both ways give the same catalogue.
 
 use crate::config::PostgresConfig;
-use crate::excerpts::{SHARED_TABLES, find_inbox_table, find_outbox_tables};
 use crate::names::Names;
+use crate::schema::{FEATURES, LATER, Layer, OUTBOX, SHARED, VALUES};
+use crate::size::Size;
+
+/// The version of the first release, at which the migrations start.
+pub(crate) const OLDEST_VERSION: i32 = 12;
 
 /// The version that an upgrade gives to the schema and to each of its outboxes.
 pub(crate) const VERSION: i32 = 22;
 
-/// An upgrade from version 12 or older commits this version before it continues. The next version
+/// An upgrade from version 12 commits this version before it continues. The next version
 /// revokes privileges that the old functions need, so calls of those functions must finish in
 /// between.
 pub(crate) const BEFORE_REVOKE: i32 = 13;
@@ -19,8 +22,9 @@ pub(crate) const BEFORE_REVOKE: i32 = 13;
 /// The version of the tables that this program writes and reads, for `status`.
 pub const SCHEMA_VERSION: i64 = VERSION as i64;
 
-const CURSOR_TABLE: &str = include_str!("../migrations/0021_inbox_cursor.sql");
-const INBOX_ROUTINES: &str = include_str!("../routines/inbox.sql");
+/// The names, as SQL literals, of the tables whose owners own the shared objects and an outbox's.
+const SHARED_TABLE: &str = "'migration'";
+const OUTBOX_TABLE: &str = "{outbox_text}";
 
 /// A SQL condition that is true until the inbox's tables exist. The script of `init --sql --inbox`
 /// may create them before any other table.
@@ -30,14 +34,6 @@ pub(crate) const IS_INBOX_DUE: &str =
 /// The migrations of the tables that all outboxes of a schema share. Each file runs when an upgrade
 /// passes its version.
 const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
-    (1, SHARED_TABLES),
-    (2, include_str!("../migrations/0002_feed_row.sql")),
-    (3, include_str!("../migrations/0003_serialised.sql")),
-    (4, include_str!("../migrations/0004_adopted.sql")),
-    (5, include_str!("../migrations/0005_table_feed.sql")),
-    (7, include_str!("../migrations/0007_grants.sql")),
-    (8, include_str!("../migrations/0008_wal.sql")),
-    (9, include_str!("../migrations/0009_wal_seal.sql")),
     (13, include_str!("../migrations/0013_table_trust.sql")),
     (13, include_str!("../migrations/0013_emitter.sql")),
     (13, include_str!("../migrations/0020_allowance.sql")),
@@ -61,48 +57,14 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (20, include_str!("../migrations/0020_compatibility.sql")),
     (21, include_str!("../migrations/0021_id_horizon.sql")),
     (21, include_str!("../migrations/0021_neighbours.sql")),
-    (21, include_str!("../migrations/0021_keep_inbox.sql")),
-    (21, CURSOR_TABLE),
+    (21, include_str!("../migrations/0021_inbox_cursor.sql")),
     (21, include_str!("../migrations/0021_compatibility.sql")),
     (22, include_str!("../migrations/0022_row_totals.sql")),
     (22, include_str!("../migrations/0022_compatibility.sql")),
 ];
 
-const SCHEMA_ROUTINES: &[&str] = &[
-    include_str!("../routines/server.sql"),
-    include_str!("../routines/substitutes.sql"),
-    include_str!("../routines/locks.sql"),
-    include_str!("../routines/key_locks.sql"),
-    include_str!("../routines/documents.sql"),
-    include_str!("../routines/read_by_sql.sql"),
-    include_str!("../routines/serialised_writers.sql"),
-    include_str!("../routines/table_checks.sql"),
-    include_str!("../routines/audit.sql"),
-    include_str!("../routines/adopted_templates.sql"),
-    include_str!("../routines/adopted_columns.sql"),
-    include_str!("../routines/adopted_view.sql"),
-    include_str!("../routines/adopted_table.sql"),
-    include_str!("../routines/any_table.sql"),
-    include_str!("../routines/roles.sql"),
-    include_str!("../routines/default_privileges.sql"),
-    include_str!("../routines/emit.sql"),
-    include_str!("../routines/wal.sql"),
-    include_str!("../routines/upgrade.sql"),
-    include_str!("../routines/copies.sql"),
-    include_str!("../routines/event_ids.sql"),
-    include_str!("../routines/moved_keys.sql"),
-    include_str!("../routines/setup.sql"),
-    include_str!("../routines/repair.sql"),
-    INBOX_ROUTINES,
-    include_str!("../routines/sleep.sql"),
-    include_str!("../routines/reset.sql"),
-];
-
-/// The migrations of each outbox. For a new outbox, [`find_outbox_tables`] runs before them. The
-/// released `0014_outbox_revoke.sql` is left out, because it revokes `INSERT` from writers.
-/// `0020_outbox_revoke.sql` runs in its place.
+/// The migrations of each outbox.
 const OUTBOX_MIGRATIONS: &[(i32, &str)] = &[
-    (1, include_str!("../migrations/0020_first_tick.sql")),
     (13, include_str!("../migrations/0013_outbox_locks.sql")),
     (13, include_str!("../migrations/0013_outbox_claims.sql")),
     (13, include_str!("../migrations/0020_outbox_later.sql")),
@@ -110,103 +72,111 @@ const OUTBOX_MIGRATIONS: &[(i32, &str)] = &[
     (20, include_str!("../migrations/0020_outbox_later.sql")),
 ];
 
-const OUTBOX_ROUTINES: &[&str] = &[
-    include_str!("../routines/feed.sql"),
-    include_str!("../routines/append.sql"),
-    include_str!("../routines/later.sql"),
-    include_str!("../routines/due.sql"),
-    include_str!("../routines/append_forms.sql"),
-    include_str!("../routines/appended.sql"),
-    include_str!("../routines/retention.sql"),
-];
-
 /// Begins every upgrade. It waits for a concurrent upgrade of the same schema.
-pub(crate) const BEGIN: &str = concat!(
-    include_str!("../migrations/begin.sql"),
-    include_str!("../migrations/check_owners.sql")
-);
+pub(crate) const BEGIN: &str =
+    concat!(include_str!("../scripts/begin.sql"), include_str!("../scripts/check_owners.sql"));
 
 /// Fails if one of Postrider's objects has the suffix `$pr`, which it gets when the application has
 /// taken its usual name. The upgrade and removal scripts that `--sql` prints run this check. They
 /// are made without connecting and use the usual names, so they would change the application's
 /// objects.
-pub(crate) const CHECK_SUBSTITUTES: &str = include_str!("../migrations/check_substitutes.sql");
+pub(crate) const CHECK_SUBSTITUTES: &str = include_str!("../scripts/check_substitutes.sql");
 
 /// Refuses a first installation if the schema or its table `migration` belongs to an untrusted
 /// role, whose code could then run with the installer's privileges. It runs before the versions are
 /// read, and [`BEGIN`] repeats it for objects that were created meanwhile.
-pub(crate) const CHECK_OWNERS: &str = include_str!("../migrations/check_owners.sql");
+pub(crate) const CHECK_OWNERS: &str = include_str!("../scripts/check_owners.sql");
 
 /// Refuses an upgrade that adds a function with the name of one of the application's, if the
 /// application's calls could then reach the new function. It runs before [`FINISH`].
-pub(crate) const CHECK_OVERLOADS: &str = include_str!("../migrations/check_overloads.sql");
+pub(crate) const CHECK_OVERLOADS: &str = include_str!("../scripts/check_overloads.sql");
+
+/// Gives each adopted table the current functions.
+pub(crate) const UPGRADE_ADOPTED: &str = include_str!("../scripts/upgrade_adopted.sql");
 
 /// Ends every upgrade.
-pub(crate) const FINISH: &str = concat!(
-    include_str!("../migrations/finish.sql"),
-    "DO $do$ BEGIN PERFORM {schema}.save_setup(); END $do$;\n"
-);
+pub(crate) const FINISH: &str = include_str!("../scripts/finish.sql");
 
 /// Returns all SQL that opening runs on a database without the tables. You can review it and run it
 /// by hand.
 pub fn schema_sql(options: &PostgresConfig) -> String {
+    format_installation(options, Size::Full)
+}
+
+/// Returns a first installation as one transaction.
+pub(crate) fn format_installation(options: &PostgresConfig, size: Size) -> String {
     let names = Names::new(&options.schema, &options.outbox, options.payload);
-    format!(
-        "BEGIN;\n{}\n{}\n{}\n{}COMMIT;\n",
-        names.fill(BEGIN),
-        upgrade_schema(&names, 0, VERSION),
-        create_outbox(&names, options.partitions),
-        names.fill(FINISH)
-    )
-}
-
-/// Returns the SQL that upgrades the shared objects and the adopted tables between two versions.
-pub(crate) fn upgrade_schema(names: &Names, from: i32, to: i32) -> String {
-    let mut steps = vec![include_str!("../routines/values.sql")];
-    steps.extend(select_between(SCHEMA_MIGRATIONS, from, to));
-    steps.extend(SCHEMA_ROUTINES);
-    let mut shared = run_as_owner("'migration'", &steps);
-    // CREATE INDEX IF NOT EXISTS would lock an inbox that is in use.
-    for table in [find_inbox_table(), CURSOR_TABLE] {
-        let guarded = format!("DO $do$ BEGIN IF {IS_INBOX_DUE} THEN\n{table}END IF; END $do$;\n");
-        shared = shared.replace(table, &guarded);
+    let mut steps =
+        vec![names.fill(BEGIN), create_schema(&names), create_outbox(&names, options.partitions)];
+    if size == Size::Full {
+        steps.extend([create_features(&names), create_later(&names)]);
     }
-    names.fill(&format!(
-        "{shared}INSERT INTO {{schema}}.migration (part, version) VALUES ('', {to});
-DO $do$ BEGIN PERFORM {{schema}}.renew_adopted(); END $do$;\n"
-    ))
+    format!("BEGIN;\n{}\n{}COMMIT;\n", steps.join("\n"), names.fill(FINISH))
 }
 
-/// Returns the statements that create the inbox alone. They replace nothing.
-#[cfg(feature = "kind")]
-pub(crate) fn create_inbox() -> String {
-    let routines = INBOX_ROUTINES.replace("CREATE OR REPLACE ", "CREATE ");
-    let table = find_inbox_table();
-    format!("CREATE SCHEMA IF NOT EXISTS {{schema}};\n{table}{CURSOR_TABLE}\n{routines}")
+/// Returns the SQL that creates what all outboxes share.
+pub(crate) fn create_schema(names: &Names) -> String {
+    let steps = run_as_owner(SHARED_TABLE, &[VALUES, SHARED.tables, SHARED.routines]);
+    names.fill(&(steps + &record_version("''", VERSION)))
 }
 
 /// Returns the SQL that registers and creates an outbox.
 pub(crate) fn create_outbox(names: &Names, partitions: u32) -> String {
-    let register = names.fill(&format!(
-        "INSERT INTO {{schema}}.feed (outbox, payload) VALUES ({{outbox_text}}, \
-         {{payload_type_text}});\nINSERT INTO {{schema}}.generation (outbox, number, \
-         partitions, after_stamp) VALUES ({{outbox_text}}, 0, {partitions}, 0);\n"
-    ));
-    let default = "DO $do$ BEGIN PERFORM {schema}.set_default_segment({outbox_text});
-    PERFORM {schema}.watch_keys({outbox_text}); END $do$;\n";
-    register + &upgrade_outbox(names, 0, VERSION) + &names.fill(default)
+    let steps = create(SHARED_TABLE, &OUTBOX).replace("{partitions}", &partitions.to_string());
+    names.fill(&(steps + &record_version(OUTBOX_TABLE, VERSION)))
 }
 
-/// Returns the SQL that upgrades an outbox between two versions.
-pub(crate) fn upgrade_outbox(names: &Names, from: i32, to: i32) -> String {
-    let mut steps = Vec::from_iter((from < 1).then(find_outbox_tables));
-    steps.extend(select_between(OUTBOX_MIGRATIONS, from, to));
-    steps.extend(OUTBOX_ROUTINES);
-    let own = run_as_owner(if from == 0 { "'migration'" } else { "{outbox_text}" }, &steps);
-    names.fill(&format!(
-        "{own}INSERT INTO {{schema}}.migration (part, version) \
-         VALUES ({{outbox_text}}, {to});\n"
-    ))
+/// Returns the SQL that adds the other features to a schema. Each of its outboxes then needs
+/// [`create_later`], in the same transaction.
+pub(crate) fn create_features(names: &Names) -> String {
+    names.fill(&create(SHARED_TABLE, &FEATURES))
+}
+
+/// Returns the SQL that adds events for later to an outbox.
+pub(crate) fn create_later(names: &Names) -> String {
+    names.fill(&create(OUTBOX_TABLE, &LATER))
+}
+
+/// The SQL of an upgrade.
+pub(crate) struct Upgrade {
+    pub(crate) always: String,
+    /// Follows if the schema has all features.
+    pub(crate) features: String,
+}
+
+impl Upgrade {
+    pub(crate) fn into_sql(self, size: Size) -> String {
+        if size == Size::Full { self.always + &self.features } else { self.always }
+    }
+}
+
+/// Returns the upgrade of the shared objects and the adopted tables between two versions.
+pub(crate) fn upgrade_schema(names: &Names, from: i32, to: i32) -> Upgrade {
+    let migrations = select_between(SCHEMA_MIGRATIONS, from, to).join("\n");
+    let steps = run_as_owner(SHARED_TABLE, &[VALUES, &migrations, SHARED.routines]);
+    let features = run_as_owner(SHARED_TABLE, &[FEATURES.routines]);
+    Upgrade {
+        always: names.fill(&(steps + &record_version("''", to))),
+        features: names.fill(&(features + UPGRADE_ADOPTED)),
+    }
+}
+
+/// Returns the upgrade of an outbox between two versions.
+pub(crate) fn upgrade_outbox(names: &Names, from: i32, to: i32) -> Upgrade {
+    let migrations = select_between(OUTBOX_MIGRATIONS, from, to).join("\n");
+    let steps = run_as_owner(OUTBOX_TABLE, &[&migrations, OUTBOX.routines]);
+    Upgrade {
+        always: names.fill(&(steps + &record_version(OUTBOX_TABLE, to))),
+        features: names.fill(&run_as_owner(OUTBOX_TABLE, &[LATER.routines])),
+    }
+}
+
+fn create(owned_table: &str, layer: &Layer) -> String {
+    run_as_owner(owned_table, &[layer.tables, layer.routines])
+}
+
+fn record_version(part: &str, version: i32) -> String {
+    format!("INSERT INTO {{schema}}.migration (part, version) VALUES ({part}, {version});\n")
 }
 
 fn select_between(migrations: &[(i32, &'static str)], from: i32, to: i32) -> Vec<&'static str> {
@@ -229,25 +199,4 @@ END $do$;
 {steps}
 DO $do$ BEGIN PERFORM set_config('role', current_setting('postrider.role'), true); END $do$;\n"
     )
-}
-
-#[cfg(test)]
-mod tests {
-    /// `run_template` replaces these comments with statements, such as the check of row security.
-    /// Rewording one of them would drop its statement without an error.
-    #[test]
-    fn the_templates_have_every_comment_that_adopted_tables_replace() {
-        let templates = concat!(
-            include_str!("../routines/feed.sql"),
-            include_str!("../routines/ripe_ticks.sql")
-        );
-        let replacements = include_str!("../routines/adopted_templates.sql")
-            .split("replace(template, '--")
-            .skip(1);
-        let counts = replacements.map(|rest| {
-            let (comment, _) = rest.split_once('\'').unwrap();
-            templates.matches(&format!("--{comment}\n")).count()
-        });
-        assert_eq!(Vec::from_iter(counts), [3, 2, 4, 3, 2, 2]);
-    }
 }

@@ -23,6 +23,8 @@ pub(crate) struct Inner {
     /// Whether opening the store upgraded the schema from version 12.
     pub(crate) upgraded_version_12: bool,
     pub(crate) is_adopted: bool,
+    /// Set once the schema is known to have all features.
+    pub(crate) has_all_features: AtomicBool,
     /// A sentence for each upgrade and repair that opening the store made.
     pub(crate) changes: Vec<String>,
     pub(crate) chunks: chunks::ChunkCache,

@@ -22,9 +22,11 @@ use crate::error::failed;
 /// enough to fit after the longest name of an outbox's table.
 pub(crate) const SUFFIX: &str = "$pr";
 
-/// The shared tables that schema version 20 added.
-pub(crate) const TABLES: &str =
-    "allowance change_setup id_mark key_digest key_lock log_origin rewind sink_rate";
+/// The shared tables of the outbox that schema version 20 added.
+pub(crate) const TABLES: &str = "key_lock rewind sink_rate";
+
+/// The tables of the other features that schema version 20 added.
+pub(crate) const FEATURE_TABLES: &str = "allowance change_setup id_mark key_digest log_origin";
 
 /// The table that schema version 21 added. The script of `init --sql --inbox` also creates it.
 pub(crate) const CURSOR_TABLE: &str = "inbox_cursor";
@@ -34,7 +36,7 @@ pub(crate) const OUTBOX_TABLES: &str = "_later _later_by_id _later_by_time _late
 
 /// The shared functions that were added after schema version 19 and get `SUFFIX` if the application
 /// has taken their names. Functions that programs call without reading the catalogue first must
-/// keep their names, so they are not listed; `migrations/check_overloads.sql` refuses an upgrade in
+/// keep their names, so they are not listed; `scripts/check_overloads.sql` refuses an upgrade in
 /// which one of those clashes.
 const FUNCTIONS: &str = "\
     allow append_at append_changes_in_session append_json append_json_at appended apply_rewinds \
@@ -55,7 +57,11 @@ const FUNCTIONS: &str = "\
     resume_shared_sequences salt_event_ids save_setup saved_setup set_default_segment spill_flag \
     spill_key_locks translate_mapping try_lock_key uuid7_array watch_keys widen_xid \
     write_id_mark write_row_function claim_event_ids count_deletes format_key_hash \
-    lock_key_hashes reserve_key_hash use_up_key_share has_key_hash name_key_list note_key_hashes";
+    lock_key_hashes reserve_key_hash use_up_key_share has_key_hash name_key_list note_key_hashes \
+    format_feed_hook has_all_features hook_before_renumber hook_describe_setup hook_find_due_ms \
+    hook_find_numbering hook_is_allowed hook_list_hidden_topics hook_list_log_bases \
+    hook_list_tables hook_refill_setup hook_repair_ids hook_repair_numbers hook_reset_for_tests \
+    hook_restart_feed list_own_tables";
 
 /// Lists the objects in the schema `$1` whose names end in `$pr`, without that suffix. A fleet's
 /// database can have 100,000 functions, and only `pg_depend` has an index that finds those of one
@@ -162,7 +168,7 @@ impl Substitutes {
             let is_name = before.ends_with('.')
                 || after.strip_prefix('.').is_some_and(|next| next.starts_with(is_in_word))
                 || before.ends_with('\'') && after.starts_with('\'');
-            let mut shared = [TABLES, CURSOR_TABLE, FUNCTIONS].into_iter();
+            let mut shared = [TABLES, FEATURE_TABLES, CURSOR_TABLE, FUNCTIONS].into_iter();
             let mut is_shared = || shared.any(|names| names.split(' ').any(|one| one == word));
             text.extend([before, word]);
             if is_name && self.0.contains(word) && is_shared() {

@@ -75,6 +75,20 @@ impl Database {
         self.0.query_under(action, lease, sql, params).await
     }
 
+    /// Refuses a schema that has only the outbox, and so lacks the tables of the log's readers. Not
+    /// public API.
+    #[doc(hidden)]
+    pub async fn check_features(&self) -> Result<()> {
+        if self.0.has_all_features().await? {
+            return Ok(());
+        }
+        Err(Error::permanent("only the outbox is installed, and reading the log needs more tables")
+            .with_remedy(
+                "run `postrider init --full`, or apply the script of `postrider init --sql`",
+            )
+            .with_code(codes::SOURCE_SCHEMA))
+    }
+
     /// Creates a tick of the feed if one is due.
     pub async fn tick(&self) -> Result<()> {
         self.0.refresh_head().await.map(drop)

@@ -143,6 +143,22 @@ pub trait SourceAdapter: Adapter {
         Err(error.with_remedy("name your database with --database"))
     }
 
+    /// Returns the script that creates only the outbox and what its relay needs, or `None` if this
+    /// kind has no such script. `is_plain` asks for the form that is meant for a review. Not public
+    /// API.
+    #[doc(hidden)]
+    fn format_outbox_script(&self, _section: &Section, _is_plain: bool) -> Option<Result<String>> {
+        None
+    }
+
+    /// Creates or upgrades the tables, and returns a sentence for each change. With
+    /// `is_outbox_only`, a new installation gets only the outbox; otherwise such an installation
+    /// gets the features that it lacks. A kind with one size leaves this to `open`. Not public API.
+    #[doc(hidden)]
+    async fn install(&self, _section: &Section, _is_outbox_only: bool) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
     /// Rewrites a script so that a database driver can run it. Returns `None` if this kind's
     /// scripts have no lines that only the database's own client understands. Not public API.
     #[doc(hidden)]

@@ -5,7 +5,8 @@ use sha2::{Digest, Sha256};
 use super::build::{list_sources, read_source};
 use super::frozen::{Lines, assert_kept, compare};
 
-/// Scripts without a number run in every upgrade, and may change with the schema's version.
+/// Scripts without a number run in every upgrade, and may change with the schema's version. A
+/// migration that no upgrade needs may leave the tree; each store's tests compare the catalogues.
 #[test]
 #[ignore = "needs: releases"]
 fn no_released_migration_has_changed() {
@@ -18,11 +19,12 @@ fn no_released_migration_has_changed() {
             lines.insert(format!("{path} {}", bytes.concat()));
         }
     }
-    let report = compare("migrations", "", &lines, |_| false);
+    let is_retired = |line: &str| read_source(line.split(' ').next().unwrap_or(line)).is_none();
+    let report = compare("migrations", "", &lines, is_retired);
     assert!(
         report.is_empty(),
-        "\n{report}\nA released migration was edited or removed, but databases have run it \
-         already. Restore the file, and make the change in a new migration."
+        "\n{report}\nA released migration was edited, but databases have run it already. \
+         Restore the file, and make the change in a new migration."
     );
 }
 

@@ -65,8 +65,8 @@ const DENIED_FUNCTIONS: &str = "SELECT p.proname::text, current_user::text
 /// The adopted table and the owner of its view, if that role may not read it. Takes no lock.
 const UNREADABLE_TABLE: &str = "SELECT format('%I.%I', n.nspname, c.relname),
         v.relowner::regrole::text
-    FROM {schema}.find_adopted({outbox_text}) AS t
-    JOIN pg_class AS v ON v.oid = t.view JOIN pg_class AS c ON c.oid = t.source
+    FROM pg_class AS v JOIN pg_class AS c
+        ON v.oid = to_regclass({outbox_table_text}) AND c.oid = {adopted_table}
     JOIN pg_namespace AS n ON n.oid = c.relnamespace
     WHERE NOT has_any_column_privilege(v.relowner, c.oid, 'SELECT')";
 

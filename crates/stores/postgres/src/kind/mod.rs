@@ -36,6 +36,7 @@ pub use self::sleep::locate_outbox;
 pub use self::tool_script::format_tool_script;
 #[doc(hidden)]
 pub use self::unused_slots::list_unused_slots;
+use crate::size::Size;
 use crate::tables::{Database, Removal};
 use crate::{PayloadType, PostgresConfig, PostgresStore, SCHEMA_VERSION, codes, schema_sql};
 
@@ -72,6 +73,14 @@ impl SourceAdapter for FeedKind {
 
     fn format_inbox_script(&self, section: &Section) -> Result<String> {
         Ok(tool_script::format_inbox_script(&PostgresConfig::read(section)))
+    }
+
+    fn format_outbox_script(&self, section: &Section, is_plain: bool) -> Option<Result<String>> {
+        Some(format_outbox_script(&PostgresConfig::read(section), is_plain))
+    }
+
+    async fn install(&self, section: &Section, is_outbox_only: bool) -> Result<Vec<String>> {
+        install(PostgresConfig::read(section), is_outbox_only).await
     }
 
     fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>> {
@@ -228,6 +237,24 @@ impl RowCounter for PostgresStore {
     async fn count_unaccounted(&self) -> Result<u64> {
         self.count_unaccounted_rows().await
     }
+}
+
+/// Returns the script of `init --sql --outbox-only`. Not public API.
+#[doc(hidden)]
+pub fn format_outbox_script(config: &PostgresConfig, is_plain: bool) -> Result<String> {
+    if is_plain {
+        return Ok(crate::scripts::format_installation(config, Size::Outbox));
+    }
+    tool_script::format_sized_script(config, Migration { from: 0, statements: &[] }, Size::Outbox)
+}
+
+/// Runs `init --outbox-only` or `init --full`, and returns a sentence for each change. Not public
+/// API.
+#[doc(hidden)]
+pub async fn install(config: PostgresConfig, is_outbox_only: bool) -> Result<Vec<String>> {
+    let config = config.on_open(crate::SchemaOnOpen::Migrate);
+    let size = if is_outbox_only { Size::Outbox } else { Size::Full };
+    Ok(crate::migrate::open(&Connections::new(&config)?, &config, Some(size)).await?.changes)
 }
 
 /// Returns a notice for each ignored parameter of the URL, for a weak `sslmode`, and for a password

@@ -1,5 +1,5 @@
 //! Finds the server and database of a fleet's member, and checks whether the member has events to
-//! deliver or prune. The rules are in `routines/sleep.sql`.
+//! deliver or prune. The rules are in `schema/outbox/shared/sleep.sql`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -10,7 +10,8 @@ use postrider_core::{Error, Result};
 
 use crate::config::PostgresConfig;
 use crate::names::Names;
-use crate::scripts::{self, BEFORE_REVOKE, SCHEMA_VERSION, VERSION};
+use crate::scripts::{self, BEFORE_REVOKE, SCHEMA_VERSION, Upgrade, VERSION};
+use crate::size::{HAS_ALL_FEATURES, Size};
 
 const ESCAPE_NOTE: &str = "-- Characters that tools would replace are escaped.";
 
@@ -36,23 +37,39 @@ END IF;
 const RESTORE_SETTINGS: &str =
     "PERFORM set_config(s.name, s.value, true) FROM unnest(names, before) AS s (name, value);\n";
 
-const CHECK_VERSIONS: &str = include_str!("../../routines/check_versions.sql");
+const CHECK_VERSIONS: &str = include_str!("../../scripts/check_versions.sql");
+const CHECK_SIZE: &str = include_str!("../../scripts/check_size.sql");
 
 /// Asks whether the shared tables still need the upgrade. Runs under the upgrade's lock.
 const IS_SCHEMA_DUE: &str =
-    "SELECT NOT EXISTS (SELECT FROM {schema}.migration WHERE part = '' AND version >= {to})";
+    "SELECT NOT EXISTS (SELECT FROM {schema}.migration WHERE part = '' AND version >= {version})";
 
 /// Asks whether the outbox still needs the upgrade. Runs under the upgrade's lock. An adopted table
 /// never does, because it is upgraded with the shared tables.
 const IS_OUTBOX_DUE: &str = "SELECT NOT EXISTS (
-    SELECT FROM {schema}.migration WHERE part = {outbox_text} AND version >= {to}
-    UNION ALL SELECT FROM {schema}.adopted WHERE outbox = {outbox_text})";
+    SELECT FROM {schema}.migration WHERE part = {outbox_text} AND version >= {version}
+    UNION ALL SELECT FROM {schema}.feed
+    WHERE outbox = {outbox_text} AND outbox NOT IN (SELECT part FROM {schema}.migration))";
+
+/// Asks whether the outbox is our own table, and still lacks the events for later.
+const IS_LATER_DUE: &str = "SELECT to_regclass({outbox_later_by_time_text}) IS NULL
+    AND EXISTS (SELECT FROM {schema}.migration WHERE part = {outbox_text})";
 
 /// Returns the script that `init --sql` prints.
 ///
 /// # Errors
 /// `Permanent` for a version that no script can start at.
 pub fn format_tool_script(config: &PostgresConfig, migration: Migration<'_>) -> Result<String> {
+    format_sized_script(config, migration, Size::Full)
+}
+
+/// Like [`format_tool_script`], with the size of a first installation. An upgrade keeps the size
+/// that it finds.
+pub(super) fn format_sized_script(
+    config: &PostgresConfig,
+    migration: Migration<'_>,
+    size: Size,
+) -> Result<String> {
     let mut script = migration.format_heading("PostgreSQL", SCHEMA_VERSION)?;
     script.extend([ESCAPE_NOTE, " For a review, print it with --plain.\n", OPENING]);
     let from = i32::from(migration.from);
@@ -63,27 +80,40 @@ pub fn format_tool_script(config: &PostgresConfig, migration: Migration<'_>) -> 
         )));
     }
     let names = Names::new(&config.schema, &config.outbox, config.payload);
+    let is_full = size == Size::Full;
     let fill = |sql: &str| {
-        names.fill(&sql.replace("{from}", &from.to_string()).replace("{to}", &VERSION.to_string()))
+        names.fill(
+            &sql.replace("{from}", &from.to_string()).replace("{is_full}", &is_full.to_string()),
+        )
     };
     let run = |sql: &str| format!("{};\n", format_execute(&fill(sql)));
     let checks = [scripts::CHECK_OWNERS, scripts::BEGIN, CHECK_VERSIONS];
     script.extend(checks.map(run));
     script.extend((from < VERSION).then(|| run(scripts::CHECK_SUBSTITUTES)));
-    if from < VERSION {
-        let schema = scripts::upgrade_schema(&names, from, VERSION);
-        let outbox = match from {
-            0 => scripts::create_outbox(&names, config.partitions),
-            _ => scripts::upgrade_outbox(&names, from, VERSION),
-        };
-        for (question, step) in [(IS_SCHEMA_DUE, schema), (IS_OUTBOX_DUE, outbox)] {
-            let question = format_execute(&fill(question));
-            let step = format_execute(&step);
-            script += &format!("{question} INTO is_due;\nIF is_due THEN\n{step};\nEND IF;\n");
+    let when = |question: &str, steps: &str| {
+        format!(
+            "{} INTO is_due;\nIF is_due THEN\n{steps}END IF;\n",
+            format_execute(&fill(question))
+        )
+    };
+    let step = |sql: String| format_execute(&sql) + ";\n";
+    if from == 0 {
+        script += &run(CHECK_SIZE);
+        script += &when(IS_SCHEMA_DUE, &step(scripts::create_schema(&names)));
+        script += &when(IS_OUTBOX_DUE, &step(scripts::create_outbox(&names, config.partitions)));
+        if is_full {
+            let lacks_features = format!("SELECT NOT ({HAS_ALL_FEATURES})");
+            script += &when(&lacks_features, &step(scripts::create_features(&names)));
+            script += &when(IS_LATER_DUE, &step(scripts::create_later(&names)));
         }
-        script.extend((from > 0).then(|| run(scripts::CHECK_OVERLOADS)));
-        script += &run(scripts::FINISH);
+    } else if from < VERSION {
+        let steps =
+            |Upgrade { always, features }| step(always) + &when(HAS_ALL_FEATURES, &step(features));
+        script += &when(IS_SCHEMA_DUE, &steps(scripts::upgrade_schema(&names, from, VERSION)));
+        script += &when(IS_OUTBOX_DUE, &steps(scripts::upgrade_outbox(&names, from, VERSION)));
+        script += &run(scripts::CHECK_OVERLOADS);
     }
+    script.extend((from < VERSION).then(|| run(scripts::FINISH)));
     script += RESTORE_SETTINGS;
     for statement in migration.statements {
         // If the script runs twice, the publication exists already. The relay checks its tables
@@ -104,7 +134,7 @@ pub(crate) fn format_inbox_script(config: &PostgresConfig) -> String {
 {} INTO is_due;\nIF is_due THEN\n{};\nEND IF;\n{RESTORE_SETTINGS}END\n$postrider$;\n",
         run(scripts::CHECK_OWNERS),
         run(&format!("SELECT {}", scripts::IS_INBOX_DUE)),
-        run(&scripts::create_inbox()),
+        run(crate::schema::INBOX),
     )
 }
 

@@ -17,11 +17,11 @@ use postrider_core::{
     Timestamp,
 };
 use postrider_servers::postgres::Version;
-use postrider_store_postgres::{PostgresInbox, PostgresStore, postgres_error};
+use postrider_store_postgres::{PostgresConfig, PostgresInbox, PostgresStore, postgres_error};
 use tokio::sync::{mpsc, oneshot};
 use tokio_postgres::{Client, Transaction};
 
-use crate::support::Fixture;
+use crate::support::{Fixture, create_database};
 
 type Step = Box<dyn for<'a> FnOnce(&'a Transaction<'_>) -> BoxFuture<'a, ()> + Send>;
 
@@ -80,17 +80,28 @@ impl OpenTransaction {
 }
 
 /// A store in a database of its own. The number is the server's major version.
-pub(crate) struct PostgresHarness<const VERSION: u32>(Fixture, PartitionId);
+pub(crate) struct PostgresHarness<const VERSION: u32, const IS_FULL: bool = true>(
+    Fixture,
+    PartitionId,
+);
 
 #[async_trait]
-impl<const VERSION: u32> StoreHarness for PostgresHarness<VERSION> {
+impl<const VERSION: u32, const IS_FULL: bool> StoreHarness for PostgresHarness<VERSION, IS_FULL> {
     type Store = PostgresStore;
     type Transaction = OpenTransaction;
     const REQUIRES_OPTIONAL: bool = true;
 
     async fn fresh(partitions: u32) -> Self {
         let version = Version::ALL.into_iter().find(|version| version.major() == VERSION);
-        let fixture = Fixture::new(version.expect("one that is installed"), partitions).await;
+        let database = create_database(version.expect("one that is installed")).await;
+        let config = PostgresConfig::new(database.url())
+            .tick_interval(Duration::ZERO)
+            .partitions(partitions);
+        #[cfg(feature = "kind")]
+        if !IS_FULL {
+            postrider_store_postgres::kind::install(config.clone(), true).await.expect("install");
+        }
+        let fixture = Fixture { database, store: PostgresStore::open(config).await.expect("open") };
         let table = "CREATE TABLE application (id text PRIMARY KEY, value text NOT NULL)";
         fixture.connect().await.batch_execute(table).await.expect("table");
         Self(fixture, PartitionId::numbered(0, partitions))
@@ -211,6 +222,46 @@ impl<const VERSION: u32> StoreHarness for PostgresHarness<VERSION> {
 mod on_15 {
     type Harness = super::PostgresHarness<15>;
     postrider_conformance::store_suite!(Harness);
+    postrider_conformance::source_suite!(postrider_conformance::source::FeedHarness<Harness>);
+}
+
+#[cfg(feature = "kind")]
+mod outbox_only {
+    type Harness = super::PostgresHarness<15, false>;
+    postrider_conformance::store_suite!(
+        Harness,
+        an_event_waits_for_its_time_and_holds_no_other_back = "not installed",
+        due_events_move_by_time_and_then_by_append = "not installed",
+        a_moved_event_is_unchanged_and_in_its_keys_partition = "not installed",
+        a_cancellation_shares_the_fate_of_its_transaction = "not installed",
+        a_cancelled_id_can_be_given_another_time = "not installed",
+        an_id_is_unique_among_waiting_and_other_events = "not installed",
+        an_open_cancellation_holds_back_only_its_key = "not installed",
+        racing_moves_and_cancellations_agree = "not installed",
+        a_batch_of_documents_honours_a_time_or_is_refused = "not installed",
+        a_document_is_read_with_its_version = "not installed",
+        a_document_is_created_once = "not installed",
+        a_write_needs_the_current_version = "not installed",
+        a_write_needs_the_document = "not installed",
+        a_batch_is_saved_whole_or_not_at_all = "not installed",
+        events_of_a_batch_are_appended_in_order = "not installed",
+        an_event_id_of_a_batch_is_saved_once = "not installed",
+        an_empty_batch_does_nothing = "not installed",
+        pages_show_each_document_once_in_a_stable_order = "not installed",
+        a_soft_deleted_document_is_left_out_of_pages = "not installed",
+        a_foreign_continuation_is_refused = "not installed",
+        a_batch_above_the_limits_is_refused = "not installed",
+        an_expired_document_is_gone = "not installed",
+        of_two_concurrent_changes_one_wins_with_its_event = "not installed",
+        a_refused_batch_names_its_cause_and_saves_nothing = "not installed",
+        an_etag_never_returns = "not installed",
+        limits_are_those_of_a_cosmos_batch = "not installed",
+        a_continuation_of_another_type_or_store_is_refused = "not installed",
+        a_handler_runs_once_per_consumer_and_a_failed_one_may_run_again = "not installed",
+        of_several_deliveries_at_once_one_is_handled = "not installed",
+        the_note_shares_the_fate_of_the_callers_transaction = "not installed",
+        an_id_outlives_every_redelivery = "not installed",
+    );
     postrider_conformance::source_suite!(postrider_conformance::source::FeedHarness<Harness>);
 }
 

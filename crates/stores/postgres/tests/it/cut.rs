@@ -29,7 +29,7 @@ fn mutate(sql: &str, part: &str, by: &str) -> String {
 
 /// Turns off the audit, which would report the loss that a test wants to see.
 fn remove_audit(sql: &str) -> String {
-    mutate(sql, "top.xid > p.own", "false")
+    mutate(sql, "last_row.xid > previous.own", "false")
 }
 
 impl Fixture {
@@ -120,7 +120,7 @@ async fn a_transaction_beyond_the_snapshots_end_is_read_once_it_commits() {
 #[tokio::test]
 async fn without_the_second_half_of_late_it_is_lost() {
     let fixture = Fixture::on_private_server(Version::V15, |sql| {
-        mutate(&sql, "p.own::text::bigint - 1) AS x", "0) AS x")
+        mutate(&sql, "previous.own::text::bigint - 1) AS x", "0) AS x")
     })
     .await;
     // Something later, so that a tick comes at all.
@@ -138,9 +138,8 @@ async fn without_the_second_half_of_late_it_is_lost() {
 /// A transaction that is open at a tick, with a smaller id than one that has completed.
 #[tokio::test]
 async fn a_transaction_in_the_snapshots_list_is_read_once_it_commits() {
-    let lost = |sql: String| {
-        mutate(&sql, "WHERE (o.xid, o.seq) > (e.x, gr", "WHERE false AND (o.xid, o.seq) > (e.x, gr")
-    };
+    let lost =
+        |sql: String| mutate(&sql, "WHERE (o.xid, o.seq) > (e.x, late_after)", "WHERE false");
     for (change, expected) in [
         (&unchanged as &dyn Fn(String) -> String, &["early", "late", "next"][..]),
         (&lost, &["early", "next"]),
@@ -256,7 +255,7 @@ async fn a_sequence_read_before_the_snapshot_alone_loses_what_came_in_between() 
     let too_early = |sql: String| {
         let sql = mutate(&sql, snap, &format!("{PAUSE}{snap}"));
         // The next tick would take the row for a copied one, and save it.
-        let sql = mutate(&sql, "(p, idle)", "(p, false)");
+        let sql = mutate(&sql, "(previous, is_idle)", "(previous, false)");
         let hi = "INSERT INTO \"postrider\".\"outbox_tick\" AS t";
         mutate(&sql, hi, &format!("seq_hi := seq_lo;\n    {hi}"))
     };
@@ -408,9 +407,8 @@ async fn a_prepared_transaction_is_read_once_it_commits() {
 /// the cluster's own older backup: the same system, ticks of a later time.
 #[tokio::test]
 async fn ticks_of_a_later_time_than_the_cluster_are_settled_anew() {
-    let blind = |sql: String| {
-        mutate(&sql, "copied := \"postrider\".\"outbox_copied\"(p, idle)", "copied := false")
-    };
+    let blind =
+        |sql: String| mutate(&sql, "\"postrider\".\"outbox_copied\"(previous, is_idle)", "false");
     for (change, expected) in
         [(&unchanged as &dyn Fn(String) -> String, &["b", "c"][..]), (&blind, &["c"])]
     {

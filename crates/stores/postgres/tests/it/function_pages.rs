@@ -1,14 +1,14 @@
-//! Generates `docs/reference/sql-functions.md` from the comments in `routines/`.
+//! Generates `docs/reference/sql-functions.md` from the comments in `schema/`.
 //!
 //! It needs no server. With `POSTRIDER_REWRITE_PAGES` set, it writes the page.
 
 use std::path::Path;
 
-const ROUTINES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/routines");
+pub(crate) const SCHEMA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/schema");
 const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs");
 const CREATE: &str = "CREATE OR REPLACE FUNCTION {schema}.";
 const NOTICE: &str =
-    "<!-- Generated from the comments in crates/stores/postgres/routines. Do not edit. -->";
+    "<!-- Generated from the comments in crates/stores/postgres/schema. Do not edit. -->";
 
 /// The title of each section, and its functions in order.
 const SECTIONS: &[(&str, &str)] = &[
@@ -16,7 +16,7 @@ const SECTIONS: &[(&str, &str)] = &[
         "Append events",
         "append append_json NAME_append_many NAME_append_all NAME_lock_keys NAME_lock_all uuid7",
     ),
-    ("Events for later", "cancel NAME_move_due"),
+    ("Events for later", "append_at cancel NAME_move_due"),
     ("Handle an event once", "first_time prune_inbox"),
     ("Test an application", "appended reset_for_tests"),
     ("Emit events without a table", "emit"),
@@ -51,6 +51,8 @@ schema are internal. The guides show how to [append](../stores/postgres.md) and 
 [read a feed](../stores/postgres-feeds.md).
 
 - The functions are in Postrider's schema, which is `postrider` by default: `postrider.append(…)`.
+- [An installation of the outbox alone](../stores/postgres-owner.md#what-is-installed) lacks the
+  functions of the other features.
 - `NAME` stands for the name of an outbox. For the default outbox, call `outbox_lock_keys`.
 - [The table of rights](../stores/postgres-operate.md#rights) shows who may call which function.
 - [The table of errors](../stores/postgres-feeds.md#errors) explains the codes that begin with `PR`.
@@ -75,7 +77,7 @@ impl Function {
 }
 
 /// Returns the texts of all files with this extension below `path`.
-fn read_files(path: &Path, extension: &str) -> Vec<String> {
+pub(crate) fn read_files(path: &Path, extension: &str) -> Vec<String> {
     if path.extension().is_some_and(|found| found == extension) {
         return vec![std::fs::read_to_string(path).expect("a readable file")];
     }
@@ -104,7 +106,7 @@ fn parse_function(paragraph: &str) -> Option<Function> {
 }
 
 fn list_functions() -> Vec<Function> {
-    let files = read_files(Path::new(ROUTINES), "sql");
+    let files = read_files(Path::new(SCHEMA), "sql");
     files.iter().flat_map(|text| text.split("\n\n")).filter_map(parse_function).collect()
 }
 

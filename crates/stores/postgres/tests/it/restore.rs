@@ -254,7 +254,7 @@ async fn prune_before_reading(change: impl Fn(String) -> String) -> Vec<String> 
 #[tokio::test]
 async fn retention_waits_for_the_first_tick_in_the_new_cluster() {
     assert_eq!(prune_before_reading(unchanged).await, ["late", "5", "6", "7"]);
-    let unaware = |sql: String| mutate(&sql, "highest > t.seq_hi", "false");
+    let unaware = |sql: String| mutate(&sql, "max_seq > tick.seq_hi", "false");
     let seen = prune_before_reading(unaware).await;
     assert!(!seen.contains(&"6".to_owned()), "the schedule does not meet the hole: {seen:?}");
 }

@@ -262,8 +262,8 @@ async fn commit_after_horizon(fixture: &Fixture) -> Vec<String> {
 #[tokio::test]
 async fn a_row_that_came_after_the_horizon_stays() {
     loses_without!(commit_after_horizon,
-        ["IF newest >= pg_snapshot_xmax(t.snap) THEN" => "IF false THEN"],
-        ["IF highest > t.seq_hi THEN" => "IF false THEN"];
+        ["IF max_xid >= pg_snapshot_xmax(tick.snap) THEN" => "IF false THEN"],
+        ["IF max_seq > tick.seq_hi THEN" => "IF false THEN"];
         whole ["sent", "new"]; broken ["sent"]);
 }
 
@@ -527,14 +527,14 @@ async fn overtake_reader(fixture: &Fixture) -> String {
 #[tokio::test]
 async fn a_reader_that_the_horizon_overtakes_gets_an_error() {
     const GATED: [&str; 2] = [
-        "    base := p.stamp;\n",
-        "    base := p.stamp;\n    PERFORM pg_advisory_xact_lock_shared(7) WHERE after_stamp = 0
+        "    first_stamp := previous.stamp;\n",
+        "    first_stamp := previous.stamp;
+        PERFORM pg_advisory_xact_lock_shared(7) WHERE after_stamp = 0
             AND (SELECT count(*) FROM \"postrider\".\"outbox_tick\") > 2;\n",
     ];
     let gated = |sql: String| mutate(&sql, GATED[0], GATED[1]);
-    let blind = |sql: String| {
-        mutate(&gated(sql), "AS b WHERE b.stamp = base)", "AS b WHERE b.stamp >= base)")
-    };
+    let blind =
+        |sql: String| mutate(&gated(sql), "b.stamp = first_stamp)", "b.stamp >= first_stamp)");
     for (change, expected) in [
         (&gated as &dyn Fn(String) -> String, "40001"),
         // Silently the third one alone.
@@ -847,16 +847,16 @@ async fn no_schedule_deletes_an_unsent_row() {
 async fn without_any_one_rule_a_schedule_loses_a_row() {
     for [part, by] in [
         ["WHERE (l.xid, l.seq) > (e.x, 0)\n", "WHERE false\n"],
-        ["IF newest >= pg_snapshot_xmax(t.snap) THEN", "IF false THEN"],
+        ["IF max_xid >= pg_snapshot_xmax(tick.snap) THEN", "IF false THEN"],
         ["t.stamp <= passed AND t.stamp", "passed > 0 AND t.stamp"],
-        ["(t.stamp < at_stamp OR at_seq > 0 AND t.seq_hi = at_seq)", "true"],
+        ["(t.stamp < slowest_stamp OR slowest_seq > 0 AND t.seq_hi = slowest_seq)", "true"],
     ] {
         let mut lost = false;
         for seed in 0..40 {
             let schedule = tokio::spawn(async move {
                 // Most of what the others are for is noticed by its number as well.
                 let by_id =
-                    |sql: String| mutate(&sql, "IF highest > t.seq_hi THEN", "IF false THEN");
+                    |sql: String| mutate(&sql, "IF max_seq > tick.seq_hi THEN", "IF false THEN");
                 run_random_schedule(Version::V15, &|sql| mutate(&by_id(sql), part, by), seed).await
             });
             lost = schedule.await.is_err();

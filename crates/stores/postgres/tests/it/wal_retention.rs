@@ -23,9 +23,9 @@ const OTHER_CLUSTER: SqlMutation = ("WHERE t.system = b.system AND t.own", "WHER
 const FROM_THE_FUTURE: SqlMutation =
     ("AND pg_snapshot_xmax(b.snapshot) <= pg_snapshot_xmax(pg_current_snapshot())", "");
 const NOT_BEGUN: SqlMutation =
-    ("min(coalesce(t.stamp, oldest)) INTO by_log", "min(t.stamp) INTO by_log");
+    ("min(coalesce(t.stamp, oldest)) INTO passed_in_wal", "min(t.stamp) INTO passed_in_wal");
 const BOTH_KINDS: SqlMutation =
-    ("RETURN least(passed, by_log);", "RETURN coalesce(passed, by_log);");
+    ("RETURN least(passed, passed_in_wal);", "RETURN coalesce(passed, passed_in_wal);");
 const NO_FEED: SqlMutation = ("AND partition <> 'wal') AS k", ") AS k");
 
 async fn create_fixture(version: Version, change: Option<SqlMutation>) -> Fixture {

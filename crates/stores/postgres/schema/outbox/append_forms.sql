@@ -1,0 +1,165 @@
+-- More forms of `append`, for the argument types that drivers and ORMs send. Each converts its
+-- arguments and calls a function of outbox/append.sql or later/append.sql.
+--
+-- Invariant: these overloads never take over a call that matches a function of append.sql.
+-- PostgreSQL prefers a text parameter to a domain over text. So each further group of overloads
+-- declares one more parameter as a domain, and is chosen only if no earlier group matches.
+
+-- append_json(key, topic, type, payload, headers, id, on_duplicate) RETURNS uuid
+--
+-- `append_json` is like `append`, but the payload is JSON without a cast. `payload` and `headers`
+-- may be text, json or jsonb. Text is checked, and stored unchanged. Each outbox has it as
+-- `NAME_append_json`.
+--
+-- Errors: those of `append`; invalid_text_representation (22P02) for text that is not JSON.
+DO $do$
+DECLARE
+    form pg_catalog.record;
+BEGIN
+    FOR form IN
+        SELECT n.name, f.parameters, f.arguments
+        FROM (
+            SELECT '_append', 'append',
+                format('topic %s, type %s.event_type, payload %s,'
+                    ' content_type text DEFAULT %L, headers %s DEFAULT NULL',
+                    h.topic, {schema_ident_text}, p.type, CASE {payload_type_text} WHEN 'json'
+                        THEN 'application/json' ELSE p.content_type END, h.type),
+                'payload, content_type'
+            FROM (VALUES ('bytea', 'application/octet-stream'), ('json', 'application/json'),
+                    ('jsonb', 'application/json'), ('text', 'text/plain; charset=utf-8'))
+                    AS p (type, content_type),
+                (VALUES ('json', 'text'), ('jsonb', {schema_ident_text} || '.event_topic'))
+                    AS h (type, topic)
+            UNION ALL
+            SELECT '_append_json', 'append_json',
+                format('topic text, type text, payload %s, headers %s', p, h),
+                'payload::json, ''application/json'''
+            FROM unnest(ARRAY['text', 'json', 'jsonb']) AS p,
+                unnest(ARRAY['text DEFAULT NULL', 'json', 'jsonb']) AS h
+        ) AS f (suffix, short_name, parameters, arguments),
+        LATERAL (SELECT {outbox_text} || f.suffix
+            UNION ALL SELECT f.short_name WHERE {outbox_text} = 'outbox') AS n (name)
+    LOOP
+        -- These overloads are not SECURITY DEFINER, because casting the key could run the caller's
+        -- code. They accept only key types whose text is the same in every session, unlike a
+        -- date's.
+        EXECUTE 'CREATE OR REPLACE FUNCTION ' || {schema_ident_text} || '.'
+            || quote_ident(form.name) || '(key anycompatible, '
+            || form.parameters || $text$,
+                id uuid DEFAULT NULL, on_duplicate text DEFAULT 'fail'
+            ) RETURNS uuid LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+            BEGIN
+                -- coalesce makes pg_typeof report the base type if the key's type is a domain.
+                IF pg_typeof(coalesce(key, NULL))
+                    <> ALL ('{text,varchar,bpchar,name,int2,int4,int8,uuid}'::regtype[])
+                THEN
+                    RAISE EXCEPTION 'the key has type %; pass text, an integer or a UUID'
+                        ' [append.invalid]', pg_typeof(key) USING ERRCODE = 'datatype_mismatch';
+                END IF;
+                RETURN {schema}.{outbox_append}(key::text, topic::text COLLATE "C",
+                    type::text, $text$ || form.arguments || $text$,
+                    headers::json, id, on_duplicate);
+            END
+            $body$
+            $text$;
+    END LOOP;
+END
+$do$;
+
+-- Appends up to 100,000 events, and returns their ids in the same order, joined by commas. It takes
+-- and returns only text, so it works through every driver.
+--
+-- `events` is a JSON array of objects. Each has `key`, `topic`, `type` and the payload in `base64`,
+-- and may have `content_type`, `headers`, `id` and `not_before` (RFC 3339). Other members are
+-- ignored, unless they look like a misspelling of these.
+--
+-- Errors: those of `append`, with a code such as `[append.invalid]` in the message.
+CREATE OR REPLACE FUNCTION {schema}.{outbox_append_many}(
+    events text, on_duplicate text DEFAULT 'fail'
+) RETURNS text LANGUAGE plpgsql VOLATILE SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    batch pg_catalog.record;
+    rule  pg_catalog.text;
+BEGIN
+    -- This block only parses and validates. Its EXCEPTION clause makes it a subtransaction, so a
+    -- write here would consume an extra transaction id in each call.
+    BEGIN
+        IF events IS NULL OR (on_duplicate IN ('fail', 'ignore')) IS NOT TRUE THEN
+            RAISE EXCEPTION 'events must be a JSON array, and on_duplicate "fail" or "ignore"'
+                USING ERRCODE = 'invalid_parameter_value';
+        END IF;
+        -- The aggregates keep the events' order, because they read one function scan without a
+        -- join. The casts to domains validate the values; repeats of the first event's value are
+        -- skipped.
+        SELECT b.*, (b.topics[:1] || array_remove(b.topics, b.topics[1]))::{schema}.event_topic[],
+            (b.types[:1] || array_remove(b.types, b.types[1]))::{schema}.event_type[],
+            (b.content_types[:1] || array_remove(b.content_types, b.content_types[1]))
+                ::{schema}.event_content_type[],
+            (b.headers[:1] || array_remove(b.headers, b.headers[1]))::{schema}.event_headers[]
+        INTO batch
+        FROM (SELECT count(*) AS events, array_agg(e.id) AS ids,
+                array_agg(coalesce(e.key, '')::{schema}.event_key::text) AS keys,
+                array_agg(coalesce(e.topic, '')) AS topics,
+                array_agg(coalesce(e.type, '')) AS types,
+                array_agg(coalesce(e.content_type, {content_type_text})) AS content_types,
+                array_agg(e.headers::text) AS headers,
+                array_agg(e.payload) AS payloads, count(e.not_before) AS later,
+                array_agg({schema}.parse_not_before(e.not_before)) AS times,
+                sum(num_nonnulls(e.id, e.key, e.topic, e.type, e.content_type, e.headers, e.base64,
+                    e.not_before)) AS members,
+                string_agg(concat(e.key, e.topic, e.type, e.content_type, e.headers, e.not_before),
+                    '') AS texts,
+                count(({payload_in})::{schema}.event_{payload}) AS checked
+            FROM (SELECT r.*, decode(r.base64, 'base64') AS payload
+                FROM json_to_recordset(events::json) AS r (id uuid, key text, topic text, type text,
+                    content_type text, headers json, base64 text, not_before text) OFFSET 0) AS e
+            ) AS b;
+        -- Looking for unknown JSON members needs a slow second parse. Every member has a colon, so
+        -- there is none if the known members and their values account for all colons in the text.
+        IF octet_length(events) - octet_length(replace(events, ':', '')) <> batch.members
+            + octet_length(batch.texts) - octet_length(replace(batch.texts, ':', ''))
+        THEN
+            -- Unknown members are ignored, unless they look like a misspelt optional member: a
+            -- misspelt not_before would send the event too early. A name counts as misspelt if,
+            -- apart from case and separators, it differs in at most two adjacent letters.
+            SELECT m.k INTO rule
+            FROM (SELECT DISTINCT k, translate(lower(k COLLATE "C"), '_- ', '') AS name
+                    FROM json_array_elements(events::json) AS e, json_object_keys(e) AS k
+                    WHERE k <> ALL ('{content_type,headers,id,not_before}')) AS m,
+                unnest('{contenttype,headers,notbefore}'::text[]) AS ours,
+                generate_series(0, 9) AS i
+            WHERE m.name = 'id' OR abs(length(m.name) - length(ours)) < 2
+                AND m.name LIKE left(ours, i) || '%' || substr(ours, i + 3);
+            IF FOUND THEN
+                RAISE EXCEPTION 'an event has the unknown member %; correct or remove it',
+                    to_json(left(rule, 32)) USING ERRCODE = 'invalid_parameter_value';
+            END IF;
+        END IF;
+    EXCEPTION WHEN data_exception OR integrity_constraint_violation THEN
+        -- The domains' constraint names are written as error messages, so report the name.
+        GET STACKED DIAGNOSTICS rule = CONSTRAINT_NAME;
+        RAISE EXCEPTION 'cannot append the events: % [append.invalid]',
+            CASE WHEN rule <> '' THEN rule
+                WHEN SQLSTATE = '23502' THEN 'a payload is missing; give it as "base64"'
+                WHEN SQLSTATE = '22P05' THEN 'a text has a NUL character; remove it'
+                ELSE SQLERRM END USING ERRCODE = SQLSTATE;
+    END;
+    IF batch.later > 0 THEN
+        IF NOT {schema}.has_all_features() THEN
+            RAISE EXCEPTION 'events for later are not installed; run `postrider init --full`, or'
+                ' apply the script of `postrider init --sql` [append.invalid]'
+                USING ERRCODE = 'PR007';
+        END IF;
+        RETURN array_to_string({schema}.{outbox_append_all_at}(batch.ids, NULL, batch.keys,
+            batch.topics, batch.types, batch.content_types, batch.headers, batch.payloads,
+            on_duplicate, batch.times), ',');
+    ELSIF batch.events = 1 THEN
+        RETURN {schema}.{outbox_append}(batch.keys[1], batch.topics[1], batch.types[1],
+            batch.payloads[1], batch.content_types[1], batch.headers[1]::json, batch.ids[1],
+            on_duplicate);
+    END IF;
+    RETURN array_to_string({schema}.{outbox_append_all}(batch.ids, NULL, batch.keys, batch.topics,
+        batch.types, batch.content_types, batch.headers, batch.payloads, on_duplicate), ',');
+END
+$body$;

@@ -1,0 +1,154 @@
+-- Finds and repairs outbox rows that readers would skip because the sequence was set back.
+--
+-- Readers follow ticks. A tick stores a snapshot, the sequence's value at that time (seq_hi), and
+-- the id of the transaction that created it (own). Readers assume that transactions that begin
+-- after a tick only write rows above its seq_hi. NAME_audit checks this with the functions below.
+
+-- Raises undefined_object unless the outbox exists.
+CREATE OR REPLACE FUNCTION {schema}.known_outbox(outbox text) RETURNS void
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    IF NOT EXISTS (SELECT FROM {schema}.feed f WHERE f.outbox = known_outbox.outbox) THEN
+        RAISE EXCEPTION 'there is no outbox "%"', left(outbox, 64)
+            USING ERRCODE = 'undefined_object',
+                HINT = 'List the outboxes with postrider.outboxes(), or create one with'
+                    ' `postrider init`.';
+    END IF;
+END
+$body$;
+
+-- Returns whether a row with the xmin `version` was inserted or updated by a transaction whose id
+-- is newer than `own`.
+CREATE OR REPLACE FUNCTION {schema}.is_newer_version(version xid, own xid8) RETURNS boolean
+LANGUAGE sql STABLE RETURN age(version) >= 0 AND age(version) < age(own::xid);
+
+-- Returns the table that holds an outbox's rows, the quoted names of its columns for the
+-- transaction id and the sequence value, and its sequence. `xid` is NULL if the table has no such
+-- column.
+CREATE OR REPLACE FUNCTION {schema}.find_numbering(
+    outbox text, OUT source regclass, OUT xid text, OUT seq text, OUT sequence regclass
+) LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    IF {schema}.has_all_features() THEN
+        SELECT * INTO source, xid, seq, sequence FROM {schema}.hook_find_numbering(outbox);
+    END IF;
+    IF source IS NULL AND EXISTS (SELECT FROM {schema}.feed AS f WHERE f.outbox = $1) THEN
+        source := format('%I.%I', {schema_text}, outbox)::regclass;
+        xid := 'xid';
+        seq := 'seq';
+        sequence := format('%I.%I', {schema_text}, outbox || '_seq')::regclass;
+    END IF;
+END
+$body$;
+
+-- Returns whether the row with sequence value `seq` was written after the tick with the given
+-- system identifier and transaction id. Returns false if that tick was created in another cluster.
+CREATE OR REPLACE FUNCTION {schema}.is_written_after(
+    outbox text, seq bigint, system bigint, own xid8
+) RETURNS boolean LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    numbering      pg_catalog.record := {schema}.find_numbering(outbox);
+    is_later       boolean;
+    current_system bigint := {schema}.read_system_id();
+BEGIN
+    EXECUTE format('SELECT EXISTS (SELECT FROM %s AS o WHERE o.%s = $1'
+        ' AND %I.is_newer_version(o.xmin, $2))', numbering.source, numbering.seq, {schema_text})
+        INTO is_later USING seq, own;
+    IF is_later AND -1 IN (system, current_system) THEN
+        -- The system identifier is unavailable (-1). Check instead that the tick was not restored
+        -- from elsewhere: a restore would have made its xmin differ from `own`.
+        EXECUTE format('SELECT EXISTS (SELECT FROM %I.%I AS t WHERE t.system = $1 AND t.own = $2'
+            ' AND t.xmin = t.own::xid)', {schema_text}, outbox || '_tick')
+            INTO is_later USING system, own;
+        RETURN is_later;
+    END IF;
+    RETURN is_later AND system = current_system;
+END
+$body$;
+
+-- Counts the rows that readers would miss, given a tick's seq_hi (`head`) and the sequence's
+-- current value (`drawn`). These are rows up to both values that were written after transaction
+-- `own`, and rows above both values. It examines at most 100,000 rows of each kind.
+CREATE OR REPLACE FUNCTION {schema}.count_misnumbered(
+    outbox text, head bigint, drawn bigint, own xid8
+) RETURNS bigint LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+DECLARE
+    numbering pg_catalog.record := {schema}.find_numbering(outbox);
+    total     bigint;
+BEGIN
+    EXECUTE format('SELECT count(*) FROM ((SELECT %3$I.is_newer_version(o.xmin, $3) FROM %1$s AS o'
+        ' WHERE o.%2$s <= least($1, $2) ORDER BY o.%2$s DESC LIMIT $4) UNION ALL (SELECT true'
+        ' FROM %1$s AS o WHERE o.%2$s > greatest($1, $2) LIMIT $4)) AS r (counts) WHERE r.counts',
+        numbering.source, numbering.seq, {schema_text}) INTO total USING head, drawn, own, 100000;
+    RETURN total;
+END
+$body$;
+
+-- Repairs an outbox whose sequence was set back (error PR006). It moves the sequence past the
+-- newest tick, and gives new numbers to the rows written since then, in their order. Returns how
+-- many rows it changed. Writers and ticks wait until the transaction ends. If an adopted
+-- table's integer ids were set back too, all its events get new ids.
+--
+-- Errors: undefined_object (42704) if the outbox does not exist; PR007 outside READ COMMITTED, or
+-- for an adopted table without `add_columns`; PR010 if the update could run an untrusted role's
+-- code.
+CREATE OR REPLACE FUNCTION {schema}.renumber(outbox text) RETURNS bigint
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp SET row_security = off AS $body$
+DECLARE
+    numbering       pg_catalog.record := {schema}.find_numbering(outbox);
+    tick_snapshot   pg_catalog.pg_snapshot;
+    tick_floor      bigint;
+    tick_xid        pg_catalog.xid8;
+    tick_seq_hi     bigint;
+    tick_xmin       pg_catalog.xid;
+    row_table       pg_catalog.oid;
+    row_id          pg_catalog.tid;
+    renumbered_rows bigint := 0;
+    are_ids_reused  boolean := false;
+BEGIN
+    PERFORM {schema}.known_outbox(outbox);
+    IF numbering.xid IS NULL OR current_setting('transaction_isolation') <> 'read committed' THEN
+        RAISE EXCEPTION 'the function renumber needs a READ COMMITTED transaction, and a table'
+            ' with transaction ids'
+            USING ERRCODE = 'PR007';
+    END IF;
+    EXECUTE format('LOCK TABLE %I.%I, %s IN SHARE ROW EXCLUSIVE MODE', {schema_text},
+        outbox || '_tick_lock', numbering.source);
+    IF {schema}.has_all_features() THEN
+        are_ids_reused := {schema}.hook_before_renumber(outbox, numbering.source);
+    END IF;
+    EXECUTE format('SELECT snap, floor, own, seq_hi, xmin FROM %I.%I ORDER BY stamp DESC LIMIT 1',
+        {schema_text}, outbox || '_tick')
+        INTO STRICT tick_snapshot, tick_floor, tick_xid, tick_seq_hi, tick_xmin;
+    -- Advance the sequence past all used values. Ignore values from 2^62 up, so that one forged row
+    -- with a huge value cannot exhaust the sequence.
+    EXECUTE format('SELECT setval($1, greatest(max(o.%1$s), pg_sequence_last_value($1), $2, 1))'
+        ' FROM %2$s AS o WHERE o.%1$s < 1::bigint << 62', numbering.seq, numbering.source)
+        USING numbering.sequence, tick_seq_hi;
+    -- Give new sequence values to the rows written after the newest tick. If that tick was restored
+    -- (its xmin differs from `own`), renumber only the rows appended since the restore.
+    FOR row_table, row_id IN EXECUTE format(CASE WHEN tick_xmin <> tick_xid::xid
+            THEN 'SELECT o.leaf AS tableoid, o.place AS ctid'
+                ' FROM %4$I.list_new_rows($5, $6, NULL) AS o ORDER BY o.seq'
+            ELSE 'SELECT o.tableoid, o.ctid FROM %1$s AS o'
+                ' WHERE o.%3$s > $4 OR NOT pg_visible_in_snapshot(o.%2$s, $1)'
+                ' AND (o.%3$s > $2 OR %4$I.is_newer_version(o.xmin, $3)) ORDER BY o.%3$s' END,
+        numbering.source, numbering.xid, numbering.seq, {schema_text})
+        USING tick_snapshot, tick_floor, tick_xid, tick_seq_hi, outbox, tick_xmin
+    LOOP
+        EXECUTE format('UPDATE %s SET %s = DEFAULT, %s = DEFAULT WHERE tableoid = $1 AND ctid = $2',
+            numbering.source, numbering.xid, numbering.seq) USING row_table, row_id;
+        renumbered_rows := renumbered_rows + 1;
+    END LOOP;
+    IF are_ids_reused THEN
+        PERFORM {schema}.renew_event_ids(outbox);
+    END IF;
+    RETURN renumbered_rows;
+END
+$body$;
+
+-- Returns whether all consumers of an outbox read the WAL, and so do not rely on sequence values.
+CREATE OR REPLACE FUNCTION {schema}.is_log_only(outbox text) RETURNS boolean
+LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
+    SELECT bool_and(c.partition = 'wal') IS TRUE FROM {schema}.checkpoint AS c WHERE c.outbox = $1
+$body$;
