@@ -9,7 +9,7 @@ use rusqlite::Connection;
 use uuid::Uuid;
 
 use crate::error::{is_duplicate, is_unseeded, map_error, sqlite_error};
-use crate::seed::SEED;
+use crate::script::SEED;
 
 /// Inserts an event under the write lock. Its `seq` is one above the largest, whose row is never
 /// deleted. Its `at_ms` is never below the previous event's, and its partition belongs to the
@@ -94,7 +94,7 @@ fn insert_all(
             ))
         };
         let inserted = match insert() {
-            Err(error) if is_unseeded(&error) => tx.execute_batch(SEED).and_then(|()| insert()),
+            Err(error) if is_unseeded(&error) => tx.execute_batch(&SEED).and_then(|()| insert()),
             inserted => inserted,
         };
         // SQLite undoes only the statement that met a duplicate, so the transaction goes on.
@@ -148,7 +148,7 @@ pub(crate) async fn append_sqlx(
         let mut inserted = insert().execute(&mut *part).await;
         let cause = inserted.as_ref().err().and_then(sqlx::Error::as_database_error);
         if cause.is_some_and(|cause| cause.kind() == sqlx::error::ErrorKind::NotNullViolation) {
-            let seeded = sqlx::query(SEED).execute(&mut *part).await;
+            let seeded = sqlx::query(SEED.as_str()).execute(&mut *part).await;
             seeded.map_err(|error| convert_sqlx_error(action, error))?;
             inserted = insert().execute(&mut *part).await;
         }

@@ -76,7 +76,7 @@ fn allocate_version(tx: &Transaction<'_>) -> Result<i64> {
     let allocate = || tx.prepare_cached(sql)?.query_row([], |row| row.get(0));
     match allocate() {
         Err(rusqlite::Error::QueryReturnedNoRows) => {
-            tx.execute_batch(crate::seed::SEED).and_then(|()| allocate())
+            tx.execute_batch(&crate::script::SEED).and_then(|()| allocate())
         }
         allocated => allocated,
     }

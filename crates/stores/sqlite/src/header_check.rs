@@ -1,4 +1,4 @@
-//! Removes the first migration's CHECK constraint on `headers` from the outbox's definition.
+//! Removes the CHECK constraint on `headers` from an outbox that was created before version 5.
 //!
 //! With `trusted_schema = OFF`, SQLite 3.38 to 3.41 refuses a whole file in which a constraint
 //! calls a JSON function. A trigger makes the same check, and affects only connections that append.
@@ -9,7 +9,7 @@ use rusqlite::{Connection, Transaction};
 use crate::error::map_error;
 
 const ACTION: &str = "remove a check from the outbox's definition";
-pub(crate) const CHECK: &str = "    CHECK (headers IS NULL OR json_type(headers) = 'object')";
+const CHECK: &str = "    CHECK (headers IS NULL OR json_type(headers) = 'object')";
 
 pub(crate) fn is_present(connection: &Connection) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT 1 FROM main.sqlite_schema

@@ -18,8 +18,8 @@ use postrider_settings::{Section, Settings};
 
 use crate::connections::{open_existing, run_blocking};
 use crate::member_query::query_members;
+use crate::script::{INBOX, format_script};
 use crate::sleep::FileWorkFinder;
-use crate::tool_script::{format_inbox_script, format_tool_script};
 use crate::{
     SCHEMA_VERSION, SqliteConfig, SqliteStore, Synchronous, codes, removal_sql, schema_sql,
     sqlite_error,
@@ -103,11 +103,14 @@ impl SourceAdapter for SqliteKind {
     }
 
     fn format_migration(&self, _section: &Section, migration: Migration<'_>) -> Result<String> {
-        format_tool_script(migration)
+        let heading = migration.format_heading("SQLite", SCHEMA_VERSION)?;
+        Ok(heading + &format_script(migration.from.into()))
     }
 
     fn format_inbox_script(&self, _section: &Section) -> Result<String> {
-        Ok(format_inbox_script())
+        Ok(format!(
+            "-- Postrider's inbox on SQLite. A later `postrider init` keeps its rows.\n{INBOX}"
+        ))
     }
 
     fn prepare_removal(&self, section: &Section) -> Result<Box<dyn Remover>> {

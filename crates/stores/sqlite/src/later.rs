@@ -15,7 +15,7 @@ use crate::SqliteStore;
 use crate::append::APPEND;
 use crate::error::{map_error, sqlite_error};
 use crate::row::RowCells;
-use crate::seed::SEED;
+use crate::script::SEED;
 use crate::statements::prepare;
 
 const ACTION: &str = "move the events that are due";
@@ -65,7 +65,7 @@ fn append_row(tx: &Connection, row: &Row<'_>, now_ms: i64) -> rusqlite::Result<u
 }
 
 fn move_rows(tx: &Connection, limit: u32, now_ms: i64) -> Result<u64> {
-    tx.execute_batch(SEED).map_err(map_error(ACTION))?;
+    tx.execute_batch(&SEED).map_err(map_error(ACTION))?;
     let mut take = tx.prepare_cached(TAKE_NEXT).map_err(map_error(ACTION))?;
     let mut count = 0;
     let mut bytes = 0;

@@ -36,12 +36,10 @@ mod restore_watch;
 mod retention;
 mod row;
 mod row_position;
-mod seed;
+mod script;
 #[cfg(feature = "kind")]
 mod sleep;
 mod statements;
-#[cfg(feature = "kind")]
-mod tool_script;
 mod transaction;
 mod wakeup;
 mod write_watch;
@@ -58,11 +56,12 @@ pub use compat::*;
 pub use config::{SqliteConfig, Synchronous};
 pub use error::sqlite_error;
 pub use inbox::SqliteInbox;
-pub use migrate::{SCHEMA_VERSION, schema_sql};
+pub use migrate::SCHEMA_VERSION;
 pub use outbox::Outbox;
 pub use postrider_core::SchemaOnOpen;
 pub use remove::removal_sql;
 pub use rusqlite;
+pub use script::schema_sql;
 #[cfg(feature = "sqlx")]
 pub use sqlx;
 pub use transaction::OutboxTransaction;

@@ -1,55 +1,22 @@
 //! Creates and upgrades the tables.
 //!
-//! Invariant: migrations are only ever added, and run under the write lock. Tables of a newer
+//! Invariant: an upgrade is one transaction, which holds the write lock. Tables of a newer
 //! version are never migrated.
 
 use postrider_core::store::{check_compatible, check_current};
 use postrider_core::{Error, Result};
-use rusqlite::{Connection, OptionalExtension, Transaction, TransactionBehavior};
+use rusqlite::{Connection, OptionalExtension, TransactionBehavior};
 
-use crate::clock::read_wall_ms;
 use crate::error::map_error;
+use crate::script::format_script;
 use crate::statements::prepare;
-use crate::{codes, header_check, repair, seed};
-
-/// The migrations in order. The first has version 1, the second version 2, and so on.
-pub(crate) const MIGRATIONS: &[&str] = &[
-    include_str!("../migrations/0001_outbox.sql"),
-    // SQLite has no SHA-256, so this view's trigger hashes the key in a recursive query. That takes
-    // about 0.5 ms for a short key.
-    include_str!("../migrations/0002_append_by_sql.sql"),
-    include_str!("../migrations/0003_history.sql"),
-    include_str!("../migrations/0004_applications.sql"),
-    include_str!("../migrations/0005_checks.sql"),
-    include_str!("../migrations/0006_extra_members.sql"),
-];
+use crate::{codes, repair};
 
 /// The version of the tables that this program writes and reads, for `status`.
-pub const SCHEMA_VERSION: i64 = MIGRATIONS.len() as i64;
-
-pub(crate) const VERSIONS_TABLE: &str = "CREATE TABLE IF NOT EXISTS postrider_migration (
-    version    INTEGER PRIMARY KEY,
-    applied_ms INTEGER NOT NULL
-) STRICT;
-";
-
-/// Returns all SQL that [`SqliteStore::open`](crate::SqliteStore::open) runs on a new database, for
-/// review.
-pub fn schema_sql() -> String {
-    [VERSIONS_TABLE, &adapt(&MIGRATIONS.join("\n")), &seed::format_trigger_sql()].join("\n")
-}
-
-/// Adapts a released migration before it runs. It removes the constraint on `headers`, and
-/// tolerates an inbox that the script of `init --sql --inbox` has already created.
-pub(crate) fn adapt(migration: &str) -> String {
-    migration
-        .replace(header_check::CHECK, "")
-        .replace("CREATE TABLE postrider_inbox", "CREATE TABLE IF NOT EXISTS postrider_inbox")
-        .replace("CREATE INDEX postrider_inbox", "CREATE INDEX IF NOT EXISTS postrider_inbox")
-}
+pub const SCHEMA_VERSION: i64 = 6;
 
 /// Reads the recorded version. If `postrider_migration` is empty, as after a copy of the schema
-/// alone or a DELETE, the version is derived from the objects that each migration created. Takes no
+/// alone or a DELETE, the version is derived from the objects that each version added. Takes no
 /// lock.
 const READ_VERSION: &str = "SELECT coalesce((SELECT max(version) FROM main.postrider_migration),
     (SELECT max(CASE name WHEN 'postrider_check_spelling' THEN 6
@@ -101,7 +68,10 @@ pub(crate) fn migrate(connection: &mut Connection, partition_count: u32) -> Resu
         .transaction_with_behavior(TransactionBehavior::Immediate)
         .map_err(map_error(action))?;
     let found = read_usable_version(&tx)?;
-    apply(&tx, found)?;
+    check_encoding(&tx)?;
+    if found < SCHEMA_VERSION {
+        tx.execute_batch(&format_script(found)).map_err(map_error(action))?;
+    }
     if found <= SCHEMA_VERSION {
         repair::repair(&tx, partition_count)?;
     }
@@ -118,16 +88,4 @@ fn check_encoding(connection: &Connection) -> Result<()> {
             .with_remedy(codes::SQLITE_ENCODING.remedy)
             .with_code(codes::SQLITE_ENCODING)),
     }
-}
-
-fn apply(tx: &Transaction<'_>, found: i64) -> Result<()> {
-    let action = "create Postrider's tables";
-    check_encoding(tx)?;
-    tx.execute_batch(VERSIONS_TABLE).map_err(map_error(action))?;
-    for (number, sql) in (1i64..).zip(MIGRATIONS).filter(|(number, _)| *number > found) {
-        tx.execute_batch(&adapt(sql)).map_err(map_error(action))?;
-        let record = "INSERT INTO main.postrider_migration (version, applied_ms) VALUES (?1, ?2)";
-        prepare(tx, action, record)?.execute((number, read_wall_ms()))?;
-    }
-    Ok(())
 }

@@ -2,46 +2,27 @@
 //!
 //! Invariant: a removal that fails changes nothing, and no object of the application breaks.
 
-use std::collections::HashSet;
-
 use postrider_core::{Error, Result};
 use rusqlite::{OptionalExtension, Transaction};
 
 use crate::error::map_error;
-use crate::migrate::{self, SCHEMA_VERSION, schema_sql};
+use crate::migrate::{self, SCHEMA_VERSION};
+use crate::script::list_objects;
 use crate::{SqliteStore, codes};
 
 const ACTION: &str = "remove Postrider's tables";
 
-/// Returns the kind and name of everything that `schema` creates, newest first.
-fn list_objects(schema: &str) -> Vec<(&str, &str)> {
-    let heads = schema.lines().rev().filter_map(|line| line.strip_prefix("CREATE "));
-    let objects = heads.filter_map(|head| {
-        let mut words = head.split_whitespace();
-        Some((words.next()?, words.find(|word| word.starts_with("postrider_"))?))
-    });
-    let mut objects: Vec<_> = objects.collect();
-    // The schema creates one trigger twice, because `seed.rs` replaces it.
-    let mut seen = HashSet::new();
-    objects.retain(|object| seen.insert(*object));
-    objects
-}
-
 /// Returns the statements that drop Postrider's tables, views and triggers. Not public API.
 #[doc(hidden)]
 pub fn removal_sql() -> String {
-    let schema = schema_sql();
-    let objects = list_objects(&schema).into_iter();
-    let drops = objects.map(|(kind, name)| format!("DROP {kind} IF EXISTS main.{name};\n"));
-    drops.collect::<Vec<_>>().concat()
+    list_objects().map(|(kind, name)| format!("DROP {kind} IF EXISTS main.{name};\n")).collect()
 }
 
 /// Fails if a view, trigger, index or table of the application names one of Postrider's objects.
 /// SQLite would drop that object without an error, and the application's statements would fail
 /// later.
 fn check_dependants(tx: &Transaction<'_>) -> Result<()> {
-    let schema = schema_sql();
-    let objects = list_objects(&schema);
+    let objects = Vec::from_iter(list_objects());
     let is_ours = |word: &str| objects.iter().any(|(_, name)| name.eq_ignore_ascii_case(word));
     let sql = "SELECT type, name, sql FROM main.sqlite_schema WHERE sql IS NOT NULL";
     let mut statement = tx.prepare(sql).map_err(map_error(ACTION))?;

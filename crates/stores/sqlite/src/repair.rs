@@ -9,8 +9,9 @@ use rusqlite::{Connection, Transaction};
 use crate::error::map_error;
 use crate::positions::is_stale;
 use crate::row_position::RowPosition;
-use crate::seed::{SEED, format_trigger_sql, has_seeding_trigger};
-use crate::{header_check, partitions};
+use crate::script::{RECORD_VERSION, SEED, format_script};
+use crate::statements::prepare;
+use crate::{SCHEMA_VERSION, header_check, partitions};
 
 const ACTION: &str = "repair Postrider's tables";
 
@@ -20,15 +21,15 @@ const HAS_ROWS: &str = "SELECT EXISTS (SELECT 1 FROM main.postrider_state)
     AND EXISTS (SELECT 1 FROM main.postrider_migration)
     AND EXISTS (SELECT 1 FROM main.postrider_compatibility)";
 
-/// Restores the version rows that the migrations write. Runs under the write lock.
-const RECORD_VERSIONS: &str = "INSERT OR IGNORE INTO main.postrider_migration (version, applied_ms)
-        SELECT column1, unixepoch() * 1000 FROM (VALUES (1), (2), (3), (4), (5), (6));
-    INSERT OR IGNORE INTO main.postrider_compatibility VALUES (3, 3), (4, 3), (5, 3), (6, 3);";
+fn has_append_trigger(tx: &Connection) -> Result<bool> {
+    let sql = "SELECT 1 FROM main.sqlite_schema WHERE name = 'postrider_append_by_sql'";
+    prepare(tx, ACTION, sql)?.has_row([])
+}
 
 /// Returns whether there is nothing to repair. Writes nothing.
 pub(crate) fn is_intact(tx: &Connection) -> Result<bool> {
     Ok(tx.query_row(HAS_ROWS, [], |row| row.get(0)).map_err(map_error(ACTION))?
-        && has_seeding_trigger(tx)?
+        && has_append_trigger(tx)?
         && !header_check::is_present(tx)?
         && list_stale_positions(tx)?.is_empty())
 }
@@ -40,9 +41,9 @@ pub(crate) fn repair(tx: &Transaction<'_>, partition_count: u32) -> Result<()> {
     if tx.query_row(is_empty, [], |row| row.get(0)).map_err(map_error(ACTION))? {
         partitions::create_first(tx, partition_count)?;
     }
-    tx.execute_batch(&[SEED, RECORD_VERSIONS].concat()).map_err(map_error(ACTION))?;
-    if !has_seeding_trigger(tx)? {
-        tx.execute_batch(&format_trigger_sql()).map_err(map_error(ACTION))?;
+    tx.execute_batch(&[SEED.as_str(), RECORD_VERSION].concat()).map_err(map_error(ACTION))?;
+    if !has_append_trigger(tx)? {
+        tx.execute_batch(&format_script(SCHEMA_VERSION)).map_err(map_error(ACTION))?;
     }
     header_check::remove(tx)?;
     let stale = list_stale_positions(tx)?;

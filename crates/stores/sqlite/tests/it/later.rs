@@ -85,7 +85,7 @@ async fn the_released_view_treats_a_waiting_id_as_any_duplicate() {
 #[test]
 fn older_tables_take_ordinary_events_and_refuse_a_time() {
     let mut connection = Connection::open_in_memory().unwrap();
-    connection.execute_batch(include_str!("../../migrations/0001_outbox.sql")).unwrap();
+    connection.execute_batch(&postrider_servers::dumps::read("e951e3c", "sqlite.dump")).unwrap();
     let tx = connection.transaction().unwrap();
     Outbox::default().append(&tx, &[event("a", "1")]).unwrap();
     let refusal = Outbox::default().append(&tx, &[due_event()]).unwrap_err();

@@ -3,6 +3,7 @@
 mod append;
 mod applications;
 mod attacks;
+mod catalogue;
 mod conformance;
 mod documents;
 mod emptied;

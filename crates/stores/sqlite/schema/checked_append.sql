@@ -1,59 +1,32 @@
--- Events for later, rates, and what applications in other languages use beside postrider_append.
+-- Appends batches and delayed events. Postrider's packages for other languages use these views.
+--
+-- Each view has no rows, and acts as a procedure: its columns are the arguments, and its INSTEAD OF
+-- triggers do the work. Every error message ends in a code in brackets, by which the packages
+-- recognise the error.
 
-ALTER TABLE postrider_checkpoint ADD COLUMN filtered INTEGER NOT NULL DEFAULT 0;
+-- An insert into this view appends all events of a batch, or none.
+--
+-- The column events is a JSON array of objects with the members key, topic, type, content_type,
+-- headers, at, length and, for a delayed event, not_before. JSON cannot hold binary data, so the
+-- blob in the column bytes has each event's 16-byte id at the offset `at`, followed by `length`
+-- bytes of payload. The column on_duplicate says what to do if an id exists: 'fail' or 'ignore'.
+CREATE VIEW IF NOT EXISTS postrider_append_many (events, bytes, on_duplicate) AS
+    SELECT NULL, NULL, NULL WHERE 0;
+--> statement-breakpoint
 
--- A JSON array of failed attempts. Like the payload, it may hold personal data.
-ALTER TABLE postrider_dead_letter ADD COLUMN attempt_log TEXT;
-
-CREATE TABLE postrider_rate (
-    consumer TEXT    NOT NULL PRIMARY KEY,
-    -- Until when its sending time is reserved, in microseconds since the boot named beside it.
-    until_us INTEGER NOT NULL,
-    boot_id  TEXT    NOT NULL
-) STRICT, WITHOUT ROWID;
-
--- Events that wait for their time. Deleting a row cancels its event. Add rows only through the
--- views below, which check the limits of the outbox.
-CREATE TABLE postrider_later (
-    number        INTEGER PRIMARY KEY,
-    not_before_ms INTEGER NOT NULL CHECK (not_before_ms BETWEEN 0 AND 253402300799999),
-    id            BLOB    NOT NULL UNIQUE CHECK (length(id) = 16),
-    key           TEXT    NOT NULL,
-    topic         TEXT    NOT NULL,
-    type          TEXT    NOT NULL,
-    content_type  TEXT    NOT NULL,
-    headers       TEXT,
-    payload       BLOB    NOT NULL
-) STRICT;
-
-CREATE INDEX postrider_later_due ON postrider_later (not_before_ms);
-
--- A waiting event keeps its id from every append. Inserting its row again fails as any duplicate
--- does, unless the statement says OR IGNORE.
-CREATE TRIGGER postrider_outbox_later_id BEFORE INSERT ON postrider_outbox
-    WHEN EXISTS (SELECT 1 FROM postrider_later WHERE id = NEW.id)
-BEGIN
-    INSERT INTO postrider_later
-        (not_before_ms, id, key, topic, type, content_type, headers, payload)
-    SELECT not_before_ms, id, key, topic, type, content_type, headers, payload
-    FROM postrider_later WHERE id = NEW.id;
-    SELECT RAISE(IGNORE);
-END;
-
--- Appends events in one statement: all or none. `events` is a JSON array of objects with key,
--- topic, type, content_type, headers, at and length. `bytes` has each event's id of 16 bytes at the
--- offset `at`, followed by its payload of `length` bytes. `on_duplicate` is fail or ignore. An
--- object with not_before is an event for later. Each refusal from here on ends in a code.
-CREATE VIEW postrider_append_many (events, bytes, on_duplicate) AS SELECT NULL, NULL, NULL WHERE 0;
-
--- One event of such a statement.
-CREATE VIEW postrider_append_one AS
+-- The triggers of postrider_append_many and postrider_append_at pass each event to this view, so
+-- that both share one set of checks.
+CREATE VIEW IF NOT EXISTS postrider_append_one AS
     SELECT *, NULL AS on_duplicate, NULL AS not_before FROM postrider_append WHERE 0;
+--> statement-breakpoint
 
--- postrider_append for an event for later.
-CREATE VIEW postrider_append_at AS
+-- An insert into this view appends one event that is not delivered before the time not_before. The
+-- other columns are those of postrider_append, and on_duplicate.
+CREATE VIEW IF NOT EXISTS postrider_append_at AS
     SELECT NULL AS not_before, *, NULL AS on_duplicate FROM postrider_append WHERE 0;
+--> statement-breakpoint
 
+-- Fills in the defaults of a delayed event, such as a random UUID as its id.
 CREATE TRIGGER postrider_complete_event INSTEAD OF INSERT ON postrider_append_at
 BEGIN
     SELECT CASE
@@ -73,10 +46,13 @@ BEGIN
             || substr(x'8090a0b0', 1 + abs(random() % 4), 1) || randomblob(7) AS BLOB)),
         NEW.key, NEW.topic, NEW.type, ifnull(NEW.content_type, 'application/octet-stream'),
         NEW.headers, CAST(ifnull(NEW.payload, x'') AS BLOB), NEW.on_duplicate,
-        -- What datetime() returns is in UTC. It returns NULL for a mistake, which is refused.
+        -- SQLite's datetime() returns UTC without naming the zone, so a time in that form gets a Z.
+        -- For invalid input, datetime() returns NULL. NULL therefore becomes a text that is refused
+        -- later, rather than an event that is delivered at once.
         ifnull(NEW.not_before, '')
             || iif(ltrim(substr(NEW.not_before, 11), ' 0123456789:.') = '', 'Z', ''));
 END;
+--> statement-breakpoint
 
 CREATE TRIGGER postrider_split_events INSTEAD OF INSERT ON postrider_append_many
 BEGIN
@@ -86,7 +62,8 @@ BEGIN
         WHEN iif(json_valid(NEW.events), json_type(NEW.events), '') <> 'array'
             OR EXISTS (SELECT 1 FROM json_each(NEW.events) WHERE type <> 'object')
             THEN RAISE(ABORT, 'events must be a JSON array of objects [append.invalid]')
-        -- Older versions of SQLite would cut the text there.
+        -- The test for NUL reads the JSON text, because older versions of SQLite silently cut a
+        -- string at that character when they extract it.
         WHEN instr(replace(NEW.events, '\\', ''), '\u0000') > 0
             THEN RAISE(ABORT, 'a text has a NUL character, which is not allowed [append.invalid]')
         WHEN EXISTS (SELECT 1 FROM json_each(NEW.events) WHERE (typeof(NEW.bytes) = 'blob'
@@ -104,9 +81,10 @@ BEGIN
         NEW.on_duplicate, json_extract(value, '$.not_before')
     FROM json_each(NEW.events);
 END;
+--> statement-breakpoint
 
--- The outbox refuses the same, but without a code. Only the duplicate is skipped here, because
--- INSERT OR IGNORE would also skip an event that breaks a limit.
+-- Checks one event, and appends it to the outbox, or to postrider_later if it has a not_before. The
+-- outbox enforces the same limits, but its errors have no code that a client could recognise.
 CREATE TRIGGER postrider_check_event INSTEAD OF INSERT ON postrider_append_one
 BEGIN
     SELECT CASE
@@ -139,7 +117,9 @@ BEGIN
             THEN RAISE(ABORT,
                 'a header must have at most 8192 bytes and no control character [append.invalid]')
     END;
-    -- GLOB reads half of a surrogate pair as U+FFFD, and so it does U+FFFE and U+FFFF.
+    -- Half of a UTF-16 surrogate pair is not valid UTF-8, and GLOB reads it as U+FFFD (65533). GLOB
+    -- reads the valid characters U+FFFD to U+FFFF in the same way, so they are removed before the
+    -- test.
     SELECT RAISE(ABORT, 'a text has half of a surrogate pair [append.invalid]')
     FROM (SELECT NEW.key || NEW.topic || NEW.type || NEW.content_type AS value
         UNION ALL SELECT value FROM json_each(NEW.headers))
@@ -149,69 +129,58 @@ BEGIN
     WHERE NEW.on_duplicate IS NOT 'ignore' AND EXISTS (
         SELECT 1 FROM postrider_outbox WHERE id = NEW.id
         UNION ALL SELECT 1 FROM postrider_later WHERE id = NEW.id);
+    -- A duplicate id is skipped explicitly, because INSERT OR IGNORE would also silently skip an
+    -- event that violates another constraint.
     SELECT RAISE(IGNORE) WHERE EXISTS (
         SELECT 1 FROM postrider_outbox WHERE id = NEW.id
         UNION ALL SELECT 1 FROM postrider_later WHERE id = NEW.id);
     INSERT INTO postrider_append (id, key, topic, type, content_type, headers, payload)
     SELECT NEW.id, NEW.key, NEW.topic, NEW.type, NEW.content_type, NEW.headers, NEW.payload
     WHERE NEW.not_before IS NULL;
-    -- SQLite alone would take 30 February and a time without a zone, and round to the nearest.
+    -- The query parses not_before as RFC 3339, and rounds it up to the millisecond so that the
+    -- event is never early. SQLite's date functions alone would accept 30 February or a time
+    -- without a zone, and could round down.
     INSERT INTO postrider_later
         (id, key, topic, type, content_type, headers, payload, not_before_ms)
     SELECT NEW.id, NEW.key, NEW.topic, NEW.type, NEW.content_type, NEW.headers,
         ifnull(NEW.payload, x''),
-        iif(ms BETWEEN 0 AND 253402300799999 AND datetime(clock, '+0 days') = clock
+        iif(due_ms BETWEEN 0 AND 253402300799999 AND datetime(clock, '+0 days') = clock
             AND (zone = 'Z' OR zone GLOB '[-+][0-9][0-9]:[0-9][0-9]')
             AND (fraction = '' OR fraction <> '.' AND rtrim(fraction, '0123456789') = '.'),
-            ms, RAISE(ABORT,
+            due_ms, RAISE(ABORT,
             'not_before must be a time like 2027-01-31T09:00:00Z, 1970 to 9999 [append.invalid]'))
     FROM (SELECT *, strftime('%s', clock || zone) * 1000 + substr(fraction || '000', 2, 3)
-            + (rtrim(substr(fraction, 5), '0') <> '') AS ms
+            + (rtrim(substr(fraction, 5), '0') <> '') AS due_ms
         FROM (SELECT clock, ltrim(rest, '.0123456789') AS zone,
                 substr(rest, 1, length(rest) - length(ltrim(rest, '.0123456789'))) AS fraction
             FROM (SELECT replace(upper(substr(NEW.not_before, 1, 19)), 'T', ' ') AS clock,
                 upper(substr(NEW.not_before, 20)) AS rest)))
     WHERE NEW.not_before IS NOT NULL;
 END;
+--> statement-breakpoint
 
--- For tests, all events as one JSON array. SQLite cannot tell which transaction wrote a row.
-CREATE VIEW postrider_appended (result) AS
-    SELECT json_group_array(json_object(
-        'id', substr(digits, 1, 8) || '-' || substr(digits, 9, 4) || '-' || substr(digits, 13, 4)
-            || '-' || substr(digits, 17, 4) || '-' || substr(digits, 21),
-        'key', key, 'topic', topic, 'type', type, 'content_type', content_type,
-        'headers', json(headers), 'hex', hex(payload),
-        'not_before', strftime('%Y-%m-%dT%H:%M:%S', ms / 1000, 'unixepoch')
-            || '.' || substr(1000 + ms % 1000, 2) || 'Z'))
-    FROM (SELECT 0 AS part, seq, NULL AS ms, lower(hex(id)) AS digits,
-            key, topic, type, content_type, headers, payload FROM postrider_outbox
-        UNION ALL SELECT 1, number, not_before_ms, lower(hex(id)),
-            key, topic, type, content_type, headers, payload FROM postrider_later
-        ORDER BY part, seq);
-
--- Empties a test database. The statement passes the path of the file, because a trigger may not
--- read it where trusted_schema is off. A database in memory has an empty path.
-CREATE VIEW postrider_reset_for_tests (file) AS SELECT NULL WHERE 0;
-
-CREATE TRIGGER postrider_delete_events INSTEAD OF INSERT ON postrider_reset_for_tests
+-- Refuses a JSON member whose name looks like a misspelling of an optional member. If a misspelt
+-- not_before were ignored, its event would be delivered at once. Names count as alike if they
+-- differ only in case, in separators, and in at most two adjacent letters. Other unknown members
+-- are ignored.
+CREATE TRIGGER postrider_check_spelling INSTEAD OF INSERT ON postrider_append_many
+    WHEN json_valid(NEW.events)
 BEGIN
     SELECT RAISE(ABORT,
-        'nothing was deleted, because the file is not named like shop_test.db [reset.refused]')
-    WHERE NEW.file IS NOT '' AND NOT EXISTS (
-        SELECT 1 FROM (SELECT lower(replace(NEW.file, '\', '/')) AS place),
-            json_each(json_array('test', 'tests', 'testing', 'testdb')) AS word
-        -- rtrim leaves the folder.
-        WHERE '.' || substr(place, length(rtrim(place, replace(place, '/', ''))) + 1) || '.'
-            GLOB '*[-_. 0-9]' || word.value || '[-_. 0-9]*');
-    DELETE FROM postrider_outbox;
-    DELETE FROM postrider_later;
-    DELETE FROM postrider_dead_letter;
-    DELETE FROM postrider_inbox;
-    -- The numbers start again, so no position holds. A running relay must read its checkpoints.
-    UPDATE postrider_checkpoint SET position = zeroblob(16) WHERE position IS NOT NULL;
-    UPDATE postrider_partition SET horizon_ms = NULL, horizon_seq = NULL;
-    UPDATE postrider_partition SET ended_ms = 0, ended_seq = 0 WHERE ended_seq IS NOT NULL;
-    UPDATE postrider_lease SET epoch = epoch + 1;
+        'an event has an unknown member; check the spelling of each name [append.invalid]')
+    FROM (SELECT replace(replace(replace(lower(member.key), '_', ''), '-', ''), ' ', '') AS name
+        FROM json_each(NEW.events) AS event,
+            json_each(iif(event.type = 'object', event.value, '{}')) AS member
+        WHERE member.key NOT IN
+            ('key', 'topic', 'type', 'content_type', 'headers', 'at', 'length', 'not_before', 'id')
+            -- Other databases take the payload in the member base64. On SQLite that payload would
+            -- be lost, so the member is allowed only if it is empty, as Postrider's Go package
+            -- sends it.
+            AND NOT (member.key = 'base64' AND member.value = ''))
+    WHERE name IN ('base64', 'id') OR EXISTS (SELECT 1
+        FROM json_each('["contenttype","headers","notbefore"]') AS known,
+            json_each('[0,1,2,3,4,5,6,7,8,9]') AS prefix
+        WHERE abs(length(name) - length(known.value)) < 2
+            AND name GLOB substr(known.value, 1, prefix.value) || '*'
+                || substr(known.value, prefix.value + 3));
 END;
-
-INSERT INTO postrider_compatibility VALUES (4, 3);
