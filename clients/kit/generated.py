@@ -1,5 +1,6 @@
 """The files of the packages that `postrider init --sql` determines."""
 
+import gzip
 import json
 import re
 from pathlib import Path
@@ -17,7 +18,7 @@ def _list_files(binary: Path) -> dict[str, str]:
     # The first scripts were released, so the second ones upgrade what those create.
     flags = {"postgresql": ["21"], "mysql": ["2", "--plain"], "sqlite": ["5"]}
     files = {
-        f"{DJANGO}/0002_{vendor}.sql": print_script(vendor, "--from-version", *more)
+        f"{DJANGO}/0002_{vendor}.sql.gz": print_script(vendor, "--from-version", *more)
         for vendor, more in flags.items()
     }
     scripts = print_script("mysql") + print_script("sqlite")
@@ -33,15 +34,26 @@ def _list_files(binary: Path) -> dict[str, str]:
     return files | {"clients/typescript/src/tables.ts": tables}
 
 
+def _read(path: Path) -> str | None:
+    if not path.exists():
+        return None
+    data = path.read_bytes()
+    return (gzip.decompress(data) if path.suffix == ".gz" else data).decode()
+
+
+def _list_stale(binary: Path) -> dict[str, str]:
+    """Compares texts, because versions of zlib compress the same text to different bytes."""
+    return {path: text for path, text in _list_files(binary).items() if _read(ROOT / path) != text}
+
+
 def generate(binary: Path) -> None:
-    for path, text in _list_files(binary).items():
-        (ROOT / path).write_text(text)
+    for path, text in _list_stale(binary).items():
+        data = text.encode()
+        (ROOT / path).write_bytes(gzip.compress(data, mtime=0) if path.endswith(".gz") else data)
 
 
 def check_generated(binary: Path) -> None:
-    stale = [
-        path for path, text in _list_files(binary).items() if (ROOT / path).read_text() != text
-    ]
+    stale = list(_list_stale(binary))
     remedy = (
         "run `python3 -m clients.kit generate`; after a release, add a Django migration instead"
     )

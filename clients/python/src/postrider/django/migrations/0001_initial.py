@@ -1,5 +1,6 @@
 """Runs what `postrider init --sql` printed for each database."""
 
+import gzip
 from pathlib import Path
 from typing import Any
 
@@ -10,10 +11,10 @@ from postrider.migrations import run_script
 
 def install(_apps: object, editor: Any) -> None:
     vendor = editor.connection.vendor
-    script = Path(__file__).with_name(f"0001_{vendor}.sql")
+    script = Path(__file__).with_name(f"0001_{vendor}.sql.gz")
     if not script.exists():
         raise ValueError(f"the app has no script for {vendor}; use that of `postrider init --sql`")
-    run_script(editor.connection, script.read_text(encoding="utf-8"))
+    run_script(editor.connection, gzip.decompress(script.read_bytes()).decode())
 
 
 class Migration(migrations.Migration):
