@@ -1,6 +1,7 @@
 //! The T-SQL of the SQL Server store, laid out for sqlcmd, Flyway and DbUp.
 //!
-//! Invariant: every script is its migration byte for byte, and a new schema version has new names.
+//! Invariant: each script joins whole files of the store. For Flyway and DbUp, a new schema version
+//! has new names, so no script changes under a checksum that a tool has recorded.
 
 use std::path::{Path, PathBuf};
 
@@ -9,10 +10,30 @@ use anyhow::{Context, Result, ensure};
 use super::stage::{Stage, VERSION, find_only_file, read, write};
 use crate::workspace::read_output;
 
-const MIGRATIONS: &str = "crates/stores/sqlserver/migrations";
-/// In the order in which they run.
-const SCRIPTS: [&str; 7] =
-    ["changefeed", "relay", "applications", "checks", "feeds", "transactions", "members"];
+const STORE: &str = "crates/stores/sqlserver";
+/// Earlier packages had these scripts too, and users' sqlcmd command lines still name them.
+const RETIRED: [&str; 4] = ["0003_applications", "0004_checks", "0005_feeds", "0006_transactions"];
+const RETIRED_TEXT: &str = "-- 0001_changefeed.sql and 0002_relay.sql now do this script's work.\n";
+
+/// Returns the texts of a folder's files, in the order of their names.
+fn read_folder(folder: &Path) -> Result<Vec<String>> {
+    let entries = folder.read_dir().with_context(|| format!("list {}", folder.display()))?;
+    let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
+    paths.sort();
+    paths.iter().map(|path| read(path)).collect()
+}
+
+/// Returns the script that installs the outbox, or upgrades it from any version.
+fn join_outbox_script(store: &Path) -> Result<String> {
+    let read_migration = |name: &str| read(&store.join("migrations").join(name));
+    let mut texts = read_folder(&store.join("schema/outbox"))?;
+    // The first file sets the session's options, and the last one commits.
+    texts.insert(1, read_migration("from_6_add_columns.sql")?);
+    for name in ["from_2_revoke_permissions.sql", "from_8_drop_check_event.sql"] {
+        texts.insert(texts.len() - 1, read_migration(name)?);
+    }
+    Ok(texts.join("\n"))
+}
 
 /// Returns each file's path in the package, and its text.
 fn list_files(root: &Path) -> Result<Vec<(String, String)>> {
@@ -25,13 +46,17 @@ fn list_files(root: &Path) -> Result<Vec<(String, String)>> {
     ] {
         files.push((to.to_owned(), read(&root.join(from))?));
     }
-    let last = read(&root.join(MIGRATIONS).join("0007_members.sql"))?;
-    let after = last.split("[migration] (version) values (").nth(1);
-    let version = after.and_then(|rest| rest.split(')').next()?.parse::<u32>().ok());
-    let version = version.context("find the schema version in 0007_members.sql")?;
-    for (number, name) in (1..).zip(SCRIPTS) {
+    let store = root.join(STORE);
+    let source = read(&store.join("src/migrate.rs"))?;
+    let after = source.split("const SCHEMA_VERSION: i64 = ").nth(1);
+    let version = after.and_then(|rest| rest.split(';').next()?.parse::<u32>().ok());
+    let version = version.context("find SCHEMA_VERSION in migrate.rs")?;
+    files.extend(RETIRED.map(|name| (format!("scripts/{name}.sql"), RETIRED_TEXT.to_owned())));
+    for (number, name, text) in [
+        (1, "changefeed", read_folder(&store.join("schema/feeds"))?.join("\n")),
+        (2, "relay", join_outbox_script(&store)?),
+    ] {
         let file = format!("{number:04}_{name}.sql");
-        let text = read(&root.join(MIGRATIONS).join(&file))?;
         files.push((format!("flyway/sql/V{version}.{number}__{name}.sql"), text.clone()));
         files.push((format!("dbup/changefeed_v{version:04}_{file}"), text.clone()));
         files.push((format!("scripts/{file}"), text));
@@ -71,18 +96,23 @@ mod tests {
     }
 
     #[test]
-    fn each_tool_gets_every_migration_in_order_and_replaces_nothing_in_it() {
+    fn each_tool_gets_the_schema_in_order_and_replaces_nothing_in_it() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let entries = std::fs::read_dir(root.join(MIGRATIONS)).expect("the folder is there");
-        let mut paths: Vec<_> = entries.map(|entry| entry.expect("an entry").path()).collect();
-        paths.sort();
-        let sources: Vec<String> = paths.iter().map(|path| read(path).expect("a text")).collect();
-        assert!(has_variable("N'$a$'") && !sources.iter().any(|text| has_variable(text)));
+        let read = |folder: &str| read_folder(&root.join(STORE).join(folder)).expect(folder);
         let mut files = list_files(&root).expect("all sources are there");
         files.sort();
         for folder in ["scripts/", "flyway/sql/V", "dbup/"] {
             let scripts = files.iter().filter(|(path, _)| path.starts_with(folder));
-            assert!(scripts.map(|(_, text)| text).eq(&sources), "{folder}");
+            let all: String = scripts.map(|(_, text)| text.as_str()).collect();
+            assert!(has_variable("N'$a$'") && !has_variable(&all));
+            let mut rest = all.as_str();
+            for text in ["schema/feeds", "schema/outbox"].map(read).concat() {
+                rest = rest.split_once(&text).expect(&text).1;
+            }
+            // Only version 2 may get the role `inserters`, and these scripts run on any version.
+            for text in read("migrations") {
+                assert_ne!(all.contains(&text), text.contains(".inserters"), "{text}");
+            }
         }
     }
 }

@@ -96,12 +96,7 @@ fn the_script_for_sql_server_parses() {
     use postrider_servers::tsql_parser::{Grammar, find_syntax_errors};
 
     let home = Home::new();
-    let source = include_str!("../../../stores/sqlserver/src/inbox_alone.sql");
-    let procedures = source.split("N'\n").skip(1).filter_map(|text| text.split_once("end;';"));
-    let procedures = procedures.map(|(body, _)| body.replace("''", "'") + "end;\ngo\n");
-    let parts = Vec::from_iter(procedures.chain([source.to_owned(), print_inbox("sqlserver")]));
-    assert_eq!(parts.len(), 4);
-    home.write("inbox.sql", parts.concat());
+    home.write("inbox.sql", print_inbox("sqlserver"));
     for grammar in Grammar::ALL {
         assert_eq!(find_syntax_errors(&home.path("inbox.sql"), grammar).expect("a parser"), None);
     }

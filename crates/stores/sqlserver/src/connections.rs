@@ -242,7 +242,7 @@ impl Connector {
 /// Sets a session up: an error rolls back the whole transaction, lock waits end at the statement
 /// timeout, and no row counts are sent.
 async fn set_up(session: &mut Session, lock_timeout: Duration) -> tiberius::Result<()> {
-    let sql = sql::SESSION.replace("30000", &lock_timeout.as_millis().to_string());
+    let sql = format!("{}set lock_timeout {};\n", sql::SESSION, lock_timeout.as_millis());
     execute_batch(session, &sql).await
 }
 

@@ -32,6 +32,7 @@ mod names;
 mod page_size;
 mod retention;
 mod row;
+mod scripts;
 mod sql;
 mod table;
 mod tls;

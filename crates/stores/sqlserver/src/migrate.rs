@@ -1,4 +1,4 @@
-//! Creates and upgrades the tables with the scripts in `migrations/`.
+//! Creates and upgrades the tables with the files that `scripts.rs` lists.
 //!
 //! SQL Server cannot replace a function that a column's default uses. So an upgrade keeps the
 //! functions that users call, such as `ulid`, and replaces only the functions that those call.
@@ -15,49 +15,21 @@ use crate::connections::{Connections, ResultSets};
 use crate::error::short_answer_error;
 use crate::names::SchemaName;
 use crate::row::{get_number, get_uuid};
+use crate::scripts::{UNKNOWN_VERSION, select_scripts};
 use crate::sql;
-
-/// The scripts in the order in which they run, each with the schema version that last changed it.
-/// They create feeds on any table, the relay's tables, the procedures for applications, readers'
-/// cursors, and the current procedures for feeds and for appending.
-const SCRIPTS: [(i64, &str); 7] = [
-    (5, include_str!("../migrations/0001_changefeed.sql")),
-    (5, include_str!("../migrations/0002_relay.sql")),
-    (6, include_str!("../migrations/0003_applications.sql")),
-    (8, include_str!("../migrations/0004_checks.sql")),
-    (8, include_str!("../migrations/0005_feeds.sql")),
-    (8, include_str!("../migrations/0006_transactions.sql")),
-    (9, include_str!("../migrations/0007_members.sql")),
-];
 
 /// The version of the tables that this program writes and reads, for `status`.
 pub const SCHEMA_VERSION: i64 = 9;
-/// The last schema version in which applications insert into the outbox with their own `INSERT`
-/// permission. An upgrade from it lets them keep that permission.
-const LAST_WITH_INSERTS: i64 = 2;
-/// Scripts up to this version run on Babelfish only after `sql/prepare_babelfish.sql`.
-const LAST_WITHOUT_BABELFISH: i64 = 6;
 
-/// Returns all SQL that [`SqlServerStore::open`](crate::SqlServerStore::open) runs on a new
-/// database, for review. It suits `sqlcmd`, or any tool that ends a batch at a line `go`.
+/// Returns the SQL with which [`SqlServerStore::open`](crate::SqlServerStore::open) creates or
+/// upgrades the schema, for review. It suits `sqlcmd`, or any tool that ends a batch at `go`.
 pub fn schema_sql(options: &SqlServerConfig) -> String {
     let names = SchemaName::new(&options.schema);
-    format!("{}\n{}", names.fill(&select_scripts(0)), format_first_partitions(options))
+    format!("{}\n{}", names.fill(&join_scripts(UNKNOWN_VERSION)), format_first_partitions(options))
 }
 
-/// Returns the batches that upgrade the tables from this version.
-pub(crate) fn select_scripts(from: i64) -> String {
-    let mut scripts = if from < SCHEMA_VERSION { vec![sql::CHECK_NAMES, "go"] } else { vec![] };
-    if from == LAST_WITH_INSERTS {
-        scripts.extend([sql::KEEP_INSERTS, "go"]);
-    }
-    for (version, text) in SCRIPTS.into_iter().filter(|(version, _)| *version > from) {
-        if version <= LAST_WITHOUT_BABELFISH {
-            scripts.extend([sql::PREPARE_BABELFISH, "go"]);
-        }
-        scripts.push(text);
-    }
-    scripts.join("\n")
+fn join_scripts(from: i64) -> String {
+    Vec::from_iter(select_scripts(from).map(|script| script.text)).join("\n")
 }
 
 /// Returns the batch that creates the partitions, unless there are some.
@@ -104,7 +76,7 @@ async fn create_tables(connections: &Connections, names: &SchemaName) -> Result<
     if found >= SCHEMA_VERSION {
         return Ok(());
     }
-    for batch in split_batches(&names.fill(&select_scripts(found))) {
+    for batch in split_batches(&names.fill(&join_scripts(found))) {
         session.execute(batch).await?;
     }
     Ok(())
@@ -157,19 +129,6 @@ mod tests {
         let found: Vec<&str> = split_batches(script).map(str::trim).collect();
         assert_eq!(found, ["a", "b -- go on\nlet it go", "c"]);
         assert_eq!(split_batches("go\n \ngo").count(), 0);
-    }
-
-    #[test]
-    fn no_script_drops_a_procedure_before_its_name_is_checked() {
-        assert!(select_scripts(5).starts_with(sql::CHECK_NAMES));
-        let dropped = [SCRIPTS[2].1, SCRIPTS[5].1].concat();
-        let dropped = dropped.split(" if exists [changefeed].[").skip(1);
-        let names = Vec::from_iter(dropped.filter_map(|rest| rest.split(']').next()));
-        assert!(names.contains(&"cancel") && names.contains(&"append_event"));
-        let is_older = |name: &&str| SCRIPTS[1].1.contains(&format!("[changefeed].[{name}]"));
-        for name in names.into_iter().filter(|name| !is_older(name)) {
-            assert!(sql::CHECK_NAMES.contains(&format!("N'{name}'")), "{name}");
-        }
     }
 
     #[test]

@@ -21,7 +21,6 @@ texts! {
     APPEND_KNOWN = "append_known";
     BEGIN = "begin";
     CANCEL = "cancel";
-    CHECK_NAMES = "check_names";
     CHECKPOINT_ADVANCE = "checkpoint_advance";
     CHECKPOINT_FILTERED = "checkpoint_filtered";
     CHECKPOINT_FINISH = "checkpoint_finish";
@@ -55,7 +54,6 @@ texts! {
     INBOX_FIRST_TIME = "inbox_first_time";
     INBOX_PRUNE = "inbox_prune";
     INIT_LOCK = "init_lock";
-    KEEP_INSERTS = "keep_inserts";
     LATER_COUNT = "later_count";
     LATER_FIND = "later_find";
     LATER_MOVE = "later_move";
@@ -71,7 +69,6 @@ texts! {
     PARTITION_RAISE = "partition_raise";
     PARTITION_SUCCESSORS = "partition_successors";
     PARTITIONS_OF_CONSUMER = "partitions_of_consumer";
-    PREPARE_BABELFISH = "prepare_babelfish";
     RATE_RESERVE = "rate_reserve";
     RETENTION_PRUNE = "retention_prune";
     ROLLBACK = "rollback";

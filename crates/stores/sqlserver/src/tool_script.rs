@@ -8,11 +8,16 @@ use postrider_adapter::Migration;
 use postrider_core::Result;
 
 use crate::config::SqlServerConfig;
-use crate::migrate::{SCHEMA_VERSION, format_first_partitions, select_scripts, split_batches};
+use crate::migrate::{SCHEMA_VERSION, format_first_partitions, split_batches};
 use crate::names::SchemaName;
+use crate::scripts::{INBOX_SCRIPTS, Job, Script, UNKNOWN_VERSION, select_scripts};
 
-const SAVE_OPTIONS: &str = "exec (N'declare @options int = @@options;
+/// Saves the session's options, and sets the two that [`RESTORE_OPTIONS`] can set back.
+const SET_OPTIONS: &str = "exec (N'declare @options int = @@options;
     exec sp_set_session_context N''postrider.options'', @options;');
+go
+set ansi_nulls on;
+set xact_abort on;
 go
 ";
 
@@ -24,7 +29,7 @@ exec sp_set_session_context N'postrider.options', null;
 go
 ";
 
-/// Repeats the setting of `sql/prepare_babelfish.sql`, which ends with the dynamic SQL around it.
+/// Lets Babelfish create the documents' table, which has a `rowversion` column.
 const ALLOW_ROWVERSION: &str = "if serverproperty(N'BabelfishVersion') is not null
     exec sp_babelfish_configure 'babelfishpg_tsql.escape_hatch_rowversion', 'ignore';
 go
@@ -33,40 +38,38 @@ go
 /// The session options that a script cannot restore: `rowcount` cannot be read, and the parser
 /// applies `set quoted_identifier` even inside an `if`. So they are set only in dynamic SQL, where
 /// they end with the call.
-const SCOPED_OPTIONS: [&str; 2] = ["set quoted_identifier on;", "set rowcount 0;"];
+const SCOPED_OPTIONS: &str = "set quoted_identifier on; set rowcount 0;";
 
-/// The script lines that must run directly in the session, not in dynamic SQL: batch separators,
-/// transaction control, and the options that the script restores afterwards.
-const SESSION_LINES: [&str; 5] =
-    ["go", "set ansi_nulls on;", "set xact_abort on;", "begin transaction;", "commit transaction;"];
-
-/// Wraps all statements except [`SESSION_LINES`] in dynamic SQL that runs under [`SCOPED_OPTIONS`].
-/// The dynamic SQL has two levels, because `create procedure` must be the first statement of its
-/// batch.
-fn scope_options(script: &str) -> String {
-    let options = SCOPED_OPTIONS.join(" ");
-    let lines = Vec::from_iter(script.lines().filter(|line| !SCOPED_OPTIONS.contains(line)));
-    let is_plain =
-        |line: &&str| line.is_empty() || line.starts_with("--") || SESSION_LINES.contains(line);
-    let mut scoped = String::new();
-    let mut is_in_transaction = false;
-    for run in lines.chunk_by(|a, b| !SESSION_LINES.contains(a) && !SESSION_LINES.contains(b)) {
-        match run {
-            ["begin transaction;"] => is_in_transaction = true,
-            ["commit transaction;"] => is_in_transaction = false,
-            ["go"] if is_in_transaction => continue,
-            _ => {}
+/// Wraps each batch of the files in dynamic SQL that runs under [`SCOPED_OPTIONS`]. The dynamic SQL
+/// has two levels, because `create procedure` must be the first statement of its batch.
+fn wrap_scripts<'a>(scripts: impl IntoIterator<Item = &'a Script>, schema: &str) -> String {
+    let names = SchemaName::new(schema);
+    let mut wrapped = String::new();
+    let mut separator = "go\n";
+    for script in scripts {
+        match script.job {
+            // The session belongs to the tool, so its options must not change for good.
+            Job::Options => {}
+            Job::Begin => {
+                wrapped.push_str("begin transaction;\n");
+                separator = "";
+            }
+            Job::Commit => {
+                wrapped.push_str("commit transaction;\ngo\n");
+                separator = "go\n";
+            }
+            Job::Schema | Job::UpgradeFrom(_) => {
+                wrapped.extend(split_batches(&names.fill(script.text)).map(|batch| {
+                    format!(
+                        "exec sp_executesql N'{SCOPED_OPTIONS} exec (@sql);', \
+                         N'@sql nvarchar(max)', N'\n{}';\n{separator}",
+                        batch.trim_start().replace('\'', "''")
+                    )
+                }));
+            }
         }
-        let mut text = run.join("\n");
-        if !run.iter().all(is_plain) {
-            text = format!(
-                "exec sp_executesql N'{options} exec (@sql);', N'@sql nvarchar(max)', N'{}\n';",
-                text.replace('\'', "''")
-            );
-        }
-        scoped.extend([&text, "\n"]);
     }
-    scoped
+    wrapped
 }
 
 /// Returns the script that `init --sql` prints.
@@ -75,28 +78,17 @@ pub(crate) fn format_tool_script(
     migration: Migration<'_>,
 ) -> Result<String> {
     let heading = migration.format_heading("SQL Server", SCHEMA_VERSION)?;
-    let scripts = select_scripts(migration.from.into());
-    let scripts = scope_options(&SchemaName::new(&config.schema).fill(&scripts));
+    let from = if migration.from == 0 { UNKNOWN_VERSION } else { migration.from.into() };
+    let scripts = wrap_scripts(select_scripts(from), &config.schema);
     let partitions = format_first_partitions(config);
-    Ok(format!("{heading}{ALLOW_ROWVERSION}{SAVE_OPTIONS}{scripts}{RESTORE_OPTIONS}{partitions}"))
+    Ok(format!("{heading}{ALLOW_ROWVERSION}{SET_OPTIONS}{scripts}{RESTORE_OPTIONS}{partitions}"))
 }
 
 /// Returns the script that `init --sql --inbox` prints.
 pub(crate) fn format_inbox_script(config: &SqlServerConfig) -> String {
     let heading = "-- Postrider's inbox on SQL Server. A later `postrider init` keeps its rows.\n";
-    let inbox = include_str!("inbox_alone.sql");
-    let scripts = format!("{inbox}{}\n\ncommit transaction;\ngo", select_cursor_batches());
-    let scripts = scope_options(&SchemaName::new(&config.schema).fill(&scripts));
-    format!("{heading}{SAVE_OPTIONS}{scripts}{RESTORE_OPTIONS}")
-}
-
-/// Returns the migration's batches that create the inbox's cursor table and its two procedures.
-/// They begin a transaction and leave it open.
-fn select_cursor_batches() -> String {
-    split_batches(include_str!("../migrations/0004_checks.sql"))
-        .filter(|batch| batch.contains("inbox_cursor]") && !batch.contains("[reset_for_tests]"))
-        .flat_map(|batch| [batch, "go\n"])
-        .collect()
+    let scripts = wrap_scripts(INBOX_SCRIPTS, &config.schema);
+    format!("{heading}{SET_OPTIONS}{scripts}{RESTORE_OPTIONS}")
 }
 
 #[cfg(test)]
@@ -124,19 +116,10 @@ mod tests {
     }
 
     #[test]
-    fn only_transactions_and_options_that_are_restored_reach_the_session() {
-        let script = select_scripts(0);
-        let outside = strip_texts(&scope_options(&script));
-        for line in outside.lines().filter(|line| !line.is_empty()) {
-            assert!(
-                line == "exec sp_executesql N, N, N;" || SESSION_LINES.contains(&line),
-                "{line}"
-            );
-        }
-        for line in SESSION_LINES.into_iter().filter(|line| *line != "go") {
-            let count = |text: &str| text.lines().filter(|one| *one == line).count();
-            assert_eq!(count(&outside), count(&script), "{line}");
-        }
+    fn of_the_files_only_their_transactions_reach_the_session() {
+        let outside = strip_texts(&wrap_scripts(select_scripts(2), "s"));
+        let rest = outside.lines().filter(|it| !["exec sp_executesql N, N, N;", "go"].contains(it));
+        assert_eq!(Vec::from_iter(rest), ["begin transaction;", "commit transaction;"].repeat(2));
     }
 
     #[test]

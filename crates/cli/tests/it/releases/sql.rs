@@ -118,6 +118,13 @@ fn the_procedures_of_sql_server_are_kept() {
                 Some((arguments, result)) => (&arguments[1..], format!("returns {result}")),
                 None => (head, String::new()),
             };
+            // Releases also wrote this type with its default precision.
+            let spelt_out = split_arguments(&arguments.replace("timeoffset", "timeoffset(7)"));
+            routines.push(Routine {
+                name: name.to_owned(),
+                arguments: spelt_out,
+                result: result.clone(),
+            });
             // A template stands for one routine for each type of position.
             for position in ["binary(16)", "bigint"] {
                 let arguments = split_arguments(&arguments.replace("{P_type}", position));

@@ -1,4 +1,4 @@
--- Which of the ids in @P1 (JSON) were appended before. Takes no lock.
+-- Returns those ids in the JSON array @P1 that were appended before. It takes no application lock.
 select known.id
 from [changefeed].[event_id] as known
 where known.id in (

@@ -1,7 +1,8 @@
--- Ends the work of consumer @P5 on the lease's partition; @P6: its successors as JSON, @P7: where
--- the consumer begins in them, 16 bytes each. Letters go to the successor that has their key now,
--- for nobody leases the old partition any more; one without a readable key goes to the first. The
--- fence as in checkpoint_advance.sql. Letters are locked before checkpoints, as everywhere.
+-- Records that consumer @P5 has finished the closed partition @P2. @P6 lists the partitions that
+-- succeed it as JSON, and @P7 their start positions, 16 bytes each. No relay will lease the old
+-- partition again, so each dead letter moves to the successor for its key, or to the first if it
+-- has no key. @P1 to @P4 identify the caller's lease, which [fence] checks and keeps locked until
+-- the commit. Like all statements, this locks dead letters before checkpoints, to avoid deadlocks.
 set nocount on;
 declare @now datetime2(3) = sysutcdatetime();
 declare @next table (

@@ -1,5 +1,6 @@
--- Every consumer's standing. Rows of writers that are still open are passed over, not waited for,
--- where the server would wait: an event that has not been committed is not pending.
+-- Returns each consumer's checkpoint, counts and backlog in each partition. READPAST skips the rows
+-- of open transactions instead of waiting for them, because an uncommitted event is not part of the
+-- backlog.
 select c.consumer, c.[partition], c.[position], c.published, c.dropped,
     convert(int, c.ended) as ended,
     datediff_big(millisecond, convert(datetime2(3), '1970-01-01T00:00:00'), c.updated_at)

@@ -1,8 +1,9 @@
--- Forgets consumer @P1, unless a lease under which it advanced still runs: then it returns that
--- partition. Locks the consumer's rows.
+-- Deletes the dead letters, checkpoints and rate reservation of consumer @P1, and locks those rows
+-- until the commit. If the consumer's relay group still holds a lease on one of its partitions, it
+-- deletes nothing and returns that partition.
 set nocount on;
 declare @now datetime2(3) = sysutcdatetime();
-declare @busy nvarchar(32), @gone int = 0;
+declare @busy nvarchar(32), @deleted int = 0;
 begin transaction;
 select top (1) @busy = c.[partition]
 from [changefeed].[checkpoint] as c
@@ -12,10 +13,10 @@ order by c.[partition];
 if @busy is null
 begin
     delete from [changefeed].[dead_letter] where consumer = @P1;
-    set @gone = @gone + @@rowcount;
+    set @deleted = @deleted + @@rowcount;
     delete from [changefeed].[checkpoint] where consumer = @P1;
-    set @gone = @gone + @@rowcount;
+    set @deleted = @deleted + @@rowcount;
     delete from [changefeed].[sink_rate] where consumer = @P1;
 end;
 commit transaction;
-select @busy as busy, @gone as gone;
+select @busy as busy, @deleted as gone;

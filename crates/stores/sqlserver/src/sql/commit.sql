@@ -1,4 +1,6 @@
--- Commits only the transaction of begin.sql, and so never the rest of one that was rolled back.
+-- Commits the transaction of begin.sql, which has @@TRANCOUNT = 2. Any other count means that it
+-- ended early. Committing then would save only the statements that ran afterwards, so they are
+-- rolled back.
 set implicit_transactions off;
 if @@trancount <> 2
 begin

@@ -1,4 +1,5 @@
--- The letter of consumer @P1 in partition @P2 at @P3. Takes no lock that lasts.
+-- Returns the dead letter of consumer @P1 in partition @P2 at position @P3. It holds no lock
+-- afterwards.
 select d.number, d.consumer, d.[partition], d.[position], d.state, d.reason, d.attempts,
     datediff_big(millisecond, convert(datetime2(3), '1970-01-01T00:00:00'), d.parked_at)
         as parked_ms,

@@ -1,5 +1,5 @@
--- Which of the keys of @P3 (JSON) have letters of consumer @P1 in partition @P2 that hold later
--- events back. Takes no lock that lasts.
+-- Returns which keys in the JSON array @P3 have a dead letter that blocks their later events, for
+-- consumer @P1 in partition @P2. It holds no lock afterwards.
 select k.n
 from openjson(@P3) with (n int '$.n', h bigint '$.h', k nvarchar(1024) '$.k') as k
 where exists (select 1 from [changefeed].[dead_letter] as d

@@ -1,4 +1,7 @@
--- As dead_letter_list.sql, without headers and payloads. Takes no lock that lasts.
+-- Returns up to @P7 dead letters after number @P6 that match a filter, without headers and
+-- payloads. It holds no lock afterwards. The filter is @P1 (a JSON list of numbers), @P2
+-- (consumer), @P3 and @P4 (the key's hash and the key) and @P5 (state). An empty value, or null for
+-- @P3, matches everything.
 select top (@P7) d.number, d.consumer, d.state, d.reason, d.attempts,
     datediff_big(millisecond, convert(datetime2(3), '1970-01-01T00:00:00'), d.parked_at)
         as parked_ms,

@@ -1,7 +1,8 @@
--- Writes the letters of @P6 (JSON; their payloads in @P7, their places in @P8, 16 bytes each) for
--- consumer @P5 under the lease of @P1 to @P4; one that is there already is left as it is. From its
--- first letter on the consumer is known and pins retention. The fence as in
--- checkpoint_advance.sql; the unique place of a letter keeps two of one apart.
+-- Stores dead letters for consumer @P5, and skips those that are already stored. @P6 describes them
+-- as JSON, @P7 has their concatenated payloads, and @P8 their positions, 16 bytes each. It also
+-- creates the consumer's checkpoint row if that is missing, so that retention keeps the events that
+-- the consumer has not read. @P1 to @P4 identify the caller's lease, which [fence] checks and keeps
+-- locked until the commit.
 set nocount on;
 declare @now datetime2(3) = sysutcdatetime();
 declare @letters table (

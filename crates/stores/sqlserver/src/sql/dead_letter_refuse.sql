@@ -1,6 +1,7 @@
--- Parks letter @P5 again, or skips it (@P6), with reason @P7 and @P8 more attempts, under the
--- lease of @P1 to @P4. A person who gave it up meanwhile has the last word. The fence as in
--- checkpoint_advance.sql. @P9 replaces the log of attempts, unless it is empty.
+-- Records that delivering dead letter @P5 has failed again. It sets the state @P6 and the reason
+-- @P7, adds @P8 attempts, and replaces the log of attempts unless @P9 is empty. A dead letter that
+-- an operator has skipped meanwhile stays skipped. @P1 to @P4 identify the caller's lease, which
+-- [fence] checks and keeps locked until the commit.
 set nocount on;
 declare @now datetime2(3) = sysutcdatetime();
 begin transaction;

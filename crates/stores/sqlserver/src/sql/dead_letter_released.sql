@@ -1,8 +1,10 @@
--- Letters of consumer @P1 in partition @P2 that may be sent now, at most @P3 and about @P4 bytes
--- of them, one at least: of each key those before its first parked one, whose place the checkpoint
--- has passed. A letter that came from a partition which has ended has its place there, and in no
--- event of this one's feed. None of a key that has a letter up to number @P5. Takes no lock that
--- lasts.
+-- Returns the dead letters of consumer @P1 in partition @P2 that may be delivered now: at most @P3,
+-- and about @P4 bytes unless the first is larger. It holds no lock afterwards.
+--
+-- To keep each key's order, a dead letter is left out if an earlier one of its key is parked, or
+-- lies at or before number @P5, where this page starts. The checkpoint must also have passed it, or
+-- the relay could read the same event from the feed again. That does not apply if this partition's
+-- feed lacks the event, as when the dead letter was inherited from a closed partition.
 select d.number, d.consumer, d.[partition], d.[position], d.state, d.reason, d.attempts,
     datediff_big(millisecond, convert(datetime2(3), '1970-01-01T00:00:00'), d.parked_at)
         as parked_ms,
@@ -22,7 +24,8 @@ join (
             and l.malformed is null and l.number > @P5
             and (l.[position] <= (select k.[position] from [changefeed].[checkpoint] as k
                     where k.consumer = @P1 and k.[partition] = @P2)
-                -- The shards of a user's table, which have an @ in their names, never end.
+                -- A partition with @ in its name is a shard of a user's table. It inherits no dead
+                -- letters, so they must always wait for the checkpoint.
                 or @P2 not like N'%@%' and not exists (select 1
                     from [changefeed].[feed:outbox] as f
                     join [changefeed].[partition] as p on p.number = f.shard_id

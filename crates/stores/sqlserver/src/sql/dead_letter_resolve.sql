@@ -1,18 +1,19 @@
--- Removes letters of @P6 (JSON) that the sink of consumer @P5 confirmed, and counts them as
--- published, under the lease of @P1 to @P4. The fence as in checkpoint_advance.sql.
+-- Deletes the dead letters of consumer @P5 that its sink has now confirmed, and counts them as
+-- published. @P6 lists their numbers as JSON. @P1 to @P4 identify the caller's lease, which [fence]
+-- checks and keeps locked until the commit.
 set nocount on;
 declare @now datetime2(3) = sysutcdatetime();
-declare @gone bigint;
+declare @deleted bigint;
 begin transaction;
 exec [changefeed].[fence] @P1, @P2, @P3, @P4;
 delete from [changefeed].[dead_letter]
 where consumer = @P5 and [partition] = @P2
     and number in (select i from openjson(@P6) with (i bigint '$.i'));
-set @gone = @@rowcount;
-update [changefeed].[checkpoint] set published = published + @gone
+set @deleted = @@rowcount;
+update [changefeed].[checkpoint] set published = published + @deleted
 where consumer = @P5 and [partition] = @P2;
 if @@rowcount = 0
     insert into [changefeed].[checkpoint]
         (consumer, [partition], [position], published, dropped, ended, lease_group, updated_at)
-    values (@P5, @P2, null, @gone, 0, 0, null, @now);
+    values (@P5, @P2, null, @deleted, 0, 0, null, @now);
 commit transaction;

@@ -1,5 +1,7 @@
--- Letters that match (as in dead_letter_list.sql) and are in state @P6 or @P7 go to state @P8.
--- Locks the letters that it changes; what matches is judged by the statement that changes it.
+-- Changes the dead letters that match a filter from state @P6 or @P7 to state @P8. One UPDATE
+-- checks and locks each row, so a concurrent change is not overwritten. The filter is @P1 (a JSON
+-- list of numbers), @P2 (consumer), @P3 and @P4 (the key's hash and the key) and @P5 (state). An
+-- empty value, or null for @P3, matches everything.
 set nocount on;
 declare @now datetime2(3) = sysutcdatetime();
 update d set state = convert(varchar(8), @P8), updated_at = @now

@@ -1,2 +1,2 @@
--- Removes at most @P1 documents that are past their time. Locks what it removes.
+-- Deletes up to @P1 expired documents. It takes row locks, but no application lock.
 exec [changefeed].[expire_documents] @P1;

@@ -1,4 +1,5 @@
--- At most @P3 documents of type @P1 after number @P2. Takes no lock that lasts.
+-- Returns up to @P3 documents of type @P1 after number @P2, except deleted and expired ones. It
+-- holds no lock afterwards.
 declare @now datetime2(3) = sysutcdatetime();
 select top (@P3) id, partition_key, [type], data, ttl, convert(int, deleted) as deleted,
     convert(binary(8), etag) as etag,

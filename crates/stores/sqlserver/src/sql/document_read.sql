@@ -1,4 +1,5 @@
--- Document @P2 of logical partition @P1, if it is not past its time. Takes no lock that lasts.
+-- Returns the document with partition key @P1 and id @P2, unless it has expired. It holds no lock
+-- afterwards.
 declare @now datetime2(3) = sysutcdatetime();
 select id, partition_key, [type], data, ttl, convert(int, deleted) as deleted,
     convert(binary(8), etag) as etag,

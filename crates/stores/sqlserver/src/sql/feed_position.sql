@@ -1,7 +1,8 @@
--- Where reading partition @P1 of @P2 from time @P3 (ms since 1970) begins; its head where @P3 is
--- null. What has been committed is moved into the feed first, so that the head stands behind it;
--- how often is bounded, for writers may be faster. Takes the partition's application lock for each
--- page, in the procedure's own transaction. `found` is the size of the last page.
+-- Returns the cursor for time @P3 (milliseconds since 1970) in partition @P1 of @P2, or the newest
+-- position if @P3 is null. It first moves committed events from the outbox to the feed table, so
+-- that they have positions. Each page is moved in its own transaction, under the partition's lock.
+-- The loop is limited, because writers may be faster than it. The column found is 0 if it caught
+-- up.
 set nocount on;
 declare @number int, @head binary(16), @found int = 1, @rounds int = 0, @time datetime2(3);
 select @number = number from [changefeed].[partition] where index_no = @P1 and count_no = @P2;

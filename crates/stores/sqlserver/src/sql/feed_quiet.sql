@@ -1,7 +1,7 @@
--- Moves the time of partition @P1 of @P2 on to now, unless something follows position @P3: every
--- later event has its place behind that time, and so a quiet partition's readers may stand there.
--- Under the partition's application lock until the transaction ends, so that nobody moves an event
--- in between.
+-- Advances the ULID time of partition @P1 of @P2 to now, unless an event follows position @P3. All
+-- future events then get ULIDs of at least that time, so the checkpoint of an idle partition can
+-- advance to it. The partition's lock keeps other readers from assigning positions between the
+-- check and the update.
 set nocount on;
 declare @number int, @now_ms bigint, @random binary(10);
 declare @previous_high bigint, @previous_low bigint, @next_high bigint, @next_low bigint;

@@ -1,12 +1,13 @@
--- A page of partition @P1 of @P2 after position @P3: at most @P4 events and about @P5 bytes of
--- them, one at least. Three things are read in this order, and would be wrong in another: the
--- generation (events of an ended partition were all committed before it ended, so that an empty
--- page of one that is seen to have ended is its end), the time of the partition's last ULID (later
--- ones are not before it, so that an empty page reaches up to it), and the page. A plain time up
--- to that time and beyond the head is a quiet partition's position: it stands for the head. Takes
--- no lock unless nothing follows @P3 in the feed; then the partition's application lock, in the
--- procedure's own transaction. Of a row over the limits of an event, or over @P6 bytes, only the
--- head of its payload is sent, with its length as oversize.
+-- Returns the events after position @P3 in partition @P1 of @P2: at most @P4, and about @P5 bytes
+-- unless the first is larger. For an event over the size limits or over @P6 bytes, it returns only
+-- the start of the payload, and the size in the column oversize. read_feed takes the partition's
+-- lock if it has to move events from the outbox.
+--
+-- The partition's state must be read before the page. Only then does an empty page prove that a
+-- closed partition has no more events, and that no event older than state_ms can still appear.
+--
+-- In an idle partition, @P3 may be a time beyond the newest event (see feed_quiet.sql). read_feed
+-- would refuse that cursor, so the newest position is passed instead.
 set nocount on;
 declare @number int, @ended int, @generation int, @state_ms bigint, @head binary(16);
 declare @cursor binary(16) = convert(binary(16), @P3);
@@ -43,7 +44,8 @@ begin
     end;
     exec [changefeed].[read_feed:outbox] @number, @cursor, @P4;
 end;
--- After the read, so that it vouches for the page. Babelfish has no security policies.
+-- A row-level security filter could hide events. This check follows the read, so that it also finds
+-- a policy that was enabled during the read. Babelfish has no security policies.
 if serverproperty(N'BabelfishVersion') is null
 begin
     if exists (select 1 from sys.security_predicates as sp

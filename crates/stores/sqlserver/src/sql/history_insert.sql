@@ -1,6 +1,6 @@
--- Writes entry @P2 under number @P1 unless that is taken, and deletes the entries up to @P3. Locks
--- those rows. Of two writers at once one fails at the primary key; the client sends its batch
--- again, which then finds the row.
+-- Inserts history entry @P2 with number @P1 unless that number is taken, and deletes the entries up
+-- to number @P3. It locks only those rows. If two callers insert the same number at once, one
+-- violates the primary key, retries, and then finds the number taken.
 set nocount on;
 declare @inserted int;
 begin transaction;

@@ -1,10 +1,11 @@
--- In the caller's transaction: notes that consumer @P1 handles event @P2, and says whether it is
--- the first time (1). Of two deliveries at once one waits for the application lock @P3 until the
--- other's transaction has ended, and then sees its row. -1: no lock. The hint keeps SERIALIZABLE
--- from locking the range of other ids.
+-- Records in the caller's transaction that consumer @P1 handles event @P2. Returns 1 the first
+-- time, 0 for a duplicate, and -1 if the application lock @P3 is not granted within @P4 ms. That
+-- lock makes a concurrent handler of the same event wait until this transaction ends.
+-- READCOMMITTEDLOCK keeps a SERIALIZABLE caller from locking a range of other ids.
 set nocount on;
 declare @lock int, @first int = -1;
--- With implicit transactions, reading a table begins one.
+-- Under IMPLICIT_TRANSACTIONS, the caller's transaction begins only when a table is accessed. This
+-- read begins it.
 if @@trancount = 0
     select @lock = count(*) from [changefeed].[store];
 if @@trancount = 0

@@ -1,5 +1,5 @@
--- Forgets at most @P4 ids of consumer @P1 that are older than @P2 ms and than the time @P3 (ms
--- since 1970, or null). Locks what it removes.
+-- Deletes up to @P4 inbox entries of consumer @P1 that are over @P2 ms old. Unless @P3 is null,
+-- they must also date from before @P3 (milliseconds since 1970). It locks the rows that it deletes.
 declare @now bigint = datediff_big(millisecond, convert(datetime2(3), '1970-01-01T00:00:00'),
     sysutcdatetime());
 delete top (@P4) from [changefeed].[inbox]

@@ -1,4 +1,5 @@
--- One program at a time makes the tables; the session's lock, until it ends.
+-- Lets only one program at a time install or upgrade the schema. The session owns the lock, because
+-- an installation has several transactions. Closing the connection releases it.
 declare @granted int;
 exec @granted = sp_getapplock @Resource = N'[changefeed]/init', @LockMode = 'Exclusive',
     @LockOwner = 'Session';

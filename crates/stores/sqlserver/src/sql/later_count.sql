@@ -1,5 +1,6 @@
--- Counts the waiting events; above 10,000 it takes the server's own count. Passes over the rows of
--- open transactions, and takes no lock that lasts.
+-- Counts the delayed events, and returns when the next is due. Above 10,000 it uses the approximate
+-- count in sys.partitions, to avoid a long scan. READPAST skips the rows of open transactions
+-- instead of waiting for them.
 set nocount on;
 declare @waiting bigint, @next datetime2(7);
 select @waiting = count_big(*), @next = min(q.not_before)

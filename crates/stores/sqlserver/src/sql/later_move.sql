@@ -1,5 +1,5 @@
--- Moves at most @P1 due events, and tells when the next one is due. Takes no lock that lasts
--- unless one is due.
+-- Moves up to @P1 delayed events that are due to the outbox, and returns the time until the next is
+-- due. It takes application locks only if an event is due.
 set nocount on;
 declare @moved int = 0, @next datetime2(7);
 set @next = (select min(not_before) from [changefeed].[later] with (readpast, readcommittedlock));

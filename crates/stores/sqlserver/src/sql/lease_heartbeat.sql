@@ -1,8 +1,10 @@
--- Renews the leases of @P1 (JSON) for @P2 ms, and the places of their holders on the list of live
--- relays; returns which leases were renewed, the live relays of group @P3, whether any dead letter
--- waits to be sent again, and the history's newest number. No lock outlasts a statement, so
--- two relays never wait for each other's rows. A lease that is still the holder's at the select was
--- so at the update: an epoch never returns, and a release is final.
+-- Extends the leases in the JSON array @P1, and their holders' rows in [relay], to @P2 ms from now.
+-- Returns the renewed leases, the running relays of group @P3, whether any dead letter is requeued,
+-- and the number of the newest history entry.
+--
+-- Each statement commits alone, so that two relays cannot deadlock across statements. A lost lease
+-- never returns with the same epoch, so a lease that the SELECT finds was also renewed by the
+-- UPDATE.
 set nocount on;
 declare @now datetime2(3) = sysutcdatetime();
 declare @until datetime2(3) = dateadd(millisecond, @P2, @now);
@@ -34,7 +36,8 @@ from @held as h
 join [changefeed].[lease] as l on h.group_name = l.group_name and h.[partition] = l.[partition]
     and h.holder = l.holder and h.epoch = l.epoch
 where l.released = 0;
--- After the clock was set back it lists none, so that the caller joins and shortens their times.
+-- An expiry over twice the time to live ahead shows that the server's clock was set back. The list
+-- is then empty, which makes the caller run lease_join.sql, and that corrects the expiries.
 select relay from [changefeed].[relay] where group_name = @P3 and expires_at > @now
     and not exists (select 1 from [changefeed].[relay] as a
         where a.group_name = @P3 and a.expires_at > dateadd(millisecond, 2 * a.ttl_ms, @now))

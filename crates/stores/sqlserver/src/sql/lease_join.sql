@@ -1,10 +1,11 @@
--- Keeps relay @P2 of group @P1 on the list of live ones for @P3 ms, and returns the list. No lock
--- outlasts a statement, so two relays never wait for each other's rows.
+-- Registers relay @P2 as running in group @P1 for the next @P3 ms, and returns the group's running
+-- relays. Each statement commits alone, so that two relays cannot deadlock across statements.
 declare @now datetime2(3) = sysutcdatetime();
 declare @until datetime2(3) = dateadd(millisecond, @P3, @now);
 delete from [changefeed].[relay] where group_name = @P1 and expires_at <= @now;
--- An expiry far beyond the time to live shows that the clock was set back; one just beyond it may
--- be a renewal since @now. Such a relay and its leases get their time to live from now.
+-- If the server's clock was set back, a dead relay's leases would last too long. So an expiry over
+-- twice the time to live ahead is reset to one time to live from now. The factor of two leaves
+-- alone a renewal made since @now was read.
 update l set expires_at = dateadd(millisecond, r.ttl_ms, sysutcdatetime())
 from [changefeed].[relay] as r
 join [changefeed].[lease] as l on l.group_name = r.group_name and l.holder = r.relay

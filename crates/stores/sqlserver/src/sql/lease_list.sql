@@ -1,4 +1,4 @@
--- Takes no lock that lasts.
+-- Returns the leases of group @P1, with the time that each has left. It holds no lock afterwards.
 declare @now datetime2(3) = sysutcdatetime();
 select [partition], holder, epoch,
     case when released = 1 or expires_at <= @now then convert(bigint, 0)

@@ -1,3 +1,3 @@
--- The first partitions of a new outbox; does nothing to one that has some. The procedure's own
--- transaction, under the application lock of the partitions.
+-- Creates the partitions of a new outbox, and does nothing if it has some. The procedure takes an
+-- application lock, so concurrent calls create them only once.
 exec [changefeed].[create_partitions] @P1;

@@ -1,3 +1,3 @@
--- Waits for all open appends and holds new ones back for a moment; the procedure's own
--- transaction.
+-- Raises the number of partitions to @P1. The procedure waits for open transactions that have
+-- appended, and blocks new appends until it commits.
 exec [changefeed].[raise_partitions] @P1;

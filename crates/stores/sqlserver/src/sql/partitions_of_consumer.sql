@@ -1,5 +1,6 @@
--- What consumer @P1 has to read: the first generation and every successor that it has begun,
--- without those that it has finished. Takes no lock.
+-- Returns the partitions that consumer @P1 must read: the outbox's original partitions and any
+-- later ones in which it has a checkpoint, except those that it has finished. It holds no lock
+-- afterwards.
 declare @problem nvarchar(2048) = N'changefeed: this schema has the checkpoints of a feed on your '
     + N'own table; set outbox to that table, or give this source a schema of its own';
 if exists (select 1 from [changefeed].[checkpoint] where [partition] like N'%@%')

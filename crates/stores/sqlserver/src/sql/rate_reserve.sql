@@ -1,5 +1,7 @@
--- Reserves @P2 microseconds of consumer @P1's sending time, at most @P3 ahead. Locks the consumer's
--- row, or the gap for it, and reads the clock under that lock.
+-- Reserves @P2 microseconds of sending time under the rate limit that the relays of consumer @P1
+-- share. The reservation follows the previous one, but starts at most @P3 microseconds from now.
+-- Returns the time until it ends. UPDLOCK and SERIALIZABLE make relays take turns, even before the
+-- row exists.
 set nocount on;
 declare @until bigint, @now bigint, @ahead bigint;
 begin transaction;

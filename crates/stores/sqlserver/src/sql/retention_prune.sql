@@ -1,16 +1,17 @@
--- Forgets at most @P6 events that every consumer has passed and that are older than @P5 ms; only
--- counts them where @P7 is 1. Under the lease of @P1 to @P4, if @P1 is not empty. A consumer that
--- has not begun in a partition pins all of it. Each partition has a short transaction of its own:
--- its application lock, which may have to be waited for, comes first; the lease's row, which other
--- calls wait for, is locked by the fence behind it. Who has passed what is read under both.
+-- Deletes up to @P6 events that are over @P5 ms old and that every consumer's checkpoint has
+-- passed. With @P7 = 1 it only counts them. If a consumer has no checkpoint in a partition, all
+-- events there are kept. @P1 to @P4 identify the caller's lease, unless @P1 is empty.
+--
+-- Each partition is pruned in its own transaction. The partition's lock is taken before [fence]
+-- locks the lease's row, so that waiting for the partition does not block the lease's renewal.
 set nocount on;
 declare @older datetime2(3) = dateadd(millisecond, 1 - convert(int, @P5 % 1000),
     dateadd(second, 0 - convert(int, @P5 % 86400000 / 1000),
         dateadd(day, 0 - convert(int, @P5 / 86400000), sysutcdatetime())));
 declare @bound binary(16) = [changefeed].[ulid_from_time](@older);
 declare @number int = -1, @next int, @partition nvarchar(32), @upto binary(16);
-declare @left int = @P6, @batch int, @deleted int, @events bigint = 0, @more int = 0;
-declare @horizon binary(16), @oldest datetime2(3), @ids int;
+declare @remaining int = @P6, @batch int, @deleted int, @events bigint = 0, @more int = 0;
+declare @horizon binary(16), @oldest datetime2(3), @max_ids int;
 while 1 = 1
 begin
     set @next = null;
@@ -19,13 +20,14 @@ begin
     from [changefeed].[partition] where number > @number order by number;
     if @next is null
         break;
-    if @left <= 0
+    if @remaining <= 0
     begin
         set @more = 1;
         break;
     end;
     set @number = @next;
-    -- Where nothing is old enough, nobody is kept waiting.
+    -- A partition with no event old enough is skipped without taking its lock, which would block
+    -- readers.
     if not exists (select 1 from [changefeed].[feed:outbox]
         where shard_id = @number and ulid <= @bound)
         continue;
@@ -44,7 +46,7 @@ begin
             on c.consumer = n.consumer and c.[partition] = @partition) as q
         order by q.[position]);
     set @deleted = 0;
-    set @batch = case when @left > 10000 then 10000 else @left end;
+    set @batch = case when @remaining > 10000 then 10000 else @remaining end;
     if @upto is not null and @P7 = 1
         set @deleted = (select count(*) from (
             select top (@batch) ulid from [changefeed].[feed:outbox]
@@ -56,11 +58,12 @@ begin
         commit transaction;
     if @deleted = @batch
         set @more = 1;
-    set @left = @left - @deleted;
+    set @remaining = @remaining - @deleted;
     set @events = @events + @deleted;
 end;
--- Ids that callers gave are forgotten once all that is left of the outbox is an hour younger. What
--- is appended meanwhile is younger still.
+-- An event's id must stay recorded while the event is stored, so that a duplicate is detected. So
+-- this finds the time of the oldest remaining event, and deletes only ids that are over an hour
+-- older.
 if @P7 = 0 and @events > 0
 begin
     set @oldest = @older;
@@ -73,11 +76,11 @@ begin
             from [changefeed].[outbox] as o with (readpast, readcommittedlock)
             where o.shard_id = p.number order by o.order_sequence) as appended_at
         from [changefeed].[partition] as p) as q where q.appended_at < @oldest), @oldest);
-    set @ids = @P6;
+    set @max_ids = @P6;
     begin transaction;
     if @P1 <> N''
         exec [changefeed].[fence] @P1, @P2, @P3, @P4;
-    exec [changefeed].[expire_event_ids] @oldest, @ids;
+    exec [changefeed].[expire_event_ids] @oldest, @max_ids;
     commit transaction;
 end;
 set @horizon = (select top (1) horizon from [changefeed].[state:outbox]

@@ -1,3 +1,3 @@
--- What an error has rolled back already is left alone.
+-- Rolls back the transaction of begin.sql, unless an error has already done so.
 set implicit_transactions off;
 if @@trancount > 0 rollback transaction;

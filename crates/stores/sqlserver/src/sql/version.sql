@@ -1,5 +1,5 @@
--- The version of the tables, 0 where there are none, and the oldest version that a program may know
--- to run on them. Takes no lock.
+-- Returns the schema's version, or 0 if it is not installed. A program may use the schema if it was
+-- built for at least the version compatible_from. It holds no lock afterwards.
 declare @version int = 0, @oldest int;
 if object_id(N'[changefeed].[migration]', N'U') is not null
     select @version = isnull(max(version), 0) from [changefeed].[migration];

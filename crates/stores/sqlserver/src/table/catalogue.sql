@@ -1,5 +1,6 @@
--- Describes table @P1 and its feed in schema @P2: the feed, the table's columns, the columns by
--- which the feed refers to a row, and the unique indexes of two columns. Takes no lock.
+-- Describes the user's table @P1 and its feed in schema @P2, in four result sets: the feed's
+-- settings, the table's columns, the key columns in the feed table, and the table's unique indexes
+-- of two columns. It holds no lock afterwards.
 set nocount on;
 declare @table int = object_id(@P1, N'U');
 if object_id(quotename(@P2) + N'.[feed]', N'U') is not null

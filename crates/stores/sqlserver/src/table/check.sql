@@ -1,4 +1,6 @@
--- Fails if a reader could miss events. It follows each read, and takes no lock.
+-- Raises an error if the relay could miss events of a user's table: an event is outside the
+-- configured shards, READ_COMMITTED_SNAPSHOT is off, or a security policy filters rows. It runs
+-- after each read. It holds no lock afterwards.
 declare @problem nvarchar(2048);
 if (select min(f.shard_id) from {feed} as f) < 0
     or (select max(f.shard_id) from {feed} as f) >= {shards}
@@ -7,7 +9,7 @@ if (select min(f.shard_id) from {feed} as f) < 0
     or exists (select 1 from {feed} as f where f.shard_id is null)
     set @problem = N'changefeed: an event is in a shard that the setting shards = {shards} does '
         + N'not cover; correct the shard or the setting (see docs/stores/sqlserver-tables.md)';
--- Babelfish always reads row versions, and has no security policies.
+-- Babelfish needs neither check, because it always reads row versions and has no security policies.
 if serverproperty(N'BabelfishVersion') is null
 begin
     if not exists (select 1 from sys.databases

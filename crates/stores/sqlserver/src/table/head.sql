@@ -1,5 +1,6 @@
--- Finds the head of shard @P1, with the columns of sql/feed_position.sql. In outbox mode, committed
--- events first get their positions, a page at a time, under the shard's lock.
+-- Returns the newest position in shard @P1 of a user's table, in the same columns as
+-- sql/feed_position.sql. If the feed has an outbox, the loop first gives its committed events their
+-- positions, a page at a time under the shard's lock.
 set nocount on;
 declare @cursor binary(16), @size int = 1000, @found int = 1000, @rounds int = 0;
 {create_page}

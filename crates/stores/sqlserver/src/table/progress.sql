@@ -1,4 +1,5 @@
--- Reads every consumer's progress, with the columns of sql/checkpoint_progress.sql. Takes no lock.
+-- Returns each consumer's checkpoint, counts and backlog in each shard of a user's table, in the
+-- same columns as sql/checkpoint_progress.sql. It holds no lock afterwards.
 select c.consumer, c.[partition], c.[position], c.published, c.dropped, 0 as ended,
     datediff_big(millisecond, convert(datetime2(3), '1970-01-01T00:00:00'), c.updated_at)
         as updated_ms,

@@ -1,5 +1,6 @@
--- Reads a page of shard @P1, with the parameters and the columns of sql/feed_read.sql. In outbox
--- mode, read_feed takes the shard's lock. The outer join keeps the event of a deleted row.
+-- Returns up to @P4 events after position @P3 in shard @P1 of a user's table. @P5 limits the bytes
+-- of the page, and @P6 those of one event. If the feed has an outbox, read_feed may take the
+-- shard's lock. The outer join reports an event even if the user has since deleted its row.
 set nocount on;
 declare @cursor binary(16) = convert(binary(16), @P3), @size int = @P4;
 select @P1 as number, 0 as generation, 0 as ended;

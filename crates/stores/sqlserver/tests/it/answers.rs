@@ -1,6 +1,6 @@
 //! How each statement is asked, and how its answer is read: types, nulls, and every outcome.
 //!
-//! Invariant: columns are here of the types that `migrations/` gives them.
+//! Invariant: columns are here of the types that `schema/` gives them.
 
 use std::time::Duration;
 
@@ -953,15 +953,15 @@ async fn init_runs_every_batch_of_the_scripts_and_makes_the_partitions() {
 
 #[tokio::test]
 async fn writers_of_version_2_get_their_insert_before_the_scripts_revoke_it() {
-    for (version, is_kept) in [(0, false), (2, true), (4, false)] {
+    for (version, is_kept) in [(0, false), (2, true), (5, false)] {
         let mock = start_database(version, None).await;
         let options = options(&mock).on_open(SchemaOnOpen::Migrate).schema("mail");
         SqlServerStore::open(options).await.expect("upgraded");
         let seen = mock.requests();
         let find = |text| seen.iter().position(|request| request.sql().contains(text));
-        let revoked = find("Revoked elsewhere").expect("the scripts ran");
+        let revoked = find("revoke insert on [mail].[outbox] from");
         let kept = find("grant insert on [mail].[outbox] to");
-        assert_eq!(kept.map(|at| at < revoked), is_kept.then_some(true), "from {version}");
+        assert_eq!([kept.is_some(), kept < revoked], [is_kept; 2], "from {version}");
     }
 }
 

@@ -55,7 +55,7 @@ async fn newer_compatible_tables_are_used_and_no_script_runs_on_them() {
 
 #[test]
 fn the_script_records_this_version_and_its_compatibility() {
-    let script = include_str!("../../migrations/0007_members.sql");
+    let script = include_str!("../../schema/outbox/21_version.sql");
     assert!(script.contains(&format!("[migration] (version) values ({SCHEMA_VERSION})")));
     assert!(script.contains(&format!("compatible_from) values ({SCHEMA_VERSION}, ")));
 }

@@ -1,6 +1,6 @@
 //! Calls against declarations: a parser knows no procedure, so that a name, an argument or a column
 //! that is not there would be noticed by a server alone. Shipped files, generated procedures, the
-//! client's statements and the guide are held against what the migrations declare.
+//! client's statements and the guide are held against what the schema declares.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -103,7 +103,7 @@ fn parse_parameters(list: &str) -> Vec<Parameter> {
 /// All texts that declare or call: each with a name for messages.
 fn collect_texts() -> Vec<(String, String)> {
     let mut texts = Vec::new();
-    for (name, file) in FILES {
+    for (name, file) in *FILES {
         for batch in split_batches(file) {
             for made in find_literals(&batch).into_iter().filter(|made| made.starts_with("create "))
             {
@@ -233,18 +233,9 @@ fn collect_tables() -> BTreeMap<String, Vec<String>> {
             tables.insert(name.to_owned(), columns.collect());
         }
     }
-    // Added by `alter table` since version 5.
-    for (table, column) in [
-        ("feed", "both_modes"),
-        ("feed", "positions"),
-        ("checkpoint", "filtered"),
-        ("dead_letter", "attempt_log"),
-        ("relay", "ttl_ms"),
-        ("event_id", "is_made"),
-    ] {
-        let columns: &mut Vec<String> = tables.get_mut(table).expect(table);
-        columns.push(column.to_owned());
-    }
+    // `alter table` adds these.
+    let feed: &mut Vec<String> = tables.get_mut("feed").expect("the list of feeds");
+    feed.extend(["both_modes", "positions"].map(str::to_owned));
     tables
 }
 

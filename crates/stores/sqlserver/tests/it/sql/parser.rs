@@ -6,8 +6,8 @@ use postrider_servers::tsql_parser::{Grammar, find_syntax_errors};
 use crate::sql::mutations::MUTATIONS;
 use crate::sql::rights::read_statements;
 use crate::sql::text::{
-    FILES, Feed, GUIDE, Mode, find_literals, find_sql_blocks, find_template, list_templates,
-    split_batches,
+    CHECK_NAMES, FILES, Feed, GUIDE, Mode, find_literals, find_sql_blocks, find_template,
+    list_templates, read_folder, split_batches,
 };
 
 /// What the parser says about a text, in the grammar in which it has to complain first.
@@ -39,38 +39,24 @@ pub(super) fn assert_all_parse(name: &str, texts: impl IntoIterator<Item = Strin
     assert_parses(name, &joined.concat());
 }
 
-#[test]
-fn every_migration_parses() {
-    for (name, text) in FILES {
-        assert_parses(name, text);
-    }
-}
-
-/// Those that a migration runs by `exec (N'…')`, where the parser sees a literal only.
-#[test]
-fn every_function_that_is_made_for_one_engine_parses() {
-    let mut made = Vec::new();
-    for (_, file) in &FILES[..2] {
-        for batch in
-            split_batches(file).iter().filter(|batch| batch.contains("exec (N'create function"))
-        {
-            made.extend(
-                find_literals(batch).into_iter().filter(|text| text.starts_with("create ")),
-            );
-        }
-    }
-    assert_eq!(made.len(), 16, "three for each engine, five for the relay, five that are kept");
-    assert_all_parse("made for one engine", made);
+fn read_all_files() -> String {
+    let folders = ["schema/feeds", "schema/outbox", "schema/inbox_alone", "migrations"];
+    folders.map(read_folder).concat() + CHECK_NAMES
 }
 
 #[test]
-fn what_the_later_files_run_by_exec_parses() {
-    let mut texts = [FILES[2].1, FILES[3].1, FILES[5].1, FILES[6].1].map(find_literals).concat();
-    texts.retain(|text| {
-        ["alter table", "create ", "set lock_timeout"].iter().any(|it| text.starts_with(it))
-    });
-    texts.retain(|text| text.contains("[changefeed]"));
-    assert_eq!(texts.len(), 18);
+fn the_schema_and_every_migration_parse() {
+    assert_all_parse("a batch", split_batches(&read_all_files()));
+}
+
+/// In `exec (N'…')`, the parser sees only a literal.
+#[test]
+fn every_definition_in_dynamic_sql_parses() {
+    let starts = ["alter table", "create table", "create function", "create procedure"];
+    let mut texts = find_literals(&read_all_files());
+    texts.retain(|text| starts.iter().any(|start| text.trim_start().starts_with(start)));
+    texts.retain(|text| text.contains("[changefeed].[") && !text.contains("{S}"));
+    assert_eq!(texts.len(), 35);
     assert_all_parse("run by exec", texts);
 }
 
@@ -78,6 +64,7 @@ fn what_the_later_files_run_by_exec_parses() {
 #[test]
 fn every_text_of_the_client_and_every_fixture_parses() {
     assert_all_parse("the client's", read_statements().into_iter().map(|(_, text)| text));
+    assert_parses("catalogue", include_str!("behaviour/catalogue.sql"));
     assert_all_parse("mutations", MUTATIONS.iter().map(|mutation| mutation.render(&sample())));
 }
 

@@ -53,14 +53,14 @@ pub(super) fn list_cells() -> Rights {
     cells
 }
 
-/// Reads what the migrations grant to a role on SQL Server.
+/// Reads what the schema grants to a role on SQL Server.
 pub(super) fn read_grants(role: &str) -> Rights {
     let feed = cut_between(FILES[0].1, "create procedure [changefeed].[grant_feed]", "\ngo\n");
     let routines = match role {
         "public" => find_objects(FILES[0].1, "\ngrant execute on"),
-        "relay" => find_literals(cut_between(feed, "case @i", " end)")),
+        "relay" => find_literals(cut_between(feed, "case @grant_number", " end)")),
         "readers:outbox" => {
-            find_literals(cut_between(feed, "name = @readers", "-- The ready-made"))
+            find_literals(cut_between(feed, "name = @readers", "if @name <> N'outbox'"))
                 .into_iter()
                 .filter_map(|name| name.ends_with(':').then(|| name + "outbox"))
                 .collect()
@@ -76,20 +76,8 @@ pub(super) fn read_grants(role: &str) -> Rights {
             rights.insert((verb.into(), object.into()));
         }
     }
-    let first_revoked: usize = cut_between(FILES[1].1, "if @i >= ", " ").parse().expect("a number");
     let rows = find_literals(cut_between(FILES[1].1, "insert into @grants", "\nwhile"));
-    for (number, row) in (1..).zip(rows.chunks(3)).filter(|(_, row)| row[0] == role) {
-        for right in row[1].split(", ").map(|verb| (verb.to_owned(), row[2].clone())) {
-            if number < first_revoked {
-                rights.insert(right);
-            } else {
-                rights.remove(&right);
-            }
-        }
-    }
-    let lists = [FILES[2].1, FILES[5].1].map(|it| cut_between(it, "into @grants", "\nwhile"));
-    let rows = lists.map(find_literals).concat();
-    for row in rows.chunks(3).filter(|row| row[0] == role) {
+    for row in rows.chunks(4).filter(|row| row[0] == role && row[3] != "babelfish") {
         rights.extend(row[1].split(", ").map(|verb| (verb.to_owned(), row[2].clone())));
     }
     rights
@@ -99,8 +87,7 @@ fn is_sent_by(statement: &str, role: &str) -> bool {
     match statement {
         "version" | "identity" => !["public", "readers:outbox"].contains(&role),
         // Only the owner sends these.
-        "check_names" | "keep_inserts" | "partition_first" | "partition_raise" => false,
-        "prepare_babelfish" => false,
+        "partition_first" | "partition_raise" => false,
         "append" | "append_at" | "append_known" | "cancel" => role == "writers:outbox",
         "document_page" | "document_read" | "document_save" => role == "documents",
         "inbox_first_time" | "inbox_prune" => role == "inbox",

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use crate::sql::rights::read_statements;
 use crate::sql::text::{
-    FILES, GUIDE, find_literals, find_sql_blocks, list_templates, split_batches,
+    CHECK_NAMES, FILES, GUIDE, find_sql_blocks, list_templates, read_folder, split_batches,
 };
 
 /// A text without its comments, in lower case.
@@ -33,14 +33,15 @@ fn nothing_is_used_that_an_engine_lacks_or_does_otherwise() {
             "datalength(@text)",
             "half of it is no number of characters on Babelfish: len(@x + N'.') - 1",
         ),
-        ("datalength(@full)", "the same"),
+        ("datalength(@full_name)", "the same"),
         ("\n    alter table", "Babelfish refuses lock_escalation: only by exec, on SQL Server"),
         ("\nalter table", "the same"),
     ];
-    for (name, file) in FILES {
+    for (name, file) in *FILES {
         let code = strip_comments(file).replace("ltrim(", "");
         // A transaction that reads only its own rows skips none of them.
-        let code = code.replace("(readpast, readcommittedlock) where transaction_id = @mine", "");
+        let code = code
+            .replace("(readpast, readcommittedlock) where transaction_id = @transaction_id", "");
         // These rows only name keys; `move_first` reads them again under a lock.
         let code = code.replace("[later] as w with (readpast, readcommittedlock)", "");
         for (word, why) in shunned {
@@ -52,7 +53,7 @@ fn nothing_is_used_that_an_engine_lacks_or_does_otherwise() {
 /// `@variable = column = expression` takes another value on another engine.
 #[test]
 fn no_update_assigns_a_variable() {
-    for (name, file) in FILES {
+    for (name, file) in *FILES {
         for statement in strip_comments(file).split(';') {
             let Some(set) = statement.split("update ").nth(1) else { continue };
             let Some(set) = set.split_once(" set ") else { continue };
@@ -100,9 +101,9 @@ fn pruning_locks_a_partition_before_the_lease_and_each_by_itself() {
     assert!(!text[..looping].contains("begin transaction"), "one around all partitions");
 }
 
-/// What the first file makes again loses its rights when it is run again; it has to give them.
+/// What the first folder makes again loses its rights when it is run again; it has to give them.
 #[test]
-fn the_second_file_grants_what_it_makes_itself() {
+fn the_second_folder_grants_what_it_makes_itself() {
     let first = FILES[0].1;
     let second = FILES[1].1;
     let granted: Vec<&str> =
@@ -110,7 +111,7 @@ fn the_second_file_grants_what_it_makes_itself() {
     assert!(granted.contains(&"append"), "{granted:?}");
     for object in granted {
         let made = format!("create procedure [changefeed].[{object}]");
-        assert!(second.contains(&made), "{object} is not made in the second file");
+        assert!(second.contains(&made), "{object} is not made in the second folder");
         assert!(!first.contains(&format!("drop procedure if exists [changefeed].[{object}]")));
     }
     for template in ["read_feed", "read_page", "position_at", "prune_feed", "lock_shard"] {
@@ -129,10 +130,10 @@ fn find_numbers(text: &str, before: &str) -> BTreeSet<u32> {
 #[test]
 fn every_error_is_in_the_table_of_the_guide_and_no_other_is() {
     let mut thrown: BTreeSet<u32> = BTreeSet::new();
-    for (_, file) in FILES {
+    for (_, file) in *FILES {
         thrown.extend(find_numbers(&strip_comments(file), "throw "));
     }
-    thrown.extend(find_numbers(include_str!("../../../src/sql/check_names.sql"), "throw "));
+    thrown.extend(find_numbers(CHECK_NAMES, "throw "));
     thrown.extend(find_numbers(include_str!("../../../src/sql/feed_read.sql"), "throw "));
     thrown.extend(find_numbers(include_str!("../../../src/table/check.sql"), "throw "));
     let page = include_str!("../../../../../../docs/stores/sqlserver-operate.md");
@@ -143,7 +144,7 @@ fn every_error_is_in_the_table_of_the_guide_and_no_other_is() {
 /// A text without a remedy leaves a reader alone; all of them name their origin.
 #[test]
 fn every_text_of_an_error_says_where_it_comes_from() {
-    for (name, file) in FILES {
+    for (name, file) in *FILES {
         for rest in file.split("throw ").skip(1) {
             let Some((number, rest)) = rest.split_once(", ") else { continue };
             if number.len() != 5 || !number.bytes().all(|b| b.is_ascii_digit()) {
@@ -161,7 +162,7 @@ fn every_text_of_an_error_says_where_it_comes_from() {
 
 /// `throw` reads a percent sign as a format, and the rule for header names has one.
 #[test]
-fn the_newest_check_of_an_event_doubles_percent_signs() {
+fn the_check_of_an_event_doubles_percent_signs() {
     let mut batches = FILES.iter().flat_map(|(_, file)| split_batches(file));
     let check = batches.rfind(|it| it.contains("create procedure [changefeed].[prepare_event]"));
     let check = check.expect("prepare_event is there");
@@ -237,7 +238,7 @@ fn no_time_of_day_is_added_as_milliseconds() {
 
 #[test]
 fn routines_are_dropped_and_made_in_one_transaction() {
-    for (name, file) in FILES {
+    for (name, file) in *FILES {
         let file = strip_comments(file);
         let begin = file.find("\nbegin transaction;").expect("it begins one");
         let commit = file.find("\ncommit transaction;").expect("it commits it");
@@ -255,8 +256,10 @@ fn routines_are_dropped_and_made_in_one_transaction() {
 
 #[test]
 fn procedures_that_callers_enter_by_turn_rowcount_off() {
-    for (name, file) in FILES {
-        for routine in file.split("create procedure ") {
+    for (name, file) in *FILES {
+        // Only `lock_feed` calls `drain_outbox`.
+        let is_entry = |routine: &&str| !routine.starts_with("[changefeed].[drain_outbox:");
+        for routine in file.split("create procedure ").filter(is_entry) {
             let [aborts, resets] =
                 ["set xact_abort on;", "set rowcount 0;"].map(|it| routine.contains(it));
             assert_eq!(aborts, resets, "{name}: {routine:.60}");
@@ -280,15 +283,16 @@ fn no_table_with_batch_deletes_escalates_its_locks() {
 /// Appends queue behind an `alter table` that waits for an open transaction.
 #[test]
 fn altering_a_table_in_use_waits_briefly_and_not_for_ever() {
-    let all = split_batches(FILES[1].1);
-    let alters: Vec<_> =
-        all.iter().filter(|it| strip_comments(it).contains("alter table")).collect();
-    assert_eq!(alters.len(), 1);
-    let mut rest = alters[0].as_str();
-    let steps = ["set lock_timeout 500; alter table", "lock_escalation <> 1", "<> 1222"];
-    for step in steps.iter().chain(&["@timeouts + 1", "@timeouts >= 20", "throw 77103", "waitfor"])
-    {
-        rest = rest.split_once(step).unwrap_or_else(|| panic!("{step} is missing")).1;
+    let all = split_batches(&strip_comments(&(read_folder("migrations") + FILES[1].1)));
+    let alters = Vec::from_iter(all.iter().filter(|it| it.contains("alter table")));
+    // The schema adds `transaction_id` only to a new table. An old one got it from the migration.
+    let [columns, _transaction_id, escalation] = alters[..] else { panic!("{alters:?}") };
+    assert!(escalation.contains("lock_escalation <> 1"));
+    for mut rest in [columns.as_str(), escalation] {
+        let steps = ["set lock_timeout 500; alter table", "<> 1222", "@timeouts + 1"];
+        for step in steps.iter().chain(&["@timeouts >= 20", "throw 77103", "waitfor"]) {
+            rest = rest.split_once(step).unwrap_or_else(|| panic!("{step} is missing")).1;
+        }
     }
 }
 
@@ -303,12 +307,10 @@ fn the_guides_writers_of_both_modes_write_their_rows_before_lock_feed() {
 
 #[test]
 fn a_move_takes_the_same_locks_as_writers_and_skips_no_row_under_them() {
-    let find_name = |file: &'static str| {
-        let rest = file.split_once("declare @hash varbinary(32) = hashbytes('SHA2_256', @text);");
-        rest.expect("the name of a lock").1.split(';').next()
-    };
-    assert_eq!(find_name(FILES[1].1), find_name(FILES[2].1));
-    let all = split_batches(FILES[2].1);
+    let hashed = FILES[1].1.split("declare @hash varbinary(32) = hashbytes('SHA2_256', @text);");
+    let names = Vec::from_iter(hashed.skip(1).map(|rest| rest.split(';').next()));
+    assert_eq!(names, [names[0]; 2]);
+    let all = split_batches(FILES[1].1);
     let first = all.iter().find(|it| it.contains("create procedure [changefeed].[move_first]"));
     let mut rest = first.expect("move_first is there").as_str();
     assert!(!rest.contains("readpast"));
@@ -318,21 +320,12 @@ fn a_move_takes_the_same_locks_as_writers_and_skips_no_row_under_them() {
 }
 
 #[test]
-fn each_procedure_that_an_older_file_would_replace_is_kept() {
+fn each_procedure_has_one_definition() {
+    let text = FILES.map(|(_, file)| file).concat();
     let mut made = BTreeSet::new();
-    let mut replaced = BTreeSet::new();
-    for (_, file) in &FILES[1..] {
-        for rest in file.split("\ncreate procedure [changefeed].[").skip(1) {
-            let name = rest.split(']').next().unwrap_or_default();
-            if !made.insert(name) {
-                replaced.insert(name.to_owned());
-            }
-        }
+    for rest in text.split("create procedure [changefeed].[").skip(1) {
+        let name = rest.split(']').next().unwrap_or_default();
+        // A template may have one text for each kind of position.
+        assert!(made.insert(name) || name.ends_with("{T}"), "{name}");
     }
-    // Today's procedures do not call it.
-    replaced.remove("check_event");
-    let (_, newest) = FILES[5];
-    assert!(!newest.contains("check_event"));
-    let list = newest.split("from (values ").nth(1).and_then(|rest| rest.split(" as v ").next());
-    assert_eq!(BTreeSet::from_iter(find_literals(list.expect("a list of names"))), replaced);
 }

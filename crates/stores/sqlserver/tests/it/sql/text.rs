@@ -1,18 +1,25 @@
-//! The T-SQL of `migrations/` as text: its batches, its templates, and what they become for a feed.
+//! The T-SQL of `schema/` as text: its batches, its templates, and what they become for a feed.
 //! What `make_feed` does on a server is done here by the same templates, taken from the same file.
+
+use std::path::Path;
+use std::sync::LazyLock;
 
 use sha2::{Digest, Sha256};
 
-/// Every file of `migrations/`, in order.
-pub(crate) const FILES: [(&str, &str); 7] = [
-    ("0001_changefeed.sql", include_str!("../../../migrations/0001_changefeed.sql")),
-    ("0002_relay.sql", include_str!("../../../migrations/0002_relay.sql")),
-    ("0003_applications.sql", include_str!("../../../migrations/0003_applications.sql")),
-    ("0004_checks.sql", include_str!("../../../migrations/0004_checks.sql")),
-    ("0005_feeds.sql", include_str!("../../../migrations/0005_feeds.sql")),
-    ("0006_transactions.sql", include_str!("../../../migrations/0006_transactions.sql")),
-    ("0007_members.sql", include_str!("../../../migrations/0007_members.sql")),
-];
+/// The name and the joined files of each folder that a new installation runs, in order.
+pub(crate) static FILES: LazyLock<[(&str, &str); 2]> = LazyLock::new(|| {
+    ["schema/feeds", "schema/outbox"].map(|folder| (folder, &*read_folder(folder).leak()))
+});
+
+pub(crate) const CHECK_NAMES: &str = include_str!("../../../schema/check_names.sql");
+
+/// Joins the files of one of the crate's folders, in the order of their names.
+pub(crate) fn read_folder(folder: &str) -> String {
+    let entries = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder).read_dir().expect(folder);
+    let mut paths = Vec::from_iter(entries.map(|entry| entry.expect("an entry").path()));
+    paths.sort();
+    paths.iter().map(|path| std::fs::read_to_string(path).expect("a text")).collect()
+}
 
 /// The guide's pages that have SQL, in the order in which their blocks run.
 pub(crate) const GUIDE: &str = concat!(

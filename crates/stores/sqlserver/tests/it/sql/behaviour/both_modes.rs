@@ -121,7 +121,7 @@ fn a_key_keeps_its_order_only_if_its_row_is_locked_before_lock_feed() {
          insert into changefeed.[outbox:myservice.MyEvent] (shard_id, AggregateID, Version)
          select 0, 1, ChosenShoeSize from myservice.MyEvent; commit;"
     );
-    run(|fixture| async move {
+    run(move |fixture| async move {
         let mut serialised = fixture.make_feed(BOTH).await;
         serialised.run("insert into myservice.MyEvent values (1, 0, 0)").await;
         serialised.run("create table #position (ulid binary(16) not null)").await;

@@ -28,8 +28,20 @@ pub(crate) struct Fixture {
     pub(crate) snapshots: bool,
 }
 
-/// Runs a test in a schema of its own, and takes the schema away however the test ends.
+/// [`run_empty`] with the procedures for feeds installed.
 pub(crate) fn run<F, R>(test: F)
+where
+    F: FnOnce(Arc<Fixture>) -> R + Send + 'static,
+    R: Future<Output = ()> + Send + 'static,
+{
+    run_empty(|fixture| async move {
+        fixture.migrate(FILES[0].1).await;
+        test(fixture).await;
+    });
+}
+
+/// Runs a test in a schema of its own, and takes the schema away however the test ends.
+pub(crate) fn run_empty<F, R>(test: F)
 where
     F: FnOnce(Arc<Fixture>) -> R,
     R: Future<Output = ()> + Send + 'static,
@@ -38,9 +50,6 @@ where
     let runtime = runtime.worker_threads(2).enable_all().build().expect("a runtime");
     runtime.block_on(async {
         let fixture = Arc::new(Fixture::new().await);
-        // These two are all that feeds need.
-        fixture.migrate(FILES[0].1).await;
-        fixture.migrate(FILES[4].1).await;
         let ended = tokio::spawn(test(fixture.clone())).await;
         fixture.clean_up().await;
         if let Err(panicked) = ended {
@@ -160,8 +169,13 @@ impl Fixture {
     /// Returns the settings of a store that reads the feed of `myservice.MyEvent`.
     pub(crate) fn configure_store(&self, table: TableConfig) -> SqlServerConfig {
         let table = table.outbox(format!("{}.MyEvent", self.mine)).feed_schema(&self.schema);
+        self.configure_outbox().table(table)
+    }
+
+    /// Returns the settings of a store that reads the built-in outbox.
+    pub(crate) fn configure_outbox(&self) -> SqlServerConfig {
         let url = std::env::var(SERVER).expect("it names a server");
-        SqlServerConfig::new(url).schema(&self.schema).table(table)
+        SqlServerConfig::new(url).schema(&self.schema)
     }
 
     /// A new connection as the user of the connection string.
@@ -181,17 +195,14 @@ impl Fixture {
     /// Runs a file of batches.
     pub(crate) async fn migrate(self: &Arc<Self>, file: &str) {
         let mut session = self.open_session().await;
-        session.run(include_str!("../../../../src/sql/prepare_babelfish.sql")).await;
         for batch in split_batches(file) {
             session.run(&batch).await;
         }
     }
 
-    /// Runs all files behind the first.
+    /// Installs the built-in outbox, the relay's tables and the inbox.
     pub(crate) async fn migrate_relay(self: &Arc<Self>) {
-        for (_, file) in &FILES[1..] {
-            self.migrate(file).await;
-        }
+        self.migrate(FILES[1].1).await;
     }
 
     /// Makes `myservice.MyEvent`, and its feed with these arguments of `setup_feed`.
@@ -217,7 +228,7 @@ impl Fixture {
             let _ = session.try_run(&down).await;
         }
         let mut drops = BTreeSet::new();
-        for (_, file) in FILES {
+        for (_, file) in *FILES {
             drops.extend(file.lines().filter(|line| line.starts_with("drop ")));
         }
         let mut drops: Vec<String> = drops.into_iter().map(str::to_owned).collect();
@@ -261,7 +272,8 @@ impl Fixture {
             drops.push(format!("drop function [changefeed].[{function}]"));
         }
         drops.push("drop sequence [changefeed].[sequence]".into());
-        for role in ["writers:outbox", "readers:outbox", "relay", "documents", "inbox"] {
+        for role in ["writers:outbox", "readers:outbox", "relay", "documents", "inbox", "inserters"]
+        {
             drops.push(format!("drop role if exists [changefeed.{role}]"));
         }
         drops.push("drop schema [changefeed]".into());

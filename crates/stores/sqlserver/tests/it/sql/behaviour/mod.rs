@@ -5,6 +5,7 @@
 mod applications;
 mod backfill;
 mod both_modes;
+mod catalogue;
 mod fixture;
 mod gate;
 mod guide;

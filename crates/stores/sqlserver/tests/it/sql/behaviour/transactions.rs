@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::fixture::{Fixture, Refusal, Session, run};
-use crate::sql::text::FILES;
+use crate::sql::text::CHECK_NAMES;
 
 const ID: &str = "018f0000-0000-7000-8000-00000000000a";
 const EVENTS: &str =
@@ -221,40 +221,16 @@ fn serializable_writers_of_other_ids_do_not_wait_for_each_other() {
 
 #[test]
 #[cfg_attr(not(sqlserver_named), ignore = "POSTRIDER_TEST_SQLSERVER names no server")]
-fn running_an_older_file_again_undoes_nothing() {
-    run(|fixture| async move {
-        let session = &mut install(&fixture).await;
-        let texts =
-            "select substring(m.definition, charindex(N'procedure [', m.definition), 100000)
-            from sys.procedures as p inner join sys.sql_modules as m on m.object_id = p.object_id
-            where p.schema_id = schema_id(parsename(N'[changefeed]', 1))
-                and p.name <> N'check_event' order by p.name";
-        let mut read_texts = async || {
-            let rows = session.run(texts).await.into_iter().flatten();
-            Vec::from_iter(rows.map(|row| row.get::<&str, _>(0).expect("a text").trim().to_owned()))
-        };
-        let before = read_texts().await;
-        assert!(before.len() > 30, "{before:?}");
-        // The first file brings back its procedures for feeds, until the fifth has run again.
-        for files in [&[1][..], &[2], &[1], &[3], &[4], &[0, 4], &[5, 6]] {
-            for at in files {
-                fixture.migrate(FILES[*at].1).await;
-            }
-            assert_eq!(read_texts().await, before, "{files:?}");
-        }
-        fixture.migrate(FILES[1].1).await;
-        check_reused_variables(session).await;
-    });
-}
-
-#[test]
-#[cfg_attr(not(sqlserver_named), ignore = "POSTRIDER_TEST_SQLSERVER names no server")]
 fn the_inbox_works_alone_and_a_full_installation_keeps_its_rows() {
     run(|fixture| async move {
-        let (_, cursors) = FILES[3].1.split_once("-- Where each consumer is").expect("a comment");
-        let (cursors, _) = cursors.split_once("-- The script for the inbox").expect("a comment");
-        fixture.migrate(include_str!("../../../../src/inbox_alone.sql")).await;
-        fixture.migrate(&format!("--{cursors}commit transaction;")).await;
+        for file in [
+            include_str!("../../../../schema/inbox_alone/01_role.sql"),
+            include_str!("../../../../schema/outbox/04_inbox_tables.sql"),
+            include_str!("../../../../schema/inbox_alone/02_procedures.sql"),
+            include_str!("../../../../schema/outbox/18_inbox_cursors.sql"),
+        ] {
+            fixture.migrate(file).await;
+        }
         let session = &mut fixture.open_session().await;
         let first_time = format!("first_time N'c', N'{ID}'");
         session.expect_refusal(&format!("exec changefeed.{first_time}"), 77101).await;
@@ -264,7 +240,7 @@ fn the_inbox_works_alone_and_a_full_installation_keeps_its_rows() {
             assert_eq!(session.call("save_inbox_cursor N'c', N'1', N''").await, answer);
             assert_eq!(session.call("prune_inbox N'c'").await, "0");
             session.run("commit transaction").await;
-            session.run(include_str!("../../../../src/sql/check_names.sql")).await;
+            fixture.migrate(CHECK_NAMES).await;
             fixture.migrate_relay().await;
         }
     });

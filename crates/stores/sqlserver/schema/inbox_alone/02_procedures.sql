@@ -1,28 +1,11 @@
--- The inbox for a database without an outbox. The migrations keep its table and its role, and
--- replace its procedures. Where the table exists, this creates nothing.
-set ansi_nulls on;
-set quoted_identifier on;
-set xact_abort on;
-set rowcount 0;
-go
+-- Creates the inbox's procedures for a database without an outbox. Unlike those of a full
+-- installation, they need no object except the table [inbox]. A full installation replaces them,
+-- and this file never replaces existing ones.
 
-begin transaction;
 declare @schema nvarchar(128) = substring(N'[changefeed]', 2, len(N'[changefeed]') - 2);
 declare @role nvarchar(300) = quotename(@schema + N'.inbox'), @sql nvarchar(max);
-if schema_id(@schema) is null
-    exec sp_executesql N'create schema [changefeed]';
-set @sql = N'create role ' + @role;
-if not exists (select 1 from sys.database_principals where name = @schema + N'.inbox')
-    exec sp_executesql @sql;
-if object_id(N'[changefeed].[inbox]', N'U') is null
+if object_id(N'[changefeed].[lock_inbox]', N'P') is null
 begin
-    create table [changefeed].[inbox] (
-        consumer nvarchar(255)    collate Latin1_General_BIN2 not null,
-        id       uniqueidentifier not null,
-        seen_at  datetime2(3)     not null default (sysutcdatetime()),
-        primary key (consumer, id)
-    );
-    create index inbox_seen on [changefeed].[inbox] (consumer, seen_at);
     exec sp_executesql N'create procedure [changefeed].[lock_inbox]
     @hash nvarchar(32), @timeout_ms int
 as
@@ -45,7 +28,8 @@ begin
         or datalength(@consumer) > 510 or @uuid is null or len(@id) <> 36
         throw 77102, N''changefeed: pass a consumer and a UUID [inbox.invalid]'', 1;
     set @name = @consumer;
-    -- With implicit transactions, reading a table begins one.
+    -- Under IMPLICIT_TRANSACTIONS, which ODBC and JDBC use, the caller''s transaction begins only
+    -- when a table is accessed. This read begins it.
     if @@trancount = 0
         select @count = count(*) from [changefeed].[inbox] where consumer = @name and id = @uuid;
     if @@trancount = 0
@@ -84,5 +68,4 @@ end;';
         exec sp_executesql @sql;
     end;
 end;
-commit transaction;
 go

@@ -1,5 +1,8 @@
--- Versions 6 and 8 drop and create these by name. Each first creates a table. Without that table,
--- an object of such a name is the application's, and must not be replaced. It locks no rows.
+-- Stops the installation if one of the application's own objects has a name that the following
+-- files would drop and recreate. Postrider creates the tables [later] and [procedure_text] before
+-- the routines that are listed with them here. So while such a table is missing, an object with one
+-- of those names must be the application's.
+
 declare @taken nvarchar(128) = (select min(o.name) from sys.objects as o
     where o.schema_id = schema_id(substring(N'[changefeed]', 2, len(N'[changefeed]') - 2))
         and (o.name = N'sink_rate' and col_length(N'[changefeed].[sink_rate]', N'until_us') is null
@@ -7,7 +10,8 @@ declare @taken nvarchar(128) = (select min(o.name) from sys.objects as o
                 and (o.name in (N'later', N'rethrow_with_code', N'append_at', N'cancel',
                         N'try_lock_name', N'move_first', N'move_due', N'append_many',
                         N'append_json', N'appended', N'reset_for_tests')
-                    -- The script for the inbox alone makes these with the table of cursors.
+                    -- An installation of the inbox alone has these two procedures without [later].
+                    -- It is recognised by its table [inbox_cursor].
                     or o.name in (N'first_time', N'prune_inbox')
                         and col_length(N'[changefeed].[inbox_cursor]', N'feed_cursor') is null)
             or col_length(N'[changefeed].[procedure_text]', N'text') is null
@@ -20,3 +24,4 @@ begin
         + N', but an object in its schema has it; rename that object, or move it to another schema';
     throw 77117, @message, 1;
 end;
+go

@@ -1,6 +1,7 @@
--- Writers of version 2 insert into the outbox themselves, and the scripts revoke that from the
--- writers' role. So its members first get the same rights through a role that no script touches.
--- It locks no rows, and can be run again.
+-- Applications built for schema version 2 insert into the outbox directly, and the upgrade revokes
+-- that permission from the writers' role. To keep them working, this gives the role's current
+-- members the same permissions through a new role, 'inserters'.
+
 declare @schema nvarchar(128) = substring(N'[changefeed]', 2, len(N'[changefeed]') - 2);
 declare @role nvarchar(128) = @schema + N'.inserters';
 declare @sql nvarchar(max) = N'create role ' + quotename(@role);
@@ -26,3 +27,4 @@ begin
     exec sp_executesql @sql;
     delete from @members where name = @member;
 end;
+go

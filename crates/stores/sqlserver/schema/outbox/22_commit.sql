@@ -1,0 +1,4 @@
+-- Commits the transaction in which the preceding files replaced procedures and functions.
+
+commit transaction;
+go
