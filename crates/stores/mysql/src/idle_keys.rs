@@ -1,7 +1,7 @@
 //! Deletes a key's rows in `postrider_keys`, once retention has deleted the key's last event.
 //!
 //! A key has two rows: its lock row, and a spacer row that keeps gap locks away from other keys
-//! (see `routines/key_locks.sql`).
+//! (see `schema/append/lock_key.sql`).
 //!
 //! Invariant: the deletion waits for no writer, and locks a key only for a transaction of a few
 //! statements.

@@ -17,8 +17,8 @@ use crate::config::MySqlConfig;
 use crate::member_query::query_members;
 use crate::migrate::SCHEMA_VERSION;
 use crate::script::{
-    Replacement, format_inbox_script, format_install, format_upgrade, format_upgrade_from_2,
-    mark_statements,
+    Delimiter, Replacement, format_inbox_script, format_install, format_upgrade,
+    format_upgrade_from_2, mark_statements,
 };
 use crate::store::{LEASE_CONNECTIONS, MySqlStore};
 use crate::{codes, probe};
@@ -66,12 +66,13 @@ impl SourceAdapter for MySqlKind {
 
     fn format_migration(&self, section: &Section, migration: Migration<'_>) -> Result<String> {
         let heading = migration.format_heading("MySQL", SCHEMA_VERSION)?;
+        let delimiter = Delimiter::FOR_CLIENT;
         let script = if migration.from == 0 {
-            format_install(&MySqlConfig::read(section))
+            format_install(&MySqlConfig::read(section), delimiter)
         } else if migration.from == 1 {
-            format_upgrade(Replacement { keeps_grants: true, is_atomic: false })
+            format_upgrade(Replacement { keeps_grants: true, is_atomic: false }, delimiter)
         } else if migration.from == 2 {
-            format_upgrade_from_2(false)
+            format_upgrade_from_2(false, delimiter)
         } else {
             return Ok(heading);
         };

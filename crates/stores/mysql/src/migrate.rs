@@ -14,7 +14,7 @@ use crate::config::MySqlConfig;
 use crate::connections::Session;
 use crate::error::{LOCK_TIMEOUT, NO_TABLE, has_number};
 use crate::script::{
-    Replacement, format_install, format_upgrade, format_upgrade_from_2, remove_delimiters,
+    Delimiter, Replacement, format_install, format_upgrade, format_upgrade_from_2,
 };
 use crate::state::missing_state_error;
 
@@ -82,7 +82,7 @@ async fn repair(
         repairs.push("filled postrider_key_locks again".to_owned());
     }
     if is_new || failure.is_some() || !repairs.is_empty() {
-        match run_script(session, &format_install(config)).await {
+        match run_script(session, &format_install(config, Delimiter::FOR_DRIVER)).await {
             // An account without rights to the procedures can still run a relay or store documents,
             // so opening succeeds.
             Err(error) if lacks_rights(&error) && failure.as_ref().is_some_and(lacks_rights) => {
@@ -96,7 +96,8 @@ async fn repair(
     if matches!(found, Procedures::Current) {
         repairs.extend(failure.map(|_| created));
         if is_version_2(session).await? {
-            repairs.push(match run_script(session, &format_upgrade_from_2(is_mariadb)).await {
+            let script = format_upgrade_from_2(is_mariadb, Delimiter::FOR_DRIVER);
+            repairs.push(match run_script(session, &script).await {
                 Ok(()) => "upgraded the procedures to version 3".to_owned(),
                 Err(error) if lacks_rights(&error) => {
                     "left the procedures of version 2; run postrider init as their owner".to_owned()
@@ -107,7 +108,8 @@ async fn repair(
         return Ok(repairs);
     }
     let replacement = Replacement { keeps_grants: true, is_atomic: is_mariadb };
-    repairs.push(match (run_script(session, &format_upgrade(replacement)).await, found) {
+    let script = format_upgrade(replacement, Delimiter::FOR_DRIVER);
+    repairs.push(match (run_script(session, &script).await, found) {
         (Ok(()), _) if failure.is_some() => created,
         (Ok(()), _) => "replaced the procedures, which now run as this account".to_owned(),
         (Err(error), Procedures::Outdated) if lacks_rights(&error) => {
@@ -115,7 +117,7 @@ async fn repair(
         }
         (Err(error), _) if lacks_rights(&error) => {
             let replacement = Replacement { keeps_grants: false, ..replacement };
-            run_script(session, &format_upgrade(replacement)).await?;
+            run_script(session, &format_upgrade(replacement, Delimiter::FOR_DRIVER)).await?;
             created
         }
         (Err(error), _) => return Err(error),
@@ -131,9 +133,8 @@ fn lacks_rights(error: &Error) -> bool {
 }
 
 async fn run_script(session: &mut Session<'_>, script: &str) -> Result<()> {
-    let script = remove_delimiters(script);
     for _ in 0..ATTEMPTS {
-        match session.run(&script).await {
+        match session.run(script).await {
             Err(error) if has_number(&error, LOCK_TIMEOUT) => tokio::time::sleep(PAUSE).await,
             result => return result.map(drop),
         }

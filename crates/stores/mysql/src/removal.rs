@@ -48,7 +48,7 @@ fn format_drop_procedures() -> String {
 }
 
 /// Returns those of Postrider's tables that exist. Version 1 of the schema has fewer tables.
-async fn find_tables(session: &mut Session<'_>) -> Result<Vec<&'static str>> {
+async fn find_tables(session: &mut Session<'_>) -> Result<Vec<String>> {
     let mut found = Vec::new();
     for table in list_tables() {
         match session.run(&format!("SELECT 1 FROM {table} LIMIT 0")).await {
@@ -131,7 +131,7 @@ async fn drop_tables(session: &mut Session<'_>, appended: Option<i64>) -> Result
             }
             result => result?,
         };
-        if tables.contains(&"postrider_state") {
+        if tables.iter().any(|table| table == "postrider_state") {
             check_unused(session, appended).await?;
         }
         session.run(&format!("DROP TABLE {}; UNLOCK TABLES", join_list(&tables))).await?;
@@ -150,7 +150,7 @@ impl Remover for MySqlConfig {
         let pool = Pool::single(self)?;
         let mut session = pool.take(ACTION).await.map_err(explain_rights)?;
         let tables = find_tables(&mut session).await.map_err(explain_rights)?;
-        Ok(tables.contains(&"postrider_state"))
+        Ok(tables.iter().any(|table| table == "postrider_state"))
     }
 
     async fn read_mark(&self) -> Result<i64> {

@@ -1,4 +1,6 @@
-//! Builds the SQL scripts that create the tables and procedures, or replace the procedures.
+//! Joins the files of `schema/` into the script that installs the outbox, and adds those of
+//! `migrations/` for an upgrade. Each procedure has its own file, because an upgrade replaces them
+//! one at a time.
 //!
 //! Invariant: every script can be run again, because MySQL commits each definition separately and a
 //! script may stop halfway. A script does not depend on its session's settings, and restores the
@@ -8,58 +10,69 @@ use crate::config::MySqlConfig;
 use crate::row::join_list;
 use crate::state::{START, format_generations};
 
-const NEW_TABLES: &str = include_str!("../migrations/0002_tables.sql");
-const TABLES: &str = include_str!("../migrations/0001_outbox.sql");
-const FENCES: &str = include_str!("../migrations/0002_fences.sql");
-const SAVE_GRANTS: &str = include_str!("../migrations/0002_grants.sql");
-const UPGRADE_TABLES: &str = include_str!("../migrations/0002_upgrade.sql");
-const GRANT_AGAIN: &str = include_str!("../routines/grant_again.sql");
-const PROCEDURES: &str = concat!(
-    include_str!("../routines/checks.sql"),
-    "\n",
-    include_str!("../routines/key_locks.sql"),
-    "\n",
-    include_str!("../routines/append.sql"),
-    "\n",
-    include_str!("../routines/batches.sql"),
-    "\n",
-    include_str!("../routines/later.sql"),
-    "\n",
-    include_str!("../routines/inbox.sql"),
-    "\n",
-    include_str!("../routines/testing.sql"),
-    "\n",
-    include_str!("../routines/rights.sql"),
-);
-/// Procedures that only version 1 uses. An upgrade leaves them installed, because a running call
-/// may still need them.
-#[cfg(feature = "kind")]
-const FORMER_PROCEDURES: [&str; 3] =
-    ["postrider_insert", "postrider_undo", "postrider_delete_inserted"];
-const CREATE_PROCEDURE: &str = "CREATE PROCEDURE IF NOT EXISTS ";
+const BEGIN: &str = include_str!("../schema/begin.sql");
+const END: &str = include_str!("../schema/end.sql");
+const INSERT_STATE: &str = include_str!("../schema/state.sql");
+const INBOX_TABLES: &str = include_str!("../schema/tables/inbox.sql");
+const TABLES: [&str; 5] = [
+    include_str!("../schema/tables/outbox.sql"),
+    include_str!("../schema/tables/key_locks.sql"),
+    include_str!("../schema/tables/relay.sql"),
+    include_str!("../schema/tables/documents.sql"),
+    INBOX_TABLES,
+];
+const SAVE_GRANTS: &str = include_str!("../migrations/save_grants.sql");
+const GRANT_AGAIN: &str = include_str!("../migrations/grant_again.sql");
+const ADD_COLUMNS: &str = include_str!("../migrations/0002_columns.sql");
+const RECORD_VERSION: &str = include_str!("../migrations/0003_version.sql");
 
-/// The start of every script. It sets `sql_mode` and the collation, because a procedure keeps the
-/// values under which it was created.
-const BEGIN: &str = "\
-SET @postrider_sql_mode = @@SESSION.sql_mode, @postrider_collation = @@SESSION.collation_connection,
-    @postrider_timeout = @@SESSION.lock_wait_timeout;
-SET SESSION sql_mode = CONCAT('STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION',
-    IF(VERSION() LIKE '%MariaDB%', ',NO_AUTO_CREATE_USER', ''));
--- Appends queue behind a definition that waits for an open transaction, so it gives up soon.
-SET SESSION collation_connection = utf8mb4_bin, lock_wait_timeout = 1;
-";
-const END: &str = "\
-SET SESSION sql_mode = @postrider_sql_mode, collation_connection = @postrider_collation,
-    lock_wait_timeout = @postrider_timeout;
-";
-const FIND_WRITER: &str = "\
-SET @postrider_has_writer = EXISTS (SELECT 1 FROM information_schema.columns
-    WHERE table_schema = DATABASE() AND table_name = 'postrider_ids' AND column_name = 'writer');
-";
-const RECORD_VERSION: &str = "\
-UPDATE postrider_state SET version = 3 WHERE only_row = 1 AND version = 2;
-COMMIT;
-";
+/// Pairs each name with the text of the file `schema/FOLDER/NAME.sql`.
+macro_rules! procedures {
+    ($($folder:literal: $($name:ident)+;)+) => {
+        &[$($((
+            stringify!($name),
+            include_str!(concat!("../schema/", $folder, "/", stringify!($name), ".sql")),
+        ),)+)+]
+    };
+}
+
+/// Each procedure's name without `postrider_`, and its definition. The procedures that applications
+/// call come after those that they need, and `check` must be the last.
+const PROCEDURES: &[(&str, &str)] = procedures! {
+    "checks": refuse require_transaction check_conversion check_text check_headers parse_id
+        parse_time;
+    "append": lock_key lock_keys begin_call delete_left_draft insert_draft refuse_duplicate
+        delete_drafts claim append append_json;
+    "batches": append_single abandon_drafts insert_usual_drafts insert_drafts settle_duplicates
+        append_many;
+    "append": cancel;
+    "inbox": first_time prune_inbox read_inbox_cursor save_inbox_cursor;
+    "testing": appended reset_for_tests;
+    "rights": grant check;
+};
+const CREATE: &str = "CREATE PROCEDURE IF NOT EXISTS";
+
+/// How a script marks the end of a procedure, whose body has semicolons of its own.
+#[derive(Clone, Copy)]
+pub(crate) struct Delimiter {
+    set: &'static str,
+    end: &'static str,
+    reset: &'static str,
+}
+
+impl Delimiter {
+    /// A driver sends the whole script, and the server finds the end of each statement.
+    pub(crate) const FOR_DRIVER: Self = Self { set: "", end: ";\n", reset: "" };
+    /// The `mysql` client splits the script itself, and needs its command `DELIMITER` for that.
+    #[cfg(feature = "kind")]
+    pub(crate) const FOR_CLIENT: Self =
+        Self { set: "DELIMITER $$\n\n", end: "$$\n", reset: "\nDELIMITER ;\n" };
+
+    fn join(self, statements: impl IntoIterator<Item = String>) -> String {
+        let ended = statements.into_iter().map(|statement| statement + self.end);
+        [self.set, &Vec::from_iter(ended).join("\n"), self.reset].concat()
+    }
+}
 
 /// How a script replaces the procedures.
 #[derive(Clone, Copy)]
@@ -70,130 +83,93 @@ pub(crate) struct Replacement {
     pub(crate) is_atomic: bool,
 }
 
-/// Returns the name that follows each occurrence of `words` in `sql`.
-fn list_names(sql: &'static str, words: &'static str) -> impl Iterator<Item = &'static str> {
-    sql.split(words).skip(1).filter_map(|text| text.split(['(', ' ']).next())
-}
-
-/// Returns the procedures of every version.
+/// Returns the procedures of every version. An upgrade leaves the three that only version 1 uses,
+/// because a running call may still need them.
 #[cfg(feature = "kind")]
-pub(crate) fn list_procedures() -> impl Iterator<Item = &'static str> {
-    let own = [PROCEDURES, GRANT_AGAIN].map(|sql| list_names(sql, CREATE_PROCEDURE));
-    own.into_iter().flatten().chain(FORMER_PROCEDURES)
+pub(crate) fn list_procedures() -> impl Iterator<Item = String> {
+    let others = ["grant_again", "insert", "undo", "delete_inserted"];
+    PROCEDURES.iter().map(|(name, _)| *name).chain(others).map(|name| format!("postrider_{name}"))
 }
 
 #[cfg(feature = "kind")]
-pub(crate) fn list_tables() -> std::collections::BTreeSet<&'static str> {
-    let names = [TABLES, NEW_TABLES].map(|sql| list_names(sql, "CREATE TABLE IF NOT EXISTS "));
-    names.into_iter().flatten().collect()
+pub(crate) fn list_tables() -> impl Iterator<Item = String> {
+    let names = "checkpoints dead_letters documents feed history ids inbox inbox_cursor key_locks \
+        keys later leases outbox rates relays state";
+    names.split(' ').map(|name| format!("postrider_{name}"))
 }
 
-fn fill_in_names(sql: &str) -> String {
-    let names = Vec::from_iter(list_names(PROCEDURES, CREATE_PROCEDURE));
-    let list = join_list(names.iter().map(|name| format!("\n            '{name}'")));
-    sql.replace("{names}", &list).replace("{count}", &names.len().to_string())
+/// Joins the parts of a script, and fills in the names and the number of the procedures.
+fn format_script(parts: &[&str]) -> String {
+    let names = PROCEDURES.iter().map(|(name, _)| format!("\n            'postrider_{name}'"));
+    let script = [BEGIN, &parts.join("\n"), END].join("\n");
+    script.replace("{names}", &join_list(names)).replace("{count}", &PROCEDURES.len().to_string())
 }
 
-/// Returns the script that creates what is missing, for the `mysql` client.
-pub(crate) fn format_install(config: &MySqlConfig) -> String {
-    let generations = format_generations(&[(config.partitions, START)]);
-    // The insert that fills `postrider_key_locks` runs under READ COMMITTED. Under any other
-    // isolation level it would lock the rows that already exist.
-    let isolation = "\nSET TRANSACTION ISOLATION LEVEL READ COMMITTED;\nINSERT IGNORE";
-    let tables = TABLES.replace("\nINSERT IGNORE", isolation);
-    fill_in_names(&format!(
-        "{BEGIN}\n{NEW_TABLES}\n{tables}\nCOMMIT;\n{FENCES}
-DELIMITER $$\n\n{PROCEDURES}\nDELIMITER ;\n
-{FIND_WRITER}INSERT IGNORE INTO postrider_state
-    (only_row, version, compatible_from, identity, generations, horizon)
-VALUES (1, IF(@postrider_has_writer, 3, 1), 1, LOWER(HEX(RANDOM_BYTES(16))), '{generations}',
-    UNHEX(REPEAT('00', 16)));
-COMMIT;\n\n{END}"
-    ))
+fn format_procedure(create: &str, definition: &str) -> String {
+    definition.trim_end().replace("{create_procedure}", create)
 }
 
-/// Returns each procedure's name and definition.
-fn list_definitions() -> impl Iterator<Item = (&'static str, &'static str)> {
-    list_names(PROCEDURES, CREATE_PROCEDURE).zip(PROCEDURES.split_inclusive("END$$\n"))
-}
-
-fn format_replacement(name: &str, definition: &str, is_atomic: bool) -> String {
+/// Returns the statements that replace a procedure.
+fn format_replacement(name: &str, definition: &str, is_atomic: bool) -> Vec<String> {
     if is_atomic {
-        return definition.replace(CREATE_PROCEDURE, "CREATE OR REPLACE PROCEDURE ");
+        return vec![format_procedure("CREATE OR REPLACE PROCEDURE", definition)];
     }
     // After the `DROP`, a caller that finds the procedure missing holds a lock on its name. The
     // `CREATE` gets a long timeout, because giving up would leave the procedure missing.
-    let drop = format!(
-        "DROP PROCEDURE IF EXISTS {name}$$
-SET SESSION lock_wait_timeout = 300$$\n{CREATE_PROCEDURE}"
-    );
-    definition.replace(CREATE_PROCEDURE, &drop)
+    let drop = format!("DROP PROCEDURE IF EXISTS postrider_{name}");
+    vec![drop, "SET SESSION lock_wait_timeout = 300".into(), format_procedure(CREATE, definition)]
 }
 
-/// Returns the script that upgrades version 2, for the `mysql` client. It needs no administrator,
-/// because nobody is granted the one procedure that differs.
-pub(crate) fn format_upgrade_from_2(is_atomic: bool) -> String {
-    let changed = list_definitions().filter(|(name, _)| *name == "postrider_insert_drafts");
-    let procedures: String =
-        changed.map(|(name, definition)| format_replacement(name, definition, is_atomic)).collect();
-    format!("{BEGIN}\nDELIMITER $$\n\n{procedures}\nDELIMITER ;\n\n{RECORD_VERSION}{END}")
+/// Returns the script that creates what is missing.
+pub(crate) fn format_install(config: &MySqlConfig, delimiter: Delimiter) -> String {
+    let procedures = PROCEDURES.iter().map(|(_, sql)| format_procedure(CREATE, sql));
+    format_script(&[&TABLES.join("\n"), &delimiter.join(procedures), INSERT_STATE])
+        .replace("{generations}", &format_generations(&[(config.partitions, START)]))
 }
 
-/// Returns the script that upgrades the tables and replaces every procedure, for the `mysql`
-/// client.
-pub(crate) fn format_upgrade(replacement: Replacement) -> String {
-    let mut procedures = String::new();
-    for (name, definition) in list_definitions() {
-        procedures += &format_replacement(name, definition, replacement.is_atomic);
+/// Returns the script that upgrades version 2. It needs no administrator, because nobody is granted
+/// the one procedure that behaves differently. The others keep their former comments and local
+/// names, because replacing them would make appends fail for a moment on MySQL.
+pub(crate) fn format_upgrade_from_2(is_atomic: bool, delimiter: Delimiter) -> String {
+    let changed = PROCEDURES.iter().filter(|(name, _)| *name == "insert_drafts");
+    let statements = changed.flat_map(|(name, sql)| format_replacement(name, sql, is_atomic));
+    format_script(&[&delimiter.join(statements), RECORD_VERSION])
+}
+
+/// Returns the script that upgrades the tables and replaces every procedure.
+pub(crate) fn format_upgrade(replacement: Replacement, delimiter: Delimiter) -> String {
+    let mut statements = Vec::new();
+    for (name, definition) in PROCEDURES {
+        statements.extend(format_replacement(name, definition, replacement.is_atomic));
         if !replacement.is_atomic {
-            procedures += &format!(
-                "CALL postrider_grant_again(@postrider_grants, '{name}')$$
-SET SESSION lock_wait_timeout = 1$$\n"
-            );
+            let call = format!("CALL postrider_grant_again(@postrider_grants, 'postrider_{name}')");
+            statements.extend([call, "SET SESSION lock_wait_timeout = 1".to_owned()]);
         }
     }
-    let grants =
-        if replacement.keeps_grants { SAVE_GRANTS } else { "SET @postrider_grants = NULL;\n" };
-    let drop = "DROP PROCEDURE IF EXISTS postrider_grant_again;";
-    fill_in_names(&format!(
-        "{BEGIN}\n{NEW_TABLES}\n{drop}\nDELIMITER $$\n\n{GRANT_AGAIN}\nDELIMITER ;\n\n{grants}
-{FIND_WRITER}{UPGRADE_TABLES}\n{FENCES}\nDELIMITER $$\n\n{procedures}\nDELIMITER ;\n\n{drop}
-SET @postrider_grants = NULL;\n{RECORD_VERSION}{END}"
-    ))
-}
-
-/// Removes the `DELIMITER` lines, so that a driver can send the whole script. Only the `mysql`
-/// client understands those lines; the server does not.
-pub(crate) fn remove_delimiters(script: &str) -> String {
-    script.replace("DELIMITER $$\n\n", "").replace("DELIMITER ;\n\n", "").replace("$$\n", ";\n")
+    let forget_grants = "SET @postrider_grants = NULL;\n";
+    let grants = if replacement.keeps_grants { SAVE_GRANTS } else { forget_grants };
+    let drop = "DROP PROCEDURE IF EXISTS postrider_grant_again;\n";
+    let create = delimiter.join([format_procedure(CREATE, GRANT_AGAIN)]);
+    let before = [&TABLES.join("\n"), drop, &create, grants, ADD_COLUMNS].join("\n");
+    format_script(&[&before, &delimiter.join(statements), drop, forget_grants, RECORD_VERSION])
 }
 
 /// Returns the script that creates only the inbox, for the `mysql` client.
 #[cfg(feature = "kind")]
 pub(crate) fn format_inbox_script() -> String {
-    let find = |sql: &'static str, start: String, end: &str| {
-        let rest = &sql[sql.find(&start).expect("the scripts define this name")..];
-        rest.split_inclusive(end).next().unwrap_or_default()
+    let procedures = procedures! {
+        "checks": refuse require_transaction check_text parse_id;
+        "inbox": first_time prune_inbox read_inbox_cursor save_inbox_cursor;
     };
-    let tables = [(TABLES, "inbox"), (NEW_TABLES, "inbox_cursor")].map(|(sql, name)| {
-        find(sql, format!("CREATE TABLE IF NOT EXISTS postrider_{name} ("), ";\n")
-    });
-    let names = "refuse require_transaction check_text parse_id first_time prune_inbox \
-        read_inbox_cursor save_inbox_cursor";
-    let procedures = names
-        .split(' ')
-        .map(|name| find(PROCEDURES, format!("{CREATE_PROCEDURE}postrider_{name}("), "END$$\n"));
-    format!(
-        "-- Postrider's inbox on MySQL. A later `postrider init` keeps its rows.
-{BEGIN}\n{}\nDELIMITER $$\n\n{}\nDELIMITER ;\n\n{END}",
-        tables.join("\n"),
-        Vec::from_iter(procedures).join("\n")
-    )
+    let procedures = procedures.map(|(_, sql)| format_procedure(CREATE, sql));
+    let script = format_script(&[INBOX_TABLES, &Delimiter::FOR_CLIENT.join(procedures)]);
+    format!("-- Postrider's inbox on MySQL. A later `postrider init` keeps its rows.\n{script}")
 }
 
-/// Like [`remove_delimiters`], and marks where a driver that takes one statement at a time must
-/// split the script. The marker is Drizzle's `--> statement-breakpoint`, after a `#` that makes it
-/// a comment for MySQL.
+/// Converts a script for the `mysql` client into the form that `init --sql --plain` prints. It
+/// obeys `DELIMITER` as that client does, and marks where a driver that takes one statement at a
+/// time must split the script. The marker is Drizzle's `--> statement-breakpoint`, after a `#` that
+/// makes it a comment for MySQL.
 #[cfg(feature = "kind")]
 pub(crate) fn mark_statements(script: &str) -> String {
     let mut delimiter = ";";
@@ -215,5 +191,5 @@ pub(crate) fn mark_statements(script: &str) -> String {
 
 /// Returns the SQL that creates the outbox, for a driver that sends several statements at once.
 pub fn schema_sql(config: &MySqlConfig) -> String {
-    remove_delimiters(&format_install(config))
+    format_install(config, Delimiter::FOR_DRIVER)
 }

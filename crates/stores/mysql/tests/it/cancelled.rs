@@ -17,9 +17,9 @@ const PAST: &str = "2020-01-01T00:00:00Z";
 /// Counts `@step` up before each statement of an append, and cancels the call at zero. The result
 /// of a batch comes after its last write, so it gets no step.
 fn add_steps(script: String) -> String {
-    let (before, rest) = script.split_once("-- Locks a key until").unwrap();
-    let (appends, after) = rest.split_once("-- The ids of the events that").unwrap();
-    let mut edited = format!("{before}-- ");
+    let (before, rest) = script.split_at(script.find("EXISTS postrider_lock_key(").unwrap());
+    let (appends, after) = rest.split_at(rest.find("EXISTS postrider_first_time(").unwrap());
+    let mut edited = before.to_owned();
     let mut is_between = false;
     for line in appends.split_inclusive('\n') {
         let code = line.trim();
@@ -32,7 +32,7 @@ fn add_steps(script: String) -> String {
         }
         edited += line;
     }
-    format!("{edited}-- {after}")
+    edited + after
 }
 
 /// Returns each kind of call with the numbers of its events.

@@ -24,6 +24,7 @@ macro_rules! on_all_servers {
 mod applications;
 mod batches;
 mod cancelled;
+mod catalogue;
 mod conformance;
 mod copies;
 #[cfg(feature = "kind")]

@@ -20,6 +20,26 @@ pub(crate) async fn connect(url: &str) -> Conn {
     Conn::new(OptsBuilder::from_opts(url).prefer_socket(false)).await.unwrap()
 }
 
+fn decompress(script: &[u8]) -> String {
+    std::io::read_to_string(flate2::read::GzDecoder::new(script)).unwrap()
+}
+
+/// Runs the script of the release b25f9ff. Unlike that release's dump, it also runs on MySQL.
+pub(crate) fn install_version_1(database: &Database) {
+    database.sql(&decompress(include_bytes!("../data/version_1.sql.gz"))).unwrap();
+}
+
+/// Runs the script of the release 4f29d04, which the Django app keeps as its first migration.
+pub(crate) async fn install_version_2(url: &str) {
+    let script = decompress(include_bytes!(
+        "../../../../../clients/python/src/postrider/django/migrations/0001_mysql.sql.gz"
+    ));
+    let mut installer = connect(url).await;
+    for statement in script.split("#--> statement-breakpoint") {
+        installer.query_drop(statement).await.unwrap();
+    }
+}
+
 pub(crate) fn only() -> PartitionId {
     PartitionId::numbered(0, 1)
 }

@@ -7,7 +7,7 @@ use postrider_core::Position;
 use postrider_servers::mysql::{Database, Version, shared};
 use postrider_store_mysql::{MySqlConfig, MySqlStore, Outbox};
 
-use crate::support::{Account, Fixture, connect};
+use crate::support::{Account, Fixture, connect, install_version_1, install_version_2};
 
 on_all_servers! {
     an_upgrade_keeps_events_and_grants_and_waits_for_an_administrator
@@ -17,12 +17,6 @@ on_all_servers! {
     a_grant_creates_no_account
 }
 
-const FIRST_VERSION: &str = concat!(
-    include_str!("../../migrations/0001_outbox.sql"),
-    include_str!("../../migrations/0001_procedures.sql"),
-    "INSERT INTO postrider_state
-    VALUES (1, 1, 1, 'old', '[[1,\"00000000000000000000000000\"]]', UNHEX(REPEAT('00', 16)));"
-);
 const OWNERS_RIGHTS: &str =
     "CREATE, CREATE ROUTINE, ALTER ROUTINE, EXECUTE, SELECT, INSERT, UPDATE, DELETE";
 
@@ -50,7 +44,7 @@ async fn append_as(connection: &mut Conn, numbers: [u64; 2]) -> postrider_core::
 
 async fn an_upgrade_keeps_events_and_grants_and_waits_for_an_administrator(version: Version) {
     let database = shared(version).unwrap();
-    database.sql(FIRST_VERSION).unwrap();
+    install_version_1(&database);
     let mut writer = connect(&Account::create(&database, &["writer"]).url).await;
     let relay = Account::create(&database, &["relay"]);
     let fixture = Fixture { store: relay.open().await, database };
@@ -76,13 +70,7 @@ async fn an_upgrade_keeps_events_and_grants_and_waits_for_an_administrator(versi
 async fn the_owner_upgrades_version_2_and_a_batch_may_then_have_extra_members(version: Version) {
     let database = shared(version).unwrap();
     let (_, owner) = create_owner(&database);
-    let script = include_str!(
-        "../../../../../clients/python/src/postrider/django/migrations/0001_mysql.sql"
-    );
-    let mut installer = connect(&owner).await;
-    for statement in script.split("#--> statement-breakpoint") {
-        installer.query_drop(statement).await.unwrap();
-    }
+    install_version_2(&owner).await;
     let mut writer = connect(&Account::create(&database, &["writer"]).url).await;
     let event = r#"{"key":"k","topic":"t","type":"T","base64":"","created_at":1,"note":2}"#;
     let mut append = async |events: String| {
@@ -106,7 +94,7 @@ async fn the_owner_upgrades_version_2_and_a_batch_may_then_have_extra_members(ve
 /// An upgrade leaves `postrider_insert`, which the first version's procedures call.
 async fn old_and_new_writers_exclude_each_other(version: Version) {
     let database = shared(version).unwrap();
-    database.sql(FIRST_VERSION).unwrap();
+    install_version_1(&database);
     let fixture = Fixture::open(database).await;
     let old = "SET @id = NULL;
         CALL postrider_insert('a', 't', 'T', '', NULL, NULL, @id, NULL, NULL, @row)";

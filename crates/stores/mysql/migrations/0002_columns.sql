@@ -1,3 +1,7 @@
+-- Adds the columns that tables of schema version 1 lack. MySQL has no ADD COLUMN IF NOT EXISTS, so
+-- each statement is prepared as the no-op DO 0 if its column exists.
+SET @postrider_has_writer = EXISTS (SELECT 1 FROM information_schema.columns
+    WHERE table_schema = DATABASE() AND table_name = 'postrider_ids' AND column_name = 'writer');
 SET @postrider_sql = IF(@postrider_has_writer, 'DO 0',
     'ALTER TABLE postrider_ids ADD COLUMN writer BIGINT, ALGORITHM = INSTANT');
 PREPARE postrider_sql FROM @postrider_sql;
@@ -12,6 +16,7 @@ PREPARE postrider_sql FROM @postrider_sql;
 EXECUTE postrider_sql;
 DEALLOCATE PREPARE postrider_sql;
 
--- From here on, relays tell drafts from events. The procedures that write drafts come afterwards.
+-- From version 2 on, relays skip the rows that a cancelled append has left in the outbox. The
+-- version is raised before the procedures are replaced, because the new ones rely on that.
 UPDATE postrider_state SET version = 2 WHERE only_row = 1 AND version < 2;
 COMMIT;
