@@ -4,7 +4,9 @@
 //! each key where the sink puts it.
 
 use std::collections::HashMap;
+use std::sync::LazyLock;
 
+use flate2::read::GzDecoder;
 use postrider_core::{Record, Secret};
 use rdkafka::message::Message;
 
@@ -15,7 +17,10 @@ use crate::{
 /// Java's `toPositive(murmur2(key))` and the key, for 10,000 of them, 6,966 beyond ASCII. Made once
 /// with `kafka.partitioner.default.murmur2` of kafka-python 3.0.12 from random keys; that function
 /// gives the values of Kafka's own `UtilsTest` (`foobar`: -790332482, `abc`: 479470107).
-const GOLDEN: &str = include_str!("../data/murmur2.tsv");
+static GOLDEN: LazyLock<String> = LazyLock::new(|| {
+    let compressed: &[u8] = include_bytes!("../data/murmur2.tsv.gz");
+    std::io::read_to_string(GzDecoder::new(compressed)).expect("compressed text")
+});
 
 fn golden_hashes() -> Vec<(u32, &'static str)> {
     let line = |line: &'static str| {
