@@ -181,7 +181,8 @@ pub(crate) fn is_product(folder: &str) -> bool {
 
 /// Returns whether the file is compiled into what users get.
 pub(crate) fn is_product_source(file: &TextFile) -> bool {
-    let folder = ["/src/", "/routines/", "/migrations/"]
+    // Earlier revisions, which `tidy --rev` measures, keep SQL in `routines`.
+    let folder = ["/src/", "/schema/", "/routines/", "/migrations/"]
         .iter()
         .find_map(|part| Some(file.path.split_once(part)?.0));
     let is_test =
@@ -189,11 +190,9 @@ pub(crate) fn is_product_source(file: &TextFile) -> bool {
     folder.is_some_and(is_product) && !is_test
 }
 
-/// Returns whether no rule may change this file: it is part of a frozen release, or a package's
-/// copy of what `init --sql` prints.
+/// Returns whether no rule may change this file, because it is part of a frozen release.
 pub(crate) fn is_frozen(path: &str) -> bool {
     path.strip_prefix("releases/").is_some_and(|rest| rest.contains('/'))
-        || path.starts_with("clients/") && path.ends_with(".sql")
 }
 
 /// Returns the folder for the cargo commands that xtask installs.

@@ -72,7 +72,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     }
     if args.size {
         let files = workspace.read_current_files()?;
-        size::print(&size::measure(&files), args.json);
+        size::print(&files, args.json);
         return Ok(ExitCode::SUCCESS);
     }
     for advice in workspace.read_current_files()?.iter().flat_map(budgets::check_file_length) {

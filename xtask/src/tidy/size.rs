@@ -1,18 +1,19 @@
-//! `cargo xtask tidy --size`: counts the product's lines of Rust, without blanks, comments and
-//! tests. The figures depend on the source alone, so any two revisions can be compared.
+//! `cargo xtask tidy --size`: counts the product's lines of Rust and SQL, without blanks, comments
+//! and tests. The figures depend on the source alone, so any two revisions can be compared.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use std::path::Path;
 
 use syn::spanned::Spanned;
 use syn::visit::{self, Visit};
 use syn::{Attribute, Item};
 
 use super::syntax::is_test_only;
-use crate::workspace::{TextFile, is_demo, is_product};
+use crate::workspace::{TextFile, is_demo, is_product, is_product_source};
 
-/// Returns the number of lines by the folder of each crate.
-pub(super) fn measure(files: &[TextFile]) -> BTreeMap<&str, usize> {
+/// Returns the number of lines of Rust by the folder of each crate.
+fn measure_rust(files: &[TextFile]) -> BTreeMap<&str, usize> {
     let mut crates = BTreeMap::new();
     for file in files {
         if let Some((folder, "lib.rs" | "main.rs")) = file.path.rsplit_once("/src/")
@@ -24,14 +25,35 @@ pub(super) fn measure(files: &[TextFile]) -> BTreeMap<&str, usize> {
     crates
 }
 
-/// Prints the figures as a table, or as one line of JSON.
-pub(super) fn print(crates: &BTreeMap<&str, usize>, as_json: bool) {
+/// Returns the number of lines in SQL files by the folder of each crate that has some.
+fn measure_sql<'a>(files: &[TextFile], crates: &[&'a str]) -> BTreeMap<&'a str, usize> {
+    let mut counts = BTreeMap::new();
+    for file in files.iter().filter(|file| file.path.ends_with(".sql") && is_product_source(file)) {
+        if let Some(folder) = crates.iter().find(|at| Path::new(&file.path).starts_with(at)) {
+            let lines = file.text.lines().map(str::trim);
+            let code = lines.filter(|line| !line.is_empty() && !line.starts_with("--"));
+            *counts.entry(*folder).or_default() += code.count();
+        }
+    }
+    counts
+}
+
+/// Prints the figures as a table, or as one line of JSON. There, `crates` and `total` count both
+/// languages, and `sql` has SQL's share of each crate.
+pub(super) fn print(files: &[TextFile], as_json: bool) {
+    let mut crates = measure_rust(files);
+    let sql = measure_sql(files, &Vec::from_iter(crates.keys().copied()));
+    for (folder, lines) in &sql {
+        *crates.entry(folder).or_default() += lines;
+    }
     let total: usize = crates.values().sum();
     if as_json {
-        return println!("{}", serde_json::json!({ "crates": crates, "total": total }));
+        return println!("{}", serde_json::json!({ "crates": crates, "sql": sql, "total": total }));
     }
-    for (name, lines) in crates.iter().chain([(&"total", &total)]) {
-        println!("{name:<36} {lines:>7}");
+    println!("{:<36} {:>7} {:>7} {:>7}", "crate", "Rust", "SQL", "both");
+    let rows = crates.iter().map(|(name, both)| (*name, *sql.get(name).unwrap_or(&0), *both));
+    for (name, sql, both) in rows.chain([("total", sql.values().sum(), total)]) {
+        println!("{name:<36} {:>7} {sql:>7} {both:>7}", both - sql);
     }
 }
 
@@ -122,6 +144,14 @@ mod tests {
             sample("crates/sinks/memory/src/lib.rs", "fn c() {}\n"),
             sample("harness/bench/src/main.rs", "fn main() {}\n"),
         ];
-        assert_eq!(measure(&files), BTreeMap::from([("crates/a", 3)]));
+        assert_eq!(measure_rust(&files), BTreeMap::from([("crates/a", 3)]));
+    }
+
+    #[test]
+    fn sql_counts_in_schemas_and_migrations_but_not_in_tests() {
+        let folders = ["ab/schema/inbox", "ab/migrations", "ab/tests/schema"];
+        let files = folders.map(|at| sample(&format!("crates/{at}/a.sql"), " -- Why.\n\nEND;\n"));
+        let counts = measure_sql(&files, &["crates/a", "crates/ab"]);
+        assert_eq!(counts, BTreeMap::from([("crates/ab", 2)]));
     }
 }
