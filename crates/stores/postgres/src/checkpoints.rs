@@ -406,9 +406,14 @@ impl Checkpoints for PostgresStore {
         if self.has_all_features().await? {
             tables.extend(["wal_base", "wal_after", "wal_recovery", "wal_seal"]);
         }
-        let deletes = tables.iter().map(|table| format!(
-                ", from_{table} AS (DELETE FROM {{schema}}.{table} AS t USING at_work
-                WHERE t.outbox = {{outbox_text}} AND t.consumer = $1 AND at_work.partition IS NULL)"));
+        let condition =
+            "t.outbox = {outbox_text} AND t.consumer = $1 AND at_work.partition IS NULL";
+        let deletes = tables.iter().map(|table| {
+            format!(
+                ", from_{table} AS (
+                DELETE FROM {{schema}}.{table} AS t USING at_work WHERE {condition})"
+            )
+        });
         let sql = REMOVE.replace("{further_deletes}", &String::from_iter(deletes));
         let rows = self.query("remove the consumer", &sql, &params).await?;
         if let Some(partition) = only_row(&rows)?.cell::<Option<&str>>(0)? {

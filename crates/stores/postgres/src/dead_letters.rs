@@ -65,7 +65,58 @@ const PARK: &str = concat!(
                 $16::text[], $17::text[], $18::bytea[], $19::text[])
             WITH ORDINALITY AS n (position, state, reason, attempts, appended_ms, malformed, id,
                 key, topic, type, content_type, headers, payload, attempt_log, place)
-        WHERE NOT {is_catching_up})
+        WHERE NOT ($2 = 'wal' AND EXISTS (SELECT FROM {schema}.dead_letter AS d
+            WHERE d.outbox = {outbox_text} AND d.consumer = $5 AND d.partition = 'wal'
+                AND d.id = n.id))
+        ORDER BY n.place
+        ON CONFLICT (outbox, consumer, partition, position) DO NOTHING
+        RETURNING 1)
+    SELECT (SELECT count(*) FROM fence), (SELECT count(*) FROM added)"
+);
+
+/// Returns those of the keys `$3` whose later events must wait behind a dead letter. The row
+/// comparison and the `ORDER BY` over the whole index force one index lookup for each key, however
+/// many letters it has.
+const BLOCKED: &str = "SELECT k.key FROM unnest($3::text[]) AS k (key)
+    CROSS JOIN LATERAL (SELECT FROM {schema}.dead_letter AS d
+        WHERE (d.outbox, d.consumer, d.partition, d.key, d.number)
+                > ({outbox_text}, $1, $2, k.key, 0)
+            AND (d.outbox, d.consumer, d.partition, d.key, d.number)
+                <= ({outbox_text}, $1, $2, k.key, 9223372036854775807)
+            AND d.state <> 'skipped'
+        ORDER BY d.outbox, d.consumer, d.partition, d.key, d.number LIMIT 1) AS d";
+
+const BLOCKING: &str = "SELECT count(*) FROM {schema}.dead_letter AS d
+    WHERE d.outbox = {outbox_text} AND d.consumer = $1 AND d.partition = $2
+        AND d.state <> 'skipped'";
+
+/// Reads the dead letters that may be sent again: for each key, those before its first parked
+/// letter and not beyond the checkpoint. Positions compare bytewise. Unreadable letters are left
+/// out, and so are keys that still have an unskipped letter up to number `$5`, the end of the
+/// previous page.
+///
+/// It returns at most `$3` letters and `$4` bytes of payloads and headers, but always the first
+/// letter. The sizes are known without reading the payloads.
+///
+/// During a catch-up, no letter of the partition `wal` is returned. The checkpoint is then already
+/// at the catch-up's end, so it is beyond letters whose events the catch-up has yet to read. After
+/// a dump was restored into another cluster, older letters have the old cluster's id in the first 8
+/// bytes of their positions. They can't be compared with the checkpoint, and are returned once the
+/// catch-up has ended.
+const RELEASED: &str = concat!(
+    "SELECT ",
+    letter_columns!(),
+    " FROM (SELECT f.number, f.bytes, sum(f.bytes) OVER (ORDER BY f.number) AS total
+        FROM (SELECT d.number, octet_length(d.payload)::bigint
+                + coalesce(octet_length(d.headers::text), 0) AS bytes
+            FROM {schema}.dead_letter AS d
+            WHERE d.outbox = {outbox_text} AND d.consumer = $1 AND d.partition = $2
+                AND d.state IN ('waiting', 'requeued') AND d.malformed IS NULL AND d.number > $5
+                AND EXISTS (SELECT FROM {schema}.checkpoint AS c
+                    WHERE c.outbox = {outbox_text} AND c.consumer = $1 AND c.partition = $2
+                        AND (d.position <= c.position OR $2 = 'wal'
+                            AND substr(d.position, 1, 8) <> substr(c.position, 1, 8))
+                        AND NOT {is_catching_up})
                 AND NOT EXISTS (SELECT FROM {schema}.dead_letter AS p
                     WHERE p.outbox = {outbox_text} AND p.consumer = $1 AND p.partition = $2
                         AND p.key = d.key AND p.state = 'parked' AND p.number < d.number)

@@ -8,8 +8,9 @@ use crate::names::Names;
 use crate::schema::{FEATURES, LATER, Layer, OUTBOX, SHARED, VALUES};
 use crate::size::Size;
 
-/// The version of the first release, at which the migrations start.
-pub(crate) const OLDEST_VERSION: i32 = 12;
+/// The lowest recorded version that the migrations can upgrade. "Version 12", the first release,
+/// counted its migrations apart: it recorded 9 for the schema, and 3 for each outbox.
+pub(crate) const OLDEST_VERSION: i32 = 9;
 
 /// The version that an upgrade gives to the schema and to each of its outboxes.
 pub(crate) const VERSION: i32 = 22;

@@ -29,7 +29,8 @@ pub(crate) fn assert_same(found: &str, expected: &str) {
 /// Returns the statements that adopt the same tables, and make the same grants, in a new schema.
 const REPEAT_SETUP: &str = "SELECT format('SELECT postrider.adopt_table(%L, %L, %L, %L);',
         source, mapping, columns::text, outbox) FROM postrider.adopted
-    UNION ALL SELECT format('SELECT postrider.grant_%s(%L);', part, role) FROM postrider.role_grant";
+    UNION ALL
+    SELECT format('SELECT postrider.grant_%s(%L);', part, role) FROM postrider.role_grant";
 
 const OWN_OUTBOXES: &str = "SELECT * FROM postrider.list_built_outboxes() WHERE payload <> ''";
 

@@ -94,8 +94,7 @@ async fn an_upgrade_takes_nothing_from_a_role_with_default_privileges(version: V
     run(&owner, &format!("SELECT grant_writer('{name}'); {}", give_by_default(name))).await;
     run(&owner, &format!("GRANT SELECT ON checkpoint TO {name}")).await;
     let before = query_column(&owner, &list_open_objects(name)).await;
-    run(&owner, "UPDATE migration SET version = 20; DELETE FROM compatibility WHERE version > 20")
-        .await;
+    run(&owner, "UPDATE migration SET version = 21; UPDATE compatibility SET version = 21").await;
     let config = PostgresConfig::new(fixture.database.url()).schema("public");
     PostgresStore::open(config).await.expect("upgraded");
     assert_eq!(query_column(&owner, &list_open_objects(name)).await, before);

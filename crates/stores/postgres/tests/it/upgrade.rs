@@ -16,10 +16,11 @@ on_both_versions! {
 /// Creates the default outbox at schema version 12.
 pub(crate) const VERSION_12: &str = include_str!("sql/version_12.psql");
 
-/// Lists every function and column, and every right on them.
+/// Lists every function and column, and every right on them. The saved setup is left out, because
+/// it lists the versions that the schema has had.
 const DESCRIBE: &str = "WITH object (name, acl) AS (
         SELECT concat(oid::regprocedure, proowner, md5(pg_get_functiondef(oid))), proacl
-        FROM pg_proc WHERE pronamespace = 'postrider'::regnamespace
+        FROM pg_proc WHERE pronamespace = 'postrider'::regnamespace AND proname <> 'saved_setup'
         UNION ALL
         SELECT concat_ws(' ', relname, attname, relowner), relacl || attacl
         FROM pg_class JOIN pg_attribute ON attrelid = oid

@@ -182,6 +182,6 @@ async fn an_allowance_turns_off_one_protection(version: Version) {
     assert_denied(&writer, &["SELECT postrider.allow('outbox', 'shared_ids')"]).await;
     let unknown = admin.batch_execute("SELECT postrider.allow('outbox', 'all')").await;
     assert_eq!(unknown.expect_err("refused").code().map(|code| code.code()), Some("22023"));
-    let oldest = "SELECT compatible_from FROM postrider.compatibility WHERE version = 20";
+    let oldest = "SELECT compatible_from FROM postrider.compatibility";
     assert_eq!(query_value::<i32>(&admin, oldest).await, 17);
 }
