@@ -95,7 +95,8 @@ CREATE TABLE IF NOT EXISTS postrider_later (
 -- secondary index on those tables would take gap locks, which block unrelated appends.
 CREATE TABLE IF NOT EXISTS postrider_ids (
     id BINARY(16) NOT NULL PRIMARY KEY,
-    -- Several rows of the event tables can have this id. The one whose connection_id equals writer
-    -- is the event, and the others are left over from cancelled calls.
+    -- The connection whose append of this id was completed. An append that was interrupted, as by
+    -- KILL QUERY, can leave a row with the same id in an event table. Such a row has another
+    -- connection_id, and is never delivered.
     writer BIGINT
 ) ENGINE = InnoDB;

@@ -24,8 +24,8 @@ join (
             and l.malformed is null and l.number > @P5
             and (l.[position] <= (select k.[position] from [changefeed].[checkpoint] as k
                     where k.consumer = @P1 and k.[partition] = @P2)
-                -- A partition with @ in its name is a shard of a user's table. It inherits no dead
-                -- letters, so they must always wait for the checkpoint.
+                -- A partition with @ in its name is a shard of a user's table. It has no parent
+                -- partition, so each of its dead letters waits until its checkpoint has passed it.
                 or @P2 not like N'%@%' and not exists (select 1
                     from [changefeed].[feed:outbox] as f
                     join [changefeed].[partition] as p on p.number = f.shard_id

@@ -5,8 +5,9 @@
 -- The placeholder passed_rows tests whether row `l` was committed by the tick in `horizon`.
 
 -- Deletes up to `most` ticks that every consumer has read and that are older than `keep_ms`.
--- Returns the horizon's position, and whether `more` ticks can be deleted. If rows can be deleted
--- too, `segments` holds a single 0, which makes the relay call NAME_empty.
+-- Returns the horizon's position, and whether `more` ticks can be deleted. The relay calls
+-- NAME_empty for each number in `segments`, which for an ordinary outbox are its table partitions.
+-- An adopted table counts as one such partition, number 0, and is listed if it has rows to delete.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_prune}(
     keep_ms bigint, most integer,
     OUT stamp bigint, OUT seq bigint, OUT more boolean, OUT segments integer[]

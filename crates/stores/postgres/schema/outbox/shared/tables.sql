@@ -27,8 +27,8 @@ CREATE TABLE {schema}.compatibility (
     version         integer PRIMARY KEY,
     compatible_from integer NOT NULL
 );
--- Admit only programs of this version or later, because older ones need the optional features. A
--- full installation lowers this limit in compatibility/tables.sql.
+-- Admit only programs of this version or later. Older ones use tables that `init --outbox-only`
+-- does not install. A full installation admits them too, in compatibility/tables.sql.
 INSERT INTO {schema}.compatibility VALUES ({version}, {version});
 
 -- Records which role was granted which set of privileges (`part`), by grant_writer and the like.
