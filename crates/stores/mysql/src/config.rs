@@ -44,7 +44,7 @@ pub struct MySqlConfig {
     #[setting(default = "15s", range = 100 * MS..=HOUR)]
     pub connect_timeout: Duration,
     /// The longest wait between two polls for new events. An idle relay probes for them every
-    /// 12 ms, unless this value is above the default.
+    /// 12 to 100 ms, unless this value is above the default.
     #[setting(default = "250ms", range = 5 * MS..=MINUTE)]
     pub poll_interval: Duration,
     /// The TLS certificates, and whether unencrypted connections to other hosts are allowed.

@@ -7,14 +7,15 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-/// The usual pause between two probes. It leaves 8 ms to read an event before a loop that polls
-/// every 20 ms would have it. Waking the server is most of a probe's cost, so it is no shorter.
+/// The pause between two probes in the first second after an event.
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(12);
 /// The pause just after an event, when the next one is most likely.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
-/// An outbox without an event for this long is probed only every [`SILENT_INTERVAL`].
-const SILENT_AFTER: Duration = Duration::from_secs(600);
-const SILENT_INTERVAL: Duration = Duration::from_millis(50);
+/// After that second, the silence is this many pauses long. An event is then delayed by at most 1 %
+/// of the time since the previous one.
+const PAUSES_IN_SILENCE: u32 = 100;
+/// The longest pause of one store, which it reaches after ten seconds without an event.
+const SILENT_INTERVAL: Duration = Duration::from_millis(100);
 /// This many stores of a process probe at the usual pace. More stores share that many probes.
 const FULL_PACE_STORES: u32 = 4;
 /// The pause after slow probes is this many times their duration. Probes then keep about a fifth of
@@ -62,7 +63,7 @@ impl Drop for ProbePace {
 /// The pause grows with the silence, so a busy store stays fast among many idle ones.
 fn choose_usual_pause(interval: Duration, silence: Duration, probers: u32) -> Duration {
     let shortest = if interval > PROBE_INTERVAL { interval } else { interval.min(MIN_PAUSE) };
-    let own = if silence >= SILENT_AFTER { interval.max(SILENT_INTERVAL) } else { interval };
+    let own = interval.max((silence / PAUSES_IN_SILENCE).min(SILENT_INTERVAL));
     (silence / 2).clamp(shortest, own.max(PROBE_INTERVAL * probers / FULL_PACE_STORES))
 }
 
@@ -88,9 +89,9 @@ mod tests {
 
     #[test]
     fn the_pause_grows_with_the_silence() {
-        let pauses = [0_u32, 599_000, 600_000]
+        let pauses = [0_u32, 1_000, 5_000, 600_000]
             .map(|ms| choose_usual_pause(PROBE_INTERVAL, ms * MS, FULL_PACE_STORES));
-        assert_eq!(pauses, [MIN_PAUSE, PROBE_INTERVAL, SILENT_INTERVAL]);
+        assert_eq!(pauses, [MIN_PAUSE, PROBE_INTERVAL, 50 * MS, SILENT_INTERVAL]);
     }
 
     #[test]
