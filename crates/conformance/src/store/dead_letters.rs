@@ -4,7 +4,7 @@
 
 use postrider_core::{
     BatchLimit, Checkpoints, DeadLetter, DeadLetterFilter, DeadLetterState, DeadLetters, Entry,
-    HeldLease, Malformed, NewDeadLetter, Record, Retention, RetentionPolicy,
+    HeldLease, Leases, Malformed, NewDeadLetter, Record, Retention, RetentionPolicy,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -439,4 +439,23 @@ fn malformed_letter(record: &Record, key: Option<postrider_core::Key>) -> NewDea
         reason: "unreadable".to_owned(),
         attempts: 0,
     }
+}
+
+/// Checks a store whose heartbeat brings news, which the suite does not require. Not public API.
+#[doc(hidden)]
+pub async fn check_news<H: StoreHarness>() {
+    let DeadLetterFixture { harness, store, lease, .. } =
+        DeadLetterFixture::<H>::with(&[("a", Parked)]).await;
+    let read_news = async || {
+        let heartbeat = store.heartbeat(lease.group(), &[&lease], TTL).await.expect("renewed");
+        let news = heartbeat.news.expect("it brings news");
+        (news.relays, news.requeued, news.history)
+    };
+    assert_eq!(read_news().await, (Vec::new(), false, Some(0)));
+    let relays = store.join(lease.group(), lease.holder(), super::SHORT_TTL).await.expect("joined");
+    requeue_all(&*store).await;
+    super::history::insert(&*store, 1, "{}").await;
+    assert_eq!(read_news().await, (relays.clone(), true, Some(1)));
+    harness.advance_time(PAST_SHORT_TTL).await;
+    assert_eq!(store.relays(lease.group()).await.expect("listed"), relays);
 }

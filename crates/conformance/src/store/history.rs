@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use super::{StoreHarness, TTL, acquire_lease, partition};
 use crate::samples::{group, relay};
 
-async fn insert(history: &dyn History, number: u64, text: &str) -> bool {
+pub(super) async fn insert(history: &dyn History, number: u64, text: &str) -> bool {
     history.insert_row(number, text).await.expect("the store answers")
 }
 

@@ -11,8 +11,8 @@ use async_trait::async_trait;
 use mysql_async::Value;
 use postrider_core::store::{LeaseKey, fenced_error, to_duration, to_i64};
 use postrider_core::{
-    Acquired, ConsumerName, Epoch, GroupName, HeldLease, LeaseInfo, Leases, PartitionId, RelayId,
-    Renewal, Result,
+    Acquired, ConsumerName, Epoch, GroupName, Heartbeat, HeldLease, LeaseInfo, Leases, News,
+    PartitionId, RelayId, Renewal, Result,
 };
 
 use crate::connections::Session;
@@ -105,6 +105,36 @@ impl MySqlStore {
         }
         let sql = format!("SELECT writes FROM postrider_leases WHERE {IS_HELD}");
         read_last_insert_id(session, &sql, values).await
+    }
+
+    /// Keeps `relay` among the live relays, and reads the news. Locks only that relay's row. If the
+    /// clock was set back, it lists no relay, so that the caller joins again and caps the expiries.
+    async fn read_news(&self, group: &GroupName, relay: &RelayId, ttl: Duration) -> Result<News> {
+        let mut session = self.inner.lease_pool.take("read the news").await?;
+        let ttl = to_i64(ttl.as_millis());
+        let sql = format!(
+            "UPDATE postrider_relays SET expires_ms = {NOW} + ?, ttl_ms = ?
+            WHERE group_name = ? AND relay_id = ?"
+        );
+        session.execute(&sql, values![ttl, ttl, group.as_str(), relay.as_str()]).await?;
+        let sql = format!(
+            "SELECT r.relay_id, COALESCE(r.expires_ms <= {NOW} + r.ttl_ms, r.relay_id IS NOT NULL),
+                EXISTS (SELECT 1 FROM postrider_dead_letters WHERE state = 'requeued'), h.newest
+            FROM (SELECT COALESCE(MAX(number), 0) AS newest FROM postrider_history) h
+            LEFT JOIN postrider_relays r ON r.group_name = ? AND r.expires_ms > {NOW}
+            ORDER BY r.relay_id"
+        );
+        let mut news = News { relays: Vec::new(), requeued: false, history: None };
+        for row in session.query(&sql, values![group.as_str()]).await? {
+            news.requeued = row.read_flag(2)?;
+            news.history = Some(row.read_count(3)?);
+            if !row.read_flag(1)? {
+                news.relays.clear();
+                break;
+            }
+            news.relays.push(row.read_name(0)?);
+        }
+        Ok(news)
     }
 
     /// Renews the leases in one statement, and returns whether all were renewed.
@@ -214,6 +244,21 @@ impl Leases for MySqlStore {
             }
         }
         Ok(renewals)
+    }
+
+    async fn heartbeat(
+        &self,
+        group: &GroupName,
+        leases: &[&HeldLease],
+        ttl: Duration,
+    ) -> Result<Heartbeat> {
+        let renewals = self.renew(leases, ttl).await?;
+        // A failure must not cost the leases. Without news, the relay asks separately.
+        let news = match leases.iter().zip(&renewals).find(|(_, one)| **one == Renewal::Renewed) {
+            Some((lease, _)) => self.read_news(group, lease.holder(), ttl).await.ok(),
+            None => None,
+        };
+        Ok(Heartbeat { renewals, news })
     }
 
     async fn release(&self, lease: &HeldLease) -> Result<()> {

@@ -8,8 +8,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_core::store::{fenced_error, to_duration, to_i64};
 use postrider_core::{
-    Acquired, ConsumerName, Epoch, GroupName, HeldLease, LeaseInfo, Leases, PartitionId, RelayId,
-    Renewal, Result,
+    Acquired, ConsumerName, Epoch, GroupName, Heartbeat, HeldLease, LeaseInfo, Leases, News,
+    PartitionId, RelayId, Renewal, Result,
 };
 use rusqlite::{Connection, Transaction};
 
@@ -43,6 +43,18 @@ const CUT_EXPIRIES: [&str; 2] = [
     "UPDATE main.postrider_relay SET expires_ms = ?2 + ttl_ms
         WHERE group_name = ?1 AND expires_ms > ?2 + ttl_ms",
 ];
+
+/// Selects whether a dead letter is requeued, and the newest number of the history. Takes no lock.
+const SELECT_NEWS: &str = "SELECT
+    EXISTS (SELECT 1 FROM main.postrider_dead_letter WHERE state = 'requeued'),
+    (SELECT coalesce(max(number), 0) FROM main.postrider_history)";
+
+/// Selects the live relays of group ?1 at the time ?2 of boot ?3. If the clock was set back, it
+/// selects none, so that the caller joins again and runs [`CUT_EXPIRIES`].
+const SELECT_LIVE_RELAYS: &str = "SELECT relay FROM main.postrider_relay
+    WHERE group_name = ?1 AND expires_ms > ?2 AND boot_id = ?3 AND NOT EXISTS (
+        SELECT 1 FROM main.postrider_relay WHERE group_name = ?1 AND expires_ms > ?2 + ttl_ms)
+    ORDER BY relay";
 
 /// A lease's partition, holder, epoch and remaining milliseconds.
 type LeaseRow = (String, String, i64, i64);
@@ -224,9 +236,47 @@ impl Leases for SqliteStore {
                     _ => Renewal::Renewed,
                 })
             });
-            renewed.collect()
+            let renewals: Vec<_> = renewed.collect::<Result<_>>()?;
+            if let Some((lease, _)) =
+                leases.iter().zip(&renewals).find(|(_, one)| **one == Renewal::Renewed)
+            {
+                let sql = "UPDATE main.postrider_relay SET expires_ms = ?3, ttl_ms = ?4
+                    WHERE group_name = ?1 AND relay = ?2";
+                let (group, _, holder, _) = to_params(lease);
+                prepare(tx, "renew the lease", sql)?.execute((
+                    group,
+                    holder,
+                    expires_ms,
+                    to_ms(ttl),
+                ))?;
+            }
+            Ok(renewals)
         })
         .await
+    }
+
+    async fn heartbeat(
+        &self,
+        group: &GroupName,
+        leases: &[&HeldLease],
+        ttl: Duration,
+    ) -> Result<Heartbeat> {
+        let renewals = self.renew(leases, ttl).await?;
+        let group = group.clone();
+        let clock = self.inner.clock.clone();
+        let news = self.read_tx(move |tx| {
+            let action = "read the news";
+            let (requeued, newest): (bool, i64) =
+                prepare(tx, action, SELECT_NEWS)?.read_row((), |row| row.try_into())?;
+            let time = clock.lease_time();
+            let values = (group.as_str(), time.now_ms, &*time.boot_id);
+            let relays: Vec<String> =
+                prepare(tx, action, SELECT_LIVE_RELAYS)?.read_all(values, |row| row.get(0))?;
+            let relays = relays.into_iter().map(RelayId::new).collect::<Result<_>>()?;
+            Ok(News { relays, requeued, history: Some(newest.unsigned_abs()) })
+        });
+        // A failure must not cost the leases. Without news, the relay asks separately.
+        Ok(Heartbeat { renewals, news: news.await.ok() })
     }
 
     async fn release(&self, lease: &HeldLease) -> Result<()> {
