@@ -57,6 +57,12 @@ LANGUAGE plpgsql IMMUTABLE STRICT PARALLEL SAFE SET search_path = pg_catalog, pg
 DECLARE
     allowed boolean := false;
 BEGIN
+    -- Most events have one short header or a trace context. These need no JSON parser.
+    IF octet_length(headers::text) < 128 AND headers::text COLLATE "C" ~
+        '^[{]("[-_0-9A-Za-z]+"|"traceparent": ?"[-0-9a-f]*", ?"tracestate"): ?"[ !#-Z_a-z]*"[}]$'
+    THEN
+        RETURN true;
+    END IF;
     BEGIN
         allowed := json_typeof(headers) = 'object' AND (
             SELECT count(*) <= 64 AND count(*) = count(DISTINCT lower(h.key))
