@@ -38,6 +38,7 @@ mod retention;
 mod schema;
 mod scripts;
 mod size;
+mod sleeper;
 mod stall;
 mod standbys;
 mod store;

@@ -64,12 +64,28 @@ EXCEPTION WHEN lock_not_available THEN
 END
 $body$;
 
--- Raises an error that callers retry. It is the default of the column NAME_tick.own, and stops a
--- call of an older version's function NAME_tick that is still running after an upgrade.
+-- Raises an error that callers retry. lock_tables.sql makes it the default of the column
+-- NAME_tick.own. Only version 12 inserts ticks without a value for that column, so this stops a
+-- call of that version that is still running after an upgrade.
 CREATE OR REPLACE FUNCTION {schema}.refuse_outdated_tick() RETURNS xid8
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 BEGIN
     RAISE EXCEPTION 'the outbox was upgraded during this tick; call tick again'
         USING ERRCODE = 'serialization_failure';
+END
+$body$;
+
+-- Notifies the relays of an outbox when this transaction commits. An idle relay holds the advisory
+-- lock `sleep_lock`. Each append tries to share that lock, and calls this only if it cannot.
+--
+-- It sends nothing where that could make the commit fail: a transaction that has notified cannot be
+-- prepared, and needs room in the server's queue. Relays also look for events once a second.
+CREATE OR REPLACE FUNCTION {schema}.wake_relays(sleep_lock bigint) RETURNS void
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
+BEGIN
+    IF current_setting('max_prepared_transactions') = '0' AND pg_notification_queue_usage() < 0.25
+    THEN
+        PERFORM pg_notify('postrider_' || sleep_lock, '');
+    END IF;
 END
 $body$;
