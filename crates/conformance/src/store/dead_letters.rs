@@ -441,9 +441,8 @@ fn malformed_letter(record: &Record, key: Option<postrider_core::Key>) -> NewDea
     }
 }
 
-/// Checks a store whose heartbeat brings news, which the suite does not require. Not public API.
-#[doc(hidden)]
-pub async fn check_news<H: StoreHarness>() {
+/// A heartbeat keeps its relay alive, and reports a requeue and the history's newest number.
+pub(super) async fn check_news<H: StoreHarness>() {
     let DeadLetterFixture { harness, store, lease, .. } =
         DeadLetterFixture::<H>::with(&[("a", Parked)]).await;
     let read_news = async || {

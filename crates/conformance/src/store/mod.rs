@@ -458,3 +458,9 @@ macro_rules! store_suite {
         }
     };
 }
+
+/// Checks a store whose heartbeat brings news, which the suite does not require. Not public API.
+#[doc(hidden)]
+pub async fn check_news<H: StoreHarness>() {
+    dead_letters::check_news::<H>().await;
+}

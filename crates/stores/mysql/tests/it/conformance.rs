@@ -125,7 +125,7 @@ impl<const SERVER: usize> StoreHarness for Harness<SERVER> {
 
 #[tokio::test]
 async fn a_heartbeat_brings_the_news() {
-    postrider_conformance::store::dead_letters::check_news::<Harness<0>>().await;
+    postrider_conformance::store::check_news::<Harness<0>>().await;
 }
 
 postrider_conformance::store_suite!(Harness<0>);

@@ -194,7 +194,7 @@ impl StoreHarness for SqliteHarness {
 
 #[tokio::test]
 async fn a_heartbeat_brings_the_news() {
-    postrider_conformance::store::dead_letters::check_news::<SqliteHarness>().await;
+    postrider_conformance::store::check_news::<SqliteHarness>().await;
 }
 
 postrider_conformance::store_suite!(SqliteHarness);
