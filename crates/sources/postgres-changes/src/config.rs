@@ -37,6 +37,18 @@ pub enum Envelope {
     DebeziumSchemas,
     /// The row itself, with added members for the operation. Values and keys have Debezium's forms.
     Flat,
+    /// The row itself, with a schema in each event.
+    FlatSchemas,
+}
+
+impl Envelope {
+    pub(crate) fn is_flat(self) -> bool {
+        matches!(self, Self::Flat | Self::FlatSchemas)
+    }
+
+    pub(crate) fn has_schemas(self) -> bool {
+        matches!(self, Self::DebeziumSchemas | Self::FlatSchemas)
+    }
 }
 
 choices!(Envelope {
@@ -44,6 +56,7 @@ choices!(Envelope {
     Debezium = "debezium",
     DebeziumSchemas = "debezium_schemas",
     Flat = "flat",
+    FlatSchemas = "flat_schemas",
 });
 
 /// How a `bigint` is written.
@@ -107,9 +120,10 @@ pub struct ChangesConfig {
     /// a plain `init` in a deployment pipeline approves nothing.
     pub approve_by_name: bool,
     /// Which release's rules choose the tables, topics and keys. With 1, an inherited child needs
-    /// its own entry, topics have the names as they are, and a unique index gives no key. By
-    /// default a source keeps the edition that it started with; a new one gets 2.
-    #[setting(range = 1..=2)]
+    /// its own entry, topics have the names as they are, and a unique index gives no key. With 3,
+    /// keys have Debezium's column defaults and escapes. By default a source keeps the edition that
+    /// it started with; a new one gets 3.
+    #[setting(range = 1..=3)]
     pub edition: Option<u64>,
     /// The prefix of each replication slot's name; the sink's name follows. By default `postrider_`
     /// and the outbox's name.
@@ -127,8 +141,8 @@ pub struct ChangesConfig {
     /// Reads a table again when its columns, name, key or partitions have changed. Such a change
     /// can alter rows without an event.
     pub snapshot_on_schema_change: bool,
-    /// The layout of the payload: Postrider's own, Debezium's without or with schemas, or `flat`:
-    /// the row itself, as after Debezium's `ExtractNewRecordState`.
+    /// The layout of the payload: Postrider's own, Debezium's, or the flat row, as after Debezium's
+    /// `ExtractNewRecordState`. The last two come without or with schemas.
     pub envelope: Envelope,
     /// Debezium's `decimal.handling.mode`, for `numeric` and `money`; by default `precise`. Not for
     /// the native envelope.
@@ -143,7 +157,8 @@ pub struct ChangesConfig {
     /// Debezium's `hstore.handling.mode`; by default `json`. Not for the native envelope.
     pub hstore_handling: Option<HstoreHandling>,
     /// With Debezium's envelope or the flat one: whether an empty event follows each delete. Kafka
-    /// gets it as a null value, so that compaction can remove the key.
+    /// gets it as a null value, so that compaction can remove the key. With `flat_schemas` it
+    /// replaces the delete.
     #[setting(default = "true")]
     pub tombstones: bool,
     /// Whether a `bigint` is a JSON number or a string. JavaScript rounds numbers beyond 2^53.
@@ -178,7 +193,7 @@ impl ChangesConfig {
 
     /// Returns an error if a setting for the form of values has no effect with the envelope.
     pub(crate) fn find_ignored_mode(&self) -> Option<Error> {
-        if self.envelope == Envelope::Flat && self.bigint != BigintForm::Number {
+        if self.envelope.is_flat() && self.bigint != BigintForm::Number {
             let error = Error::permanent("bigint: the flat envelope has only numbers");
             return Some(error.with_remedy("remove bigint").with_key("bigint"));
         }

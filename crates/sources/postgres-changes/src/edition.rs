@@ -20,7 +20,8 @@ use crate::codes;
 use crate::config::ChangesConfig;
 
 const FIRST: u64 = 1;
-const LATEST: u64 = 2;
+const SECOND: u64 = 2;
+const LATEST: u64 = 3;
 const ACTION: &str = "read the source's edition";
 
 const LOAD: &str = "SELECT s.state::text FROM {schema}.change_setup AS s
@@ -93,6 +94,9 @@ impl Edition {
                     return Err(describe_mixed_sinks());
                 }
                 edition.number = FIRST;
+            } else if config.edition.is_none() && row.cell(1)? {
+                // Release b25f9ff had the second edition's rules, and stored no edition.
+                edition.number = SECOND;
             }
         }
         Ok(edition)
@@ -103,6 +107,11 @@ impl Edition {
     /// the primary key gives a key.
     pub(crate) fn is_first(&self) -> bool {
         self.number == FIRST
+    }
+
+    /// Returns whether keys have Debezium's column defaults and its JSON escapes.
+    pub(crate) fn has_exact_keys(&self) -> bool {
+        self.number > SECOND
     }
 
     fn to_json(&self) -> String {

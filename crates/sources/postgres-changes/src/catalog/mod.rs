@@ -191,6 +191,16 @@ const WRITERS: &str = concat!(
         AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())"
 );
 
+/// Lists the defaults of table `$1`, with times in ISO form and in UTC. Like Debezium, it skips
+/// domains and the types of extensions. Without a table's `oid`, `pg_get_expr` takes no lock.
+const DEFAULTS: &str = "SELECT a.attname::text, pg_get_expr(d.adbin, 0)
+    FROM pg_attrdef AS d JOIN pg_attribute AS a ON a.attrelid = d.adrelid AND a.attnum = d.adnum
+    JOIN pg_type AS t ON t.oid = a.atttypid
+    WHERE d.adrelid = $1 AND a.attgenerated = '' AND (t.typtype = 'e'
+            OR t.typnamespace = 'pg_catalog'::regnamespace
+                AND (t.typcategory IN ('B', 'D', 'N', 'S') OR t.typname = 'uuid'))
+        AND set_config('TimeZone', 'UTC', true) || set_config('DateStyle', 'ISO', true) <> ''";
+
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct TableInfo {
     pub(crate) id: u32,
@@ -382,4 +392,14 @@ pub(crate) async fn read_type_names(
     let (ids, modifiers): (Vec<u32>, Vec<i32>) = types.iter().copied().unzip();
     let params: [Param<'_>; 2] = [(&ids, Type::OID_ARRAY), (&modifiers, Type::INT4_ARRAY)];
     connections.query("name types", sql, &params).await?.iter().map(|row| row.cell(0)).collect()
+}
+
+/// Returns the name and the default's expression of each column whose default Debezium reads.
+pub(crate) async fn list_defaults(
+    connections: &Connections,
+    id: u32,
+) -> Result<Vec<(String, String)>> {
+    let params: [Param<'_>; 1] = [(&id, Type::OID)];
+    let rows = connections.query("read the columns' defaults", DEFAULTS, &params).await?;
+    rows.iter().map(|row| Ok((row.cell(0)?, row.cell(1)?))).collect()
 }

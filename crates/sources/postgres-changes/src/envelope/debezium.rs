@@ -10,7 +10,7 @@ use postrider_core::{
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::flat::write_flat;
+use super::flat::{write_flat, write_flat_with_schema};
 use super::{Encoder, EventStamp, RowChange};
 use crate::config::Envelope;
 use crate::table::{Op, Table, write_hex};
@@ -39,11 +39,16 @@ impl Encoder {
         change: RowChange<'_>,
         stamp: EventStamp<'_>,
     ) -> Result<Entry> {
+        if self.has_only_tombstones && op == Op::Delete && change.key.is_some() && !change.is_cut {
+            return self.encode_tombstone(table, change, stamp);
+        }
         let key = self.build_debezium_key(table, change.key)?;
         self.buffer.clear();
         // Writing to a vector can't fail.
         let _ = if self.envelope == Envelope::Flat {
             write_flat(table, op, change, stamp, &mut self.buffer)
+        } else if self.envelope == Envelope::FlatSchemas {
+            write_flat_with_schema(table, op, change, stamp, &mut self.buffer)
         } else {
             self.write_nested(table, op, change, stamp)
         };
@@ -144,7 +149,7 @@ impl Encoder {
 
     fn wrap(&self, head: &str, payload: &str) -> String {
         match self.envelope {
-            Envelope::DebeziumSchemas => [head, payload, "}"].concat(),
+            Envelope::DebeziumSchemas | Envelope::FlatSchemas => [head, payload, "}"].concat(),
             Envelope::Native | Envelope::Debezium | Envelope::Flat => payload.to_owned(),
         }
     }
@@ -158,6 +163,7 @@ impl Encoder {
             return Key::new(self.wrap(head, &escape_controls(&table.label)));
         };
         let whole = self.wrap(&table.layout.heads.key, &String::from_utf8_lossy(key));
+        let whole = if table.has_exact_keys { escape_like_connect(whole) } else { whole };
         let key_as_json =
             Key::new(&*whole).or_else(|_| Key::new(escape_controls(whole.as_bytes())));
         key_as_json.or_else(|_| {
@@ -167,6 +173,28 @@ impl Encoder {
             Key::new(self.wrap(head, &String::from_utf8_lossy(&text)))
         })
     }
+}
+
+/// Rewrites JSON as Kafka Connect's converter writes it: a character beyond U+FFFF is escaped, and
+/// an escape's digits are in upper case.
+fn escape_like_connect(json: String) -> String {
+    if json.is_ascii() && !json.contains('\\') {
+        return json;
+    }
+    let mut escaped = String::with_capacity(json.len());
+    let mut rest = json.chars();
+    while let Some(character) = rest.next() {
+        match character.encode_utf16(&mut [0; 2]) {
+            [high, low] => escaped.push_str(&format!("\\u{high:04X}\\u{low:04X}")),
+            _ => escaped.push(character),
+        }
+        if character == '\\' {
+            escaped.extend(rest.next());
+            let digits = if escaped.ends_with('u') { 4 } else { 0 };
+            escaped.extend(rest.by_ref().take(digits).map(|digit| digit.to_ascii_uppercase()));
+        }
+    }
+    escaped
 }
 
 /// Escapes the control characters that JSON allows but keys and headers don't.

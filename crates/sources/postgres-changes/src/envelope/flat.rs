@@ -1,6 +1,6 @@
 //! Builds events that are the row itself, as after Debezium's `ExtractNewRecordState`.
 //!
-//! Invariant: a column whose value is not known is left out. No JSON member occurs twice.
+//! Invariant: an unchanged large value is never null. No JSON member occurs twice.
 
 use std::io::Write;
 
@@ -34,5 +34,19 @@ pub(super) fn write_flat(
         out.extend_from_slice(change.unchanged);
         out.push(b']');
     }
+    write!(out, "}}")
+}
+
+/// Appends a flat row with its schema. It has no `__unchanged`, which Debezium's rows lack too.
+pub(super) fn write_flat_with_schema(
+    table: &Table,
+    op: Op,
+    change: RowChange<'_>,
+    stamp: EventStamp<'_>,
+    out: &mut Vec<u8>,
+) -> std::io::Result<()> {
+    let partial = table.layout.format_partial_head(change.unchanged);
+    out.extend_from_slice(partial.as_ref().unwrap_or(&table.layout.heads.value).as_bytes());
+    write_flat(table, op, RowChange { unchanged: &[], ..change }, stamp, out)?;
     write!(out, "}}")
 }

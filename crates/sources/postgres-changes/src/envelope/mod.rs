@@ -98,6 +98,9 @@ pub(crate) struct Encoder {
     envelope: Envelope,
     /// Whether a tombstone follows each delete.
     pub(crate) has_tombstones: bool,
+    /// Whether a tombstone replaces each delete. A JDBC sink would try to store a flat delete as a
+    /// row of nulls.
+    has_only_tombstones: bool,
     transaction_topic: Option<Topic>,
     transaction_heads: SchemaPrefixes,
     counts: TransactionCounts,
@@ -113,7 +116,9 @@ impl Encoder {
             content_type: ContentType::new("application/json")?,
             transaction_topic: config.transaction_topic.as_deref().map(Topic::new).transpose()?,
             envelope: config.envelope,
-            has_tombstones: config.tombstones && config.envelope != Envelope::Native,
+            has_tombstones: config.tombstones
+                && !matches!(config.envelope, Envelope::Native | Envelope::FlatSchemas),
+            has_only_tombstones: config.tombstones && config.envelope == Envelope::FlatSchemas,
             transaction_heads: SchemaPrefixes::for_transactions(),
             counts: TransactionCounts::default(),
             buffer: Vec::new(),

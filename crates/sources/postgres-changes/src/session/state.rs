@@ -100,6 +100,9 @@ pub(crate) struct TableSchema {
     /// order and in the stable form (`table/key_form.rs`).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) key_order: Vec<String>,
+    /// The JSON of each default in the key's schema, by column; `None` if they were never read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) key_defaults: Option<BTreeMap<String, String>>,
     /// The columns that are hidden or hashed.
     pub(crate) protected: Vec<String>,
     /// The columns that are hidden because they may be a protected column under a new name.
@@ -112,7 +115,9 @@ pub(crate) struct TableSchema {
 impl TableSchema {
     /// Returns whether a row has the same key under both schemas.
     pub(crate) fn has_same_key(&self, other: &Self) -> bool {
-        self.has_same_key_values(other) && self.key_order == other.key_order
+        self.has_same_key_values(other)
+            && self.key_order == other.key_order
+            && self.key_defaults.iter().flatten().eq(other.key_defaults.iter().flatten())
     }
 
     /// Returns whether the keys have the same columns, types and `form`, in whatever order.

@@ -17,10 +17,10 @@ use postrider_postgres_session::{ReadCell, only_row};
 use sha2::Sha256;
 use tokio_postgres::types::Type;
 
-use crate::catalog::{KeyInfo, TableInfo};
+use crate::catalog::{KeyInfo, TableInfo, list_defaults};
 use crate::config::{ChangesConfig, Envelope, TableConfig};
 use crate::edition::{Edition, format_fingerprint};
-use crate::envelope::layout::Layout;
+use crate::envelope::layout::{Layout, SchemaField};
 use crate::session::state::TableSchema;
 use crate::shared::SharedState;
 use crate::table::former_columns::TablePast;
@@ -97,6 +97,10 @@ pub(crate) struct Table {
     pub(crate) is_debezium: bool,
     /// Whether a row's JSON has every column, including those whose value is not known.
     pub(crate) has_whole_rows: bool,
+    /// Whether an unchanged large (TOAST) value is left out, not null, if it has no placeholder.
+    is_flat: bool,
+    /// Whether keys have the JSON escapes of Kafka Connect's converter.
+    pub(crate) has_exact_keys: bool,
     /// The fixed parts of Debezium's envelope; empty with the native envelope.
     pub(crate) layout: Layout,
     /// The index of each column of the key, in the order in which they are written.
@@ -173,11 +177,10 @@ impl Table {
         let envelope = shared.config.envelope;
         let hasher = shared.config.hash_secret.as_ref().and_then(|one| edition.create_hasher(one));
         let names = [&*relation.namespace, &*relation.name];
-        let used_hasher = if rule.hash.is_empty() { None } else { hasher.as_ref() };
         let mut schema = TableSchema {
             name: names.join("."),
             topic: fill_topic(&rule.topic, names, envelope, edition),
-            form: describe_form(&shared.config, used_hasher),
+            form: describe_form(&shared.config, hasher.as_ref().filter(|_| !rule.hash.is_empty())),
             maybe_renamed: list_maybe_renamed(relation, rule, previous),
             ..TableSchema::default()
         };
@@ -201,8 +204,7 @@ impl Table {
                 Visibility::Hashed | Visibility::Hidden => (Type::TEXT.oid(), -1),
             });
         }
-        let connections = shared.store.connections();
-        let types = shared.types.load(connections, &types, &shared.config).await?;
+        let types = shared.types.load(shared.store.connections(), &types, &shared.config).await?;
         let columns = relation.columns.iter().zip(visibilities).zip(types);
         let columns = columns.map(|((column, visibility), (kind, type_name))| TableColumn {
             name: column.name.clone(),
@@ -217,7 +219,9 @@ impl Table {
             key_indexes: Vec::new(),
             id: relation.id,
             is_debezium: envelope != Envelope::Native,
-            has_whole_rows: matches!(envelope, Envelope::Debezium | Envelope::DebeziumSchemas),
+            has_whole_rows: !matches!(envelope, Envelope::Native | Envelope::Flat),
+            is_flat: envelope.is_flat(),
+            has_exact_keys: edition.has_exact_keys(),
             layout: Layout::default(),
             rule: rule.clone(),
             label: to_label(&schema.name),
@@ -230,7 +234,7 @@ impl Table {
             schema,
         };
         table.arrange_key(current, previous, edition);
-        if table.is_debezium { table.add_layout(shared, relation).await } else { Ok(table) }
+        table.add_layout(shared, relation, previous).await
     }
 
     fn arrange_key(
@@ -255,18 +259,62 @@ impl Table {
         self.key_indexes = order.iter().filter_map(find).collect();
     }
 
-    async fn add_layout(self, shared: &SharedState, relation: &Relation) -> Result<Self> {
+    fn is_required(&self, column: &TableColumn) -> bool {
+        column.is_key && !self.key_traits.nullable.contains(&column.name)
+    }
+
+    /// Reads the defaults of a new key. A known key keeps those that it was first sent with: the
+    /// log has no defaults, so a change that is read again could otherwise get another key.
+    async fn load_key_defaults(
+        &mut self,
+        shared: &SharedState,
+        previous: Option<&TableSchema>,
+    ) -> Result<()> {
+        let known = previous.filter(|previous| previous.has_same_key_values(&self.schema));
+        self.schema.key_defaults = known.and_then(|known| known.key_defaults.clone());
+        if self.schema.key_defaults.is_none() {
+            let defaults = list_defaults(shared.store.connections(), self.id).await?;
+            let defaults = defaults.into_iter().filter_map(|(name, expression)| {
+                let column = self.columns.iter().find(|one| one.name == name)?;
+                let json = column.kind.format_default(&expression)?;
+                // Kafka Connect would read a NULL as the default, which is another row's key.
+                let is_sent = self.is_required(column) && column.visibility == Visibility::Shown;
+                is_sent.then_some((name, json))
+            });
+            self.schema.key_defaults = Some(defaults.collect());
+        }
+        Ok(())
+    }
+
+    async fn add_layout(
+        mut self,
+        shared: &SharedState,
+        relation: &Relation,
+        previous: Option<&TableSchema>,
+    ) -> Result<Self> {
+        if !self.is_debezium {
+            return Ok(self);
+        }
+        let envelope = shared.config.envelope;
+        if self.has_exact_keys && envelope.has_schemas() {
+            self.load_key_defaults(shared, previous).await?;
+        }
         let sql = "SELECT current_database()::text";
         let rows = shared.store.connections().query("read the database's name", sql, &[]).await?;
         let names = [only_row(&rows)?.cell(0)?, &*relation.namespace, &*relation.name];
         let sent = self.columns.iter().filter(|one| one.visibility != Visibility::Hidden);
         let key = self.key_indexes.iter().map(|index| &self.columns[*index]);
-        let is_required =
-            |one: &TableColumn| one.is_key && !self.key_traits.nullable.contains(&one.name);
+        let defaults = self.schema.key_defaults.as_ref();
         let [sent, key] = [Vec::from_iter(sent), Vec::from_iter(key)].map(|columns| {
-            Vec::from_iter(columns.into_iter().map(|one| (&*one.name, &one.kind, is_required(one))))
+            Vec::from_iter(columns.into_iter().map(|one| SchemaField {
+                name: name_member(&one.name, relation, envelope),
+                kind: &one.kind,
+                is_required: self.is_required(one),
+                default: defaults.and_then(|all| all.get(&one.name)).cloned(),
+            }))
         });
-        Ok(Self { layout: Layout::new(names, self.topic.as_str(), &sent, &key), ..self })
+        let layout = Layout::new(envelope, names, self.topic.as_str(), &sent, &key);
+        Ok(Self { layout, ..self })
     }
 
     pub(crate) fn has_key(&self) -> bool {
@@ -294,7 +342,10 @@ impl Table {
     ) {
         let choose = |index, column: &TableColumn, value| {
             if is_chosen(index, column) {
-                (self.has_whole_rows || value != Value::Unchanged).then_some(value)
+                let is_written = value != Value::Unchanged
+                    || self.has_whole_rows
+                        && (!self.is_flat || column.kind.find_debezium_placeholder().is_some());
+                is_written.then_some(value)
             } else {
                 self.has_whole_rows.then_some(Value::Null)
             }

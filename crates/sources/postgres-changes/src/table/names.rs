@@ -55,7 +55,7 @@ pub(crate) fn to_topic_part(name: &str) -> String {
 /// are appended until no column has the name.
 pub(crate) fn name_member(column: &str, relation: &Relation, envelope: Envelope) -> String {
     let mut name = column.to_owned();
-    if envelope == Envelope::Flat && FLAT_MEMBERS.contains(&column) {
+    if envelope.is_flat() && FLAT_MEMBERS.contains(&column) {
         while relation.columns.iter().any(|other| other.name == name) {
             name.push('_');
         }

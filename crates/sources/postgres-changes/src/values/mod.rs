@@ -7,6 +7,7 @@ mod binary;
 mod catalog;
 mod debezium;
 mod decimals;
+mod defaults;
 mod kind;
 pub(crate) mod modes;
 mod native;

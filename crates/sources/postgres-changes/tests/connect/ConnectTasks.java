@@ -105,7 +105,8 @@ public final class ConnectTasks {
         settings.put("connection.url", "jdbc:postgresql://" + address);
         settings.put("connection.username", database.getUserInfo());
         settings.put("connection.password", "unused");
-        settings.put("collection.name.format", "${source.table}");
+        settings.put("collection.name.format", topic.substring(topic.lastIndexOf('.') + 1));
+        settings.put("field.exclude.list", "__deleted,__op,__table,__lsn,__source_ts_ms");
         settings.put("insert.mode", "upsert");
         settings.put("primary.key.mode", "record_key");
         settings.put("delete.enabled", "true");

@@ -174,3 +174,41 @@ async fn two_tables_never_get_one_topic_by_accident() {
     assert_eq!(take_address(&mut consumer).await, r#"stock {"id":1}"#);
     fixture.open(config(vec![all.topic("shared")])).await.prepare().await.expect("on purpose");
 }
+
+const SERIAL: &str = "CREATE TABLE t (id serial, tag text, PRIMARY KEY (id, tag));
+    INSERT INTO t VALUES (1, '😀')";
+
+fn configure_with_schemas() -> ChangesConfig {
+    configure([TableConfig::new("public.t")]).envelope(Envelope::DebeziumSchemas)
+}
+
+#[tokio::test]
+async fn a_key_gets_debeziums_default_and_escapes_only_when_the_owner_opts_in() {
+    let fixture = Fixture::new(SERIAL).await;
+    let mut consumer = fixture.start(configure_with_schemas().edition(2)).await;
+    consumer.finish_snapshots().await;
+    let old = take_address(&mut consumer).await;
+    assert!(!old.contains(r#""default":"#) && old.contains('😀'), "{old}");
+    // Release b25f9ff stored no edition.
+    fixture.sql.run("DELETE FROM postrider.change_setup WHERE kind = 'edition'").await;
+    upgrade(&fixture, &mut consumer, configure_with_schemas()).await;
+    fixture.sql.run("UPDATE t SET id = 1").await;
+    assert_eq!(take_address(&mut consumer).await, old);
+    upgrade(&fixture, &mut consumer, configure_with_schemas().edition(3)).await;
+    fixture.sql.run("UPDATE t SET id = 1").await;
+    let new = old.replace(r#""field":"id""#, r#""default":0,"field":"id""#);
+    assert_eq!(take_address(&mut consumer).await, new.replace('😀', r"\uD83D\uDE00"));
+}
+
+#[tokio::test]
+async fn a_key_keeps_the_defaults_that_it_was_first_sent_with() {
+    let fixture = Fixture::new(SERIAL).await;
+    let mut consumer = fixture.start(configure_with_schemas()).await;
+    consumer.finish_snapshots().await;
+    let first = take_address(&mut consumer).await;
+    assert!(first.contains(r#""optional":false,"default":0,"field":"id""#), "{first}");
+    consumer.kill();
+    fixture.sql.run("ALTER TABLE t ALTER id DROP DEFAULT, ALTER tag SET DEFAULT 'a'").await;
+    fixture.sql.run("UPDATE t SET id = 1").await;
+    assert_eq!(take_address(&mut consumer).await, first);
+}

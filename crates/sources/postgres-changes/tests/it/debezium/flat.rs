@@ -50,3 +50,33 @@ async fn a_flat_row_has_only_what_is_known_and_no_member_twice() {
     ];
     assert_eq!(Vec::from_iter(entries.iter().map(parse).map(strip)), expected);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_flat_row_has_the_members_of_its_schema_and_no_unchanged_value_is_null() {
+    let setup = "CREATE TABLE items (id int PRIMARY KEY, __op int, big text, list float8[]);
+        ALTER TABLE items ALTER big SET STORAGE EXTERNAL, ALTER list SET STORAGE EXTERNAL;
+        INSERT INTO items VALUES (1, 0, repeat('x', 3000), array_fill(1, ARRAY[1000]))";
+    for has_tombstones in [true, false] {
+        let fixture = Fixture::new(setup).await;
+        let config = configure_like_debezium(&["items"]).envelope(Envelope::FlatSchemas);
+        let mut consumer = fixture.start(config.tombstones(has_tombstones)).await;
+        consumer.finish_snapshots().await;
+        fixture.sql.run("UPDATE items SET __op = 1").await;
+        let events = consumer.take(3).await;
+        for event in &events {
+            assert_eq!(event["schema"]["name"], "shop.public.items.Value");
+            let fields = event["schema"]["fields"].as_array().unwrap();
+            let row = event["payload"].as_object().unwrap();
+            assert_eq!(fields.len(), row.len());
+            assert!(fields.iter().all(|one| !row[one["field"].as_str().unwrap()].is_null()));
+        }
+        assert_eq!(events[1]["payload"]["big"], "__debezium_unavailable_value");
+        assert_eq!(events[1]["payload"].get("list"), None);
+        assert_eq!(events[2]["payload"]["list"], events[0]["payload"]["list"]);
+        fixture.sql.run("DELETE FROM items; TRUNCATE items").await;
+        let entries = consumer.take_entries(2).await;
+        assert_eq!(entries[0].payload().is_empty(), has_tombstones);
+        assert!(has_tombstones || parse(&entries[0])["payload"]["__deleted"] == "true");
+        assert_eq!(parse(&entries[1])["payload"]["__op"], "t");
+    }
+}

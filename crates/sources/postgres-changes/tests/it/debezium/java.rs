@@ -99,3 +99,23 @@ async fn debeziums_jdbc_sink_builds_a_table_that_equals_the_source() {
     assert_eq!(rows.lines().count(), 4);
     assert_eq!(copy.psql("TABLE samples ORDER BY id").unwrap(), rows);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn debeziums_jdbc_sink_applies_flat_rows_and_their_deletes() {
+    let (table, row) = define_samples(WRITABLE);
+    let table = table.replace("id int", "id serial") + "ALTER TABLE samples ALTER c0 SET NOT NULL;";
+    let setup = format!("{table} INSERT INTO samples SELECT n {row} FROM generate_series(1, 3) n");
+    let config = configure_like_debezium(&["samples"]).envelope(Envelope::FlatSchemas);
+    let fixture = Fixture::with(Options::new(Version::V18), &setup).await;
+    let mut consumer = fixture.start(config).await;
+    consumer.finish_snapshots().await;
+    let changes = "UPDATE samples SET c1 = NULL WHERE id = 1;
+        UPDATE samples SET id = 7 WHERE id = 2; DELETE FROM samples WHERE id = 3";
+    fixture.sql.run(changes).await;
+    let copy = fixture.server.create_database().unwrap();
+    copy.psql(&table).unwrap();
+    run_sink(&copy.url(), "shop.public.samples", &consumer.take_entries(7).await);
+    let rows = fixture.database.psql("TABLE samples ORDER BY id").unwrap();
+    assert_eq!(copy.psql("TABLE samples ORDER BY id").unwrap(), rows);
+}

@@ -33,3 +33,11 @@ DELETE FROM app.unkeyed_full;
 INSERT INTO app.generated VALUES (2);
 INSERT INTO app.parted VALUES (1);
 UPDATE app.parted SET id = 11;
+DO $$
+DECLARE
+    one text;
+BEGIN
+    FOR one IN SELECT tablename FROM pg_tables WHERE tablename LIKE 'required_key_%' LOOP
+        EXECUTE format('UPDATE app.%I SET id = id; DELETE FROM app.%1$I', one);
+    END LOOP;
+END $$;

@@ -48,10 +48,9 @@ pub(super) const DIFFERENCES: &[(&str, Excuse)] = &[
             members.retain(|name, _| name != "optional" && name != "default");
             Some(members)
         };
-        let key = field.theirs.as_ref().and_then(Value::as_str);
-        field.topic.ends_with("required")
-            && (field.part == "schema" && strip(&field.ours) == strip(&field.theirs)
-                || key.map(|key| json!(key.replace(r#""default":0,"#, ""))) == field.ours)
+        field.topic.contains("required")
+            && field.part == "schema"
+            && strip(&field.ours) == strip(&field.theirs)
     }),
     ("NULL in a column with a default", |field| {
         field.topic.ends_with("required") && field.name == "t" && field.ours == Some(Value::Null)
