@@ -84,8 +84,8 @@ pub struct PostgresConfig {
     #[setting(default = "10s", range = 100 * MS..=HOUR)]
     pub connect_timeout: Duration,
     /// The shortest time between two ticks. An event waits up to this long before it can be read.
-    /// A value above the default also slows an idle relay's probes for new events.
-    #[setting(default = "20ms", range = 0..=MINUTE)]
+    /// A value above 20 ms also slows an idle relay's probes for new events.
+    #[setting(default = "10ms", range = 0..=MINUTE)]
     pub tick_interval: Duration,
     /// The certificates, and whether unencrypted connections to remote hosts are allowed. Setting
     /// `ca_file` turns TLS on, even for localhost.

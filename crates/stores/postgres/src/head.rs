@@ -20,8 +20,8 @@ use crate::commit_probe::CommitProbe;
 use crate::sleeper::Sleeper;
 use crate::stall::{StallCause, StallMonitor};
 
-/// The default of the setting `tick_interval`.
-const DEFAULT_INTERVAL: Duration = Duration::from_millis(20);
+/// A `tick_interval` above this also paces the probes.
+const PACING_INTERVAL: Duration = Duration::from_millis(20);
 /// The shortest and the longest pause between two polls for a new tick. While probes watch for
 /// commits, the pause is the longest. Otherwise it starts at the tick interval, and grows by half
 /// after each poll that finds nothing.
@@ -98,7 +98,7 @@ pub(crate) struct FeedHead {
 impl FeedHead {
     pub(crate) fn new(interval: Duration) -> Self {
         let interval_ms = i32::try_from(interval.as_millis()).unwrap_or(i32::MAX);
-        let probe = CommitProbe::new(choose_probe_interval(interval, DEFAULT_INTERVAL));
+        let probe = CommitProbe::new(choose_probe_interval(interval, PACING_INTERVAL));
         let poller = Mutex::new(Poller { pause: MIN_POLL_PAUSE, probe, ..Poller::default() });
         Self { interval, interval_ms, poller, ..Self::default() }
     }
