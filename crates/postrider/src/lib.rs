@@ -89,6 +89,7 @@
 //! | `jsonl` | yes | [`sinks::jsonl`]: events as JSON lines |
 //! | `webhook` | no | [`sinks::webhook`](sinks): events as signed HTTP requests |
 //! | `kafka` | no | [`sinks::kafka`](sinks): events as records of Apache Kafka; built with C |
+//! | `schema-registry` | no | `kafka`, with records for the clients of a schema registry |
 //! | `sqs` | no | [`sinks::aws`](sinks): events as messages of Amazon SQS |
 //! | `sns` | no | the same for Amazon SNS |
 //! | `nats` | no | [`sinks::nats`](sinks): events as messages of NATS JetStream |

@@ -75,8 +75,12 @@ pub(super) const PARTS: &[Part] = &[
         Others::Binary(&["cosmos", "entra"], Cosmos),
     )
     .with_packages(&["store-cosmos"]),
-    Part::new("kafka", &[Compilers, Tools, Python, Kafka], Others::Binary(&["kafka"], Kafka))
-        .with_packages(&["sink-kafka"]),
+    Part::new(
+        "kafka",
+        &[Compilers, Tools, Python, Kafka],
+        Others::Binary(&["schema-registry"], Kafka),
+    )
+    .with_packages(&["sink-kafka"]),
     Part::new("nats", &[Tools, Python, Nats], Others::Binary(&[], Nats))
         .with_packages(&["sink-nats"]),
     Part::new("rabbitmq", &[Tools, Python, Rabbitmq], Others::Binary(&[], Rabbitmq))

@@ -5,6 +5,7 @@
 
 pub(crate) mod control;
 mod fleet;
+pub(crate) mod preview;
 pub(crate) mod probe;
 #[cfg(all(test, feature = "demo"))]
 mod reference;
@@ -154,6 +155,8 @@ pub(crate) enum Command {
     Doctor(DoctorArgs),
     /// Send test events to the sinks, measure latency and throughput, and write a report
     Probe(probe::ProbeArgs),
+    /// Print the message that each sink would send for an event, without sending it
+    Preview(preview::PreviewArgs),
     /// Print events as they are appended; add --payload to see their payloads
     Tail(TailArgs),
     /// List, requeue, skip or drop events that a sink refused
@@ -258,6 +261,12 @@ pub(crate) struct InitArgs {
     /// With --owner: also let this role append; {member} stands for each route's or member's name
     #[arg(long, value_name = "ROLE", requires = "owner")]
     pub(crate) writer: Option<String>,
+    /// Also create the sinks' missing Kafka topics and NATS streams; existing ones are not changed
+    #[arg(long, conflicts_with_all = ["sql", "tables", "remove"])]
+    pub(crate) create_destinations: bool,
+    /// With --create-destinations: the events' topics, for sinks whose destination has {topic}
+    #[arg(long, num_args = 1.., value_delimiter = ',', requires = "create_destinations")]
+    pub(crate) topic: Vec<Topic>,
     /// Give an outbox that belongs to another route or member to this one, with its pending events
     #[arg(long, conflicts_with_all = ["sql", "tables", "remove"], help_heading = fleet::HEADING)]
     pub(crate) take_over: bool,

@@ -4,7 +4,7 @@
 
 use std::process::ExitCode;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use postrider_adapter::text::escape;
 use postrider_core::{Notice, pluralise};
 use postrider_host::config::{Config, Deployment, Requirement};
@@ -24,7 +24,12 @@ use crate::output::{Output, TextStyle};
 /// # Errors
 /// When the database can't be opened or changed.
 pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Result<ExitCode> {
-    let config = match load_selected(global, Requirement::Source)? {
+    let deployment = if args.create_destinations {
+        Deployment::Single(Box::new(load_full_config(global)?))
+    } else {
+        load_selected(global, Requirement::Source)?
+    };
+    let config = match deployment {
         Deployment::Single(config) => config,
         _ if args.take_over => {
             let text = "--take-over moves one outbox at a time; add --member or --route";
@@ -35,7 +40,10 @@ pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Resul
     let section = &config.source.section;
     let refused = list_refused_sinks(global, &config);
     block_on(async {
-        let opened = migrate(&config, args, args.writer.as_deref()).await?;
+        let mut opened = migrate(&config, args, args.writer.as_deref()).await?;
+        if args.create_destinations {
+            opened.changes.extend(create_destinations(&config, args).await?);
+        }
         let partitions = list_open(&opened).await;
         let partitions = partitions.source_context("list partitions")?.len();
         let mut advice = opened.collect_advice().await;
@@ -75,6 +83,17 @@ pub(super) fn run(global: &GlobalArgs, args: &InitArgs, output: Output) -> Resul
         }
         Ok(ExitCode::SUCCESS)
     })
+}
+
+/// Creates the sinks' missing destinations, and returns a sentence for each.
+async fn create_destinations(config: &Config, args: &InitArgs) -> Result<Vec<String>> {
+    let mut all = Vec::new();
+    for sink in &config.sinks {
+        let name = format!("sink {}", sink.options.name);
+        let lines = sink.chosen.adapter.create_missing(&sink.chosen.section, &args.topic).await;
+        all.extend(lines.context(name.clone())?.iter().map(|line| format!("{name}: {line}")));
+    }
+    Ok(all)
 }
 
 /// Returns a notice for each sink whose settings the first release accepted but `run` refuses, such

@@ -18,6 +18,7 @@ mod log_status;
 mod migrate;
 mod pause;
 mod prepare;
+mod preview;
 mod probe;
 mod prune;
 mod remove;
@@ -63,6 +64,7 @@ pub(crate) fn run(cli: Cli, output: Output) -> Result<ExitCode> {
         Command::Status(args) => return status::run(&global, &args, output),
         Command::Doctor(args) => return doctor::run(&global, &args, output),
         Command::Probe(args) => return probe::run(&global, &args, output),
+        Command::Preview(args) => preview::run(&global, &args, output)?,
         Command::Tail(args) => tail::run(&global, &args, output.ending_with_reader())?,
         Command::DeadLetters(command) => return dead_letters::run(&global, command, output),
         Command::Control(command) => return control::run(&global, command, output),

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use postrider_core::{Error, Result, Secret, Unroutable};
-use postrider_encoding::Encoding;
+use postrider_encoding::{Encoding, MessageConfig};
 use postrider_settings::Settings;
 use postrider_settings::units::{KIB, MIB, TIMEOUTS};
 use postrider_transport::TlsConfig;
@@ -59,6 +59,9 @@ pub struct AwsConfig {
     pub encoding: Encoding,
     /// The `source` attribute of CloudEvents; by default `/postrider`.
     pub source: Option<String>,
+    /// The headers, names and body that the consumers expect.
+    #[setting(flatten)]
+    pub message: MessageConfig,
     /// Up to nine attributes that come first when a message has more than AWS's ten. Name those
     /// that filter policies read.
     #[setting(shape = Texts)]

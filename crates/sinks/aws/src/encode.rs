@@ -4,12 +4,14 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use postrider_core::Record;
+use postrider_core::{Record, Result};
 use postrider_encoding::{
-    CLOUD_EVENTS_PREFIX, Encoder, custom_headers, escape_header_name, format_rfc3339, trace_headers,
+    CLOUD_EVENTS_PREFIX, Composed, Composer, Encoder, HeaderRules, format_rfc3339, trace_headers,
 };
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
+
+use crate::config::AwsConfig;
 
 /// The most attributes that SQS allows in a message. SNS accepts more, but then drops the message
 /// when it delivers it raw to a queue.
@@ -19,9 +21,9 @@ pub(crate) const DATA_TYPE: &str = "String";
 /// The name of the attribute that holds, as a JSON object, the attributes that AWS would refuse.
 const PACKED: &str = "postrider-attributes";
 const MAX_GROUP_BYTES: usize = 128;
-/// The attribute names that an event's headers may not take. With either of the last two names,
-/// AWS's extended clients would read the body as an address in S3.
-const RESERVED: [&str; 4] = ["content-type", "ce-*", "ExtendedPayloadSize", "SQSLargePayloadSize"];
+/// The attribute names that an event's headers may not take; `names = "as-given"` frees the first.
+/// With either of the last two, AWS's extended clients would read the body as an address in S3.
+const ESCAPED: [&str; 4] = ["ce-*", "content-type", "ExtendedPayloadSize", "SQSLargePayloadSize"];
 
 /// One message of a batch.
 pub(crate) struct Entry {
@@ -39,8 +41,18 @@ impl Entry {
     }
 }
 
+pub(crate) fn build_composer(config: &AwsConfig) -> Result<Composer> {
+    let encoder = Encoder::from_settings(config.encoding, config.source.as_deref())?;
+    let rules = HeaderRules {
+        reserved: &ESCAPED[1..],
+        escaped: Some(&ESCAPED),
+        attribute_prefix: CLOUD_EVENTS_PREFIX,
+    };
+    Composer::new(encoder, &config.message, rules)
+}
+
 pub(crate) struct EntryEncoder {
-    pub encoder: Encoder,
+    pub composer: Composer,
     pub first_attributes: Vec<String>,
     pub is_fifo: bool,
     pub is_fair: bool,
@@ -50,10 +62,10 @@ pub(crate) struct EntryEncoder {
 }
 
 impl EntryEncoder {
-    pub(crate) fn encode(&self, record: &Record) -> Entry {
+    pub(crate) fn encode(&self, record: &Record) -> Result<Entry> {
         let event = &record.event;
         let id = event.id().to_string();
-        let message = self.encoder.encode(record);
+        let Composed { message, headers, .. } = self.composer.compose(record)?;
         let (body, body_encoding) = match std::str::from_utf8(&message.body) {
             Ok("") => ("-".to_owned(), Some("empty")),
             Ok(text) if is_xml_text(text) && !text.trim().is_empty() => (text.to_owned(), None),
@@ -75,8 +87,8 @@ impl EntryEncoder {
         for (name, value) in trace_headers(event) {
             add(name, &value);
         }
-        for (name, value) in custom_headers(event) {
-            add(&escape_header_name(name, &RESERVED), value);
+        for (name, value) in &headers {
+            add(name, value);
         }
         // With exactly ten attributes, leave out the time. An eleventh would push another attribute
         // into the packed JSON, where filter policies can't see it.
@@ -84,12 +96,12 @@ impl EntryEncoder {
             all.push(("postrider-time".to_owned(), format_rfc3339(record.appended_at)));
         }
         all.sort_by_key(|(name, _)| !self.first_attributes.contains(name));
-        Entry {
+        Ok(Entry {
             body,
             attributes: pack_attributes(all),
             group: (self.is_fifo || self.is_fair).then(|| encode_group(event.key().as_str())),
             deduplication_id: self.is_fifo.then(|| id + &self.id_suffix),
-        }
+        })
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_adapter::Observation::{self, AsAssumed, Inconclusive, Otherwise};
 use postrider_adapter::{
-    Assumptions, Checklist, CodeGroups, Declare, Experiment, ScratchSettings, SharedParts,
+    Assumptions, Checklist, CodeGroups, Declare, Experiment, Preview, ScratchSettings, SharedParts,
     SinkAdapter, skip_varying_destination,
 };
 use postrider_core::{Error, Outcome, PartitionId, Publish, Record, Result, Sink};
@@ -57,7 +57,7 @@ impl<C: SinkSettings> SinkAdapter for AwsKind<C> {
     }
 
     fn list_unshared_keys(&self, _: &Section) -> Option<&'static [&'static str]> {
-        Some(&["queue_url", "topic_arn", "source"])
+        Some(&["queue_url", "topic_arn", "source", "headers", "body"])
     }
 
     fn build_shared(
@@ -71,6 +71,16 @@ impl<C: SinkSettings> SinkAdapter for AwsKind<C> {
         let Target { region, endpoint, .. } = &sink.target;
         parts.share(&format!("{region} {endpoint:?}"), &mut sink.login);
         Ok(Arc::new(sink))
+    }
+
+    async fn preview(&self, section: &Section, record: &Record) -> Result<Preview> {
+        let mut sink = (self.create)(&C::read(section))?;
+        sink.encoder.id_suffix.extend(section.member().map(|member| format!("/{member}")));
+        let entry = sink.encoder.encode(record)?;
+        let mut properties = vec![(self.service.key, sink.target.render_address(&record.event)?)];
+        properties.extend(entry.group.map(|group| ("group", group)));
+        properties.extend(entry.deduplication_id.map(|id| ("deduplication_id", id)));
+        Ok(Preview { properties, headers: entry.attributes, body: Some(entry.body.into()) })
     }
 
     fn list_hosts(&self, section: &Section) -> Vec<String> {

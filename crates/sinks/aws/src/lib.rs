@@ -15,4 +15,5 @@ mod publish;
 mod target;
 
 pub use config::{AwsConfig, SnsConfig, SqsConfig};
+pub use postrider_encoding::{Encoding, MessageConfig, Names};
 pub use publish::AwsSink;

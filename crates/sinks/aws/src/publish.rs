@@ -13,7 +13,6 @@ use futures_util::future::join_all;
 use postrider_core::{
     Capabilities, Chain, Code, Error, Level, Notice, Outcome, Publish, Record, Result, Sink,
 };
-use postrider_encoding::Encoder;
 use postrider_settings::{Settings, SinkContext, SinkSettings};
 use postrider_transport::Reloading;
 use postrider_transport::outcomes::{Settled, sort_outcomes};
@@ -22,7 +21,7 @@ use tracing::instrument::WithSubscriber;
 
 use crate::codes;
 use crate::config::{AwsConfig, SnsConfig, SqsConfig};
-use crate::encode::{Entry, EntryEncoder};
+use crate::encode::{Entry, EntryEncoder, build_composer};
 use crate::error::{Cause, Failure};
 use crate::login::Login;
 use crate::target::Target;
@@ -82,8 +81,11 @@ impl AwsSink {
     fn new(target: Target, config: &AwsConfig, max_message_bytes: usize) -> Result<Self> {
         Ok(Self {
             encoder: EntryEncoder {
-                encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
-                first_attributes: config.first_attributes.clone(),
+                composer: build_composer(config)?,
+                // Existing consumers cannot unpack attributes, so the templated ones come first.
+                first_attributes: Vec::from_iter(
+                    config.first_attributes.iter().chain(config.message.headers.keys()).cloned(),
+                ),
                 is_fifo: target.is_fifo(),
                 is_fair: config.fair_queue,
                 id_suffix: String::new(),
@@ -99,7 +101,7 @@ impl AwsSink {
     /// Encodes a record, and puts it into the first batch that has room.
     fn add_to_batch(&self, batches: &mut Vec<Batch>, index: usize, record: &Record) -> Result<()> {
         let to = self.target.render_address(&record.event)?;
-        let entry = self.encoder.encode(record);
+        let entry = self.encoder.encode(record)?;
         let bytes = entry.count_bytes();
         let needed = bytes.max(record.event.payload().len() + ATTRIBUTE_BYTES);
         let limit = self.max_message_bytes;

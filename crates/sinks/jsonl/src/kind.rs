@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, Declare, FileContent, Finding, ScratchSettings, SharedParts, SinkAdapter,
+    Checklist, Declare, FileContent, Finding, Preview, ScratchSettings, SharedParts, SinkAdapter,
     examine_file,
 };
-use postrider_core::{Error, Result, Sink, codes};
+use postrider_core::{Error, PartitionId, Record, Result, Sink, codes};
 use postrider_settings::{Section, Settings, SinkContext};
 
 use crate::config::JsonlConfig;
+use crate::encode::LineEncoder;
 use crate::publish::JsonLines;
 
 /// `kind = "jsonl"`.
@@ -37,6 +38,14 @@ impl SinkAdapter for JsonlKind {
         let mut sink = Arc::new(JsonLines::new(&JsonlConfig::read(section), context.clock)?);
         parts.share("sink", &mut sink);
         Ok(sink)
+    }
+
+    async fn preview(&self, section: &Section, record: &Record) -> Result<Preview> {
+        let mut line = Vec::new();
+        LineEncoder::default().write(&mut line, &PartitionId::numbered(0, 1), record);
+        line.pop();
+        let path = JsonlConfig::read(section).path.display().to_string();
+        Ok(Preview { properties: vec![("path", path)], headers: Vec::new(), body: Some(line) })
     }
 
     async fn examine(&self, section: &Section, checklist: &mut Checklist, _: Duration) -> bool {

@@ -37,7 +37,7 @@ use rdkafka::error::RDKafkaErrorCode as Code;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::connect::Producer;
-use crate::encode::{RenderedTopic, TopicErrors, check_topic};
+use crate::encode::{Encoded, RenderedTopic, TopicErrors, check_topic};
 use crate::error::{
     add_evidence, client_limit_error, delivery_error, fatal_error, is_batch_wide, is_missing,
     is_size, too_large_error,
@@ -60,6 +60,7 @@ pub(crate) struct Call<'a> {
     pub(crate) records: &'a [Record],
     /// The topic of each record.
     pub(crate) topics: Vec<RenderedTopic>,
+    pub(crate) encoded: Vec<Option<Encoded<'a>>>,
     pub(crate) topic_errors: TopicErrors,
     /// The end of the sending time. After it, no key starts its next event.
     pub(crate) until: Instant,
@@ -76,6 +77,10 @@ struct FailedEvent {
 }
 
 impl Call<'_> {
+    pub(crate) fn encoded(&self, index: usize) -> &Encoded<'_> {
+        self.encoded[index].as_ref().expect("every event with a usable topic was encoded")
+    }
+
     /// Sends each key's events in order, up to the first that fails. Returns each event's outcome.
     pub(crate) async fn send(&self) -> Vec<Outcome> {
         let mut state = CallState::new(self);
@@ -129,7 +134,7 @@ impl Call<'_> {
         if !is_size(code) {
             return Err(self.explain_failure(&producer, topic, code));
         }
-        let bytes = estimate_bytes(record, &sink.encoder.encode(record));
+        let bytes = estimate_bytes(record, self.encoded(index));
         if let Some(limit) = sink.login.find_record_limit().filter(|limit| bytes > *limit) {
             return Err(client_limit_error(bytes, limit));
         }
@@ -259,8 +264,7 @@ impl<'a> CallState<'a> {
             };
             let mut ticket = self.reports.issue_ticket(index);
             ticket.is_urgent = self.next_of_key[index].is_some();
-            let message = sink.encoder.encode(&records[index]);
-            let outgoing = sink.build_record(&records[index], topic, &message);
+            let outgoing = sink.build_record(&records[index], topic, self.call.encoded(index));
             let producer = Arc::clone(&self.producer);
             match producer.send_for(outgoing, ticket) {
                 Ok(()) => {

@@ -27,5 +27,17 @@ postrider_core::codes! {
         Delivery Problem KAFKA_IN_SYNC "kafka.in-sync"
             "events wait until enough brokers confirm them"
             => "start the brokers that are down; kafka-topics --describe shows which are in sync";
+        Delivery Problem REGISTRY_UNAVAILABLE "registry.unavailable"
+            "events wait until the schema registry answers, unless their schema is known"
+            => "start the registry, or correct registry_url and registry_ca_file";
+        Delivery Problem REGISTRY_LOGIN "registry.login"
+            "events wait while the schema registry refuses the login"
+            => "correct registry_user and registry_password, or grant the rights on the subject";
+        Delivery Problem REGISTRY_SCHEMA "registry.schema"
+            "a subject's events wait while the registry lacks or refuses their schema"
+            => "register the schema, or relax the subject's compatibility level";
+        Delivery Problem REGISTRY_MISMATCH "registry.mismatch"
+            "consumers could not read these events, so they are parked"
+            => "register a schema that the events fit and requeue them, or skip them";
     }
 }

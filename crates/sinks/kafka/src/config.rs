@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use postrider_core::{Error, Result, Secret, Unroutable};
-use postrider_encoding::Encoding;
+use postrider_encoding::{Encoding, MessageConfig};
 use postrider_settings::units::{TIMEOUTS, to_millis};
 use postrider_settings::{Settings, choices};
 use postrider_transport::{AuthConfig, TlsConfig};
 
 use crate::encode::find_topic_name_problem;
 use crate::overrides;
+use crate::registry_config::RegistryConfig;
 
 /// The longest `transactions` name. With a partition's name it stays far below Kafka's limit.
 const MAX_TRANSACTIONS_BYTES: usize = 200;
@@ -99,6 +100,12 @@ pub struct KafkaConfig {
     pub encoding: Encoding,
     /// The `source` attribute of CloudEvents; by default `/postrider`.
     pub source: Option<String>,
+    /// The headers, names and body that the consumers expect.
+    #[setting(flatten)]
+    pub message: MessageConfig,
+    /// The schema registry whose clients read the records.
+    #[setting(flatten)]
+    pub registry: RegistryConfig,
     /// How long to wait for a confirmation, including the client's retries, before the event is
     /// sent again.
     ///
@@ -130,6 +137,15 @@ impl KafkaConfig {
                 .with_key("sasl"));
         }
         self.tls.check()?;
+        self.registry.check()?;
+        if self.registry.registry_url.is_some() && self.encoding == Encoding::CloudEventsStructured
+        {
+            return Err(Error::permanent(
+                "encoding: a registry's clients cannot read this encoding",
+            )
+            .with_remedy("use \"plain\" or \"cloudevents-binary\"")
+            .with_key("encoding"));
+        }
         if let Some(name) = &self.transactions {
             let is_name = (1..=MAX_TRANSACTIONS_BYTES).contains(&name.len());
             if !is_name || name.chars().any(char::is_control) {

@@ -71,7 +71,7 @@ pub(crate) struct OutgoingRecord<'a> {
     pub(crate) topic: &'a str,
     /// `None` lets the client's partitioner choose by the key.
     pub(crate) partition: Option<i32>,
-    pub(crate) key: &'a str,
+    pub(crate) key: &'a [u8],
     /// The record's value. `None` makes the record a tombstone.
     pub(crate) value: Option<&'a [u8]>,
     pub(crate) headers: OwnedHeaders,
@@ -355,7 +355,7 @@ impl Producer {
 
     fn enqueue(&self, outgoing: OutgoingRecord<'_>, target: ReportTarget) -> SendResult {
         let mut record = BaseRecord::with_opaque_to(outgoing.topic, Box::new(target))
-            .key(outgoing.key.as_bytes())
+            .key(outgoing.key)
             .headers(outgoing.headers);
         record.payload = outgoing.value;
         record.timestamp = outgoing.time_ms;
@@ -451,7 +451,7 @@ mod tests {
         let outgoing = || OutgoingRecord {
             topic: "orders",
             partition: None,
-            key: "k",
+            key: b"k",
             value: Some(b"{}"),
             headers: OwnedHeaders::new(),
             time_ms: None,

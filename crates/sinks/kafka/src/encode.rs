@@ -6,11 +6,15 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use postrider_core::{Error, Record, Result};
 use postrider_encoding::{
-    Escape, Message, Template, custom_headers, escape_header_name, format_rfc3339, trace_headers,
+    Composed, Composer, Encoder, Escape, HeaderRules, Message, Template, trace_headers,
+    write_rfc3339,
 };
 use rdkafka::message::{Header, OwnedHeaders};
+
+use crate::config::KafkaConfig;
 
 /// Prefix of CloudEvents attributes (Kafka protocol binding 1.0.2, 3.2.3.1).
 const CLOUD_EVENTS_PREFIX: &str = "ce_";
@@ -18,22 +22,40 @@ const CONTENT_TYPE: &str = "content-type";
 /// Longest name of a topic (Kafka: `Topic.java`).
 const MAX_TOPIC_BYTES: usize = 249;
 
+/// What an event's record holds.
+pub(crate) struct Encoded<'a> {
+    /// The record's key, if a schema registry makes it differ from the event's.
+    pub(crate) key: Option<Bytes>,
+    pub(crate) composed: Composed<'a>,
+}
+
+pub(crate) fn build_composer(config: &KafkaConfig) -> Result<Composer> {
+    let encoder = Encoder::from_settings(config.encoding, config.source.as_deref())?;
+    let rules = HeaderRules {
+        reserved: &[CONTENT_TYPE],
+        escaped: Some(&["ce_*", CONTENT_TYPE]),
+        attribute_prefix: CLOUD_EVENTS_PREFIX,
+    };
+    Composer::new(encoder, &config.message, rules)
+}
+
 /// Returns the headers of an event's record.
-pub(crate) fn build_headers(record: &Record, message: &Message) -> OwnedHeaders {
+pub(crate) fn build_headers(record: &Record, composed: &Composed<'_>) -> OwnedHeaders {
+    let message = &composed.message;
     let event = &record.event;
     let add = |headers: OwnedHeaders, (key, value): (&str, &str)| {
         headers.insert(Header { key, value: Some(value) })
     };
     let mut id = [0; 36];
-    let time = format_rfc3339(record.appended_at);
+    let mut time = [0; 24];
     let own = [
         ("postrider-id", &*event.id().as_uuid().hyphenated().encode_lower(&mut id)),
         ("postrider-topic", event.topic().as_str()),
         ("postrider-type", event.event_type().as_str()),
-        ("postrider-time", &time),
+        ("postrider-time", write_rfc3339(record.appended_at, &mut time)),
         (CONTENT_TYPE, &message.content_type),
     ];
-    let capacity = own.len() + message.attributes.len() + event.headers().iter().len();
+    let capacity = own.len() + message.attributes.len() + composed.headers.len();
     let mut headers = own.into_iter().fold(OwnedHeaders::new_with_capacity(capacity), add);
     for (attribute, value) in &message.attributes {
         headers = add(headers, (&[CLOUD_EVENTS_PREFIX, attribute].concat(), value));
@@ -41,15 +63,15 @@ pub(crate) fn build_headers(record: &Record, message: &Message) -> OwnedHeaders 
     for (name, value) in trace_headers(event) {
         headers = add(headers, (name, &value));
     }
-    for (name, value) in custom_headers(event) {
-        headers = add(headers, (&escape_header_name(name, &["ce_*", CONTENT_TYPE]), value));
+    for (name, value) in &composed.headers {
+        headers = add(headers, (name, value));
     }
     headers
 }
 
 /// Returns whether the record's value is null, which makes compaction remove the key.
 pub(crate) fn is_tombstone(message: &Message) -> bool {
-    message.body.is_empty() && message.content_type == "application/x-tombstone"
+    postrider_encoding::is_tombstone(&message.content_type, &message.body)
 }
 
 /// The topic of an event's record, or a `Permanent` error if the name is invalid or is that of the
@@ -134,7 +156,7 @@ mod tests {
     use postrider_core::{
         ContentType, EventId, EventType, Headers, Key, NewEvent, Position, Topic, TraceContext,
     };
-    use postrider_encoding::{Encoder, Encoding, EventSource};
+    use postrider_encoding::Encoding;
     use rdkafka::message::Headers as _;
 
     const SPAN: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
@@ -158,7 +180,8 @@ mod tests {
         .identified(|| EventId::from_uuid(Default::default()));
         let appended_at = postrider_core::Timestamp::from_millis(1_672_671_845_678);
         let record = Record { position: Position::START, appended_at, event };
-        let message = Encoder::new(encoding, EventSource::default()).encode(&record);
+        let composer = build_composer(&KafkaConfig::new("a:1").encoding(encoding)).expect("valid");
+        let message = composer.compose(&record).expect("valid");
         let text = |value: Option<&[u8]>| String::from_utf8(value.expect("one").into()).unwrap();
         let headers = super::build_headers(&record, &message);
         headers.iter().map(|one| (one.key.to_owned(), text(one.value))).collect()

@@ -23,9 +23,10 @@ const UNKNOWN: &str = "the event may or may not be stored";
 
 /// Returns the error for an event whose topic does not exist.
 pub(crate) fn unroutable_error(how: Unroutable, topic: &str) -> Error {
-    let error = how
-        .to_error(format!("the topic {topic} does not exist"))
-        .with_remedy("create it, or set create_topics = true");
+    let error = how.to_error(format!("the topic {topic} does not exist")).with_remedy(
+        "create it, for example with postrider init --create-destinations; create_topics works \
+             only with the brokers' auto.create.topics.enable",
+    );
     add_evidence(error, Code::UnknownTopicOrPartition).with_code(codes::SINK_DESTINATION)
 }
 

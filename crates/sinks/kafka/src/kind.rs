@@ -5,14 +5,18 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, Outcome, ScratchSettings, SharedParts, SinkAdapter,
+    Checklist, CodeGroups, Declare, Outcome, Preview, ScratchSettings, SharedParts, SinkAdapter,
     skip_varying_destination,
 };
-use postrider_core::{Result, Sink, Step};
+use postrider_core::{Error, Record, Result, Sink, Step, Topic};
 use postrider_settings::{Section, Settings, SinkContext, SinkSettings};
+use rdkafka::message::Headers;
+use tokio::time::Instant;
 
 use crate::codes;
 use crate::config::KafkaConfig;
+use crate::create::create_topics;
+use crate::encode::{TopicErrors, render_topics};
 use crate::login::parse_host;
 use crate::sink::Kafka;
 
@@ -33,7 +37,10 @@ impl SinkAdapter for KafkaKind {
 
     /// Sinks with `transactions` share nothing: such a producer serves one partition of one outbox.
     fn list_unshared_keys(&self, section: &Section) -> Option<&'static [&'static str]> {
-        KafkaConfig::read(section).transactions.is_none().then_some(&["topic", "source"])
+        KafkaConfig::read(section)
+            .transactions
+            .is_none()
+            .then_some(&["topic", "source", "headers", "body"])
     }
 
     /// Shares the login and the main producer. The producer that resends refused events one by one
@@ -47,7 +54,46 @@ impl SinkAdapter for KafkaKind {
         let config = KafkaConfig::read(section);
         let mut sink = Kafka::with_login(&config, |login| parts.share("login", login))?;
         parts.share("producer", &mut sink.main);
+        #[cfg(feature = "schema-registry")]
+        if let Some(registry) = &mut sink.registry {
+            parts.share("registry", registry);
+        }
         Ok(Arc::new(sink))
+    }
+
+    async fn preview(&self, section: &Section, record: &Record) -> Result<Preview> {
+        let mut config = KafkaConfig::read(section);
+        config.registry.registry_register &= config.registry.registry_url.is_none();
+        let sink = Kafka::new(&config)?;
+        let records = std::slice::from_ref(record);
+        let mut topics = render_topics(&sink.topic, records, &sink.notes_topic);
+        let until = Instant::now() + config.timeout;
+        let encoded = sink.encode_all(records, &mut topics, &TopicErrors::new(), until).await;
+        let topic = topics.remove(0)?;
+        let encoded = encoded[0].as_ref().expect("every event with a usable topic was encoded");
+        let outgoing = sink.build_record(record, &topic, encoded);
+        let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+        let headers = outgoing.headers.iter();
+        let headers = headers.map(|it| (it.key.into(), text(it.value.unwrap_or_default())));
+        Ok(Preview {
+            properties: vec![("topic", topic.to_string()), ("key", text(outgoing.key))],
+            headers: headers.collect(),
+            body: outgoing.value.map(|value| value.to_vec()),
+        })
+    }
+
+    async fn create_missing(&self, section: &Section, topics: &[Topic]) -> Result<Vec<String>> {
+        let config = KafkaConfig::read(section).create_topics(false);
+        let fill = |topic: &Topic| config.topic.replace("{topic}", topic.as_str());
+        let mut names = std::collections::BTreeSet::from_iter(topics.iter().map(fill));
+        names.extend(topics.is_empty().then(|| config.topic.clone()));
+        if names.iter().any(|name| name.contains('{')) {
+            return Err(Error::permanent("the topic's name depends on the event").with_remedy(
+                "name the events' topics with --topic; other placeholders cannot be filled in",
+            ));
+        }
+        names.extend(config.transactions.as_ref().map(|_| config.transactions_topic.clone()));
+        create_topics(&Kafka::new(&config)?, names).await
     }
 
     fn creating_key(&self) -> Option<&'static str> {
@@ -79,7 +125,21 @@ impl SinkAdapter for KafkaKind {
 
     fn plan_probe_to(&self, _: &str, to: &str) -> Result<ScratchSettings> {
         // A probe with the relay's transactional id would fence the relay.
-        let unset = &["create_topics", "transactions"];
+        // The test events fit no schema, so the probe leaves the registry out.
+        let unset = &[
+            "create_topics",
+            "transactions",
+            "registry_url",
+            "registry_user",
+            "registry_password",
+            "registry_token_url",
+            "registry_scope",
+            "registry_headers",
+            "registry_ca_file",
+            "registry_subjects",
+            "registry_record",
+            "registry_register",
+        ];
         Ok(ScratchSettings::new(&[("topic", to)], unset).remaining_in("kafka", to))
     }
 }

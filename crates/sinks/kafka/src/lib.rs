@@ -10,6 +10,8 @@ pub mod codes;
 mod committed;
 mod config;
 mod connect;
+#[cfg(feature = "kind")]
+mod create;
 mod encode;
 mod error;
 mod gapless;
@@ -20,6 +22,9 @@ mod login;
 mod missing;
 mod overrides;
 mod publish;
+#[cfg(feature = "schema-registry")]
+mod registry;
+mod registry_config;
 mod reports;
 mod results;
 mod run;
@@ -30,5 +35,7 @@ mod wait;
 
 pub use config::{KafkaConfig, RecordTime, Sasl};
 pub use postrider_core::Unroutable;
+pub use postrider_encoding::{Encoding, MessageConfig, Names};
 pub use postrider_transport::{AuthConfig, AuthMethod, TlsConfig};
+pub use registry_config::{RegistryConfig, Subjects};
 pub use sink::Kafka;

@@ -44,6 +44,10 @@ impl Kafka {
         if let Some(error) = self.topic_error(&producer, topic.unwrap_or_default(), &found) {
             return Err(start_error(&error));
         }
+        #[cfg(feature = "schema-registry")]
+        if let Some(registry) = &self.registry {
+            registry.check().await.map_err(|error| start_error(&error))?;
+        }
         let mut notices = Vec::new();
         if self.transactions.is_none() && self.login.allows_runs() && !producer.is_apache_kafka() {
             notices.push(codes::KAFKA_PIPELINING.notice(
@@ -84,15 +88,19 @@ impl Sink for Kafka {
             Ok(producer) => producer,
             Err(error) => return fail_call(records, &error),
         };
-        let topics = render_topics(&self.topic, records, &self.notes_topic);
+        let mut topics = render_topics(&self.topic, records, &self.notes_topic);
         let topic_errors = match self.check_all_topics(&producer, &topics).await {
             Ok(topic_errors) => topic_errors,
             Err(error) => return fail_call(records, &error),
         };
+        // A slow schema registry gets half of the time, so that the other events are still sent.
+        let encoding_until = Instant::now() + batch.sending_time() / 2;
+        let encoded = self.encode_all(records, &mut topics, &topic_errors, encoding_until).await;
         if let Some(transactions) = &self.transactions {
-            let events = records.iter().zip(&topics);
-            let events =
-                events.map(|(record, topic)| self.prepare_event(record, topic, &topic_errors));
+            let events = records.iter().zip(&topics).zip(&encoded);
+            let events = events.map(|((record, topic), encoded)| {
+                self.prepare_event(record, topic, &topic_errors, encoded.as_ref())
+            });
             let sent = transactions.publish(batch.partition(), events.collect(), until).await;
             forget_failed(&producer, &transactions.topic, &topics, &sent);
             return sent;
@@ -102,7 +110,9 @@ impl Sink for Kafka {
         // stops them when the call ends.
         let own = OpenRuns::default();
         let open_runs = batch.state().unwrap_or(&own);
-        Call { sink: self, producer, records, topics, topic_errors, until, open_runs }.send().await
+        Call { sink: self, producer, records, topics, encoded, topic_errors, until, open_runs }
+            .send()
+            .await
     }
 
     /// Checks the brokers, and the topic if it is the same for all events. Publishes nothing.

@@ -93,9 +93,10 @@ impl Run {
     ) -> bool {
         let producer = &self.guard.producer;
         let Some(_no_purge) = producer.delay_retirement() else { return false };
-        for record in indexes.iter().map(|index| &call.records[*index]) {
-            let message = call.sink.encoder.encode(record);
-            let mut outgoing = call.sink.build_record(record, topic, &message);
+        for &index in indexes {
+            let record = &call.records[index];
+            let encoded = call.encoded(index);
+            let mut outgoing = call.sink.build_record(record, topic, encoded);
             outgoing.partition = partition;
             self.enqueue_error =
                 producer.send_for(outgoing, self.reports.issue_ticket(self.sent.len())).err();
@@ -103,7 +104,7 @@ impl Run {
                 break;
             }
             self.sent.push((record.event.id(), None));
-            self.largest_bytes = self.largest_bytes.max(estimate_bytes(record, &message));
+            self.largest_bytes = self.largest_bytes.max(estimate_bytes(record, encoded));
             self.guard.is_reported = false;
         }
         if self.enqueue_error == Some(Code::UnknownPartition) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use postrider_core::{Error, Record, Result, Unroutable};
-use postrider_encoding::{Encoder, Message, Template};
+use postrider_encoding::{Composer, Template};
 use postrider_transport::SharedConnection;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -15,8 +15,8 @@ use tokio::time::Instant;
 use crate::config::{KafkaConfig, RecordTime};
 use crate::connect::{OutgoingRecord, Producer};
 use crate::encode::{
-    RenderedTopic, TopicErrors, build_headers, check_topic, find_topic_problem, is_tombstone,
-    list_topics,
+    Encoded, RenderedTopic, TopicErrors, build_composer, build_headers, check_topic,
+    find_topic_problem, is_tombstone, list_topics,
 };
 use crate::error::{delivery_error, throttle_error, unroutable_error};
 use crate::gapless::Gapless;
@@ -48,7 +48,9 @@ pub struct Kafka {
     /// The transactions topic. No event may go there, even if this sink has no transactions,
     /// because another sink may record its committed event ids there.
     pub(crate) notes_topic: String,
-    pub(crate) encoder: Encoder,
+    composer: Composer,
+    #[cfg(feature = "schema-registry")]
+    pub(crate) registry: Option<Arc<crate::registry::Registry>>,
     record_time: RecordTime,
     unroutable: Unroutable,
     missing: MissingTopics,
@@ -92,7 +94,9 @@ impl Kafka {
             login,
             topic,
             notes_topic,
-            encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
+            composer: build_composer(config)?,
+            #[cfg(feature = "schema-registry")]
+            registry: crate::registry::Registry::new(config)?,
             record_time: config.record_time,
             unroutable: config.unroutable,
             missing: MissingTopics::default(),
@@ -178,19 +182,55 @@ impl Kafka {
         }
     }
 
+    /// Encodes the events of a call. An event that cannot be sent gets `None`, and its entry in
+    /// `topics` or `errors` says why.
+    #[cfg_attr(
+        not(feature = "schema-registry"),
+        expect(unused_variables, reason = "only a registry needs the topic and time")
+    )]
+    pub(crate) async fn encode_all<'a>(
+        &'a self,
+        records: &'a [Record],
+        topics: &mut [RenderedTopic],
+        errors: &TopicErrors,
+        until: Instant,
+    ) -> Vec<Option<Encoded<'a>>> {
+        #[cfg(feature = "schema-registry")]
+        let mut framer = self.registry.as_ref().map(|registry| registry.begin(until));
+        let mut all = Vec::with_capacity(records.len());
+        for (record, topic) in records.iter().zip(topics) {
+            let Ok(name) = check_topic(topic, errors) else {
+                all.push(None);
+                continue;
+            };
+            let encoded = self.composer.compose(record);
+            let encoded = encoded.map(|composed| Encoded { key: None, composed });
+            #[cfg(feature = "schema-registry")]
+            let encoded = match (&mut framer, encoded) {
+                (Some(framer), Ok(mut encoded)) => {
+                    framer.frame(name, &record.event, &mut encoded).await.map(|()| encoded)
+                }
+                (_, encoded) => encoded,
+            };
+            all.push(encoded.map_err(|error| *topic = Err(error)).ok());
+        }
+        all
+    }
+
     /// Builds the record for an event.
     pub(crate) fn build_record<'l>(
         &self,
         record: &'l Record,
         topic: &'l str,
-        message: &'l Message,
+        Encoded { key, composed }: &'l Encoded<'_>,
     ) -> OutgoingRecord<'l> {
+        let message = &composed.message;
         OutgoingRecord {
             topic,
             partition: None,
-            key: record.event.key().as_str(),
+            key: key.as_deref().unwrap_or(record.event.key().as_str().as_bytes()),
             value: (!is_tombstone(message)).then_some(&message.body),
-            headers: build_headers(record, message),
+            headers: build_headers(record, composed),
             time_ms: self.time_ms(record),
         }
     }
@@ -208,16 +248,19 @@ impl Kafka {
         record: &Record,
         topic: &RenderedTopic,
         errors: &TopicErrors,
+        encoded: Option<&Encoded<'_>>,
     ) -> PreparedEvent {
-        let message = self.encoder.encode(record);
+        let composed = encoded.map(|encoded| &encoded.composed);
+        let message = composed.map(|composed| &composed.message);
         PreparedEvent {
             id: record.event.id(),
             key: record.event.key().as_str().to_owned(),
             topic: check_topic(topic, errors).cloned(),
-            headers: build_headers(record, &message),
+            framed_key: encoded.and_then(|encoded| encoded.key.clone()),
+            headers: composed.map(|composed| build_headers(record, composed)).unwrap_or_default(),
             time_ms: self.time_ms(record),
-            bytes: estimate_bytes(record, &message),
-            body: (!is_tombstone(&message)).then_some(message.body),
+            bytes: encoded.map_or(0, |encoded| estimate_bytes(record, encoded)),
+            body: message.filter(|it| !is_tombstone(it)).map(|message| message.body.clone()),
         }
     }
 }
@@ -238,8 +281,9 @@ impl Drop for InFlightGuard {
 }
 
 /// Estimates the size of an event's record in bytes.
-pub(crate) fn estimate_bytes(record: &Record, message: &Message) -> usize {
-    let own = record.event.headers().iter().map(|(name, value)| name.len() + value.len());
+pub(crate) fn estimate_bytes(record: &Record, encoded: &Encoded<'_>) -> usize {
+    let message = &encoded.composed.message;
+    let own = encoded.composed.headers.iter().map(|(name, value)| name.len() + value.len());
     let attributes = message.attributes.iter().map(|(name, value)| name.len() + value.len());
     record.event.key().as_str().len()
         + message.body.len()

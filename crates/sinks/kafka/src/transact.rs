@@ -52,6 +52,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 pub(crate) struct PreparedEvent {
     pub(crate) id: EventId,
     pub(crate) key: String,
+    /// The record's key, if a schema registry makes it differ from the event's.
+    pub(crate) framed_key: Option<Bytes>,
     pub(crate) topic: Result<Arc<str>>,
     /// The record's value. `None` makes the record a tombstone.
     pub(crate) body: Option<Bytes>,
@@ -277,7 +279,7 @@ impl TransactionCall<'_> {
         OutgoingRecord {
             topic: &self.shared.topic,
             partition: Some(NOTES_PARTITION),
-            key: &self.shared.scope,
+            key: self.shared.scope.as_bytes(),
             value: Some(note),
             headers: OwnedHeaders::new(),
             time_ms: None,
@@ -378,7 +380,7 @@ impl TransactionCall<'_> {
             let outgoing = OutgoingRecord {
                 topic,
                 partition: None,
-                key: &event.key,
+                key: event.framed_key.as_deref().unwrap_or(event.key.as_bytes()),
                 value: event.body.as_deref(),
                 headers: event.headers.clone(),
                 time_ms: event.time_ms,

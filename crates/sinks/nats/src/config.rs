@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use postrider_core::{Error, Result, RetryPolicy, Secret, Unroutable};
-use postrider_encoding::Encoding;
+use postrider_encoding::{Encoding, MessageConfig};
 use postrider_settings::Settings;
 use postrider_settings::units::TIMEOUTS;
 use postrider_transport::TlsConfig;
@@ -55,6 +55,9 @@ pub struct NatsConfig {
     pub encoding: Encoding,
     /// The `source` attribute of CloudEvents; by default `/postrider`.
     pub source: Option<String>,
+    /// The headers, names and body that the consumers expect.
+    #[setting(flatten)]
+    pub message: MessageConfig,
     /// How long to wait for an acknowledgement before the event is sent again.
     #[setting(default = "5s", range = TIMEOUTS, was = "timeout_ms")]
     pub timeout: Duration,

@@ -1,12 +1,17 @@
 //! Builds the headers of an event's NATS message, and checks its subject.
 //!
-//! Invariant: every text from an event is percent-encoded, so that it arrives as it was appended,
-//! can neither end a header nor start another, and adds no wildcard or level to a subject.
+//! Invariant: no text from an event can end a header or start another, add a wildcard to a subject,
+//! or name one of the server's own subjects.
 
 use bytes::Bytes;
 use postrider_core::{Error, Record, Result};
-use postrider_encoding::{Message, encode_header_value, write_http_headers, write_rfc3339};
+use postrider_encoding::{
+    CLOUD_EVENTS_PREFIX, Composed, Composer, Encoder, HeaderRules, encode_header_value,
+    write_http_headers, write_rfc3339,
+};
 use uuid::Uuid;
+
+use crate::config::NatsConfig;
 
 /// The capacity to reserve for the headers of a typical event, in bytes.
 const USUAL_HEADER_BYTES: usize = 320;
@@ -17,6 +22,22 @@ const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
 /// The first line of the headers. The server's own headers must follow it directly, because NATS
 /// 2.9 overlooks a header whose name occurs in an earlier value.
 const VERSION_LINE: &str = "NATS/1.0\r\n";
+/// The headers that the sink writes, or that the server or its clients act on.
+const RESERVED: [&str; 4] = ["content-type", "nats-*", "kv-operation", "status"];
+
+pub(crate) fn build_composer(config: &NatsConfig) -> Result<Composer> {
+    let encoder = Encoder::from_settings(config.encoding, config.source.as_deref())?;
+    let rules =
+        HeaderRules { reserved: &RESERVED, escaped: None, attribute_prefix: CLOUD_EVENTS_PREFIX };
+    Composer::new(encoder, &config.message, rules)
+}
+
+/// Returns whether a topic or type can stand in a subject without being escaped.
+pub(crate) fn is_legal_name(name: &str) -> bool {
+    !name.starts_with('$')
+        && !name.contains(|c: char| c.is_whitespace() || c == '*' || c == '>')
+        && !name.split('.').any(str::is_empty)
+}
 
 /// An encoded event that is sent together with other events of its key.
 pub(crate) struct EncodedEvent {
@@ -77,11 +98,11 @@ pub(crate) fn add_member_to_id(headers: &mut String, member: &str) {
 ///
 /// # Errors
 /// `Permanent` if a name or value has a character that a header cannot hold. An event's own texts
-/// never do, because they are percent-encoded.
+/// never do, because they have no line breaks.
 pub(crate) fn write_headers(
     text: &mut String,
     record: &Record,
-    message: &Message,
+    Composed { message, headers, .. }: &Composed<'_>,
     stream: Option<&str>,
 ) -> Result<()> {
     text.clear();
@@ -110,6 +131,7 @@ pub(crate) fn write_headers(
     if !message.attributes.is_empty() {
         insert("ce-datacontenttype", &encode_header_value(&message.content_type))?;
     }
+    headers.iter().try_for_each(|(name, value)| insert(name, value))?;
     text.push_str("\r\n");
     Ok(())
 }

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, Outcome, ScratchSettings, SharedParts, SinkAdapter,
+    Checklist, CodeGroups, Declare, Outcome, Preview, ScratchSettings, SharedParts, SinkAdapter,
     TlsEndpoint, TlsPreamble, skip_varying_destination,
 };
-use postrider_core::{Error, Result, Sink, Step};
+use postrider_core::{Error, EventId, EventType, Key, NewEvent, Record, Result, Sink, Step, Topic};
 use postrider_settings::{Section, Settings, SinkContext};
 use serde::de::IgnoredAny;
 use serde_json::json;
@@ -17,6 +17,7 @@ use crate::codes;
 use crate::config::NatsConfig;
 use crate::connect::{Connection, StreamNames};
 use crate::error::RequestError;
+use crate::named_stream::STREAM_NOT_FOUND;
 use crate::sink::Nats;
 
 /// `kind = "nats"`.
@@ -35,7 +36,7 @@ impl SinkAdapter for NatsKind {
     }
 
     fn list_unshared_keys(&self, _: &Section) -> Option<&'static [&'static str]> {
-        Some(&["subject", "stream", "source"])
+        Some(&["subject", "stream", "source", "headers", "body"])
     }
 
     fn build_shared(
@@ -49,6 +50,41 @@ impl SinkAdapter for NatsKind {
         parts.share("connection", &mut sink.connection);
         parts.share("announced", &mut sink.announced);
         Ok(Arc::new(sink))
+    }
+
+    async fn preview(&self, section: &Section, record: &Record) -> Result<Preview> {
+        let mut sink = Nats::new(&NatsConfig::read(section))?;
+        sink.member = section.member().map(str::to_owned);
+        // A connected sink sends no `Nats-Expected-Stream` for a subject that its stream takes.
+        sink.stream = None;
+        let mut text = String::new();
+        let (subject, body) = sink.encode(record, &mut text)?;
+        let pairs = text.lines().filter_map(|line| line.split_once(": "));
+        let headers = pairs.map(|(name, value)| (name.into(), value.into())).collect();
+        Ok(Preview { properties: vec![("subject", subject)], headers, body: Some(body.into()) })
+    }
+
+    async fn create_missing(&self, section: &Section, topics: &[Topic]) -> Result<Vec<String>> {
+        let config = NatsConfig::read(section);
+        let Some(name) = &config.stream else {
+            return Err(Error::permanent("the stream has no name").with_remedy("set `stream`"));
+        };
+        let connection = connect(section).await?;
+        let failed =
+            |cause| Error::transient(format!("create the stream {name}")).with_source(cause);
+        match connection.describe_stream(name).await {
+            Ok(_) => return Ok(vec![format!("the stream {name} exists, and was not changed")]),
+            Err(RequestError::Refused(error)) if error.code == STREAM_NOT_FOUND => {}
+            Err(cause) => return Err(failed(cause)),
+        }
+        let subjects = list_filters(&config, topics)?;
+        let request = json!({ "name": name, "subjects": subjects }).to_string();
+        let operation = format!("STREAM.CREATE.{name}");
+        connection.call_api::<IgnoredAny>(&operation, request.into()).await.map_err(failed)?;
+        let subjects = subjects.join(", ");
+        Ok(vec![format!(
+            "created the stream {name} for {subjects}, with one replica and no limits"
+        )])
     }
 
     fn describe_dropping(&self, _: &Section) -> Option<String> {
@@ -128,6 +164,26 @@ fn to_filter(subject: &str) -> Option<String> {
     match subject.split_once('{') {
         Some((fixed, _)) => fixed.rsplit_once('.').map(|(tokens, _)| format!("{tokens}.>")),
         None => Some(subject.to_owned()),
+    }
+}
+
+/// Returns the subjects of a new stream. They depend on `topics` only if the sink's subject has no
+/// fixed first token.
+fn list_filters(config: &NatsConfig, topics: &[Topic]) -> Result<Vec<String>> {
+    let escaper = Nats::new(&config.clone().subject("{topic}"))?;
+    let mut filters = Vec::new();
+    for topic in topics {
+        let event = NewEvent::builder(Key::new("k")?, topic.clone(), EventType::new("t")?);
+        let event = event.build()?.identified(|| EventId::from_uuid(uuid::Uuid::nil()));
+        let topic = escaper.render_subject(&event)?;
+        filters.extend(to_filter(&config.subject.replace("{topic}", &topic)));
+    }
+    match to_filter(&config.subject) {
+        Some(filter) => Ok(vec![filter]),
+        None if !filters.is_empty() => Ok(filters),
+        None => Err(Error::permanent("the stream's subjects depend on the events").with_remedy(
+            "name the topics with --topic, or begin `subject` with a word: \"events.{topic}\"",
+        )),
     }
 }
 

@@ -30,5 +30,6 @@ mod wire;
 
 pub use config::NatsConfig;
 pub use postrider_core::Unroutable;
+pub use postrider_encoding::{Encoding, MessageConfig, Names};
 pub use postrider_transport::TlsConfig;
 pub use sink::Nats;

@@ -9,19 +9,19 @@
 use std::sync::{PoisonError, RwLock};
 
 use postrider_core::{Error, Record, Result};
-use postrider_encoding::{Escape, Template};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::connect::Connection;
 use crate::error::RequestError;
 use crate::guard::{ASK_AGAIN_AFTER, INSPECT_TIMEOUT, SETTINGS_TTL};
+use crate::sink::Nats;
 
 /// This many failed inspections in a row count as a missing permission to inspect the stream,
 /// because for some logins the server stays silent instead of refusing.
 const MAX_FAILURES: u32 = 3;
 /// JetStream's code for a stream that does not exist.
-const STREAM_NOT_FOUND: u64 = 10_059;
+pub(crate) const STREAM_NOT_FOUND: u64 = 10_059;
 
 pub(crate) struct NamedStream {
     pub(crate) name: String,
@@ -52,14 +52,13 @@ impl NamedStream {
         self.has_subject(|pattern| is_match(pattern, subject))
     }
 
-    fn takes_all(&self, template: &Template, records: &[Record]) -> bool {
-        let prefix = template.literal_prefix();
+    fn takes_all(&self, sink: &Nats, records: &[Record]) -> bool {
+        let prefix = sink.subject.literal_prefix();
         let covers = |pattern: &str| {
             pattern.ends_with(".>") && prefix.starts_with(&pattern[..pattern.len() - 1])
         };
-        let is_taken = |record: &Record| {
-            template.render(&record.event, Escape::Subject).is_ok_and(|to| self.takes(&to))
-        };
+        let is_taken =
+            |record: &Record| sink.render_subject(&record.event).is_ok_and(|to| self.takes(&to));
         self.has_subject(covers) || records.iter().all(is_taken)
     }
 
@@ -71,12 +70,12 @@ impl NamedStream {
     pub(crate) async fn learn(
         &self,
         connection: &Connection,
-        template: &Template,
+        sink: &Nats,
         records: &[Record],
     ) -> Result<()> {
         let mut inspection = self.inspection.lock().await;
         let is_within = |time| inspection.asked_at.is_some_and(|at| at.elapsed() < time);
-        let is_known = self.takes_all(template, records);
+        let is_known = self.takes_all(sink, records);
         let is_denied = inspection.failures >= MAX_FAILURES;
         if (is_known && is_within(SETTINGS_TTL)) || (is_denied && is_within(ASK_AGAIN_AFTER)) {
             return Ok(());

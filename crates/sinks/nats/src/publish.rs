@@ -49,7 +49,7 @@ impl Sink for Nats {
             Err(error) => return fail_call(records, &error),
         };
         if let Some(stream) = &self.stream
-            && let Err(error) = stream.learn(&connection, &self.subject, records).await
+            && let Err(error) = stream.learn(&connection, self, records).await
         {
             return fail_call(records, &error);
         }

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use postrider_core::{Error, Notice, Outcome, Record, Result, Unroutable};
-use postrider_encoding::{Encoder, Escape, Template};
+use postrider_core::{Error, Event, Notice, Outcome, Record, Result, Unroutable};
+use postrider_encoding::{Composer, Template};
 use postrider_transport::{Reloading, SharedConnection};
 use tokio::sync::Semaphore;
 use tokio::time::error::Elapsed;
@@ -20,7 +20,7 @@ use crate::announced::AnnouncedServers;
 use crate::codes;
 use crate::config::NatsConfig;
 use crate::connect::Connection;
-use crate::encode::{check_subject, write_headers};
+use crate::encode::{build_composer, check_subject, is_legal_name, write_headers};
 use crate::error::{
     RequestError, STREAM_MESSAGE_EXCEEDS_MAXIMUM, STREAM_NOT_MATCH, answer_error,
     attach_server_error, no_stream_error, server_limit_error, stream_limit_error,
@@ -50,7 +50,7 @@ pub struct Nats {
     pub(crate) subject: Template,
     pub(crate) stream: Option<NamedStream>,
     pub(crate) pipelining: Option<Pipelining>,
-    encoder: Encoder,
+    composer: Composer,
     unroutable: Unroutable,
     pub(crate) timeout: Duration,
     pub(crate) connection: Arc<SharedConnection<Connection>>,
@@ -77,7 +77,7 @@ impl Nats {
             subject,
             stream: config.stream.clone().map(NamedStream::new),
             pipelining: Pipelining::new(config),
-            encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
+            composer: build_composer(config)?,
             unroutable: config.unroutable,
             timeout,
             connection: Arc::new(SharedConnection::new("NATS", Connection::is_up)),
@@ -112,7 +112,22 @@ impl Nats {
         record: &Record,
         headers: &mut String,
     ) -> Result<(String, Bytes)> {
-        let subject = self.subject.render(&record.event, Escape::Subject)?;
+        let encoded = self.encode(record, headers)?;
+        if !connection.is_up() {
+            let error =
+                Error::transient("the connection to NATS was lost before the event was sent");
+            return Err(connection.add_server_error(error));
+        }
+        Ok(encoded)
+    }
+
+    pub(crate) fn render_subject(&self, event: &Event) -> Result<String> {
+        self.composer.render_subject(&self.subject, event, is_legal_name)
+    }
+
+    /// Like [`Self::build_message`], but needs no connection.
+    pub(crate) fn encode(&self, record: &Record, headers: &mut String) -> Result<(String, Bytes)> {
+        let subject = self.render_subject(&record.event)?;
         check_subject(&subject)?;
         if subject.len() > MAX_SUBJECT_BYTES {
             return Err(Error::permanent(format!(
@@ -127,18 +142,13 @@ impl Nats {
                 "the event's subject is empty; add fixed text to the sink's `subject`",
             ));
         }
-        let message = self.encoder.encode(record);
+        let composed = self.composer.compose(record)?;
         let expected = self.stream.as_ref().filter(|stream| !stream.takes(&subject));
-        write_headers(headers, record, &message, expected.map(|stream| stream.name.as_str()))?;
+        write_headers(headers, record, &composed, expected.map(|stream| stream.name.as_str()))?;
         if let Some(member) = &self.member {
             crate::encode::add_member_to_id(headers, member);
         }
-        if !connection.is_up() {
-            let error =
-                Error::transient("the connection to NATS was lost before the event was sent");
-            return Err(connection.add_server_error(error));
-        }
-        Ok((subject, message.body))
+        Ok((subject, composed.message.body))
     }
 
     /// Sends one event and waits for its acknowledgement.

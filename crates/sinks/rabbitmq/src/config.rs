@@ -2,12 +2,13 @@
 //!
 //! Invariant: every text that may be secret becomes a `Secret` while it is read.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use postrider_core::{Error, Result, Secret, Unroutable};
-use postrider_encoding::Encoding;
+use postrider_encoding::{Encoding, MessageConfig};
 use postrider_settings::units::{MIB, TIMEOUTS};
-use postrider_settings::{Settings, choices};
+use postrider_settings::{Key, Section, Settings, choices};
 use postrider_transport::TlsConfig;
 
 /// The longest `servers` list: more nodes than any cluster has.
@@ -51,6 +52,35 @@ pub enum QueueType {
 
 choices!(QueueType { Quorum = "quorum", Classic = "classic" });
 
+/// What happens to an event for which the exchange has no binding.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Unbound {
+    /// The event is retried or parked, as `unroutable` says.
+    Keep,
+    /// The event counts as delivered, although no queue has it.
+    Drop,
+}
+
+// In a file this is a third value of `unroutable`. A third variant of `Unroutable` would break the
+// programs that match on that type.
+impl Settings for Unbound {
+    const DOC: &'static str = "What happens to an event for which the exchange has no binding.";
+
+    fn keys() -> Vec<&'static Key> {
+        Vec::new()
+    }
+
+    fn read(section: &Section) -> Self {
+        let word = section.find::<String>("unroutable");
+        if word.as_deref() == Some("drop") { Self::Drop } else { Self::Keep }
+    }
+
+    fn check_ranges(&self) -> Result<()> {
+        Ok(())
+    }
+}
+
 /// Settings of the sink that publishes each event to RabbitMQ over AMQP 0-9-1.
 ///
 /// The settings of a [`RabbitMq`](crate::RabbitMq) sink.
@@ -67,8 +97,13 @@ pub struct RabbitMqConfig {
     /// The message's routing key, with placeholders such as `{topic}`, `{type}` and `{key}`.
     #[setting(default = "{topic}")]
     pub routing_key: String,
-    /// What happens to an event that is routed to no queue, or whose exchange is missing.
+    /// What happens to an event that is routed to no queue, or whose exchange is missing. `drop`
+    /// discards the first kind, and retries the second.
+    #[setting(shape = Choice(&["retry", "park", "drop"]))]
     pub unroutable: Unroutable,
+    /// Whether an event that is routed to no queue is discarded, as with `unroutable = "drop"`.
+    #[setting(flatten)]
+    pub unbound: Unbound,
     /// A queue whose existence the sink checks. With `declare`, the sink creates and binds it.
     pub queue: Option<String>,
     /// Creates the exchange, the queue and its binding if they are missing. They are durable.
@@ -93,6 +128,12 @@ pub struct RabbitMqConfig {
     pub encoding: Encoding,
     /// The `source` attribute of CloudEvents; by default `/postrider`.
     pub source: Option<String>,
+    /// The headers, names and body that the consumers expect.
+    #[setting(flatten)]
+    pub message: MessageConfig,
+    /// The message's properties, as templates: `type`, `content_type`, `content_encoding`,
+    /// `correlation_id`, `reply_to`, `app_id`, `priority` and `expiration`.
+    pub properties: BTreeMap<String, Secret>,
     /// Names the attributes of CloudEvents `cloudEvents_…`, which JMS clients can read, instead of
     /// `cloudEvents:…`.
     pub cloudevents_underscore: bool,

@@ -6,12 +6,18 @@
 use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 use postrider_core::{Error, Record, Result};
-use postrider_encoding::{
-    Message, custom_headers, escape_header_name, format_rfc3339, trace_headers,
-};
+use postrider_encoding::{Composed, Composer, Encoder, HeaderRules, format_rfc3339, trace_headers};
+
+use crate::config::RabbitMqConfig;
 
 pub(crate) const TOPIC: &str = "postrider-topic";
 pub(crate) const KEY: &str = "postrider-key";
+/// The header with the event's type, for readers that cannot take it from a property.
+pub(crate) const TYPE: &str = "postrider-type";
+/// The properties that a template may set. `message_id` is not among them, because the sink
+/// recognises a returned message by it.
+const PROPERTIES: [&str; 7] =
+    ["type", "content_encoding", "correlation_id", "reply_to", "app_id", "priority", "expiration"];
 /// The header with the exact time of appending. The property `timestamp` has only whole seconds.
 pub(crate) const TIME: &str = "postrider-time";
 /// The broker would treat these headers as extra routing keys, and refuse text values.
@@ -38,23 +44,34 @@ pub(crate) fn choose_attribute_prefix(has_underscore: bool) -> &'static str {
     if has_underscore { "cloudEvents_" } else { "cloudEvents:" }
 }
 
+pub(crate) fn build_composer(config: &RabbitMqConfig) -> Result<Composer> {
+    let encoder = Encoder::from_settings(config.encoding, config.source.as_deref())?;
+    let rules = HeaderRules {
+        reserved: BROKER_HEADERS,
+        escaped: Some(BROKER_HEADERS),
+        attribute_prefix: choose_attribute_prefix(config.cloudevents_underscore),
+    };
+    Composer::new(encoder, &config.message, rules)?.with_properties(&config.properties, &PROPERTIES)
+}
+
 /// Builds the properties of an event's message.
 ///
 /// # Errors
 /// `Permanent` if they do not fit in one frame, or a name or property has more than 255 bytes.
 pub(crate) fn build_properties(
     record: &Record,
-    message: &Message,
+    composed: &Composed<'_>,
     attribute_prefix: &str,
     frame_max: usize,
 ) -> Result<BasicProperties> {
     let event = &record.event;
+    let message = &composed.message;
     let mut headers = HeaderTable { table: FieldTable::default(), bytes: FIXED_BYTES };
-    for (name, value) in custom_headers(event) {
-        if ROUTING_HEADERS.contains(&name) {
+    for (name, value) in &composed.headers {
+        if ROUTING_HEADERS.contains(&&**name) {
             headers.insert(&name.to_ascii_lowercase(), value)?;
         } else {
-            headers.insert(&escape_header_name(name, BROKER_HEADERS), value)?;
+            headers.insert(name, value)?;
         }
     }
     for (attribute, value) in &message.attributes {
@@ -66,6 +83,17 @@ pub(crate) fn build_properties(
     headers.insert(TOPIC, event.topic().as_str())?;
     headers.insert(KEY, event.key().as_str())?;
     headers.insert(TIME, &format_rfc3339(record.appended_at))?;
+    if composed.property("type").is_some() {
+        headers.insert(TYPE, event.event_type().as_str())?;
+    }
+    let mut properties =
+        BasicProperties::default().with_type(to_short_string("type", event.event_type().as_str())?);
+    for name in PROPERTIES {
+        if let Some(value) = composed.property(name) {
+            headers.bytes += 1 + value.len();
+            properties = set_property(properties, name, value)?;
+        }
+    }
     if headers.bytes > frame_max {
         return Err(Error::permanent(format!(
             "the event's headers need up to {} bytes, but a frame holds only {frame_max} \
@@ -73,13 +101,28 @@ pub(crate) fn build_properties(
             headers.bytes
         )));
     }
-    Ok(BasicProperties::default()
+    Ok(properties
         .with_message_id(to_short_string("id", &event.id().to_string())?)
-        .with_type(to_short_string("type", event.event_type().as_str())?)
         .with_content_type(to_short_string("content type", &message.content_type)?)
         .with_delivery_mode(PERSISTENT)
         .with_timestamp(record.appended_at.as_millis() / 1_000)
         .with_headers(headers.table))
+}
+
+fn set_property(all: BasicProperties, name: &str, value: &str) -> Result<BasicProperties> {
+    let text = to_short_string(name, value)?;
+    let refuse = |wanted| Error::permanent(format!("the property {name} must be {wanted}"));
+    Ok(match name {
+        "type" => all.with_type(text),
+        "content_encoding" => all.with_content_encoding(text),
+        "correlation_id" => all.with_correlation_id(text),
+        "reply_to" => all.with_reply_to(text),
+        "app_id" => all.with_app_id(text),
+        "priority" => all.with_priority(value.parse().map_err(|_| refuse("from 0 to 255"))?),
+        // The broker would close the channel, and the events beside this one would be repeated.
+        _ if value.parse::<u32>().is_err() => return Err(refuse("a number of milliseconds")),
+        _ => all.with_expiration(text),
+    })
 }
 
 struct HeaderTable {
@@ -118,7 +161,7 @@ mod tests {
         ContentType, ErrorKind, EventId, EventType, Headers, Key, NewEvent, Position, Timestamp,
         Topic, TraceContext,
     };
-    use postrider_encoding::{Encoder, Encoding, EventSource};
+    use postrider_encoding::Encoding;
     use uuid::Uuid;
 
     const SPAN: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
@@ -143,7 +186,8 @@ mod tests {
 
     fn encode_properties(encoding: Encoding, headers: Headers) -> Result<BasicProperties> {
         let record = record(headers);
-        let message = Encoder::new(encoding, EventSource::default()).encode(&record);
+        let composer = build_composer(&RabbitMqConfig::new(Vec::new(), "e").encoding(encoding))?;
+        let message = composer.compose(&record)?;
         build_properties(&record, &message, choose_attribute_prefix(false), FRAME)
     }
 

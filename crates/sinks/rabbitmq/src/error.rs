@@ -30,7 +30,7 @@ pub(crate) fn returned_error(message: &BasicReturnMessage, how: Unroutable) -> E
     let key = message.routing_key.as_str();
     let exchange = message.exchange.as_str();
     how.to_error(format!("no queue matches the routing key {key:?} on the exchange {exchange:?}"))
-        .with_remedy("bind a queue, or configure an alternate exchange")
+        .with_remedy("bind a queue, configure an alternate exchange, or set unroutable = \"drop\"")
         .with_code(codes::RABBITMQ_BINDING)
         .with_evidence(Evidence::new(message.reply_code, message.reply_text.as_str()))
         .with_source(message.reply_text.to_string())

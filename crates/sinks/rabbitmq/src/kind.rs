@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, Difference, Finding, ScratchSettings, SharedParts, SinkAdapter,
-    TlsEndpoint, TlsPreamble, skip_varying_destination,
+    Checklist, CodeGroups, Declare, Difference, Finding, Preview, ScratchSettings, SharedParts,
+    SinkAdapter, TlsEndpoint, TlsPreamble, skip_varying_destination,
 };
-use postrider_core::{Result, Sink};
+use postrider_core::{Record, Result, Sink};
 use postrider_settings::{Section, Settings, SinkContext, SinkSettings};
 
 use crate::codes;
 use crate::config::{QueueType, RabbitMqConfig};
+use crate::encode::build_properties;
 use crate::publish::RabbitMq;
 use crate::stream::RabbitMqStreamConfig;
 
@@ -50,6 +51,36 @@ impl SinkAdapter for ExchangeKind {
         let mut sink = Arc::new(RabbitMq::new(&RabbitMqConfig::read(section))?);
         parts.share("sink", &mut sink);
         Ok(sink)
+    }
+
+    async fn preview(&self, section: &Section, record: &Record) -> Result<Preview> {
+        let sink = RabbitMq::new(&RabbitMqConfig::read(section))?;
+        let (exchange, routing_key) = sink.render_route(record)?;
+        let composed = sink.composer.compose(record)?;
+        let all = build_properties(record, &composed, sink.attribute_prefix, usize::MAX)?;
+        let texts = [
+            ("exchange", &Some(exchange)),
+            ("routing_key", &Some(routing_key)),
+            ("message_id", all.message_id()),
+            ("type", all.kind()),
+            ("content_type", all.content_type()),
+            ("content_encoding", all.content_encoding()),
+            ("correlation_id", all.correlation_id()),
+            ("reply_to", all.reply_to()),
+            ("app_id", all.app_id()),
+            ("expiration", all.expiration()),
+        ];
+        let texts = texts.iter().filter_map(|(name, it)| Some((*name, it.as_ref()?.to_string())));
+        let priority = all.priority().map(|number| ("priority", number.to_string()));
+        let headers = all.headers().iter().flatten();
+        let headers = headers.filter_map(|(name, value)| {
+            Some((name.to_string(), value.as_long_string()?.to_string()))
+        });
+        Ok(Preview {
+            properties: texts.chain(priority).collect(),
+            headers: headers.collect(),
+            body: Some(composed.message.body.into()),
+        })
     }
 
     fn creating_key(&self) -> Option<&'static str> {
@@ -90,9 +121,14 @@ impl Declare for StreamKind {
     const DIFFERENCES: &[Difference] = &[Difference::SYSTEM_ROOTS];
 }
 
+#[async_trait]
 impl SinkAdapter for StreamKind {
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
         add_route(RabbitMqStreamConfig::read(section), section.route()).build(context)
+    }
+
+    async fn preview(&self, section: &Section, record: &Record) -> Result<Preview> {
+        crate::stream::encode::preview(&RabbitMqStreamConfig::read(section), record)
     }
 
     fn describe_dropping(&self, _: &Section) -> Option<String> {

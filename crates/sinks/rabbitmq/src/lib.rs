@@ -24,8 +24,9 @@ mod stream;
 mod topology;
 mod wait;
 
-pub use config::{ExchangeType, QueueType, RabbitMqConfig};
+pub use config::{ExchangeType, QueueType, RabbitMqConfig, Unbound};
 pub use postrider_core::Unroutable;
+pub use postrider_encoding::{Encoding, MessageConfig, Names};
 pub use postrider_transport::TlsConfig;
 pub use publish::RabbitMq;
 pub use stream::{RabbitMqStream, RabbitMqStreamConfig};

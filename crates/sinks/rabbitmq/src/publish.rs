@@ -3,6 +3,11 @@
 //! Invariant: a key has at most one event in flight, so no event is queued before an earlier one
 //! that failed. An event fails as refused or returned only when it was alone on its channel. In a
 //! batch, every event whose outcome is unclear is sent again alone.
+//!
+//! # Metrics
+//!
+//! - `postrider_rabbitmq_unroutable_dropped_total`: events that no queue was bound for, and that
+//!   `unroutable = "drop"` counted as delivered
 
 use std::fmt;
 use std::pin::pin;
@@ -18,7 +23,7 @@ use lapin::{Confirmation, ErrorKind as Failure};
 use postrider_core::{
     Capabilities, Chain, Error, EventId, Notice, Outcome, Publish, Record, Result, Sink, by_key,
 };
-use postrider_encoding::{Encoder, Escape, Template};
+use postrider_encoding::{Composer, Escape, Template};
 use postrider_transport::outcomes::{Settled, fail_call};
 use postrider_transport::{Reloading, SharedConnection};
 use tokio::time::{Instant, timeout};
@@ -27,9 +32,9 @@ use tracing::instrument::WithSubscriber;
 
 use crate::batching::Batching;
 use crate::channel_limit::ChannelLimit;
-use crate::config::RabbitMqConfig;
+use crate::config::{RabbitMqConfig, Unbound};
 use crate::connect::Connection;
-use crate::encode::{build_properties, choose_attribute_prefix, to_short_string};
+use crate::encode::{build_composer, build_properties, choose_attribute_prefix, to_short_string};
 use crate::error::{
     batch_refused_error, blocked_error, connection_lost_error, nack_error, no_channel_error,
     no_permit_error, publish_error, returned_error,
@@ -70,8 +75,8 @@ pub struct RabbitMq {
     exchange: Option<Template>,
     routing_key: Template,
     topology: Topology,
-    encoder: Encoder,
-    attribute_prefix: &'static str,
+    pub(crate) composer: Composer,
+    pub(crate) attribute_prefix: &'static str,
     connection: SharedConnection<Connection>,
     /// The index of the server at which the next attempt to connect starts.
     next_server: AtomicUsize,
@@ -110,7 +115,7 @@ impl RabbitMq {
             topology: Topology::new(config, exchange.as_ref())?,
             exchange,
             routing_key: template("routing_key", &config.routing_key)?,
-            encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
+            composer: build_composer(config)?,
             attribute_prefix: choose_attribute_prefix(config.cloudevents_underscore),
             connection: SharedConnection::new("RabbitMQ", Connection::is_up),
             next_server: AtomicUsize::new(0),
@@ -282,7 +287,8 @@ impl RabbitMq {
         permit: SendPermit,
     ) -> Result<OutgoingMessage> {
         let (exchange, routing_key) = self.render_route(record)?;
-        let message = self.encoder.encode(record);
+        let composed = self.composer.compose(record)?;
+        let message = &composed.message;
         if message.body.len() > self.config.max_message_size {
             return Err(Error::permanent(format!(
                 "the event's message has {} bytes, but the limit is {} (max_message_size)",
@@ -292,8 +298,14 @@ impl RabbitMq {
             .with_code(crate::codes::RABBITMQ_SIZE));
         }
         let properties =
-            build_properties(record, &message, self.attribute_prefix, connection.frame_max())?;
-        Ok(OutgoingMessage { exchange, routing_key, properties, body: message.body, permit })
+            build_properties(record, &composed, self.attribute_prefix, connection.frame_max())?;
+        Ok(OutgoingMessage {
+            exchange,
+            routing_key,
+            properties,
+            body: composed.message.body,
+            permit,
+        })
     }
 
     /// Sends messages on one channel, and returns the answers that come in time.
@@ -346,6 +358,10 @@ impl RabbitMq {
     ) -> Result<()> {
         match answer.ok_or_else(|| self.timeout_error(connection))? {
             Ok(Confirmation::Ack(None)) => Ok(()),
+            Ok(Confirmation::Ack(Some(_))) if self.config.unbound == Unbound::Drop => {
+                metrics::counter!("postrider_rabbitmq_unroutable_dropped_total").increment(1);
+                Ok(())
+            }
             Ok(Confirmation::Ack(Some(message)) | Confirmation::Nack(Some(message))) => {
                 Err(returned_error(&message, self.config.unroutable))
             }
@@ -380,13 +396,14 @@ impl RabbitMq {
     }
 
     /// Returns the exchange and the routing key of an event's message.
-    fn render_route(&self, record: &Record) -> Result<(ShortString, ShortString)> {
+    pub(crate) fn render_route(&self, record: &Record) -> Result<(ShortString, ShortString)> {
         let event = &record.event;
         let exchange = match &self.exchange {
             Some(template) => template.render(event, Escape::None)?,
             None => String::new(),
         };
-        let routing_key = self.routing_key.render(event, Escape::Subject)?;
+        // Any text is legal here: `*` and `#` are wildcards only in a binding.
+        let routing_key = self.composer.render_subject(&self.routing_key, event, |_| true)?;
         // RabbitMQ treats this key as a direct reply. No queue would keep such a message, and a
         // malformed reply address can end the connection.
         if exchange.is_empty() && routing_key.starts_with("amq.rabbitmq.reply-to") {

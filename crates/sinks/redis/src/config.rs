@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use postrider_core::{Error, Result, Secret, Unroutable};
-use postrider_encoding::Encoding;
+use postrider_encoding::{Encoding, MessageConfig};
 use postrider_settings::Settings;
 use postrider_settings::units::{DAY, TIMEOUTS};
 use postrider_transport::{AuthConfig, TlsConfig};
@@ -69,6 +69,12 @@ pub struct RedisConfig {
     pub encoding: Encoding,
     /// The `source` attribute of CloudEvents; by default `/postrider`.
     pub source: Option<String>,
+    /// The headers, names and body that the consumers expect.
+    #[setting(flatten)]
+    pub message: MessageConfig,
+    /// The name of the field that holds the body.
+    #[setting(default = "payload")]
+    pub payload_field: String,
     /// How long to wait for an answer before the event is sent again. The sink adds one second for
     /// each 256 KiB in flight.
     #[setting(default = "5s", range = TIMEOUTS, was = "timeout_ms")]

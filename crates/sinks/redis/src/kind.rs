@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, ScratchSettings, SharedParts, SinkAdapter, TlsEndpoint,
-    TlsPreamble, skip_varying_destination, text,
+    Checklist, CodeGroups, Declare, Preview, ScratchSettings, SharedParts, SinkAdapter,
+    TlsEndpoint, TlsPreamble, skip_varying_destination, text,
 };
-use postrider_core::{Result, Sink};
+use postrider_core::{Record, Result, Sink};
 use postrider_settings::{Section, Settings, SinkContext};
 
 use crate::codes;
@@ -33,7 +33,7 @@ impl SinkAdapter for RedisKind {
     }
 
     fn list_unshared_keys(&self, _: &Section) -> Option<&'static [&'static str]> {
-        Some(&["stream", "source"])
+        Some(&["stream", "source", "headers", "body"])
     }
 
     fn build_shared(
@@ -46,6 +46,22 @@ impl SinkAdapter for RedisKind {
         sink.member = section.member().map(str::to_owned);
         parts.share("nodes", &mut sink.nodes);
         Ok(Arc::new(sink))
+    }
+
+    async fn preview(&self, section: &Section, record: &Record) -> Result<Preview> {
+        let config = RedisConfig::read(section);
+        let (stream, fields) = Redis::new(&config)?.encode(record)?;
+        let mut preview = Preview::default();
+        for pair in fields.chunks(2) {
+            if pair[0] == config.payload_field {
+                preview.body = Some(pair[1].to_vec());
+            } else {
+                let text = |at: usize| String::from_utf8_lossy(&pair[at]).into_owned();
+                preview.headers.push((text(0), text(1)));
+            }
+        }
+        preview.properties = vec![("stream", stream), ("payload_field", config.payload_field)];
+        Ok(preview)
     }
 
     fn describe_dropping(&self, section: &Section) -> Option<String> {

@@ -28,5 +28,6 @@ mod sentinel;
 
 pub use config::RedisConfig;
 pub use postrider_core::Unroutable;
+pub use postrider_encoding::{Encoding, MessageConfig, Names};
 pub use postrider_transport::{AuthConfig, AuthMethod, TlsConfig};
 pub use publish::Redis;

@@ -13,7 +13,7 @@ use futures_util::future::join_all;
 use postrider_core::{
     Capabilities, Chain, Error, Level, Notice, Outcome, Publish, Record, Result, Sink, by_key,
 };
-use postrider_encoding::{Encoder, Escape, Template};
+use postrider_encoding::{Composer, Escape, Template};
 use postrider_transport::outcomes::{fail_call, sort_outcomes};
 use redis::cluster_routing::Slot;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -27,7 +27,7 @@ use crate::check::check_servers;
 use crate::codes;
 use crate::config::RedisConfig;
 use crate::connect::{Connection, MAX_CALLS_IN_FLIGHT};
-use crate::encode::encode_fields;
+use crate::encode::{build_composer, encode_fields};
 use crate::error::{
     answer_needs_reconnect, call_error, is_forbidden, is_too_large, no_permit_error, script_error,
     throttle_shard_error, too_large_error, unroutable_error,
@@ -54,7 +54,7 @@ pub struct Redis {
     /// The name of the fleet member that this sink publishes for, if it is part of a fleet.
     pub(crate) member: Option<String>,
     stream: Template,
-    encoder: Encoder,
+    composer: Composer,
     permits: Semaphore,
     /// The server's `proto-max-bulk-len`. It is 0 before the first connection, or if it is unknown.
     max_bulk_bytes: AtomicUsize,
@@ -75,7 +75,7 @@ impl Redis {
             nodes: Arc::new(Nodes::new(config)?),
             member: None,
             stream,
-            encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
+            composer: build_composer(config)?,
             permits: Semaphore::new(MAX_CALLS_IN_FLIGHT),
             max_bulk_bytes: AtomicUsize::new(0),
         })
@@ -221,6 +221,14 @@ impl Redis {
         StepResult::Settled(settled)
     }
 
+    /// Returns an event's stream, and the names and values of its fields.
+    pub(crate) fn encode(&self, record: &Record) -> Result<(String, Vec<bytes::Bytes>)> {
+        let stream = self.stream.render(&record.event, Escape::None)?;
+        check_stream(&stream)?;
+        let composed = self.composer.compose(record)?;
+        Ok((stream, encode_fields(record, composed, &self.config.payload_field)))
+    }
+
     /// Builds the call for some keys' events, and returns it with each event's stream. It stops at
     /// an event that the sink itself refuses, and returns that event's error too.
     fn call<'a>(
@@ -233,12 +241,10 @@ impl Redis {
         let mut streams = Vec::new();
         let chains = chains.iter().map(AsRef::as_ref);
         for (at, record) in chains.flat_map(|chain| chain.iter().enumerate()) {
-            let stream = self.stream.render(&record.event, Escape::None);
-            let stream = match stream.and_then(|stream| check_stream(&stream).map(|()| stream)) {
-                Ok(stream) => stream,
+            let (stream, fields) = match self.encode(record) {
+                Ok(encoded) => encoded,
                 Err(error) => return (call, streams, Some(error)),
             };
-            let fields = encode_fields(record, self.encoder.encode(record));
             let longest = fields.iter().map(bytes::Bytes::len).max().unwrap_or(0);
             if let Some(limit) = connection.max_bulk_bytes().filter(|limit| longest > *limit) {
                 return (call, streams, Some(too_large_error(longest, limit)));

@@ -2,10 +2,11 @@
 //!
 //! Invariant: the connection string is a `Secret` from the moment it is parsed.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use postrider_core::{Error, Headers, Result, Secret};
-use postrider_encoding::Encoding;
+use postrider_encoding::{Encoding, MessageConfig};
 use postrider_settings::units::{DAY, SECOND, TIMEOUTS};
 use postrider_settings::{EntraConfig, Settings, choices};
 use postrider_transport::TlsConfig;
@@ -86,6 +87,12 @@ pub struct ServiceBusConfig {
     pub encoding: Encoding,
     /// The `source` attribute of CloudEvents; by default `/postrider`.
     pub source: Option<String>,
+    /// The headers, names and body that the consumers expect.
+    #[setting(flatten)]
+    pub message: MessageConfig,
+    /// The message's properties, as templates: `subject`, `content_type`, `correlation_id`, `to`,
+    /// `reply_to` and `reply_to_session_id`.
+    pub properties: BTreeMap<String, Secret>,
     /// Names the attributes of CloudEvents `cloudEvents_…`, which JMS clients can read, instead of
     /// `cloudEvents:…`.
     pub cloudevents_underscore: bool,

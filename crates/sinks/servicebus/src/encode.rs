@@ -9,10 +9,10 @@ use fe2o3_amqp::types::messaging::{
 };
 use fe2o3_amqp::types::primitives::{SimpleValue, Symbol, Timestamp as AmqpTimestamp, Value};
 use postrider_core::{Error, Record, Result, TRACEPARENT, TRACESTATE};
-use postrider_encoding::{Encoder, escape_header_name, format_rfc3339};
+use postrider_encoding::{Composer, Encoder, HeaderRules, format_rfc3339};
 use sha2::{Digest, Sha256};
 
-use crate::config::LongKeys;
+use crate::config::{LongKeys, ServiceBusConfig};
 use crate::timing::TimingHeaders;
 
 /// Application property with the event's topic.
@@ -34,11 +34,31 @@ const DIAGNOSTIC_ID: &str = "Diagnostic-Id";
 const SERVICE_PROPERTIES: &[&str] = &["DeadLetterReason", "DeadLetterErrorDescription"];
 /// Longest session id, partition key and message id, in characters as .NET counts them (UTF-16).
 const MAX_KEY_CHARS: usize = 128;
+/// The application property with the event's type. It is set only if the subject has another text.
+const TYPE_PROPERTY: &str = "postrider-type";
+/// The properties that a template may set. The message id and the session id are not among them,
+/// because duplicate detection and the order of a key depend on them.
+const PROPERTIES: [&str; 5] =
+    ["subject", "correlation_id", "to", "reply_to", "reply_to_session_id"];
+
+pub(crate) fn build_composer(config: &ServiceBusConfig) -> Result<Composer> {
+    let encoder = Encoder::from_settings(config.encoding, config.source.as_deref())?;
+    let rules = HeaderRules {
+        reserved: &[SERVICE_PROPERTIES, &[DIAGNOSTIC_ID]].concat(),
+        escaped: Some(SERVICE_PROPERTIES),
+        attribute_prefix: if config.cloudevents_underscore {
+            "cloudEvents_"
+        } else {
+            "cloudEvents:"
+        },
+    };
+    Composer::new(encoder, &config.message, rules)?.with_properties(&config.properties, &PROPERTIES)
+}
 
 /// Encodes records as AMQP messages.
 #[derive(Debug, Clone)]
 pub(crate) struct MessageEncoder {
-    pub(crate) encoder: Encoder,
+    pub(crate) composer: Composer,
     /// The character between `cloudEvents` and an attribute's name (AMQP protocol binding,
     /// 3.1.3.1).
     pub(crate) separator: char,
@@ -49,6 +69,19 @@ pub(crate) struct MessageEncoder {
 }
 
 impl MessageEncoder {
+    pub(crate) fn new(config: &ServiceBusConfig) -> Result<Self> {
+        Ok(Self {
+            composer: build_composer(config)?,
+            separator: if config.cloudevents_underscore { '_' } else { ':' },
+            long_keys: config.long_keys,
+            member: None,
+            timing: TimingHeaders {
+                scheduled_time: config.scheduled_time_header.clone(),
+                time_to_live: config.time_to_live_header.clone(),
+            },
+        })
+    }
+
     /// Encodes a record as a complete message.
     ///
     /// # Errors
@@ -57,20 +90,37 @@ impl MessageEncoder {
     pub(crate) fn encode_message(&self, record: &Record) -> Result<Message<Data>> {
         let event = &record.event;
         let session = self.session_id(record)?;
-        let encoded = self.encoder.encode(record);
+        let composed = self.composer.compose(record)?;
+        let encoded = &composed.message;
         if !encoded.content_type.is_ascii() {
             return Err(Error::permanent(
                 "the event's content type has non-ASCII characters, which AMQP does not allow",
             ));
         }
-        let mut properties = identity_properties(self.message_id(record), &session);
-        properties.subject = Some(event.event_type().as_str().to_owned());
-        properties.content_type = Some(Symbol::from(encoded.content_type));
+        let templated = |name| composed.property(name).map(str::to_owned);
+        let properties = Properties {
+            subject: templated("subject").or_else(|| Some(event.event_type().as_str().to_owned())),
+            content_type: Some(Symbol::from(encoded.content_type.as_str())),
+            correlation_id: templated("correlation_id").map(MessageId::String),
+            to: templated("to"),
+            reply_to: templated("reply_to"),
+            reply_to_group_id: templated("reply_to_session_id"),
+            ..identity_properties(self.message_id(record), &session)
+        };
         let mut application = ApplicationProperties::default();
-        for (name, value) in event.headers().iter() {
-            application.insert(escape_header_name(name, SERVICE_PROPERTIES).into(), text(value));
+        for (name, value) in &composed.headers {
+            application.insert(name.to_string(), text(&**value));
         }
-        for (name, value) in encoded.attributes {
+        // Receivers get these two headers even if they are no valid trace context.
+        for (name, value) in event.headers().iter() {
+            if name.eq_ignore_ascii_case(TRACEPARENT) || name.eq_ignore_ascii_case(TRACESTATE) {
+                application.insert(name.to_owned(), text(value));
+            }
+        }
+        if composed.property("subject").is_some() {
+            application.insert(TYPE_PROPERTY.to_owned(), text(event.event_type().as_str()));
+        }
+        for (name, value) in &encoded.attributes {
             application.insert(format!("cloudEvents{}{name}", self.separator), text(value));
         }
         if let Some(trace) = event.trace() {
@@ -175,13 +225,12 @@ pub(crate) mod tests {
         ContentType, EventId, EventType, Headers, Key, NewEvent, Position, Timestamp, Topic,
         TraceContext,
     };
-    use postrider_encoding::{Encoding, EventSource};
+    use postrider_encoding::Encoding;
     use uuid::Uuid;
 
     pub(crate) fn encoder(encoding: Encoding, long_keys: LongKeys) -> MessageEncoder {
-        let encoder = Encoder::new(encoding, EventSource::default());
         MessageEncoder {
-            encoder,
+            composer: build_composer(&ServiceBusConfig::new().encoding(encoding)).expect("valid"),
             separator: ':',
             long_keys,
             timing: TimingHeaders::default(),

@@ -6,16 +6,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use fe2o3_amqp::types::messaging::MessageId;
+use fe2o3_amqp::types::primitives::SimpleValue;
 use postrider_adapter::{
     Assumptions, Checklist, CodeGroups, Declare, Difference, Experiment, Finding, Observation,
-    ScratchSettings, SinkAdapter, text,
+    Preview, ScratchSettings, SinkAdapter, text,
 };
-use postrider_core::{Result, Sink};
+use postrider_core::{Record, Result, Sink};
 use postrider_settings::{Section, Settings, SinkContext, units};
 
 use crate::codes;
 use crate::config::ServiceBusConfig;
 use crate::connection_string::ConnectionString;
+use crate::encode::MessageEncoder;
 use crate::publish::ServiceBus;
 
 /// `kind = "servicebus"`.
@@ -39,6 +42,35 @@ impl SinkAdapter for ServiceBusKind {
             None => sink.unconfirmed.route = section.route().map(str::to_owned),
         }
         Ok(Arc::new(sink))
+    }
+
+    async fn preview(&self, section: &Section, record: &Record) -> Result<Preview> {
+        let mut encoder = MessageEncoder::new(&ServiceBusConfig::read(section))?;
+        encoder.member = section.member().map(str::to_owned);
+        let message = encoder.encode_message(record)?;
+        let all = message.properties.unwrap_or_default();
+        let read_id = |id| if let Some(MessageId::String(id)) = id { Some(id) } else { None };
+        let properties = [
+            ("message_id", read_id(all.message_id)),
+            ("session_id", all.group_id),
+            ("subject", all.subject),
+            ("content_type", all.content_type.map(|symbol| symbol.0)),
+            ("correlation_id", read_id(all.correlation_id)),
+            ("to", all.to),
+            ("reply_to", all.reply_to),
+            ("reply_to_session_id", all.reply_to_group_id),
+        ];
+        let properties = properties.into_iter().filter_map(|(name, text)| Some((name, text?)));
+        let headers = message.application_properties.unwrap_or_default().0.into_iter();
+        let headers = headers.filter_map(|(name, value)| match value {
+            SimpleValue::String(text) => Some((name, text)),
+            _ => None,
+        });
+        Ok(Preview {
+            properties: properties.collect(),
+            headers: headers.collect(),
+            body: Some(message.body.0.into_vec()),
+        })
     }
 
     fn list_hosts(&self, section: &Section) -> Vec<String> {

@@ -31,6 +31,7 @@ pub use compat::*;
 pub use config::{Auth, LongKeys, ServiceBusConfig, Transport};
 pub use encode::{KEY_PROPERTY, TOPIC_PROPERTY};
 pub use postrider_core::EntraCredential;
+pub use postrider_encoding::{Encoding, MessageConfig, Names};
 pub use postrider_transport::TlsConfig;
 pub use publish::ServiceBus;
 pub use token::{Token, TokenSource};

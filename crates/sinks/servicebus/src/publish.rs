@@ -14,7 +14,6 @@ use futures_util::stream::FuturesUnordered;
 use postrider_core::{
     Capabilities, Chain, Clock, Error, Outcome, Publish, Record, Result, Sink, by_key,
 };
-use postrider_encoding::Encoder;
 use postrider_transport::Reloading;
 use postrider_transport::outcomes::fail_call;
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -27,7 +26,6 @@ use crate::connect::Dialer;
 use crate::encode::MessageEncoder;
 use crate::error::{self, TransferOutcome};
 use crate::login::Login;
-use crate::timing::TimingHeaders;
 use crate::token::TokenSource;
 use crate::unconfirmed::UnconfirmedEvents;
 use crate::worker::{Command, SharedLimits, Worker};
@@ -130,16 +128,7 @@ impl ServiceBus {
                 .with_key("connection_string"));
             }
         };
-        let encoder = MessageEncoder {
-            encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
-            separator: if config.cloudevents_underscore { '_' } else { ':' },
-            long_keys: config.long_keys,
-            member: None,
-            timing: TimingHeaders {
-                scheduled_time: config.scheduled_time_header.clone(),
-                time_to_live: config.time_to_live_header.clone(),
-            },
-        };
+        let encoder = MessageEncoder::new(config)?;
         let transport = config.transport;
         let timeout = config.connect_timeout;
         let unconfirmed = UnconfirmedEvents::new(&entity, config.dedup_window, Arc::clone(&clock));

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use postrider_core::{Error, Result, Secret};
-use postrider_encoding::Encoding;
+use postrider_encoding::{Encoding, Names};
 use postrider_settings::Settings;
 use postrider_settings::units::TIMEOUTS;
-use postrider_transport::TlsConfig;
+use postrider_transport::{AuthConfig, AuthMethod, TlsConfig};
 
 /// Settings of the sink that sends each event as a signed HTTP request (Standard Webhooks).
 ///
@@ -26,6 +26,15 @@ pub struct WebhookConfig {
     pub unsigned: bool,
     /// Up to 64 fixed headers, such as `{ authorization = "env:TOKEN" }`.
     pub headers: BTreeMap<String, Secret>,
+    /// Further headers, as templates: `{ x-event-id = "{id}", x-tenant = "{header.tenant}" }`.
+    pub header_templates: BTreeMap<String, Secret>,
+    /// With `as-given`, an event's headers are also sent under their own names.
+    pub names: Option<Names>,
+    /// A template of a JSON body around the payload: `'{{"id":"{id}","data":{payload}}}'`.
+    pub body: Option<String>,
+    /// How the sink gets a bearer token for the header `authorization`.
+    #[setting(flatten)]
+    pub login: AuthConfig,
     /// The format of the request.
     pub encoding: Encoding,
     /// The `source` attribute of CloudEvents; by default `/postrider`.
@@ -58,6 +67,8 @@ impl WebhookConfig {
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent).
     pub fn check(&self) -> Result<()> {
         self.check_ranges()?;
+        self.login.check()?;
+        let has_own_login = self.headers.keys().any(|it| it.eq_ignore_ascii_case("authorization"));
         let (key, problem, remedy) = match (self.signing_keys.len(), self.unsigned) {
             (0, false) => (
                 "signing_keys",
@@ -67,6 +78,15 @@ impl WebhookConfig {
             (1.., true) => ("unsigned", "= true contradicts signing_keys", "remove one of them"),
             (17.., _) => ("signing_keys", "has more than 16 keys", ""),
             _ if self.headers.len() > 64 => ("headers", "has more than 64 entries", ""),
+            _ if self.login.has_token() && has_own_login => {
+                ("auth", "contradicts the header authorization", "remove one of them")
+            }
+            _ if self.login.auth == AuthMethod::AwsIam => {
+                ("auth", "= \"aws-iam\" gives no bearer token", "use \"oauth\"")
+            }
+            _ if self.login.auth == AuthMethod::Entra && self.login.scope.is_none() => {
+                ("scope", "is missing", "set it to the receiver's, such as \"api://ID/.default\"")
+            }
             _ => return Ok(()),
         };
         Err(Error::permanent(format!("{key} {problem}")).with_remedy(remedy).with_key(key))

@@ -1,7 +1,6 @@
 //! Builds the headers of a request from the configuration and the event.
 //!
-//! Invariant: every text from an event is percent-encoded, so it arrives unchanged and can neither
-//! end a header nor start another.
+//! Invariant: no text from an event can end a header, start another, or replace a configured one.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
@@ -10,9 +9,11 @@ use bytes::BytesMut;
 use http::header::{CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue, InvalidHeaderValue};
 use postrider_core::{Error, Event, Record, Result, Secret, TRACEPARENT, TRACESTATE};
 use postrider_encoding::{
-    CLOUD_EVENTS_PREFIX, Message, encode_header_value, write_http_headers, write_rfc3339,
+    CLOUD_EVENTS_PREFIX, Composed, Composer, Encoder, HeaderRules, MessageConfig,
+    encode_header_value, write_http_headers, write_rfc3339,
 };
 
+use crate::config::WebhookConfig;
 use crate::signature::{SIGNATURE_HEADER, SigningKey, TIMESTAMP_HEADER, WEBHOOK_ID_HEADER};
 
 /// The number of headers that the sink adds: five describe the event, three sign it, and the other
@@ -43,6 +44,38 @@ const RESERVED: [&str; 9] = [
     "upgrade",
 ];
 const RESERVED_PREFIXES: [&str; 3] = ["webhook-", "postrider-", CLOUD_EVENTS_PREFIX];
+/// Further headers that no event may set, because servers and proxies act on them.
+const TRUSTED: [&str; 17] = [
+    "accept",
+    "authorization",
+    "cookie",
+    "expect",
+    "forwarded",
+    "keep-alive",
+    "proxy*",
+    "te",
+    "trailer",
+    "user-agent",
+    "webhook-*",
+    "x-forwarded-*",
+    "x-http-method*",
+    "x-method-override",
+    "x-original-url",
+    "x-real-ip",
+    "x-rewrite-url",
+];
+
+pub(crate) fn build_composer(config: &WebhookConfig) -> Result<Composer> {
+    let encoder = Encoder::from_settings(config.encoding, config.source.as_deref())?;
+    let fixed = config.headers.keys().map(String::as_str);
+    let reserved = &Vec::from_iter(fixed.chain(RESERVED).chain(TRUSTED));
+    let rules = HeaderRules { reserved, escaped: None, attribute_prefix: CLOUD_EVENTS_PREFIX };
+    let mut message = MessageConfig::new();
+    message.names = config.names;
+    message.body.clone_from(&config.body);
+    Composer::new(encoder, &message, rules)?
+        .with_headers("header_templates", &config.header_templates)
+}
 
 /// Validates the configured headers. Errors name the header, never its value.
 pub(crate) fn build_fixed_headers(headers: &BTreeMap<String, Secret>) -> Result<HeaderMap> {
@@ -87,7 +120,8 @@ pub(crate) struct RequestHeaders {
 
 impl RequestHeaders {
     /// Returns the headers that every request has (`fixed`), and those that describe the event.
-    pub(crate) fn new(fixed: &HeaderMap, record: &Record, message: &Message) -> Result<Self> {
+    pub(crate) fn new(fixed: &HeaderMap, record: &Record, composed: &Composed<'_>) -> Result<Self> {
+        let message = &composed.message;
         let mut headers = Self {
             map: HeaderMap::with_capacity(fixed.len() + OWN_HEADERS + message.attributes.len()),
             values: BytesMut::with_capacity(USUAL_VALUE_BYTES),
@@ -101,7 +135,20 @@ impl RequestHeaders {
         if let Some(copies) = copy_unusual_headers(&record.event) {
             headers.insert(COPIES_HEADER, &copies)?;
         }
+        for (name, value) in &composed.headers {
+            // HTTP/2 forbids white space around a value, and HTTP/1.1 drops it.
+            headers.insert(name, value.trim_ascii())?;
+        }
         Ok(headers)
+    }
+
+    pub(crate) fn authorize(&mut self, token: &Secret) -> Result<()> {
+        let value = HeaderValue::try_from(format!("Bearer {}", token.expose()));
+        let mut value =
+            value.map_err(|_| Error::transient("the token has an illegal character"))?;
+        value.set_sensitive(true);
+        self.map.insert(http::header::AUTHORIZATION, value);
+        Ok(())
     }
 
     /// Adds the headers of Standard Webhooks, and returns the signatures.

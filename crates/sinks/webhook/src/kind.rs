@@ -5,16 +5,17 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_adapter::{
-    Checklist, CodeGroups, Declare, Difference, Outcome, ScratchSettings, SinkAdapter, TlsEndpoint,
-    TlsPreamble,
+    Checklist, CodeGroups, Declare, Difference, Outcome, Preview, ScratchSettings, SinkAdapter,
+    TlsEndpoint, TlsPreamble,
 };
-use postrider_core::{Result, Sink, Step};
+use postrider_core::{Record, Result, Sink, Step};
 use postrider_settings::{Section, Settings, SinkContext};
 use tokio::sync::Semaphore;
 
 use crate::address::is_public;
 use crate::codes;
 use crate::config::WebhookConfig;
+use crate::encode::{RequestHeaders, build_composer};
 use crate::publish::Webhook;
 
 /// `kind = "webhook"`.
@@ -37,6 +38,19 @@ impl SinkAdapter for WebhookKind {
             sink.permits = Arc::new(Semaphore::new(config.concurrency));
         }
         Ok(Arc::new(sink))
+    }
+
+    async fn preview(&self, section: &Section, record: &Record) -> Result<Preview> {
+        // The URL, the fixed headers and the signatures are left out, because they may be secret.
+        let composer = build_composer(&WebhookConfig::read(section))?;
+        let composed = composer.compose(record)?;
+        let mut request = RequestHeaders::new(&http::HeaderMap::new(), record, &composed)?;
+        request.sign(&[], record, record.appended_at.as_millis() / 1_000, &[])?;
+        let headers = request.map.iter().map(|(name, value)| {
+            (name.to_string(), String::from_utf8_lossy(value.as_bytes()).into_owned())
+        });
+        let body = Some(composed.message.body.into());
+        Ok(Preview { properties: Vec::new(), headers: headers.collect(), body })
     }
 
     async fn examine(&self, section: &Section, checklist: &mut Checklist, _: Duration) -> bool {

@@ -25,6 +25,7 @@ mod target;
 pub mod verify;
 
 pub use config::WebhookConfig;
-pub use postrider_transport::TlsConfig;
+pub use postrider_encoding::{Encoding, Names};
+pub use postrider_transport::{AuthConfig, AuthMethod, TlsConfig};
 pub use publish::Webhook;
 pub use signature::{SIGNATURE_HEADER, SigningKey, TIMESTAMP_HEADER, WEBHOOK_ID_HEADER};

@@ -14,8 +14,8 @@ use postrider_core::limits::BUDGET_BYTES;
 use postrider_core::{
     Capabilities, Chain, Clock, Error, Key, Outcome, Publish, Record, Result, Secret, Sink,
 };
-use postrider_encoding::Encoder;
-use postrider_transport::{Reload, Reloading};
+use postrider_encoding::Composer;
+use postrider_transport::{AccessToken, Audience, Credential, Reload, Reloading};
 use postrider_transport::{connect_to_any, network_error};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -26,7 +26,7 @@ use crate::codes;
 use crate::concurrency::permits_for_host;
 use crate::config::WebhookConfig;
 use crate::credentials::Credentials;
-use crate::encode::RequestHeaders;
+use crate::encode::{RequestHeaders, build_composer};
 use crate::error::{Failure, resolve_error, status_error, transport_error};
 use crate::io_thread::IoThread;
 use crate::resolve::GuardedResolver;
@@ -46,7 +46,8 @@ use crate::target::Target;
 pub struct Webhook {
     config: WebhookConfig,
     endpoint: Reloading<Endpoint>,
-    encoder: Encoder,
+    composer: Composer,
+    tokens: Option<Credential>,
     io_thread: Arc<IoThread>,
     pub(crate) permits: Arc<Semaphore>,
     clock: Arc<dyn Clock>,
@@ -105,13 +106,19 @@ impl Webhook {
         let host_and_port = format!("{}:{}", target.host(), target.port());
         Ok(Self {
             config: config.clone(),
-            encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
+            composer: build_composer(config)?,
+            tokens: Credential::new(&config.login, Audience::Http)?,
             io_thread: IoThread::acquire()?,
             permits: permits_for_host(&host_and_port, config.concurrency),
             endpoint,
             clock,
             closed: AtomicBool::new(false),
         })
+    }
+
+    async fn fetch_token(&self) -> Result<Option<AccessToken>> {
+        let Some(tokens) = &self.tokens else { return Ok(None) };
+        tokens.token_within(self.config.connect_timeout).await.map(Some)
     }
 
     /// Sends one event and waits for the status of the answer.
@@ -122,9 +129,14 @@ impl Webhook {
         let endpoint = self.endpoint.get_recent();
         let client = &endpoint.client;
         let uri = endpoint.target.render_uri(&record.event)?;
-        let message = self.encoder.encode(record);
-        let mut headers = RequestHeaders::new(&client.headers, record, &message)?;
+        let composed = self.composer.compose(record)?;
+        let mut headers = RequestHeaders::new(&client.headers, record, &composed)?;
+        let message = composed.message;
         let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
+        let token = self.fetch_token().await?;
+        if let Some(token) = &token {
+            headers.authorize(token.secret())?;
+        }
         // Sign only after the wait for a permit, because receivers refuse old timestamps.
         let seconds = self.clock.now().as_millis() / 1_000;
         let signatures = headers.sign(&endpoint.keys, record, seconds, &message.body)?;
@@ -150,6 +162,12 @@ impl Webhook {
             // signed request again.
             let mut credentials = endpoint.credentials.clone();
             credentials.add_header(&signatures);
+            if let Some((tokens, token)) = self.tokens.as_ref().zip(token) {
+                credentials.add_header(token.secret().expose());
+                if status == StatusCode::UNAUTHORIZED {
+                    tokens.reject(&token);
+                }
+            }
             Err(error.with_evidence(read_evidence(response, &credentials, deadline).await))
         };
         client.pool.release(connection).await;
@@ -200,6 +218,7 @@ impl Sink for Webhook {
     /// Resolves the host and connects to it. Sends no request, because the receiver would take it
     /// for an event.
     async fn check(&self) -> Result<()> {
+        self.fetch_token().await?;
         if self.config.proxy.is_some() {
             return Ok(());
         }

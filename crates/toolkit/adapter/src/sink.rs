@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use postrider_core::{Error, Result, Sink, codes};
+use postrider_core::{Error, Record, Result, Sink, Topic, codes};
 use postrider_settings::{Section, Settings, SinkContext, SinkSettings};
 
 use crate::checklist::Checklist;
 use crate::endpoint::{TlsEndpoint, describe_host, list_urls};
 use crate::kind::{Adapter, Declare};
+use crate::preview::Preview;
 use crate::probe::{Experiment, Observation, ScratchSettings};
 use crate::shared_parts::SharedParts;
 
@@ -72,6 +73,20 @@ pub trait SinkAdapter: BuildSink {
     /// by leaving it out, so its default must be `false`.
     fn creating_key(&self) -> Option<&'static str> {
         None
+    }
+
+    /// Returns the message that the sink would send for a record. Changes nothing at any server.
+    /// Not public API.
+    #[doc(hidden)]
+    async fn preview(&self, _: &Section, _: &Record) -> Result<Preview> {
+        Err(Error::unsupported("a sink of this kind has no preview"))
+    }
+
+    /// Creates the missing destinations for events of these topics, and alters none that exists.
+    /// Returns a sentence for each destination. Not public API.
+    #[doc(hidden)]
+    async fn create_missing(&self, _: &Section, _: &[Topic]) -> Result<Vec<String>> {
+        Ok(vec!["only Kafka's topics and NATS's streams can be created".to_owned()])
     }
 
     /// Names the sink's servers for messages, without secrets.

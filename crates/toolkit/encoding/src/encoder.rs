@@ -96,6 +96,20 @@ impl Encoder {
     }
 }
 
+/// Every attribute that a CloudEvent of this encoder can have.
+pub(crate) const ATTRIBUTES: [&str; 10] = [
+    "specversion",
+    "id",
+    "source",
+    "type",
+    "subject",
+    "time",
+    "partitionkey",
+    "datacontenttype",
+    "traceparent",
+    "tracestate",
+];
+
 /// Returns all context attributes except `datacontenttype`, whose location depends on the mode.
 fn list_attributes(record: &Record, source: &EventSource) -> Vec<(&'static str, String)> {
     let event = &record.event;

@@ -29,14 +29,18 @@ pub fn custom_headers(event: &Event) -> impl Iterator<Item = (&str, &str)> {
 /// A name that starts with `postrider-`, or matches one of `reserved`, gets the prefix
 /// `postrider-header-`. Case is ignored, and a trailing `*` in `reserved` matches any rest.
 pub fn escape_header_name<'a>(name: &'a str, reserved: &[&str]) -> Cow<'a, str> {
-    let matches = |pattern: &str| match pattern.strip_suffix('*') {
-        Some(prefix) => name.get(..prefix.len()).is_some_and(|it| it.eq_ignore_ascii_case(prefix)),
-        None => name.eq_ignore_ascii_case(pattern),
-    };
+    let matches = |pattern| matches_pattern(name, pattern);
     if matches("postrider-*") || reserved.iter().copied().any(matches) {
         return format!("postrider-header-{name}").into();
     }
     name.into()
+}
+
+pub(crate) fn matches_pattern(name: &str, pattern: &str) -> bool {
+    match pattern.strip_suffix('*') {
+        Some(prefix) => name.get(..prefix.len()).is_some_and(|it| it.eq_ignore_ascii_case(prefix)),
+        None => name.eq_ignore_ascii_case(pattern),
+    }
 }
 
 /// Passes the name and value of each header that describes an event over HTTP or NATS to `insert`.

@@ -3,16 +3,22 @@
 //! Invariant: payload bytes are never changed; whatever is encoded decodes to the same bytes.
 
 mod cloud_events;
+mod composer;
+mod config;
 mod encoder;
 mod headers;
 mod http;
 mod message;
+mod message_template;
 mod payload;
 mod source;
 mod template;
 mod time;
 
 pub use cloud_events::{CloudEvent, Extensions, SPEC_VERSION, STRUCTURED_CONTENT_TYPE};
+#[doc(hidden)]
+pub use composer::{Composed, Composer, HeaderRules, is_tombstone};
+pub use config::{MessageConfig, Names};
 pub use encoder::{Encoder, Encoding};
 pub use headers::{custom_headers, escape_header_name, trace_headers, write_http_headers};
 pub use http::{CLOUD_EVENTS_PREFIX, decode_header_value, encode_header_value};

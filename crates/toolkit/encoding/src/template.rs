@@ -7,7 +7,16 @@ use std::fmt;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use postrider_core::{Error, Event, Headers, Result};
 
-const PLACEHOLDERS: [&str; 3] = ["topic", "type", "key"];
+/// The placeholders besides `{header.NAME}`, each with the narrowest scope that allows it.
+const PLACEHOLDERS: [(&str, Part, Scope); 7] = [
+    ("topic", Part::Topic, Scope::Destination),
+    ("type", Part::Type, Scope::Destination),
+    ("key", Part::Key, Scope::Destination),
+    ("id", Part::Id, Scope::Header),
+    ("time", Part::Time, Scope::Header),
+    ("payload", Part::Payload, Scope::Body),
+    ("headers", Part::Headers, Scope::Body),
+];
 const HEADER_PREFIX: &str = "header.";
 /// Longest template, in bytes: far above any URL or subject that a broker takes.
 const MAX_TEMPLATE_BYTES: usize = 8 * 1024;
@@ -42,12 +51,38 @@ pub enum Escape {
 pub struct Template(Vec<Part>);
 
 #[derive(Clone, PartialEq, Eq)]
-enum Part {
+pub(crate) enum Part {
     Literal(String),
     Topic,
     Type,
     Key,
     Header(String),
+    Id,
+    Time,
+    Payload,
+    Headers,
+}
+
+impl Part {
+    /// Returns the part's text, if the template or the event stores it as such.
+    pub(crate) fn find_text<'a>(&'a self, event: &'a Event) -> Option<&'a str> {
+        match self {
+            Self::Literal(text) => Some(text),
+            Self::Topic => Some(event.topic().as_str()),
+            Self::Type => Some(event.event_type().as_str()),
+            Self::Key => Some(event.key().as_str()),
+            Self::Header(name) => event.headers().get(name),
+            Self::Id | Self::Time | Self::Payload | Self::Headers => None,
+        }
+    }
+}
+
+/// What a template is for. Each scope allows the placeholders of those before it.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+pub(crate) enum Scope {
+    Destination,
+    Header,
+    Body,
 }
 
 impl Template {
@@ -58,6 +93,14 @@ impl Template {
     /// mistake and the most similar placeholder. The error does not repeat the template, which may
     /// hold a secret.
     pub fn parse(text: &str) -> Result<Self> {
+        Self::parse_for(text, Scope::Destination)
+    }
+
+    pub(crate) fn parts(&self) -> &[Part] {
+        &self.0
+    }
+
+    pub(crate) fn parse_for(text: &str, scope: Scope) -> Result<Self> {
         if text.is_empty() {
             return Err(Error::permanent("template is empty"));
         }
@@ -90,7 +133,7 @@ impl Template {
             if !literal.is_empty() {
                 parts.push(Part::Literal(std::mem::take(&mut literal)));
             }
-            parts.push(parse_placeholder(name, offset)?);
+            parts.push(parse_placeholder(name, offset, scope)?);
             rest = after;
         }
         literal.push_str(rest);
@@ -122,24 +165,33 @@ impl Template {
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) if the event lacks a header
     /// that the template names.
     pub fn render(&self, event: &Event, escape: Escape) -> Result<String> {
+        self.render_keeping(event, escape, |_| false)
+    }
+
+    /// Like [`render`](Self::render), but does not escape a topic or type for which `is_kept`
+    /// holds.
+    pub(crate) fn render_keeping(
+        &self,
+        event: &Event,
+        escape: Escape,
+        is_kept: impl Fn(&str) -> bool,
+    ) -> Result<String> {
         let mut text = String::with_capacity(USUAL_TEXT_BYTES);
         for part in &self.0 {
-            let value = match part {
-                Part::Literal(literal) => {
-                    text.push_str(literal);
-                    continue;
-                }
-                Part::Topic => event.topic().as_str(),
-                Part::Type => event.event_type().as_str(),
-                Part::Key => event.key().as_str(),
-                Part::Header(name) => event.headers().get(name).ok_or_else(|| {
-                    Error::permanent(format!(
+            let value = match (part.find_text(event), part) {
+                (Some(value), _) => value,
+                (None, Part::Header(name)) => {
+                    return Err(Error::permanent(format!(
                         "event has no header {name}, but the sink's template needs it"
-                    ))
-                })?,
+                    )));
+                }
+                (None, _) => unreachable!("a destination's template has no other placeholders"),
             };
             let is_name = matches!(part, Part::Topic | Part::Type);
             match escape {
+                _ if matches!(part, Part::Literal(_)) || (is_name && is_kept(value)) => {
+                    text.push_str(value);
+                }
                 Escape::Subject if is_name && value.split('.').all(|level| !level.is_empty()) => {
                     for (index, level) in value.split('.').enumerate() {
                         text.push_str(if index > 0 { "." } else { "" });
@@ -162,25 +214,26 @@ impl fmt::Debug for Template {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Template(")?;
         for part in &self.0 {
-            match part {
-                Part::Literal(_) => f.write_str("…")?,
-                Part::Topic => f.write_str("{topic}")?,
-                Part::Type => f.write_str("{type}")?,
-                Part::Key => f.write_str("{key}")?,
-                Part::Header(name) => write!(f, "{{header.{name}}}")?,
+            match (part, PLACEHOLDERS.iter().find(|(_, known, _)| known == part)) {
+                (Part::Header(name), _) => write!(f, "{{header.{name}}}")?,
+                (_, Some((name, ..))) => write!(f, "{{{name}}}")?,
+                (_, None) => f.write_str("…")?,
             }
         }
         f.write_str(")")
     }
 }
 
-fn parse_placeholder(name: &str, offset: usize) -> Result<Part> {
-    match name {
-        "topic" => return Ok(Part::Topic),
-        "type" => return Ok(Part::Type),
-        "key" => return Ok(Part::Key),
-        _ => {}
+fn parse_placeholder(name: &str, offset: usize, scope: Scope) -> Result<Part> {
+    let allowed = PLACEHOLDERS.into_iter().filter(|(.., least)| *least <= scope);
+    if let Some((_, part, _)) = allowed.clone().find(|(known, ..)| *known == name) {
+        return Ok(part);
     }
+    if name.trim_start().starts_with('"') {
+        let problem = format!("template has a single {{ before JSON at byte {offset}");
+        return Err(Error::permanent(problem).with_remedy("write {{ and }} for literal braces"));
+    }
+    let names = Vec::from_iter(allowed.map(|(name, ..)| name));
     if let Some(header) = name.strip_prefix(HEADER_PREFIX) {
         // A name that no event can carry would refuse every event; refuse it here instead.
         Headers::new().insert(header, "").map_err(|cause| {
@@ -190,11 +243,11 @@ fn parse_placeholder(name: &str, offset: usize) -> Result<Part> {
         return Ok(Part::Header(header.to_owned()));
     }
     let distance = |candidate: &&str| strsim::damerau_levenshtein(candidate, name);
-    let nearest = PLACEHOLDERS.into_iter().min_by_key(distance).filter(|near| distance(near) <= 2);
+    let nearest = names.iter().copied().min_by_key(distance).filter(|near| distance(near) <= 2);
     let shown: String = name.chars().take(40).collect();
     let remedy = match nearest {
         Some(near) => format!("did you mean {{{near}}}?"),
-        None => "use {topic}, {type}, {key} or {header.NAME}".to_owned(),
+        None => format!("use {{{}}} or {{header.NAME}}", names.join("}, {")),
     };
     let problem = format!("template has the unknown placeholder {{{shown}}} at byte {offset}");
     Err(Error::permanent(problem).with_remedy(remedy))

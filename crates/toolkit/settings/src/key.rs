@@ -206,6 +206,13 @@ impl Key {
         self.doc.contains("separated by commas")
     }
 
+    /// Returns whether this table holds templates over an event, as the phrase "as templates" in
+    /// its description says. `Shape` cannot get a variant for that without breaking other programs.
+    #[doc(hidden)]
+    pub fn has_templates(&self) -> bool {
+        self.shape == Shape::SecretTable && self.doc.contains("as templates")
+    }
+
     /// Returns the default as TOML, which is also valid JSON.
     pub fn format_default(&self) -> Option<String> {
         let text = self.default?;
@@ -244,6 +251,9 @@ impl Key {
                 &format!("a list of tables, each starting with [[SECTION.{}]]", self.name)
             }
             Shape::Secrets => "a list of strings, such as [\"env:SECRET\"]",
+            Shape::SecretTable if self.has_templates() => {
+                "a table of strings, with quotes around a name that has a dot: { \"a.b\" = \"{id}\" }"
+            }
             Shape::SecretTable => "a table, such as { authorization = \"env:TOKEN\" }",
             Shape::Choice(words) => &format!("\"{}\"", words.join("\" or \"")),
             Shape::Duration => "a duration, such as \"5s\" or \"100ms\"",

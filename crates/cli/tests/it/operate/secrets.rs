@@ -59,6 +59,10 @@ fn format_lines(kind: &str, key: &Key, keys: &[&Key]) -> String {
         "mirrors" => "{ a = 'postgres://app:§@¶/other' }",
         "librdkafka" => "{ 'ssl.key.password' = '§' }",
         "headers" => "{ authorization = 'Bearer §' }",
+        "header_templates" => "{ x-token = '§' }",
+        "properties" => "{ reply_to = '§' }",
+        "registry_password" => "'§'\nregistry_user = 'app'\nregistry_url = 'http://¶'",
+        "registry_headers" => "{ authorization = 'Bearer §' }\nregistry_url = 'http://¶'",
         "servers" => "['redis://app:§@¶']",
         _ => "'§'",
     };

@@ -119,6 +119,7 @@ fn render_table(keys: &[&Key]) -> String {
             Shape::Secrets => "list of secrets",
             Shape::Texts => "list of strings",
             Shape::Tables(_) => "list of tables",
+            Shape::SecretTable if key.has_templates() => "table of templates",
             Shape::SecretTable => "table of secrets",
             Shape::Choice(words) => &format!("`{}`", words.join("`, `")),
             Shape::Duration | Shape::Size | Shape::Integer => &key.format_range(),

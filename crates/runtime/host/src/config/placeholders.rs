@@ -54,8 +54,9 @@ fn parse_placeholder(inner: &str) -> Option<Part<'_>> {
         Some((first, _)) => first,
         None => inner,
     };
-    // `{table}` is a sink's placeholder, although it is close enough to `label` to look misspelt.
-    let is_near = first != "table" && nearest(first, ["member", "label"]).is_some();
+    // These are placeholders of sinks, although they may look like misspellings.
+    let is_near = !["table", "header", "headers"].contains(&first)
+        && nearest(first, ["member", "label"]).is_some();
     (is_near || ["name", "tenant"].contains(&first)).then_some(Part::Misspelt(first))
 }
 
@@ -71,6 +72,9 @@ pub(super) fn escape(key: &Key, before: &str, value: &str, after: &str) -> Optio
         let is_web = value.get(..4).is_some_and(|start| start.eq_ignore_ascii_case("http"));
         let encode_braces = || value.replace('{', "%7B").replace('}', "%7D");
         return Some(if is_web { encode_braces() } else { value.into() });
+    }
+    if key.has_templates() {
+        return Some(value.replace('{', "{{").replace('}', "}}"));
     }
     let is_opaque = matches!(key.shape, Shape::Secret | Shape::Secrets) || key.name == "brokers";
     if (is_whole && is_opaque) || key.name == "headers" {

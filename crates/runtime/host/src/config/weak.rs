@@ -76,7 +76,11 @@ fn inspect_secret(section: &Section, key: &str, value: &DeValue<'_>) -> Vec<Noti
             let is_address = ADDRESSES.contains(&key);
             let secrets =
                 table.iter().filter(|(name, _)| is_address || is_secret_name(name.get_ref()));
-            secrets.map(|(_, item)| item.get_ref()).collect()
+            // A template such as `partition-key = "{key}"` holds no secret.
+            let is_template =
+                |text: &str| !is_address && text.ends_with('}') && !text.contains('"');
+            let items = secrets.map(|(_, item)| item.get_ref());
+            items.filter(|item| !item.as_str().is_some_and(is_template)).collect()
         }
         single => vec![single],
     };

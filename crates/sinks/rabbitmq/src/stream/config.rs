@@ -2,10 +2,11 @@
 //!
 //! Invariant: every text that may be secret becomes a `Secret` while it is read.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use postrider_core::{Error, Result, Secret, Unroutable};
-use postrider_encoding::Encoding;
+use postrider_encoding::{Encoding, MessageConfig};
 use postrider_settings::Settings;
 use postrider_settings::units::TIMEOUTS;
 use postrider_transport::TlsConfig;
@@ -50,6 +51,12 @@ pub struct RabbitMqStreamConfig {
     pub encoding: Encoding,
     /// The `source` attribute of CloudEvents; by default `/postrider`.
     pub source: Option<String>,
+    /// The headers, names and body that the consumers expect.
+    #[setting(flatten)]
+    pub message: MessageConfig,
+    /// The message's properties, as templates: `subject`, `content_type`, `content_encoding`,
+    /// `correlation_id` and `reply_to`.
+    pub properties: BTreeMap<String, Secret>,
     /// Names the attributes of CloudEvents `cloudEvents_…`, which JMS clients can read, instead of
     /// `cloudEvents:…`.
     pub cloudevents_underscore: bool,

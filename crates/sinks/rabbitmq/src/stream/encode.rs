@@ -3,18 +3,16 @@
 //! Invariant: `parse_message_id` finds the event's id in every message that is encoded here.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use postrider_core::Record;
-use postrider_encoding::{
-    Message, custom_headers, escape_header_name, format_rfc3339, trace_headers,
-};
+use postrider_core::{Record, Result};
+use postrider_encoding::{Composed, Composer, Encoder, HeaderRules, format_rfc3339, trace_headers};
 
+use super::config::RabbitMqStreamConfig;
 use super::message_id::{DESCRIBED, LIST, PROPERTIES, SMALL_ULONG, STRING};
 use super::wire::to_length;
-use crate::encode::{BROKER_HEADERS, KEY, TIME, TOPIC};
+use crate::encode::{BROKER_HEADERS, KEY, TIME, TOPIC, TYPE, choose_attribute_prefix};
 
-/// The application property with the event's type. The message's subject has the type too, but
-/// readers over AMQP 0-9-1 don't get the subject.
-const TYPE: &str = "postrider-type";
+/// The properties that a template may set.
+const TEMPLATED: [&str; 4] = ["subject", "reply_to", "correlation_id", "content_encoding"];
 
 /// The descriptors of a message's sections in AMQP 1.0.
 const APPLICATION_PROPERTIES: u8 = 0x74;
@@ -26,19 +24,68 @@ const BINARY: u8 = 0xb0;
 const SYMBOL: u8 = 0xb3;
 const MAP: u8 = 0xd1;
 
+pub(crate) fn build_composer(config: &RabbitMqStreamConfig) -> Result<Composer> {
+    let encoder = Encoder::from_settings(config.encoding, config.source.as_deref())?;
+    let rules = HeaderRules {
+        reserved: BROKER_HEADERS,
+        escaped: Some(BROKER_HEADERS),
+        attribute_prefix: choose_attribute_prefix(config.cloudevents_underscore),
+    };
+    Composer::new(encoder, &config.message, rules)?.with_properties(&config.properties, &TEMPLATED)
+}
+
+#[cfg(feature = "kind")]
+pub(crate) fn preview(
+    config: &RabbitMqStreamConfig,
+    record: &Record,
+) -> Result<postrider_adapter::Preview> {
+    let composer = build_composer(config)?;
+    let composed = composer.compose(record)?;
+    let mut properties =
+        vec![("stream", config.stream.clone()), ("message_id", record.event.id().to_string())];
+    let set = list_properties(record, &composed).into_iter();
+    properties.extend(set.filter_map(|(name, _, value)| Some((name, value?.to_owned()))));
+    let prefix = choose_attribute_prefix(config.cloudevents_underscore);
+    let headers = collect_properties(record, &composed, prefix);
+    Ok(postrider_adapter::Preview { properties, headers, body: Some(composed.message.body.into()) })
+}
+
+/// Returns the name, type code and value of the properties that follow `to`, in AMQP's order.
+fn list_properties<'a>(
+    record: &'a Record,
+    composed: &'a Composed<'_>,
+) -> [(&'static str, u8, Option<&'a str>); 5] {
+    let property = |name, code, default| (name, code, composed.property(name).or(default));
+    [
+        property("subject", STRING, Some(record.event.event_type().as_str())),
+        property("reply_to", STRING, None),
+        property("correlation_id", STRING, None),
+        property("content_type", SYMBOL, Some(&composed.message.content_type)),
+        property("content_encoding", SYMBOL, None),
+    ]
+}
+
 /// Encodes an event as a complete message.
-pub(crate) fn encode_message(record: &Record, message: &Message, attribute_prefix: &str) -> Bytes {
+pub(crate) fn encode_message(
+    record: &Record,
+    composed: &Composed<'_>,
+    attribute_prefix: &str,
+) -> Bytes {
     let event = &record.event;
+    let message = &composed.message;
     let mut out = BytesMut::with_capacity(message.body.len() + 512);
     let id = event.id().to_string();
     write_section(&mut out, PROPERTIES);
     write_compound(&mut out, LIST, |list| {
         write_text(list, STRING, &id);
         list.put_bytes(NULL, 2); // user-id, to
-        write_text(list, STRING, event.event_type().as_str());
-        list.put_bytes(NULL, 2); // reply-to, correlation-id
-        write_text(list, SYMBOL, &message.content_type);
-        list.put_bytes(NULL, 2); // content-encoding, absolute-expiry-time
+        for (_, code, value) in list_properties(record, composed) {
+            match value {
+                Some(text) => write_text(list, code, text),
+                None => list.put_u8(NULL),
+            }
+        }
+        list.put_u8(NULL); // absolute-expiry-time
         list.put_u8(TIMESTAMP);
         list.put_i64(i64::try_from(record.appended_at.as_millis()).unwrap_or(i64::MAX));
         10
@@ -46,7 +93,7 @@ pub(crate) fn encode_message(record: &Record, message: &Message, attribute_prefi
     write_section(&mut out, APPLICATION_PROPERTIES);
     write_compound(&mut out, MAP, |map| {
         let mut count = 0;
-        for (name, value) in collect_properties(record, message, attribute_prefix) {
+        for (name, value) in collect_properties(record, composed, attribute_prefix) {
             write_text(map, STRING, &name);
             write_text(map, STRING, &value);
             count += 2;
@@ -61,17 +108,21 @@ pub(crate) fn encode_message(record: &Record, message: &Message, attribute_prefi
 }
 
 /// Returns the application properties. A later value replaces an earlier one of the same name.
-fn collect_properties(record: &Record, message: &Message, prefix: &str) -> Vec<(String, String)> {
+fn collect_properties(
+    record: &Record,
+    composed: &Composed<'_>,
+    prefix: &str,
+) -> Vec<(String, String)> {
     let event = &record.event;
     let mut all: Vec<(String, String)> = Vec::new();
     let mut put = |name: &str, value: &str| match all.iter_mut().find(|(known, _)| known == name) {
         Some((_, old)) => value.clone_into(old),
         None => all.push((name.to_owned(), value.to_owned())),
     };
-    for (name, value) in custom_headers(event) {
-        put(&escape_header_name(name, BROKER_HEADERS), value);
+    for (name, value) in &composed.headers {
+        put(name, value);
     }
-    for (attribute, value) in &message.attributes {
+    for (attribute, value) in &composed.message.attributes {
         put(&format!("{prefix}{attribute}"), value);
     }
     for (name, value) in trace_headers(event) {
@@ -110,14 +161,13 @@ mod tests {
     use super::super::message_id::*;
     use super::*;
     use postrider_conformance::samples::{event_with_id, fresh_id, record};
-    use postrider_encoding::{Encoder, Encoding, EventSource};
     use uuid::Uuid;
 
     #[test]
     fn the_id_is_found_again_and_nothing_else_is_taken_for_one() {
         let record = record(event_with_id(fresh_id(), "Zo\u{eb} 42", 1), 1);
-        let encoder = Encoder::new(Encoding::Plain, EventSource::default());
-        let bytes = encode_message(&record, &encoder.encode(&record), "");
+        let composer = build_composer(&RabbitMqStreamConfig::new(Vec::new(), "s", "p")).unwrap();
+        let bytes = encode_message(&record, &composer.compose(&record).unwrap(), "");
         assert_eq!(parse_message_id(&bytes), Some(*record.event.id().as_uuid()));
         // AMQP 1.0, 3.2.4: a content type is a symbol.
         let content_type = record.event.content_type().as_str();

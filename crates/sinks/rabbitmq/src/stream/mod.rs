@@ -33,7 +33,7 @@ mod build;
 mod chunk;
 mod config;
 mod connect;
-mod encode;
+pub(crate) mod encode;
 mod error;
 mod flood;
 mod message_id;

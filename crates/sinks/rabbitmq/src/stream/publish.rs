@@ -15,7 +15,7 @@ use postrider_core::{
     Capabilities, Chain, Clock, Error, ErrorKind, Outcome, PartitionId, Publish, Record, Result,
     Sink,
 };
-use postrider_encoding::Encoder;
+use postrider_encoding::Composer;
 use postrider_transport::Reloading;
 use postrider_transport::outcomes::{Settled, fail_call, sort_outcomes};
 use tokio::sync::Semaphore;
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use super::config::{MAX_REFERENCE_BYTES, RabbitMqStreamConfig};
 use super::connect::{Connection, HEARTBEAT_POLL};
-use super::encode::encode_message;
+use super::encode::{build_composer, encode_message};
 use super::error::{self, LIMIT_REMEDY, MAX_CONNECTIONS, Operation, RequestError};
 use super::murmur::murmur3;
 use super::producer::{EncodedMessage, Producer, ProducerContext, check_size};
@@ -63,7 +63,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// twice.
 pub struct RabbitMqStream {
     context: Arc<ProducerContext>,
-    encoder: Encoder,
+    composer: Composer,
     attribute_prefix: &'static str,
     stream: String,
     is_super: bool,
@@ -121,7 +121,7 @@ impl RabbitMqStream {
         };
         Ok(Self {
             context: Arc::new(context),
-            encoder: Encoder::from_settings(config.encoding, config.source.as_deref())?,
+            composer: build_composer(config)?,
             attribute_prefix: choose_attribute_prefix(config.cloudevents_underscore),
             stream: config.stream.clone(),
             is_super: config.super_stream,
@@ -239,13 +239,15 @@ impl RabbitMqStream {
     /// Encodes the records with these indexes, which go to one stream.
     fn encode_events<'a>(&self, records: &'a [Record], indexes: Vec<usize>) -> StreamEvents<'a> {
         let chosen = || indexes.iter().map(|index| &records[*index]);
-        let encode = |record: &Record| EncodedMessage {
-            id: *record.event.id().as_uuid(),
-            message: encode_message(record, &self.encoder.encode(record), self.attribute_prefix),
+        let encode = |record: &Record| {
+            let (message, outcome) = match self.composer.compose(record) {
+                Ok(composed) => (encode_message(record, &composed, self.attribute_prefix), None),
+                Err(error) => (bytes::Bytes::new(), Some(Outcome::Failed(error))),
+            };
+            (EncodedMessage { id: *record.event.id().as_uuid(), message }, outcome)
         };
         let keys = chosen().map(|record| record.event.key().as_str()).collect();
-        let messages = chosen().map(encode).collect();
-        let outcomes = indexes.iter().map(|_| None).collect();
+        let (messages, outcomes) = chosen().map(encode).unzip();
         StreamEvents { indexes, keys, messages, outcomes }
     }
 
@@ -361,7 +363,11 @@ impl StreamEvents<'_> {
             match outcome {
                 None if failed.insert(*key) => *outcome = Some(Outcome::Failed(error.clone())),
                 None => *outcome = Some(Outcome::HeldBack),
-                Some(Outcome::Failed(_)) => drop(failed.insert(*key)),
+                // Only a key's first failure counts, because a later event must not be parked
+                // before an earlier one.
+                Some(Outcome::Failed(_)) if !failed.insert(*key) => {
+                    *outcome = Some(Outcome::HeldBack)
+                }
                 Some(_) => {}
             }
         }
@@ -371,10 +377,17 @@ impl StreamEvents<'_> {
     /// event of its key is held back instead of failed.
     fn settle_on_deadline(&mut self, error: &Error) {
         let mut stored = HashSet::new();
+        let mut held = HashSet::new();
         for (key, outcome) in self.keys.iter().zip(&mut self.outcomes) {
             match outcome {
+                Some(Outcome::Failed(_)) if held.contains(key) => {
+                    *outcome = Some(Outcome::HeldBack)
+                }
                 Some(Outcome::Confirmed | Outcome::Duplicate) => drop(stored.insert(*key)),
-                None if stored.contains(key) => *outcome = Some(Outcome::HeldBack),
+                None if stored.contains(key) => {
+                    held.insert(*key);
+                    *outcome = Some(Outcome::HeldBack);
+                }
                 _ => {}
             }
         }

@@ -2,6 +2,8 @@
 //!
 //! Invariant: every test compares bytes, not meanings.
 
+mod composer;
+
 use bytes::Bytes;
 use postrider_core::{
     ContentType, Event, EventId, EventType, Headers, Key, NewEvent, Position, Record, Timestamp,

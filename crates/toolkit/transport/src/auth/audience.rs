@@ -39,6 +39,8 @@ pub enum Audience {
     /// An API of AWS. The token has three lines: the access key's id, its secret, and the session
     /// token.
     AwsApi,
+    /// Any other service that takes a bearer token over HTTP.
+    Http,
 }
 
 impl Audience {

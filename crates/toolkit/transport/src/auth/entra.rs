@@ -119,7 +119,7 @@ fn find_scope(audience: &Audience) -> String {
         Audience::ServiceBus(_) => "servicebus.azure.net",
         Audience::Cosmos => "cosmos.azure.com",
         Audience::SqlServer => "database.windows.net",
-        Audience::AwsApi => return String::new(),
+        Audience::AwsApi | Audience::Http => return String::new(),
     };
     format!("https://{resource}/.default")
 }

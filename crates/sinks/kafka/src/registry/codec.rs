@@ -1,0 +1,209 @@
+//! Checks a payload against one schema, and frames it: a zero, the schema's id, then the data.
+//!
+//! Invariant: an error names the field that does not fit, and never its value.
+
+use std::error::Error as StdError;
+
+use bytes::Bytes;
+use postrider_core::{Error, Result};
+use serde_json::Value;
+
+use super::avro::{Avro, write_long};
+use super::client::schema_error;
+use crate::codes;
+
+pub(super) struct Codec {
+    subject: String,
+    id: u32,
+    format: Format,
+}
+
+enum Format {
+    Avro(Box<Avro>),
+    Json(Box<jsonschema::Validator>),
+    /// The names of the file's outermost messages.
+    Protobuf(Vec<String>),
+}
+
+impl Codec {
+    /// Parses the registry's `answer`. `references` has the schemas that it refers to, by name.
+    pub(super) fn new(
+        subject: &str,
+        answer: &Value,
+        references: &[(String, String)],
+    ) -> Result<Self> {
+        let refuse = |why| schema_error(format!("the schema of {subject} cannot be used: {why}"));
+        let id = answer["id"].as_u64().and_then(|id| id.try_into().ok());
+        let id = id.ok_or_else(|| refuse("the registry gave no id".into()))?;
+        let format = parse_format(answer, references).map_err(refuse)?;
+        Ok(Self { subject: subject.to_owned(), id, format })
+    }
+
+    /// Makes the codec read JSON as Kafka Connect's converter writes it.
+    pub(super) fn for_connect(mut self) -> Self {
+        if let Format::Avro(avro) = &mut self.format {
+            avro.is_connect = true;
+        }
+        self
+    }
+
+    /// Frames a payload. If the schema has several records or messages, `record` names one.
+    ///
+    /// # Errors
+    /// `Permanent` if the payload does not fit.
+    pub(super) fn frame(&self, payload: &[u8], record: &str) -> Result<Bytes> {
+        let mut out = Vec::with_capacity(8 + payload.len());
+        out.push(0);
+        out.extend(self.id.to_be_bytes());
+        let written = match &self.format {
+            Format::Avro(avro) => avro.write_payload(payload, record, &mut out),
+            Format::Json(validator) => validate(validator, payload).map(|()| out.extend(payload)),
+            Format::Protobuf(messages) => write_protobuf(messages, record, payload, &mut out),
+        };
+        written.map(|()| out.into()).map_err(|why| {
+            let Self { subject, id, .. } = self;
+            Error::permanent(format!("the event does not fit schema {id} of {subject}: {why}"))
+                .with_code(codes::REGISTRY_MISMATCH)
+        })
+    }
+}
+
+fn parse_format(
+    answer: &Value,
+    references: &[(String, String)],
+) -> Result<Format, Box<dyn StdError>> {
+    let text = answer["schema"].as_str().unwrap_or_default();
+    let avro = || Avro::parse(text, references).map(|avro| Format::Avro(avro.into()));
+    // The protocol leaves the type out for Avro, and Apicurio 2 leaves it out for every schema.
+    let kind = answer["schemaType"].as_str();
+    match (kind, serde_json::from_str::<Value>(text)) {
+        (Some("PROTOBUF"), _) | (None, Err(_)) => Ok(Format::Protobuf(list_messages(text))),
+        (Some("JSON") | None, Ok(json))
+            if kind.is_some() || json["type"] == "object" || json["$schema"].is_string() =>
+        {
+            let mut options = jsonschema::options().with_retriever(References(references.into()));
+            if json["$schema"].is_null() {
+                // Confluent's registry assumes this draft too.
+                options = options.with_draft(jsonschema::Draft::Draft7);
+            }
+            Ok(Format::Json(options.build(&json)?.into()))
+        }
+        _ => avro(),
+    }
+}
+
+/// Resolves a JSON Schema's `$ref` among the registry's references, and never over the network.
+struct References(Vec<(String, String)>);
+
+impl jsonschema::Retrieve for References {
+    fn retrieve(
+        &self,
+        uri: &jsonschema::Uri<String>,
+    ) -> Result<Value, Box<dyn StdError + Send + Sync>> {
+        let is_named = |name: &str| uri.as_str().ends_with(name.trim_start_matches(['.', '/']));
+        let found = self.0.iter().filter(|(name, _)| is_named(name));
+        let found = found.max_by_key(|(name, _)| name.len());
+        Ok(serde_json::from_str(&found.ok_or("it is not among the schema's references")?.1)?)
+    }
+}
+
+fn validate(validator: &jsonschema::Validator, payload: &[u8]) -> Result<(), String> {
+    let json: Value = serde_json::from_slice(payload).map_err(|_| "the payload is not JSON")?;
+    validator.validate(&json).map_err(|error| match error.instance_path().as_str() {
+        "" => error.masked().to_string(),
+        path => format!("field {}: {}", path[1..].replace('/', "."), error.masked()),
+    })
+}
+
+/// Writes the index of the message within its file, and then the payload.
+fn write_protobuf(
+    messages: &[String],
+    record: &str,
+    payload: &[u8],
+    out: &mut Vec<u8>,
+) -> Result<(), String> {
+    // No field has the number 0, and `{` would begin a group, which Protobuf has deprecated.
+    if matches!(payload.first(), Some(0 | b'{')) {
+        return Err("the payload is JSON or is framed already; append Protobuf's bytes".into());
+    }
+    let name = record.rsplit('.').next().unwrap_or_default();
+    match (0..).zip(messages).find(|(_, known)| messages.len() == 1 || *known == name) {
+        Some((0, _)) => out.push(0),
+        Some((index, _)) => [1, index].into_iter().for_each(|number| write_long(out, number)),
+        None => return Err(format!("it has no message {name}; set registry_record")),
+    }
+    out.extend(payload);
+    Ok(())
+}
+
+/// Lists the outermost messages of a `.proto` file, in order.
+fn list_messages(mut text: &str) -> Vec<String> {
+    let mut names = Vec::new();
+    let mut depth = 0;
+    let mut last_words = ["", ""];
+    while let Some(first) = text.chars().next() {
+        let rest = &text[first.len_utf8()..];
+        let skip_to = |end| rest.split_once(end).map_or("", |(_, after)| after);
+        let word = text.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or("");
+        text = match first {
+            '/' if rest.starts_with('/') => skip_to("\n"),
+            '/' if rest.starts_with('*') => skip_to("*/"),
+            '"' | '\'' => {
+                let mut chars = rest.chars();
+                while let Some(c) = chars.next().filter(|c| *c != first) {
+                    if c == '\\' {
+                        chars.next();
+                    }
+                }
+                chars.as_str()
+            }
+            _ if !word.is_empty() => {
+                last_words = [last_words[1], word];
+                &text[word.len()..]
+            }
+            _ => {
+                if let ('{', 0, ["message", name]) = (first, depth, last_words) {
+                    names.push(name.to_owned());
+                }
+                depth += i32::from(first == '{') - i32::from(first == '}');
+                rest
+            }
+        };
+    }
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn parse(kind: &str, schema: &str, references: &[(String, String)]) -> Codec {
+        Codec::new("s", &json!({"id": 7, "schemaType": kind, "schema": schema}), references)
+            .unwrap()
+    }
+
+    #[test]
+    fn protobuf_is_framed_with_the_index_of_its_message() {
+        let file = r#"option a = "\" message X {"; // message Y {
+            message A { message Inner {} } /* message Z { */ enum E {} message B{}"#;
+        let codec = parse("PROTOBUF", file, &[]);
+        assert_eq!(*codec.frame(&[8, 1], "shop.A").unwrap(), [0, 0, 0, 0, 7, 0, 8, 1]);
+        assert_eq!(*codec.frame(&[8, 1], "B").unwrap(), [0, 0, 0, 0, 7, 2, 2, 8, 1]);
+        assert!(codec.frame(&[8, 1], "Inner").is_err());
+        assert!(codec.frame(b"{}", "A").is_err());
+    }
+
+    #[test]
+    fn json_is_validated_through_references_and_keeps_its_bytes() {
+        let money = [("money.json".into(), r#"{"type":"number"}"#.into())];
+        let codec = parse("JSON", r#"{"properties":{"total":{"$ref":"money.json"}}}"#, &money);
+        assert_eq!(
+            &codec.frame(br#"{ "total": 1.50 }"#, "").unwrap()[5..],
+            br#"{ "total": 1.50 }"#
+        );
+        let error = codec.frame(br#"{"total":"secret"}"#, "").unwrap_err().chain();
+        assert!(error.contains("field total") && !error.contains("secret"), "{error}");
+    }
+}
