@@ -73,12 +73,12 @@ BEGIN
                     '_problem', '_prunable', '_prune', '_raise', '_read', '_tick', '_unaccounted']
                     || CASE WHEN is_adopted
                     THEN ARRAY['_check', '_digest', '_drawing', '_ids', '_keys', '_note', '_row']
-                    ELSE ARRAY['_append', '_append_all', '_append_all_at', '_append_at',
-                        '_append_json', '_append_json_at', '_append_later', '_append_many',
-                        '_append_one', '_appended', '_cancel', '_claim', '_claim_one', '_count',
-                        '_hook_waiting', '_leaf', '_lock_all', '_lock_due', '_lock_keys',
-                        '_move_due', '_next_segment', '_occupied', '_resume_later', '_rotate',
-                        '_settled'] END) AS suffix);
+                    ELSE ARRAY['_append', '_append_alike', '_append_all', '_append_all_at',
+                        '_append_at', '_append_json', '_append_json_at', '_append_later',
+                        '_append_many', '_append_one', '_appended', '_cancel', '_claim',
+                        '_claim_one', '_count', '_hook_waiting', '_leaf', '_lock_all', '_lock_due',
+                        '_lock_keys', '_move_due', '_next_segment', '_occupied', '_resume_later',
+                        '_rotate', '_settled'] END) AS suffix);
         EXECUTE 'DROP FUNCTION ' || functions;
         DROP TABLE {schema}.{outbox_tick}, {schema}.{outbox_tick_lock},
             {schema}.{outbox_prune_lock};

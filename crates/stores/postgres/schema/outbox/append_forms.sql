@@ -1,5 +1,6 @@
 -- More forms of `append`, for the argument types that drivers and ORMs send. Each converts its
--- arguments and calls a function of outbox/append.sql or later/append.sql.
+-- arguments and calls a function of outbox/append.sql or later/append.sql. Only the two shortcuts
+-- of NAME_append_many insert rows themselves, so they must keep the invariant of append.sql.
 --
 -- Invariant: these overloads never take over a call that matches a function of append.sql.
 -- PostgreSQL prefers a text parameter to a domain over text. So each further group of overloads
@@ -66,6 +67,75 @@ BEGIN
 END
 $do$;
 
+-- A shortcut of NAME_append_many for events that differ only in key and payload, in the layout that
+-- the packages write. For any other text, or an invalid event, it does nothing and returns NULL.
+--
+-- Parsing JSON costs nearly as much as inserting the events, so this cuts the text at its quotes.
+-- That is safe because the text has no escapes, and must equal the JSON rebuilt from the pieces.
+CREATE OR REPLACE FUNCTION {schema}.{outbox_append_alike}(events text) RETURNS uuid[]
+LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp
+SET plan_cache_mode = force_generic_plan AS $body$
+DECLARE
+    objects  pg_catalog.text[] := string_to_array(events, '"},{"key":"');
+    total    integer := cardinality(objects);
+    shared   {schema}.{outbox};
+    middle   pg_catalog.text;
+    keys     {schema}.event_key[];
+    payloads {schema}.event_{payload}[];
+    ids      pg_catalog.uuid[];
+BEGIN
+    BEGIN
+        -- Without the array's two ends, each object should be a key, `middle` and base 64.
+        objects[1] := substr(objects[1], length('[{"key":"') + 1);
+        objects[total] := left(objects[total], -length('"}]'));
+        shared.topic := split_part(objects[1], '"', 5);
+        shared.type := split_part(objects[1], '"', 9);
+        shared.content_type := split_part(objects[1], '"', 13);
+        shared.headers :=
+            nullif(split_part(split_part(objects[1], '"headers":', 2), ',"base64"', 1), '')::json;
+        middle := format('","topic":"%s","type":"%s","content_type":"%s"%s,"base64":"',
+            shared.topic, shared.type, shared.content_type, ',"headers":' || shared.headers::text);
+        IF total > 100000 OR split_part(events, middle, total + 1) = ''
+            OR shared.headers::text NOT LIKE '{%}'
+        THEN
+            RETURN NULL;
+        END IF;
+        -- The aggregates and unnest keep the events' order, because there is no join.
+        SELECT array_agg(e.key::{schema}.event_key),
+            array_agg(({payload_in})::{schema}.event_{payload})
+        INTO keys, payloads
+        FROM (SELECT p.key, p.base64, decode(p.base64, 'base64')
+                FROM (SELECT split_part(o.object, '"', 1), split_part(o.object, middle, 2)
+                    FROM (SELECT unnest(objects)) AS o (object) OFFSET 0) AS p (key, base64)
+                OFFSET 0) AS e (key, base64, payload)
+        HAVING events = '[{"key":"' || string_agg(e.key || middle || e.base64, '"},{"key":"')
+                || '"}]'
+            AND strpos(middle || string_agg(e.key, ''), E'\\') = 0
+            -- decode skips line breaks, which JSON forbids.
+            AND bool_and(octet_length(e.base64) = (octet_length(e.payload) + 2) / 3 * 4);
+    EXCEPTION WHEN data_exception OR integrity_constraint_violation THEN
+        RETURN NULL;
+    END;
+    IF keys IS NULL THEN
+        RETURN NULL;
+    END IF;
+    -- These are the steps of NAME_append_all, which would check the values again.
+    PERFORM pg_current_xact_id();
+    PERFORM {schema}.{outbox_lock_keys}(keys::text[]);
+    ids := {schema}.uuid7_array(cardinality(keys));
+    IF pg_sequence_last_value({outbox_seq_text}::regclass) IS NULL THEN
+        PERFORM {schema}.resume_sequences({outbox_text});
+    END IF;
+    IF NOT pg_try_advisory_xact_lock_shared({sleep_lock}) THEN
+        PERFORM {schema}.wake_relays({sleep_lock});
+    END IF;
+    INSERT INTO {schema}.{outbox} (id, key, topic, type, content_type, headers, payload)
+    SELECT unnest(ids), unnest(keys), shared.topic, shared.type, shared.content_type,
+        shared.headers, unnest(payloads);
+    RETURN ids;
+END
+$body$;
+
 -- Appends up to 100,000 events, and returns their ids in the same order, joined by commas. It takes
 -- and returns only text, so it works through every driver.
 --
@@ -79,9 +149,74 @@ CREATE OR REPLACE FUNCTION {schema}.{outbox_append_many}(
 ) RETURNS text LANGUAGE plpgsql VOLATILE SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
-    batch pg_catalog.record;
-    rule  pg_catalog.text;
+    fields pg_catalog.jsonb;
+    one    {schema}.{outbox};
+    alike  pg_catalog.uuid[];
+    batch  pg_catalog.record;
+    rule   pg_catalog.text;
 BEGIN
+    -- Two shortcuts serve the usual calls: one event, and ten or more that are alike. They leave
+    -- anything unusual or invalid to the general code below, which also words the errors. The
+    -- calls of split_part guess the number of events without parsing.
+    <<shortcuts>>
+    BEGIN
+        IF split_part(events, '"base64"', 3) = '' AND on_duplicate IN ('fail', 'ignore') THEN
+            BEGIN
+                -- Only a string is >= "". jsonb would change the spelling of other values.
+                fields := jsonb_path_query_first(events::jsonb, 'strict $[0] ? ($.size() == 1'
+                    ' && @.key >= "" && @.topic >= "" && @.type >= "" && @.content_type >= ""'
+                    ' && @.base64 >= "")', '{}', true);
+                EXIT shortcuts WHEN '{}' IS DISTINCT FROM
+                    fields - '{id,key,topic,type,content_type,headers,base64}'::text[];
+                -- The columns' domains check each value here, and not again in the INSERT.
+                one.id := (fields ->> 'id')::uuid;
+                one.key := fields ->> 'key';
+                one.topic := fields ->> 'topic';
+                one.type := fields ->> 'type';
+                one.content_type := fields ->> 'content_type';
+                -- The conversion to the outbox's payload type reads e.payload.
+                <<e>>
+                DECLARE
+                    payload pg_catalog.bytea := decode(fields ->> 'base64', 'base64');
+                BEGIN
+                    one.payload := {payload_in};
+                END;
+                IF fields ? 'headers' THEN
+                    -- jsonb has lost the headers' order.
+                    one.headers := events::json #> '{0,headers}';
+                END IF;
+            EXCEPTION WHEN data_exception OR integrity_constraint_violation
+                OR program_limit_exceeded
+            THEN
+                EXIT shortcuts;
+            END;
+            -- This is the body of `append`, because a call would check the values again.
+            IF NOT {schema}.try_lock_key({lock_class}, one.key)
+                OR pg_sequence_last_value({outbox_seq_text}::regclass) IS NULL
+            THEN
+                PERFORM {schema}.lock_key({lock_class}, one.key, true);
+                IF pg_sequence_last_value({outbox_seq_text}::regclass) IS NULL THEN
+                    PERFORM {schema}.resume_sequences({outbox_text});
+                END IF;
+            END IF;
+            IF one.id IS NULL THEN
+                one.id := {schema}.uuid7();
+            ELSIF NOT {schema}.{outbox_claim_one}(one.id, on_duplicate) THEN
+                RETURN one.id::text;
+            END IF;
+            IF NOT pg_try_advisory_xact_lock_shared({sleep_lock}) THEN
+                PERFORM {schema}.wake_relays({sleep_lock});
+            END IF;
+            INSERT INTO {schema}.{outbox} (id, key, topic, type, content_type, headers, payload)
+            VALUES (one.id, one.key, one.topic, one.type, one.content_type, one.headers,
+                one.payload);
+            RETURN one.id::text;
+        ELSIF split_part(events, '{"key":"', 11) <> '' AND on_duplicate IN ('fail', 'ignore') THEN
+            alike := {schema}.{outbox_append_alike}(events);
+            EXIT shortcuts WHEN alike IS NULL;
+            RETURN array_to_string(alike, ',');
+        END IF;
+    END;
     -- This block only parses and validates. Its EXCEPTION clause makes it a subtransaction, so a
     -- write here would consume an extra transaction id in each call.
     BEGIN

@@ -7,12 +7,16 @@ use postrider_servers::wait::{DEADLINE, Wait};
 use super::*;
 use crate::PostgresConfig;
 
-const APPENDS: [&str; 4] = [
+const APPENDS: [&str; 6] = [
     "SELECT postrider.append('k', 't', 'T', '')",
     "SELECT postrider.outbox_append_one(postrider.uuid7(), false, 'k', 't', 'T', 'a/b', NULL, '',
         'fail')",
     "SELECT postrider.outbox_append_all(NULL, NULL, '{k}', '{t}', '{T}', NULL, NULL, '{x}')",
     "SELECT postrider.append_at(now(), 'k', 't', 'T', ''); SELECT postrider.outbox_move_due()",
+    r#"SELECT postrider.outbox_append_many(
+        '[{"key":"k","topic":"t","type":"T","content_type":"c","base64":""}]')"#,
+    r#"SELECT postrider.outbox_append_many('[' || rtrim(repeat(
+        '{"key":"k","topic":"t","type":"T","content_type":"c","base64":""},', 10), ',') || ']')"#,
 ];
 
 fn launch(prepared_transactions: u32) -> Server {

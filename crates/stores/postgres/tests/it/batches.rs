@@ -1,6 +1,7 @@
 //! The short cuts of a batch change nothing: each event is checked, locked and stored as if alone.
 
 use postrider_servers::postgres::Version;
+use postrider_store_postgres::{PayloadType, PostgresConfig, PostgresStore};
 
 use crate::support::{Fixture, on_both_versions, query_value, wait_for_lock_waiter};
 
@@ -8,6 +9,41 @@ on_both_versions! {
     each_event_of_a_batch_keeps_its_own_values_and_is_checked
     a_batch_waits_with_only_earlier_keys_locked
     a_batch_gets_distinct_ascending_ids_of_version_7
+    the_shortcuts_store_and_refuse_what_the_general_code_does
+    the_usual_calls_take_a_shortcut_that_locks_their_keys
+}
+
+async fn the_shortcuts_store_and_refuse_what_the_general_code_does(version: Version) {
+    let fixture = Fixture::new(version, 1).await;
+    let json = PostgresConfig::new(fixture.database.url()).outbox("j").payload(PayloadType::Json);
+    PostgresStore::open(json).await.expect("open");
+    let client = fixture.connect().await;
+    client.batch_execute(include_str!("sql/shortcuts.sql")).await.expect("make the calls");
+    let stored = "SELECT count(*) FROM outcomes WHERE outcome LIKE 'P0001 stored t%'";
+    assert!(query_value::<i64>(&client, stored).await > 400);
+    let changed = "SELECT min(events) FROM outcomes
+        WHERE outcome <> pg_temp.try(outbox, events, on_duplicate)";
+    assert_eq!(query_value::<Option<String>>(&client, changed).await, None);
+}
+
+async fn the_usual_calls_take_a_shortcut_that_locks_their_keys(version: Version) {
+    let fixture = Fixture::new(version, 1).await;
+    let holder = fixture.connect().await;
+    let other = fixture.connect().await;
+    let break_general_code = "ALTER FUNCTION postrider.parse_not_before RENAME TO gone";
+    holder.batch_execute(break_general_code).await.expect("rename");
+    other.batch_execute("SET lock_timeout = '10ms'").await.expect("set");
+    let rest = r#""topic":"t","type":"T","content_type":"c","headers":{"a":"b"},"base64":"""#;
+    for count in [1, 10, 200] {
+        let events = Vec::from_iter((0..count).map(|n| format!(r#"{{"key":"{n}",{rest}}}"#)));
+        let call = format!("SELECT postrider.outbox_append_many('[{}]')", events.join(","));
+        holder.batch_execute(&format!("BEGIN; {call}")).await.expect("append");
+        for rival in [call.as_str(), "SELECT postrider.append('0', 't', 'T', '')"] {
+            let error = other.batch_execute(rival).await.expect_err("the key is locked");
+            assert_eq!(error.code().expect("the server's error").code(), "55P03");
+        }
+        holder.batch_execute("COMMIT").await.expect("commit");
+    }
 }
 
 async fn each_event_of_a_batch_keeps_its_own_values_and_is_checked(version: Version) {

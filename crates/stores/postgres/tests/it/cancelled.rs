@@ -30,7 +30,7 @@ const ADD_STEPS: &str = r"CREATE SEQUENCE public.step MINVALUE -1000;
     END $$";
 
 /// Each call has the number of its events. `{id}` is another id in each round.
-const CALLS: [(&str, i64); 4] = [
+const CALLS: [(&str, i64); 6] = [
     ("SELECT postrider.append('k', 't', 'T', '1')", 1),
     ("SELECT postrider.append('k', 't', 'T', '1', id => '{id}', on_duplicate => 'ignore')", 1),
     (
@@ -43,6 +43,17 @@ const CALLS: [(&str, i64); 4] = [
             'topic', 't', 'type', 'T', 'base64', '', 'id', CASE n WHEN 1 THEN '{id}' END))
             FROM generate_series(1, 20) AS n)::text, 'ignore')"#,
         20,
+    ),
+    (
+        r#"SELECT postrider.outbox_append_many('[{"key":"k","topic":"t","type":"T",
+            "content_type":"c","base64":"","id":"{id}"}]', 'ignore')"#,
+        1,
+    ),
+    (
+        r#"SELECT postrider.outbox_append_many('[' || rtrim(repeat(
+            '{"key":"k","topic":"t","type":"T","content_type":"c","base64":""},', 10), ',')
+            || ']')"#,
+        10,
     ),
 ];
 

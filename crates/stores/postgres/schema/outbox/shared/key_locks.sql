@@ -18,7 +18,9 @@
 -- - reserved: the hashes locked by reserve_key_hash.
 -- - indexed (64 lists): the hashes locked by lock_key_hashes.
 --
--- The small functions have RETURN bodies so that PostgreSQL inlines them.
+-- The small functions have RETURN bodies so that PostgreSQL inlines them. try_lock_key and
+-- is_spill_flag_down spell out the results of name_lock_setting and spill_flag: those calls are
+-- costly to plan, and some pools discard all plans before each transaction.
 
 -- Returns the full name of a state setting. `part` is keys, locks, reserved or indexed.
 CREATE OR REPLACE FUNCTION {schema}.name_lock_setting(part text, class integer) RETURNS text
@@ -33,8 +35,8 @@ LANGUAGE sql IMMUTABLE RETURN class::bigint << 32 | 16;
 -- cancel request between the two steps, so the session-level lock cannot be left behind.
 CREATE OR REPLACE FUNCTION {schema}.is_spill_flag_down(class integer) RETURNS boolean
 LANGUAGE sql VOLATILE
-RETURN CASE WHEN pg_try_advisory_lock({schema}.spill_flag(class))
-    THEN pg_advisory_unlock({schema}.spill_flag(class)) ELSE false END;
+RETURN CASE WHEN pg_try_advisory_lock(class::bigint << 32 | 16)
+    THEN pg_advisory_unlock(class::bigint << 32 | 16) ELSE false END;
 
 -- Returns whether this transaction has exceeded its limit of about 100 advisory key locks. Each
 -- takes up to 8 characters in the setting.
@@ -54,8 +56,8 @@ RETURN set_config({schema}.name_lock_setting('keys', 0), repeat('.', 801), true)
 -- The caller must then call lock_key.
 CREATE OR REPLACE FUNCTION {schema}.try_lock_key(class integer, key text) RETURNS boolean
 LANGUAGE sql VOLATILE
-RETURN CASE WHEN octet_length(set_config({schema}.name_lock_setting('keys', 0),
-        replace(coalesce(current_setting({schema}.name_lock_setting('keys', 0), true), ''),
+RETURN CASE WHEN octet_length(set_config('postrider.keys_0',
+        replace(coalesce(current_setting('postrider.keys_0', true), ''),
             to_hex(hashtext(key COLLATE "C") # class), '')
         || to_hex(hashtext(key COLLATE "C") # class), true)) > 800 THEN false
     WHEN pg_try_advisory_xact_lock(class, hashtext(key COLLATE "C"))

@@ -57,9 +57,11 @@ LANGUAGE plpgsql IMMUTABLE STRICT PARALLEL SAFE SET search_path = pg_catalog, pg
 DECLARE
     allowed boolean := false;
 BEGIN
-    -- Most events have one short header or a trace context. These need no JSON parser.
-    IF octet_length(headers::text) < 128 AND headers::text COLLATE "C" ~
-        '^[{]("[-_0-9A-Za-z]+"|"traceparent": ?"[-0-9a-f]*", ?"tracestate"): ?"[ !#-Z_a-z]*"[}]$'
+    -- Most events have one short header or a trace context. These need no JSON parser. One pattern
+    -- for both would be slower for a single header.
+    IF octet_length(headers::text) < 128 AND headers::text COLLATE "C" ~ ANY (ARRAY[
+        '^[{]"[-_0-9A-Za-z]+": ?"[ !#-Z_a-z]*"[}]$',
+        '^[{]"traceparent": ?"[-0-9a-f]*", ?"tracestate": ?"[ !#-Z_a-z]*"[}]$'])
     THEN
         RETURN true;
     END IF;
