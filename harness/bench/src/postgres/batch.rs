@@ -6,8 +6,8 @@
 use anyhow::Result;
 use postrider_store_postgres::Outbox;
 use postrider_store_postgres::deadpool_postgres::Object;
-use serde_json::{Value, json};
 
+use super::packages;
 use crate::fixtures::{EventFactory, PAYLOAD_BYTES};
 
 const EVENTS: usize = 100;
@@ -19,8 +19,10 @@ pub(super) enum BatchMethod {
     Rust,
     /// By a statement that takes an array for each column.
     Arrays(&'static str),
-    /// By a statement that takes one JSON text, as the packages for other languages send it.
-    Json(&'static str),
+    /// By the packages' statement.
+    Package,
+    /// The same, but the first event has another type, which rules out the server's shortcut.
+    MixedPackage,
 }
 
 /// It costs a little less than `VALUES` with 100 rows.
@@ -30,14 +32,6 @@ pub(super) const PLAIN: BatchMethod = BatchMethod::Arrays(
 );
 pub(super) const APPEND_ALL: BatchMethod =
     BatchMethod::Arrays("SELECT postrider.outbox_append_all(NULL, NULL, $1, $2, $3, $4, NULL, $5)");
-pub(super) const PLAIN_JSON: BatchMethod = BatchMethod::Json(
-    "INSERT INTO plain_outbox (key, topic, type, content_type, payload)
-    SELECT key, topic, type, content_type, decode(base64, 'base64')
-    FROM json_to_recordset($1::text::json)
-        AS e (key text, topic text, type text, content_type text, base64 text)",
-);
-pub(super) const APPEND_MANY: BatchMethod =
-    BatchMethod::Json("SELECT postrider.outbox_append_many($1)");
 
 pub(super) async fn write_batch(
     client: &mut Object,
@@ -60,13 +54,12 @@ pub(super) async fn write_batch(
             let statement = tx.prepare_cached(sql).await?;
             tx.query(&statement, &[&keys, &topics, &types, &content_types, &payloads]).await?;
         }
-        BatchMethod::Json(sql) => {
-            let base64 = "eHh4".repeat(PAYLOAD_BYTES.div_ceil(3));
-            let events = Value::from_iter(keys.iter().map(|key| {
-                json!({ "key": key, "topic": names[0], "type": names[1], "content_type": names[2],
-                    "base64": base64 })
-            }));
-            tx.query(&tx.prepare_cached(sql).await?, &[&events.to_string()]).await?;
+        BatchMethod::Package | BatchMethod::MixedPackage => {
+            let mut events = packages::format_events(&keys, None);
+            if matches!(method, BatchMethod::MixedPackage) {
+                events = events.replacen("OrderPlaced", "OrderOpened", 1);
+            }
+            tx.query(&tx.prepare_cached(packages::APPEND).await?, &[&events, &"fail"]).await?;
         }
     }
     Ok(tx.commit().await?)

@@ -13,7 +13,8 @@ pub(crate) const BUSINESS_TABLE: &str = "CREATE TABLE invoice (
     id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, customer bigint NOT NULL,
     total bigint NOT NULL, note text NOT NULL)";
 
-const BUSINESS_ROW: &str = "INSERT INTO invoice (customer, total, note) VALUES ($1, 100, $2)";
+pub(super) const BUSINESS_ROW: &str =
+    "INSERT INTO invoice (customer, total, note) VALUES ($1, 100, $2)";
 
 /// How the event is written.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -17,6 +17,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::batch::{self, BatchMethod};
 use super::client::{BUSINESS_TABLE, WriteMethod, Writer};
 use super::paced::RunningRelay;
+use super::packages::{self, Case};
 use super::server::{Session, store};
 use super::tables;
 use crate::figure::{Goal, Report};
@@ -40,6 +41,13 @@ const WAYS: [(WriteMethod, &str, [f64; 2]); 4] = [
     (WriteMethod::Function, "SQL function", [1.91, 1.80]),
     (WriteMethod::Prepared, "Rust, prepared", [1.79, 1.84]),
     (WriteMethod::Unprepared, "Rust, unprepared", [2.31, 2.36]),
+];
+
+/// The goals for one event through a package. The last is a ceiling above the measured count.
+const PACKAGE_CASES: [(Case, &str, f64); 3] = [
+    (Case::Untraced, "one event", 1.8),
+    (Case::Traced, "one traced event", 2.1),
+    (Case::Unplanned, "one event after DISCARD PLANS", 5.2),
 ];
 
 pub(crate) async fn measure(report: &mut Report, version: Version) -> Result<()> {
@@ -72,8 +80,23 @@ pub(crate) async fn measure(report: &mut Report, version: Version) -> Result<()>
         report.add_ratio(&format!("{figure}, with a relay"), &[pair], UNIT, Goal::AtMost(1.03));
     }
     relay.end().await?;
+    measure_packages(report, &counter).await?;
     let goal = Goal::AtMost(if version == Version::V15 { 1.3 } else { 1.35 });
     measure_batches(report, &counter, goal).await
+}
+
+async fn measure_packages(report: &mut Report, counter: &CallgrindServer) -> Result<()> {
+    for (case, name, most) in PACKAGE_CASES {
+        let append =
+            async |writer: &mut Writer, n: u32| packages::append(&mut writer.client, case, n).await;
+        let insert =
+            async |writer: &mut Writer, n: u32| packages::insert(&mut writer.client, case, n).await;
+        let ours = counter.count_with(WriteMethod::Plain, COUNTED, append).await?;
+        let plain = counter.count_with(WriteMethod::Plain, COUNTED, insert).await?;
+        let figure = format!("instructions: package, {name}");
+        report.add_ratio(&figure, &[(ours, plain)], UNIT, Goal::AtMost(most));
+    }
+    Ok(())
 }
 
 async fn measure_batches(report: &mut Report, counter: &CallgrindServer, goal: Goal) -> Result<()> {
@@ -83,9 +106,11 @@ async fn measure_batches(report: &mut Report, counter: &CallgrindServer, goal: G
         let figure = format!("instructions: 100 events, {name}");
         report.add_ratio(&figure, &[pair], UNIT, goal);
     }
-    let plain = counter.count_batch(batch::PLAIN_JSON).await?;
-    let pair = (counter.count_batch(batch::APPEND_MANY).await?, plain);
-    report.add_ratio("instructions: 100 events, both as JSON", &[pair], UNIT, goal);
+    for (method, name) in [(BatchMethod::Package, "alike"), (BatchMethod::MixedPackage, "mixed")] {
+        let pair = (counter.count_batch(method).await?, plain);
+        let figure = format!("instructions: package, 100 events, {name}");
+        report.add_ratio(&figure, &[pair], UNIT, Goal::AtMost(2.0));
+    }
     Ok(())
 }
 
@@ -156,8 +181,8 @@ impl CallgrindServer {
         let mut writer = Writer::connect(&self.url, method).await?;
         let mark = writer.client.prepare("SELECT pg_backend_pid(), pg_sleep(0)").await?;
         let mut pid = 0_i32;
-        for transactions in [WARM_UP, counted] {
-            for number in 0..transactions {
+        for numbers in [0..WARM_UP, WARM_UP..WARM_UP + counted] {
+            for number in numbers {
                 write(&mut writer, number).await?;
             }
             pid = writer.client.query_one(&mark, &[]).await?.get(0);

@@ -10,6 +10,7 @@ pub(crate) mod idle;
 mod instructions;
 mod latency;
 pub(crate) mod paced;
+mod packages;
 mod prune;
 mod run;
 pub(crate) mod server;
