@@ -42,6 +42,7 @@ pub mod receiver;
 pub mod recipe;
 pub mod redis;
 pub mod relay;
+pub mod schema_registry;
 pub mod servicebus_sdk;
 pub mod sqlite;
 #[cfg(feature = "tokens")]

@@ -76,6 +76,7 @@ mod postgres_upgrade;
 mod postgres_wal;
 #[cfg(feature = "postgres")]
 mod postgres_wal_adopted;
+mod preview;
 #[cfg(feature = "default")]
 mod probe;
 #[cfg(feature = "postgres")]
@@ -117,3 +118,5 @@ mod usage;
 mod verify;
 #[cfg(feature = "default")]
 mod weak;
+#[cfg(all(feature = "oauth", feature = "webhook"))]
+mod webhook_tokens;

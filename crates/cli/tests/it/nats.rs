@@ -243,3 +243,25 @@ fn a_stream_that_may_lose_events_is_warned_of_at_the_start() {
     relay.send_signal(Signal::TERM);
     assert_eq!(relay.wait_for_exit(), Some(0));
 }
+
+#[test]
+#[ignore = "needs: nats"]
+fn init_creates_a_missing_stream_on_request_and_never_alters_one() {
+    let server = Nats::start(Version::New, "").expect("a server");
+    let context = block_on(nats::connect(&server.url())).expect("a connection");
+    let home = Home::new();
+    let init = |prefix: &str, args: &[&str]| {
+        let config = format!(
+            "source = {{ kind = 'sqlite', url = 'app.db' }}\n[[sink]]\nkind = 'nats'\n\
+             servers = ['{}']\nstream = 'SHOP'\nsubject = '{prefix}.{{topic}}'",
+            server.url()
+        );
+        home.write("postrider.toml", config);
+        home.postrider(args).expect(0);
+        block_on(context.get_stream("SHOP")).ok().map(|it| it.cached_info().config.clone())
+    };
+    assert_eq!(init("shop", &["init"]), None);
+    let created = init("shop", &["init", "--create-destinations"]).expect("a stream");
+    assert_eq!(created.subjects, ["shop.>"]);
+    assert_eq!(init("other", &["init", "--create-destinations"]), Some(created));
+}

@@ -8,6 +8,7 @@ mod messages;
 mod servers;
 mod settings;
 mod suite;
+mod templates;
 
 use std::sync::mpsc::{Receiver, channel};
 

@@ -13,6 +13,8 @@ mod hostile;
 mod limits;
 mod partitions;
 mod proxy;
+#[cfg(feature = "schema-registry")]
+mod registry;
 mod restarts;
 mod suite;
 mod transactions;

@@ -11,6 +11,7 @@ mod hostile;
 mod proxy;
 mod reserved;
 mod suite;
+mod templates;
 
 use std::sync::Arc;
 use std::time::Duration;

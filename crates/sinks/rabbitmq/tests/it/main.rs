@@ -11,6 +11,7 @@ mod proxy;
 mod routing;
 mod streams;
 mod suite;
+mod templates;
 mod tls;
 mod trouble;
 

@@ -12,6 +12,7 @@ mod limits;
 mod proxy;
 mod sentinel;
 mod suite;
+mod templates;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -16,6 +16,7 @@ mod mid_stream;
 mod partitioned;
 mod suite;
 mod tap;
+mod templates;
 mod timing;
 mod tls;
 mod tokens;

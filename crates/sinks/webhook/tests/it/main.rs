@@ -11,6 +11,7 @@ mod hostile;
 mod receiver;
 mod signatures;
 mod suite;
+mod templates;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -11,6 +11,7 @@ mod once;
 mod proxy;
 mod retention;
 mod suite;
+mod templates;
 mod trouble;
 
 use std::sync::Arc;

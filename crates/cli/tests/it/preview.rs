@@ -1,0 +1,72 @@
+//! `postrider preview`, for each kind of sink in this build.
+
+use std::net::TcpListener;
+
+use postrider_servers::aws::LOGIN;
+use serde_json::Value;
+
+use crate::harness::Home;
+
+/// Each kind, whether it is built, and its settings.
+const SINKS: [(&str, bool, &str); 9] = [
+    ("kafka", cfg!(feature = "kafka"), "brokers = 'HOST'"),
+    ("nats", cfg!(feature = "nats"), "servers = ['nats://HOST']"),
+    ("rabbitmq", cfg!(feature = "rabbitmq"), "servers = ['amqp://a:b@HOST']\nexchange = 'e'"),
+    (
+        "rabbitmq-stream",
+        cfg!(feature = "rabbitmq"),
+        "servers = ['rabbitmq-stream://a:b@HOST']\nstream = 's'\nproducer = 'p'",
+    ),
+    ("redis", cfg!(feature = "redis"), "url = 'redis://HOST'"),
+    (
+        "servicebus",
+        cfg!(feature = "servicebus"),
+        "entity = 'q'\nconnection_string = 'Endpoint=sb://HOST;SharedAccessKeyName=a;\
+         SharedAccessKey=hunter2;UseDevelopmentEmulator=true'",
+    ),
+    (
+        "sns",
+        cfg!(feature = "sns"),
+        "topic_arn = 'arn:aws:sns:eu-west-1:000000000000:t'\nendpoint = 'http://HOST'\nLOGIN",
+    ),
+    ("sqs", cfg!(feature = "sqs"), "queue_url = 'http://HOST/000000000000/q'\nLOGIN"),
+    (
+        "webhook",
+        cfg!(feature = "webhook"),
+        "url = 'http://HOST/hunter2'\nunsigned = true\nallow_private = true",
+    ),
+];
+
+fn preview(home: &Home, sink: &str) -> Value {
+    let source = "source = { kind = 'sqlite', url = 'app.db' }";
+    home.write("postrider.toml", format!("{source}\n[[sink]]\n{sink}"));
+    let args = "preview --json --topic orders --type Placed --header tenant=a --payload [1]";
+    let printed = home.postrider(&Vec::from_iter(args.split(' '))).expect(0);
+    assert!(!printed.out.contains("hunter2") && !home.path("app.db").exists(), "{sink}");
+    printed.json()
+}
+
+#[test]
+fn each_network_sink_shows_its_message_and_connects_to_nothing() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let host = listener.local_addr().unwrap().to_string();
+    for (kind, _, settings) in SINKS.into_iter().filter(|(_, is_built, _)| *is_built) {
+        let settings = settings.replace("HOST", &host).replace("LOGIN", LOGIN);
+        let headers = if kind == "webhook" { "header_templates" } else { "headers" };
+        let templates = "{ own = '{type}-{header.tenant}' }\nbody = '{{\"data\":{payload}}}'";
+        let sink = format!("kind = '{kind}'\n{settings}\n{headers} = {templates}");
+        let message = preview(&Home::new(), &sink);
+        assert_eq!(message["headers"]["own"], "Placed-a", "{kind}: {message}");
+        assert_eq!(message["body"], r#"{"data":[1]}"#, "{kind}");
+        assert!(listener.accept().is_err(), "{kind} has connected");
+    }
+}
+
+#[test]
+fn a_file_sink_shows_its_line_and_writes_nothing() {
+    let home = Home::new();
+    let message = preview(&home, "kind = 'jsonl'\npath = 'out.jsonl'");
+    assert!(message["body"].as_str().unwrap().contains(r#""type":"Placed""#), "{message}");
+    assert!(!home.path("out.jsonl").exists());
+}
