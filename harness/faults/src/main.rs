@@ -467,7 +467,7 @@ fn list_runs(args: &ScheduleArgs) -> Vec<(SourceKind, SinkKind, Vec<u64>)> {
 }
 
 fn list_brokers() -> impl Iterator<Item = SinkKind> {
-    sinks::ALL.iter().copied().filter(|sink| sink.is_broker())
+    sinks::ALL.iter().copied().filter(|sink| sink.is_broker() && *sink != kafka::WITH_REGISTRY)
 }
 
 /// A few of every source and every sink.

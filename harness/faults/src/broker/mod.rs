@@ -272,7 +272,9 @@ impl Destination for Broker {
     }
 
     fn count_own_faults(&self) -> Vec<(&'static str, usize)> {
-        let Some(tap) = &self.shared.tap else { return Vec::new() };
+        let Some(tap) = &self.shared.tap else {
+            return lock(&self.shared.server).count_own_faults();
+        };
         let chains = lock(tap).counts;
         vec![
             ("broker_kills", self.shared.kills.load(Ordering::Relaxed)),
@@ -422,6 +424,7 @@ impl Shared {
         let refused =
             std::mem::replace(&mut *lock(&self.usually), AcceptMode::All) == AcceptMode::Small;
         self.proxy.cut_after(None);
+        lock(&self.server).end_own_faults();
         self.recover()?;
         // Neither sink that has busy keys needs that, and their connections are held back next.
         if refused && self.tap.is_none() {

@@ -77,6 +77,14 @@ pub(crate) trait Server: Send {
         Ok(())
     }
 
+    /// Ends the faults that it makes by itself.
+    fn end_own_faults(&self) {}
+
+    /// Returns how often it made each of them.
+    fn count_own_faults(&self) -> Vec<(&'static str, usize)> {
+        Vec::new()
+    }
+
     /// How many events it holds.
     fn count(&mut self) -> Result<u64>;
 

@@ -43,6 +43,7 @@ pub fn run(sink: Option<SinkKind>, length: Duration, binary: &Path) -> Result<Ve
     all.retain(|sink| sink.profile.medium == Medium::Network);
     // They have the same sink as a single server.
     all.retain(|sink| !sinks::redis_group::KINDS.contains(sink));
+    all.retain(|sink| *sink != sinks::kafka::WITH_REGISTRY);
     all.sort_by_key(|sink| FIRST.iter().take_while(|name| **name != sink.profile.name).count());
     for sink in sink.map_or(all, |sink| vec![sink]) {
         figures.extend(measure(sink, length, binary).with_context(|| format!("measure {sink}"))?);

@@ -19,6 +19,7 @@ use postrider_servers::kafka::{Kafka, KafkaProxy, Options};
 
 use super::kind::{SinkKind, Start};
 use super::nats::to_received;
+use super::registry::Registry;
 use crate::broker::server::{AcceptMode, BrokerProfile, PATIENCE, Server};
 use crate::schedule::{Schedule, SinkProfile};
 use crate::writer::LARGEST;
@@ -30,6 +31,15 @@ pub const KIND: SinkKind = SinkKind {
     profile: SinkProfile { can_shift_clock: false, ..SinkProfile::new("kafka") },
     about: "Records of a topic of Apache Kafka",
     start: Start::Broker(|schedule, _| Ok(Box::new(Topic::start(schedule)?))),
+};
+
+/// `--sink kafka-registry`.
+pub const WITH_REGISTRY: SinkKind = SinkKind {
+    profile: SinkProfile { name: "kafka-registry", ..KIND.profile },
+    about: "Kafka, with a schema registry that stops, hangs, throttles and refuses",
+    start: Start::Broker(|schedule, _| {
+        Ok(Box::new(Topic { registry: Some(Registry::start()?), ..Topic::start(schedule)? }))
+    }),
 };
 
 const TOPIC: &str = "events";
@@ -60,6 +70,7 @@ const SLOW: Duration = Duration::from_millis(20);
 struct Topic {
     server: Kafka,
     proxy: KafkaProxy,
+    registry: Option<Registry>,
     /// Connected to the server that runs now.
     reader: Option<Reader>,
     relays: u64,
@@ -82,6 +93,7 @@ impl Topic {
         let topic = Self {
             server,
             proxy,
+            registry: None,
             reader: None,
             relays,
             in_transactions,
@@ -146,6 +158,7 @@ impl Server for Topic {
             self.proxy.addresses()[1..].iter().map(|at| format!(",{at}")).collect();
         let brokers = format!("127.0.0.1:{port}{others}");
         format!("kind = \"kafka\"\nbrokers = \"{brokers}\"\ntopic = \"{TOPIC}\"\n{transactions}")
+            + &self.registry.as_ref().map(Registry::format_settings).unwrap_or_default()
     }
 
     /// Requests stay below what the proxy cuts after, so that each comes through some time.
@@ -206,6 +219,14 @@ impl Server for Topic {
         Ok(self.server.admin().set_partitions(TOPIC, 4)?)
     }
 
+    fn end_own_faults(&self) {
+        self.registry.iter().for_each(Registry::heal);
+    }
+
+    fn count_own_faults(&self) -> Vec<(&'static str, usize)> {
+        self.registry.iter().flat_map(Registry::count_faults).collect()
+    }
+
     fn count(&mut self) -> Result<u64> {
         if self.has_grown {
             return Ok(self.open_reader()?.count_messages(TOPIC)?);
@@ -223,6 +244,9 @@ impl Server for Topic {
         let records = self.open_reader()?.read_to_end(TOPIC)?;
         let has_no_gap = (0..).zip(&records).all(|(offset, record)| record.offset() == offset);
         ensure!(self.in_transactions || has_no_gap, "a record is missing");
-        Ok(to_received(records.iter().map(decode)))
+        let stored = to_received(records.iter().map(decode));
+        let Some(registry) = &self.registry else { return Ok(stored) };
+        let events = stored.into_iter().map(|message| registry.remove_frame(message?));
+        Ok(events.chain(registry.check_faults().err().map(Err)).collect())
     }
 }

@@ -11,6 +11,7 @@ pub mod nats;
 pub mod rabbitmq;
 pub mod redis;
 pub mod redis_group;
+mod registry;
 pub mod servicebus;
 pub mod sqs;
 pub mod webhook;
@@ -27,6 +28,7 @@ pub const ALL: &[SinkKind] = &[
     nats::KIND,
     rabbitmq::KIND,
     kafka::KIND,
+    kafka::WITH_REGISTRY,
     redis::KIND,
     redis_group::CLUSTER,
     redis_group::SENTINEL,

@@ -21,7 +21,7 @@ const BINARY: &str = "application/octet-stream";
 const JSON: &str = "application/json";
 
 /// Type and content type of an event that says something in JSON, or in bytes.
-fn choose_types(json: bool) -> (&'static str, &'static str) {
+pub(crate) fn choose_types(json: bool) -> (&'static str, &'static str) {
     if json { ("ThingSaid", JSON) } else { ("ThingDone", BINARY) }
 }
 

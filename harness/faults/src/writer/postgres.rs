@@ -7,6 +7,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use postrider_core::{ContentType, EventId, EventType, Headers, Key, NewEvent, Topic};
 use postrider_store_postgres::Outbox;
 use postrider_store_postgres::tokio_postgres::types::{ToSql, Type};
@@ -37,6 +39,9 @@ const TRUTH: &str = "INSERT INTO fault.truth
 /// As people append who have no library.
 const APPEND_BY_SQL: &str = "SELECT postrider.append($1, $2, $3, $4::bytea, $5, $6::json, $7)";
 
+/// As the packages for other languages append. It locks the keys.
+const APPEND_MANY: &str = "SELECT postrider.outbox_append_many($1)";
+
 /// Takes no key lock: right only under a key that nobody else writes at the same time.
 const INSERT: &str = "INSERT INTO postrider.outbox (id, key, topic, type, content_type, headers,
     payload) VALUES ($7, $1, $2, $3, $5, $6::json, $4)";
@@ -62,6 +67,7 @@ pub struct WriterTask<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AppendMethod {
     Library,
+    Package,
     Function,
     Insert,
 }
@@ -71,7 +77,7 @@ enum AppendMethod {
 struct Draft {
     proxy: AppendMethod,
     id: Uuid,
-    /// Whether the library is given the id.
+    /// Whether the library or package is given the id.
     given: bool,
     key: String,
     json: bool,
@@ -181,7 +187,8 @@ impl Plan {
     fn to_retry(&self) -> Self {
         let kept = |(at, draft): &(usize, &Draft)| {
             let undone = self.undone.is_some_and(|(first, last)| (first..=last).contains(at));
-            !undone && (draft.given || draft.proxy != AppendMethod::Library)
+            let is_sql = matches!(draft.proxy, AppendMethod::Function | AppendMethod::Insert);
+            !undone && (draft.given || is_sql)
         };
         let drafts = self.drafts.iter().enumerate().filter(kept);
         Self {
@@ -196,6 +203,9 @@ impl Plan {
 fn plan(largest: usize, rng: &mut StdRng) -> Plan {
     let events = if rng.random_bool(0.02) { 40 } else { rng.random_range(1..=4) };
     let mut drafts: Vec<Draft> = (0..events).map(|_| generate_draft(largest, rng)).collect();
+    if rng.random_bool(0.05) {
+        drafts = generate_alike_drafts(largest, rng);
+    }
     let undone = (rng.random_bool(0.15)).then(|| {
         let first = rng.random_range(0..drafts.len());
         (first, rng.random_range(first..drafts.len()))
@@ -215,12 +225,23 @@ fn plan(largest: usize, rng: &mut StdRng) -> Plan {
     }
 }
 
+/// Returns a batch for the shortcut of `append_many`: ten or more events of one type, without ids.
+fn generate_alike_drafts(largest: usize, rng: &mut StdRng) -> Vec<Draft> {
+    let json = rng.random_bool(0.3);
+    let ids = (0..rng.random_range(10..16)).map(|_| Uuid::now_v7());
+    Vec::from_iter(ids.map(|id| {
+        let payload = generate_payload(id, json, largest, rng);
+        Draft { proxy: AppendMethod::Package, id, given: false, key: pick_key(rng), json, payload }
+    }))
+}
+
 fn generate_draft(largest: usize, rng: &mut StdRng) -> Draft {
     let id = Uuid::now_v7();
     let json = rng.random_bool(0.3);
     let proxy = match rng.random_range(0..10) {
         0 | 1 => AppendMethod::Function,
         2 => AppendMethod::Insert,
+        3 | 4 => AppendMethod::Package,
         _ => AppendMethod::Library,
     };
     let key = if proxy == AppendMethod::Insert { format!("alone {id}") } else { pick_key(rng) };
@@ -258,6 +279,9 @@ async fn run_transaction(client: &mut Client, writer: &str, plan: &Plan) -> Resu
 
 /// Appends the drafts in their order, each with its row of truth.
 async fn append(tx: &Transaction<'_>, writer: &str, drafts: &[Draft], at_once: bool) -> Result<()> {
+    if at_once && drafts.iter().all(|draft| draft.proxy == AppendMethod::Package) {
+        return append_as_package(tx, writer, drafts).await;
+    }
     let by_library = drafts.iter().all(|draft| draft.proxy == AppendMethod::Library);
     if at_once && by_library {
         let events =
@@ -273,10 +297,36 @@ async fn append(tx: &Transaction<'_>, writer: &str, drafts: &[Draft], at_once: b
                 let ids = Outbox::default().append(tx, &[build_event(draft, writer)?]).await?;
                 *ids.first().context("an append returns its id")?.as_uuid()
             }
+            AppendMethod::Package => {
+                append_as_package(tx, writer, std::slice::from_ref(draft)).await?;
+                continue;
+            }
             AppendMethod::Function => append_by_sql(tx, APPEND_BY_SQL, draft, writer).await?,
             AppendMethod::Insert => append_by_sql(tx, INSERT, draft, writer).await?,
         };
         insert_truth(tx, id, writer).await?;
+    }
+    Ok(())
+}
+
+/// Appends the drafts in one call, with their rows of truth. The shortcut for batches needs exactly
+/// this layout of the JSON.
+async fn append_as_package(tx: &Transaction<'_>, writer: &str, drafts: &[Draft]) -> Result<()> {
+    let objects = drafts.iter().map(|Draft { id, given, key, json, payload, .. }| {
+        let (event_type, content_type) = choose_types(*json);
+        let id = if *given { format!("\"id\":\"{id}\",") } else { String::new() };
+        format!(
+            "{{{id}\"key\":\"{key}\",\"topic\":\"{TOPIC}\",\"type\":\"{event_type}\",\
+             \"content_type\":\"{content_type}\",\"headers\":{{\"{WRITER_HEADER}\":\"{writer}\"}},\
+             \"base64\":\"{}\"}}",
+            STANDARD.encode(payload)
+        )
+    });
+    let events = format!("[{}]", Vec::from_iter(objects).join(","));
+    let rows = tx.query_typed(APPEND_MANY, &[(&events, Type::TEXT)]).await?;
+    let ids: &str = rows.first().context("an append returns its ids")?.try_get(0)?;
+    for id in ids.split(',') {
+        insert_truth(tx, id.parse()?, writer).await?;
     }
     Ok(())
 }
