@@ -3,6 +3,7 @@
 //! Invariant: both sides of a pair read the same log or table, and each has a slot of its own that
 //! was made before the first change. For a snapshot, a relay makes its slot when it starts.
 
+mod avro;
 mod child;
 mod many;
 mod rival;
@@ -28,4 +29,7 @@ pub(crate) struct Args {
     /// installs it.
     #[arg(long, value_parser = ["debezium"])]
     peer: Option<String>,
+    /// Also let this `postrider` binary send inserts to Kafka, as Avro against JSON.
+    #[arg(long, value_name = "FILE")]
+    binary: Option<std::path::PathBuf>,
 }

@@ -8,7 +8,7 @@ use anyhow::Result;
 
 use super::child::{TABLE, build_command};
 use super::table::{PER_TRANSACTION, Table};
-use super::{Args, many, rival};
+use super::{Args, avro, many, rival};
 use crate::figure::{Goal, Report, Samples, Size};
 use crate::fixtures::{as_f64, build_runtime, per_second};
 use crate::postgres::server::{BenchServer, WalLevel};
@@ -48,6 +48,12 @@ pub(crate) fn run(report: &mut Report, args: &Args, runs: usize, smoke: bool) ->
         }
         if report.begin_if_selected("large") {
             measure_large(report, &Table::create(&measured, rows * LARGE_TIMES).await?).await?;
+        }
+        if let Some(binary) = &args.binary
+            && report.begin_if_selected(avro::FIGURE)
+        {
+            let table = Table::create(&measured, rows.min(BROKER_ROWS)).await?;
+            avro::measure(report, &table, binary, runs).await?;
         }
         match args.peer {
             Some(_) => rival::measure(report, &measured, rows.min(BROKER_ROWS), runs).await?,

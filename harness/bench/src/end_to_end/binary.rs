@@ -14,6 +14,7 @@ pub(super) fn format_config(
     slot: Option<&str>,
     place: &dyn Destination,
     name: &str,
+    more_sink_settings: &str,
 ) -> Result<String> {
     let (source, consumer) = match slot {
         Some(slot) => (format!("kind = 'postgres-wal', slot = '{slot}'"), CONSUMER),
@@ -34,7 +35,7 @@ pub(super) fn format_config(
     };
     Ok(format!(
         "source = {{ {source}, url = '{database}' }}
-        sink = [{{ {sink}, name = '{consumer}', from = 'oldest' }}]
+        sink = [{{ {sink}, name = '{consumer}', from = 'oldest'{more_sink_settings} }}]
         relay.group = '{consumer}'
         admin.listen = '127.0.0.1:0'
         log.level = 'error'"

@@ -122,13 +122,8 @@ impl Comparison<'_> {
             command.args(slot.map(|slot| format!("--slot={slot}")));
             return RelayProcess::spawn(side, command);
         }
-        command.args(["run", "--config", "-"]);
-        // Without this the binary starts itself again to set it, and so escapes Valgrind.
-        command.env("COSMOS_DISABLE_IMDS", "1");
-        let mut running = RelayProcess::spawn(side, command)?;
-        let mut input = running.process.child().stdin.take().context("open the relay's input")?;
-        input.write_all(format_config(&database, slot, self.place, name)?.as_bytes())?;
-        Ok(running)
+        let config = format_config(&database, slot, self.place, name, "")?;
+        RelayProcess::spawn_binary(side, command, &config)
     }
 }
 
@@ -157,6 +152,21 @@ impl RelayProcess {
         let log = folder.path().join("log");
         let process = relay::RelayProcess::spawn(command.stdin(Stdio::piped()), Log::Both(&log))?;
         Ok(Self { side, process, _folder: folder })
+    }
+
+    /// Starts a `postrider` binary with this configuration.
+    pub(super) fn spawn_binary(
+        side: Candidate,
+        mut command: Command,
+        config: &str,
+    ) -> Result<Self> {
+        command.args(["run", "--config", "-"]);
+        // Without this the binary starts itself again to set it, and so escapes Valgrind.
+        command.env("COSMOS_DISABLE_IMDS", "1");
+        let mut running = Self::spawn(side, command)?;
+        let mut input = running.process.child().stdin.take().context("open the relay's input")?;
+        input.write_all(config.as_bytes())?;
+        Ok(running)
     }
 
     /// Waits until the stream holds so many messages. Returns every look, the first at zero.

@@ -12,6 +12,7 @@ pub(crate) mod drain;
 mod latency;
 pub(crate) mod peer;
 mod run;
+pub(crate) mod settings;
 mod table;
 
 use std::path::PathBuf;

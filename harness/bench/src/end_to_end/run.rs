@@ -11,7 +11,7 @@ use super::counts::{self, has_valgrind};
 use super::destinations::{Destination, JetStream, KafkaDestination};
 use super::drain::DrainResult;
 use super::peer::Peer;
-use super::{Args, drain, latency, table};
+use super::{Args, drain, latency, settings, table};
 use crate::figure::{Goal, Report, Samples, Size};
 use crate::fixtures::{as_f64, build_runtime};
 use crate::postgres::paced::Latencies;
@@ -124,6 +124,15 @@ pub(crate) fn run(report: &mut Report, args: &Args, runs: usize, smoke: bool) ->
         let runs = comparison.runs.min(report.size().pick(1, 1, 3));
         let comparison = Comparison { sides: &sides[..own_sides], runs, ..comparison };
         runtime.block_on(route.count(report, &comparison, args.events))?;
+    }
+    if let Some(binary) = programs.binary
+        && report.begin_if_selected(settings::HEADERS_FIGURE)
+    {
+        let events = args.events.unwrap_or(report.size().pick(5_000, 200_000, 1_000_000));
+        runtime.block_on(async {
+            let backlog = super::make_backlog(&measured, events).await?;
+            settings::measure_headers(report, &backlog, binary, if smoke { 1 } else { runs }).await
+        })?;
     }
     if table.len() > 1 {
         report.print_text(&table.join("\n"));
