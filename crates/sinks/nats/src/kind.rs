@@ -73,11 +73,24 @@ impl SinkAdapter for NatsKind {
         let failed =
             |cause| Error::transient(format!("create the stream {name}")).with_source(cause);
         match connection.describe_stream(name).await {
-            Ok(_) => return Ok(vec![format!("the stream {name} exists, and was not changed")]),
+            Ok(info) => {
+                let subjects = info.config.subjects.join(", ");
+                return Ok(vec![format!(
+                    "the stream {name} exists, and was not changed; it takes {subjects}"
+                )]);
+            }
             Err(RequestError::Refused(error)) if error.code == STREAM_NOT_FOUND => {}
             Err(cause) => return Err(failed(cause)),
         }
-        let subjects = list_filters(&config, topics)?;
+        let mut subjects = list_filters(&config, topics)?;
+        // A stream without the member's name serves the whole fleet.
+        if let Some(member) =
+            section.member().filter(|member| !name.starts_with(member) && !name.ends_with(member))
+        {
+            for subject in &mut subjects {
+                *subject = subject.replacen(&format!(".{member}."), ".*.", 1);
+            }
+        }
         let request = json!({ "name": name, "subjects": subjects }).to_string();
         let operation = format!("STREAM.CREATE.{name}");
         connection.call_api::<IgnoredAny>(&operation, request.into()).await.map_err(failed)?;
@@ -178,6 +191,13 @@ fn list_filters(config: &NatsConfig, topics: &[Topic]) -> Result<Vec<String>> {
         let topic = escaper.render_subject(&event)?;
         filters.extend(to_filter(&config.subject.replace("{topic}", &topic)));
     }
+    // NATS refuses a stream whose subjects overlap.
+    filters.sort();
+    filters.dedup();
+    let all = filters.clone();
+    let covers =
+        |wide: &str, one: &str| wide.strip_suffix('>').is_some_and(|it| one.starts_with(it));
+    filters.retain(|one| !all.iter().any(|wide| wide != one && covers(wide, one)));
     match to_filter(&config.subject) {
         Some(filter) => Ok(vec![filter]),
         None if !filters.is_empty() => Ok(filters),

@@ -175,9 +175,8 @@ impl Composer {
         for (name, template) in &self.headers {
             headers.extend(template.render(record).map(|value| (Cow::from(name), value)));
         }
-        let templated = headers.len();
         for (name, value) in custom_headers(&record.event) {
-            if !headers[..templated].iter().any(|(taken, _)| taken.eq_ignore_ascii_case(name)) {
+            if !self.is_templated(name) {
                 headers.extend(self.name_header(name).map(|name| (name, value.into())));
             }
         }
@@ -204,6 +203,10 @@ impl Composer {
         })
     }
 
+    fn is_templated(&self, name: &str) -> bool {
+        self.headers.iter().any(|(taken, _)| taken.eq_ignore_ascii_case(name))
+    }
+
     fn is_reserved(&self, name: &str) -> bool {
         self.reserved.iter().any(|pattern| matches_pattern(name, pattern))
     }
@@ -212,7 +215,11 @@ impl Composer {
     /// is the only one.
     fn name_header<'a>(&self, name: &'a str) -> Option<Cow<'a, str>> {
         let Some(escaped) = self.escaped else {
-            let is_kept = self.names == Some(Names::AsGiven) && !self.is_reserved(name);
+            // Some web servers read an underscore as a hyphen, and would merge the two headers.
+            let is_taken = |name: &str| self.is_reserved(name) || self.is_templated(name);
+            let is_kept = self.names == Some(Names::AsGiven)
+                && !is_taken(name)
+                && !is_taken(&name.replace('_', "-"));
             return is_kept.then_some(name.into());
         };
         Some(match escape_header_name(name, escaped) {

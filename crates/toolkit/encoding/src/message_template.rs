@@ -66,6 +66,12 @@ impl BodyTemplate {
                  {headers} in quotes",
             ));
         }
+        if sample.contains("{payload}") {
+            return Err(Error::permanent(
+                "{{payload}} would send that word instead of the payload",
+            )
+            .with_remedy("write {payload}, without quotes"));
+        }
         Ok(Self(template))
     }
 

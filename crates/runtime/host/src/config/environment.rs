@@ -20,6 +20,8 @@ const SECTIONS: [&str; 9] =
 /// The paths of the TOML lists of tables, such as `[[sink]]`. A variable may leave out the index 0:
 /// `POSTRIDER_SINK__URL` means `POSTRIDER_SINK__0__URL`.
 const LISTS: [&[&str]; 4] = [&["route"], &["sink"], &["source", "table"], &["serve", "reader"]];
+/// The settings whose value is a table of headers or properties.
+const TABLES: [&str; 4] = ["headers", "header_templates", "properties", "registry_headers"];
 
 /// Returns the variables that count as settings when there is no file.
 pub(super) fn list_variables() -> BTreeMap<String, OsString> {
@@ -99,7 +101,11 @@ pub(super) fn format_toml(variables: &BTreeMap<String, OsString>) -> Result<Stri
         let is_secret = SECRETS.iter().any(|end| name.ends_with(end));
         let text =
             text.map(|text| if is_secret && text.contains("${") { &reference } else { text });
-        let done = text.and_then(parse_value).and_then(|value| insert(&mut root, &path, value));
+        // A table as one value keeps names such as `__TypeId__`, which a variable's name cannot.
+        let is_table = matches!(path.last(), Some(Step::Key(key)) if TABLES.contains(&&**key));
+        let table = text.ok().filter(|_| is_table).and_then(|text| text.trim().parse().ok());
+        let value = table.filter(Value::is_table).map_or_else(|| text.and_then(parse_value), Ok);
+        let done = value.and_then(|value| insert(&mut root, &path, value));
         problems.extend(done.err().map(|text| refuse(name, text)));
     }
     Problems::check(Path::new(ENVIRONMENT), problems)?;
@@ -132,7 +138,7 @@ fn split_name(name: &str) -> Vec<Step> {
         // A variable's name can contain neither `-` nor `.`, so `_` stands for `-` in a header's
         // name, and for `.` in a librdkafka property.
         path.push(Step::Key(match words[..at].last() {
-            Some(&"headers") => word.replace('_', "-"),
+            Some(table) if TABLES.contains(table) => word.replace('_', "-"),
             Some(&"librdkafka") => word.replace('_', "."),
             _ => (*word).to_owned(),
         }));
@@ -198,10 +204,11 @@ mod tests {
             ("SINK__HEADERS__X_API_KEY", "007"),
             ("SINK__1__LIBRDKAFKA__LINGER_MS", "[5]"),
             ("SINK__2__SERVERS__0", "{topic}"),
+            ("SINK__2__HEADERS", "{ __TypeId__ = '{type}' }"),
         ]);
         let file = r#"source = { password = "a\"\n[log]", table = [{ hide = ["a,b", "c"] }] }
             sink = [{ headers.x-api-key = "007" }, { librdkafka."linger.ms" = "[5]" },
-                    { servers = ["{topic}"] }]"#;
+                    { servers = ["{topic}"], headers.__TypeId__ = "{type}" }]"#;
         assert_eq!(found.expect("valid"), file.parse().expect("TOML"));
     }
 

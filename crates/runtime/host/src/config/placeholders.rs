@@ -73,6 +73,13 @@ pub(super) fn escape(key: &Key, before: &str, value: &str, after: &str) -> Optio
         let encode_braces = || value.replace('{', "%7B").replace('}', "%7D");
         return Some(if is_web { encode_braces() } else { value.into() });
     }
+    if key.name == "body" {
+        let json = serde_json::Value::from(value).to_string();
+        // The value stays text only inside a JSON string, which an odd number of quotes has opened.
+        let is_in_string =
+            before.replace("\\\\", "").replace("\\\"", "").matches('"').count() % 2 == 1;
+        return is_in_string.then(|| json[1..json.len() - 1].replace('{', "{{").replace('}', "}}"));
+    }
     if key.has_templates() {
         return Some(value.replace('{', "{{").replace('}', "}}"));
     }

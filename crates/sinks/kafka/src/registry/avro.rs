@@ -4,22 +4,21 @@
 //! Invariant: nothing of a payload is dropped. Only a float, or a time that is finer than its
 //! field, is rounded.
 
-use std::borrow::Cow;
 use std::error::Error as StdError;
-use std::fmt;
 
 use apache_avro::Schema;
 use apache_avro::schema::{DecimalSchema, InnerDecimalSchema, Names, RecordSchema, UuidSchema};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use serde::Deserialize;
-use serde::de::{MapAccess, Visitor};
 use serde_json::value::RawValue;
 
 use super::connect::to_avro_name;
+use super::values::{
+    parse_bytes, parse_float, parse_integer, parse_members, parse_text, write_bytes, write_count,
+    write_decimal, write_long,
+};
 
 /// How deeply schemas may nest within a payload. It keeps a recursive schema within the stack.
 const MAX_DEPTH: u32 = 128;
+const DEFAULT: &str = "postrider.default";
 
 pub(super) struct Avro {
     root: Schema,
@@ -50,128 +49,19 @@ impl Mismatch {
 
 type Written = Result<(), Mismatch>;
 
-/// A JSON string, which is borrowed unless it has escapes.
-#[derive(Deserialize)]
-struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
+fn has_name(schema: &Schema, wanted: &str) -> bool {
+    schema.name().is_some_and(|name| name.name() == wanted || name.fullname(None) == wanted)
+}
 
-struct MembersVisitor;
-
-impl<'a> Visitor<'a> for MembersVisitor {
-    type Value = Vec<(Cow<'a, str>, &'a str)>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
+/// Renames each field's default to `DEFAULT`. Registries hold schemas with invalid defaults, which
+/// `apache-avro` would refuse as a whole, although they matter only where a field is missing.
+fn hide_defaults(schema: &mut serde_json::Value) {
+    if let Some(members) = schema.as_object_mut() {
+        let default = members.remove("default");
+        members.values_mut().for_each(hide_defaults);
+        members.extend(default.map(|value| (DEFAULT.to_owned(), value)));
     }
-
-    fn visit_map<A: MapAccess<'a>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let mut members = Vec::with_capacity(16);
-        while let Some((Text(name), value)) = map.next_entry::<Text<'a>, &'a RawValue>()? {
-            members.push((name, value.get()));
-        }
-        Ok(members)
-    }
-}
-
-/// Returns the name and the JSON of each member of an object.
-fn parse_members(json: &str) -> Result<Vec<(Cow<'_, str>, &str)>, &'static str> {
-    let mut parser = serde_json::Deserializer::from_str(json);
-    let members = serde::Deserializer::deserialize_map(&mut parser, MembersVisitor);
-    members.ok().filter(|_| parser.end().is_ok()).ok_or("must be a JSON object")
-}
-
-fn parse_text(json: &str) -> Result<Cow<'_, str>, &'static str> {
-    serde_json::from_str(json).map(|Text(text)| text).map_err(|_| "must be a string")
-}
-
-fn parse_bytes(json: &str) -> Result<Vec<u8>, &'static str> {
-    STANDARD.decode(&*parse_text(json)?).map_err(|_| "must be in base64")
-}
-
-/// Parses a decimal number exactly, and returns it in units of its last `scale` digits.
-fn parse_scaled(text: &str, scale: usize) -> Option<i128> {
-    let (digits, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
-    let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
-    let fraction = fraction.trim_end_matches('0');
-    let number: i128 = [whole, fraction].concat().parse().ok()?;
-    let shift = i64::from(exponent.parse::<i16>().ok()?) + i64::from(u16::try_from(scale).ok()?)
-        - i64::try_from(fraction.len()).ok()?;
-    let factor = 10_i128.checked_pow(shift.unsigned_abs().try_into().ok()?)?;
-    if shift >= 0 {
-        number.checked_mul(factor)
-    } else {
-        (number % factor == 0).then(|| number / factor)
-    }
-}
-
-/// Parses a whole number. Dates and times may also be written as in ISO 8601.
-fn parse_integer(schema: &Schema, json: &str) -> Option<i64> {
-    use jiff::civil::{Date, DateTime, Time, date};
-    if !json.starts_with('"') {
-        return json.parse().ok().or_else(|| parse_scaled(json, 0)?.try_into().ok());
-    }
-    let text = parse_text(json).ok()?;
-    let epoch = date(1970, 1, 1);
-    let time = || Some(text.parse::<Time>().ok()?.duration_since(Time::MIN));
-    let instant = || Some(text.parse::<jiff::Timestamp>().ok()?.as_duration());
-    let local = || Some(text.parse::<DateTime>().ok()?.duration_since(epoch.into()));
-    let (since, unit_ns) = match schema {
-        Schema::Date => (text.parse::<Date>().ok()?.duration_since(epoch), 86_400_000_000_000),
-        Schema::TimeMillis => (time()?, 1_000_000),
-        Schema::TimeMicros => (time()?, 1_000),
-        Schema::TimestampMillis => (instant()?, 1_000_000),
-        Schema::TimestampMicros => (instant()?, 1_000),
-        Schema::TimestampNanos => (instant()?, 1),
-        Schema::LocalTimestampMillis => (local()?, 1_000_000),
-        Schema::LocalTimestampMicros => (local()?, 1_000),
-        Schema::LocalTimestampNanos => (local()?, 1),
-        _ => return None,
-    };
-    since.as_nanos().div_euclid(unit_ns).try_into().ok()
-}
-
-/// Parses a number, or one of the strings that stand for the floats that JSON lacks.
-fn parse_float<F: std::str::FromStr + Into<f64> + Copy>(json: &str) -> Result<F, &'static str> {
-    let is_word = [r#""NaN""#, r#""Infinity""#, r#""-Infinity""#].contains(&json);
-    let number: Option<F> = if is_word { json.trim_matches('"') } else { json }.parse().ok();
-    number.filter(|it| is_word || (*it).into().is_finite()).ok_or("must be a number in range")
-}
-
-/// Writes a number in Avro's zigzag encoding, seven bits to a byte.
-pub(super) fn write_long(out: &mut Vec<u8>, number: i64) {
-    let mut rest = ((number << 1) ^ (number >> 63)).cast_unsigned();
-    while rest >= 0x80 {
-        out.push(rest.to_le_bytes()[0] | 0x80);
-        rest >>= 7;
-    }
-    out.push(rest.to_le_bytes()[0]);
-}
-
-fn write_count(out: &mut Vec<u8>, count: usize) {
-    write_long(out, count.try_into().expect("a count in memory has at most 63 bits"));
-}
-
-fn write_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    write_count(out, bytes.len());
-    out.extend_from_slice(bytes);
-}
-
-fn write_decimal(schema: &DecimalSchema, json: &str, out: &mut Vec<u8>) -> Written {
-    let count_digits = |it: &i128| it.unsigned_abs().checked_ilog10().unwrap_or(0) as usize + 1;
-    let number = parse_scaled(json.trim_matches('"'), schema.scale);
-    let number = number.filter(|number| count_digits(number) <= schema.precision.get());
-    let number = number.ok_or("must be a number within the decimal's precision and scale")?;
-    let unused_bytes = (number.leading_zeros().max(number.leading_ones()) as usize - 1) / 8;
-    let bytes = &number.to_be_bytes()[unused_bytes..];
-    match &schema.inner {
-        InnerDecimalSchema::Bytes => write_bytes(out, bytes),
-        InnerDecimalSchema::Fixed(fixed) => {
-            let padding = fixed.size.checked_sub(bytes.len()).filter(|count| *count < 1_024);
-            let sign = if number < 0 { 0xff } else { 0 };
-            out.extend(std::iter::repeat_n(sign, padding.ok_or("does not fit the fixed size")?));
-            out.extend_from_slice(bytes);
-        }
-    }
-    Ok(())
+    schema.as_array_mut().into_iter().flatten().for_each(hide_defaults);
 }
 
 /// Adds the named schemas within `schema` to `names`.
@@ -191,7 +81,9 @@ fn collect_names(schema: &Schema, names: &mut Names) {
 
 /// Where a value stands.
 #[derive(Clone, Copy, Default)]
-struct Place {
+struct Place<'a> {
+    /// The name of the event's record, which chooses among the records of a union.
+    record: &'a str,
     depth: u32,
     /// Whether the value is a field's default, in which each character stands for one byte.
     is_default: bool,
@@ -202,8 +94,15 @@ impl Avro {
         text: &str,
         references: &[(String, String)],
     ) -> Result<Self, Box<dyn StdError>> {
-        let texts = references.iter().map(|(_, text)| text);
-        let (root, others) = Schema::parse_str_with_list(text, texts)?;
+        let prepare = |text: &str| {
+            serde_json::from_str(text).map(|mut schema| {
+                hide_defaults(&mut schema);
+                schema.to_string()
+            })
+        };
+        let texts = references.iter().map(|(_, text)| prepare(text));
+        let (root, others) =
+            Schema::parse_str_with_list(&prepare(text)?, texts.collect::<Result<Vec<_>, _>>()?)?;
         let mut names = Names::new();
         others.iter().chain([&root]).for_each(|schema| collect_names(schema, &mut names));
         Ok(Self { root, names, is_connect: false })
@@ -222,24 +121,30 @@ impl Avro {
         if let Schema::Union(union) = schema
             && union.variants().iter().filter_map(Schema::name).count() > 1
         {
-            let index = union.variants().iter().map(Schema::name).position(|name| {
-                name.is_some_and(|name| name.name() == record || name.fullname(None) == record)
-            });
+            let index = union.variants().iter().position(|branch| has_name(branch, record));
             let index = index.ok_or(format!("it has no record {record}; set registry_record"))?;
             write_count(out, index);
             schema = &union.variants()[index];
         }
-        self.write(schema, json, Place::default(), out).map_err(|Mismatch { why, mut path }| {
-            path.reverse();
-            if path.is_empty() {
-                format!("the payload {why}")
-            } else {
-                format!("field {} {why}", path.join("."))
-            }
-        })
+        self.write(schema, json, Place { record, ..Place::default() }, out).map_err(
+            |Mismatch { why, mut path }| {
+                path.reverse();
+                if path.is_empty() {
+                    format!("the payload {why}")
+                } else {
+                    format!("field {} {why}", path.join("."))
+                }
+            },
+        )
     }
 
-    fn write(&self, schema: &Schema, json: &str, mut place: Place, out: &mut Vec<u8>) -> Written {
+    fn write(
+        &self,
+        schema: &Schema,
+        json: &str,
+        mut place: Place<'_>,
+        out: &mut Vec<u8>,
+    ) -> Written {
         place.depth += 1;
         match schema {
             _ if place.depth > MAX_DEPTH => return Err("is nested too deeply".into()),
@@ -276,7 +181,7 @@ impl Avro {
         &self,
         schema: &Schema,
         json: &str,
-        place: Place,
+        place: Place<'_>,
         out: &mut Vec<u8>,
     ) -> Written {
         let read_bytes = || {
@@ -327,7 +232,12 @@ impl Avro {
                     out,
                     number.ok_or(match schema {
                         Schema::Int | Schema::Long => "must be a whole number in range",
-                        _ => "must be a whole number, or a date or time as in RFC 3339",
+                        Schema::TimestampMillis
+                        | Schema::TimestampMicros
+                        | Schema::TimestampNanos => {
+                            "must be a whole number, or a time with an offset: 2030-01-02T15:04:05Z"
+                        }
+                        _ => "must be a whole number, or as in ISO 8601 without an offset",
                     })?,
                 );
             }
@@ -335,33 +245,67 @@ impl Avro {
         Ok(())
     }
 
-    /// Writes the first branch that fits. If none does, reports the one that came furthest.
     fn write_union(
         &self,
         branches: &[Schema],
         json: &str,
-        place: Place,
+        mut place: Place<'_>,
         out: &mut Vec<u8>,
     ) -> Written {
-        let start = out.len();
-        let mut best = Mismatch::from("must not be null");
-        for (index, branch) in branches.iter().enumerate() {
-            if matches!(branch, Schema::Null) != (json == "null") {
-                continue;
+        let is_open =
+            |(_, branch): &(_, &Schema)| matches!(branch, Schema::Null) == (json == "null");
+        let mut open = branches.iter().enumerate().filter(is_open);
+        let (index, json) = match (open.next(), open.next()) {
+            (None, _) => return Err("must not be null".into()),
+            (Some((index, _)), other) if other.is_none() || place.is_default => (index, json),
+            _ => {
+                // Choosing converts the value once for each branch, so such unions must nest less.
+                place.depth += MAX_DEPTH / 10;
+                self.choose_branch(branches, json, place)?
             }
-            write_count(out, index);
-            let Err(mismatch) = self.write(branch, json, place, out) else { return Ok(()) };
-            out.truncate(start);
-            best = std::cmp::max_by_key(best, mismatch, |it| it.path.len());
+        };
+        write_count(out, index);
+        self.write(&branches[index], json, place, out)
+    }
+
+    /// Returns the index of the branch that a value means, and the value without its wrapper. If
+    /// several branches fit, only the event's own record or JSON's own type is certain.
+    fn choose_branch<'a>(
+        &self,
+        branches: &[Schema],
+        json: &'a str,
+        place: Place<'_>,
+    ) -> Result<(usize, &'a str), Mismatch> {
+        let mut fitting = Vec::new();
+        let mut furthest = Mismatch::from("fits no branch of the union");
+        for (index, branch) in branches.iter().enumerate() {
+            match self.write(branch, json, place, &mut Vec::new()) {
+                Ok(()) => fitting.push((index, branch)),
+                Err(mismatch) if mismatch.path.len() > furthest.path.len() => furthest = mismatch,
+                Err(_) => {}
+            }
         }
-        Err(best)
+        if fitting.is_empty() {
+            let members = parse_members(json).unwrap_or_default();
+            let [(name, inner)] = members.as_slice() else { return Err(furthest) };
+            let index = branches.iter().position(|branch| has_name(branch, name));
+            return Ok((index.ok_or(furthest)?, inner));
+        }
+        let rank = |branch: &Schema| match branch {
+            Schema::String | Schema::Int => Some(0),
+            Schema::Long => Some(1),
+            Schema::Double => Some(2),
+            _ => (fitting.len() == 1 || has_name(branch, place.record)).then_some(0),
+        };
+        let best = fitting.iter().filter_map(|(index, it)| Some((rank(it)?, *index))).min();
+        Ok((best.ok_or(r#"fits several branches; write a record as {"NAME": …}"#)?.1, json))
     }
 
     fn write_record(
         &self,
         record: &RecordSchema,
         json: &str,
-        place: Place,
+        place: Place<'_>,
         out: &mut Vec<u8>,
     ) -> Written {
         let fields = &record.fields;
@@ -382,7 +326,7 @@ impl Avro {
         }
         for (field, value) in fields.iter().zip(values) {
             let mut write = |json: &str, place| self.write(&field.schema, json, place, out);
-            let written = match (value, &field.default) {
+            let written = match (value, field.custom_attributes.get(DEFAULT)) {
                 (Some(json), _) => write(json, place),
                 (None, Some(json)) => write(&json.to_string(), Place { is_default: true, ..place }),
                 (None, None) => write("null", place).map_err(|_| "is missing".into()),
@@ -400,6 +344,8 @@ mod tests {
 
     use super::*;
 
+    const TWINS: &str =
+        r#"[{"type":"record","name":"A","fields":[]},{"type":"record","name":"B","fields":[]}]"#;
     const MONEY: &str = r#"{"type":"bytes","logicalType":"decimal","precision":20,"scale":2}"#;
 
     /// Converts a record with one field `a`, and returns that field as Apache's reader sees it.
@@ -418,7 +364,8 @@ mod tests {
 
     #[test]
     fn apaches_reader_gets_the_values_of_the_json() {
-        let decimal = |number: i128| Value::Decimal(number.to_be_bytes().into());
+        let decimal =
+            |number: i128| Value::Decimal(apache_avro::Decimal::new(number.to_be_bytes()).unwrap());
         let time = r#"{"type":"long","logicalType":"timestamp-millis"}"#;
         for (kind, json, expected) in [
             (r#""long""#, "-9223372036854775808", Value::Long(i64::MIN)),
@@ -429,6 +376,11 @@ mod tests {
             (MONEY, "123456789012345678.9", decimal(12_345_678_901_234_567_890)),
             (MONEY, r#""-1.29""#, decimal(-129)),
             (MONEY, "1.28", decimal(128)),
+            (r#"["double","long"]"#, "3", Value::Union(1, Value::Long(3).into())),
+            (r#"["bytes","string"]"#, r#""test""#, Value::Union(1, Value::from("test").into())),
+            (TWINS, r#"{"B":{}}"#, Value::Union(1, Value::Record(Vec::new()).into())),
+            (r#""string","default":null"#, r#""a""#, Value::from("a")),
+            (time, r#""9999-12-31T23:59:59Z""#, Value::TimestampMillis(253_402_300_799_000)),
             (MONEY, "0", decimal(0)),
             (time, r#""1970-01-01T01:00:01+01:00""#, Value::TimestampMillis(1_000)),
             (r#"{"type":"int","logicalType":"date"}"#, r#""1969-12-31""#, Value::Date(-1)),
@@ -458,6 +410,7 @@ mod tests {
             (r#""int""#, r#"{"a":1.5}"#, "field a must be a whole"),
             (r#""float""#, r#"{"a":1e99}"#, "field a must be a number"),
             (MONEY, r#"{"a":1.001}"#, "field a must be a number within"),
+            (TWINS, r#"{"a":{}}"#, "field a fits several"),
             (r#""int""#, "{}", "field a is missing"),
             (r#""int""#, r#"{"a":1} {}"#, "the payload must be"),
             (r#"["null","R"]"#, r#"{"a":{"b":1}}"#, "field a.b is not in the schema"),

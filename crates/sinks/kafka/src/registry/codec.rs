@@ -8,8 +8,9 @@ use bytes::Bytes;
 use postrider_core::{Error, Result};
 use serde_json::Value;
 
-use super::avro::{Avro, write_long};
+use super::avro::Avro;
 use super::client::schema_error;
+use super::values::write_long;
 use crate::codes;
 
 pub(super) struct Codec {
@@ -122,8 +123,8 @@ fn write_protobuf(
     payload: &[u8],
     out: &mut Vec<u8>,
 ) -> Result<(), String> {
-    // No field has the number 0, and `{` would begin a group, which Protobuf has deprecated.
-    if matches!(payload.first(), Some(0 | b'{')) {
+    // No field has the number 0, and `{` or `[` would begin a group, which is deprecated.
+    if matches!(payload.first(), Some(0 | b'{' | b'[')) {
         return Err("the payload is JSON or is framed already; append Protobuf's bytes".into());
     }
     let name = record.rsplit('.').next().unwrap_or_default();

@@ -16,9 +16,9 @@ const MIDDLE: &[u8] = br#","payload":"#;
 const ORDER: &str = "type name namespace fields items values default scale precision connect.doc \
     connect.version connect.parameters connect.default connect.name connect.type logicalType";
 
-/// Returns whether an event's key has a schema, as with `envelope = "debezium_schemas"`.
-pub(super) fn has_schema(key: &str) -> bool {
-    key.starts_with(r#"{"schema":{"type":""#)
+/// Returns whether an event's key or payload has a schema, as with `debezium_schemas`.
+pub(super) fn has_schema(json: &[u8]) -> bool {
+    json.starts_with(br#"{"schema":{"type":""#)
 }
 
 /// Parses the schema of `{"schema":…,"payload":…}`. Also returns all bytes before the payload.

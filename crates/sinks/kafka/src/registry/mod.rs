@@ -4,13 +4,14 @@
 //! Kafka Connect schema, which is registered as Avro; its key is converted too.
 //!
 //! Invariant: an outbox's event fails permanently only against a schema that was fetched after the
-//! event was read. So an application may use a new version as soon as it has registered it.
+//! event was read. So an application may use a new field as soon as it has registered it.
 
 mod avro;
 mod client;
 mod codec;
 mod connect;
 mod schemas;
+mod values;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -121,9 +122,11 @@ impl Framer<'_> {
         event: &Event,
         encoded: &mut Encoded<'_>,
     ) -> Result<()> {
-        let key = event.key().as_str();
-        if connect::has_schema(key) {
-            encoded.key = Some(self.frame_change(topic, "key", key.as_bytes()).await?);
+        let key = event.key().as_str().as_bytes();
+        if connect::has_schema(key)
+            && (connect::has_schema(event.payload()) || is_tombstone(&encoded.composed.message))
+        {
+            encoded.key = Some(self.frame_change(topic, "key", key).await?);
         }
         let message = &mut encoded.composed.message;
         if is_tombstone(message) {

@@ -40,7 +40,7 @@ fn a_template_replaces_the_events_header_and_is_left_out_without_its_source() {
     let headers = table(&[("a", "{id} {time}"), ("b", "x{header.absent}"), ("c", "{topic}:{key}")]);
     let composer = build(&MessageConfig::new().headers(headers)).unwrap();
     assert_eq!(
-        list_headers(&composer, &record_with("t", &["C", "d"])),
+        list_headers(&composer, &record_with("t", &["b", "C", "d"])),
         [&format!("a={ID} 2023-01-02T15:04:05.123Z"), "c=t:a.b", "d=own"]
     );
 }
