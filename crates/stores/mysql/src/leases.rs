@@ -137,14 +137,24 @@ impl MySqlStore {
         Ok(news)
     }
 
-    /// Renews the leases in one statement, and returns whether all were renewed.
+    /// Renews the leases in one statement, and returns whether all were renewed. The condition is
+    /// that of `IS_HELD` without repetitions, because MariaDB copies its text into the binlog.
     async fn renew_all(&self, leases: &[&HeldLease], ttl: Duration) -> Result<bool> {
-        let any = vec![IS_HELD; leases.len()].join(" OR ");
-        let sql = format!("UPDATE postrider_leases SET expires_ms = {NOW} + ? WHERE {any}");
         let mut values = values![to_i64(ttl.as_millis())];
-        for lease in leases {
-            values.extend(to_values(lease, self.losses().count_writes(lease)));
+        let mut holders = Vec::new();
+        for held in leases.chunk_by(|a, b| a.group() == b.group() && a.holder() == b.holder()) {
+            let any = vec!["partition_id=? AND epoch=? AND writes>=?"; held.len()].join(" OR ");
+            holders.push(format!("group_name=? AND holder=? AND ({any})"));
+            values.extend(values![held[0].group().as_str(), held[0].holder().as_str()]);
+            for lease in held {
+                let key = LeaseKey::from_lease(lease);
+                values.extend(values![key.partition, key.epoch, self.losses().count_writes(lease)]);
+            }
         }
+        let sql = format!(
+            "UPDATE postrider_leases SET expires_ms = {NOW} + ? WHERE expires_ms > 0 AND ({})",
+            holders.join(" OR ")
+        );
         let mut session = self.inner.lease_pool.take("renew the leases").await?;
         Ok(session.execute(&sql, values).await? == leases.len() as u64)
     }
