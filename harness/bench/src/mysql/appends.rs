@@ -20,6 +20,8 @@ const THREAD_IN_MYSQL: &str =
     "SELECT thread_os_id FROM performance_schema.threads WHERE processlist_id = CONNECTION_ID()";
 const THREAD_IN_MARIADB: &str =
     "SELECT tid FROM information_schema.processlist WHERE id = CONNECTION_ID()";
+/// The packages add this header while a trace is active.
+const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 /// Three bytes of payload are four characters of base64.
 const TRIPLES: usize = PAYLOAD_BYTES.div_ceil(3);
 
@@ -30,9 +32,12 @@ pub(super) async fn measure(report: &mut Report, server: &Server, runs: usize) -
     let mut session = connect(&database).await?;
     let sql = if database.version().is_mariadb() { THREAD_IN_MARIADB } else { THREAD_IN_MYSQL };
     let thread: u64 = session.query_first(sql).await?.context("find the connection's thread")?;
-    // A key's first append also adds the rows of its lock.
-    write(&mut session, format_call, events, 100).await?;
-    for (name, size, most) in [("one event", 1, 2.0), ("100 events", 100, 1.5)] {
+    let most_for_batch = if database.version().is_mariadb() { 4.1 } else { 3.2 };
+    // The server parses a procedure at a connection's first call.
+    for size in [1, 100] {
+        write(&mut session, format_call, 100, size).await?;
+    }
+    for (name, size, most) in [("one event", 1, 1.6), ("100 events", 100, most_for_batch)] {
         let mut pairs = Vec::new();
         for round in 0..runs {
             let mut costs = [0.0; 2];
@@ -50,15 +55,14 @@ pub(super) async fn measure(report: &mut Report, server: &Server, runs: usize) -
     Ok(())
 }
 
-/// Writes so many events, `size` in each transaction. Each has a key of its own, which costs the
-/// most.
+/// Writes so many events, `size` in each transaction. Each has a new key, which costs the most.
 async fn write(
     session: &mut Conn,
     format: fn(&[String]) -> String,
     events: usize,
     size: usize,
 ) -> Result<()> {
-    let keys = Vec::from_iter((0..events).map(|n| format!("key-{n}")));
+    let keys = Vec::from_iter((0..events).map(|_| Uuid::now_v7().to_string()));
     for keys in keys.chunks(size) {
         session.query_drop("BEGIN").await?;
         session.query_drop(format(keys)).await?;
@@ -70,19 +74,22 @@ async fn write(
 fn format_call(keys: &[String]) -> String {
     let events = Value::from_iter(keys.iter().map(|key| {
         json!({ "key": key, "topic": "orders", "type": "OrderPlaced", "content_type": "text/plain",
-            "base64": "eHh4".repeat(TRIPLES) })
+            "headers": { "traceparent": TRACE }, "base64": "eHh4".repeat(TRIPLES) })
     }));
     format!("CALL postrider_append_many('{events}', 'fail')")
 }
 
 fn format_insert(keys: &[String]) -> String {
     let payload = "xxx".repeat(TRIPLES);
+    let headers = json!({ "traceparent": TRACE });
+    let names = "'orders', 'OrderPlaced', 'text/plain'";
     let rows = Vec::from_iter(keys.iter().map(|key| {
         let id = Uuid::now_v7().simple();
-        format!("(0, x'{id}', '{key}', 'orders', 'OrderPlaced', 'text/plain', '{payload}')")
+        format!("(0, x'{id}', '{key}', {names}, '{headers}', '{payload}')")
     }));
     format!(
-        "INSERT INTO plain_outbox (appended_ms, id, `key`, topic, type, content_type, payload)
+        "INSERT INTO plain_outbox
+            (appended_ms, id, `key`, topic, type, content_type, headers, payload)
         VALUES {}",
         rows.join(",")
     )

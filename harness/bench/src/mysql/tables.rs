@@ -46,7 +46,8 @@ pub(crate) fn fill_later(database: &Database, events: u64, due_ms: u64) -> Resul
     fill(database, "postrider_later", ("not_before_ms, slot, size", &values), first..first + events)
 }
 
-/// Inserts a row for each number `n`, with further columns and their values.
+/// Inserts a row for each number `n`, with further columns and their values. As after an append,
+/// the row and its id share a token, which the relay must compare.
 fn fill(
     database: &Database,
     table: &str,
@@ -54,13 +55,15 @@ fn fill(
     numbers: std::ops::Range<u64>,
 ) -> Result<()> {
     let id = "UNHEX(LPAD(HEX(n + 1), 32, '0'))";
+    let token = "1 << 32 | CONNECTION_ID()";
     let script = numbers.step_by(1_000).map(|from| {
         let rows = format!("(SELECT {from} + slot n FROM postrider_key_locks WHERE slot < 1000) t");
         format!(
-            "INSERT INTO {table} (id, `key`, topic, type, content_type, payload, {columns})
-            SELECT {id}, CONCAT('key-', n % 10000), 'orders', 'OrderPlaced', 'text/plain',
+            "INSERT INTO {table}
+                (connection_id, id, `key`, topic, type, content_type, payload, {columns})
+            SELECT {token}, {id}, CONCAT('key-', n % 10000), 'orders', 'OrderPlaced', 'text/plain',
                 REPEAT('x', {PAYLOAD_BYTES}), {values} FROM {rows};
-            INSERT INTO postrider_ids (id) SELECT {id} FROM {rows};\n"
+            INSERT INTO postrider_ids (id, writer) SELECT {id}, {token} FROM {rows};\n"
         )
     });
     Ok(database.sql(&(String::from_iter(script) + &format!("ANALYZE TABLE {table}"))).map(drop)?)
