@@ -6,6 +6,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use postrider_core::{ContentType, EventId, EventType, Headers, Key, NewEvent, Topic};
 use postrider_servers::mysql::Server;
 use postrider_store_mysql::Outbox;
@@ -13,6 +14,7 @@ use postrider_store_mysql::mysql_async::prelude::Queryable;
 use postrider_store_mysql::mysql_async::{Conn, Transaction, TxOpts};
 use rand::RngExt;
 use rand::rngs::StdRng;
+use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{BINARY, TOPIC, choose_types, generate_payload, pick_key};
@@ -119,7 +121,22 @@ impl WriterTask {
             events.push(event.build()?);
             rows.push((id.into_bytes(), key, TOPIC, event_type, content_type, &self.name, payload));
         }
-        Outbox::default().append(&mut *tx, &events).await?;
+        if rng.random_bool(0.5) {
+            Outbox::default().append(&mut *tx, &events).await?;
+        } else {
+            // The language packages leave the ids to the server, which then takes other paths.
+            let batch = Value::from_iter(rows.iter().map(|row| {
+                let (_, key, topic, event_type, content_type, writer, payload) = row;
+                json!({ "key": key, "topic": topic, "type": event_type,
+                    "content_type": content_type, "headers": { WRITER_HEADER: writer },
+                    "base64": BASE64_STANDARD.encode(payload) })
+            }));
+            let call = "CALL postrider_append_many(?, 'fail')";
+            let ids: Option<String> = tx.exec_first(call, (batch.to_string(),)).await?;
+            for (row, id) in rows.iter_mut().zip(ids.unwrap_or_default().split(',')) {
+                row.0 = Uuid::parse_str(id)?.into_bytes();
+            }
+        }
         Ok(tx.exec_batch(format!("{TRUTH} (?, ?, ?, ?, ?, ?, ?)"), rows).await?)
     }
 }
