@@ -14,7 +14,8 @@ use crate::config::MySqlConfig;
 use crate::connections::Session;
 use crate::error::{LOCK_TIMEOUT, NO_TABLE, has_number};
 use crate::script::{
-    Delimiter, Replacement, format_install, format_upgrade, format_upgrade_from_2,
+    Delimiter, Replacement, format_atomic_upgrade_from_2, format_install, format_upgrade,
+    format_upgrade_from_2,
 };
 use crate::state::missing_state_error;
 
@@ -67,6 +68,13 @@ async fn is_version_2(session: &mut Session<'_>) -> Result<bool> {
     Ok(!session.run("SELECT 1 FROM postrider_state WHERE version = 2").await?.is_empty())
 }
 
+/// Returns whether the procedures run as this account, so that replacing them changes no privilege.
+async fn is_definer(session: &mut Session<'_>) -> Result<bool> {
+    let sql = "SELECT 1 FROM information_schema.routines WHERE routine_schema = DATABASE()
+        AND routine_name = 'postrider_append_many' AND CAST(definer AS BINARY) = CURRENT_USER()";
+    Ok(!session.run(sql).await?.is_empty())
+}
+
 async fn repair(
     session: &mut Session<'_>,
     config: &MySqlConfig,
@@ -96,7 +104,11 @@ async fn repair(
     if matches!(found, Procedures::Current) {
         repairs.extend(failure.map(|_| created));
         if is_version_2(session).await? {
-            let script = format_upgrade_from_2(is_mariadb, Delimiter::FOR_DRIVER);
+            let script = if is_mariadb && is_definer(session).await? {
+                format_atomic_upgrade_from_2()
+            } else {
+                format_upgrade_from_2(is_mariadb, Delimiter::FOR_DRIVER)
+            };
             repairs.push(match run_script(session, &script).await {
                 Ok(()) => "upgraded the procedures to version 3".to_owned(),
                 Err(error) if lacks_rights(&error) => {

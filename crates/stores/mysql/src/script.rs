@@ -42,9 +42,8 @@ const PROCEDURES: &[(&str, &str)] = procedures! {
     "checks": refuse require_transaction check_conversion check_text check_headers parse_id
         parse_time;
     "append": lock_key lock_keys begin_call delete_left_draft insert_draft refuse_duplicate
-        delete_drafts claim append append_json;
-    "batches": append_single abandon_drafts insert_usual_drafts insert_drafts settle_duplicates
-        append_many;
+        delete_drafts claim append_event append append_json;
+    "batches": abandon_drafts insert_drafts settle_duplicates lock_hashes append_usual append_many;
     "append": cancel;
     "inbox": first_time prune_inbox read_inbox_cursor save_inbox_cursor;
     "testing": appended reset_for_tests;
@@ -83,11 +82,18 @@ pub(crate) struct Replacement {
     pub(crate) is_atomic: bool,
 }
 
-/// Returns the procedures of every version. An upgrade leaves the three that only version 1 uses,
+/// Returns the procedures of every version. An upgrade leaves those that only older versions use,
 /// because a running call may still need them.
 #[cfg(feature = "kind")]
 pub(crate) fn list_procedures() -> impl Iterator<Item = String> {
-    let others = ["grant_again", "insert", "undo", "delete_inserted"];
+    let others = [
+        "grant_again",
+        "insert",
+        "undo",
+        "delete_inserted",
+        "append_single",
+        "insert_usual_drafts",
+    ];
     PROCEDURES.iter().map(|(name, _)| *name).chain(others).map(|name| format!("postrider_{name}"))
 }
 
@@ -128,12 +134,19 @@ pub(crate) fn format_install(config: &MySqlConfig, delimiter: Delimiter) -> Stri
 }
 
 /// Returns the script that upgrades version 2. It needs no administrator, because nobody is granted
-/// the one procedure that behaves differently. The others keep their former comments and local
-/// names, because replacing them would make appends fail for a moment on MySQL.
+/// the one procedure that accepts different calls. The others keep their slower definitions,
+/// because replacing them would make appends fail for a moment on MySQL.
 pub(crate) fn format_upgrade_from_2(is_atomic: bool, delimiter: Delimiter) -> String {
     let changed = PROCEDURES.iter().filter(|(name, _)| *name == "insert_drafts");
     let statements = changed.flat_map(|(name, sql)| format_replacement(name, sql, is_atomic));
     format_script(&[&delimiter.join(statements), RECORD_VERSION])
+}
+
+/// Returns the script that replaces every procedure of version 2 on MariaDB, where that fails no
+/// call and drops no grant. The procedures then run as the script's account.
+pub(crate) fn format_atomic_upgrade_from_2() -> String {
+    let statements = PROCEDURES.iter().flat_map(|(name, sql)| format_replacement(name, sql, true));
+    format_script(&[&Delimiter::FOR_DRIVER.join(statements), RECORD_VERSION])
 }
 
 /// Returns the script that upgrades the tables and replaces every procedure.

@@ -13,12 +13,7 @@ BEGIN
     IF @postrider_warnings > 0 AND @postrider_errno = 1366 AND @@error_count = 0 THEN
         CALL postrider_check_conversion(@postrider_warning);
     END IF;
-    BEGIN
-        DECLARE v_token BIGINT;
-        DECLARE v_draft VARCHAR(96) CHARSET utf8mb4;
-        CALL postrider_begin_call(1, v_token);
-        CALL postrider_insert_draft(v_token, v_token, FALSE, p_key, p_topic, p_type, p_payload,
-            p_content_type, p_headers, p_id, p_on_duplicate, p_not_before, v_draft);
-        CALL postrider_claim(v_token, v_draft, p_on_duplicate);
-    END;
+    CALL postrider_append_event(p_key, p_topic, p_type, p_payload,
+        IFNULL(p_content_type, 'application/octet-stream'), p_headers, p_id, p_on_duplicate,
+        p_not_before);
 END

@@ -17,11 +17,8 @@ BEGIN
             'append.invalid');
     END IF;
     BEGIN
-        DECLARE v_token BIGINT;
-        DECLARE v_id, v_draft VARCHAR(96) CHARSET utf8mb4;
-        CALL postrider_begin_call(1, v_token);
-        CALL postrider_insert_draft(v_token, v_token, FALSE, p_key, p_topic, p_type, p_payload,
-            'application/json', NULL, v_id, NULL, NULL, v_draft);
-        CALL postrider_claim(v_token, v_draft, NULL);
+        DECLARE v_id CHAR(36) CHARSET utf8mb4;
+        CALL postrider_append_event(p_key, p_topic, p_type, p_payload, 'application/json', NULL,
+            v_id, NULL, NULL);
     END;
 END

@@ -7,6 +7,9 @@
 {create_procedure} postrider_begin_call(p_count INT, OUT p_first_token BIGINT)
 BEGIN
     CALL postrider_require_transaction('append.transaction');
+    -- mysqldump locks tables in the order of their names, and an append writes postrider_ids last.
+    -- Taking that table's metadata lock first avoids a deadlock. No row is read or locked.
+    DO (SELECT 1 FROM postrider_ids WHERE FALSE FOR UPDATE);
     SET @postrider_drafts =
         IFNULL(@postrider_drafts, CONV(HEX(RANDOM_BYTES(4)), 16, 10)) & 536870911;
     SET p_first_token = (@postrider_drafts | 1 << 30) << 32 | CONNECTION_ID() & 4294967295,

@@ -12,6 +12,8 @@ BEGIN
         DECLARE EXIT HANDLER FOR SQLSTATE '45000' SET v_is_in_transaction = FALSE;
         CALL postrider_require_transaction('append.transaction');
     END;
+    -- This avoids a deadlock with mysqldump, as in postrider_begin_call.
+    DO (SELECT 1 FROM postrider_ids WHERE FALSE FOR UPDATE);
     -- A DELETE that finds no row holds a gap lock until the commit, which would block other
     -- appends. So if the id is missing, a placeholder row is inserted first, and then deleted. Its
     -- negative time makes relays skip it, should the call be interrupted in between.

@@ -18,7 +18,7 @@ BEGIN
         IF v_number = 0 THEN
             DELETE later FROM postrider_later later FORCE INDEX (PRIMARY) WHERE id = v_id;
         ELSE
-            DELETE FROM postrider_outbox WHERE number = v_number;
+            DELETE FROM postrider_outbox WHERE number = v_number AND id = v_id;
         END IF;
     END LOOP;
 END

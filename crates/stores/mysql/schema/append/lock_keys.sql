@@ -2,7 +2,7 @@
 -- so that two batches cannot deadlock each other. It skips events with a not_before, because they
 -- enter the outbox only when they are due.
 --
--- Locking all the keys' rows of postrider_key_locks in one statement would be faster. But the batch
+-- Locking all the keys' rows of postrider_key_locks before any key would be faster. But the batch
 -- would then hold those locks while it waits for its first key, and could deadlock with that key's
 -- holder and an append of schema version 1, which locks those rows exclusively.
 {create_procedure} postrider_lock_keys(p_events LONGTEXT CHARSET utf8mb4)
@@ -16,6 +16,8 @@ BEGIN
         WHERE item.event_key IS NOT NULL AND IFNULL(CAST(item.due AS BINARY), 'null') = 'null'
         ORDER BY 1;
     DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
+    -- This avoids a deadlock with mysqldump, as in postrider_begin_call.
+    DO (SELECT 1 FROM postrider_ids WHERE FALSE FOR UPDATE);
     OPEN v_hashes;
     LOOP
         FETCH v_hashes INTO v_hash;

@@ -1,10 +1,17 @@
 -- Fails unless p_headers is a JSON object whose members could be sent as HTTP headers.
 {create_procedure} postrider_check_headers(p_headers LONGTEXT CHARSET utf8mb4)
-BEGIN
+checks: BEGIN
     DECLARE v_names, v_name, v_value LONGTEXT CHARSET utf8mb4 COLLATE utf8mb4_bin;
     DECLARE v_values, v_seen_names LONGTEXT CHARSET utf8mb4 COLLATE utf8mb4_bin DEFAULT '';
     DECLARE v_index INT DEFAULT 0;
-    IF LENGTH(p_headers) <= 4194304 AND JSON_VALID(p_headers) THEN
+    -- A trace alone is the usual header, and needs no slow regular expression. If JSON_QUOTE adds
+    -- only two quotes and escapes four, the text is one name and one value in plain ASCII.
+    IF LENGTH(p_headers) <= 8192 AND CAST(p_headers AS BINARY) LIKE '{"traceparent":%"}'
+        AND LENGTH(JSON_QUOTE(REPLACE(p_headers, _utf8mb4 x'7f', '"'))) = CHAR_LENGTH(p_headers) + 6
+        AND JSON_VALID(p_headers)
+    THEN
+        LEAVE checks;
+    ELSEIF LENGTH(p_headers) <= 4194304 AND JSON_VALID(p_headers) THEN
         SET v_names = JSON_KEYS(p_headers), v_values = JSON_EXTRACT(p_headers, '$.*');
     END IF;
     IF v_names IS NULL OR JSON_LENGTH(v_names) > 64 THEN

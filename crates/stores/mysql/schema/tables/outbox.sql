@@ -39,7 +39,7 @@ CREATE TABLE IF NOT EXISTS postrider_state (
 -- postrider_ids has its id with that token in the column writer. Relays delete the other drafts.
 CREATE TABLE IF NOT EXISTS postrider_outbox (
     number BIGINT NOT NULL AUTO_INCREMENT PRIMARY KEY,
-    -- A value above 32 bits is a token from postrider_begin_call. Any other value means that the
+    -- A value above 32 bits is a token (see postrider_begin_call). Any other value means that the
     -- row never was a draft, as for a row written by the procedures of schema version 1.
     connection_id BIGINT UNSIGNED,
     appended_ms BIGINT NOT NULL,

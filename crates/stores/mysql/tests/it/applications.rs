@@ -27,6 +27,8 @@ async fn a_refused_batch_adds_nothing_and_says_why(version: Version) {
     let mut tx = fixture.begin().await;
     tx.query_drop("SET sql_mode = ''").await.unwrap();
     let good = json!({ "key": "k", "topic": "t", "type": "T", "base64": "" });
+    let mut traced = good.clone();
+    traced["headers"] = json!({ "traceparent": "00" });
     for (field, value, word) in [
         ("key", json!("é".repeat(513)), "1026 bytes"),
         ("topic", json!("a\u{85}"), "control"),
@@ -35,10 +37,17 @@ async fn a_refused_batch_adds_nothing_and_says_why(version: Version) {
         ("type", Value::Null, "type"),
         ("base64", json!("!"), "base64"),
         ("base64", json!("\u{a0}"), "base64"),
+        ("base64", json!("MQ=='"), "base64"),
+        ("base64", json!("MQ==\\"), "base64"),
         ("id", json!(7), "UUID"),
         ("id", json!("é"), "UUID"),
         ("headers", json!([]), "object"),
         ("headers", json!({ "a": 1 }), "string"),
+        ("headers", json!(""), "object"),
+        ("headers", json!(r#"{"traceparent":1"a"}"#), "object"),
+        ("headers", json!({ "traceparent": "a\n" }), "control"),
+        ("headers", json!({ "traceparent": "a\u{7f}" }), "control"),
+        ("headers", json!({ "traceparent": "a\u{85}" }), "control"),
         ("headers", json!({ "a b": "" }), "name"),
         ("headers", json!({ "a": "1", "A": "2" }), "case"),
         ("notBefore", json!("2027-01-01T00:00:00Z"), "unknown member \"notBefore\""),
@@ -50,7 +59,7 @@ async fn a_refused_batch_adds_nothing_and_says_why(version: Version) {
     ] {
         let mut bad = good.clone();
         bad[field] = value;
-        for events in [json!([bad]), json!([good, bad])] {
+        for events in [json!([bad]), json!([good, bad]), json!([traced, bad])] {
             let call = tx.exec_drop("CALL postrider_append_many(?, 'fail')", (events.to_string(),));
             let said = call.await.expect_err(field).to_string();
             assert!(said.contains(word) && said.contains("[append.invalid]"), "{said}");

@@ -3,7 +3,7 @@
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 use postrider_core::Position;
-use postrider_servers::mysql::Version;
+use postrider_servers::mysql::{Options, Version};
 use serde_json::{Value, json};
 
 use crate::support::Fixture;
@@ -12,6 +12,9 @@ on_all_servers! {
     an_event_is_stored_alike_alone_and_in_any_batch
     a_batch_returns_its_new_ids_in_order
     usual_events_need_no_table_on_disk
+    a_usual_batch_takes_four_inserts_and_gives_new_keys_their_spacers
+    a_generated_id_cannot_be_appended_again
+    a_batch_needs_no_free_prepared_statement
 }
 
 fn build_event(key: &str) -> Value {
@@ -32,6 +35,13 @@ async fn an_event_is_stored_alike_alone_and_in_any_batch(version: Version) {
     for (field, value) in [
         ("key", json!("é".repeat(256))),
         ("key", json!("x".repeat(513))),
+        ("key", json!("x".repeat(256))),
+        ("key", json!("x".repeat(257))),
+        ("headers", json!(json!({ "a": "x".repeat(492) }).to_string())),
+        ("headers", json!(json!({ "a": "x".repeat(493) }).to_string())),
+        ("key", json!("'), (")),
+        ("headers", Value::Null),
+        ("headers", json!({ "traceparent": "00" })),
         ("topic", json!("\"😀\\ ")),
         ("content_type", Value::Null),
         ("content_type", json!("text/é")),
@@ -81,4 +91,47 @@ async fn usual_events_need_no_table_on_disk(version: Version) {
     let sql = "SHOW SESSION STATUS LIKE 'Created_tmp_disk_tables'";
     let (_, tables): (String, String) = tx.query_first(sql).await.unwrap().unwrap();
     assert_eq!(tables, "0");
+}
+
+async fn a_usual_batch_takes_four_inserts_and_gives_new_keys_their_spacers(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    let mut tx = fixture.begin().await;
+    // The second batch mixes known and new keys.
+    for count in [100, 200] {
+        append(&mut tx, (0..count).map(|n| build_event(&format!("k{n}"))).collect()).await;
+        assert_eq!(tx.get_warnings(), 0);
+        let spacers = "SELECT COUNT(*) FROM postrider_keys WHERE LENGTH(hash) = 7";
+        assert_eq!(tx.query_first(spacers).await.unwrap(), Some(count));
+    }
+    let sql = "SHOW SESSION STATUS LIKE 'Com_insert%'";
+    let inserts: Vec<(String, u32)> = tx.query(sql).await.unwrap();
+    assert_eq!(inserts.iter().map(|(_, count)| count).sum::<u32>(), 2 * 4);
+}
+
+async fn a_generated_id_cannot_be_appended_again(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    let mut tx = fixture.begin().await;
+    tx.query_drop("SET auto_increment_increment = 7").await.unwrap();
+    for count in [1, 2] {
+        let ids = append(&mut tx, Value::from(vec![build_event("k"); count])).await;
+        let mut again = build_event("k");
+        again["id"] = json!(ids.split(',').next());
+        for events in [json!([again]), json!([build_event("k"), again])] {
+            let call = tx.exec_drop("CALL postrider_append_many(?, 'fail')", (events.to_string(),));
+            assert!(call.await.unwrap_err().to_string().contains("[append.duplicate]"));
+        }
+    }
+    assert_eq!(tx.query_first("SELECT COUNT(*) FROM postrider_outbox").await.unwrap(), Some(3));
+}
+
+async fn a_batch_needs_no_free_prepared_statement(version: Version) {
+    let server = Options::new(version).launch().unwrap();
+    let fixture = Fixture::open(server.create_database().unwrap()).await;
+    let events = json!([build_event("a"), build_event("b")]);
+    fixture.sql(&format!(
+        "SET GLOBAL max_prepared_stmt_count = 0;
+        BEGIN; CALL postrider_append_many('{events}', NULL); COMMIT;
+        SET GLOBAL max_prepared_stmt_count = DEFAULT"
+    ));
+    assert_eq!(fixture.read_after(&Position::START).await.len(), 2);
 }

@@ -23,7 +23,19 @@ fn add_steps(script: String) -> String {
     let mut is_between = false;
     for line in appends.split_inclusive('\n') {
         let code = line.trim();
-        let verbs = ["/*M!", "CALL", "DELETE", "DO", "INSERT", "RELEASE", "SAVEPOINT", "UPDATE"];
+        let verbs = [
+            "/*M!",
+            "CALL",
+            "DELETE",
+            "DO",
+            "PREPARE",
+            "EXECUTE",
+            "DEALLOCATE",
+            "INSERT",
+            "RELEASE",
+            "SAVEPOINT",
+            "UPDATE",
+        ];
         if is_between && verbs.iter().any(|verb| code.starts_with(verb)) {
             edited += STEP;
         }

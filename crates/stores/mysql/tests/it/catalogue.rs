@@ -1,14 +1,16 @@
 //! A new installation and an upgrade from each release have the same tables, indexes, triggers,
-//! procedures and rights, apart from three unused procedures that version 1 leaves.
+//! procedures and rights, apart from the unused procedures that a release leaves.
 //!
-//! Procedures are compared without their comments, layout and local names, because the upgrade from
-//! version 2 replaces only the procedure that behaves differently.
+//! On MySQL, the upgrade from version 2 includes the manual's step that replaces every procedure.
 
 use std::collections::BTreeSet;
 
 use mysql_async::prelude::Queryable;
+use postrider_adapter::{Migration, SourceAdapter};
 use postrider_servers::dumps;
 use postrider_servers::mysql::{Database, Version, shared};
+use postrider_settings::{Lookup, Place, Reader, Section, Settings};
+use postrider_store_mysql::kind::MySqlKind;
 use postrider_store_mysql::{MySqlConfig, MySqlStore};
 
 use crate::support::{Account, connect, install_version_1, install_version_2};
@@ -17,18 +19,13 @@ on_all_servers! {
     an_upgrade_from_each_released_script_gives_the_catalogue_of_a_new_installation
 }
 
-/// An upgrade from version 1 leaves these procedures, because a running call may still need them.
-const LEFT_FROM_VERSION_1: [&str; 3] =
-    ["postrider_insert", "postrider_undo", "postrider_delete_inserted"];
-/// The aliases in the procedures of version 2, and their current names.
-const ALIASES: [(&str, &str); 7] = [
-    ("e", "item"),
-    ("i", "claim"),
-    ("j", "given"),
-    ("k", "event_key"),
-    ("l", "later"),
-    ("n", "ordinal"),
-    ("r", "draft"),
+/// An upgrade leaves these procedures, because a running call may still need them.
+const LEFT_FROM_RELEASES: [&str; 5] = [
+    "postrider_insert",
+    "postrider_undo",
+    "postrider_delete_inserted",
+    "postrider_append_single",
+    "postrider_insert_usual_drafts",
 ];
 
 /// Each query returns an object's name, and one fact about the object.
@@ -58,32 +55,32 @@ const QUERIES: [&str; 9] = [
 
 type Catalogue = BTreeSet<(String, String)>;
 
-/// Removes comments and layout, and numbers variables in the order of their first appearance.
+/// Removes comments and layout, which the `mysql` client may change.
 fn normalise(sql: &str) -> String {
     let code = sql.lines().filter(|line| !line.trim_start().starts_with("--"));
-    let is_symbol = |character: char| !character.is_alphanumeric() && character != '_';
-    let mut variables = Vec::new();
-    let mut normal = String::new();
-    for piece in code.flat_map(|line| line.split_inclusive(is_symbol)) {
-        let (word, symbol) = piece.split_at(piece.trim_end_matches(is_symbol).len());
-        if word.starts_with("v_") || word.starts_with("p_") {
-            variables.push(word);
-            normal += &format!("${}", variables.iter().position(|name| *name == word).unwrap());
-        } else {
-            normal += ALIASES.iter().find(|(old, _)| *old == word).map_or(word, |(_, new)| new);
-        }
-        normal += symbol.trim();
-    }
     // MySQL stores the semicolon after a labelled body if more statements were sent with it.
-    normal.trim_end_matches(';').to_owned()
+    String::from_iter(code.flat_map(str::split_whitespace)).trim_end_matches(';').to_owned()
+}
+
+fn read_section() -> Section {
+    let mut reader = Reader::new("url = 'mysql://a@b/c'", "a.toml".as_ref(), Lookup::Resolve);
+    let table = reader.parse().unwrap();
+    reader.read_section("source", Place::START, &table, MySqlConfig::keys())
+}
+
+fn print_script(from: u16) -> String {
+    MySqlKind.format_migration(&read_section(), Migration { from, statements: &[] }).unwrap()
 }
 
 /// Gives each role to an account, upgrades the database, and returns its catalogue.
-async fn upgrade(database: &Database) -> Catalogue {
+async fn upgrade(database: &Database, from: u16) -> Catalogue {
     for role in ["writer", "inbox", "documents", "relay"] {
         Account::create(database, &[role]);
     }
     MySqlStore::open(MySqlConfig::new(database.url())).await.unwrap();
+    if from == 2 && !database.version().is_mariadb() {
+        database.sql(&print_script(1)).unwrap();
+    }
     // The manual asks for this call, because the role has gained two procedures since version 1.
     database.sql("CALL postrider_grant('inbox', CONCAT(DATABASE(), '_inbox'), '%')").unwrap();
     let mut connection = connect(&database.url()).await;
@@ -92,7 +89,7 @@ async fn upgrade(database: &Database) -> Catalogue {
         let rows: Vec<(String, String)> = connection.query(query).await.expect(query);
         catalogue.extend(rows.into_iter().map(|(name, fact)| (name, normalise(&fact))));
     }
-    catalogue.retain(|(name, _)| !LEFT_FROM_VERSION_1.contains(&name.as_str()));
+    catalogue.retain(|(name, _)| !LEFT_FROM_RELEASES.contains(&name.as_str()));
     catalogue
 }
 
@@ -100,24 +97,18 @@ async fn assert_same_as_new(version: Version, released: &[Database]) {
     let new = shared(version).unwrap();
     let config = MySqlConfig::new(new.url());
     MySqlStore::open(config.clone()).await.unwrap();
-    let expected = upgrade(&new).await;
+    let expected = upgrade(&new, 0).await;
     let mut differences = Vec::new();
     for (from, database) in (1..).zip(released) {
-        let found = upgrade(database).await;
+        let found = upgrade(database, from).await;
         differences
             .extend(expected.difference(&found).map(|fact| format!("{from} lacks {fact:?}")));
         differences.extend(found.difference(&expected).map(|fact| format!("{from} has {fact:?}")));
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));
     // The removal has its own list of the tables, which must be complete.
-    #[cfg(feature = "kind")]
-    {
-        postrider_adapter::Remover::remove(&config, None).await.unwrap();
-        assert_eq!(
-            new.sql("SHOW TABLES; SHOW PROCEDURE STATUS WHERE db = DATABASE()").unwrap(),
-            ""
-        );
-    }
+    postrider_adapter::Remover::remove(&config, None).await.unwrap();
+    assert_eq!(new.sql("SHOW TABLES; SHOW PROCEDURE STATUS WHERE db = DATABASE()").unwrap(), "");
 }
 
 async fn an_upgrade_from_each_released_script_gives_the_catalogue_of_a_new_installation(
@@ -130,24 +121,15 @@ async fn an_upgrade_from_each_released_script_gives_the_catalogue_of_a_new_insta
 }
 
 /// The `mysql` client runs the scripts here, so `init` must find nothing left to do.
-#[cfg(feature = "kind")]
 #[tokio::test]
 #[ignore = "needs: mysql"]
 async fn the_printed_scripts_give_the_catalogue_of_a_new_installation() {
-    use postrider_adapter::{Migration, SourceAdapter};
-    use postrider_settings::{Lookup, Place, Reader, Settings};
-    use postrider_store_mysql::kind::MySqlKind;
-
-    let mut reader = Reader::new("url = 'mysql://a@b/c'", "a.toml".as_ref(), Lookup::Resolve);
-    let table = reader.parse().unwrap();
-    let section = reader.read_section("source", Place::START, &table, MySqlConfig::keys());
     let databases = [Version::V9; 3].map(|version| shared(version).unwrap());
     install_version_1(&databases[0]);
     install_version_2(&databases[1].url()).await;
-    databases[2].sql(&MySqlKind.format_inbox_script(&section).unwrap()).unwrap();
+    databases[2].sql(&MySqlKind.format_inbox_script(&read_section()).unwrap()).unwrap();
     for (from, database) in [1, 2, 0].into_iter().zip(&databases) {
-        let migration = Migration { from, statements: &[] };
-        let script = MySqlKind.format_migration(&section, migration).unwrap();
+        let script = print_script(from);
         database.sql(&script).unwrap();
         let store = MySqlStore::open(MySqlConfig::new(database.url())).await.unwrap();
         assert!(store.repairs().is_empty(), "{:?}", store.repairs());

@@ -20,6 +20,7 @@ on_all_servers! {
     under_read_committed_an_undone_append_blocks_nobody
     a_refused_batch_leaves_nothing_and_blocks_nobody
     writers_do_not_wait_while_due_events_are_inserted
+    writers_do_not_wait_while_a_batch_is_inserted
     rows_newer_than_the_snapshot_fail_no_call
 }
 
@@ -133,6 +134,18 @@ async fn writers_do_not_wait_while_due_events_are_inserted(version: Version) {
     fixture.append(&[due(98), due(99)]).await;
     let move_due = async { assert_eq!(fixture.store.move_due(9).await.unwrap().events, 2) };
     write_during(&fixture, "due", move_due).await;
+    assert!(fixture.read_numbers(&Position::START).await.starts_with(&[98, 99]));
+}
+
+async fn writers_do_not_wait_while_a_batch_is_inserted(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    fixture.sql(
+        "CREATE TRIGGER batch AFTER INSERT ON postrider_outbox FOR EACH ROW
+            DO IF(NEW.`key` = 'batch', GET_LOCK(CONCAT('batch', DATABASE()), 0)
+                + GET_LOCK(CONCAT(DATABASE(), 'batch'), 60), 0)",
+    );
+    let batch = [event("batch", 98), event("batch", 99)];
+    write_during(&fixture, "batch", fixture.append(&batch)).await;
     assert!(fixture.read_numbers(&Position::START).await.starts_with(&[98, 99]));
 }
 

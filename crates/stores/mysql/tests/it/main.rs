@@ -24,6 +24,7 @@ macro_rules! on_all_servers {
 mod applications;
 mod batches;
 mod cancelled;
+#[cfg(feature = "kind")]
 mod catalogue;
 mod conformance;
 mod copies;
@@ -36,3 +37,4 @@ mod sessions;
 mod support;
 mod tail;
 mod upgrade;
+mod ways;

@@ -29,11 +29,18 @@ pub(crate) fn install_version_1(database: &Database) {
     database.sql(&decompress(include_bytes!("../data/version_1.sql.gz"))).unwrap();
 }
 
-/// Runs the script of the release 4f29d04, which the Django app keeps as its first migration.
-pub(crate) async fn install_version_2(url: &str) {
-    let script = decompress(include_bytes!(
+/// Returns the script of the release 4f29d04, which the Django app keeps as its first migration.
+pub(crate) fn read_version_2() -> String {
+    decompress(include_bytes!(
         "../../../../../clients/python/src/postrider/django/migrations/0001_mysql.sql.gz"
-    ));
+    ))
+}
+
+pub(crate) async fn install_version_2(url: &str) {
+    run_statements(url, &read_version_2()).await;
+}
+
+pub(crate) async fn run_statements(url: &str, script: &str) {
     let mut installer = connect(url).await;
     for statement in script.split("#--> statement-breakpoint") {
         installer.query_drop(statement).await.unwrap();
