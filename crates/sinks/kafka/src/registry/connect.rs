@@ -29,9 +29,14 @@ pub(super) fn parse_head(json: &[u8]) -> Option<(&[u8], Value)> {
     head.ends_with(MIDDLE).then_some((head, schema))
 }
 
-/// Replaces what Avro forbids in a name, as Debezium's adjustment mode `avro` does.
+/// Replaces what Avro forbids in a name, as Debezium's adjustment modes do. A letter beyond ASCII
+/// keeps its number, because two names in another script would otherwise be the same underscores.
 pub(super) fn to_avro_name(name: &str) -> String {
-    let name = name.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+    let name = String::from_iter(name.chars().map(|c| match c {
+        _ if c.is_ascii_alphanumeric() => c.to_string(),
+        _ if c.is_ascii() => "_".to_owned(),
+        _ => format!("_u{:04x}", u32::from(c)),
+    }));
     if name.starts_with(|c: char| !c.is_ascii_digit()) { name } else { format!("_{name}") }
 }
 
@@ -153,5 +158,16 @@ fn format_json(json: &Value) -> String {
             format!("[{}]", Vec::from_iter(items.iter().map(format_json)).join(","))
         }
         other => other.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn names_in_any_script_stay_apart() {
+        assert_eq!(
+            ["名前", "住所", "1 a"].map(super::to_avro_name),
+            ["_u540d_u524d", "_u4f4f_u6240", "_1_a"]
+        );
     }
 }

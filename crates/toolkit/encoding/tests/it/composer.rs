@@ -24,14 +24,17 @@ fn build(config: &MessageConfig) -> Result<Composer> {
 
 fn record_with(topic: &str, names: &[&str]) -> Record {
     let mut headers = Headers::new();
-    names.iter().for_each(|name| headers.insert(name, "own").unwrap());
-    let event =
-        NewEvent::builder("a.b".parse().unwrap(), topic.parse().unwrap(), "T".parse().unwrap());
-    record(event.headers(headers).build().unwrap().identified(|| EventId::from_uuid(ID)))
+    names.iter().for_each(|name| headers.insert(name, "own").expect("valid"));
+    let event = NewEvent::builder(
+        "a.b".parse().expect("valid"),
+        topic.parse().expect("valid"),
+        "T".parse().expect("valid"),
+    );
+    record(event.headers(headers).build().expect("valid").identified(|| EventId::from_uuid(ID)))
 }
 
 fn list_headers(composer: &Composer, record: &Record) -> Vec<String> {
-    let headers = composer.compose(record).unwrap().headers;
+    let headers = composer.compose(record).expect("valid").headers;
     headers.iter().map(|(name, value)| format!("{name}={value}")).collect()
 }
 
