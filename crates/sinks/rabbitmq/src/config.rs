@@ -251,7 +251,7 @@ mod tests {
     #[test]
     fn impossible_values_are_refused_by_key() {
         assert!(read("exchnge = 'a'").is_err());
-        assert!(read("unroutable = 'drop'").expect_err("unknown").contains("park"));
+        assert!(read("unroutable = 'ignore'").expect_err("unknown").contains("park"));
         for (more, key) in [
             ("timeout = '0s'", "timeout"),
             ("connect_timeout = '600001ms'", "connect_timeout"),

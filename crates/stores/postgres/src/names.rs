@@ -90,6 +90,12 @@ impl Names {
         let sql = self.substitutes.apply(&sql);
         let mut rest = &*sql;
         while let Some(open) = rest.find('{') {
+            // A brace that opens JSON may have no partner, and must not swallow a placeholder.
+            if rest[open..].starts_with("{\"") {
+                text.push_str(&rest[..=open]);
+                rest = &rest[open + 1..];
+                continue;
+            }
             let Some(length) = rest[open..].find('}') else { break };
             let name = &rest[open + 1..open + length];
             text.push_str(&rest[..open]);
