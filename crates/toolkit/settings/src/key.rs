@@ -252,7 +252,8 @@ impl Key {
             }
             Shape::Secrets => "a list of strings, such as [\"env:SECRET\"]",
             Shape::SecretTable if self.has_templates() => {
-                "a table of strings, with quotes around a name that has a dot: { \"a.b\" = \"{id}\" }"
+                "a table of strings, with quotes around a name that has a dot: \
+                 { \"a.b\" = \"{id}\" }"
             }
             Shape::SecretTable => "a table, such as { authorization = \"env:TOKEN\" }",
             Shape::Choice(words) => &format!("\"{}\"", words.join("\" or \"")),

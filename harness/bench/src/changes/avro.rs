@@ -37,6 +37,7 @@ pub(super) async fn measure(
             [source]
             kind = 'postgres-changes'
             url = '{database}'
+            outbox = 'outbox'
             snapshot = 'never'
             envelope = '{envelope}'
             table = [{{ name = 'public.*' }}]

@@ -117,7 +117,7 @@ impl Avro {
     ) -> Result<(), String> {
         let json = std::str::from_utf8(payload).map_err(|_| "the payload is not JSON")?.trim();
         let mut schema = &self.root;
-        // Two events may have the same fields, so the first record that fits could be the wrong one.
+        // Two events may have the same fields, so the first record that fits could be wrong.
         if let Schema::Union(union) = schema
             && union.variants().iter().filter_map(Schema::name).count() > 1
         {

@@ -122,7 +122,9 @@ fn convert_struct(schema: &Value, defined: &mut HashSet<String>) -> Value {
         }
         avro
     });
-    json!({"type": "record", "name": name, "namespace": namespace, "fields": Value::from_iter(fields)})
+    json!({
+        "type": "record", "name": name, "namespace": namespace, "fields": Value::from_iter(fields)
+    })
 }
 
 /// Returns a schema's default. Connect writes bytes in base64, and Avro as one character for each.

@@ -118,7 +118,8 @@ proptest! {
     fn by_default_a_subject_is_escaped(topic in "[a-c._: ä*-]{1,8}") {
         let template = Template::parse("x.{topic}").unwrap();
         let event = record_with(&topic, &[]).event;
-        let subject = build(&MessageConfig::new()).unwrap().render_subject(&template, &event, |_| true);
+        let composer = build(&MessageConfig::new()).unwrap();
+        let subject = composer.render_subject(&template, &event, |_| true);
         prop_assert_eq!(subject.unwrap(), template.render(&event, Escape::Subject).unwrap());
     }
 }
