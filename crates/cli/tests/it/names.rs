@@ -54,8 +54,10 @@ pub(crate) fn check_metrics(admin: SocketAddr, absent: &[&str]) {
         format!("{} {kind} {}", row[0], row[1])
     };
     let mut rows = read_table("metric");
-    // `serve.rs` checks the metrics of the feed, and `operate/` those of fleets.
-    let others = ["postrider_serve_", "postrider_fleet_", "postrider_member_"];
+    // `serve.rs` checks the metrics of the feed, `operate/` those of fleets, and `rabbitmq.rs` that
+    // of RabbitMQ.
+    let others =
+        ["postrider_serve_", "postrider_fleet_", "postrider_member_", "postrider_rabbitmq_"];
     rows.retain(|row| !others.iter().any(|prefix| row[0].starts_with(prefix)));
     rows.retain(|row| !absent.iter().any(|part| row[0].contains(part)));
     let listed: BTreeSet<String> = rows.iter().map(describe).collect();

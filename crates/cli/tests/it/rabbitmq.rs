@@ -1,6 +1,6 @@
-//! `kind = "rabbitmq"`: its settings. `brokers.rs` and the faults run it against a real server.
+//! `kind = "rabbitmq"`: its settings and its metric. `brokers.rs` and the faults test delivery.
 
-use crate::harness::Home;
+use crate::harness::{Home, append_traced, eventually, parse_address, send_http};
 
 #[test]
 fn settings_are_reported_at_the_key_that_they_name() {
@@ -21,8 +21,26 @@ fn settings_are_reported_at_the_key_that_they_name() {
     refused("servers = [\"amqp://u:hunter2@a.example\"]\nexchange = \"e\"", "allow_plain = true");
     refused("servers = [\"amqp://127.0.0.1\"]\nexchange = \"{nope}\"", "sink[0].exchange: ");
     refused(&format!("{here}routing_key = \"{{nope}}\""), "sink[0].routing_key: ");
-    refused(&format!("{here}unroutable = \"drop\""), "sink[0].unroutable");
+    refused(&format!("{here}unroutable = \"ignore\""), "sink[0].unroutable");
     refused(&format!("{here}queue_type = \"stream\""), "sink[0].queue_type");
     refused(&format!("{here}external = true"), "sink[0].external");
     refused(&format!("{here}user = \"a\""), "password");
+}
+
+#[test]
+#[ignore = "needs: rabbitmq"]
+fn each_dropped_event_is_counted_once() {
+    let home = Home::with_outbox();
+    let url = postrider_servers::rabbitmq::shared().expect("a server");
+    let config = format!(
+        "source = {{ kind = 'sqlite', url = 'app.db' }}\nadmin.listen = '127.0.0.1:0'\n\
+         [[sink]]\nkind = 'rabbitmq'\nservers = ['{url}']\nexchange = ''\n\
+         routing_key = 'no-such-queue'\nunroutable = 'drop'"
+    );
+    home.write("postrider.toml", config);
+    append_traced(&home.path("app.db"), &[("a", "T"), ("a", "T"), ("b", "T")], None);
+    let relay = home.start(&["run"]);
+    let admin = parse_address(&relay.wait_for_line("metrics and health at"));
+    let line = "postrider_rabbitmq_unroutable_dropped_total 3\n";
+    eventually(line, || send_http(admin, "GET /metrics", "").1.contains(line).then_some(()));
 }
