@@ -30,6 +30,15 @@ fn is_file(address: &str, endings: &[&str]) -> bool {
         && endings.iter().any(|ending| address.ends_with(ending))
 }
 
+/// Returns the file that .NET's `Data Source=shop.db` names. Its other options are the driver's.
+fn find_data_source(address: &str) -> Option<&str> {
+    address.split(';').filter_map(|part| part.split_once('=')).find_map(|(name, value)| {
+        let name = name.replace(' ', "").to_ascii_lowercase();
+        let is_source = ["datasource", "filename"].contains(&name.as_str());
+        (is_source && is_file(value.trim(), &SQLITE_ENDINGS)).then_some(value.trim())
+    })
+}
+
 /// Returns whether the text is a reference. `file:shop.db` is none: it names the database itself.
 pub(super) fn is_reference(text: &str) -> bool {
     let is_data = is_file(text, &SQLITE_ENDINGS) || is_file(text, &JSONL_ENDINGS);
@@ -54,7 +63,9 @@ pub(super) fn find_source_kind(address: &str) -> Option<&'static str> {
         _ if is_file(&address, &SQLITE_ENDINGS) => "sqlite",
         // The drivers of MySQL and of SQL Server both write this.
         _ if has("uid=") => return None,
-        _ if has("server=") || has("catalog=") || (has("source=") && has("id=")) => "sqlserver",
+        _ if has("server=") || has("catalog=") => "sqlserver",
+        _ if has("source=") && (has("id=") || has("database=")) => "sqlserver",
+        _ if find_data_source(&address).is_some() => "sqlite",
         _ => return None,
     })
 }
@@ -99,11 +110,12 @@ pub(super) fn respell(kind: &str, address: &str) -> String {
     match (kind, find_scheme(&address.to_ascii_lowercase())) {
         ("kafka", _) => address.replace("kafka://", "").trim_end_matches('/').to_owned(),
         ("sqlite", Some("sqlite" | "sqlite3")) => format!("sqlite:{rest}"),
+        ("sqlite" | "jsonl", Some("file")) if !rest.starts_with('/') => rest.to_owned(),
         ("sqlite" | "jsonl", Some("file")) => {
-            let url = Url::parse(address).ok().filter(|_| rest.starts_with('/'));
-            let path = url.and_then(|url| url.to_file_path().ok());
+            let path = Url::parse(address).ok().and_then(|url| url.to_file_path().ok());
             path.map_or(rest.trim_start_matches("//").to_owned(), |path| path.display().to_string())
         }
+        ("sqlite", _) => find_data_source(address).unwrap_or(address).to_owned(),
         _ => address.to_owned(),
     }
 }
@@ -159,7 +171,9 @@ mod tests {
             ("file:./dev.db", "sqlite"),
             ("mongodb://db/shop.db", ""),
             ("Server=db;Database=shop;Uid=app", ""),
-            ("Data Source=shop.db", ""),
+            ("Data Source=shop.db", "sqlite"),
+            ("Data Source=shop.db;Initial Catalog=shop", "sqlserver"),
+            ("Data Source=shop.db;Database=shop", "sqlserver"),
         ] {
             assert_eq!(find_source_kind(address).unwrap_or_default(), kind, "{address}");
         }
@@ -185,5 +199,6 @@ mod tests {
         assert_eq!(respell("kafka", "kafka://a:1,kafka://b:2/"), "a:1,b:2");
         assert_eq!(respell("sqlite", "jdbc:sqlite:shop.db"), "sqlite:shop.db");
         assert_eq!(respell("sqlite", "file:./dev.db"), "./dev.db");
+        assert_eq!(respell("sqlite", "Cache=Shared; DataSource = My shop.db;"), "My shop.db");
     }
 }
