@@ -44,7 +44,10 @@ fn main() -> ExitCode {
 
 fn run(cli: args::Cli) -> anyhow::Result<ExitCode> {
     postrider_host::config::prepare_process(KINDS, &cli.global.config)?;
-    platform::restrict_new_files();
+    // A new configuration holds no secret, and the user of a service or a container must read it.
+    if !matches!(cli.command, args::Command::Config(args::ConfigCommand::New(_))) {
+        platform::restrict_new_files();
+    }
     if matches!(cli.command, args::Command::Run(_) | args::Command::Serve(_))
         && let Some(format) = find_log_format(&cli.global.config)
     {

@@ -143,6 +143,17 @@ fn new_files_are_private_and_every_command_reports_one_that_is_not() {
     }
 }
 
+#[test]
+fn a_new_configuration_follows_the_users_umask() {
+    for (umask, mode) in [("umask 022", 0o644), ("umask 077", 0o600)] {
+        let home = Home::new();
+        let mut new = home.command_after(umask, &["config", "new", "app.db", "out.jsonl"]);
+        assert!(new.output().expect("started").status.success());
+        assert_eq!(home.path("postrider.toml").metadata().expect("written").mode() & 0o777, mode);
+        assert!(!home.postrider(&["init"]).expect(0).out.contains("chmod"));
+    }
+}
+
 #[tokio::test]
 async fn the_libraries_create_private_files_without_the_binarys_umask() {
     let home = Home::new();
