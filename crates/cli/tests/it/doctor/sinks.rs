@@ -232,6 +232,8 @@ pub(super) fn check_creating_sink(installation: &Installation, sink: &str, creat
     installation.home.append(&[("a", "First")]);
     let _relay = installation.deliver(1);
     installation.configure(SQLITE, sink);
+    // The relay may have posted that the destination is missing, and withdraws that a round later.
+    installation.await_clean();
     installation.expect_healthy();
 }
 
