@@ -75,7 +75,8 @@ jobs:
       run:
         shell: bash
     env:
-      FEATURES: default
+      # The step `platforms` checks that these compile.
+      FEATURES: cosmos,entra,mysql,sqlserver
       CARGO_PROFILE_RELEASE_STRIP: symbols
       # On Windows, the build then needs no NASM, and the user no Visual C++ runtime.
       AWS_LC_SYS_PREBUILT_NASM: "1"
