@@ -28,8 +28,8 @@ use crate::workspace::{Workspace, read_output};
 use crate::{clients, process};
 
 /// The last accepted sizes on x86-64: of the stripped binary, and of the compressed image.
-const BINARY_BYTES: u64 = 67_400_000;
-const IMAGE_BYTES: u64 = 33_800_000;
+const BINARY_BYTES: u64 = 67_700_000;
+const IMAGE_BYTES: u64 = 33_900_000;
 /// A few new features stay below this. A lost build setting or a large dependency does not.
 const MAX_GROWTH_PERCENT: u64 = 10;
 
