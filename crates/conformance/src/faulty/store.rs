@@ -175,6 +175,15 @@ impl<S: DeadLetters + ?Sized> DeadLetters for Faulty<S> {
         self.call_with_faults("resolving", self.inner.resolve(lease, consumer, ids)).await
     }
 
+    async fn resolve_uncounted(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        ids: &[DeadLetterId],
+    ) -> Result<u64> {
+        self.call_with_faults("resolving", self.inner.resolve_uncounted(lease, consumer, ids)).await
+    }
+
     async fn refuse(
         &self,
         lease: &HeldLease,

@@ -247,9 +247,8 @@ pub async fn a_requeued_letter_is_released_in_order_with_those_behind_it<H: Stor
 
 /// A dead letter that the sink confirmed is removed and counts as published, once.
 pub async fn a_resolved_letter_counts_as_published<H: StoreHarness>() {
-    let fixture = DeadLetterFixture::<H>::with(&[("a", Parked)]).await;
+    let fixture = DeadLetterFixture::<H>::with(&[("a", Parked), ("b", Parked)]).await;
     let sink = consumer("sink");
-    advance(&fixture.harness, &fixture.lease, &sink, &fixture.records[0].position, 0).await;
     requeue_all(&*fixture.store).await;
     let ids = fixture.filter_by_number(1).await.ids;
     for _ in 0..2 {
@@ -261,6 +260,10 @@ pub async fn a_resolved_letter_counts_as_published<H: StoreHarness>() {
         let kept = fixture.store.checkpoint(&sink, &partition(0, 1)).await.expect("readable");
         assert_eq!(kept.expect("written").published, 1);
     }
+    let ids = fixture.filter_by_number(2).await.ids;
+    let uncounted = fixture.store.resolve_uncounted(&fixture.lease, &sink, &ids).await;
+    let kept = fixture.store.checkpoint(&sink, &partition(0, 1)).await.expect("readable");
+    assert_eq!(kept.expect("written").published + uncounted.expect("resolved"), 2);
     assert!(fixture.read_states().await.is_empty());
 }
 

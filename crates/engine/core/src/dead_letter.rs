@@ -340,6 +340,19 @@ pub trait DeadLetters: Send + Sync {
         ids: &[DeadLetterId],
     ) -> Result<()>;
 
+    /// Works like [`resolve`](Self::resolve), but leaves the counting to the checkpoint that will
+    /// pass these dead letters. Returns how many that checkpoint must count. The default
+    /// implementation counts them itself, so a crash before the checkpoint counts them twice.
+    #[doc(hidden)]
+    async fn resolve_uncounted(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        ids: &[DeadLetterId],
+    ) -> Result<u64> {
+        self.resolve(lease, consumer, ids).await.map(|()| 0)
+    }
+
     /// Parks or skips a dead letter that was due to be sent again but was not delivered, depending
     /// on `state`. Replaces its reason and adds `attempts` to its count, in one fenced write.
     async fn refuse(

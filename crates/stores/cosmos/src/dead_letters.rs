@@ -10,7 +10,7 @@ mod parts;
 use std::collections::HashSet;
 
 use async_trait::async_trait;
-use postrider_core::store::{StateChange, count_fitting};
+use postrider_core::store::{CountedBy, StateChange, count_fitting};
 use postrider_core::{
     AttemptLog, BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterHead,
     DeadLetterId, DeadLetterState, DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId,
@@ -230,6 +230,43 @@ impl CosmosStore {
         let clause = "AND ARRAY_CONTAINS(@numbers, c.number) ORDER BY c.number";
         self.inner.control.query(LETTER, "*", clause, &values, usize::MAX).await
     }
+
+    async fn remove_delivered(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        ids: &[DeadLetterId],
+        counted_by: CountedBy,
+    ) -> Result<()> {
+        let is_counted = counted_by == CountedBy::Removal;
+        let control = &self.inner.control;
+        let partition = lease.partition();
+        for chunk in ids.chunks(MAX_RESOLVED) {
+            let numbers: Vec<u64> = chunk.iter().map(|id| id.get()).collect();
+            let mut writer = self.begin_fenced_write(lease);
+            loop {
+                let mut values = build_parameters(consumer, partition);
+                values.push(("@numbers", json!(numbers)));
+                let clause = format!("{OF_PARTITION} AND ARRAY_CONTAINS(@numbers, c.number)");
+                let found = self.find_headers(&clause, &values, usize::MAX).await?;
+                let name = consumer.as_str();
+                let mut change = CheckpointUpdate::read(control, name, partition.as_str()).await?;
+                change.checkpoint.published += if is_counted { found.len() as u64 } else { 0 };
+                let mut writes = Vec::new();
+                for stored in &found {
+                    writes.extend(plan_removal(control, &stored.body.id, stored.body.parts).await?);
+                    writes.push(Write::Delete(stored.body.id.clone(), stored.etag.clone()));
+                }
+                if !found.is_empty() {
+                    writes.push(change.write(control)?);
+                }
+                if writer.write(writes).await? {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Counts how many of the first dead letters fit into one batch.
@@ -384,33 +421,17 @@ impl DeadLetters for CosmosStore {
         consumer: &ConsumerName,
         ids: &[DeadLetterId],
     ) -> Result<()> {
-        let control = &self.inner.control;
-        let partition = lease.partition();
-        for chunk in ids.chunks(MAX_RESOLVED) {
-            let numbers: Vec<u64> = chunk.iter().map(|id| id.get()).collect();
-            let mut writer = self.begin_fenced_write(lease);
-            loop {
-                let mut values = build_parameters(consumer, partition);
-                values.push(("@numbers", json!(numbers)));
-                let clause = format!("{OF_PARTITION} AND ARRAY_CONTAINS(@numbers, c.number)");
-                let found = self.find_headers(&clause, &values, usize::MAX).await?;
-                let name = consumer.as_str();
-                let mut change = CheckpointUpdate::read(control, name, partition.as_str()).await?;
-                change.checkpoint.published += found.len() as u64;
-                let mut writes = Vec::new();
-                for stored in &found {
-                    writes.extend(plan_removal(control, &stored.body.id, stored.body.parts).await?);
-                    writes.push(Write::Delete(stored.body.id.clone(), stored.etag.clone()));
-                }
-                if !found.is_empty() {
-                    writes.push(change.write(control)?);
-                }
-                if writer.write(writes).await? {
-                    break;
-                }
-            }
-        }
-        Ok(())
+        self.remove_delivered(lease, consumer, ids, CountedBy::Removal).await
+    }
+
+    async fn resolve_uncounted(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        ids: &[DeadLetterId],
+    ) -> Result<u64> {
+        self.remove_delivered(lease, consumer, ids, CountedBy::Checkpoint).await?;
+        Ok(ids.len() as u64)
     }
 
     async fn refuse(

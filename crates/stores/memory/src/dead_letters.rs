@@ -4,7 +4,7 @@
 //! finding blocked keys and released events does not scan the others.
 
 use async_trait::async_trait;
-use postrider_core::store::{StateChange, count_fitting};
+use postrider_core::store::{CountedBy, StateChange, count_fitting};
 use postrider_core::{
     AttemptLog, BatchLimit, Checkpoint, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterId,
     DeadLetterState, DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId, Position, Result,
@@ -12,6 +12,31 @@ use postrider_core::{
 
 use crate::MemoryStore;
 use crate::tables::ConsumerRow;
+
+impl MemoryStore {
+    fn remove_delivered(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        ids: &[DeadLetterId],
+        counted_by: CountedBy,
+    ) -> Result<()> {
+        let is_counted = counted_by == CountedBy::Removal;
+        let mut tables = self.inner.tables();
+        tables.fence(lease)?;
+        for id in ids {
+            let ours = tables.letters.by_id.get(id).is_some_and(|letter| {
+                letter.consumer == *consumer && letter.partition == *lease.partition()
+            });
+            if ours {
+                tables.letters.take(*id);
+                tables.consumer_row_mut(consumer, lease.partition()).published +=
+                    u64::from(is_counted);
+            }
+        }
+        Ok(())
+    }
+}
 
 #[async_trait]
 impl DeadLetters for MemoryStore {
@@ -95,18 +120,17 @@ impl DeadLetters for MemoryStore {
         consumer: &ConsumerName,
         ids: &[DeadLetterId],
     ) -> Result<()> {
-        let mut tables = self.inner.tables();
-        tables.fence(lease)?;
-        for id in ids {
-            let ours = tables.letters.by_id.get(id).is_some_and(|letter| {
-                letter.consumer == *consumer && letter.partition == *lease.partition()
-            });
-            if ours {
-                tables.letters.take(*id);
-                tables.consumer_row_mut(consumer, lease.partition()).published += 1;
-            }
-        }
-        Ok(())
+        self.remove_delivered(lease, consumer, ids, CountedBy::Removal)
+    }
+
+    async fn resolve_uncounted(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        ids: &[DeadLetterId],
+    ) -> Result<u64> {
+        self.remove_delivered(lease, consumer, ids, CountedBy::Checkpoint)?;
+        Ok(ids.len() as u64)
     }
 
     async fn refuse(

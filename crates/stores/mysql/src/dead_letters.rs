@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, HashSet};
 use async_trait::async_trait;
 use mysql_async::Value;
 use postrider_core::store::{
-    Cells, RowDecoder, StateChange, count_fitting, encode_headers, split_by_bytes, to_i64,
+    Cells, CountedBy, RowDecoder, StateChange, count_fitting, encode_headers, split_by_bytes,
+    to_i64,
 };
 use postrider_core::{
     AttemptLog, BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterHead,
@@ -113,14 +114,16 @@ async fn remove(
     session: &mut Session<'_>,
     owner: (&str, &str),
     numbers: &[u64],
-    total: &str,
+    total: Option<&str>,
 ) -> Result<u64> {
     let sql = "DELETE d FROM JSON_TABLE(?, '$[*]' COLUMNS (number BIGINT PATH '$')) j
         STRAIGHT_JOIN postrider_dead_letters d FORCE INDEX (PRIMARY) ON d.number = j.number
         WHERE consumer = ? AND partition_id = ?";
     let numbers = format!("[{}]", join_list(numbers));
     let count = session.execute(sql, values![numbers, owner.0, owner.1]).await?;
-    add_to_total(session, owner, total, count).await?;
+    if let Some(total) = total {
+        add_to_total(session, owner, total, count).await?;
+    }
     Ok(count)
 }
 
@@ -170,6 +173,21 @@ impl MySqlStore {
             WHERE state IN ('{first}', '{second}') AND {condition}"
         );
         self.connect("change the dead letters' state").await?.execute(&sql, values).await
+    }
+
+    async fn remove_delivered(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        ids: &[DeadLetterId],
+        counted_by: CountedBy,
+    ) -> Result<()> {
+        let is_counted = counted_by == CountedBy::Removal;
+        let mut session = self.begin("remove the delivered dead letters").await?;
+        let numbers: Vec<_> = ids.iter().map(|id| id.get()).collect();
+        let owner = (consumer.as_str(), lease.partition().as_str());
+        remove(&mut session, owner, &numbers, is_counted.then_some("published")).await?;
+        self.commit_fenced(session, lease).await
     }
 }
 
@@ -278,11 +296,17 @@ impl DeadLetters for MySqlStore {
         consumer: &ConsumerName,
         ids: &[DeadLetterId],
     ) -> Result<()> {
-        let mut session = self.begin("remove the delivered dead letters").await?;
-        let numbers: Vec<_> = ids.iter().map(|id| id.get()).collect();
-        let owner = (consumer.as_str(), lease.partition().as_str());
-        remove(&mut session, owner, &numbers, "published").await?;
-        self.commit_fenced(session, lease).await
+        self.remove_delivered(lease, consumer, ids, CountedBy::Removal).await
+    }
+
+    async fn resolve_uncounted(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        ids: &[DeadLetterId],
+    ) -> Result<u64> {
+        self.remove_delivered(lease, consumer, ids, CountedBy::Checkpoint).await?;
+        Ok(ids.len() as u64)
     }
 
     async fn refuse(
@@ -388,7 +412,7 @@ impl DeadLetters for MySqlStore {
                 owners.entry(owner).or_default().push(row.read_count(0)?);
             }
             for (owner, numbers) in owners {
-                dropped += remove(&mut session, owner, &numbers, "dropped").await?;
+                dropped += remove(&mut session, owner, &numbers, Some("dropped")).await?;
             }
         }
         session.commit().await?;

@@ -7,7 +7,9 @@
 use std::collections::HashSet;
 
 use async_trait::async_trait;
-use postrider_core::store::{RowDecoder, StateChange, count_fitting, encode_headers, to_i64};
+use postrider_core::store::{
+    CountedBy, RowDecoder, StateChange, count_fitting, encode_headers, to_i64,
+};
 use postrider_core::{
     AttemptLog, BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterHead,
     DeadLetterId, DeadLetterState, DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId,
@@ -133,8 +135,8 @@ const RELEASED: &str = concat!(
 const IS_CATCHING_UP: &str = "EXISTS (SELECT FROM {schema}.wal_recovery AS r
     WHERE r.outbox = {outbox_text} AND r.consumer = $1)";
 
-/// Deletes delivered dead letters and counts them as published. Locks the lease's row against a
-/// take-over. Only rows that it deletes are counted, so a repeated call counts nothing twice.
+/// Deletes delivered dead letters, and counts them as published if `$7` is true. Locks the lease's
+/// row against a take-over. Only deleted rows count, so a repeated call counts nothing twice.
 const RESOLVE: &str = concat!(
     "WITH ",
     fence!(),
@@ -145,7 +147,7 @@ const RESOLVE: &str = concat!(
         RETURNING 1),
     counted AS (
         INSERT INTO {schema}.checkpoint AS c (outbox, consumer, partition, published)
-        SELECT {outbox_text}, $5, $2, (SELECT count(*) FROM gone) FROM fence
+        SELECT {outbox_text}, $5, $2, (SELECT count(*) FROM gone WHERE $7) FROM fence
         ON CONFLICT (outbox, consumer, partition) DO UPDATE
             SET published = c.published + excluded.published)
     SELECT count(*) FROM fence"
@@ -267,6 +269,25 @@ impl PostgresStore {
             .await?;
         Ok(only_row(&rows)?.cell::<i64>(0)?.unsigned_abs())
     }
+
+    async fn remove_delivered(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        ids: &[DeadLetterId],
+        counted_by: CountedBy,
+    ) -> Result<()> {
+        let is_counted = counted_by == CountedBy::Removal;
+        let numbers: Vec<i64> = ids.iter().map(|id| to_i64(id.get())).collect();
+        let params: [Param<'_>; 3] = [
+            (&consumer.as_str(), Type::TEXT),
+            (&numbers, Type::INT8_ARRAY),
+            (&is_counted, Type::BOOL),
+        ];
+        self.query_under("remove the delivered dead letters", lease, RESOLVE, &params)
+            .await
+            .map(drop)
+    }
 }
 
 #[async_trait]
@@ -373,12 +394,17 @@ impl DeadLetters for PostgresStore {
         consumer: &ConsumerName,
         ids: &[DeadLetterId],
     ) -> Result<()> {
-        let numbers: Vec<i64> = ids.iter().map(|id| to_i64(id.get())).collect();
-        let params: [Param<'_>; 2] =
-            [(&consumer.as_str(), Type::TEXT), (&numbers, Type::INT8_ARRAY)];
-        self.query_under("remove the delivered dead letters", lease, RESOLVE, &params)
-            .await
-            .map(drop)
+        self.remove_delivered(lease, consumer, ids, CountedBy::Removal).await
+    }
+
+    async fn resolve_uncounted(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        ids: &[DeadLetterId],
+    ) -> Result<u64> {
+        self.remove_delivered(lease, consumer, ids, CountedBy::Checkpoint).await?;
+        Ok(ids.len() as u64)
     }
 
     async fn refuse(

@@ -3,7 +3,7 @@
 //! Invariant: numbers only grow, and a key's dead letters leave in the order of their numbers.
 
 use async_trait::async_trait;
-use postrider_core::store::{RowDecoder, StateChange, encode_headers, to_i64};
+use postrider_core::store::{CountedBy, RowDecoder, StateChange, encode_headers, to_i64};
 use postrider_core::{
     AttemptLog, BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterHead,
     DeadLetterId, DeadLetterState, DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId,
@@ -112,6 +112,33 @@ impl SqliteStore {
                 .map_err(map_error("change the dead letters' state"))
         });
         Ok(changed.await? as u64)
+    }
+
+    async fn remove_delivered(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        ids: &[DeadLetterId],
+        counted_by: CountedBy,
+    ) -> Result<()> {
+        let is_counted = counted_by == CountedBy::Removal;
+        let consumer = consumer.clone();
+        let ids = ids.to_vec();
+        self.write_fenced(lease, move |tx, lease, now_ms| {
+            let consumer = consumer.as_str();
+            let partition = lease.partition().as_str();
+            let sql = "DELETE FROM main.postrider_dead_letter
+                WHERE number = ?1 AND consumer = ?2 AND partition = ?3";
+            let mut statement = prepare(tx, "remove the delivered dead letters", sql)?;
+            let mut published = 0;
+            for id in ids {
+                let gone = statement.execute((to_i64(id.get()), consumer, partition));
+                published += gone? as u64;
+            }
+            let published = if is_counted { published } else { 0 };
+            checkpoints::count(tx, consumer, partition, published, 0, now_ms)
+        })
+        .await
     }
 }
 
@@ -282,22 +309,17 @@ impl DeadLetters for SqliteStore {
         consumer: &ConsumerName,
         ids: &[DeadLetterId],
     ) -> Result<()> {
-        let consumer = consumer.clone();
-        let ids = ids.to_vec();
-        self.write_fenced(lease, move |tx, lease, now_ms| {
-            let consumer = consumer.as_str();
-            let partition = lease.partition().as_str();
-            let sql = "DELETE FROM main.postrider_dead_letter
-                WHERE number = ?1 AND consumer = ?2 AND partition = ?3";
-            let mut statement = prepare(tx, "remove the delivered dead letters", sql)?;
-            let mut published = 0;
-            for id in ids {
-                let gone = statement.execute((to_i64(id.get()), consumer, partition));
-                published += gone? as u64;
-            }
-            checkpoints::count(tx, consumer, partition, published, 0, now_ms)
-        })
-        .await
+        self.remove_delivered(lease, consumer, ids, CountedBy::Removal).await
+    }
+
+    async fn resolve_uncounted(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        ids: &[DeadLetterId],
+    ) -> Result<u64> {
+        self.remove_delivered(lease, consumer, ids, CountedBy::Checkpoint).await?;
+        Ok(ids.len() as u64)
     }
 
     async fn refuse(

@@ -7,7 +7,7 @@
 //! their numbers.
 
 use async_trait::async_trait;
-use postrider_core::store::{LeaseKey, RowDecoder, StateChange, count_fitting, to_i64};
+use postrider_core::store::{CountedBy, LeaseKey, RowDecoder, StateChange, count_fitting, to_i64};
 use postrider_core::{
     AttemptLog, BatchLimit, ConsumerName, DeadLetter, DeadLetterFilter, DeadLetterHead,
     DeadLetterId, DeadLetterState, DeadLetters, HeldLease, Key, NewDeadLetter, PartitionId,
@@ -77,6 +77,23 @@ impl SqlServerStore {
         let params = wanted.params(&[&first, &second, &to]);
         let row = self.read_row(action, sql::DEAD_LETTER_TRANSIT, &params).await?;
         Ok(get_number(&row, 0, "changed")?.unsigned_abs())
+    }
+
+    async fn remove_delivered(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        ids: &[DeadLetterId],
+        counted_by: CountedBy,
+    ) -> Result<()> {
+        let is_counted = i32::from(counted_by == CountedBy::Removal);
+        let LeaseKey { group, partition, holder, epoch } = LeaseKey::from_lease(lease);
+        let ids = encode_ids(ids);
+        let params: [Param<'_>; 7] =
+            [&group, &partition, &holder, &epoch, &consumer.as_str(), &ids, &is_counted];
+        self.run("remove the delivered dead letters", sql::DEAD_LETTER_RESOLVE, &params)
+            .await
+            .map(drop)
     }
 }
 
@@ -174,13 +191,17 @@ impl DeadLetters for SqlServerStore {
         consumer: &ConsumerName,
         ids: &[DeadLetterId],
     ) -> Result<()> {
-        let LeaseKey { group, partition, holder, epoch } = LeaseKey::from_lease(lease);
-        let ids = encode_ids(ids);
-        let params: [Param<'_>; 6] =
-            [&group, &partition, &holder, &epoch, &consumer.as_str(), &ids];
-        self.run("remove the delivered dead letters", sql::DEAD_LETTER_RESOLVE, &params)
-            .await
-            .map(drop)
+        self.remove_delivered(lease, consumer, ids, CountedBy::Removal).await
+    }
+
+    async fn resolve_uncounted(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        ids: &[DeadLetterId],
+    ) -> Result<u64> {
+        self.remove_delivered(lease, consumer, ids, CountedBy::Checkpoint).await?;
+        Ok(ids.len() as u64)
     }
 
     async fn refuse(

@@ -23,6 +23,8 @@ pub use numbers::{to_duration, to_i64, to_timestamp};
 #[doc(hidden)]
 pub use probes::{PROBE_INTERVAL, ProbePace, choose_probe_interval};
 pub use row::{Cells, EventColumns, RowDecoder};
+#[doc(hidden)]
+pub use rules::CountedBy;
 pub use rules::{
     LeaseKey, StateChange, check_raise, fenced_error, find_successor, moved_back_error,
     still_active_error, unknown_partition_error,

@@ -83,6 +83,15 @@ pub fn find_successor<'a>(successors: &'a [Successor], key: Option<&Key>) -> Opt
     successors.iter().find(|successor| successor.partition.to_numbers().is_some_and(has_key))
 }
 
+/// The write that counts a delivered dead letter as published.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CountedBy {
+    /// The write that removes the dead letter.
+    Removal,
+    /// The later write that moves the checkpoint past its position.
+    Checkpoint,
+}
+
 /// A change of state that an operator can apply to dead letters.
 #[derive(Debug, Clone, Copy)]
 pub struct StateChange {

@@ -141,8 +141,11 @@ impl StoreWriter {
             StoreOp::Advance { to, end, tally, filtered } => {
                 watch.check(self).await?;
                 fail_point!("relay::before_checkpoint");
-                repeats.remove_below(self, *end).await?;
-                store.checkpoints.advance_filtered(lease, consumer, to, *tally, *filtered).await?;
+                let removed = repeats.remove_below(self, *end).await?;
+                let parked = tally.parked.saturating_sub(removed);
+                let tally = Tally { published: tally.published + removed, parked };
+                store.checkpoints.advance_filtered(lease, consumer, to, tally, *filtered).await?;
+                repeats.record_checkpoint(*end);
                 fail_point!("relay::after_checkpoint");
                 watch.check(self).await
             }

@@ -7,7 +7,8 @@
 //! Invariant: a dead letter is removed only if a later event of its key was stored before it. A
 //! later event is stored only when all the key's earlier events are confirmed or stored.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 
 use postrider_core::limits::WINDOW_RECORDS;
 use postrider_core::{DeadLetterId, Event, EventId, Key, NewDeadLetter, Position, Result};
@@ -24,7 +25,9 @@ pub(crate) struct Repeats {
     left: usize,
     /// The dead letters that only repeat an event that was confirmed before a crash, each with the
     /// sequence number of its record.
-    found: Vec<(Seq, DeadLetterId)>,
+    found: BTreeMap<Seq, DeadLetterId>,
+    /// The sequence number of the first record that the stored checkpoint does not cover.
+    covered: Seq,
 }
 
 #[derive(Debug, Clone)]
@@ -80,15 +83,29 @@ impl Repeats {
     }
 
     /// Removes the dead letters below the sequence number `end` that only repeat confirmed events.
-    /// Call it just before the checkpoint moves there, which would allow them to be sent. A removal
-    /// counts them as published, so if it came earlier, a crash would count them twice.
-    pub(crate) async fn remove_below(&mut self, writer: &StoreWriter, end: Seq) -> Result<()> {
-        let covered = self.found.iter().filter(|(seq, _)| *seq < end);
-        for ids in Vec::from_iter(covered.map(|(_, id)| *id)).chunks(MAX_LETTERS) {
-            writer.store.dead_letters.resolve(&writer.lease, &writer.consumer, ids).await?;
+    /// Call it just before the checkpoint moves there, which would allow them to be sent. The call
+    /// can be repeated after an error.
+    ///
+    /// Returns how many of them that checkpoint must count as published. If the removal counted
+    /// them, a crash before the checkpoint would make the next relay count them again.
+    pub(crate) async fn remove_below(&self, writer: &StoreWriter, end: Seq) -> Result<u64> {
+        let StoreWriter { store, lease, consumer, .. } = writer;
+        let list = |seqs: Range<Seq>| Vec::from_iter(self.found.range(seqs).map(|(_, id)| *id));
+        // No relay reads these events again, so their removal has to count them.
+        for ids in list(0..self.covered).chunks(MAX_LETTERS) {
+            store.dead_letters.resolve(lease, consumer, ids).await?;
         }
-        self.found.retain(|(seq, _)| *seq >= end);
-        Ok(())
+        let mut uncounted = 0;
+        for ids in list(self.covered..end).chunks(MAX_LETTERS) {
+            uncounted += store.dead_letters.resolve_uncounted(lease, consumer, ids).await?;
+        }
+        Ok(uncounted)
+    }
+
+    /// Records that the stored checkpoint covers the records below `end`.
+    pub(crate) fn record_checkpoint(&mut self, end: Seq) {
+        self.found.retain(|seq, _| *seq >= end);
+        self.covered = end;
     }
 }
 
@@ -98,7 +115,7 @@ impl Repeats {
 async fn find_repeats(
     writer: &StoreWriter,
     letters: Vec<WrittenLetter>,
-    repeats: &mut Vec<(Seq, DeadLetterId)>,
+    repeats: &mut BTreeMap<Seq, DeadLetterId>,
 ) -> Result<Vec<WrittenLetter>> {
     let StoreWriter { store, lease, consumer, .. } = writer;
     let mut kept: Vec<WrittenLetter> = Vec::new();

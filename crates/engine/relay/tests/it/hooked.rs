@@ -213,6 +213,15 @@ impl DeadLetters for HookedStore {
         self.inner.resolve(lease, consumer, ids).await
     }
 
+    async fn resolve_uncounted(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        ids: &[DeadLetterId],
+    ) -> Result<u64> {
+        self.inner.resolve_uncounted(lease, consumer, ids).await
+    }
+
     async fn refuse(
         &self,
         lease: &HeldLease,

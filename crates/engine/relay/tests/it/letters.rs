@@ -376,3 +376,39 @@ async fn events_that_are_read_again_do_not_follow_a_later_dead_letter_of_their_k
     let progress = fixture.store.progress().await.expect("the memory store answers");
     assert_eq!(progress[0].checkpoint.published, 6, "each event counts once");
 }
+
+/// The second relay removes the dead letters that repeat confirmed events, but its checkpoint then
+/// fails: twice, or until the relay crashes.
+#[tokio::test(start_paused = true)]
+async fn events_that_are_read_again_count_once_although_the_checkpoint_fails() {
+    for failures in [2, u64::MAX] {
+        let fixture = Fixture::new(1);
+        fixture.sink.fail_key(key("slow"), TROUBLE);
+        fixture.append(&[event("slow", 0), event("k", 1), event("k", 2)]);
+        let relay = fixture.start_relay("first");
+        fixture.wait_for_delivered(2).await;
+        fixture.sink.fail_key(key("k"), REFUSED);
+        fixture.append(&[event("k", 3)]);
+        fixture.wait_for_letters(1).await;
+        relay.kill().await;
+        fixture.sink.heal_key(&key("slow"));
+        fixture.sink.heal_key(&key("k"));
+        let attempts = Arc::new(AtomicU64::new(0));
+        let counted = Arc::clone(&attempts);
+        let hook = move |call| {
+            let fails = call == Call::Other("advance")
+                && counted.fetch_add(1, Ordering::Relaxed) < failures;
+            (Duration::ZERO, fails.then(|| Error::transient("the database is away")))
+        };
+        let relay = start_hooked_relay(&fixture, Arc::new(hook));
+        fixture.wait_until("a third attempt", |_| attempts.load(Ordering::Relaxed) > 2).await;
+        relay.kill().await;
+        let relay = fixture.start_relay("third");
+        fixture.store.requeue(&filter_by_key("k")).await.expect("requeued");
+        fixture.wait_for_letters(0).await;
+        relay.stop().await;
+        assert_eq!(fixture.first_arrivals("k"), [1, 2, 3]);
+        let progress = fixture.store.progress().await.expect("the memory store answers");
+        assert_eq!(progress[0].checkpoint.published, 4, "after {failures} failures");
+    }
+}

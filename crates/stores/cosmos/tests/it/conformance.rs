@@ -285,6 +285,15 @@ impl DeadLetters for NumberedStore {
         self.0.resolve(&Self::to_range_lease(lease), consumer, ids).await
     }
 
+    async fn resolve_uncounted(
+        &self,
+        lease: &HeldLease,
+        consumer: &ConsumerName,
+        ids: &[DeadLetterId],
+    ) -> Result<u64> {
+        self.0.resolve_uncounted(&Self::to_range_lease(lease), consumer, ids).await
+    }
+
     async fn refuse(
         &self,
         lease: &HeldLease,

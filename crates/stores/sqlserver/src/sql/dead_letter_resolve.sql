@@ -1,6 +1,6 @@
 -- Deletes the dead letters of consumer @P5 that its sink has now confirmed, and counts them as
--- published. @P6 lists their numbers as JSON. @P1 to @P4 identify the caller's lease, which [fence]
--- checks and keeps locked until the commit.
+-- published unless @P7 is 0. @P6 lists their numbers as JSON. @P1 to @P4 identify the caller's
+-- lease, which [fence] checks and keeps locked until the commit.
 set nocount on;
 declare @now datetime2(3) = sysutcdatetime();
 declare @deleted bigint;
@@ -10,6 +10,7 @@ delete from [changefeed].[dead_letter]
 where consumer = @P5 and [partition] = @P2
     and number in (select i from openjson(@P6) with (i bigint '$.i'));
 set @deleted = @@rowcount;
+if @P7 = 0 set @deleted = 0;
 update [changefeed].[checkpoint] set published = published + @deleted
 where consumer = @P5 and [partition] = @P2;
 if @@rowcount = 0

@@ -647,6 +647,9 @@ async fn dead_letters_are_written_moved_and_counted() {
     let ids = [DeadLetterId::new(5)];
     store.resolve(&lease(), &sink, &ids).await.expect("resolved");
     assert_eq!(expect_last_request(&mock, "dead_letter_resolve").values()[5], text("[{\"i\":5}]"));
+    let counted = expect_last_request(&mock, "dead_letter_resolve");
+    assert_eq!(store.resolve_uncounted(&lease(), &sink, &ids).await.expect("resolved"), 1);
+    assert_ne!(expect_last_request(&mock, "dead_letter_resolve").values()[6], counted.values()[6]);
     let skipped = DeadLetterState::Skipped;
     store.refuse(&lease(), ids[0], skipped, "again", 2).await.expect("refused");
     let values = [int(5), text("skipped"), text("again"), int(2), text("")];
