@@ -602,6 +602,7 @@ async fn dead_letters_are_written_moved_and_counted() {
         count(4),
         Answer::nothing(),
         Answer::nothing(),
+        Answer::nothing(),
         count(1),
         count(2),
         count(3),
