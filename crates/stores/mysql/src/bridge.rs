@@ -58,13 +58,15 @@ const QUIT: [u8; 5] = [1, 0, 0, 0, 1];
 
 /// A connection that is logged in. Dropping it closes it, and the server rolls back.
 pub(crate) struct Connection {
+    /// This field must be dropped before the driver, which closes its socket without `COM_QUIT`.
+    /// A running bridge would pass that on, and [`ServerSocket`] could then no longer write.
+    bridge: JoinSet<()>,
     pub(crate) driver: Conn,
     pub(crate) limit: AnswerLimit,
     pub(crate) filter: FilterHandle,
     /// Whether no statement is running, so that `COM_QUIT` can be sent when the connection closes.
     pub(crate) is_idle: Arc<AtomicBool>,
     pub(crate) conflicts: Arc<Conflicts>,
-    bridge: JoinSet<()>,
 }
 
 /// The socket to the server. When it is dropped, even at the runtime's shutdown, it sends
@@ -136,7 +138,7 @@ impl Connection {
             let _ =
                 copy_bidirectional_with_sizes(&mut client, &mut server.stream, size, size).await;
         });
-        Ok(Self { driver, limit, filter, is_idle, conflicts, bridge })
+        Ok(Self { bridge, driver, limit, filter, is_idle, conflicts })
     }
 
     /// Returns whether the forwarding task has ended. That also happens when the runtime that
