@@ -16,13 +16,18 @@ on_both_versions! {
 }
 
 /// Makes them fail in this database, as Aurora's WAL functions do.
+///
+/// Cached plans keep calling a built-in function after it is renamed. Creating a schema invalidates
+/// them, so that all open sessions see the change when it commits.
 pub(crate) const WITHHOLD: &str = "ALTER FUNCTION pg_current_wal_lsn RENAME TO hidden_lsn;
     ALTER FUNCTION pg_control_system RENAME TO hidden_system;
     CREATE FUNCTION pg_catalog.pg_current_wal_lsn() RETURNS pg_lsn LANGUAGE plpgsql
-        AS $$ BEGIN RAISE SQLSTATE '55000'; END $$";
+        AS $$ BEGIN RAISE SQLSTATE '55000'; END $$;
+    CREATE SCHEMA replan; DROP SCHEMA replan";
 const GIVE_BACK: &str = "DROP FUNCTION pg_current_wal_lsn;
     ALTER FUNCTION hidden_lsn RENAME TO pg_current_wal_lsn;
-    ALTER FUNCTION hidden_system RENAME TO pg_control_system";
+    ALTER FUNCTION hidden_system RENAME TO pg_control_system;
+    CREATE SCHEMA replan; DROP SCHEMA replan";
 
 async fn a_late_commit_is_read_once_when_the_functions_go_and_come(version: Version) {
     let fixture = Fixture::new(version, 1).await;
@@ -40,6 +45,8 @@ async fn a_late_commit_is_read_once_when_the_functions_go_and_come(version: Vers
             assert_eq!(Vec::from_iter(found), keys);
             after = page.position;
         }
+        let withheld = "SELECT system = -1 FROM postrider.outbox_tick ORDER BY stamp DESC LIMIT 1";
+        assert_eq!(query_value::<bool>(&late, withheld).await, change == WITHHOLD);
     }
 }
 
