@@ -192,6 +192,16 @@ impl Fixture {
         });
     }
 
+    /// Waits until nothing is pending. After a lease expires, its next holder repeats events, so a
+    /// checkpoint can be behind although the receiver has everything.
+    fn await_checkpoints(&self, build: &Build) {
+        eventually("the checkpoints catch up", || {
+            let status = self.run(build, &["status", "--json"]);
+            let status: Json = serde_json::from_str(&status).expect("JSON");
+            (status["consumers"][0]["pending"] == 0).then_some(())
+        });
+    }
+
     /// Asks the table, because after a raise `status` lists the partitions that have ended.
     fn count_holders(&self) -> u32 {
         // A relay without a partition may hold the lease for retention.
@@ -421,6 +431,9 @@ fn upgrade_and_downgrade(kind: &str, database: Option<Database>, table: Table) {
     fixture.is_writing.store(false, Ordering::Relaxed);
     writers.into_iter().for_each(|writer| writer.join().expect("no append failed"));
     fixture.await_delivery("everything is delivered", &fixture.list_appended());
+    if !is_log {
+        fixture.await_checkpoints(&current);
+    }
     relays.into_iter().for_each(stop);
     let figures = fixture.verify(&current);
     eprintln!("{kind}, {table:?}: {figures}; exit code of the old binary: {old_code:?}");
