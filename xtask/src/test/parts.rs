@@ -101,7 +101,7 @@ pub(super) const PARTS: &[Part] = &[
         ..Part::new("clients", &[Compilers], Others::Binary(&["full"], Clients))
     },
     Part {
-        extras: &[Tools, Postgres, Mysql, Cosmos],
+        extras: &[Tools, Postgres, Mysql, Cosmos, Rabbitmq],
         ..Part::new("releases", &[Compilers, Releases], Others::Binary(&["full"], Releases))
     },
     Part::new("faults", ALL_SERVERS, Others::Build).with_packages(&["bench", "faults", "servers"]),

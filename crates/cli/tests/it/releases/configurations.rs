@@ -89,8 +89,9 @@ fn freeze_keys(home: &Home, folder: &Path) {
         let format = |keys: &toml::Table| complete(&format_table(&table, keys));
         let is_accepted = |keys: &toml::Table| find_refusal(home, &format(keys)).is_none();
         let mut files: Vec<toml::Table> = Vec::new();
+        let unusable = read_samples("unusable", &table);
         for (key, schema) in &schemas {
-            if files.iter().any(|file| file.contains_key(key)) {
+            if files.iter().chain(&unusable).any(|file| file.contains_key(key)) {
                 continue;
             }
             let Some(usage) = list_usages(&table, key, schema).into_iter().find(is_accepted) else {

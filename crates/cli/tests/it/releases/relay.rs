@@ -337,3 +337,23 @@ fn the_metrics_of_service_bus_are_kept() {
     metrics.retain(|line| line.contains("_servicebus_"));
     assert_kept(&compare("metrics", "servicebus: ", &metrics, |_| false));
 }
+
+#[test]
+#[ignore = "needs: releases, rabbitmq"]
+fn the_metrics_of_rabbitmq_are_kept() {
+    let url = postrider_servers::rabbitmq::shared().expect("a server");
+    let home = Home::new();
+    let source = Sqlite(&home);
+    let sink = format!(
+        "{ADMIN}[[sink]]\nkind = 'rabbitmq'\nservers = ['{url}']\nexchange = ''\n\
+         routing_key = 'no-such-queue'\nunroutable = 'drop'\n"
+    );
+    source.configure(&home, &sink);
+    run(&home, "init").expect(0);
+    source.append(&Event::list(1, &["a"]));
+    let (_relay, admin) = start_with_admin(&home);
+    let mut metrics = Lines::new();
+    wait_for_metrics(admin, "rabbitmq: ", Duration::from_secs(15), &mut metrics);
+    metrics.retain(|line| line.contains("_rabbitmq_"));
+    assert_kept(&compare("metrics", "rabbitmq: ", &metrics, |_| false));
+}

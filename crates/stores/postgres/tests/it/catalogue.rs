@@ -36,7 +36,7 @@ const OWN_OUTBOXES: &str = "SELECT * FROM postrider.list_built_outboxes() WHERE 
 
 #[tokio::test]
 async fn an_upgrade_from_each_release_equals_a_new_installation() {
-    for release in ["e951e3c", "1516d68", "b25f9ff", "4f29d04"] {
+    for release in ["e951e3c", "1516d68", "b25f9ff", "4f29d04", "7d17aac"] {
         let database = create_database(Version::V15).await;
         database.psql(&dumps::read_postgres(release)).expect("restore");
         let parts = ["writer", "reader", "relay", "documents", "inbox"];
