@@ -22,7 +22,7 @@ use postrider_servers::wait::Wait;
 
 use crate::disk::Disk;
 use crate::proxies::Proxies;
-use crate::schedule::{Fault, PostgresPlan, Schedule, ShutdownMode, Side, WireFault};
+use crate::schedule::{PostgresPlan, Schedule, ShutdownMode, Side, WireFault};
 pub(crate) use address::SLOT;
 use address::USER;
 pub use address::{DATABASE, direct_url};
@@ -43,25 +43,23 @@ const SMALL_DISK: &std::ffi::CStr = c"size=200m";
 /// Room for all sessions of a schedule, and a fresh try a second after the server was away.
 const POOLER_SETTINGS: [&str; 2] = ["default_pool_size = 30", "server_login_retry = 1"];
 
-/// The version, and whether the server is durable, is read from its log, and prepares transactions.
-type TemplateKey = (u32, bool, bool, bool);
-
 /// Servers that are copied rather than made again for each schedule.
 #[derive(Default)]
 pub struct Templates {
-    made: Mutex<HashMap<TemplateKey, Arc<Server>>>,
+    /// By version, durability, and whether the log is read.
+    made: Mutex<HashMap<(u32, bool, bool), Arc<Server>>>,
 }
 
 impl Templates {
     /// A running server as planned, with an empty database.
-    fn copy(&self, plan: PostgresPlan, prepares: bool) -> Result<Server> {
+    fn copy(&self, plan: PostgresPlan) -> Result<Server> {
         let template = {
             let mut made = self.made.lock().unwrap_or_else(PoisonError::into_inner);
-            let which = (plan.version, plan.durable, plan.wal, prepares);
+            let which = (plan.version, plan.durable, plan.wal);
             match made.get(&which) {
                 Some(template) => Arc::clone(template),
                 None => {
-                    let template = Arc::new(create_template(plan, prepares)?);
+                    let template = Arc::new(create_template(plan)?);
                     made.insert(which, Arc::clone(&template));
                     template
                 }
@@ -71,16 +69,12 @@ impl Templates {
     }
 }
 
-fn create_template(plan: PostgresPlan, prepares: bool) -> Result<Server> {
+fn create_template(plan: PostgresPlan) -> Result<Server> {
     let version = if plan.version == 15 { Version::V15 } else { Version::V18 };
     let mut options = Options::new(version);
     let of_log = if plan.wal { &WAL_SETTINGS[..] } else { &[] };
     for setting in SETTINGS.iter().chain(of_log) {
         options = options.setting(*setting);
-    }
-    if !prepares {
-        // A relay sleeps until it is notified only on such a server.
-        options = options.setting("max_prepared_transactions = 0");
     }
     if plan.durable {
         options = options.durable();
@@ -133,12 +127,7 @@ impl Cluster {
     /// When a program is missing or does not start.
     pub fn start(schedule: &Schedule, templates: &Templates) -> Result<Self> {
         let plan = schedule.postgres.context("a schedule on PostgreSQL plans its server")?;
-        let prepares = plan.wal
-            || schedule
-                .steps
-                .iter()
-                .any(|step| matches!(step.fault, Fault::OpenTransaction { prepared: true, .. }));
-        let server = templates.copy(plan, prepares)?;
+        let server = templates.copy(plan)?;
         let disk = plan.small_disk.then(|| move_to_small_disk(&server)).transpose()?;
         let bouncer = if plan.pooler {
             Some(

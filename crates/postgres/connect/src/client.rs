@@ -3,19 +3,17 @@
 //!
 //! Invariant: the driver reads no byte that has not passed the filter.
 
-use std::future::{Ready, poll_fn, ready};
+use std::future::{Ready, ready};
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use postrider_transport::{AnswerLimit, Filter, FrameScanner, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
-use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_postgres::config::{SslMode, SslNegotiation};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
-use tokio_postgres::{AsyncMessage, Client, Config, Error};
+use tokio_postgres::{Client, Config, Error};
 
 use crate::channel::Channel;
 use crate::rules::ResponseRules;
@@ -29,16 +27,9 @@ pub struct ClientTask {
     /// Limits the size of the server's answers to this client.
     pub limit: AnswerLimit,
     task: JoinSet<()>,
-    notified: Arc<Notify>,
 }
 
 impl ClientTask {
-    /// Waits until the session has received a `NOTIFY`, or has ended. Not public API.
-    #[doc(hidden)]
-    pub async fn wait_for_notification(&self) {
-        self.notified.notified().await;
-    }
-
     /// Waits until the driver has ended the session, as it does once its client is dropped.
     pub async fn finish(mut self) {
         self.task.join_next().await;
@@ -59,24 +50,15 @@ pub async fn log_in(channel: Channel, config: &Config) -> Result<(Client, Client
     // In this mode the driver sends no request for TLS, and takes the connector's stream as it is.
     let mut config = config.clone();
     config.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct);
-    let (client, mut connection) = config.connect_raw(tokio::io::empty(), established).await?;
+    let (client, connection) = config.connect_raw(tokio::io::empty(), established).await?;
     filter.finish_login();
     let mut task = JoinSet::new();
-    let notified = Arc::new(Notify::new());
-    let listener = Arc::clone(&notified);
     task.spawn(async move {
-        let has_failed = loop {
-            match poll_fn(|context| connection.poll_message(context)).await {
-                Some(Ok(AsyncMessage::Notification(_))) => listener.notify_one(),
-                Some(Ok(_)) => {}
-                end => break end.is_some(),
-            }
-        };
-        drop(connection);
-        listener.notify_one();
         // If the filter refused a message, its reason is logged here, because waiting calls learn
         // only that the connection is closed.
-        if has_failed && let Some(error) = filter.error() {
+        if connection.await.is_err()
+            && let Some(error) = filter.error()
+        {
             tracing::warn!(
                 event = "postgres_connection_closed",
                 %error,
@@ -84,7 +66,7 @@ pub async fn log_in(channel: Channel, config: &Config) -> Result<(Client, Client
             );
         }
     });
-    Ok((client, ClientTask { limit, task, notified }))
+    Ok((client, ClientTask { limit, task }))
 }
 
 /// An open connection that poses as a TLS connector, to give the driver its channel binding.

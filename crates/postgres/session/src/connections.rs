@@ -128,7 +128,7 @@ impl Connections {
     /// Takes a connection from the pool, and drops any that were opened before a failover or a
     /// restore. The connection is marked `unfinished` until [`Self::finish_call`]. If the call is
     /// dropped, the mark stays, so the connection is tested before its next use.
-    pub(crate) fn take<'a>(
+    fn take<'a>(
         &'a self,
         action: &'static str,
         lease: Option<&'a HeldLease>,

@@ -23,7 +23,6 @@ mod error;
 mod identity;
 mod large;
 mod light;
-mod listener;
 pub mod log;
 mod prepared;
 mod quote;
@@ -35,8 +34,6 @@ pub use connections::{Connections, Frequency};
 pub use copies::{CopyNumber, DatabaseCopies, is_unknown_position};
 pub use large::{LargeEvent, RowEvent, allocate_payload, select_bounded_event, select_pieces};
 pub use light::{Answer, IS_PRIMARY, LightConnector, LightQuery, LightSession};
-#[doc(hidden)]
-pub use listener::Listener;
 pub use prepared::Session;
 pub use quote::{quote_identifier, quote_literal};
 pub use row::{Columns, Decoder, RowCells};

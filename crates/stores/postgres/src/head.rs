@@ -17,7 +17,6 @@ use tokio_postgres::types::Type;
 
 use crate::PostgresStore;
 use crate::commit_probe::CommitProbe;
-use crate::sleeper::Sleeper;
 use crate::stall::{StallCause, StallMonitor};
 
 /// A `tick_interval` above this also paces the probes.
@@ -27,9 +26,6 @@ const PACING_INTERVAL: Duration = Duration::from_millis(20);
 /// after each poll that finds nothing.
 const MIN_POLL_PAUSE: Duration = Duration::from_millis(5);
 const MAX_POLL_PAUSE: Duration = Duration::from_secs(1);
-/// A reader that has waited for this long asks to sleep. Writers of a busier outbox never notify,
-/// because transactions with a `NOTIFY` commit one at a time.
-const SLEEP_AFTER: Duration = Duration::from_millis(100);
 /// The pause before another attempt while a different session creates a tick. That session usually
 /// commits within this time.
 const TICK_LOCK_PAUSE: Duration = Duration::from_millis(3);
@@ -63,9 +59,6 @@ struct Poller {
     /// The current pause between polls, for when probes cannot replace them.
     pause: Duration,
     probe: CommitProbe,
-    sleeper: Option<Sleeper>,
-    /// The sleeper's phase at the start of the last poll that was completed.
-    polled_phase: u64,
 }
 
 #[derive(Default)]
@@ -99,7 +92,7 @@ impl FeedHead {
     pub(crate) fn new(interval: Duration) -> Self {
         let interval_ms = i32::try_from(interval.as_millis()).unwrap_or(i32::MAX);
         let probe = CommitProbe::new(choose_probe_interval(interval, PACING_INTERVAL));
-        let poller = Mutex::new(Poller { pause: MIN_POLL_PAUSE, probe, ..Poller::default() });
+        let poller = Mutex::new(Poller { pause: MIN_POLL_PAUSE, probe });
         Self { interval, interval_ms, poller, ..Self::default() }
     }
 
@@ -218,9 +211,9 @@ impl FeedHead {
         Err(Error::transient("create a tick: other sessions kept holding the tick lock; retrying"))
     }
 
-    /// Waits until there is a tick after `stamp`. One waiting reader polls for all, and sleeps or
-    /// probes for commits between the polls. Returns early if a poll fails; the caller's next read
-    /// then reports the error.
+    /// Waits until there is a tick after `stamp`. One waiting reader polls for all, and probes for
+    /// commits between the polls. Returns early if a poll fails; the caller's next read then
+    /// reports the error.
     pub(crate) async fn wait_beyond(&self, stamp: i64, store: &PostgresStore) {
         let mut newest = self.newest.subscribe();
         let mut poller = tokio::select! {
@@ -228,8 +221,7 @@ impl FeedHead {
             _ = newest.wait_for(|(_, newest)| *newest > stamp) => return,
             poller = self.poller.lock() => poller,
         };
-        let Poller { pause, probe, sleeper, polled_phase } = &mut *poller;
-        let sleeper = &*sleeper.get_or_insert_with(|| Sleeper::start(store));
+        let Poller { pause, probe } = &mut *poller;
         *pause = self.interval.clamp(*pause, MAX_POLL_PAUSE);
         probe.restart();
         probe.record_newest(newest.borrow().1);
@@ -237,27 +229,16 @@ impl FeedHead {
             // An adopted table's next tick may wait for writers that no snapshot lists.
             let can_rely_on_probes = probe.is_usable() && self.is_quiet.load(Ordering::SeqCst);
             let longest = if can_rely_on_probes { MAX_POLL_PAUSE } else { *pause };
-            let is_asleep = sleeper.is_asleep();
-            let ask_to_sleep = async {
-                tokio::time::sleep(SLEEP_AFTER).await;
-                sleeper.request();
-                std::future::pending().await
-            };
             tokio::select! {
                 biased;
                 // Another reader's refresh has found a newer tick.
                 _ = newest.wait_for(|(_, newest)| *newest > stamp) => break,
                 () = self.wakeup.notified() => *pause = MIN_POLL_PAUSE,
-                () = sleeper.wait_for_change(*polled_phase) => probe.restart(),
-                () = ask_to_sleep => {}
-                () = tokio::time::sleep(MAX_POLL_PAUSE), if is_asleep => {}
-                () = probe.wait_for_commit(longest, store), if !is_asleep => {}
+                () = probe.wait_for_commit(longest, store) => {}
             }
             // Readers at the head read no chunk, so nothing else frees those of a backlog.
             store.inner.chunks.drop_expired();
-            let phase = sleeper.phase();
             let found = self.refresh(store).await;
-            *polled_phase = phase;
             if found.as_ref().is_ok_and(|found| *found > stamp) {
                 break;
             }

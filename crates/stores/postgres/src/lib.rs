@@ -38,7 +38,6 @@ mod retention;
 mod schema;
 mod scripts;
 mod size;
-mod sleeper;
 mod stall;
 mod standbys;
 mod store;

@@ -156,8 +156,6 @@ impl Names {
             "text_settings" => format_text_settings(" SET ", ""),
             "row_security" => "off".to_owned(),
             "lock_class" => self.lock_class().to_string(),
-            // The lower half only has to differ from that of `spill_flag`.
-            "sleep_lock" => ((i64::from(self.lock_class()) << 32) | 0x11).to_string(),
             "version" => VERSION.to_string(),
             "adopted_table" => self.fill(ADOPTED_TABLE),
             // Only an adopted table has statements at these places.

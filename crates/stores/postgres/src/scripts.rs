@@ -13,7 +13,7 @@ use crate::size::Size;
 pub(crate) const OLDEST_VERSION: i32 = 9;
 
 /// The version that an upgrade gives to the schema and to each of its outboxes.
-pub(crate) const VERSION: i32 = 22;
+pub(crate) const VERSION: i32 = 23;
 
 /// An upgrade from version 12 commits this version before it continues. The next version
 /// revokes privileges that the old functions need, so calls of those functions must finish in
@@ -62,6 +62,7 @@ const SCHEMA_MIGRATIONS: &[(i32, &str)] = &[
     (21, include_str!("../migrations/0021_compatibility.sql")),
     (22, include_str!("../migrations/0022_row_totals.sql")),
     (22, include_str!("../migrations/0022_compatibility.sql")),
+    (23, include_str!("../migrations/0023_compatibility.sql")),
 ];
 
 /// The migrations of each outbox.

@@ -117,9 +117,6 @@ BEGIN
     SELECT l.id, l.key, l.topic, l.type, l.content_type, l.headers, l.payload
     FROM gone AS l ORDER BY l.not_before, l.number;
     GET DIAGNOSTICS moved = ROW_COUNT;
-    IF moved > 0 AND NOT pg_try_advisory_xact_lock_shared({sleep_lock}) THEN
-        PERFORM {schema}.wake_relays({sleep_lock});
-    END IF;
     SELECT ceil(extract(epoch FROM l.not_before - clock_timestamp()) * 1000)
         INTO wait_ms FROM {schema}.{outbox_later} AS l ORDER BY l.not_before LIMIT 1;
 END

@@ -192,9 +192,6 @@ BEGIN
             RETURN id;
         END IF;
     END IF;
-    IF NOT pg_try_advisory_xact_lock_shared({sleep_lock}) THEN
-        PERFORM {schema}.wake_relays({sleep_lock});
-    END IF;
     INSERT INTO {schema}.{outbox} (id, key, topic, type, content_type, headers, payload)
     VALUES (id, key, topic, type, content_type, headers, payload);
     RETURN id;
@@ -282,9 +279,6 @@ BEGIN
         first_headers      {schema}.event_headers := headers[first_kept]::json;
         first_headers_text pg_catalog.text := headers[first_kept];
     BEGIN
-        IF NOT pg_try_advisory_xact_lock_shared({sleep_lock}) THEN
-            PERFORM {schema}.wake_relays({sleep_lock});
-        END IF;
         -- unnest in a select list keeps the arrays' order and, unlike in FROM, stores no copy.
         INSERT INTO {schema}.{outbox} (id, key, topic, type, content_type, headers, payload)
         SELECT e.id, e.key,
@@ -372,9 +366,6 @@ BEGIN
                         id := {schema}.uuid7();
                     ELSIF NOT {schema}.{outbox_claim_one}(id, on_duplicate) THEN
                         RETURN id;
-                    END IF;
-                    IF NOT pg_try_advisory_xact_lock_shared({sleep_lock}) THEN
-                        PERFORM {schema}.wake_relays({sleep_lock});
                     END IF;
                     INSERT INTO {schema}.{outbox}
                         (id, key, topic, type, content_type, headers, payload)

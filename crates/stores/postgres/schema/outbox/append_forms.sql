@@ -126,9 +126,6 @@ BEGIN
     IF pg_sequence_last_value({outbox_seq_text}::regclass) IS NULL THEN
         PERFORM {schema}.resume_sequences({outbox_text});
     END IF;
-    IF NOT pg_try_advisory_xact_lock_shared({sleep_lock}) THEN
-        PERFORM {schema}.wake_relays({sleep_lock});
-    END IF;
     INSERT INTO {schema}.{outbox} (id, key, topic, type, content_type, headers, payload)
     SELECT unnest(ids), unnest(keys), shared.topic, shared.type, shared.content_type,
         shared.headers, unnest(payloads);
@@ -203,9 +200,6 @@ BEGIN
                 one.id := {schema}.uuid7();
             ELSIF NOT {schema}.{outbox_claim_one}(one.id, on_duplicate) THEN
                 RETURN one.id::text;
-            END IF;
-            IF NOT pg_try_advisory_xact_lock_shared({sleep_lock}) THEN
-                PERFORM {schema}.wake_relays({sleep_lock});
             END IF;
             INSERT INTO {schema}.{outbox} (id, key, topic, type, content_type, headers, payload)
             VALUES (one.id, one.key, one.topic, one.type, one.content_type, one.headers,

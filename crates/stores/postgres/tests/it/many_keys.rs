@@ -31,9 +31,8 @@ on_both_versions! {
     every_way_of_appending_keeps_the_lock_table_small
 }
 
-/// Counts the advisory locks, except the one that all writers share to keep relays awake.
-const OWN_LOCKS: &str = "SELECT count(*) FROM pg_locks
-    WHERE locktype = 'advisory' AND pid = pg_backend_pid() AND (objid, objsubid) <> (17, 1)";
+const OWN_LOCKS: &str =
+    "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()";
 
 /// A hundred keys, up to three more whose hashes are short, sixteen reservations and the flag.
 const SHARE: i64 = 120;

@@ -28,8 +28,19 @@ CREATE UNLOGGED TABLE IF NOT EXISTS {schema}.{outbox_candidate} (
 -- Each tick also records what NAME_audit needs to detect a reset of the sequence. `top_seq` and
 -- `top_id` are the sequence value and the hashed id of the last row up to the tick. The other two
 -- columns are a hash of the sequence's definition, and its file node.
-ALTER TABLE {schema}.{outbox_tick} ADD IF NOT EXISTS top_seq bigint, ADD IF NOT EXISTS top_id uuid,
-    ADD IF NOT EXISTS sequence_hash integer, ADD IF NOT EXISTS sequence_file oid;
+--
+-- Every upgrade runs this file. ALTER TABLE would wait for a dump even if it had nothing to add.
+DO $do$
+BEGIN
+    IF NOT EXISTS (SELECT FROM pg_attribute AS a WHERE a.attname = 'sequence_file'
+        AND a.attrelid = format('%I.%I', {schema_text}, {outbox_text} || '_tick')::regclass)
+    THEN
+        ALTER TABLE {schema}.{outbox_tick}
+            ADD IF NOT EXISTS top_seq bigint, ADD IF NOT EXISTS top_id uuid,
+            ADD IF NOT EXISTS sequence_hash integer, ADD IF NOT EXISTS sequence_file oid;
+    END IF;
+END
+$do$;
 
 -- Raises PR006 if readers that have passed the given tick would skip rows. There are two signs:
 --

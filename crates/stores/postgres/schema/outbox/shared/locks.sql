@@ -75,17 +75,7 @@ BEGIN
 END
 $body$;
 
--- Notifies the relays of an outbox when this transaction commits. An idle relay holds the advisory
--- lock `sleep_lock`. Each append tries to share that lock, and calls this only if it cannot.
---
--- It sends nothing where that could make the commit fail: a transaction that has notified cannot be
--- prepared, and needs room in the server's queue. Relays also look for events once a second.
+-- Does nothing. The appends of schema version 22 call it, and may still be running after an
+-- upgrade.
 CREATE OR REPLACE FUNCTION {schema}.wake_relays(sleep_lock bigint) RETURNS void
-LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
-BEGIN
-    IF current_setting('max_prepared_transactions') = '0' AND pg_notification_queue_usage() < 0.25
-    THEN
-        PERFORM pg_notify('postrider_' || sleep_lock, '');
-    END IF;
-END
-$body$;
+LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$ $body$;
