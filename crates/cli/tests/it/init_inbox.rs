@@ -1,6 +1,6 @@
 //! `init --sql --inbox`: a short script, whose rows and rights a later `init` keeps.
 
-use postrider_servers::postgres::{Version, shared};
+use postrider_servers::postgres::{Options, Version, shared};
 use postrider_store_sqlite::rusqlite::Connection;
 
 use crate::harness::Home;
@@ -106,4 +106,20 @@ fn the_script_for_sql_server_parses() {
 fn only_mysql_has_a_plain_form() {
     let words = ["init", "--sql", "--database", "postgres", "--inbox", "--plain"];
     Home::new().postrider(&words).expect(2).expect_stderr(&["leave out --plain"]);
+}
+
+#[test]
+#[ignore = "needs: postgres"]
+fn on_postgres_a_reset_empties_an_inbox_beside_the_outbox_alone() {
+    let server = Options::new(Version::V15).launch().expect("a server");
+    server.psql("postgres", "CREATE DATABASE shop_test").expect("created");
+    let ask = |sql: &str| server.psql("shop_test", sql).expect(sql);
+    let reset = "SELECT postrider.reset_for_tests()";
+    ask(&print("postgres", &["--outbox-only"]));
+    assert_eq!(ask(reset), "0", "a reset needs no inbox");
+    ask(&print_inbox("postgres"));
+    let handle = format!(
+        "SELECT postrider.first_time('c', '{ID}'), postrider.save_inbox_cursor('c', 'one', '')"
+    );
+    assert_eq!([ask(&handle), ask(reset), ask(&handle)], ["t|t", "0", "t|t"]);
 }

@@ -32,7 +32,7 @@ BEGIN
 END
 $body$;
 
--- Deletes the events for later and the inbox's rows, and returns the number of those events.
+-- Deletes the events for later, and returns their number.
 CREATE OR REPLACE FUNCTION {schema}.hook_reset_for_tests() RETURNS bigint
 LANGUAGE plpgsql VOLATILE SET search_path = pg_catalog, pg_temp AS $body$
 DECLARE
@@ -48,8 +48,6 @@ BEGIN
         GET DIAGNOSTICS deleted = ROW_COUNT;
         total := total + deleted;
     END LOOP;
-    DELETE FROM {schema}.inbox;
-    DELETE FROM {schema}.inbox_cursor;
     RETURN total;
 END
 $body$;

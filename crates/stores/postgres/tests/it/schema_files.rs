@@ -27,6 +27,8 @@ fn the_outbox_reaches_other_features_only_through_hooks() {
     let others = &list_created("") - &list_created("outbox");
     let mut used = &BTreeSet::from_iter(list_names("outbox", "{schema}.")) & &others;
     used.retain(|name| !name.contains("hook_"));
+    // `reset_for_tests` looks for the inbox itself, because either size may have one.
+    used.retain(|name| !["inbox", "inbox_cursor"].contains(&name.as_str()));
     let released_hooks = ["has_expired_documents", "outbox_append_all_at", "renew_event_ids"];
     assert_eq!(Vec::from_iter(used), released_hooks);
 }

@@ -2,7 +2,8 @@
 --
 -- Invariant: the outbox calls an optional feature only through a hook, after checking that the
 -- feature is installed. The hooks are the functions with "hook_" in their names, and three that
--- keep older names: NAME_append_all_at, has_expired_documents and renew_event_ids.
+-- keep older names: NAME_append_all_at, has_expired_documents and renew_event_ids. The inbox can
+-- be installed alone, so reset_for_tests looks for its tables instead.
 
 -- Returns whether the optional features are installed. It looks for one of their tables in the
 -- system catalogue, so it also works after a restore without data.

@@ -4,7 +4,8 @@
 -- by tests pointed at production by mistake, and a stored flag could get there through a dump.
 
 -- Deletes the schema's events, given ids, dead letters and inbox entries, and returns the number of
--- events. Adopted tables keep their rows. Call it as the schema's owner. Relays may keep running.
+-- events. Documents and adopted tables keep their rows. Call it as the schema's owner. Relays may
+-- keep running.
 --
 -- Errors: object_not_in_prerequisite_state (55000) unless the database's name has the word test,
 -- tests, testing or testdb.
@@ -35,6 +36,11 @@ BEGIN
         EXECUTE format('DELETE FROM %I.%I', {schema_text}, outbox_name || '_given');
     END LOOP;
     DELETE FROM {schema}.dead_letter;
+    -- The inbox can be installed without the other features.
+    IF to_regclass({schema_ident_text} || '.inbox_cursor_of_a_consumer') IS NOT NULL THEN
+        DELETE FROM {schema}.inbox;
+        DELETE FROM {schema}.inbox_cursor;
+    END IF;
     -- Invalidate the leases, so that running relays discard the events that they hold in memory.
     UPDATE {schema}.lease SET epoch = epoch + 1;
     RETURN total;
