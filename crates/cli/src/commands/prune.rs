@@ -42,8 +42,21 @@ pub(super) fn run(global: &GlobalArgs, args: &PruneArgs, output: Output) -> Resu
             let detail = format!("{count} older than {}", format_duration(keep));
             Operator::from_local_user(&opened, &config, None).record_done("prune", detail).await;
         }
+        let has_hidden = match &horizon {
+            Some(horizon) => {
+                let counted = if args.dry_run { events } else { 0 };
+                let asked = opened.store.retention.has_hidden_events(horizon, counted).await;
+                asked.source_context("look for hidden events")?
+            }
+            None => false,
+        };
         let horizon = horizon.map(|position| position.to_string());
-        let document = json!({ "events": events, "horizon": horizon, "dryRun": args.dry_run });
+        let document = json!({
+            "events": events,
+            "horizon": horizon,
+            "hasHiddenEvents": has_hidden,
+            "dryRun": args.dry_run,
+        });
         let verb = if args.dry_run { "could be pruned" } else { "pruned" };
         // A store may move the retention horizon past events before it deletes them, so the count
         // of deleted events alone could mislead. Report the horizon too.
@@ -54,7 +67,14 @@ pub(super) fn run(global: &GlobalArgs, args: &PruneArgs, output: Output) -> Resu
             Some(horizon) => format!("; the oldest readable position is now {horizon}"),
             None => String::new(),
         };
-        let text = format!("{count} {verb}: older than {}{reason}{unread}", format_duration(keep));
+        let mut text =
+            format!("{count} {verb}: older than {}{reason}{unread}", format_duration(keep));
+        if has_hidden {
+            let tense = if args.dry_run { "would no longer be" } else { "are no longer" };
+            text += &format!(
+                "\nfurther events {tense} readable; they stay on disk, and are deleted later"
+            );
+        }
         Ok(output.print_result(&document, &text)?)
     })
 }

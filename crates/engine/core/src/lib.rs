@@ -92,6 +92,8 @@ pub use position::Position;
 pub use received::Received;
 pub use record::{Batch, BatchLimit, Entry, Malformed, Record};
 pub use relay_store::RelayStore;
+#[doc(hidden)]
+pub use retention::PruningDelay;
 pub use retention::{Pruned, Retention, RetentionPolicy};
 pub use retry::{Attempt, Jitter, MAX_RETRY_AFTER, OnFailure, Reaction, RetryPolicy, react};
 pub use schema::SchemaOnOpen;

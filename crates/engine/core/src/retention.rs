@@ -31,6 +31,16 @@ pub struct Pruned {
     pub more: bool,
 }
 
+/// Why pruning has kept events that it could have deleted. Not public API.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PruningDelay {
+    /// The reason and the remedy, for an operator.
+    pub reason: &'static str,
+    /// Whether the delay has lasted so long that `status --check` fails.
+    pub is_overdue: bool,
+}
+
 /// Deletes old events, by the database's clock.
 #[async_trait]
 pub trait Retention: Send + Sync {
@@ -45,7 +55,15 @@ pub trait Retention: Send + Sync {
     /// Says why the last call of `prune` has kept events that it could have deleted, if it did. Not
     /// public API.
     #[doc(hidden)]
-    fn explain_delay(&self) -> Option<&'static str> {
+    fn explain_delay(&self) -> Option<PruningDelay> {
         None
+    }
+
+    /// Returns whether the store holds events up to `horizon` that it will delete later, beyond
+    /// the `counted` ones of a dry run. Not public API.
+    #[doc(hidden)]
+    async fn has_hidden_events(&self, horizon: &Position, counted: u64) -> Result<bool> {
+        let _ = (horizon, counted);
+        Ok(false)
     }
 }

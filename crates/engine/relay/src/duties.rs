@@ -1,14 +1,15 @@
 //! Does each [`Duty`]: again and again in a steady relay, and until it is done in a single run.
 //!
-//! Invariant: a single run either finishes a duty or reports it as undone.
+//! Invariant: a single run finishes a duty, reports it as undone, or leaves it to the next run for
+//! no longer than a steady relay may wait.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use postrider_core::{
-    Clock, Duty, DutyTurn, Error, ErrorKind, RelayStore, Result, RetentionPolicy, Source,
-    move_due_events,
+    Clock, Duty, DutyTurn, Error, ErrorKind, PruningDelay, RelayStore, Result, RetentionPolicy,
+    Source, move_due_events,
 };
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -81,6 +82,15 @@ fn precedes_delivery(duty: Duty) -> bool {
     }
 }
 
+/// Leaves the pruning to the next run, unless it has waited for too long.
+fn postpone_pruning(PruningDelay { reason, is_overdue }: PruningDelay) -> Result<DutyTurn> {
+    if is_overdue {
+        return Err(Error::permanent(reason));
+    }
+    tracing::warn!(event = "pruning_postponed", reason, "old events stay until a later run");
+    Ok(DutyTurn::Done)
+}
+
 /// The duties of a single run.
 pub(crate) struct Agenda {
     source: Arc<dyn Source>,
@@ -128,10 +138,10 @@ impl Agenda {
                 self.pruned_events += pruned.events;
                 // A store may leave the rest to a steady relay's next round, without `more`.
                 let has_more = pruned.more || pruned.events > 0 && !policy.dry_run;
-                match self.store.retention.explain_delay() {
-                    Some(reason) if !has_more => Err(Error::transient(reason)),
-                    _ => Ok(if has_more { DutyTurn::Advanced } else { DutyTurn::Done }),
+                if has_more {
+                    return Ok(DutyTurn::Advanced);
                 }
+                self.store.retention.explain_delay().map_or(Ok(DutyTurn::Done), postpone_pruning)
             }
             Duty::StoreBaseline | Duty::CaptureNewTables | Duty::FreeLog => {
                 self.source.work_on(duty).await

@@ -141,6 +141,9 @@ postrider_core::codes! {
         Advice Problem POSTGRES_STANDBY_BUSY "postgres.standby-busy"
             "old events stay on disk while a standby lags or always has a long query"
             or "pause the long queries there and long transactions here, and run postrider prune";
+        Advice Problem POSTGRES_RETENTION_BLOCKED "postgres.retention-blocked"
+            "old events stay on disk while a session uses their table"
+            or "if pg_stat_activity still shows the session, end it; then run postrider prune";
         Advice Problem ADOPTED_ROW_SECURITY "adopted.row-security"
             "the relay stops to avoid skipping rows that row-level security hides"
             or "give the view's owner BYPASSRLS, or a policy that shows all rows";

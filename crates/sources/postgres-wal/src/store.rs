@@ -7,7 +7,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use postrider_core::{
     Checkpoint, Checkpoints, ConsumerName, ConsumerProgress, Error, HeldLease, PartitionId,
-    Position, Pruned, RelayStore, Result, Retention, RetentionPolicy, Successor, Tally,
+    Position, Pruned, PruningDelay, RelayStore, Result, Retention, RetentionPolicy, Successor,
+    Tally,
 };
 use postrider_postgres_session::log::WalPosition;
 use tokio::time::{sleep, timeout};
@@ -141,7 +142,11 @@ impl Retention for PostgresWal {
         self.store().prune(lease, policy).await
     }
 
-    fn explain_delay(&self) -> Option<&'static str> {
+    fn explain_delay(&self) -> Option<PruningDelay> {
         self.store().explain_delay()
+    }
+
+    async fn has_hidden_events(&self, horizon: &Position, counted: u64) -> Result<bool> {
+        self.store().has_hidden_events(horizon, counted).await
     }
 }

@@ -187,7 +187,7 @@ impl PostgresStore {
         for row in self.query("check the privileges of PUBLIC", OPEN_TO_ALL, &[]).await? {
             found.push(codes::POSTGRES_PUBLIC.notice(row.cell::<&str>(0)?));
         }
-        found.extend(self.find_blocking_standby().await?);
+        found.extend(self.find_overdue_pruning().await?);
         Ok(found)
     }
 

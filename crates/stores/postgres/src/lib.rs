@@ -32,6 +32,7 @@ mod outbox;
 mod partitions;
 mod pending_upgrade;
 mod positions;
+mod pruning_delay;
 mod remove;
 mod repair;
 mod retention;
@@ -104,7 +105,7 @@ impl PostgresStore {
                 head: head::FeedHead::new(options.tick_interval),
                 generations: RwLock::default(),
                 upgrade: pending_upgrade::PendingUpgrade::new(),
-                is_pruning_delayed: false.into(),
+                pruning_delay: None.into(),
             };
             Ok(Self { inner: Arc::new(inner) })
         })

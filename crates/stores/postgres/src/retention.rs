@@ -4,18 +4,21 @@
 //! transaction of its own, so an interrupted pruning leaves the outbox consistent, and the next one
 //! continues.
 
-use std::sync::atomic::Ordering;
+use std::sync::PoisonError;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::store::{LeaseKey, fenced_error, to_i64};
-use postrider_core::{HeldLease, Position, Pruned, Result, Retention, RetentionPolicy};
-use postrider_postgres_session::{Param, ReadCell};
+use postrider_core::{
+    HeldLease, Position, Pruned, PruningDelay, Result, Retention, RetentionPolicy,
+};
+use postrider_postgres_session::{Param, ReadCell, only_row};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::leases::bind_lease;
 use crate::positions::FeedPosition;
+use crate::pruning_delay::Blocker;
 use crate::{PostgresStore, documents};
 
 /// Checks the lease without locking its row. A relay renews all its leases in one statement, which
@@ -36,6 +39,13 @@ const EMPTY: &str = "outbox_empty";
 
 /// The function that counts what could be pruned. It takes no lock.
 const PRUNABLE: &str = "outbox_prunable";
+
+/// Asks whether more than `$2` rows belong to the tick `$1` or an earlier one. It skips at most
+/// 100,000 rows, because a larger count is only an estimate. It blocks no writer.
+const HAS_HIDDEN: &str = "SELECT EXISTS (SELECT FROM {schema}.{outbox_tick} AS t
+    JOIN {schema}.{outbox} AS e ON e.seq <= t.seq_hi
+        AND (e.seq <= t.floor OR pg_visible_in_snapshot(e.xid, t.snap))
+    WHERE t.stamp = $1 OFFSET least($2, 100000))";
 
 /// How often emptying a segment is tried while another session uses it. Reading a page takes a few
 /// milliseconds. A segment that stays in use is left for the next pruning.
@@ -76,8 +86,9 @@ impl PostgresStore {
         }
     }
 
-    /// Empties one segment and returns its number of events, or 0 if other sessions keep using it.
-    async fn empty_segment(&self, lease: Option<&HeldLease>, segment: i32) -> Result<u64> {
+    /// Empties one segment and returns its number of events, or `None` if other sessions keep
+    /// using it.
+    async fn empty_segment(&self, lease: Option<&HeldLease>, segment: i32) -> Result<Option<u64>> {
         for attempt in 0..ATTEMPTS {
             if attempt > 0 {
                 tokio::time::sleep(BETWEEN_ATTEMPTS).await;
@@ -87,11 +98,10 @@ impl PostgresStore {
             if let Some(row) = row
                 && let Some(events) = row.cell::<Option<i64>>(0)?
             {
-                return Ok(events.unsigned_abs());
+                return Ok(Some(events.unsigned_abs()));
             }
         }
-        self.inner.is_pruning_delayed.store(true, Ordering::Relaxed);
-        Ok(0)
+        Ok(None)
     }
 }
 
@@ -131,18 +141,23 @@ impl Retention for PostgresStore {
         pruned.horizon = to_horizon(row.cell(0)?, row.cell(1)?);
         pruned.more = row.cell(2)?;
         let mut segments: Vec<i32> = row.cell(3)?;
-        let is_held = !segments.is_empty() && !self.ask_standbys(policy.keep).await?;
-        self.inner.is_pruning_delayed.store(is_held, Ordering::Relaxed);
-        if is_held {
+        let mut blocker = None;
+        if !segments.is_empty() && !self.wait_for_standbys().await? {
+            blocker = Some(Blocker::Standby);
             segments.clear();
         }
         for (number, segment) in (1..).zip(&segments) {
-            pruned.events = self.empty_segment(lease, *segment).await?;
-            if pruned.events > 0 {
-                pruned.more |= number < segments.len();
-                break;
+            match self.empty_segment(lease, *segment).await? {
+                None => blocker = Some(Blocker::Session),
+                Some(0) => {}
+                Some(events) => {
+                    pruned.events = events;
+                    pruned.more |= number < segments.len();
+                    break;
+                }
             }
         }
+        self.record_delay(blocker, policy.keep).await?;
         if !pruned.more && self.has_all_features().await? {
             // Documents come last: a failure here must not keep a segment full, and the calls above
             // have checked the lease.
@@ -153,8 +168,20 @@ impl Retention for PostgresStore {
         Ok(pruned)
     }
 
-    fn explain_delay(&self) -> Option<&'static str> {
-        let reason = "a dump or a long transaction uses them, here or on a standby";
-        self.inner.is_pruning_delayed.load(Ordering::Relaxed).then_some(reason)
+    fn explain_delay(&self) -> Option<PruningDelay> {
+        *self.inner.pruning_delay.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn has_hidden_events(&self, horizon: &Position, counted: u64) -> Result<bool> {
+        let action = "look for hidden events";
+        let counted = to_i64(counted);
+        if self.inner.is_adopted {
+            // With an endless retention, only the rows up to the current horizon are counted.
+            let row = self.call(action, None, PRUNABLE, &[(&i64::MAX, Type::INT8)]).await?;
+            return row.map_or(Ok(false), |row| Ok(row.cell::<i64>(0)? > counted));
+        }
+        let FeedPosition { stamp, .. } = FeedPosition::decode(horizon)?;
+        let params: [Param<'_>; 2] = [(&stamp, Type::INT8), (&counted, Type::INT8)];
+        only_row(&self.query(action, HAS_HIDDEN, &params).await?)?.cell(0)
     }
 }

@@ -27,44 +27,11 @@ const STANDBYS: &str = "WITH standby AS (
         LEFT JOIN pg_replication_slots AS s ON s.active_pid = r.pid
         WHERE a.datid IS NULL)";
 
-/// The shortest and the longest wait that is no problem yet. In between, it is the retention's own
-/// time, during which the outbox at most doubles. The longest leaves room for a nightly dump.
-const MIN_TOLERATED_WAIT: Duration = Duration::from_secs(120);
-const MAX_TOLERATED_WAIT: Duration = Duration::from_secs(12 * 3_600);
-
-/// Records that retention waits, as a lease that expires after `$1` seconds and is never renewed.
-/// So every process sees how long the wait has lasted. It locks only that lease's row.
-const BEGIN_WAIT: &str = "INSERT INTO {schema}.lease AS l
-        (outbox, group_name, partition, holder, epoch, released, expires_at)
-    VALUES ({outbox_text}, 'postrider/standbys', 'retention', 'standby', 1, false,
-        clock_timestamp() + $1 * interval '1 second')
-    ON CONFLICT (outbox, group_name, partition) DO UPDATE
-        SET released = false, expires_at = excluded.expires_at WHERE l.released";
-
-/// Selects the lease of a wait that has not ended.
-const IS_WAIT: &str =
-    "outbox = {outbox_text} AND group_name = 'postrider/standbys' AND NOT released";
-
 impl PostgresStore {
-    /// Returns whether a segment may be emptied now, and records for `status` if it may not.
-    pub(crate) async fn ask_standbys(&self, keep: Duration) -> Result<bool> {
-        let action = "record whether retention waits for a standby";
-        let is_free = self.wait_for_standbys().await?;
-        if is_free {
-            let sql = format!("UPDATE {{schema}}.lease SET released = true WHERE {IS_WAIT}");
-            self.query(action, &sql, &[]).await?;
-        } else {
-            let seconds = keep.clamp(MIN_TOLERATED_WAIT, MAX_TOLERATED_WAIT).as_secs_f64();
-            self.query(action, BEGIN_WAIT, &[(&seconds, Type::FLOAT8)]).await?;
-        }
-        Ok(is_free)
-    }
-
-    /// Names the standby with the oldest query, if retention has waited for standbys for too long.
+    /// Names the standby with the oldest query.
     pub(crate) async fn find_blocking_standby(&self) -> Result<Option<Notice>> {
         let action = "check whether retention waits for a standby";
-        let sql = format!("SELECT FROM {{schema}}.lease WHERE {IS_WAIT} AND expires_at < now()");
-        if self.query(action, &sql, &[]).await?.is_empty() || !self.can_see_standbys().await? {
+        if !self.can_see_standbys().await? {
             return Ok(None);
         }
         let sql = format!(
@@ -87,7 +54,7 @@ impl PostgresStore {
 
     /// Waits until no standby has a query that began before this call. Returns `false` on a
     /// timeout.
-    async fn wait_for_standbys(&self) -> Result<bool> {
+    pub(crate) async fn wait_for_standbys(&self) -> Result<bool> {
         if !self.can_see_standbys().await? {
             return Ok(true);
         }

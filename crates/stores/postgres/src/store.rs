@@ -3,8 +3,9 @@
 //! Invariant: all clones use the same connections and the same cache of the feed.
 
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 
+use postrider_core::PruningDelay;
 use postrider_postgres_session::Connections;
 
 use crate::names::Names;
@@ -32,8 +33,8 @@ pub(crate) struct Inner {
     /// A cache of the outbox's generations. Generations are only ever added.
     pub(crate) generations: RwLock<Vec<partitions::Generation>>,
     pub(crate) upgrade: pending_upgrade::PendingUpgrade,
-    /// Whether the last pruning has left a segment to a query, here or on a standby.
-    pub(crate) is_pruning_delayed: AtomicBool,
+    /// Set if the last pruning has left a segment to a query, here or on a standby.
+    pub(crate) pruning_delay: Mutex<Option<PruningDelay>>,
 }
 
 impl std::fmt::Debug for PostgresStore {

@@ -184,3 +184,55 @@ fn a_run_that_cannot_prune_delivers_and_says_so() {
     run.expect(7).expect_stderr(&["could not delete old events"]);
     assert_eq!(list_numbers(&site.receiver), [1]);
 }
+
+#[test]
+#[ignore = "needs: postgres"]
+fn a_run_beside_a_dump_warns_until_retention_has_waited_for_too_long() {
+    for kind in ["postgres-feed", "postgres-wal"] {
+        let (server, site) = start(kind, "");
+        // A prepared transaction stands for a dump, which holds this lock on every table.
+        ask(&server, "BEGIN; LOCK postrider.outbox IN ACCESS SHARE MODE; PREPARE TRANSACTION 'a'");
+        let append = open_writer(&site.home);
+        let run = || site.home.postrider(&["run", "--once"]);
+        let mut numbers = 0..;
+        eventually("a segment is due", || {
+            numbers.next().map(&append);
+            run().expect(0).err.contains("old events stay until a later run").then_some(())
+        });
+        let status = || site.home.postrider(&["status"]).out;
+        assert!(!status().contains("keeps waiting"), "{}", status());
+
+        let age = "UPDATE postrider.lease SET expires_at = expires_at - interval '2 minutes'";
+        ask(&server, age);
+        run().expect(7).expect_stderr(&["could not delete old events", "a dump"]);
+        assert!(status().contains("retention keeps waiting for a dump"), "{}", status());
+
+        ask(&server, "ROLLBACK PREPARED 'a'");
+        assert!(!run().expect(0).err.contains("old events stay"));
+        assert!(!status().contains("keeps waiting"), "{}", status());
+    }
+}
+
+#[test]
+#[ignore = "needs: postgres"]
+fn prune_says_when_it_hides_events_that_it_deletes_later() {
+    let (server, site) = start("postgres-feed", "");
+    let text = site.home.read_lines("postrider.toml");
+    site.home.write("postrider.toml", text.replace("retention = '1ms'", ""));
+    let append = open_writer(&site.home);
+    let prune = |flags: &[&str]| {
+        site.home.postrider(&[&["prune", "--keep", "0s"], flags].concat()).expect(0)
+    };
+    append(0);
+    site.home.postrider(&["run", "--once"]).expect(0);
+    append(1);
+    assert!(prune(&["--dry-run"]).out.contains("would no longer be readable"));
+    assert!(prune(&[]).out.contains("are no longer readable; they stay on disk"));
+    assert_eq!(ask(&server, "SELECT count(*) FROM postrider.outbox"), "2");
+
+    site.home.postrider(&["run", "--once"]).expect(0);
+    for flags in [&["--json", "--dry-run"][..], &["--json"]] {
+        let result = prune(flags).json();
+        assert_eq!((&result["events"], &result["hasHiddenEvents"]), (&2.into(), &false.into()));
+    }
+}

@@ -250,7 +250,7 @@ BEGIN
 END
 $body$;
 
--- Returns how many events retention could remove now, and the horizon's current position. It
+-- Returns how many events retention could remove now, and where the horizon would then be. It
 -- changes nothing.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_prunable}(
     keep_ms bigint, OUT events bigint, OUT stamp bigint, OUT seq bigint
@@ -268,7 +268,7 @@ BEGIN
             events := events + {schema}.{outbox_count}(segment);
         END IF;
     END LOOP;
-    SELECT t.stamp, t.seq_hi INTO STRICT stamp, seq
-        FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp LIMIT 1;
+    stamp := target.stamp;
+    seq := target.seq_hi;
 END
 $body$;

@@ -178,12 +178,13 @@ async fn retention_waits_for_a_query_on_a_standby_and_only_for_that() {
 
     let policy = RetentionPolicy { keep: Duration::ZERO, batch: 99, dry_run: false };
     assert_eq!(fixture.store.prune(None, &policy).await.expect("prune").events, 0);
-    assert!(fixture.store.explain_delay().is_some());
+    assert!(fixture.store.explain_delay().is_some_and(|delay| !delay.is_overdue));
     let list_warnings = async || fixture.store.warnings().await.expect("warnings").concat();
     assert_eq!(list_warnings().await, "");
     let age = "UPDATE postrider.lease SET expires_at = expires_at - interval '2 minutes'";
     run(&fixture.connect().await, age).await;
     assert_eq!(fixture.store.prune(None, &policy).await.expect("prune").events, 0);
+    assert!(fixture.store.explain_delay().is_some_and(|delay| delay.is_overdue));
     assert!(list_warnings().await.contains("keeps waiting for standby \""));
     wait_for_standby(&primary, &standby);
     assert_eq!(query_value::<i64>(&dump, "SELECT count(*) FROM postrider.outbox").await, 1);

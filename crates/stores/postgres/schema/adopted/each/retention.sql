@@ -82,7 +82,7 @@ BEGIN
 END
 $body$;
 
--- Returns how many rows a retention of `keep_ms` would delete, and the current horizon's position.
+-- Returns how many rows a retention of `keep_ms` would delete, and where the horizon would be.
 CREATE OR REPLACE FUNCTION {schema}.{outbox_prunable}(
     keep_ms bigint, OUT events bigint, OUT stamp bigint, OUT seq bigint
 ) LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
@@ -93,7 +93,7 @@ BEGIN
     PERFORM {schema}.{outbox_check}(session_user);
     SELECT count(*) INTO events FROM {schema}.{outbox} AS l
         WHERE {deletes} AND l.seq <= horizon.seq_hi AND ({passed_rows});
-    SELECT t.stamp, t.seq_hi INTO STRICT stamp, seq
-        FROM {schema}.{outbox_tick} AS t ORDER BY t.stamp LIMIT 1;
+    stamp := horizon.stamp;
+    seq := horizon.seq_hi;
 END
 $body$;
