@@ -300,7 +300,8 @@ async fn settle(
             (count, format!("{count} {name}"), json!({ name: count }))
         }
     };
-    if count == 0 {
+    let unreadable = operator.find_unreadable(verb, filter).await?;
+    if count == 0 && unreadable.count == 0 {
         summary += &format!(": the filter selects no dead letter that {which}");
     }
     let warning = (skipped > 0).then(|| {
@@ -311,7 +312,8 @@ async fn settle(
     });
     // If `--id` was given and nothing changed, the user has made a mistake, so the command fails.
     let has_failed = !filter.ids.is_empty() && count == 0;
-    let warnings = Vec::from_iter(warning);
+    let warnings =
+        Vec::from_iter(warning.into_iter().chain(unreadable.explain(&config.format_selection())));
     Ok(Outcome { count, has_failed, summary, warnings, document, rows: Vec::new() })
 }
 

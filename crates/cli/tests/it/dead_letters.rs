@@ -132,3 +132,47 @@ fn a_replay_does_not_overtake_a_parked_event() {
     relay.send_signal(Signal::TERM);
     assert_eq!(relay.wait_for_exit(), Some(0));
 }
+
+#[cfg(all(feature = "postgres", feature = "webhook"))]
+#[test]
+#[ignore = "needs: postgres"]
+fn no_requeue_lets_a_key_pass_its_unreadable_event() {
+    use postrider_servers::postgres::{Version, shared};
+
+    let database = shared(Version::V15).expect("a database");
+    let receiver = Receiver::start();
+    let home = Home::new();
+    let source = format!("kind = 'postgres-feed'\nurl = '{}'", database.url());
+    crate::once::configure(&home, &source, &receiver);
+    home.postrider(&["init"]).expect(0);
+    // Key a begins with an unreadable event. Key b has one behind an event that is refused.
+    let fill = "CREATE TABLE t (id bigserial, key text, topic text, type text, payload text);
+        SELECT postrider.adopt_table('t', add_columns => true);
+        INSERT INTO t (key, topic, type, payload) VALUES ('a', 't', NULL, '\"#1#\"'),
+            ('a', 't', 'T', '\"#2#\"'), ('b', 't', 'T', '\"#3#\"'), ('b', 't', NULL, '\"#4#\"'),
+            ('b', 't', 'T', '\"#5#\"')";
+    database.psql(fill).expect("filled");
+    crate::once::configure(&home, &format!("{source}\noutbox = 't'"), &receiver);
+    let run = |code| {
+        home.postrider(&["run", "--once"]).expect(code);
+        crate::once::list_numbers(&receiver)
+    };
+    receiver.refuse_bodies_with(Some("#3#"));
+    assert_eq!(run(6), [0; 0]);
+    receiver.refuse_bodies_with(None);
+
+    let requeue = ["dead-letters", "requeue", "--state", "parked"];
+    let planned = home.postrider(&[&requeue[..], &["--dry-run"]].concat()).expect(0);
+    assert!(planned.out.contains("1 would be requeued"), "{}", planned.out);
+    let done = home.postrider(&requeue).expect(0);
+    let said = done.out + &done.err;
+    for part in ["1 requeued", "2 dead letters", "unreadable", "dead-letters skip --id"] {
+        assert!(said.contains(part), "{said}");
+    }
+    assert_eq!(run(6), [3]);
+
+    for (key, expected) in [("a", &[3, 2][..]), ("b", &[3, 2, 5])] {
+        home.postrider(&["dead-letters", "skip", "--key", key, "--yes"]).expect(0);
+        assert_eq!(run(if key == "a" { 6 } else { 0 }), expected);
+    }
+}

@@ -17,7 +17,7 @@ use crate::harness::{self, Home, Receiver, build_event};
 
 const KEYS: u64 = 4;
 
-fn configure(home: &Home, source: &str, receiver: &Receiver) {
+pub(crate) fn configure(home: &Home, source: &str, receiver: &Receiver) {
     let from = if source.contains("postgres-changes") { "" } else { "from = 'oldest'" };
     // The emulator and Babelfish are slow on a busy machine.
     let lease = if source.contains("cosmos") || source.contains("sqlserver") { "8s" } else { "2s" };
@@ -31,7 +31,7 @@ fn configure(home: &Home, source: &str, receiver: &Receiver) {
 }
 
 /// Returns the number in each accepted body, in the order of arrival.
-fn list_numbers(receiver: &Receiver) -> Vec<u64> {
+pub(crate) fn list_numbers(receiver: &Receiver) -> Vec<u64> {
     let parse = |body: &str| body.split('#').nth(1)?.parse().ok();
     receiver.accepted().iter().filter_map(|one| parse(&one.body)).collect()
 }

@@ -200,6 +200,15 @@ pub async fn an_unreadable_entry_is_kept_and_never_released<H: StoreHarness>() {
     assert_eq!(fixture.released_numbers().await, [3]);
     requeue_all(&*fixture.store).await;
     assert_eq!(fixture.released_numbers().await, [3]);
+    // Stores that were written for earlier releases requeue such an entry, and still pass.
+    if H::REQUIRES_OPTIONAL {
+        let parked = DeadLetterFilter { state: Some(Parked), ..DeadLetterFilter::default() };
+        let heads = fixture.store.list_heads(&parked, None, 10).await.expect("listed");
+        let ids = Vec::from_iter(heads.iter().map(|head| head.event_id));
+        assert_eq!(ids, [None, None], "they stay parked, and have no event id");
+        assert_eq!(fixture.store.skip(&parked).await.expect("skipped"), 2);
+        assert_eq!(requeue_all(&*fixture.store).await, 0, "they stay skipped");
+    }
     fixture.store.discard(&DeadLetterFilter::default()).await.expect("dropped");
     assert!(fixture.read_blocked(&["a"]).await.0.is_empty());
 }

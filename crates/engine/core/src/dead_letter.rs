@@ -425,6 +425,7 @@ pub trait DeadLetters: Send + Sync {
     }
 
     /// Marks matching `Parked` and `Skipped` dead letters as `Requeued`. Returns how many changed.
+    /// Malformed dead letters stay as they are, so that a parked one keeps blocking its key.
     async fn requeue(&self, filter: &DeadLetterFilter) -> Result<u64>;
 
     /// Marks matching `Parked` and `Requeued` dead letters as `Skipped`. Returns how many changed.

@@ -72,16 +72,22 @@ fn diagnose_dead_letter(config: &Config, letter: &DeadLetter) -> Option<Refusal>
     let sink = letter.consumer.clone();
     let number = letter.id.get();
     let state = letter.state.as_str();
-    let command = match letter.state {
-        _ if code != codes::LETTERS_OVERSIZE => format!("requeue --sink {sink} --state {state}"),
-        DeadLetterState::Skipped => format!("drop --id {number}"),
-        _ => format!("skip --id {number}"),
+    let is_skipped = letter.state == DeadLetterState::Skipped;
+    let can_be_sent = letter.entry.event().is_some() && code != codes::LETTERS_OVERSIZE;
+    let (condition, command) = match (can_be_sent, is_skipped) {
+        (true, false) => ("", format!("requeue --sink {sink} --state parked")),
+        (true, true) => (
+            ", if skipped events may arrive after later events of their keys,",
+            format!("requeue --sink {sink} --state skipped"),
+        ),
+        (false, false) => (", if its key may continue without it,", format!("skip --id {number}")),
+        (false, true) => ("", format!("drop --id {number}")),
     };
     let found = format!("dead letter {number} is {state}: {}", letter.reason_text());
     let selection = config.format_selection();
     let remedy = format!(
-        "inspect it with postrider dead-letters show {number} --payload{selection}; {}; then run \
-         postrider dead-letters {command}{selection}",
+        "inspect it with postrider dead-letters show {number} --payload{selection}; {}; \
+         then{condition} run postrider dead-letters {command}{selection}",
         code.remedy
     );
     Some(Refusal { sink, code, finding: Finding::new(found, remedy), state: Some(letter.state) })

@@ -13,6 +13,8 @@ use postrider_core::{
 use crate::config::Config;
 use crate::error::{SourceContext, Usage};
 use crate::history_format::format_tables_suffix;
+#[doc(hidden)]
+pub use crate::unreadable::Unreadable;
 
 /// The maximum number of skip controls that are stored for relays to obey when they reach the
 /// event. One more skip replaces the oldest.
@@ -274,7 +276,22 @@ impl<'a> Operator<'a> {
                 count += counted.source_context("count dead letters")?;
             }
         }
-        Ok(count)
+        Ok(count.saturating_sub(self.find_unreadable(settle, filter).await?.count))
+    }
+
+    /// Finds the dead letters that [`settle`](Self::settle) leaves as they are, because they are
+    /// unreadable. Not public API.
+    #[doc(hidden)]
+    pub async fn find_unreadable(
+        &self,
+        settle: SettleAction,
+        filter: &DeadLetterFilter,
+    ) -> Result<Unreadable> {
+        if settle != SettleAction::Requeue {
+            return Ok(Unreadable::default());
+        }
+        let found = Unreadable::find(&*self.opened.store.dead_letters, filter).await;
+        found.source_context("look for unreadable dead letters")
     }
 
     /// Records an action that is done already. A failure to record cannot undo the action, so the

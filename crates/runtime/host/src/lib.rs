@@ -31,6 +31,7 @@ pub mod serve;
 pub mod stand_in;
 mod start;
 pub mod tls;
+mod unreadable;
 
 pub use fleet::{Fleet, FleetHandle};
 pub use gauges::to_f64;

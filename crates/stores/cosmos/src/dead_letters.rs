@@ -155,8 +155,9 @@ impl CosmosStore {
     ) -> Result<Option<Vec<Write>>> {
         let control = &self.inner.control;
         let letter = &found.body;
-        if let DeadLetterEdit::Move(StateChange { from, to }) = edit {
-            if !from.iter().any(|state| state.as_str() == letter.state) {
+        if let DeadLetterEdit::Move(change @ StateChange { from, to }) = edit {
+            let is_spared = change.spares_malformed() && letter.malformed.is_some();
+            if is_spared || !from.iter().any(|state| state.as_str() == letter.state) {
                 return Ok(None);
             }
             let next = DeadLetterDocument { state: to.as_str().to_owned(), ..letter.clone() };

@@ -129,7 +129,10 @@ impl DeadLetterTable {
         change: StateChange,
         now: Timestamp,
     ) -> u64 {
-        let movable = self.select(filter).filter(|letter| change.from.contains(&letter.state));
+        let movable = self.select(filter).filter(|letter| {
+            let is_spared = change.spares_malformed() && letter.entry.event().is_none();
+            !is_spared && change.from.contains(&letter.state)
+        });
         let ids: Vec<DeadLetterId> = movable.map(|letter| letter.id).collect();
         for id in &ids {
             self.change(*id, |letter| {

@@ -168,9 +168,10 @@ impl MySqlStore {
         let (condition, values) = build_condition(filter, None);
         let [first, second] = change.from.map(DeadLetterState::as_str);
         let to = change.to.as_str();
+        let readable = if change.spares_malformed() { "AND malformed IS NULL" } else { "" };
         let sql = format!(
             "UPDATE postrider_dead_letters SET state = '{to}', updated_ms = {NOW}
-            WHERE state IN ('{first}', '{second}') AND {condition}"
+            WHERE state IN ('{first}', '{second}') {readable} AND {condition}"
         );
         self.connect("change the dead letters' state").await?.execute(&sql, values).await
     }

@@ -194,12 +194,13 @@ const ATTEMPT_LOG: &str =
 const COUNT: &str =
     concat!("SELECT count(*) FROM {schema}.dead_letter AS d WHERE ", matches_filter!());
 
-/// Moves the matching letters from one of the states `$5` to the state `$6`. The server checks each
-/// row again under its lock, so a concurrent change by a relay or an operator is respected.
+/// Moves the matching letters from one of the states `$5` to the state `$6`. `$7` spares the
+/// malformed ones. The server checks each row again under its lock, so a concurrent change by a
+/// relay or an operator is respected.
 const CHANGE_STATE: &str = concat!(
     "WITH changed AS (
         UPDATE {schema}.dead_letter AS d SET state = $6, updated_at = clock_timestamp()
-        WHERE d.state = ANY ($5) AND ",
+        WHERE d.state = ANY ($5) AND (d.malformed IS NULL OR NOT $7) AND ",
     matches_filter!(),
     " RETURNING 1)
     SELECT count(*) FROM changed"
@@ -263,7 +264,11 @@ impl PostgresStore {
     async fn change_state(&self, filter: &DeadLetterFilter, change: StateChange) -> Result<u64> {
         let from = change.from.map(DeadLetterState::as_str);
         let to = change.to.as_str();
-        let own: [Param<'_>; 2] = [(&from.as_slice(), Type::TEXT_ARRAY), (&to, Type::TEXT)];
+        let own: [Param<'_>; 3] = [
+            (&from.as_slice(), Type::TEXT_ARRAY),
+            (&to, Type::TEXT),
+            (&change.spares_malformed(), Type::BOOL),
+        ];
         let rows = self
             .query_matching("change the dead letters' state", CHANGE_STATE, filter, &own)
             .await?;

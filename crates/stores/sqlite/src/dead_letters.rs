@@ -102,10 +102,11 @@ impl SqliteStore {
         let (clause, values) = build_clause(filter);
         let [first, second] = change.from.map(DeadLetterState::as_str);
         let to = change.to.as_str();
+        let readable = if change.spares_malformed() { "AND d.malformed IS NULL" } else { "" };
         let now_ms = self.inner.clock.wall_ms();
         let sql = format!(
             "UPDATE main.postrider_dead_letter AS d SET state = '{to}', updated_ms = {now_ms}
-             WHERE d.state IN ('{first}', '{second}') AND {clause}"
+             WHERE d.state IN ('{first}', '{second}') {readable} AND {clause}"
         );
         let changed = self.transaction(move |tx| {
             tx.execute(&sql, params_from_iter(values))

@@ -106,4 +106,11 @@ impl StateChange {
     pub const REQUEUE: Self = Self { from: [Parked, Skipped], to: Requeued };
     /// What [`DeadLetters::skip`](crate::DeadLetters::skip) does.
     pub const SKIP: Self = Self { from: [Parked, Requeued], to: Skipped };
+
+    /// Returns whether the change leaves malformed dead letters as they are. No relay can send one,
+    /// so requeueing it would only let the later events of its key pass it. Not public API.
+    #[doc(hidden)]
+    pub fn spares_malformed(self) -> bool {
+        self.to == Requeued
+    }
 }

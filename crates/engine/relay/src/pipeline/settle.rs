@@ -7,8 +7,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use postrider_core::{
-    Attempt, AttemptLog, Control, DeadLetterState, Error, ErrorKind, Jitter, Key, NewDeadLetter,
-    Reaction, Result, Timestamp, react,
+    Attempt, AttemptLog, Control, DeadLetterState, Entry, Error, ErrorKind, Jitter, Key,
+    NewDeadLetter, OnFailure, Reaction, Result, Timestamp, react,
 };
 
 use super::failure_log::find_trace_id;
@@ -389,11 +389,13 @@ impl Pipeline {
     /// completes. `log` holds the attempts of the first dead letter.
     pub(super) fn park(
         &mut self,
-        letters: Vec<NewDeadLetter>,
+        mut letters: Vec<NewDeadLetter>,
         seqs: Vec<u64>,
         key: Option<Key>,
         log: AttemptLog,
     ) {
+        let on_failure = self.context.options.retry.on_failure;
+        letters.iter_mut().for_each(|letter| refuse_if_malformed(letter, on_failure));
         let mut logs = vec![log];
         logs.resize(letters.len(), AttemptLog::default());
         let blocks = |letter: &&NewDeadLetter| letter.state != DeadLetterState::Skipped;
@@ -438,5 +440,18 @@ impl Pipeline {
             StoreOp::Advance { to, .. } => self.intake.confirm(to),
             StoreOp::Finish { .. } => self.phase.end(Exit::Finished),
         }
+    }
+}
+
+/// Fails a malformed entry at once, instead of letting it wait for its turn. It can never be sent
+/// again, so that turn would not come, and the later events of its key would pass it unnoticed.
+fn refuse_if_malformed(letter: &mut NewDeadLetter, on_failure: OnFailure) {
+    let is_queued = matches!(letter.state, DeadLetterState::Waiting | DeadLetterState::Requeued);
+    if is_queued && let Entry::Malformed(malformed) = &letter.entry {
+        letter.reason = malformed.to_notice().to_reason();
+        letter.state = match on_failure {
+            OnFailure::Skip => DeadLetterState::Skipped,
+            OnFailure::Park | OnFailure::Halt => DeadLetterState::Parked,
+        };
     }
 }

@@ -6,7 +6,7 @@
 use anyhow::Result;
 use axum::http::StatusCode;
 use postrider_core::DeadLetterState::Skipped;
-use postrider_core::{DeadLetterFilter, DeadLetterId, DeadLetterState, pluralise};
+use postrider_core::{DeadLetterFilter, DeadLetterId, pluralise};
 use postrider_host::control::SettleAction;
 use postrider_host::error::SourceContext;
 
@@ -102,13 +102,17 @@ async fn settle(call: &Call, verb: SettleAction) -> Result<Outcome> {
     let in_state = |state| DeadLetterFilter { state: Some(state), ..filter.clone() };
     let mut ids = None;
     let count = if selection.needs_scan() {
-        ids.insert(find_ids(call, &selection, verb.list_states()).await?).len() as u64
+        ids.insert(find_ids(call, &selection, verb).await?).len() as u64
     } else {
         call.build_operator()?.plan_settle(verb, filter).await?
     };
     let letters = format_count(count, "dead letter");
+    let left = match call.build_operator()?.find_unreadable(verb, filter).await?.count {
+        0 => "",
+        _ => " An unreadable event cannot be requeued. Skip it to let its key continue without it.",
+    };
     if call.params.is_on("dryRun") {
-        let message = format!("{letters} will be {done}.{}", name_keys(call, filter).await?);
+        let message = format!("{letters} will be {done}.{}{left}", name_keys(call, filter).await?);
         return Ok(Outcome { message, count, undo: None });
     }
     let expected: Option<u64> = call.params.parse("expected")?;
@@ -129,7 +133,8 @@ async fn settle(call: &Call, verb: SettleAction) -> Result<Outcome> {
     };
     let undo = call.params.with("reason", None).with("state", Some(Skipped.as_str()));
     let undo = (can_undo && count > 0).then(|| undo.with("expected", None).to_link(REQUEUE_PATH));
-    Ok(Outcome { message: format!("{} {done}.", format_count(count, "dead letter")), count, undo })
+    let message = format!("{} {done}.{left}", format_count(count, "dead letter"));
+    Ok(Outcome { message, count, undo })
 }
 
 /// Returns the first few keys of the dead letters that a form selects by id, for its confirmation.
@@ -149,11 +154,13 @@ async fn name_keys(call: &Call, filter: &DeadLetterFilter) -> Result<String> {
 async fn find_ids(
     call: &Call,
     selection: &Selection,
-    states: &[DeadLetterState],
+    verb: SettleAction,
 ) -> Result<Vec<DeadLetterId>> {
     let mut ids = Vec::new();
     let is_whole = scan(call, &selection.filter, |head| {
-        ids.extend((states.contains(&head.state) && selection.is_match(&head)).then_some(head.id));
+        let is_spared = verb == SettleAction::Requeue && head.event_id.is_none();
+        let would_change = verb.list_states().contains(&head.state) && !is_spared;
+        ids.extend((would_change && selection.is_match(&head)).then_some(head.id));
     });
     if !is_whole.await? {
         let text = "there are too many dead letters to search; also choose a sink, key or state";

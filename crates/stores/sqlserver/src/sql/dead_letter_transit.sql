@@ -11,5 +11,7 @@ where (@P1 = N'[]' or d.number in (select i from openjson(@P1) with (i bigint '$
     and (@P3 is null or (d.key_hash = @P3 and d.[key] = @P4))
     and (@P5 = N'' or d.state = @P5)
     and d.state in (@P6, @P7)
+    -- A requeue spares malformed dead letters, or the later events of their keys would pass them.
+    and (@P8 <> N'requeued' or d.malformed is null)
 option (recompile);
 select convert(bigint, @@rowcount) as changed;
