@@ -1,7 +1,8 @@
 //! Logs in, pools connections, and runs statements with a timeout.
 //!
 //! Invariant: a connection returns to its pool only if its last statement succeeded and no
-//! transaction is open. Any other connection is closed, so a dropped call is rolled back.
+//! transaction is open. Any other connection is closed, so a dropped call is rolled back. Each
+//! write of the store ends with `Session::commit`, which refuses to commit on a read-only server.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,7 +22,7 @@ use crate::address::Address;
 use crate::bridge::Connection;
 use crate::codes;
 use crate::config::MySqlConfig;
-use crate::error::{find_server_error, mysql_error};
+use crate::error::{OUT_OF_RANGE, find_server_error, has_number, mysql_error};
 use crate::row::{Row, shape_error};
 
 /// The session's `wait_timeout`, in seconds.
@@ -38,10 +39,11 @@ const CLOSE_AFTER: Duration = Duration::from_secs(30);
 const TURN_WAIT: Duration = Duration::from_millis(50);
 /// How long [`Pool::mark_busy`] lets calls use all connections at once.
 const BUSY_FOR: Duration = Duration::from_secs(2);
-/// Asks whether the server accepts writes. An account with administrator's privileges can write
-/// despite `read_only`, and would make a replica diverge from its primary.
-const IS_WRITABLE: &str =
-    "SELECT CONCAT(@@read_only) IN ('0', 'OFF') AND CONCAT(@@innodb_read_only) IN ('0', 'OFF')";
+/// Fails with `OUT_OF_RANGE` on a read-only server. An account with administrator's privileges can
+/// write despite `read_only`, and would make a replica diverge from its primary. An overflow is the
+/// only conditional error outside a procedure, and it stops the statements that are sent with it.
+const REQUIRE_WRITABLE: &str = "SELECT ~0 + (CONCAT(@@read_only) NOT IN ('0', 'OFF')
+    OR CONCAT(@@innodb_read_only) NOT IN ('0', 'OFF'))";
 
 pub(crate) struct Login {
     address: Address,
@@ -206,6 +208,7 @@ impl Pool {
             timeout: self.statement_timeout,
             is_clean: true,
             is_reusable: true,
+            has_begun: false,
             _permit: permit,
             _turn: turn,
         };
@@ -230,6 +233,8 @@ pub(crate) struct Session<'a> {
     pub(crate) timeout: Duration,
     is_clean: bool,
     is_reusable: bool,
+    /// Whether the caller has begun a transaction, and so will commit it.
+    has_begun: bool,
     _permit: SemaphorePermit<'a>,
     _turn: Option<SemaphorePermit<'a>>,
 }
@@ -266,36 +271,42 @@ impl Session<'_> {
         );
         self.run(&sql).await?;
         self.run("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED").await?;
-        self.require_primary(IS_WRITABLE).await?;
+        self.run_if_writable("DO 0").await?;
         self.is_reusable = true;
         Ok(())
     }
 
-    async fn require_primary(&mut self, sql: &str) -> Result<()> {
-        if self.query_one(sql, Vec::new()).await?.read_flag(0)? {
-            return Ok(());
+    /// Runs `sql` unless the server is read-only. The server checks that just before.
+    async fn run_if_writable(&mut self, sql: &str) -> Result<()> {
+        match self.run(&format!("{REQUIRE_WRITABLE}; {sql}")).await {
+            Err(error) if has_number(&error, OUT_OF_RANGE) => {
+                self.pool.lock_idle().clear();
+                Err(Error::transient("the server is read-only")
+                    .with_remedy("point url at the primary")
+                    .with_code(codes::MYSQL_READ_ONLY))
+            }
+            result => result.map(drop),
         }
-        self.pool.lock_idle().clear();
-        Err(Error::transient("the server is read-only")
-            .with_remedy("point url at the primary")
-            .with_code(codes::MYSQL_READ_ONLY))
     }
 
     /// Begins a transaction that only the store's own statements use.
     pub(crate) async fn begin(&mut self) -> Result<()> {
         self.retire();
-        let sql = format!(
-            "START TRANSACTION; SET wait_timeout = {TRANSACTION_IDLE_SECONDS}; {IS_WRITABLE}"
-        );
-        self.require_primary(&sql).await
+        self.has_begun = true;
+        self.run(&format_begin()).await.map(drop)
     }
 
-    pub(crate) async fn commit(self) -> Result<()> {
-        self.end("COMMIT").await
+    /// Commits, unless the server has become read-only. A check at the start of the transaction
+    /// would miss a switchover during which a statement waits for a lock.
+    pub(crate) async fn commit(mut self) -> Result<()> {
+        self.run_if_writable(&format_end("COMMIT")).await?;
+        self.is_reusable = true;
+        Ok(())
     }
 
+    /// Ends a transaction that has not written, is rolled back, or is the application's own.
     pub(crate) async fn end(mut self, verb: &str) -> Result<()> {
-        self.run(&format!("{verb}; SET wait_timeout = {IDLE_SECONDS}")).await?;
+        self.run(&format_end(verb)).await?;
         self.is_reusable = true;
         Ok(())
     }
@@ -337,11 +348,29 @@ impl Session<'_> {
         self.query(sql, values).await?.pop().ok_or_else(|| shape_error("row"))
     }
 
-    /// Returns the number of rows that the statement matched.
+    /// Runs a statement that writes, and returns the number of rows that it matched. Outside a
+    /// transaction it gets one of its own, because `autocommit` would not check the server.
     pub(crate) async fn execute(&mut self, sql: &str, values: Vec<Value>) -> Result<u64> {
+        if self.has_begun {
+            self.query(sql, values).await?;
+            return Ok(self.driver().affected_rows());
+        }
+        let was_reusable = std::mem::replace(&mut self.is_reusable, false);
+        self.run(&format_begin()).await?;
         self.query(sql, values).await?;
-        Ok(self.driver().affected_rows())
+        let matched = self.driver().affected_rows();
+        self.run_if_writable(&format_end("COMMIT")).await?;
+        self.is_reusable = was_reusable;
+        Ok(matched)
     }
+}
+
+fn format_begin() -> String {
+    format!("START TRANSACTION; SET wait_timeout = {TRANSACTION_IDLE_SECONDS}")
+}
+
+fn format_end(verb: &str) -> String {
+    format!("{verb}; SET wait_timeout = {IDLE_SECONDS}")
 }
 
 impl Drop for Session<'_> {

@@ -182,7 +182,8 @@ impl Leases for MySqlStore {
         // MySQL counts an insert as one affected row, and an update as two. A relay that joins for
         // the first time deletes the expired rows of relays that have crashed.
         if session.execute(&sql, values![group.as_str(), relay.as_str()]).await? == 1 {
-            session.run(&format!("DELETE FROM postrider_relays WHERE expires_ms < {NOW}")).await?;
+            let sql = format!("DELETE FROM postrider_relays WHERE expires_ms < {NOW}");
+            session.execute(&sql, Vec::new()).await?;
         }
         drop(session);
         let mut relays = self.relays(group).await?;
@@ -289,7 +290,7 @@ impl Leases for MySqlStore {
         cost: Duration,
         max_ahead: Duration,
     ) -> Result<Option<Duration>> {
-        let mut session = self.connect("reserve a share of the rate").await?;
+        let mut session = self.begin("reserve a share of the rate").await?;
         let sql = format!(
             "INSERT INTO postrider_rates (consumer, until_us)
             VALUES (?, {NOW_US} + LAST_INSERT_ID(?)) ON DUPLICATE KEY UPDATE
@@ -299,6 +300,7 @@ impl Leases for MySqlStore {
         session.execute(&sql, values![consumer.as_str(), cost, ahead, cost]).await?;
         let sql = format!("SELECT until_us - {NOW_US} FROM postrider_rates WHERE consumer = ?");
         let ahead = read_last_insert_id(&mut session, &sql, values![consumer.as_str()]).await?;
+        session.commit().await?;
         Ok(Some(Duration::from_micros(ahead)))
     }
 }

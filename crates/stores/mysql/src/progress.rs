@@ -59,7 +59,7 @@ pub(crate) async fn read_progress(mut session: Session<'_>) -> Result<Vec<Consum
             ended,
         });
     }
-    session.commit().await?;
+    session.end("COMMIT").await?;
     Ok(all)
 }
 

@@ -127,7 +127,7 @@ impl MySqlStore {
                 let remedy = "return the database's errors, and repeat the whole transaction";
                 return Err(Error::transient(problem).with_remedy(remedy).into());
             }
-            session.commit().await?;
+            session.end("COMMIT").await?;
             self.ring();
         } else {
             // If the `ROLLBACK` fails, the connection is closed, which also rolls back.

@@ -1,16 +1,18 @@
-//! What a relay leaves behind on the server when it ends.
+//! What a relay's sessions do to the server, and leave behind when they end.
 
 use std::time::Duration;
 
-use postrider_conformance::samples::{group, relay};
-use postrider_core::Leases;
+use mysql_async::prelude::Queryable;
+use postrider_conformance::samples::{consumer, group, relay};
+use postrider_core::{DeadLetterFilter, DeadLetters, History, Leases, Result};
 use postrider_servers::mysql::{Options, Version};
 use postrider_servers::wait;
 
-use crate::support::{Fixture, TTL};
+use crate::support::{Fixture, TTL, connect};
 
 on_all_servers! {
     a_lease_ends_after_its_time_when_the_clock_is_set_back
+    an_administrator_commits_nothing_on_a_demoted_primary
 }
 
 async fn a_lease_ends_after_its_time_when_the_clock_is_set_back(version: Version) {
@@ -31,6 +33,49 @@ async fn a_lease_ends_after_its_time_when_the_clock_is_set_back(version: Version
     let ahead = "SELECT COUNT(*) FROM postrider_relays
         WHERE expires_ms > UNIX_TIMESTAMP(NOW(3)) * 1000 + ttl_ms";
     assert_eq!(fixture.sql(ahead), "0");
+}
+
+/// Each write waits for a switchover's lock, so it began on a primary and would end on a replica.
+async fn an_administrator_commits_nothing_on_a_demoted_primary(version: Version) {
+    let server = Options::new(version).launch().unwrap();
+    let fixture = Fixture::open(server.create_database().unwrap()).await;
+    let store = &fixture.store;
+    let lease = fixture.acquire().await;
+    let group = group("g");
+    let write = async |number: u64| -> Result<()> {
+        match number {
+            0 => store.join(&group, &relay("r"), TTL).await.map(drop),
+            1 => store.heartbeat(&group, &[&lease], TTL).await.map(drop),
+            2 => store.reserve_rate(&consumer("c"), TTL, TTL).await.map(drop),
+            3 => store.insert_row(1, "{}").await.map(drop),
+            4 => store.requeue(&DeadLetterFilter::default()).await.map(drop),
+            5 => store.release(&lease).await,
+            _ => store.leave(&group, &relay("r")).await,
+        }
+    };
+    let checksums = "CHECKSUM TABLE postrider_relays, postrider_leases, postrider_rates,
+        postrider_history";
+    let waiting = "SELECT 1 FROM information_schema.processlist WHERE state LIKE 'Waiting%lock'";
+    let mut operator = connect(&fixture.database.url()).await;
+    for number in 0..7 {
+        // This also opens the connection, whose login would otherwise be refused.
+        store.renew(&[&lease], TTL).await.ok();
+        store.leases(&group).await.unwrap();
+        let before = fixture.sql(checksums);
+        operator.query_drop("FLUSH TABLES WITH READ LOCK").await.unwrap();
+        let demote = async {
+            let wait = wait::Wait::new("the write waits", wait::DEADLINE);
+            while operator.query_first::<u8, _>(waiting).await.unwrap().is_none() {
+                wait.pause_async().await.unwrap();
+            }
+            operator.query_drop("SET GLOBAL read_only = ON; UNLOCK TABLES").await.unwrap();
+        };
+        let (written, ()) = tokio::join!(write(number), demote);
+        assert_eq!(written.unwrap_err().code_id(), Some("mysql.read-only"), "{number}");
+        assert_eq!(fixture.sql(checksums), before, "{number}");
+        operator.query_drop("SET GLOBAL read_only = OFF").await.unwrap();
+        write(number).await.unwrap();
+    }
 }
 
 #[test]
