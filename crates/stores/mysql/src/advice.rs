@@ -4,19 +4,21 @@
 //! Invariant: the checks change nothing, and need only a relay's privileges.
 
 use postrider_core::limits::MAX_PAYLOAD_BYTES;
-use postrider_core::store::Advice;
+use postrider_core::store::{Advice, to_i64};
 use postrider_core::{Code, Level, Result};
 
 use crate::codes;
 use crate::error::find_server_error;
 use crate::migrate::{Procedures, check_procedures, has_key_locks};
-use crate::store::MySqlStore;
+use crate::store::{LEASE_CONNECTIONS, MySqlStore};
 
 /// Reads the server variables to check. `SHOW` omits a variable that the server does not have,
 /// whereas `SELECT @@name` would fail.
 const VARIABLES: &str = "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('log_bin', 'binlog_format',
     'innodb_flush_log_at_trx_commit', 'max_allowed_packet', 'wsrep_on', 'sync_binlog', 'version',
     'group_replication_single_primary_mode')";
+/// Reads the account's own limit on connections, or else the server's for each account. 0 is none.
+const CONNECTION_LIMIT: &str = "SELECT CAST(@@SESSION.max_user_connections AS SIGNED)";
 const OTHER_ENGINES: &str = "SELECT table_name FROM information_schema.tables
     WHERE table_schema = DATABASE() AND table_name LIKE 'postrider%' AND engine <> 'InnoDB'";
 
@@ -61,6 +63,13 @@ impl MySqlStore {
         }
         if !has_key_locks(&mut session).await? {
             found.push((codes::MYSQL_KEY_LOCKS, "postrider_key_locks lacks rows".to_owned()));
+        }
+        let limit = session.query_one(CONNECTION_LIMIT, Vec::new()).await?.read_signed(0)?;
+        let needed = to_i64(self.inner.pool.size() + LEASE_CONNECTIONS);
+        // A second relay, or an application on the same account, needs as much room again.
+        if (1..2 * needed).contains(&limit) {
+            let text = format!("the account may open {limit} sessions, and a relay opens {needed}");
+            found.push((codes::MYSQL_CONNECTIONS, text));
         }
         for row in session.run(OTHER_ENGINES).await? {
             found.push((codes::MYSQL_ENGINE, format!("{:?} is not InnoDB", row.read_text(0)?)));

@@ -38,6 +38,10 @@ postrider_core::codes! {
             or "set innodb_flush_log_at_trx_commit and sync_binlog to 1";
         Advice Warning MYSQL_PACKET "mysql.packet" "the server refuses large events"
             or "set max_allowed_packet to 64M";
+        Advice Warning MYSQL_CONNECTIONS "mysql.connections"
+            "the relay or the application may run out of connections"
+            or "lower the setting `connections`, raise the limit, or give the relay an account of \
+                its own";
         Advice Warning MYSQL_CLUSTER "mysql.cluster"
             "row locks hold on one node only, so writes on several can reorder a key's events"
             or "send all writers and relays to the same node";

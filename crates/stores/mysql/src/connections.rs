@@ -112,6 +112,7 @@ pub(crate) struct Pool {
     login: Arc<Reloading<Login>>,
     connect_timeout: Duration,
     statement_timeout: Duration,
+    size: usize,
     permits: Semaphore,
     /// How many connections stay open however long they are unused.
     kept: usize,
@@ -129,6 +130,7 @@ impl Pool {
             login: Arc::clone(login),
             connect_timeout: config.connect_timeout,
             statement_timeout: config.statement_timeout,
+            size,
             permits: Semaphore::new(size),
             kept: size,
             turns: None,
@@ -140,6 +142,11 @@ impl Pool {
     /// Makes the pool close all but `kept` connections when they are no longer used.
     pub(crate) fn keep(self, kept: usize) -> Self {
         Self { kept, turns: Some(Semaphore::new(kept)), ..self }
+    }
+
+    /// Returns the most connections that the pool opens.
+    pub(crate) fn size(&self) -> usize {
+        self.size
     }
 
     /// Lets calls use all connections without waiting for a turn. Call it when events flow.

@@ -29,6 +29,8 @@ fn classify(number: u16) -> (ErrorKind, Option<&'static Code>) {
         NO_TABLE => (Permanent, Some(codes::SOURCE_SCHEMA)),
         1305 | 1449 => (Permanent, Some(codes::MYSQL_PROCEDURES)),
         1153 | 1301 => (Permanent, Some(codes::MYSQL_PACKET)),
+        // The server or the account has reached a limit, usually that on connections.
+        1040 | 1203 | 1226 => (Transient, Some(codes::MYSQL_CONNECTIONS)),
         1665 => (Permanent, Some(codes::MYSQL_BINLOG_FORMAT)),
         // The server is read-only. These errors also occur during a failover, so they are retried.
         1290 | 1792 | 1836 => (Transient, Some(codes::MYSQL_READ_ONLY)),

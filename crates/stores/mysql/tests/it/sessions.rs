@@ -7,12 +7,14 @@ use postrider_conformance::samples::{consumer, group, relay};
 use postrider_core::{DeadLetterFilter, DeadLetters, History, Leases, Result};
 use postrider_servers::mysql::{Options, Version};
 use postrider_servers::wait;
+use postrider_store_mysql::{MySqlConfig, MySqlStore};
 
-use crate::support::{Fixture, TTL, connect};
+use crate::support::{Account, Fixture, TTL, connect};
 
 on_all_servers! {
     a_lease_ends_after_its_time_when_the_clock_is_set_back
     an_administrator_commits_nothing_on_a_demoted_primary
+    a_limit_on_connections_names_the_setting
 }
 
 async fn a_lease_ends_after_its_time_when_the_clock_is_set_back(version: Version) {
@@ -76,6 +78,28 @@ async fn an_administrator_commits_nothing_on_a_demoted_primary(version: Version)
         operator.query_drop("SET GLOBAL read_only = OFF").await.unwrap();
         write(number).await.unwrap();
     }
+}
+
+async fn a_limit_on_connections_names_the_setting(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    let account = Account::create(&fixture.database, &["relay"]);
+    let limit = |count: u32| {
+        let name = account.name();
+        fixture.sql(&format!("ALTER USER '{name}'@'%' WITH MAX_USER_CONNECTIONS {count}"));
+    };
+    for (count, is_named) in [(0, false), (20, false), (8, true)] {
+        limit(count);
+        let advice = account.open().await.read_advice().await.unwrap().weaker;
+        let names = advice.iter().any(|notice| notice.text.contains("setting `connections`"));
+        assert_eq!(names, is_named, "{count}");
+    }
+    let _first = account.open().await;
+    limit(1);
+    let refused = MySqlStore::open(MySqlConfig::new(&*account.url)).await.unwrap_err();
+    assert!(
+        refused.is_retryable() && refused.chain().contains("setting `connections`"),
+        "{refused}"
+    );
 }
 
 #[test]
