@@ -7,10 +7,10 @@ use postrider_core::limits::MAX_PAYLOAD_BYTES;
 use postrider_core::store::{Advice, to_i64};
 use postrider_core::{Code, Level, Result};
 
-use crate::codes;
 use crate::error::find_server_error;
 use crate::migrate::{Procedures, check_procedures, has_key_locks};
 use crate::store::{LEASE_CONNECTIONS, MySqlStore};
+use crate::{codes, renewal};
 
 /// Reads the server variables to check. `SHOW` omits a variable that the server does not have,
 /// whereas `SELECT @@name` would fail.
@@ -49,9 +49,10 @@ impl MySqlStore {
     pub async fn read_advice(&self) -> Result<Advice> {
         let mut session = self.connect("check the database's settings").await?;
         session.run("SELECT 1 FROM postrider_outbox, postrider_feed LIMIT 0").await?;
+        let mut advice = Advice::default();
         let mut found = Vec::new();
         match check_procedures(&mut session).await? {
-            Procedures::Current => {}
+            Procedures::Current => advice.weaker.extend(renewal::find_advice(&mut session).await?),
             Procedures::Outdated => {
                 found.push((codes::MYSQL_OUTDATED, "the procedures have version 1".to_owned()));
             }
@@ -81,7 +82,6 @@ impl MySqlStore {
             let code = check_variable(name, value, &variables);
             found.extend(code.map(|code| (code, format!("{name} is {value}"))));
         }
-        let mut advice = Advice::default();
         for (code, text) in found {
             let is_problem = code.level == Level::Problem;
             let list = if is_problem { &mut advice.attention } else { &mut advice.weaker };

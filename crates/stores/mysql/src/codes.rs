@@ -24,6 +24,12 @@ postrider_core::codes! {
              an account"
             or "run postrider init as an administrator who may read the database mysql and grant \
                 privileges";
+        Advice Warning MYSQL_OLD_PROCEDURES "mysql.old-procedures"
+            "the appends of schema version 2 are slower, and can deadlock with a dump until init \
+             has corrected them"
+            or "run postrider init once as the account that created the procedures, with ALTER \
+                ROUTINE and EXECUTE on the database; docs/stores/mysql.md says how to get the \
+                faster appends on MySQL";
         Advice Problem MYSQL_BINLOG_FORMAT "mysql.binlog-format"
             "the server cannot log the relay's writes as statements"
             or "set binlog_format to ROW";

@@ -251,6 +251,11 @@ impl Session<'_> {
         self.connection.as_mut().expect("a session has its connection until it is dropped")
     }
 
+    /// Returns a further pool with this session's login.
+    pub(crate) fn create_pool(&self, config: &MySqlConfig, size: usize) -> Pool {
+        Pool::new(&self.pool.login, config, size)
+    }
+
     pub(crate) fn driver(&mut self) -> &mut Conn {
         &mut self.connection().driver
     }

@@ -17,7 +17,7 @@ use crate::config::MySqlConfig;
 use crate::member_query::query_members;
 use crate::migrate::SCHEMA_VERSION;
 use crate::script::{
-    Delimiter, Replacement, format_inbox_script, format_install, format_upgrade,
+    Delimiter, RECORD_4, Replacement, format_inbox_script, format_install, format_upgrade,
     format_upgrade_from_2, mark_statements,
 };
 use crate::store::{LEASE_CONNECTIONS, MySqlStore};
@@ -72,7 +72,9 @@ impl SourceAdapter for MySqlKind {
         } else if migration.from == 1 {
             format_upgrade(Replacement { keeps_grants: true, is_atomic: false }, delimiter)
         } else if migration.from == 2 {
-            format_upgrade_from_2(false, delimiter)
+            format_upgrade_from_2(delimiter)
+        } else if migration.from == 3 {
+            RECORD_4.to_owned()
         } else {
             return Ok(heading);
         };

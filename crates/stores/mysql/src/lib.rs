@@ -36,11 +36,13 @@ mod probe;
 mod progress;
 #[cfg(feature = "kind")]
 mod removal;
+mod renewal;
 mod retention;
 mod row;
 mod script;
 mod state;
 mod store;
+mod swap;
 mod tail;
 
 pub use append::Outbox;

@@ -13,19 +13,17 @@ use crate::codes;
 use crate::config::MySqlConfig;
 use crate::connections::Session;
 use crate::error::{LOCK_TIMEOUT, NO_TABLE, has_number};
-use crate::script::{
-    Delimiter, Replacement, format_atomic_upgrade_from_2, format_install, format_upgrade,
-    format_upgrade_from_2,
-};
+use crate::renewal;
+use crate::script::{Delimiter, Replacement, format_install, format_upgrade};
 use crate::state::missing_state_error;
 
 /// The version of the tables that this program creates.
-pub const SCHEMA_VERSION: i64 = 3;
+pub const SCHEMA_VERSION: i64 = 4;
 
 /// How often a script is tried while an open transaction blocks it. Appends continue during the
 /// pause between attempts.
-const ATTEMPTS: u32 = 10;
-const PAUSE: Duration = Duration::from_secs(2);
+pub(crate) const ATTEMPTS: u32 = 10;
+pub(crate) const PAUSE: Duration = Duration::from_secs(2);
 
 /// The state of the installed procedures, as a call of `postrider_check` shows it.
 pub(crate) enum Procedures {
@@ -61,18 +59,7 @@ async fn is_complete(session: &mut Session<'_>) -> Result<bool> {
     Ok(find_identity(session).await?.is_some()
         && matches!(check_procedures(session).await?, Procedures::Current)
         && has_key_locks(session).await?
-        && !is_version_2(session).await?)
-}
-
-async fn is_version_2(session: &mut Session<'_>) -> Result<bool> {
-    Ok(!session.run("SELECT 1 FROM postrider_state WHERE version = 2").await?.is_empty())
-}
-
-/// Returns whether the procedures run as this account, so that replacing them changes no privilege.
-async fn is_definer(session: &mut Session<'_>) -> Result<bool> {
-    let sql = "SELECT 1 FROM information_schema.routines WHERE routine_schema = DATABASE()
-        AND routine_name = 'postrider_append_many' AND CAST(definer AS BINARY) = CURRENT_USER()";
-    Ok(!session.run(sql).await?.is_empty())
+        && !renewal::is_due(session).await?)
 }
 
 async fn repair(
@@ -103,20 +90,7 @@ async fn repair(
     let found = check_procedures(session).await?;
     if matches!(found, Procedures::Current) {
         repairs.extend(failure.map(|_| created));
-        if is_version_2(session).await? {
-            let script = if is_mariadb && is_definer(session).await? {
-                format_atomic_upgrade_from_2()
-            } else {
-                format_upgrade_from_2(is_mariadb, Delimiter::FOR_DRIVER)
-            };
-            repairs.push(match run_script(session, &script).await {
-                Ok(()) => "upgraded the procedures to version 3".to_owned(),
-                Err(error) if lacks_rights(&error) => {
-                    "left the procedures of version 2; run postrider init as their owner".to_owned()
-                }
-                Err(error) => return Err(error),
-            });
-        }
+        repairs.extend(renewal::renew(session, config, is_mariadb).await?);
         return Ok(repairs);
     }
     let replacement = Replacement { keeps_grants: true, is_atomic: is_mariadb };
@@ -140,21 +114,23 @@ async fn repair(
     }
 }
 
-fn lacks_rights(error: &Error) -> bool {
+pub(crate) fn lacks_rights(error: &Error) -> bool {
     error.code() == Some(codes::MYSQL_RIGHTS)
 }
 
-async fn run_script(session: &mut Session<'_>, script: &str) -> Result<()> {
+pub(crate) async fn run_script(session: &mut Session<'_>, script: &str) -> Result<()> {
     for _ in 0..ATTEMPTS {
         match session.run(script).await {
             Err(error) if has_number(&error, LOCK_TIMEOUT) => tokio::time::sleep(PAUSE).await,
             result => return result.map(drop),
         }
     }
-    Err(Error::transient(
-        "an open transaction uses the outbox, and appends would have to wait for it",
-    )
-    .with_remedy("let it end, then run postrider init again"))
+    Err(open_transaction_error())
+}
+
+pub(crate) fn open_transaction_error() -> Error {
+    Error::transient("an open transaction uses the outbox, and appends would have to wait for it")
+        .with_remedy("let it end, then run postrider init again")
 }
 
 fn check_server(version: &str) -> Result<()> {

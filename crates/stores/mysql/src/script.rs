@@ -10,7 +10,7 @@ use crate::config::MySqlConfig;
 use crate::row::join_list;
 use crate::state::{START, format_generations};
 
-const BEGIN: &str = include_str!("../schema/begin.sql");
+pub(crate) const BEGIN: &str = include_str!("../schema/begin.sql");
 const END: &str = include_str!("../schema/end.sql");
 const INSERT_STATE: &str = include_str!("../schema/state.sql");
 const INBOX_TABLES: &str = include_str!("../schema/tables/inbox.sql");
@@ -24,7 +24,9 @@ const TABLES: [&str; 5] = [
 const SAVE_GRANTS: &str = include_str!("../migrations/save_grants.sql");
 const GRANT_AGAIN: &str = include_str!("../migrations/grant_again.sql");
 const ADD_COLUMNS: &str = include_str!("../migrations/0002_columns.sql");
-const RECORD_VERSION: &str = include_str!("../migrations/0003_version.sql");
+pub(crate) const RECORD_3: &str = include_str!("../migrations/0003_version.sql");
+/// Records version 4 if the procedures are current. It replaces none.
+pub(crate) const RECORD_4: &str = include_str!("../migrations/0004_version.sql");
 
 /// Pairs each name with the text of the file `schema/FOLDER/NAME.sql`.
 macro_rules! procedures {
@@ -93,6 +95,7 @@ pub(crate) fn list_procedures() -> impl Iterator<Item = String> {
         "delete_inserted",
         "append_single",
         "insert_usual_drafts",
+        "try_definer",
     ];
     PROCEDURES.iter().map(|(name, _)| *name).chain(others).map(|name| format!("postrider_{name}"))
 }
@@ -129,24 +132,40 @@ fn format_replacement(name: &str, definition: &str, is_atomic: bool) -> Vec<Stri
 /// Returns the script that creates what is missing.
 pub(crate) fn format_install(config: &MySqlConfig, delimiter: Delimiter) -> String {
     let procedures = PROCEDURES.iter().map(|(_, sql)| format_procedure(CREATE, sql));
-    format_script(&[&TABLES.join("\n"), &delimiter.join(procedures), INSERT_STATE])
+    format_script(&[&TABLES.join("\n"), &delimiter.join(procedures), INSERT_STATE, RECORD_4])
         .replace("{generations}", &format_generations(&[(config.partitions, START)]))
 }
 
-/// Returns the script that upgrades version 2. It needs no administrator, because nobody is granted
-/// the one procedure that accepts different calls. The others keep their slower definitions,
-/// because replacing them would make appends fail for a moment on MySQL.
-pub(crate) fn format_upgrade_from_2(is_atomic: bool, delimiter: Delimiter) -> String {
-    let changed = PROCEDURES.iter().filter(|(name, _)| *name == "insert_drafts");
-    let statements = changed.flat_map(|(name, sql)| format_replacement(name, sql, is_atomic));
-    format_script(&[&delimiter.join(statements), RECORD_VERSION])
+/// The procedures of version 2 that behave differently: `insert_drafts` refuses extra members of a
+/// batch, and `begin_call` lets appends deadlock with a dump. Nobody is granted either of them.
+/// The others are only slower.
+pub(crate) const CORRECTED: [&str; 2] = ["insert_drafts", "begin_call"];
+
+/// Returns the script that upgrades version 2, for a migration tool.
+#[cfg(feature = "kind")]
+pub(crate) fn format_upgrade_from_2(delimiter: Delimiter) -> String {
+    let changed = PROCEDURES.iter().filter(|(name, _)| CORRECTED.contains(name));
+    let statements = changed.flat_map(|(name, sql)| {
+        let mut statements = format_replacement(name, sql, false);
+        statements.push("SET SESSION lock_wait_timeout = 1".to_owned());
+        statements
+    });
+    format_script(&[&delimiter.join(statements), RECORD_3, RECORD_4])
 }
 
-/// Returns the script that replaces every procedure of version 2 on MariaDB, where that fails no
-/// call and drops no grant. The procedures then run as the script's account.
-pub(crate) fn format_atomic_upgrade_from_2() -> String {
-    let statements = PROCEDURES.iter().flat_map(|(name, sql)| format_replacement(name, sql, true));
-    format_script(&[&Delimiter::FOR_DRIVER.join(statements), RECORD_VERSION])
+/// Returns the script that replaces every procedure on MariaDB, where that fails no call and drops
+/// no grant. `definer` is the clause that names the account as which they run.
+pub(crate) fn format_atomic_upgrade(definer: &str) -> String {
+    let procedures = PROCEDURES.iter().map(|(_, sql)| format_procedure("{create}", sql));
+    format_script(&[&Delimiter::FOR_DRIVER.join(procedures), RECORD_3, RECORD_4])
+        .replace("{create}", &format!("CREATE OR REPLACE {definer} PROCEDURE"))
+}
+
+/// Returns the statement that creates a procedure if it is missing. It needs the session settings
+/// of [`BEGIN`].
+pub(crate) fn format_creation(name: &str, definer: &str) -> String {
+    let (_, sql) = PROCEDURES.iter().find(|(own, _)| *own == name).expect("a procedure of ours");
+    format_procedure(&format!("CREATE {definer} PROCEDURE IF NOT EXISTS"), sql)
 }
 
 /// Returns the script that upgrades the tables and replaces every procedure.
@@ -164,7 +183,7 @@ pub(crate) fn format_upgrade(replacement: Replacement, delimiter: Delimiter) -> 
     let drop = "DROP PROCEDURE IF EXISTS postrider_grant_again;\n";
     let create = delimiter.join([format_procedure(CREATE, GRANT_AGAIN)]);
     let before = [&TABLES.join("\n"), drop, &create, grants, ADD_COLUMNS].join("\n");
-    format_script(&[&before, &delimiter.join(statements), drop, forget_grants, RECORD_VERSION])
+    format_script(&[&before, &delimiter.join(statements), drop, forget_grants, RECORD_3, RECORD_4])
 }
 
 /// Returns the script that creates only the inbox, for the `mysql` client.

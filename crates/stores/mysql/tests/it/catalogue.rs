@@ -132,7 +132,8 @@ async fn the_printed_scripts_give_the_catalogue_of_a_new_installation() {
         let script = print_script(from);
         database.sql(&script).unwrap();
         let store = MySqlStore::open(MySqlConfig::new(database.url())).await.unwrap();
-        assert!(store.repairs().is_empty(), "{:?}", store.repairs());
+        let is_note = |text: &String| from == 2 && text.starts_with("kept the slower");
+        assert!(store.repairs().iter().all(is_note), "{:?}", store.repairs());
         // Each script can run again, here in its form for drivers.
         let mut connection = connect(&database.url()).await;
         let plain = MySqlKind.rewrite_for_drivers(&script).unwrap();
@@ -147,7 +148,7 @@ async fn the_printed_scripts_give_the_catalogue_of_a_new_installation() {
 #[tokio::test]
 #[ignore = "needs: mysql"]
 async fn an_upgrade_from_each_released_dump_gives_the_catalogue_of_a_new_installation() {
-    let released = ["b25f9ff", "4f29d04"].map(|release| {
+    let released = ["b25f9ff", "4f29d04", "7d17aac"].map(|release| {
         let database = shared(Version::MariaDb).unwrap();
         database.restore(dumps::read(release, "mysql.dump").as_bytes()).unwrap();
         database

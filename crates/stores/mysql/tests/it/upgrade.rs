@@ -1,10 +1,15 @@
 //! Upgrades, and the repair of procedures whose creator has lost its privileges.
 
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+
+use futures_util::future::join_all;
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 use postrider_conformance::samples::event;
 use postrider_core::Position;
 use postrider_servers::mysql::{Database, Version, shared};
+use postrider_servers::wait::{DEADLINE, Wait};
 use postrider_store_mysql::{MySqlConfig, MySqlStore, Outbox};
 
 use crate::support::{Account, Fixture, connect, install_version_1, install_version_2};
@@ -12,6 +17,8 @@ use crate::support::{Account, Fixture, connect, install_version_1, install_versi
 on_all_servers! {
     an_upgrade_keeps_events_and_grants_and_waits_for_an_administrator
     the_owner_upgrades_version_2_and_a_batch_may_then_have_extra_members
+    an_upgrade_fails_no_append_and_ends_the_deadlock_with_a_dump
+    a_later_init_finishes_what_an_earlier_one_has_left
     old_and_new_writers_exclude_each_other
     the_check_fails_when_appends_do_and_init_repairs_them
     a_grant_creates_no_account
@@ -33,6 +40,11 @@ async fn list_codes(store: &MySqlStore) -> Vec<&'static str> {
     let advice = store.read_advice().await.unwrap();
     let codes = advice.attention.iter().chain(&advice.weaker).filter_map(|one| one.code_id());
     codes.filter(|code| *code != "mysql.durability").collect()
+}
+
+/// Returns what `init` says.
+async fn init(url: &str) -> String {
+    MySqlStore::open(MySqlConfig::new(url)).await.unwrap().repairs().concat()
 }
 
 async fn append_as(connection: &mut Conn, numbers: [u64; 2]) -> postrider_core::Result<()> {
@@ -81,14 +93,106 @@ async fn the_owner_upgrades_version_2_and_a_batch_may_then_have_extra_members(ve
     };
     append(format!("[{event}]")).await.unwrap_err();
     let relay = Account::create(&database, &["relay"]);
-    for (url, repair) in [(&relay.url, "left"), (&owner, "upgraded"), (&owner, "")] {
-        let store = MySqlStore::open(MySqlConfig::new(url.clone())).await.unwrap();
-        assert_eq!(store.repairs().concat().split(' ').next(), Some(repair));
+    let [first, again] = if version.is_mariadb() { ["upgraded", ""] } else { ["kept", "kept"] };
+    for (url, repair) in [(&relay.url, "left"), (&owner, first), (&owner, again)] {
+        assert_eq!(init(url).await.split(' ').next(), Some(repair));
     }
     append(format!("[{event}]")).await.unwrap();
     append(format!("[{event},{event}]")).await.unwrap();
     let count = "SELECT COUNT(*) FROM postrider_outbox";
     assert_eq!(connect(&owner).await.query_first(count).await.unwrap(), Some(3));
+}
+
+const APPEND: &str = "CALL postrider_append_json(CONNECTION_ID(), 't', 'T', '1')";
+
+/// Returns whether an append fails beside a dump that has locked its first table, and then takes a
+/// later one.
+async fn deadlocks_with_a_dump(database: &Database) -> bool {
+    let mut blocker = connect(&database.url()).await;
+    let mut dump = connect(&database.url()).await;
+    let mut writer = connect(&database.url()).await;
+    let waiting = "SELECT COUNT(*) FROM information_schema.processlist
+        WHERE db = DATABASE() AND state = 'Waiting for table metadata lock'";
+    let wait_for = async |count: &str| {
+        let wait = Wait::new("the sessions wait", DEADLINE);
+        while database.sql(waiting).unwrap().trim() != count {
+            wait.pause_async().await.unwrap();
+        }
+    };
+    blocker.query_drop("BEGIN; DELETE FROM postrider_inbox").await.unwrap();
+    writer.query_drop("BEGIN").await.unwrap();
+    let lock = async {
+        let sql = "LOCK TABLES postrider_ids READ, postrider_inbox READ, postrider_outbox READ";
+        let locked = dump.query_drop(sql).await;
+        dump.query_drop("UNLOCK TABLES").await.unwrap();
+        locked
+    };
+    let append = async {
+        wait_for("1").await;
+        let release = async {
+            wait_for("2").await;
+            blocker.query_drop("COMMIT").await.unwrap();
+        };
+        let appended = tokio::join!(writer.query_drop(APPEND), release).0;
+        writer.query_drop("COMMIT").await.unwrap();
+        appended
+    };
+    let (locked, appended) = tokio::join!(lock, append);
+    locked.and(appended).is_err()
+}
+
+async fn an_upgrade_fails_no_append_and_ends_the_deadlock_with_a_dump(version: Version) {
+    let database = shared(version).unwrap();
+    let (_, owner) = create_owner(&database);
+    install_version_2(&owner).await;
+    assert!(deadlocks_with_a_dump(&database).await);
+    let writer = Account::create(&database, &["writer"]);
+    let is_done = AtomicBool::new(false);
+    let write = async |_| {
+        let mut connection = connect(&writer.url).await;
+        while !is_done.load(SeqCst) {
+            for statement in ["BEGIN", APPEND, "COMMIT"] {
+                connection.query_drop(statement).await.unwrap();
+            }
+        }
+    };
+    let upgrade = async {
+        // A gap lasts only milliseconds, so one upgrade could miss it.
+        for _ in 0..5 {
+            database.sql("UPDATE postrider_state SET version = 2").unwrap();
+            assert!(!init(&owner).await.starts_with("left"));
+        }
+        is_done.store(true, SeqCst);
+    };
+    tokio::join!(join_all((0..4).map(write)), upgrade);
+    assert!(!deadlocks_with_a_dump(&database).await);
+}
+
+async fn a_later_init_finishes_what_an_earlier_one_has_left(version: Version) {
+    let database = shared(version).unwrap();
+    let (name, owner) = create_owner(&database);
+    install_version_2(&owner).await;
+    // The upgrade of release 0.1.2 recorded this version, and left the appends as they were.
+    database.sql("UPDATE postrider_state SET version = 3").unwrap();
+    let relay = Account::create(&database, &["relay"]);
+    assert!(init(&relay.url).await.contains("as the account that created the procedures"));
+    let store = relay.open().await;
+    assert_eq!(list_codes(&store).await, ["mysql.old-procedures"]);
+
+    let said = init(&database.url()).await;
+    assert!(!deadlocks_with_a_dump(&database).await);
+    let definers = "SELECT DISTINCT definer FROM information_schema.routines
+        WHERE routine_schema = DATABASE()";
+    assert_eq!(database.sql(definers).unwrap().trim(), format!("{name}@%"));
+    if version.is_mariadb() {
+        assert_eq!(list_codes(&store).await, [""; 0]);
+    } else {
+        assert!(said.starts_with("kept the slower append procedures"), "{said}");
+        let creator = MySqlStore::open(MySqlConfig::new(owner)).await.unwrap();
+        let advice = creator.read_advice().await.unwrap().weaker;
+        assert!(advice[0].text.contains("are safe beside a dump"), "{advice:?}");
+        assert_eq!(list_codes(&store).await, ["mysql.old-procedures"]);
+    }
 }
 
 /// An upgrade leaves `postrider_insert`, which the first version's procedures call.
