@@ -15,11 +15,10 @@ def _list_files(binary: Path) -> dict[str, str]:
     def print_script(vendor: str, *flags: str) -> str:
         return run([binary, "init", "--sql", "--database", vendor, *flags])
 
-    # The first scripts were released, so the second ones upgrade what those create.
-    flags = {"postgresql": ["21"], "mysql": ["2", "--plain"], "sqlite": ["5"]}
+    # The earlier scripts were released, and never change. MySQL's serves only a new outbox.
     files = {
-        f"{DJANGO}/0002_{vendor}.sql.gz": print_script(vendor, "--from-version", *more)
-        for vendor, more in flags.items()
+        f"{DJANGO}/0003_postgresql.sql.gz": print_script("postgresql", "--from-version", "22"),
+        f"{DJANGO}/0003_mysql.sql.gz": print_script("mysql", "--plain"),
     }
     scripts = print_script("mysql") + print_script("sqlite")
     pattern = r"^CREATE TABLE (?:IF NOT EXISTS )?(postrider_\w+)"

@@ -20,6 +20,7 @@ import postrider
 import psycopg
 import pydantic
 import sqlalchemy.orm
+from django_app import DjangoOnMariaDb, DjangoOnPostgres  # noqa: F401
 from opentelemetry import context, propagate
 from postrider import Error, Event, EventType, Inbox, Message, Outbox, aio, cosmos
 
@@ -225,4 +226,5 @@ class Package(TestCase):
 if __name__ == "__main__":
     result = main(exit=False).result
     assert result.wasSuccessful()
-    print(f"test result: ok. {result.testsRun} passed; 0 failed; 0 ignored")
+    skipped = len(result.skipped)
+    print(f"test result: ok. {result.testsRun - skipped} passed; 0 failed; {skipped} ignored")

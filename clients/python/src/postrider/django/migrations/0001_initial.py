@@ -1,20 +1,15 @@
-"""Runs what `postrider init --sql` printed for each database."""
+"""Creates Postrider's schema, unless `postrider init` or another tool has."""
 
-import gzip
-from pathlib import Path
 from typing import Any
 
 from django.db import migrations
 
-from postrider.migrations import run_script
+from . import _steps
 
 
 def install(_apps: object, editor: Any) -> None:
-    vendor = editor.connection.vendor
-    script = Path(__file__).with_name(f"0001_{vendor}.sql.gz")
-    if not script.exists():
-        raise ValueError(f"the app has no script for {vendor}; use that of `postrider init --sql`")
-    run_script(editor.connection, gzip.decompress(script.read_bytes()).decode())
+    # A later migration of the same run can then be sure that nobody appends yet.
+    editor.connection.postrider_is_new = _steps.install(editor.connection)
 
 
 class Migration(migrations.Migration):
