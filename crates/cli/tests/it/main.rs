@@ -66,6 +66,8 @@ mod mysql;
 mod names;
 #[cfg(all(unix, feature = "nats"))]
 mod nats;
+#[cfg(all(unix, feature = "full"))]
+mod neighbours;
 #[cfg(all(unix, feature = "webhook"))]
 mod once;
 #[cfg(all(unix, feature = "default"))]
