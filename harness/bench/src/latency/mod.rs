@@ -30,13 +30,15 @@ const POLL_EVERY: Duration = Duration::from_millis(20);
 /// Multiples of this number spread evenly between two whole numbers. Events at a fixed distance
 /// would always meet the poller at the same point of its pause.
 const GOLDEN_RATIO: f64 = 0.618_033_988_75;
-/// The name, the unit and the greatest ratio of each figure that [`Bench::measure`] returns.
-const FIGURES: [(&str, &str, f64); 5] = [
-    ("idle processor time", "ms a second", 0.5),
-    ("p50 at 2 events/s", "ms", 1.0),
-    ("p99 at 2 events/s", "ms", 1.0),
-    ("p50 at 1,000 events/s", "ms", 1.0),
-    ("p99 at 1,000 events/s", "ms", 1.0),
+/// The name, the unit and the greatest ratio of each figure that [`Bench::measure`] returns. The
+/// first event has no goal, because an idle relay gives up speed there to spare the database.
+const FIGURES: [(&str, &str, Option<f64>); 6] = [
+    ("idle processor time", "ms a second", Some(0.5)),
+    ("first event after an idle minute", "ms", None),
+    ("p50 at 2 events/s", "ms", Some(1.0)),
+    ("p99 at 2 events/s", "ms", Some(1.0)),
+    ("p50 at 1,000 events/s", "ms", Some(1.0)),
+    ("p99 at 1,000 events/s", "ms", Some(1.0)),
 ];
 
 /// What can be set.
@@ -92,7 +94,7 @@ fn compare(report: &mut Report, name: &str, bench: &Bench, runs: usize) -> Resul
     })?;
     for (at, (figure, unit, most)) in FIGURES.into_iter().enumerate() {
         let pairs = Vec::from_iter(pairs.iter().map(|(relay, poller)| (relay[at], poller[at])));
-        report.add_ratio(&format!("{name}: {figure}"), &pairs, unit, Goal::AtMost(most));
+        report.add_pairs(&format!("{name}: {figure}"), &pairs, unit, most.map(Goal::AtMost));
     }
     Ok(())
 }
@@ -150,7 +152,7 @@ struct Bench {
 }
 
 impl Bench {
-    async fn measure_relay(&self) -> Result<[f64; 5]> {
+    async fn measure_relay(&self) -> Result<[f64; 6]> {
         if let Some(binary) = &self.binary {
             let relay = BinaryRelay::start(binary, &self.database.format_source())?;
             let figures = self.measure(Side::Binary(&relay)).await?;
@@ -163,7 +165,7 @@ impl Bench {
         Ok(figures)
     }
 
-    async fn measure_poller(&self) -> Result<[f64; 5]> {
+    async fn measure_poller(&self) -> Result<[f64; 6]> {
         let polled = Arrivals::default();
         tokio::select! {
             failed = poll_until_failure(self.database.connect().await?, &polled) => failed,
@@ -172,20 +174,21 @@ impl Bench {
     }
 
     /// Returns the [`FIGURES`] of a side that is running.
-    async fn measure(&self, side: Side<'_>) -> Result<[f64; 5]> {
+    async fn measure(&self, side: Side<'_>) -> Result<[f64; 6]> {
         let connect = (0..self.database.count_writers()).map(|_| self.database.connect());
         let mut writers = try_join_all(connect).await?;
         // This warms up every connection, and waits until the relay has all its leases.
         write(side, &mut writers, 1_000, Duration::from_millis(200)).await?;
         // A relay slows its checks over ten seconds of silence, while the poller's pace is fixed.
-        sleep(if matches!(side, Side::Poller(_)) { self.unit } else { 5 * self.unit }).await;
+        sleep(if matches!(side, Side::Poller(_)) { self.unit } else { 13 * self.unit }).await;
         let binary = if let Side::Binary(relay) = side { Some(relay) } else { None };
         let idle = self.measure_idle(binary).await;
+        let first = write(side, &mut writers[..1], 1, Duration::from_millis(1)).await?;
         let slow = write(side, &mut writers[..1], 2, 5 * self.unit).await?;
         sleep(self.unit).await;
         let fast = write(side, &mut writers, 1_000, 2 * self.unit).await?;
         let [slow_50, fast_50] = [&slow, &fast].map(|waits| waits.percentile(50));
-        Ok([idle, slow_50, slow.percentile(99), fast_50, fast.percentile(99)])
+        Ok([idle, first.percentile(50), slow_50, slow.percentile(99), fast_50, fast.percentile(99)])
     }
 
     /// Returns the database's processor time, in milliseconds a second. SQLite has no server, so
