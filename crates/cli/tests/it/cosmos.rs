@@ -389,7 +389,7 @@ fn a_run_warns_of_no_pruning_and_fails_on_an_event_without_a_key_until_that_is_s
     run(&["run", "--once"]).expect(6);
     assert_eq!(fixture.count_ids(), 2 * EACH);
     run(&["status", "--check"]).expect(1);
-    run(&["dead-letters", "requeue", "--id=1"]).expect(0);
+    run(&["dead-letters", "requeue", "--id=1"]).expect(1).expect_stderr(&["is unreadable"]);
     run(&["status", "--check"]).expect(1);
     run(&["dead-letters", "skip", "--id=1", "--yes"]).expect(0);
     run(&["run", "--once"]).expect(0);
