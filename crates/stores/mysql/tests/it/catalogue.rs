@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use mysql_async::prelude::Queryable;
 use postrider_adapter::{Migration, SourceAdapter};
 use postrider_servers::dumps;
-use postrider_servers::mysql::{Database, Version, shared};
+use postrider_servers::mysql::{Database, Options, Server, Version, shared};
 use postrider_settings::{Lookup, Place, Reader, Section, Settings};
 use postrider_store_mysql::kind::MySqlKind;
 use postrider_store_mysql::{MySqlConfig, MySqlStore};
@@ -68,6 +68,12 @@ fn read_section() -> Section {
     reader.read_section("source", Place::START, &table, MySqlConfig::keys())
 }
 
+/// Starts a server for a printed upgrade. That script waits one second for each lock, which other
+/// tests can exceed on a shared server.
+fn launch(version: Version) -> Server {
+    Options::new(version).launch().unwrap()
+}
+
 fn print_script(from: u16) -> String {
     MySqlKind.format_migration(&read_section(), Migration { from, statements: &[] }).unwrap()
 }
@@ -114,7 +120,8 @@ async fn assert_same_as_new(version: Version, released: &[Database]) {
 async fn an_upgrade_from_each_released_script_gives_the_catalogue_of_a_new_installation(
     version: Version,
 ) {
-    let released = [shared(version).unwrap(), shared(version).unwrap()];
+    let server = launch(version);
+    let released = [(); 2].map(|()| server.create_database().unwrap());
     install_version_1(&released[0]);
     install_version_2(&released[1].url()).await;
     assert_same_as_new(version, &released).await;
@@ -124,7 +131,8 @@ async fn an_upgrade_from_each_released_script_gives_the_catalogue_of_a_new_insta
 #[tokio::test]
 #[ignore = "needs: mysql"]
 async fn the_printed_scripts_give_the_catalogue_of_a_new_installation() {
-    let databases = [Version::V9; 3].map(|version| shared(version).unwrap());
+    let server = launch(Version::V9);
+    let databases = [(); 3].map(|()| server.create_database().unwrap());
     install_version_1(&databases[0]);
     install_version_2(&databases[1].url()).await;
     databases[2].sql(&MySqlKind.format_inbox_script(&read_section()).unwrap()).unwrap();
