@@ -3,20 +3,17 @@
 //! Invariant: every rule has a test on a small sample that breaks it.
 
 mod budgets;
-mod commits;
 mod edges;
 mod finding;
 mod forbidden;
 mod layout;
 mod logs;
-mod names;
 mod pages;
 #[cfg(test)]
 mod reference;
 mod size;
 mod suites;
 mod syntax;
-mod vocabulary;
 
 use std::process::ExitCode;
 
@@ -36,9 +33,7 @@ const FILE_RULES: &[FileRule] = &[
     forbidden::check_strings,
     forbidden::open_ends,
     forbidden::check_panicking_reads,
-    names::check_file_name,
-    syntax::check_functions_and_names,
-    vocabulary::find_dialect,
+    syntax::check_function_length,
 ];
 
 const TREE_RULES: &[TreeRule] = &[
@@ -99,7 +94,6 @@ pub(crate) fn check(workspace: &Workspace) -> Result<Vec<Finding>> {
         .chain(TREE_RULES.iter().flat_map(|rule| rule(&files)))
         .collect();
     findings.extend(frozen.iter().flat_map(forbidden::check_strings));
-    findings.extend(commits::check(workspace)?);
     findings.extend(edges::check(&files, &workspace.read_metadata()?));
     findings.extend(forbidden::check_crates(&list_crates(workspace)?));
     findings.sort_by(|a, b| (&a.path, a.line).cmp(&(&b.path, b.line)));

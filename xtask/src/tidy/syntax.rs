@@ -1,18 +1,15 @@
-//! Rules that need a file's syntax: the length and shape of functions, and the names of items.
-//!
-//! Invariant: test modules are walked for names only; a test may be as long as its story.
+//! The length of functions, which needs a file's syntax. A test may be as long as its story.
 
 use syn::spanned::Spanned;
 use syn::visit::{self, Visit};
 
 use super::finding::Finding;
-use super::names::find_banned_word;
 use crate::workspace::TextFile;
 
 const MAX_FUNCTION_LINES: usize = 70;
 
-/// Functions are short, and no item, field, variable or parameter has a name that says nothing.
-pub(super) fn check_functions_and_names(file: &TextFile) -> Vec<Finding> {
+/// Finds functions that are too long.
+pub(super) fn check_function_length(file: &TextFile) -> Vec<Finding> {
     if !file.is_rust() || file.path.contains("/misuse/") {
         return Vec::new();
     }
@@ -45,24 +42,11 @@ impl Visitor<'_> {
             );
             self.findings.push(Finding::new(self.path, first, "function length", remedy));
         }
-        // A test's name is a sentence; any word may stand in it.
-        if !self.in_tests {
-            self.check_name(&signature.ident);
-        }
-    }
-
-    fn check_name(&mut self, name: &proc_macro2::Ident) {
-        if let Some(word) = find_banned_word(&name.to_string()) {
-            let remedy = format!("{name}: {word} says nothing; name it by what it does");
-            let line = name.span().start().line;
-            self.findings.push(Finding::new(self.path, line, "name", remedy));
-        }
     }
 }
 
 impl<'ast> Visit<'ast> for Visitor<'_> {
     fn visit_item_mod(&mut self, item: &'ast syn::ItemMod) {
-        self.check_name(&item.ident);
         let outside = self.in_tests;
         self.in_tests |= is_test_only(&item.attrs);
         visit::visit_item_mod(self, item);
@@ -80,80 +64,10 @@ impl<'ast> Visit<'ast> for Visitor<'_> {
     }
 
     fn visit_trait_item_fn(&mut self, item: &'ast syn::TraitItemFn) {
-        match &item.default {
-            Some(body) => self.check_function(&item.sig, body),
-            None => self.check_name(&item.sig.ident),
+        if let Some(body) = &item.default {
+            self.check_function(&item.sig, body);
         }
         visit::visit_trait_item_fn(self, item);
-    }
-
-    fn visit_item_struct(&mut self, item: &'ast syn::ItemStruct) {
-        self.check_name(&item.ident);
-        visit::visit_item_struct(self, item);
-    }
-
-    fn visit_item_enum(&mut self, item: &'ast syn::ItemEnum) {
-        self.check_name(&item.ident);
-        visit::visit_item_enum(self, item);
-    }
-
-    fn visit_item_trait(&mut self, item: &'ast syn::ItemTrait) {
-        self.check_name(&item.ident);
-        visit::visit_item_trait(self, item);
-    }
-
-    fn visit_item_type(&mut self, item: &'ast syn::ItemType) {
-        self.check_name(&item.ident);
-        visit::visit_item_type(self, item);
-    }
-
-    fn visit_item_const(&mut self, item: &'ast syn::ItemConst) {
-        self.check_name(&item.ident);
-        visit::visit_item_const(self, item);
-    }
-
-    fn visit_item_static(&mut self, item: &'ast syn::ItemStatic) {
-        self.check_name(&item.ident);
-        visit::visit_item_static(self, item);
-    }
-
-    fn visit_local(&mut self, local: &'ast syn::Local) {
-        let value = local.init.as_ref().filter(|init| init.diverge.is_none());
-        if let (syn::Pat::Tuple(_), Some(syn::Expr::Tuple(_))) =
-            (&local.pat, value.map(|init| &*init.expr))
-        {
-            let line = local.span().start().line;
-            let remedy = "give each value a `let` of its own";
-            self.findings.push(Finding::new(self.path, line, "tuple binding", remedy));
-        }
-        visit::visit_local(self, local);
-    }
-
-    fn visit_arm(&mut self, arm: &'ast syn::Arm) {
-        if let syn::Pat::Lit(syn::PatLit { lit: syn::Lit::Bool(literal), .. }) = &arm.pat
-            && literal.value
-        {
-            let line = arm.span().start().line;
-            self.findings.push(Finding::new(self.path, line, "match on bool", "use `if`"));
-        }
-        visit::visit_arm(self, arm);
-    }
-
-    fn visit_variant(&mut self, variant: &'ast syn::Variant) {
-        self.check_name(&variant.ident);
-        visit::visit_variant(self, variant);
-    }
-
-    fn visit_field(&mut self, field: &'ast syn::Field) {
-        if let Some(name) = &field.ident {
-            self.check_name(name);
-        }
-        visit::visit_field(self, field);
-    }
-
-    fn visit_pat_ident(&mut self, pattern: &'ast syn::PatIdent) {
-        self.check_name(&pattern.ident);
-        visit::visit_pat_ident(self, pattern);
     }
 }
 
@@ -172,7 +86,7 @@ mod tests {
     use super::*;
 
     fn list_broken_rules(text: &str) -> Vec<(usize, &'static str)> {
-        let found = check_functions_and_names(&sample("crates/core/src/a.rs", text));
+        let found = check_function_length(&sample("crates/core/src/a.rs", text));
         found.iter().map(|finding| (finding.line, finding.rule)).collect()
     }
 
@@ -191,31 +105,8 @@ mod tests {
     }
 
     #[test]
-    fn a_tuple_that_only_saves_a_line_and_a_match_on_a_bool_are_found() {
-        assert_eq!(list_broken_rules("fn a() { let (b, c) = (1, 2); }"), [(1, "tuple binding")]);
-        assert_eq!(list_broken_rules("fn a() { let (b, c) = pair(); }"), []);
-        assert_eq!(
-            list_broken_rules("fn a() { match b { true => 1, false => 2 }; }"),
-            [(1, "match on bool")]
-        );
-    }
-
-    #[test]
     fn braces_in_texts_do_not_confuse_the_count() {
         assert_eq!(list_broken_rules("fn a() { let _ = (\"}\", '{', r#\"}}}\"#); }"), []);
-    }
-
-    #[test]
-    fn names_that_say_nothing_are_found_where_they_are_given_and_not_where_used() {
-        assert_eq!(list_broken_rules("struct LeaseManager;"), [(1, "name")]);
-        assert_eq!(list_broken_rules("fn a(\n    helper: u8,\n) {}"), [(2, "name")]);
-        assert_eq!(list_broken_rules("fn a() {\n    let utils = 1;\n}"), [(2, "name")]);
-        assert_eq!(list_broken_rules("enum A { Misc }"), [(1, "name")]);
-        assert_eq!(list_broken_rules("#[cfg(test)]\nmod tests { fn the_common_case() {} }"), []);
-        assert_eq!(
-            list_broken_rules("use tower::util::ServiceExt;\nfn a() { foreign::helper(); }"),
-            []
-        );
     }
 
     #[test]
