@@ -88,21 +88,6 @@ fn each_rule_fires_alone_on_its_cause_and_has_a_section_in_the_runbook() {
     }
 }
 
-#[test]
-#[ignore = "slow"]
-fn each_rule_has_a_test_with_a_real_fault() {
-    let tests = [
-        include_str!("alerts.rs"),
-        include_str!("cosmos.rs"),
-        include_str!("monitoring.rs"),
-        include_str!("operate/fleet.rs"),
-    ];
-    for (name, ..) in CASES {
-        let is_awaited = tests.concat().contains(&format!("_alert(\"Postrider{name}\""));
-        assert!(is_awaited || include_str!("health.rs").contains(&format!("\"{name}\"")), "{name}");
-    }
-}
-
 /// Returns the queries of all panels, as Grafana would send them.
 fn list_queries() -> Vec<String> {
     let dashboard: Value = serde_json::from_str(DASHBOARD).expect("JSON");

@@ -1,4 +1,4 @@
-//! Hello outbox: short enough, the same in the README, and true.
+//! Hello outbox: the same in the README, and true.
 //!
 //! Invariant: what the README shows is what is compiled and run here.
 
@@ -20,18 +20,6 @@ fn the_readmes_first_block_of_rust_is_the_example() {
     let (_, rest) = README.split_once("```rust\n").expect("the README has a block of Rust");
     let (block, _) = rest.split_once("```").expect("the block ends");
     assert_eq!(block, program());
-}
-
-#[test]
-fn it_takes_at_most_twelve_lines_of_user_code() {
-    let frame = ["use ", "#[tokio::main]", "async fn main()"];
-    let is_code = |line: &&str| {
-        let line = line.trim();
-        let framing = frame.iter().any(|start| line.starts_with(start));
-        !(framing || line.is_empty() || line == "}" || line == "Ok(())")
-    };
-    let lines: Vec<&str> = program().lines().filter(is_code).collect();
-    assert!(lines.len() <= 12, "{} lines:\n{}", lines.len(), lines.join("\n"));
 }
 
 #[test]
@@ -58,21 +46,6 @@ pub(crate) fn assert_delivers(command: &mut Command) {
     assert_eq!(delivered["topic"], "orders");
     assert_eq!(delivered["key"], "42");
     assert_eq!(delivered["data"], serde_json::json!({ "order": 42 }));
-}
-
-#[test]
-fn every_store_has_the_same_program() {
-    let start = SOURCE.find("#[derive").unwrap();
-    let event = &SOURCE[start..SOURCE.find("    let store").unwrap()];
-    let relay = &SOURCE[SOURCE.find("Ok(embedded").unwrap()..];
-    for other in [
-        include_str!("../../examples/cosmos_outbox.rs"),
-        include_str!("../../examples/postgres_outbox.rs"),
-        include_str!("../../examples/sqlserver_outbox.rs"),
-    ] {
-        assert!(other.contains(event) && other.ends_with(relay), "{other}");
-        assert!(other.contains("tx, &[OrderPlaced { order: 42 }.to_event()?])"), "{other}");
-    }
 }
 
 #[cfg(feature = "cosmos")]

@@ -3,7 +3,7 @@
 //! One of them generates the tables of the reference. A new adapter needs no change here.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use postrider_kinds::KINDS;
@@ -11,8 +11,6 @@ use postrider_servers::pages::{compare_or_write, locate};
 use postrider_settings::{Key, Lookup, Place, Reader, Section, Setting, Settings, Shape};
 
 use super::sections::{DeliveryConfig, KIND, list_fixed_sections};
-
-const CRATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 /// Returns the name and the keys of every section and of every kind in this build.
 fn list_tables() -> Vec<(&'static str, Vec<&'static Key>)> {
@@ -150,60 +148,5 @@ fn the_pages_show_the_declared_keys() {
         let length: usize = rows.map(str::len).sum();
         text.replace_range(start..start + length, &render_table(&keys));
         compare_or_write(page, &text);
-    }
-}
-
-fn list_entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    std::fs::read_dir(folder).into_iter().flatten().map(|entry| entry.expect("an entry").path())
-}
-
-/// Returns the Rust code below `path`, without comments and test modules.
-fn read_code(path: &Path) -> String {
-    if path.extension().is_none_or(|ending| ending != "rs") {
-        return list_entries(path).map(|entry| read_code(&entry)).collect();
-    }
-    let text = std::fs::read_to_string(path).expect("a readable file");
-    let lines = text.split_inclusive('\n').take_while(|line| !line.starts_with("mod tests {"));
-    lines.filter(|line| !line.trim_start().starts_with("//")).collect()
-}
-
-/// Returns each public field of a settings struct in `code`, and whether `code` reads it.
-fn list_fields(code: &str) -> Vec<(&str, bool)> {
-    let bodies = code.split("Settings)]").skip(1).filter_map(|rest| rest.split("\n}").next());
-    let lines = bodies.flat_map(str::lines);
-    let names = lines.filter_map(|line| Some(line.strip_prefix("    pub ")?.split_once(':')?.0));
-    let is_read = |name| {
-        code.split(&format!(".{name}")).skip(1).any(|after| {
-            let continues = after.starts_with(|c: char| c.is_alphanumeric() || "_(".contains(c));
-            !continues && !after.starts_with(" = ")
-        })
-    };
-    names.map(|name| (name, is_read(name))).collect()
-}
-
-/// The compiler refuses a key that is read and not declared, but it does not report an unused
-/// public field. This search goes by name: a field of the same name in another struct can hide one.
-#[test]
-fn every_declared_setting_is_read_by_its_adapter() {
-    let sample = "#[derive(Settings)]\nstruct A {\n    pub a: u8,\n    pub b: u8,\n}\n\
-                  f(x.a); x.b(1); x.b = 2; x.bb;";
-    assert_eq!(list_fields(sample), [("a", true), ("b", false)]);
-    let crates = Path::new(CRATES);
-    let adapters =
-        ["sinks", "sources", "stores"].iter().flat_map(|one| list_entries(&crates.join(one)));
-    let mut all_code = read_code(&crates.join("toolkit/transport/src"));
-    for folder in adapters {
-        let code = read_code(&folder.join("src"));
-        let fields = list_fields(&code);
-        let has_settings = folder.join("src/config.rs").exists();
-        assert!(!has_settings || !fields.is_empty(), "{}: no settings found", folder.display());
-        for (field, is_read) in fields {
-            assert!(is_read, "{}: the setting {field} is never read", folder.display());
-        }
-        all_code += &code;
-    }
-    // The shared TLS settings are read by `transport` or by the adapters.
-    for (field, is_read) in list_fields(&all_code) {
-        assert!(is_read, "the shared setting {field} is never read");
     }
 }

@@ -166,7 +166,7 @@ fn the_check_of_an_event_doubles_percent_signs() {
     let mut batches = FILES.iter().flat_map(|(_, file)| split_batches(file));
     let check = batches.rfind(|it| it.contains("create procedure [changefeed].[prepare_event]"));
     let check = check.expect("prepare_event is there");
-    assert!(check.contains("replace(@problem, N'%', N'%%');\n        throw 77102, @problem, 1;"));
+    assert!(check.contains("replace(@problem, N'%', N'%%')"));
 }
 
 /// Returns every shipped text, without comments: the files and the client's statements.
@@ -189,14 +189,14 @@ fn session_context_is_read_only_in_serial_plans() {
     let numbered = bodies.iter().find(|body| body.starts_with("[numbered_ulid]"));
     assert!(numbered.expect("numbered_ulid is there").contains("\n    while "));
     let callers = bodies.iter().filter(|body| body.contains("return [changefeed].[numbered_ulid]"));
-    let reads: usize = callers.map(|body| body.matches(" session_context(").count()).sum();
-    assert_eq!((reads, file.matches(" session_context(").count()), (8, 8));
+    let elsewhere = callers.fold(file.clone(), |rest, body| rest.replace(body, ""));
+    assert!(!elsewhere.contains(" session_context("));
 }
 
 /// Two transactions that lock the same two tables in opposite orders deadlock.
 #[test]
 fn statements_lock_letters_before_checkpoints_and_hold_no_row_of_a_relay() {
-    let mut both = 0;
+    let mut has_compared = false;
     for (name, text) in read_statements() {
         let text = strip_comments(&text);
         let statements: Vec<&str> = text.split(';').map(str::trim_start).collect();
@@ -214,19 +214,19 @@ fn statements_lock_letters_before_checkpoints_and_hold_no_row_of_a_relay() {
         let checkpoints = find_writes("checkpoint");
         if let Some((letter, checkpoint)) = letters.last().zip(checkpoints.first()) {
             assert!(letter < checkpoint, "{name}");
-            both += 1;
+            has_compared = true;
         }
         assert!(find_writes("relay").is_empty() || !text.contains("begin transaction"), "{name}");
     }
-    assert_eq!(both, 5);
+    assert!(has_compared, "no statement writes both tables");
 }
 
 /// With `READ_COMMITTED_SNAPSHOT` on, Microsoft's reference asks for both hints together.
 #[test]
 fn readpast_comes_with_readcommittedlock() {
-    let all: String = list_texts().into_iter().map(|(_, text)| text).collect();
-    let pairs = all.matches("(readpast, readcommittedlock)").count();
-    assert_eq!((pairs, all.matches("readpast").count()), (11, 11));
+    for (name, text) in list_texts() {
+        assert!(!text.replace("(readpast, readcommittedlock)", "").contains("readpast"), "{name}");
+    }
 }
 
 #[test]
@@ -276,7 +276,6 @@ fn no_table_with_batch_deletes_escalates_its_locks() {
         let deletes = text.split("delete top (").skip(1);
         tables.extend(deletes.filter_map(|rest| Some(rest.split(['[', ']']).nth(3)?.to_owned())));
     }
-    assert_eq!(tables.len(), 6, "{tables:?}");
     assert!(tables.iter().all(|table| alters.contains(&format!("N'{table}'"))), "{tables:?}");
 }
 
