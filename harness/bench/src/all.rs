@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::figure::{Figure, Options, Size};
 
-const BENCHMARKS: [&str; 13] = [
+const BENCHMARKS: [&str; 11] = [
     "end-to-end",
     "sinks",
     "servicebus",
@@ -22,9 +22,7 @@ const BENCHMARKS: [&str; 13] = [
     "mysql",
     "routing",
     "latency",
-    "relay",
     "cosmos",
-    "serve",
     "fleet",
 ];
 const RESULTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/results");

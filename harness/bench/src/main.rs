@@ -15,9 +15,7 @@ mod machine;
 mod mysql;
 mod postgres;
 mod receiver;
-mod relay;
 mod routing;
-mod serve;
 mod servicebus;
 mod sinks;
 mod wal;
@@ -36,11 +34,11 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// Measures Postrider on this machine.
 ///
 /// Examples:
-///   cargo xtask bench relay            a table
-///   cargo xtask bench relay --json     a JSON line for each figure
-///   cargo xtask bench relay --check    exit 1 when a goal is missed
+///   cargo xtask bench sinks            a table
+///   cargo xtask bench sinks --json     a JSON line for each figure
+///   cargo xtask bench sinks --check    exit 1 when a goal is missed
 ///   cargo xtask bench postgres-feed --figure drain
-///   cargo xtask bench relay --against main    pairs of runs with another revision
+///   cargo xtask bench sinks --against main    pairs of runs with another revision
 ///   cargo xtask bench all --quick      every figure, against the last release
 ///   cargo xtask bench build            what a cold build costs; --rev REV for another revision
 #[derive(Parser)]
@@ -56,8 +54,6 @@ struct Cli {
 enum Bench {
     /// Every benchmark, compared with the last release's results in harness/bench/results.
     All(all::Args),
-    /// The engine, SQLite to JSON lines, memory, keys, the cost of appending, a poisoned key.
-    Relay,
     /// PostgreSQL, on a server that the benchmark starts: draining, idling, the cost to writers,
     /// long transactions, pruning.
     PostgresFeed(postgres::Args),
@@ -89,28 +85,9 @@ enum Bench {
     /// PostgreSQL's write-ahead log into NATS JetStream and Kafka, against Debezium and mq-bridge:
     /// draining, latency, lost events, instructions and allocations. Also its feed into a webhook.
     EndToEnd(end_to_end::Args),
-    /// The feed over HTTP, from PostgreSQL: draining against COPY, latency, what waiting readers
-    /// cost, and a flood of connections.
-    Serve,
     /// The real binary on 500 PostgreSQL databases. Its figures: "first start", "idle fleet and
     /// sizing", "idle processes", "wake", "active" and "bad member".
     Fleet(fleet::Args),
-    /// Part of `serve`: the server in a process of its own.
-    #[command(hide = true)]
-    FeedServer {
-        /// The database.
-        url: String,
-    },
-    /// Part of `relay`: drains a database and prints its own peak memory.
-    #[command(hide = true)]
-    Drain {
-        /// The database.
-        database: std::path::PathBuf,
-        /// The file to write.
-        file: std::path::PathBuf,
-        /// How many events it holds.
-        events: u64,
-    },
     /// Part of `mysql` and `routing`: a relay in a process of its own.
     #[command(hide = true)]
     StoreDrain(drain_process::Args),
@@ -136,7 +113,6 @@ fn main() -> Result<ExitCode> {
     let succeed = |()| ExitCode::SUCCESS;
     match bench {
         Bench::All(args) => all::run(&options, &args),
-        Bench::Relay => measure("relay", &|report| relay::run(report, runs, smoke)),
         Bench::PostgresFeed(args) => {
             measure("postgres-feed", &|report| postgres::run(report, &args, runs, smoke))
         }
@@ -155,15 +131,10 @@ fn main() -> Result<ExitCode> {
         Bench::EndToEnd(args) => {
             measure("end-to-end", &|report| end_to_end::run(report, &args, runs, smoke))
         }
-        Bench::Serve => measure("serve", &|report| serve::run(report, runs, smoke)),
         Bench::Fleet(args) => measure("fleet", &|report| fleet::run(report, &args, runs)),
-        Bench::FeedServer { url } => serve::serve_until_input_ends(&url).map(succeed),
         Bench::StoreDrain(args) => drain_process::drain_and_report(&args).map(succeed),
         Bench::WalDrain(args) => wal::drain_and_report(&args).map(succeed),
         Bench::ChangesRelay(args) => changes::run_relay(&args).map(succeed),
         Bench::RelayProcess(args) => end_to_end::relay_until_input_ends(&args).map(succeed),
-        Bench::Drain { database, file, events } => {
-            relay::drain_and_report(&database, &file, events).map(succeed)
-        }
     }
 }

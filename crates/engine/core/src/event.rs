@@ -388,9 +388,9 @@ impl Event {
     /// The memory that the relay needs for each record in flight, in addition to its content.
     ///
     /// The data structures take about 600 bytes. But resident memory grows by 1.9 kB for each
-    /// record, because one thread allocates the record and another thread frees it (`cargo xtask
-    /// bench relay`, SQLite to JSON lines, 200-byte payloads). The constant is that measurement,
-    /// rounded up to a power of two.
+    /// record, because one thread allocates the record and another thread frees it (measured from
+    /// SQLite to JSON lines, with 200-byte payloads). The constant is that measurement, rounded up
+    /// to a power of two.
     pub const OVERHEAD_BYTES: usize = 2_048;
 }
 
