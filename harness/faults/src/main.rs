@@ -414,10 +414,18 @@ fn run_schedules(args: &ScheduleArgs) -> Result<ExitCode> {
         jobs,
         json,
     };
-    let plans = usual.chain(controlled).map(to_plan);
+    let (fleets, plans): (Vec<_>, Vec<_>) = usual
+        .chain(controlled)
+        .map(to_plan)
+        .partition(|plan| args.smoke && plan.source == sources::FLEET);
     // A short run has one schedule, so the runs themselves take turns at the jobs.
     let at_once = if args.short { jobs } else { 1 };
-    let mut code = run_plan::run_all(&Vec::from_iter(plans), at_once, &binary);
+    let mut code = run_plan::run_all(&plans, at_once, &binary);
+    // A fleet's relays would lose their leases beside other schedules, so each runs alone.
+    let fleets = Vec::from_iter(fleets.into_iter().map(|plan| RunPlan { jobs: 1, ..plan }));
+    if run_plan::run_all(&fleets, 1, &binary) != ExitCode::SUCCESS {
+        code = ExitCode::FAILURE;
+    }
     if args.smoke {
         let schedules = if args.short { SHORT_SMOKE_OF_ORDINARY } else { SMOKE_OF_ORDINARY };
         let plan = ordinary::Plan { schedules, seed, from: 0, jobs, postrider: None };
@@ -493,10 +501,6 @@ fn list_smoke_runs() -> Vec<(SourceKind, SinkKind, Vec<u64>)> {
 fn list_short_runs() -> Vec<(SourceKind, SinkKind, Vec<u64>)> {
     let mut runs: Vec<(SourceKind, SinkKind, Vec<u64>)> = Vec::new();
     for (source, sink, indices) in list_smoke_runs() {
-        // A fleet takes too long for the short run.
-        if source == sources::FLEET {
-            continue;
-        }
         if runs.iter().all(|run| run.0 != source) || runs.iter().all(|run| run.1 != sink) {
             runs.push((source, sink, indices.into_iter().take(1).collect()));
         }

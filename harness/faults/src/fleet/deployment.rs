@@ -12,7 +12,7 @@ use postrider_store_postgres::{PostgresConfig, PostgresStore};
 use rustix::process::Signal;
 
 use super::list::{List, Mistake};
-use super::plan::{CONTROL, LEASE_TTL, MEMBERS, NEWCOMERS, Plan, RELAYS, Step};
+use super::plan::{CONTROL, LEASE_TTL, NEWCOMERS, Plan, RELAYS, Step};
 use crate::destination::Destination;
 use crate::play::SETTLE_WITHIN;
 use crate::proxies::Proxies;
@@ -73,7 +73,7 @@ impl<'a> Deployment<'a> {
         }
         let source = RelaySource { settings: settings.collect(), from: "" };
         let setup = Setup::new(binary, folder, source, targets, LEASE_TTL);
-        let list = List { listed: (0..MEMBERS - NEWCOMERS).collect(), mistakes: Vec::new() };
+        let list = List { listed: (0..plan.members - NEWCOMERS).collect(), mistakes: Vec::new() };
         let (relays, stopping, starts) = Default::default();
         let mut new = Self { relays, stopping, starts, proxies, servers, list, setup, plan };
         (0..CONTROL).try_for_each(|server| new.create_members(server))?;
@@ -95,7 +95,7 @@ impl<'a> Deployment<'a> {
                 session.query(&sql).map(drop)
             })
         };
-        copy(MEMBERS - NEWCOMERS..MEMBERS)?;
+        copy(self.plan.members - NEWCOMERS..self.plan.members)?;
         let url = self.servers[server].url(USER, FIRST_DATABASE);
         let mut single = self.setup.clone();
         single.source.settings = vec![format!("{SOURCE_SETTINGS}url = '{url}'\n")];
@@ -104,7 +104,7 @@ impl<'a> Deployment<'a> {
         let sql = "SELECT count(position) FROM postrider.checkpoint";
         self.wait_for("the template has checkpoints", move || Ok(template.query(sql)? == [2]))?;
         relay.stop(STOP_WITHIN)?;
-        copy(0..MEMBERS - NEWCOMERS)
+        copy(0..self.plan.members - NEWCOMERS)
     }
 
     pub(super) fn start(&mut self) -> Result<()> {
@@ -221,7 +221,7 @@ impl<'a> Deployment<'a> {
     fn write_list(&self) -> Result<()> {
         let rows = self.list.list_rows();
         if !self.plan.has_query {
-            return (0..MEMBERS).try_for_each(|member| self.write_file(member, &rows));
+            return (0..self.plan.members).try_for_each(|member| self.write_file(member, &rows));
         }
         if self.servers[CONTROL].pid().is_some() {
             let inserts = rows.iter().map(|(n, database)| {

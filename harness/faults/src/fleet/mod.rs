@@ -1,4 +1,4 @@
-//! `--source fleet`: three relays serve 40 members on two servers, which sleep and wake.
+//! `--source fleet`: three relays serve up to 40 members on two servers, which sleep and wake.
 //!
 //! Invariant: after the faults nobody touches a member's database until its confirmed events have
 //! arrived, so the harness can't make up for a lost wake-up.
@@ -18,8 +18,8 @@ use postrider_relay::SystemClock;
 
 use self::deployment::Deployment;
 use self::list::Mistake;
-pub(crate) use self::plan::THEMES;
-use self::plan::{MEMBERS, Plan, Step};
+use self::plan::{Plan, Step};
+pub(crate) use self::plan::{SMALL_THEME, THEMES};
 use self::writer::Writer;
 use crate::deliveries::Delivery;
 use crate::destination::Destination;
@@ -39,7 +39,7 @@ pub(crate) fn run_schedule(
     let receiver = context.sink.start(schedule, folder.path())?;
     let mut deployment = Deployment::create(&plan, context.binary, folder.path(), &*receiver)?;
     let create_writer = |n| Writer::new(n, deployment.locate(n), create_rng(seed, index, n));
-    let mut writers = Vec::from_iter((0..MEMBERS).map(create_writer));
+    let mut writers = Vec::from_iter((0..plan.members).map(create_writer));
     let mut history = String::new();
     let acted = write_under_faults(&mut deployment, &plan, &mut writers, &mut history)
         .and_then(|()| correct_after_reports(&mut deployment, &mut writers))

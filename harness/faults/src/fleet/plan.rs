@@ -14,7 +14,9 @@ use rand::rngs::StdRng;
 use super::list::Mistake;
 use crate::schedule::{Side, WireFault, create_rng};
 
-pub(super) const MEMBERS: usize = 40;
+const MEMBERS: usize = 40;
+/// The fewest members among which each fault and each mistake finds a subject of its own.
+const FEW_MEMBERS: usize = 2 * 7 + NEWCOMERS;
 pub(super) const RELAYS: usize = 3;
 /// The members are spread over the servers before this one, which has the control database.
 pub(super) const CONTROL: usize = 2;
@@ -24,8 +26,10 @@ pub(super) const NEWCOMERS: usize = 4;
 pub(super) const LEASE_TTL: Duration = Duration::from_secs(5);
 /// Long enough for a member to sleep and wake several times.
 pub(super) const WRITING_MS: u64 = 18_000;
-/// Two kinds of list, two versions, and few connections in every third schedule.
-pub(crate) const THEMES: u64 = 12;
+/// Two kinds of list, two versions, few connections in every third schedule, and a small fleet.
+pub(crate) const THEMES: u64 = 13;
+/// The theme with few members, which is cheap enough for every change.
+pub(crate) const SMALL_THEME: u64 = 12;
 
 const SHORT_MS: Range<u64> = 200..3_000;
 const PAST_LEASE_MS: Range<u64> = 5_500..8_000;
@@ -50,6 +54,7 @@ pub(super) enum Step {
 
 #[derive(Debug)]
 pub(super) struct Plan {
+    pub members: usize,
     pub version: Version,
     /// Whether a query lists the members, instead of a folder.
     pub has_query: bool,
@@ -63,19 +68,21 @@ pub(super) struct Plan {
 impl Plan {
     pub(super) fn derive(seed: u64, index: u64) -> Self {
         let mut rng = create_rng(seed, index, "fleet");
-        let faults = pick_faults(&mut rng);
+        let members = if index % THEMES == SMALL_THEME { FEW_MEMBERS } else { MEMBERS };
+        let faults = pick_faults(&mut rng, members);
         let mut steps = Vec::new();
         for (begin, end, length) in &faults {
             let length = rng.random_range(length.clone());
             let at = rng.random_range(0..WRITING_MS - length);
             steps.extend([(at, *begin), (at + length, *end)]);
         }
-        for member in MEMBERS - NEWCOMERS..MEMBERS {
+        for member in members - NEWCOMERS..members {
             steps.push((rng.random_range(0..WRITING_MS), Step::AddMember(member)));
         }
-        let mistakes = pick_mistakes(&mut rng, &mut steps);
+        let mistakes = pick_mistakes(&mut rng, members, &mut steps);
         steps.sort_by_key(|(at, _)| *at);
         Self {
+            members,
             version: if index % 4 < 2 { Version::V15 } else { Version::V18 },
             has_query: index % 2 == 1,
             has_few_connections: index % 3 == 2,
@@ -86,7 +93,7 @@ impl Plan {
 }
 
 /// Returns each fault with its end and its possible lengths. No two have the same subject.
-fn pick_faults(rng: &mut StdRng) -> Vec<(Step, Step, Range<u64>)> {
+fn pick_faults(rng: &mut StdRng, members: usize) -> Vec<(Step, Step, Range<u64>)> {
     let server = rng.random_range(0..CONTROL);
     let mut faults = vec![
         (Step::KillRelay(0), Step::StartRelay(0), SHORT_MS.start..PAST_LEASE_MS.end),
@@ -105,16 +112,20 @@ fn pick_faults(rng: &mut StdRng) -> Vec<(Step, Step, Range<u64>)> {
         let how = if rng.random_bool(0.5) { WireFault::Freeze } else { WireFault::BlackHole };
         (Step::CutOffControl(side, how), Step::ReconnectControl(side, how), PAST_LEASE_MS)
     });
-    for member in (rng.random_range(0..3)..MEMBERS - NEWCOMERS).step_by(7) {
+    for member in (rng.random_range(0..3)..members - NEWCOMERS).step_by(7) {
         faults.push((Step::RemoveMember(member), Step::AddMember(member), 1_000..4_000));
     }
     faults
 }
 
 /// Adds the steps of the mistakes, for members that no other fault removes. Returns their number.
-fn pick_mistakes(rng: &mut StdRng, steps: &mut Vec<(u64, Step)>) -> usize {
-    let [from, to, first, second, null] = [(3, 0..2), (4, 0..4), (5, 0..4), (6, 0..4), (3, 2..4)]
-        .map(|(offset, rows)| offset + 7 * rng.random_range::<usize, _>(rows));
+fn pick_mistakes(rng: &mut StdRng, members: usize, steps: &mut Vec<(u64, Step)>) -> usize {
+    // The members stand in rows of seven, and `pick_faults` takes from the first three columns.
+    let half = (members - NEWCOMERS) / 7 / 2;
+    let all = 2 * half;
+    let [from, to, first, second, null] =
+        [(3, 0..half), (4, 0..all), (5, 0..all), (6, 0..all), (3, half..all)]
+            .map(|(offset, rows)| offset + 7 * rng.random_range::<usize, _>(rows));
     let copied_at = rng.random_range(0..WRITING_MS / 2);
     // While the original is away, only the outbox itself knows that the copy is not its owner.
     let away_at = copied_at + rng.random_range(0..3_000);

@@ -20,8 +20,8 @@ impl Source for Fleet {
         SourceProfile {
             sinks: &[webhook::KIND],
             can_be_controlled: false,
-            // A folder on PostgreSQL 15, and a query on 18 with few connections.
-            smoke: Some(&[0, 11]),
+            // A small fleet, a folder on PostgreSQL 15, and a query on 18 with few connections.
+            smoke: Some(&[fleet::SMALL_THEME, 0, 11]),
             ..SourceProfile::new("fleet", about, fleet::THEMES)
         }
     }

@@ -143,6 +143,16 @@ async fn send_load(sink: &Kafka, batches: &AtomicUsize, stop: &AtomicBool) -> Ve
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn leaders_are_moved_stopped_and_killed_under_load() {
+    end_leaders_under_load(&[Cluster::kill, Cluster::stop, Cluster::kill]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_is_killed_under_load() {
+    end_leaders_under_load(&[Cluster::kill]).await;
+}
+
+/// Makes one node after another the leader, and ends it in the given way.
+async fn end_leaders_under_load(ends: &[StopFn]) {
     let (mut cluster, broker) = launch(Options { nodes: 3, ..Options::default() }).await;
     make_topic(&broker, "plain", 1, &[]);
     let all: Vec<String> = cluster.addresses().iter().map(ToString::to_string).collect();
@@ -161,9 +171,7 @@ async fn leaders_are_moved_stopped_and_killed_under_load() {
         }
     };
     let disturb = || {
-        for (node, end) in
-            [Cluster::kill as StopFn, Cluster::stop, Cluster::kill].iter().enumerate()
-        {
+        for (node, end) in ends.iter().enumerate() {
             await_progress();
             for topic in [TOPIC, NOTES, "plain"] {
                 let nodes = [node, (node + 1) % 3, (node + 2) % 3];
