@@ -99,6 +99,11 @@ impl Progress {
     }
 
     fn show(&mut self, line: &str) {
+        // Whoever watches can turn to a failed test of nextest long before the others have ended.
+        if line.trim_start().starts_with("FAIL [") {
+            self.clear();
+            eprintln!("{line}");
+        }
         if !line.trim().is_empty() {
             line.trim().clone_into(&mut self.last);
         }

@@ -11,6 +11,7 @@ mod connect;
 mod contacts;
 pub(crate) mod excluded;
 pub(crate) mod guest;
+mod junit;
 pub(crate) mod last_release;
 mod mariadb_11;
 mod marks;
@@ -144,6 +145,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     };
     let mut reports = Vec::from_iter(plain.as_deref().map(Report::from_plain));
     reports.extend(run_steps(workspace, &args.choice, &steps, &mut plan)?);
+    if !plan.cases.borrow().is_empty() {
+        print!("\nThe slowest tests:\n{}", junit::format_slowest(plan.cases.take()));
+    }
     if let Some(change) = change {
         let names = STEPS.iter().map(|step| step.name);
         let left_out = names.filter(|name| steps.iter().all(|step| step.name != *name));

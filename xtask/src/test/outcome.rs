@@ -65,7 +65,7 @@ pub(super) fn judge(finished: process::ProcessOutput) -> Outcome {
 fn without_passed(output: &str) -> String {
     let kept = output.lines().filter(|line| {
         let line = line.trim();
-        !(line.starts_with("PASS [") || line.starts_with("test ") && line.ends_with("... ok"))
+        !(line.starts_with("test ") && line.ends_with("... ok"))
     });
     kept.map(|line| format!("{line}\n")).collect()
 }
@@ -87,7 +87,7 @@ mod tests {
 
     #[test]
     fn a_failed_run_shows_its_failures_only() {
-        let output = "    PASS [   0.01s] a b\n    FAIL [   0.01s] a c\ntest x ... ok\npanicked\n";
-        assert_eq!(without_passed(output), "    FAIL [   0.01s] a c\npanicked\n");
+        let output = "test w ... FAILED\ntest x ... ok\npanicked\n";
+        assert_eq!(without_passed(output), "test w ... FAILED\npanicked\n");
     }
 }

@@ -8,14 +8,16 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use super::outcome::{Outcome, run_and_tally};
+use super::junit;
+use super::outcome::Outcome;
+use super::steps::Plan;
 use crate::process;
 use crate::workspace::Workspace;
 
 const PROGRAM: &str = "postrider-sign-in";
 
 /// Builds the program once for each feature, and lets `nextest` try those builds.
-pub(super) fn run(workspace: &Workspace, mut nextest: Command) -> Result<Outcome> {
+pub(super) fn run(workspace: &Workspace, plan: &Plan, mut nextest: Command) -> Result<Outcome> {
     let target = workspace.find_target()?;
     let folder = target.join("sign-in");
     fs::create_dir_all(&folder).context("create the programs' folder")?;
@@ -28,12 +30,7 @@ pub(super) fn run(workspace: &Workspace, mut nextest: Command) -> Result<Outcome
             .with_context(|| format!("keep the program for {feature}"))?;
     }
     nextest.args(["--run-ignored=all", "-E", &format!("package({PROGRAM})")]);
-    let mut outcome = run_and_tally("sign-in", nextest.env("POSTRIDER_SIGN_IN_PROGRAMS", folder))?;
-    // The other tests are those of the step `test`.
-    if let Outcome::Passed(tally) | Outcome::Failed(tally, _) = &mut outcome {
-        tally.skipped = 0;
-    }
-    Ok(outcome)
+    junit::run(workspace, plan, nextest.env("POSTRIDER_SIGN_IN_PROGRAMS", folder))
 }
 
 /// They come from the library, so that a new one fails the step until the program has it.

@@ -14,7 +14,7 @@ use super::parts::{ALL_SERVERS, Part};
 use super::skips::Skips;
 use super::tally::Tally;
 use super::{
-    azure, blocks, book, clippy, contacts, excluded, guest, last_release, marks, network,
+    azure, blocks, book, clippy, contacts, excluded, guest, junit, last_release, marks, network,
     packagers, platforms, programs, rusqlite, scripts, semver, sign_in, tools,
 };
 use crate::workspace::{WHOLE_WORKSPACE, Workspace};
@@ -47,6 +47,8 @@ pub(super) struct Plan {
     pub is_after_plain: bool,
     /// The tests that the steps have skipped so far.
     pub skips: RefCell<Skips>,
+    /// The tests that nextest has run so far.
+    pub cases: RefCell<Vec<junit::Case>>,
 }
 
 type Run = fn(&Workspace, &Plan) -> Result<Outcome>;
@@ -155,7 +157,7 @@ pub(super) const STEPS: &[Step] = &[
     })
     .of("system", &[Compilers, Cosmos, Need::Bicep]),
     Step::new(Full, "sign-in", "each feature that signs in works alone", |at, plan| {
-        sign_in::run(at, nextest(at, plan))
+        sign_in::run(at, plan, nextest(at, plan))
     })
     .of("system", &[Nextest, Compilers, Tools, Cosmos]),
     Step::new(Full, "rusqlite", "the oldest and the newest rusqlite work", |at, _| {
@@ -316,8 +318,7 @@ fn run_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
     for filter in marks::select_tests(workspace, plan)? {
         command.arg(format!("--filterset=({filter}) & ({narrower})"));
     }
-    let mut outcome = run_and_tally("test", &mut command)?;
-    // nextest also counts the tests that this run does not include, such as those of other parts.
+    let mut outcome = junit::run(workspace, plan, &mut command)?;
     if let Outcome::Passed(tally) | Outcome::Failed(tally, _) = &mut outcome {
         tally.skipped = plan.skips.borrow().count() - skipped_before;
     }
@@ -338,7 +339,7 @@ fn run_upgrades(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
         let mut command = nextest(workspace, plan);
         command.args(["--run-ignored=all", "-E", &filter]);
         command.env("POSTRIDER_OLD_BINARY", binary).env("POSTRIDER_OLD_RELEASE", &release.name);
-        let tally = match run_and_tally("upgrade", &mut command)? {
+        let tally = match junit::run(workspace, plan, &mut command)? {
             Outcome::Passed(tally) => tally,
             Outcome::Failed(tally, output) => {
                 failures.push(format!("from {}:\n{output}", release.name));
@@ -346,7 +347,6 @@ fn run_upgrades(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
             }
             outcome @ Outcome::NotRun(_) => return Ok(outcome),
         };
-        // The skipped tests are those of the step `test`.
         total.passed += tally.passed;
         total.failed += tally.failed;
     }

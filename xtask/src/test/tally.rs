@@ -1,4 +1,4 @@
-//! Counts of tests, read from what the test runners print.
+//! Counts of tests, and how to read them where nextest does not run the tests.
 //!
 //! Invariant: only a test runner's summary line is counted.
 
@@ -14,9 +14,9 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    /// Adds up every closing line of `cargo test` and `cargo nextest` in an output.
+    /// Adds up every closing line of `cargo test`, or of the clients' kit, in an output.
     pub(super) fn from_output(output: &str) -> Self {
-        output.lines().filter_map(|line| parse_libtest(line).or_else(|| parse_nextest(line))).sum()
+        output.lines().filter_map(parse_libtest).sum()
     }
 
     /// Adds a part such as `3 passed`; other parts (`0 measured`) count nothing.
@@ -25,8 +25,8 @@ impl Tally {
         let Some(Ok(count)) = words.next().map(str::parse::<u64>) else { return };
         match words.next().unwrap_or_default().trim() {
             "passed" => self.passed += count,
-            "failed" | "timed out" | "exec failed" => self.failed += count,
-            "skipped" | "ignored" => self.skipped += count,
+            "failed" => self.failed += count,
+            "ignored" => self.skipped += count,
             _ => {}
         }
     }
@@ -34,39 +34,13 @@ impl Tally {
 
 /// `test result: ok. 3 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.1s`
 fn parse_libtest(line: &str) -> Option<Tally> {
-    // nextest shows a failed test's own output, indented: that test is in its summary already.
+    // The kit indents the output of its children, whose tests it has counted already.
     let counts = line.strip_prefix("test result: ")?;
     let mut tally = Tally::default();
     for part in counts.split_once(". ")?.1.split(';') {
         tally.add(part);
     }
     Some(tally)
-}
-
-/// `Summary [ 1.2s] 10 tests run: 8 passed (1 slow, 1 flaky), 1 failed, 1 timed out, 0 skipped`
-fn parse_nextest(line: &str) -> Option<Tally> {
-    let counts = line.trim().strip_prefix("Summary [")?;
-    let counts = counts.split_once("run: ")?.1;
-    let mut tally = Tally::default();
-    for part in without_parentheses(counts).split(',') {
-        tally.add(part);
-    }
-    Some(tally)
-}
-
-fn without_parentheses(text: &str) -> String {
-    let mut depth = 0_u32;
-    let outside = text.chars().filter(|c| {
-        if *c == '(' {
-            depth += 1;
-        }
-        let keep = depth == 0;
-        if *c == ')' {
-            depth = depth.saturating_sub(1);
-        }
-        keep
-    });
-    outside.collect()
 }
 
 impl Sum for Tally {
@@ -94,15 +68,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_runners_are_understood_and_other_lines_count_nothing() {
+    fn the_closing_line_is_read_and_other_lines_count_nothing() {
         let output = "running 4 tests\ntest a ... ok\n\
             test result: FAILED. 3 passed; 1 failed; 2 ignored; 0 measured; 7 filtered out; \
             finished in 0.10s\n\
-            \x20    Summary [   1.234s] 12/20 tests run: 8 passed (1 slow, 1 flaky), 2 failed, \
-            1 timed out, 1 exec failed, 5 skipped\n\
-            \x20    Summary [   0.001s] 1 test run: 1 passed, 0 skipped\n\
             9 passed, 9 failed\n";
-        assert_eq!(Tally::from_output(output), Tally { passed: 12, failed: 5, skipped: 7 });
+        assert_eq!(Tally::from_output(output), Tally { passed: 3, failed: 1, skipped: 2 });
         assert_eq!(Tally::from_output("test result: ok. nonsense"), Tally::default());
         let shown = "    test result: FAILED. 0 passed; 1 failed; 0 ignored; 0 measured;";
         assert_eq!(Tally::from_output(shown), Tally::default());
