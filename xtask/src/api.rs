@@ -1,6 +1,7 @@
 //! The public API of each library: as text in `docs/api/`, and against what releases promised.
 
 mod code;
+mod internal;
 mod promises;
 mod rustdoc;
 mod signature;
@@ -13,7 +14,7 @@ use anyhow::{Context, Result, ensure};
 
 use self::code::Code;
 pub(crate) use self::rustdoc::document;
-use crate::workspace::{Workspace, is_product, read_output};
+use crate::workspace::{Workspace, is_frozen, is_product, read_output};
 
 const FOLDER: &str = "docs/api";
 const REMEDY: &str = "a release promised these lines. Restore them, or keep the former name as a \
@@ -34,6 +35,8 @@ pub(crate) fn run() -> Result<ExitCode> {
         fs::write(workspace.root.join(path), text).with_context(|| format!("write {path}"))?;
     }
     println!("api: wrote {} lists to {FOLDER}", lists.len());
+    let new = check_internal(&workspace)?;
+    ensure!(new.is_empty(), "\n{new}");
     Ok(ExitCode::SUCCESS)
 }
 
@@ -41,6 +44,17 @@ pub(crate) fn run() -> Result<ExitCode> {
 /// rustdoc is an error.
 pub(crate) fn check(workspace: &Workspace) -> Result<String> {
     Ok(compare(&read_lists(workspace)?, &list_items(workspace)?))
+}
+
+/// Returns what the lists of internal crates show beyond the releases, or an empty text.
+pub(crate) fn check_internal(workspace: &Workspace) -> Result<String> {
+    let mut frozen = workspace.read_files()?;
+    frozen.retain(|file| is_frozen(&file.path) && file.path.ends_with("/rust.txt"));
+    let released = frozen.iter().flat_map(|file| file.text.lines()).collect();
+    let listed = list_for_freeze(workspace)?;
+    let new = listed.lines().filter(|line| internal::is_new(line, &released));
+    let new = String::from_iter(new.map(|line| format!("{line}\n")));
+    Ok(if new.is_empty() { new } else { new + internal::REMEDY })
 }
 
 /// Returns the lines of each release's `rust.txt` that the code no longer keeps, or an empty text.

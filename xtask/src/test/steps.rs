@@ -114,8 +114,10 @@ pub(super) const STEPS: &[Step] = &[
     Step::new(Test, "network", "the tests can reach loopback only", |at, _| Ok(network::check(at)))
         .needs(&[Need::Namespace]),
     Step::new(Test, "build", "the programs and the tests", build),
-    Step::new(Test, "api", "no Rust item of a release is gone", |at, _| check_frozen_api(at))
-        .of("releases", &[Compilers]),
+    Step::new(Test, "api", "no released item is gone, and no internal one is new", |at, _| {
+        check_frozen_api(at)
+    })
+    .of("releases", &[Compilers]),
     Step::new(Test, "programs", "the releases' Rust programs compile", |at, _| programs::check(at))
         .of("releases", &[Need::Releases]),
     Step::new(Test, "test", "unit and integration tests", run_tests)
@@ -295,7 +297,7 @@ fn check_frozen_api(workspace: &Workspace) -> Result<Outcome> {
     if let Some(reason) = api::explain_wrong_toolchain(workspace)? {
         return Ok(Outcome::NotRun(reason));
     }
-    let gone = api::check_frozen(workspace)?;
+    let gone = api::check_frozen(workspace)? + &api::check_internal(workspace)?;
     Ok(if gone.is_empty() {
         Outcome::Passed(Tally::default())
     } else {

@@ -1,6 +1,9 @@
 //! Settings that are declared once: for Rust callers, for `postrider.toml`, for its JSON Schema and
 //! for its reference page.
 //!
+//! **This crate is internal.** Depend on `postrider` or `postrider-app` instead. What earlier
+//! releases offered here keeps working, but hidden items may change in any release.
+//!
 //! Invariant: a setting has the same default and the same range in Rust and in the file.
 
 // The code that `#[derive(Settings)]` generates refers to `::postrider_settings`, so that name must
