@@ -106,19 +106,20 @@ impl Workspace {
         Ok(files)
     }
 
-    /// Every text file, its path relative to the root, with `/`.
+    /// Returns the path of every file, relative to the root, with `/`.
+    pub(crate) fn list_paths(&self) -> Result<Vec<String>> {
+        let arguments = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"];
+        let list = read_output(Command::new("git").current_dir(&self.root).args(arguments))?;
+        Ok(list.split_terminator('\0').map(str::to_owned).collect())
+    }
+
+    /// Reads every text file.
     pub(crate) fn read_files(&self) -> Result<Vec<TextFile>> {
-        let list = read_output(Command::new("git").current_dir(&self.root).args([
-            "ls-files",
-            "--cached",
-            "--others",
-            "--exclude-standard",
-        ]))?;
         let mut files = Vec::new();
-        for path in list.lines() {
+        for path in self.list_paths()? {
             // A file that is deleted and not yet committed is listed too; binary ones don't read.
-            if let Ok(text) = std::fs::read_to_string(self.root.join(path)) {
-                files.push(TextFile { path: path.to_owned(), text });
+            if let Ok(text) = std::fs::read_to_string(self.root.join(&path)) {
+                files.push(TextFile { path, text });
             }
         }
         Ok(files)

@@ -11,7 +11,7 @@ use crate::process;
 use crate::workspace::Workspace;
 
 /// Where `.config/nextest.toml` puts the file. It does not move with cargo's target folder.
-const FILE: &str = "target/nextest/default/junit.xml";
+const FILE: &str = "target/nextest/loss/junit.xml";
 const SLOWEST: usize = 20;
 
 /// A test that has run.
@@ -27,7 +27,9 @@ pub(super) fn run(workspace: &Workspace, plan: &Plan, command: &mut Command) -> 
     if file.exists() {
         std::fs::remove_file(&file).context("remove the last run's JUnit file")?;
     }
-    let finished = process::run("nextest", command.arg("--profile=default"))?;
+    // The profile narrows nothing by itself here. It only lets a filter name its tests.
+    let finished =
+        process::run("nextest", command.args(["--profile=loss", "--ignore-default-filter"]))?;
     // A failed build leaves no file.
     let Ok(text) = std::fs::read_to_string(&file) else {
         let output = format!("{}nextest did not write {FILE}\n", finished.output);

@@ -6,6 +6,7 @@
 pub(crate) mod azure;
 mod blocks;
 pub(crate) mod book;
+mod change;
 mod clippy;
 mod connect;
 mod contacts;
@@ -20,10 +21,11 @@ mod network;
 mod outcome;
 pub(crate) mod packagers;
 mod parts;
+mod passes;
 mod platforms;
 mod programs;
-mod quick;
 mod rusqlite;
+mod scope;
 mod scripts;
 mod sdks;
 mod semver;
@@ -44,11 +46,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use clap::builder::PossibleValuesParser;
 
+use self::change::Change;
 pub(crate) use self::needs::install_all;
 use self::needs::{Need, Unmet};
 use self::outcome::Outcome;
 use self::parts::{PARTS, Part};
-use self::quick::Change;
+use self::passes::Passes;
+use self::scope::Scope;
 use self::skips::Skips;
 use self::steps::{Plan, STEPS, Step, Tier};
 use self::tally::Tally;
@@ -89,12 +93,19 @@ pub(crate) struct Args {
     #[command(flatten)]
     choice: Choice,
     /// Run everything: also the lints, the slow tests, the packages and the benchmarks' smoke run.
-    #[arg(long, conflicts_with = "quick")]
+    #[arg(long, group = "scope")]
     full: bool,
     /// Check the change at hand: format, lints, house rules, all unit tests, and the integration
-    /// tests of the crates that changed.
-    #[arg(long, conflicts_with = "only")]
+    /// tests of every crate that depends on the change.
+    #[arg(long, group = "scope", conflicts_with = "only")]
     quick: bool,
+    /// Run only the tests of loss and order.
+    #[arg(long, group = "scope")]
+    loss: bool,
+    /// Run the lints too, and skip what has passed with the same inputs in this target folder. The
+    /// tests of loss and order always run.
+    #[arg(long, group = "scope", conflicts_with = "parts")]
+    changed: bool,
     /// The revision that --quick compares the work tree with.
     #[arg(long, value_name = "REV", default_value = "HEAD", requires = "quick")]
     since: String,
@@ -124,12 +135,20 @@ struct Report {
 /// `cargo xtask test`.
 pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let workspace = Workspace::locate()?;
-    let change = args.quick.then(|| Change::find(&workspace, &args.since)).transpose()?;
+    let scope = match args {
+        Args { quick: true, .. } => Scope::Quick(Change::find(&workspace, &args.since)?),
+        Args { loss: true, .. } => Scope::Loss,
+        Args { changed: true, .. } => Scope::Changed,
+        _ => Scope::All,
+    };
     let is_chosen = |name: &str| args.parts.is_empty() || args.parts.iter().any(|one| one == name);
-    let steps = args.choice.select(|step| match (&change, step.tier) {
-        (Some(_), _) => quick::STEPS.contains(&step.name),
-        (None, Tier::Lint) => args.full && args.parts.is_empty(),
-        (None, tier) => (args.full || tier == Tier::Test) && step.part.is_none_or(is_chosen),
+    let steps = args.choice.select(|step| {
+        let is_in_tier = match step.tier {
+            Tier::Test => true,
+            Tier::Lint => args.changed || (args.full && args.parts.is_empty()),
+            Tier::Full => args.full,
+        };
+        scope.has_step(step.name).unwrap_or(is_in_tier) && step.part.is_none_or(is_chosen)
     });
     // A step that --only names brings its part along.
     let has_step = |part: &Part| steps.iter().any(|step| step.part == Some(part.name));
@@ -138,21 +157,22 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let mut plan = Plan {
         is_after_plain: plain.is_some(),
         is_full: args.full,
-        filter: change.as_ref().map(Change::to_filter),
         times: args.times.get(),
         parts: PARTS.iter().filter(|part| is_chosen(part.name) || has_step(part)).collect(),
         ..Plan::default()
     };
     let mut reports = Vec::from_iter(plain.as_deref().map(Report::from_plain));
-    reports.extend(run_steps(workspace, &args.choice, &steps, &mut plan)?);
+    reports.extend(run_steps(workspace, &args.choice, &steps, &scope, &mut plan)?);
     if !plan.cases.borrow().is_empty() {
         print!("\nThe slowest tests:\n{}", junit::format_slowest(plan.cases.take()));
     }
-    if let Some(change) = change {
+    if let Some(filter) = &plan.filter {
+        println!("\nThe step `test` ran only: {}", filter.replace(scope::LOSS, "loss and order"));
+    }
+    if args.quick {
         let names = STEPS.iter().map(|step| step.name);
         let left_out = names.filter(|name| steps.iter().all(|step| step.name != *name));
         println!("\n--quick left out the steps {}", Vec::from_iter(left_out).join(", "));
-        println!("--quick left out {}", change.describe_omissions());
     } else if !args.full && args.choice.only.is_empty() {
         println!("\n`cargo xtask test --full` also runs the slow tests, and the other versions");
     }
@@ -163,7 +183,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
 pub(crate) fn lint(choice: &Choice) -> Result<ExitCode> {
     let steps = choice.select(|step| step.tier == Tier::Lint);
     let mut plan = Plan { times: 1, ..Plan::default() };
-    let reports = run_steps(Workspace::locate()?, choice, &steps, &mut plan)?;
+    let reports = run_steps(Workspace::locate()?, choice, &steps, &Scope::All, &mut plan)?;
     Ok(print_summary(&reports, plan.skips.take()))
 }
 
@@ -209,6 +229,7 @@ fn run_steps(
     mut workspace: Workspace,
     choice: &Choice,
     steps: &[&Step],
+    scope: &Scope,
     plan: &mut Plan,
 ) -> Result<Vec<Report>> {
     let needs = list_needs(steps, plan);
@@ -229,6 +250,9 @@ fn run_steps(
     });
     plan.packages = parts::select_packages(&workspace, &plan.parts)?;
     plan.available = needs.into_iter().filter(|need| !unmet.contains_key(need)).collect();
+    let passes = matches!(scope, Scope::Changed).then(|| Passes::open(&workspace, &unmet));
+    let passes = passes.transpose()?;
+    plan.filter = scope.to_filter(&workspace, passes.as_ref())?;
     // Started for the first step that needs them; they end before the summary.
     let mut servers = None;
     for step in steps {
@@ -244,7 +268,10 @@ fn run_steps(
                 if step.repeats {
                     start(&mut servers, &mut workspace, plan)?;
                 }
-                (step.run)(&workspace, plan)
+                match &passes {
+                    Some(passes) => scope::run_if_changed(&workspace, plan, step, passes),
+                    None => (step.run)(&workspace, plan),
+                }
             }));
         }
     }
@@ -296,7 +323,9 @@ impl Report {
         } else {
             Outcome::Failed(tally, String::new())
         };
-        Self { name: "cargo test", outcome, took: Duration::ZERO }
+        // `.ci/run` adds this line.
+        let seconds = output.lines().find_map(|line| line.strip_prefix("seconds: ")?.parse().ok());
+        Self { name: "cargo test", outcome, took: Duration::from_secs(seconds.unwrap_or(0)) }
     }
 
     fn format_line(&self) -> String {
@@ -328,6 +357,8 @@ fn print_summary(reports: &[Report], skips: Skips) -> ExitCode {
     for report in reports {
         println!("{}", report.format_line());
     }
+    let took: Duration = reports.iter().map(|report| report.took).sum();
+    println!("{:<19} {:>7.1} s", "all steps", took.as_secs_f64());
     for report in reports {
         if let Outcome::NotRun(reason) = &report.outcome {
             println!("{} was not run: {reason}", report.name);

@@ -8,6 +8,7 @@ use anyhow::Result;
 use postrider_servers::{cosmos, mysql};
 
 use self::Tier::{Full, Lint, Test};
+use super::change::Files::{self, Clients, Pages, RelayCrates, RustAndSql, RustTests};
 use super::needs::Need::{self, Compilers, Cosmos, Mysql, Nextest, Postgres, Python, Tools};
 use super::outcome::{Outcome, build_packages, build_test_binaries, judge, run_and_tally};
 use super::parts::{ALL_SERVERS, Part};
@@ -66,12 +67,14 @@ pub(super) struct Step {
     pub needs: &'static [Need],
     /// Whether it gets the servers that tests share, and `--times` repeats it.
     pub repeats: bool,
+    /// With `--changed`, it is skipped if only such files have changed. `None` lets it always run.
+    pub ignored: Option<&'static [Files]>,
     pub run: Run,
 }
 
 impl Step {
     const fn new(tier: Tier, name: &'static str, what: &'static str, run: Run) -> Self {
-        Self { tier, name, what, part: None, needs: &[], repeats: false, run }
+        Self { tier, name, what, part: None, needs: &[], repeats: false, ignored: None, run }
     }
 
     const fn needs(self, needs: &'static [Need]) -> Self {
@@ -80,6 +83,10 @@ impl Step {
 
     const fn of(self, part: &'static str, needs: &'static [Need]) -> Self {
         Self { part: Some(part), needs, ..self }
+    }
+
+    const fn ignores(self, files: &'static [Files]) -> Self {
+        Self { ignored: Some(files), ..self }
     }
 
     const fn with_servers(self) -> Self {
@@ -102,24 +109,30 @@ pub(super) const STEPS: &[Step] = &[
     })
     .needs(&[Need::CosmosCrates]),
     Step::new(Lint, "linters", "the linter and the type checker of each client", lint_clients)
-        .needs(&[Need::Clients]),
+        .needs(&[Need::Clients])
+        .ignores(&[Pages, RelayCrates]),
     Step::new(Lint, "scripts", "the linters of all other scripts", |at, _| scripts::lint(at))
-        .needs(&[Need::Clients, Need::Shellcheck]),
+        .needs(&[Need::Clients, Need::Shellcheck])
+        .ignores(&[Pages, RustAndSql]),
     Step::new(Lint, "deny", "licences, banned crates, sources", |at, _| deny(at))
-        .needs(&[Need::CosmosCrates, Need::Deny]),
+        .needs(&[Need::CosmosCrates, Need::Deny])
+        .ignores(&[Pages, Clients, RustAndSql]),
     Step::new(Lint, "doc", "rustdoc has no warnings, and docs/api is current", |at, _| {
         build_documentation(at)
     })
-    .needs(&[Compilers]),
+    .needs(&[Compilers])
+    .ignores(&[Clients, RustTests]),
     Step::new(Test, "network", "the tests can reach loopback only", |at, _| Ok(network::check(at)))
         .needs(&[Need::Namespace]),
     Step::new(Test, "build", "the programs and the tests", build),
     Step::new(Test, "api", "no released item is gone, and no internal one is new", |at, _| {
         check_frozen_api(at)
     })
-    .of("releases", &[Compilers]),
+    .of("releases", &[Compilers])
+    .ignores(&[Pages, Clients, RustTests]),
     Step::new(Test, "programs", "the releases' Rust programs compile", |at, _| programs::check(at))
-        .of("releases", &[Need::Releases]),
+        .of("releases", &[Need::Releases])
+        .ignores(&[Pages, Clients, RustTests]),
     Step::new(Test, "test", "unit and integration tests", run_tests)
         .needs(&[Nextest])
         .with_servers(),
@@ -131,15 +144,18 @@ pub(super) const STEPS: &[Step] = &[
     Step::new(Test, "sqlserver", "the store on the SQL Server that is named", run_sqlserver_tests)
         .of("sqlserver", &[]),
     Step::new(Test, "doctest", "the examples in the documentation", |at, _| run_doctests(at))
-        .of("system", &[Compilers]),
+        .of("system", &[Compilers])
+        .ignores(&[Clients, RustTests]),
     Step::new(Test, "blocks", "the shell commands and the SQL in the pages", |at, _| {
         blocks::run(at)
     })
     .of("system", &[Compilers, Tools, Python, Postgres])
-    .with_servers(),
+    .with_servers()
+    .ignores(&[RustTests]),
     Step::new(Test, "clients", "the kit, on the packages of six languages", test_clients)
         .of("clients", &[Compilers, Postgres, Mysql, Cosmos, Need::Clients])
-        .with_servers(),
+        .with_servers()
+        .ignores(&[RustTests]),
     Step::new(Test, "faults", "schedules of faults for each source and sink", run_faults)
         .of("faults", ALL_SERVERS)
         .with_servers(),
