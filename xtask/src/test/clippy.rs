@@ -19,9 +19,9 @@ pub(super) fn choose_command() -> &'static str {
     if is_in_build { "build" } else { "clippy" }
 }
 
-/// Runs that command on all targets. Any warning fails it.
+/// Runs that command. Any warning fails it.
 pub(super) fn run(name: &str, command: &mut Command) -> Result<Outcome> {
-    let finished = process::run(name, command.arg("--all-targets"))?;
+    let finished = process::run(name, command)?;
     Ok(if finished.status.success() && !has_warnings(&finished.output) {
         Outcome::Passed(Tally::default())
     } else {

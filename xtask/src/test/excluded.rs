@@ -48,6 +48,7 @@ pub(super) fn lint(workspace: &Workspace) -> Result<Outcome> {
     let mut format = workspace.cargo();
     format.args(["fmt", "--check", "--manifest-path", MANIFEST, "--", "--color", "never"]);
     let mut lints = cargo(workspace, clippy::choose_command())?;
+    lints.arg("--all-targets");
     match run_and_tally("emulators", &mut format)? {
         Outcome::Passed(_) => clippy::run("emulators", &mut lints),
         other => Ok(other),

@@ -36,8 +36,9 @@ pub(super) fn build_packages(
     flags: &[impl AsRef<OsStr>],
 ) -> Result<PathBuf> {
     let mut build = workspace.cargo();
-    // With the tests, so that features come out as in their build and nothing is built twice.
-    build.args(["build", "--bins", "--tests"]).args(flags);
+    // This also builds each program that has integration tests. The others, such as the benchmarks,
+    // are compiled only once, with their unit tests.
+    build.args(["build", "--tests"]).args(flags);
     process::require("build", &mut build)?;
     Ok(workspace.find_target()?.join("debug"))
 }

@@ -246,7 +246,11 @@ fn run_clippy(workspace: &Workspace) -> Result<Outcome> {
     if let Some(reason) = explain_missing_component(workspace, "clippy", "clippy") {
         return Ok(Outcome::NotRun(reason));
     }
-    clippy::run("clippy", workspace.cargo().arg(clippy::choose_command()).args(WHOLE_WORKSPACE))
+    let name = clippy::choose_command();
+    // A build takes only what the tests run. They include the code of every program.
+    let targets: &[&str] =
+        if name == "build" { &["--tests", "--examples"] } else { &["--all-targets"] };
+    clippy::run("clippy", workspace.cargo().arg(name).args(WHOLE_WORKSPACE).args(targets))
 }
 
 fn run_tidy(workspace: &Workspace) -> Result<Outcome> {
@@ -458,7 +462,8 @@ fn run_dist_smoke(workspace: &Workspace) -> Result<Outcome> {
 
 /// Runs a program of the tests' own build.
 fn run_smoke(workspace: &Workspace, name: &str, program: &str, flags: &[&str]) -> Result<Outcome> {
-    let program = build_test_binaries(workspace)?.join(program);
+    let flags_of_build = [&WHOLE_WORKSPACE[..], &["--bin", program]].concat();
+    let program = build_packages(workspace, &flags_of_build)?.join(program);
     run_and_tally(name, workspace.command(program).args(flags))
 }
 
