@@ -16,7 +16,6 @@ mod tls;
 mod trouble;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use postrider_conformance::samples::{event_with_id, fresh_id, record};
 use postrider_conformance::sink::ReceivedMessage;
@@ -24,6 +23,7 @@ use postrider_core::{Error, EventId, Outcome, PartitionId, Publish, Record, Secr
 use postrider_servers::fixtures::Message;
 use postrider_servers::fixtures::rabbitmq::{Arguments, Client, ExchangeKind};
 use postrider_servers::rabbitmq::{self, RabbitMq as Server, Tls};
+use postrider_servers::wait::DEADLINE;
 use postrider_sink_rabbitmq::{RabbitMq, RabbitMqConfig};
 use uuid::Uuid;
 
@@ -119,8 +119,11 @@ async fn start_server(settings: &'static str, tls: Tls) -> Server {
     started.expect("no panic").expect("a server")
 }
 
+/// A busy machine can exceed the default time-outs. A test of a time-out sets its own.
 fn config(url: &str, exchange: &str) -> RabbitMqConfig {
-    RabbitMqConfig::new(vec![Secret::new(url)], exchange).timeout(Duration::from_secs(5))
+    RabbitMqConfig::new(vec![Secret::new(url)], exchange)
+        .timeout(DEADLINE)
+        .connect_timeout(DEADLINE)
 }
 
 fn sink(config: &RabbitMqConfig) -> Arc<RabbitMq> {

@@ -116,9 +116,7 @@ async fn an_exchange_that_does_not_exist_fails_its_own_events_alone() {
 async fn a_missing_exchange_is_waited_for_however_many_events_it_refused() {
     let broker = Broker::shared().await;
     let exchange = format!("later-{}", broker.exchange);
-    // Opening and closing 512 channels can outlast the default timeout on a busy machine.
-    let timeout = std::time::Duration::from_secs(60);
-    let sink = sink(&broker.config().exchange(exchange.clone()).timeout(timeout));
+    let sink = sink(&broker.config().exchange(exchange.clone()));
     for round in 0..6 {
         let events: Vec<Record> = (0..512).map(|key| one(&format!("k{key}"), round)).collect();
         for outcome in publish(&sink, &events).await {

@@ -66,6 +66,8 @@ impl Broker {
     fn config(&self) -> RabbitMqStreamConfig {
         let servers = vec![Secret::new(self.url.clone())];
         RabbitMqStreamConfig::new(servers, self.stream.as_str(), "test")
+            .timeout(crate::DEADLINE)
+            .connect_timeout(crate::DEADLINE)
     }
 
     /// Its address, without a login.
