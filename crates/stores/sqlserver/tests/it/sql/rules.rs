@@ -166,7 +166,8 @@ fn the_check_of_an_event_doubles_percent_signs() {
     let mut batches = FILES.iter().flat_map(|(_, file)| split_batches(file));
     let check = batches.rfind(|it| it.contains("create procedure [changefeed].[prepare_event]"));
     let check = check.expect("prepare_event is there");
-    assert!(check.contains("replace(@problem, N'%', N'%%')"));
+    let check = Vec::from_iter(check.split_whitespace()).join(" ");
+    assert!(check.contains("replace(@problem, N'%', N'%%'); throw 77102, @problem, 1;"));
 }
 
 /// Returns every shipped text, without comments: the files and the client's statements.
