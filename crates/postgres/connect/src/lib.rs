@@ -1,7 +1,7 @@
 //! How to reach a PostgreSQL server, and what its errors mean.
 //!
 //! **This crate is internal.** Depend on `postrider` or `postrider-app` instead. What earlier
-//! releases offered here keeps working, but hidden items may change in any release.
+//! releases offered here keeps working, but new hidden items may change in any release.
 //!
 //! Invariant: SQL connections and replication connections find and trust a server in the same way.
 

@@ -2,7 +2,7 @@
 //! 14 and newer.
 //!
 //! **This crate is internal.** Depend on `postrider` or `postrider-app` instead. What earlier
-//! releases offered here keeps working, but hidden items may change in any release.
+//! releases offered here keeps working, but new hidden items may change in any release.
 //!
 //! Invariant: no bytes from a server cause a panic, and no message takes more than 64 MiB.
 //!

@@ -1,7 +1,7 @@
 //! Sessions with a PostgreSQL server, shared by the feed, the log source and the source of changes.
 //!
 //! **This crate is internal.** Depend on `postrider` or `postrider-app` instead. What earlier
-//! releases offered here keeps working, but hidden items may change in any release.
+//! releases offered here keeps working, but new hidden items may change in any release.
 //!
 //! This crate is for adapters. It names none of Postrider's tables; those belong to the store.
 //!

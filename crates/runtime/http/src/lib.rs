@@ -2,7 +2,7 @@
 //! browsers can reach.
 //!
 //! **This crate is internal.** Depend on `postrider` or `postrider-app` instead. What earlier
-//! releases offered here keeps working, but hidden items may change in any release.
+//! releases offered here keeps working, but new hidden items may change in any release.
 //!
 //! Invariant: a handler only sees a complete request that no other web site has sent, except at the
 //! paths in `ServerOptions::health_paths`.

@@ -1,7 +1,7 @@
 //! The only place that names the stores and sinks: a table with one row for each kind.
 //!
 //! **This crate is internal.** Depend on `postrider` or `postrider-app` instead. What earlier
-//! releases offered here keeps working, but hidden items may change in any release.
+//! releases offered here keeps working, but new hidden items may change in any release.
 //!
 //! Invariant: a kind that is not in this build keeps its row, so an error can name its feature.
 

@@ -2,7 +2,7 @@
 //! for its reference page.
 //!
 //! **This crate is internal.** Depend on `postrider` or `postrider-app` instead. What earlier
-//! releases offered here keeps working, but hidden items may change in any release.
+//! releases offered here keeps working, but new hidden items may change in any release.
 //!
 //! Invariant: a setting has the same default and the same range in Rust and in the file.
 
