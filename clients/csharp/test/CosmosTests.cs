@@ -18,7 +18,10 @@ internal sealed record CosmosTests(string Account, JsonContainer Container, stri
             () => PrepareAsync(account, new(account, "wallets"), $"{Guid.NewGuid()}"),
             ACommitThatIsRepeatedSavesOnce, AFailureSaysWhatToDo, AConflictWithItselfIsASuccess, AnUnknownOutcomeStaysUnknown,
             ARivalDoesNotHideAnOutcome, ARivalCanHideACommitWithoutEvents, WhatCannotBeSavedIsRefused, ARemovedEntityIsGone,
-            AKeyMayHaveLevels, TheInboxHandlesOnce);
+            AKeyMayHaveLevels, TheInboxHandlesOnce,
+            UnreadableFieldTests.APaymentIntoAPrivateSetterIsRefusedAfterALoad, UnreadableFieldTests.AListThatIsNotReadBackIsRefused,
+            UnreadableFieldTests.AnotherChangeDoesNotEmptyAField, UnreadableFieldTests.AnEntityThatIsOnlyAddedGetsOneWarning,
+            UnreadableFieldTests.WhatDependsOnTheClockPasses, UnreadableFieldTests.OrdinaryEntitiesPassInSilence);
     }
 
     /// <summary>Eight writers make 800 payments to one wallet. Returns how often each outcome came.</summary>

@@ -8,7 +8,7 @@ namespace Postrider.Kit;
 /// <summary>A status in place of a write's answer, or 0 for a cut connection.</summary>
 internal sealed record Fault(int Status, bool Saves = false);
 
-/// <summary>Sends batches to our emulator as JSON. Microsoft's client uses a binary format, which the emulator lacks.</summary>
+/// <summary>Sends batches to our emulator as JSON, in place of Microsoft's client, which needs NuGet.</summary>
 internal sealed class JsonContainer(string account, string name, params string[] paths) : ICosmosContainer
 {
     private static readonly HttpClient Http = new(new HttpClientHandler { UseProxy = false });
@@ -20,13 +20,19 @@ internal sealed class JsonContainer(string account, string name, params string[]
 
     public int? ReadStatus { get; set; }
 
-    public Stream Serialize(object entity) => new MemoryStream(JsonSerializer.SerializeToUtf8Bytes(entity, KitJson.Options));
+    /// <summary>Writes and reads entities as Microsoft's client does by default.</summary>
+    public bool UsesNewtonsoft { get; init; }
 
-    public T Deserialize<T>(Stream json) => JsonSerializer.Deserialize<T>(json, KitJson.Options)!;
+    public Stream Serialize(object entity) =>
+        UsesNewtonsoft ? new MemoryStream(Encoding.UTF8.GetBytes(Newtonsoft.Json.JsonConvert.SerializeObject(entity))) : ToStream(entity);
+
+    public T Deserialize<T>(Stream json) => UsesNewtonsoft
+        ? Newtonsoft.Json.JsonConvert.DeserializeObject<T>(new StreamReader(json).ReadToEnd())!
+        : JsonSerializer.Deserialize<T>(json, KitJson.Options)!;
 
     public async Task<JsonContainer> CreateAsync()
     {
-        using var body = new StreamContent(Serialize(new { database = "shop", container = name, ranges = 1, partitionKey = PartitionKeyPaths }));
+        using var body = new StreamContent(ToStream(new { database = "shop", container = name, ranges = 1, partitionKey = PartitionKeyPaths }));
         (await Http.PostAsync($"{_account["AccountEndpoint"]}_emu/containers", body)).EnsureSuccessStatusCode();
         return this;
     }
@@ -62,9 +68,11 @@ internal sealed class JsonContainer(string account, string name, params string[]
         if (JsonNode.Parse(text) is not JsonArray results) return new((int)response.StatusCode, "container", text, null, [], null);
         // 424 marks the operations that failed only because another did.
         var status = results.Select(one => (int)one!["statusCode"]!).FirstOrDefault(code => code is >= 400 and not 424, 200);
-        var body = results[0]!["resourceBody"] is { } read ? Serialize(read) : null;
+        var body = results[0]!["resourceBody"] is { } read ? ToStream(read) : null;
         return new(status, null, text, null, [.. results.Select(one => (string?)one!["eTag"])], body);
     }
+
+    private static MemoryStream ToStream(object value) => new(JsonSerializer.SerializeToUtf8Bytes(value, KitJson.Options));
 
     private static JsonObject Encode(CosmosOperation one) => one switch
     {
