@@ -18,7 +18,7 @@ internal sealed record CosmosTests(string Account, JsonContainer Container, stri
             () => PrepareAsync(account, new(account, "wallets"), $"{Guid.NewGuid()}"),
             ACommitThatIsRepeatedSavesOnce, AFailureSaysWhatToDo, AConflictWithItselfIsASuccess, AnUnknownOutcomeStaysUnknown,
             ARivalDoesNotHideAnOutcome, ARivalCanHideACommitWithoutEvents, WhatCannotBeSavedIsRefused, ARemovedEntityIsGone,
-            AKeyMayHaveLevels, TheInboxHandlesOnce,
+            AKeyMayHaveLevels, TheInboxHandlesOnce, EventsKeepTheOrderOfTheirRaises,
             UnreadableFieldTests.APaymentIntoAPrivateSetterIsRefusedAfterALoad, UnreadableFieldTests.AListThatIsNotReadBackIsRefused,
             UnreadableFieldTests.AnotherChangeDoesNotEmptyAField, UnreadableFieldTests.AnEntityThatIsOnlyAddedGetsOneWarning,
             UnreadableFieldTests.WhatDependsOnTheClockPasses, UnreadableFieldTests.OrdinaryEntitiesPassInSilence);
@@ -150,6 +150,17 @@ internal sealed record CosmosTests(string Account, JsonContainer Container, stri
         test = await PrepareAsync(test.Account, container, "acme:Zoë:1");
         await test.CommitAsync("ok");
         await test.ExpectSavedAsync(1);
+    }
+
+    private static async Task EventsKeepTheOrderOfTheirRaises(CosmosTests test)
+    {
+        var other = new Wallet { Balance = 100 };
+        test.Work.Add("other", "wallet", other.Pay(test.Key));
+        test.Wallet.Pay(test.Key);
+        other.Pay(test.Key);
+        await test.CommitAsync("ok");
+        var events = test.Container.LastWrite.Select(one => one.Document!).Where(one => one["seq"] is not null);
+        Expect("1:1 2:101 3:2 4:102", string.Join(' ', events.Select(one => $"{one["seq"]}:{one["data"]!["balance"]}")));
     }
 
     private static async Task TheInboxHandlesOnce(CosmosTests test)

@@ -20,6 +20,8 @@ internal sealed class JsonContainer(string account, string name, params string[]
 
     public int? ReadStatus { get; set; }
 
+    public CosmosOperation[] LastWrite { get; private set; } = [];
+
     /// <summary>Writes and reads entities as Microsoft's client does by default.</summary>
     public bool UsesNewtonsoft { get; init; }
 
@@ -39,6 +41,7 @@ internal sealed class JsonContainer(string account, string name, params string[]
 
     public async Task<CosmosAnswer> ExecuteAsync(string[] key, CosmosOperation[] operations, CancellationToken cancellationToken)
     {
+        if (operations[0].Document is not null) LastWrite = operations;
         var fault = operations[0].Document is not null ? DrawFault() : ReadStatus is { } status ? new(status) : null;
         if (fault is null) return await SendAsync(key, operations);
         if (fault.Saves) await SendAsync(key, operations);
