@@ -20,8 +20,8 @@ public enum CosmosFailure
 /// <summary>A failed batch. The entities still have their events.</summary>
 public sealed class CosmosBatchException : Exception
 {
-    internal CosmosBatchException(CosmosFailure reason, CosmosAnswer answer)
-        : base($"The batch failed: {reason}, status {answer.Status}. {answer.Message}")
+    internal CosmosBatchException(CosmosFailure reason, CosmosAnswer answer, string key, CosmosOperation[] batch)
+        : base($"The batch failed: {reason}, status {answer.Status}. {NamePlace(answer, key, batch)} {answer.Message}")
     {
         Reason = reason;
         RetryAfter = answer.RetryAfter;
@@ -38,4 +38,13 @@ public sealed class CosmosBatchException : Exception
 
     /// <summary>How long the service asks you to wait.</summary>
     public TimeSpan? RetryAfter { get; }
+
+    private static string NamePlace(CosmosAnswer answer, string key, CosmosOperation[] batch)
+    {
+        // An operation that failed only because another did has the status 424.
+        var failed = batch.Where((_, at) => answer.Statuses.ElementAtOrDefault(at) is not (424 or >= 200 and < 300)).ToList();
+        if (failed is not [var only]) return $"Its key is {key}.";
+        var hint = answer.Failure == CosmosFailure.Exists ? " That id is taken, and even a removed entity keeps its id." : "";
+        return $"It failed at the document {only.Id} of the key {key}.{hint}";
+    }
 }

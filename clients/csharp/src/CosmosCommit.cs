@@ -46,7 +46,7 @@ internal sealed class CosmosCommit
             if (_batch.Length > Entities.Length) isEarlierTryOpen = false;
         }
         MayBeSaved = isEarlierTryOpen || answer.Failure == CosmosFailure.Unknown;
-        throw new CosmosBatchException(MayBeSaved ? CosmosFailure.Unknown : answer.Failure, answer);
+        throw new CosmosBatchException(MayBeSaved ? CosmosFailure.Unknown : answer.Failure, answer, _partition.Key, _batch);
     }
 
     /// <summary>Returns null unless the last document carries this commit's id.</summary>

@@ -37,7 +37,7 @@ internal sealed class CosmosPartition
         {
             { Status: 200, Body: { } body } => OwnJson.ReadObject(body),
             { IsDocumentMissing: true } => null,
-            var answer => throw new CosmosBatchException(answer.Failure, answer),
+            var answer => throw new CosmosBatchException(answer.Failure, answer, Key, [new(id)]),
         };
 
     public async Task<CosmosAnswer> SendAsync(CosmosOperation[] batch, CancellationToken token)

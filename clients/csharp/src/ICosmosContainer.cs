@@ -36,6 +36,9 @@ public sealed record CosmosOperation(string Id, JsonNode? Document = null, strin
 public sealed record CosmosAnswer(
     int Status, string? SubStatus, string? Message, TimeSpan? RetryAfter, IReadOnlyList<string?> ETags, Stream? Body)
 {
+    /// <summary>The status of each operation, by which an error names the document that has failed.</summary>
+    public IReadOnlyList<int> Statuses { get; init; } = [];
+
     // With a sub-status, something else is missing, such as the container.
     internal bool IsDocumentMissing => Status == 404 && SubStatus is null or "0";
 

@@ -18,7 +18,7 @@ internal sealed record CosmosTests(string Account, JsonContainer Container, stri
             () => PrepareAsync(account, new(account, "wallets"), $"{Guid.NewGuid()}"),
             ACommitThatIsRepeatedSavesOnce, AFailureSaysWhatToDo, AConflictWithItselfIsASuccess, AnUnknownOutcomeStaysUnknown,
             ARivalDoesNotHideAnOutcome, ARivalCanHideACommitWithoutEvents, WhatCannotBeSavedIsRefused, ARemovedEntityIsGone,
-            AKeyMayHaveLevels, TheInboxHandlesOnce, EventsKeepTheOrderOfTheirRaises,
+            AKeyMayHaveLevels, TheInboxHandlesOnce, EventsKeepTheOrderOfTheirRaises, AFailureNamesTheDocument, AFailedLoadFailsTheCommit,
             UnreadableFieldTests.APaymentIntoAPrivateSetterIsRefusedAfterALoad, UnreadableFieldTests.AListThatIsNotReadBackIsRefused,
             UnreadableFieldTests.AnotherChangeDoesNotEmptyAField, UnreadableFieldTests.AnEntityThatIsOnlyAddedGetsOneWarning,
             UnreadableFieldTests.WhatDependsOnTheClockPasses, UnreadableFieldTests.OrdinaryEntitiesPassInSilence);
@@ -161,6 +161,32 @@ internal sealed record CosmosTests(string Account, JsonContainer Container, stri
         await test.CommitAsync("ok");
         var events = test.Container.LastWrite.Select(one => one.Document!).Where(one => one["seq"] is not null);
         Expect("1:1 2:101 3:2 4:102", string.Join(' ', events.Select(one => $"{one["seq"]}:{one["data"]!["balance"]}")));
+    }
+
+    private static async Task AFailureNamesTheDocument(CosmosTests test)
+    {
+        async Task ExpectPlaceAsync(string place) =>
+            Expect(true, await test.Work.CommitAsync().ContinueWith(commit => commit.Exception?.InnerException?.Message.Contains(place)));
+        var rival = Begin(test.Container, test.Key);
+        rival.Add("taken", "wallet", new Wallet());
+        await rival.CommitAsync();
+        test.Work.Add("taken", "wallet", new Wallet());
+        await ExpectPlaceAsync($"the document taken of the key {test.Key}. That id is taken");
+        await test.LetRivalPayAsync();
+        await ExpectPlaceAsync($"Changed, status 412. It failed at the document {test.Key} of");
+        test.Container.DrawFault = () => new(403);
+        await ExpectPlaceAsync($"Its key is {test.Key}.");
+    }
+
+    private static async Task AFailedLoadFailsTheCommit(CosmosTests test)
+    {
+        test.Container.ReadStatus = 503;
+        Expect("Unknown", await TryAsync(() => test.Work.LoadAsync<Wallet>("other")));
+        test.Container.ReadStatus = null;
+        await test.CommitAsync("append.invalid");
+        await test.Work.LoadAsync<Wallet>("other");
+        await test.CommitAsync("ok");
+        await test.ExpectSavedAsync(1);
     }
 
     private static async Task TheInboxHandlesOnce(CosmosTests test)

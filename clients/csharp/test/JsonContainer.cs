@@ -69,10 +69,11 @@ internal sealed class JsonContainer(string account, string name, params string[]
         using var response = await Http.SendAsync(request);
         var text = await response.Content.ReadAsStringAsync();
         if (JsonNode.Parse(text) is not JsonArray results) return new((int)response.StatusCode, "container", text, null, [], null);
+        int[] statuses = [.. results.Select(one => (int)one!["statusCode"]!)];
         // 424 marks the operations that failed only because another did.
-        var status = results.Select(one => (int)one!["statusCode"]!).FirstOrDefault(code => code is >= 400 and not 424, 200);
+        var status = statuses.FirstOrDefault(code => code is >= 400 and not 424, 200);
         var body = results[0]!["resourceBody"] is { } read ? ToStream(read) : null;
-        return new(status, null, text, null, [.. results.Select(one => (string?)one!["eTag"])], body);
+        return new(status, null, text, null, [.. results.Select(one => (string?)one!["eTag"])], body) { Statuses = statuses };
     }
 
     private static MemoryStream ToStream(object value) => new(JsonSerializer.SerializeToUtf8Bytes(value, KitJson.Options));
