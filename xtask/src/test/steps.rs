@@ -143,6 +143,9 @@ pub(super) const STEPS: &[Step] = &[
         .of("mysql", &[]),
     Step::new(Test, "sqlserver", "the store on the SQL Server that is named", run_sqlserver_tests)
         .of("sqlserver", &[]),
+    Step::new(Test, "cosmos", "the tests of the Cosmos DB emulator", |at, _| excluded::test(at))
+        .of("cosmos", &[Cosmos])
+        .ignores(&[Pages, Clients]),
     Step::new(Test, "doctest", "the examples in the documentation", |at, _| run_doctests(at))
         .of("system", &[Compilers])
         .ignores(&[Clients, RustTests]),
@@ -164,8 +167,6 @@ pub(super) const STEPS: &[Step] = &[
     })
     .of("faults", &[Compilers])
     .with_servers(),
-    Step::new(Full, "cosmos", "the tests of the Cosmos DB emulator", |at, _| excluded::test(at))
-        .of("cosmos", &[Cosmos]),
     Step::new(Full, "contacts", "the sample from Cosmos DB to Service Bus", |at, _| {
         contacts::run(at)
     })

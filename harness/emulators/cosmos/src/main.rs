@@ -4,15 +4,23 @@
 //! connect.
 
 mod admin;
+mod aggregates;
 mod by_time;
 mod counts;
 mod direct;
 mod faults;
+mod gateway;
+mod links;
 mod places;
+mod query;
 mod request;
+mod rows;
 mod server;
 mod service;
 mod signature;
+mod sql;
+#[cfg(test)]
+mod tests;
 
 use std::net::Ipv4Addr;
 use std::process::ExitCode;

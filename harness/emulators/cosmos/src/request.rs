@@ -4,7 +4,7 @@
 //! the content.
 
 use azure_core::http::headers::HeaderName;
-use azure_core::http::{Method, Request};
+use azure_core::http::{Body, Method, Request};
 use serde::{Deserialize, Serialize};
 
 /// What a request asks for.
@@ -52,7 +52,8 @@ impl Operation {
         }
     }
 
-    fn of_post(request: &Request) -> Self {
+    /// What a POST asks for, whether of documents, containers or databases.
+    pub(crate) fn of_post(request: &Request) -> Self {
         let is = |name| header(request, name).is_some_and(|text| text.eq_ignore_ascii_case("true"));
         if is("x-ms-cosmos-is-query-plan-request") {
             Self::QueryPlan
@@ -71,6 +72,14 @@ impl Operation {
 /// A header's text.
 pub(crate) fn header<'a>(request: &'a Request, name: &'static str) -> Option<&'a str> {
     request.headers().get_optional_str(&HeaderName::from_static(name))
+}
+
+/// A request's content. This program never sends a stream.
+pub(crate) fn content(request: &Request) -> &[u8] {
+    match request.body() {
+        Body::Bytes(bytes) => bytes,
+        Body::SeekableStream(_) => &[],
+    }
 }
 
 /// The decoded parts of a path.

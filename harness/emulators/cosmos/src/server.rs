@@ -24,9 +24,9 @@ use url::Url;
 use crate::direct::{ETAG, write_region};
 use crate::faults::Answer;
 use crate::places::{self, PositionError};
-use crate::request::Operation;
+use crate::request::{Operation, content};
 use crate::service::{COUNT, LOOK, Listener, Outcome, Service, error, json, locked};
-use crate::{admin, by_time, signature};
+use crate::{admin, by_time, gateway, links, signature};
 
 /// Twice the most that the service takes in one request.
 const REQUEST_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -61,7 +61,7 @@ impl Service {
             return Outcome::Answer(error(405, None, "the service has no such method"));
         };
         let operation = Operation::of(&request);
-        let outcome = self.outcome(base, &request, operation, &content).await;
+        let outcome = self.outcome(base, &request, operation).await;
         let (status, charge) = match &outcome {
             Outcome::Answer(answer) => (answer.status().as_u16(), charge(answer)),
             Outcome::Closed => (0, 0.0),
@@ -70,19 +70,24 @@ impl Service {
         outcome
     }
 
-    async fn outcome(
+    pub(crate) async fn outcome(
         &self,
         base: &Url,
         request: &Request,
         operation: Operation,
-        content: &[u8],
     ) -> Outcome {
+        // Before the signature, whose refusal would hide the reason.
+        if let Some(why) = gateway::refusal(request) {
+            return Outcome::Answer(error(400, None, why));
+        }
         let key = locked(&self.key).clone();
         if let Some(why) = signature::refusal(request, &key) {
             return Outcome::Answer(error(401, None, why));
         }
-        let port = base.port().unwrap_or_default();
-        let drawn = locked(&self.faults).draw(operation, request.url().path(), content, port);
+        let named = links::by_names(&self.emulator, request).await;
+        let request = named.as_ref().unwrap_or(request);
+        let (path, port) = (request.url().path(), base.port().unwrap_or_default());
+        let drawn = locked(&self.faults).draw(operation, path, content(request), port);
         let Some(fault) = drawn else { return self.carry_out(request, operation).await };
         let outcome = if fault.carried_out {
             self.carry_out(request, operation).await
@@ -102,7 +107,7 @@ impl Service {
     async fn carry_out(&self, request: &Request, operation: Operation) -> Outcome {
         let history = self.history.read().await;
         if operation != Operation::ChangeFeed {
-            return self.forward_request(request).await;
+            return gateway::answer(self, request, operation).await;
         }
         let translated = match places::translated(&self.emulator, &history, request).await {
             Ok(translated) => translated,

@@ -9,7 +9,7 @@ use azure_core::credentials::Secret;
 use azure_core::http::{RawResponse, Request};
 use azure_data_cosmos_driver::in_memory_emulator::InMemoryEmulatorHttpClient;
 use bytes::Bytes;
-use http_body_util::Full;
+use http_body_util::{BodyExt, Full};
 use hyper::{Response, StatusCode};
 use tokio::net::TcpStream;
 use tokio::sync::RwLock;
@@ -55,6 +55,25 @@ pub(crate) enum Outcome {
     Closed,
 }
 
+impl Outcome {
+    /// Replaces the JSON of a successful answer. If `change` fails, the answer is a refusal.
+    pub(crate) async fn map_content(
+        self,
+        change: impl FnOnce(serde_json::Value) -> Result<Vec<u8>, String>,
+    ) -> Self {
+        let (parts, body) = match self {
+            Self::Answer(answer) if answer.status().is_success() => answer.into_parts(),
+            other => return other,
+        };
+        let Ok(content) = body.collect().await;
+        let content = serde_json::from_slice(&content.to_bytes()).map_err(|why| why.to_string());
+        Self::Answer(match content.and_then(change) {
+            Ok(content) => Response::from_parts(parts, Full::new(content.into())),
+            Err(why) => error(400, None, &why),
+        })
+    }
+}
+
 impl Service {
     pub(crate) fn new(emulator: InMemoryEmulatorHttpClient, key: &str) -> Self {
         let key = Mutex::new(Secret::new(key.to_owned()));
@@ -96,6 +115,10 @@ impl Service {
             let etag = text(ETAG.as_str()).and_then(|etag| places::tagged(etag, range));
             if let Some(etag) = etag.and_then(|etag| ascii(&etag).parse().ok()) {
                 answer.headers_mut().insert(hyper::header::ETAG, etag);
+            }
+            // The .NET client reads the count even when nothing has changed.
+            if answer.status() == StatusCode::NOT_MODIFIED {
+                answer.headers_mut().insert(COUNT, 0.into());
             }
         }
         outcome

@@ -6,6 +6,7 @@ use azure_core::credentials::Secret;
 use azure_core::hmac::hmac_sha256;
 use azure_core::http::Request;
 
+use crate::links::is_by_ids;
 use crate::request::{header, segments};
 
 /// Why a request is refused, or nothing.
@@ -22,8 +23,13 @@ pub(crate) fn refusal(request: &Request, key: &Secret) -> Option<&'static str> {
     };
     let (kind, link) = resource(request.url().path());
     let verb = request.method().as_ref().to_ascii_lowercase();
-    // A link by resource ids is signed in lower case, one by names as it is.
-    let signed = [link.clone(), link.to_ascii_lowercase()].iter().any(|link| {
+    // A link by names is signed as it is, one by resource ids in lower case. The .NET client signs
+    // only the last id.
+    let mut links = vec![link.clone(), link.to_ascii_lowercase()];
+    if is_by_ids(request) {
+        links.extend(link.rsplit('/').next().map(str::to_ascii_lowercase));
+    }
+    let signed = links.iter().any(|link| {
         let text = format!("{verb}\n{kind}\n{link}\n{}\n\n", date.to_ascii_lowercase());
         hmac_sha256(&text, key).is_ok_and(|own| own == signature)
     });
