@@ -7,6 +7,7 @@ from pathlib import Path
 from .cases import Case, complete
 from .consumers import check_consumers
 from .csharp import check_entities, check_nuget_packages
+from .csharp_azure import check_azure_page
 from .decoders import Recording, check_decoders
 from .feed_reader import check_feed_reader
 from .handlers import check_handlers
@@ -90,6 +91,9 @@ class Suite:
         if language.name == "csharp":
             if report.wants("csharp/entities"):
                 check_entities(report, language, program, self.servers.make_folder(), self.emulator)
+            if report.wants(name := "csharp/azure"):
+                with report.guard(name):
+                    check_azure_page(report, language, self.servers, self.emulator)
             check_nuget_packages(report, language, self.servers)
         if not self.is_full:
             report.skip(f"{language.name}/refuses 100,001 events", ONLY_IN_FULL)
