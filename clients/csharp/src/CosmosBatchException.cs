@@ -43,7 +43,7 @@ public sealed class CosmosBatchException : Exception
     {
         // An operation that failed only because another did has the status 424.
         var failed = batch.Where((_, at) => answer.Statuses.ElementAtOrDefault(at) is not (424 or >= 200 and < 300)).ToList();
-        if (failed is not [var only]) return $"Its key is {key}.";
+        if (failed is not [var only] || answer.Failure is not (CosmosFailure.Changed or CosmosFailure.Exists or CosmosFailure.Refused)) return $"Its key is {key}.";
         var hint = answer.Failure == CosmosFailure.Exists ? " That id is taken, and even a removed entity keeps its id." : "";
         return $"It failed at the document {only.Id} of the key {key}.{hint}";
     }

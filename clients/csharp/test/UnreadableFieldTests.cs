@@ -49,6 +49,20 @@ internal static class UnreadableFieldTests
             await saved.AddAsync(new Basket { Lines = [new(), new Closed().Pay(saved.Key)] });
             Expect("data.lines[1].balance", await saved.ChangeAsync<Basket>(one => one.Lines.Add(new())));
         }
+        foreach (var (field, change) in new (string, Action<Parcel>)[]
+        {
+            ("status", one => one.Send()), ("note", one => one.Write()), ("lines", one => one.Pack()),
+            ("g", one => one.Weigh()), ("fees.post.balance", one => one.Fees["post"] = new Closed().Pay("k")),
+        })
+        {
+            foreach (var saved in Prepare(test))
+            {
+                var parcel = new Parcel();
+                change(parcel);
+                await saved.AddAsync(parcel);
+                Expect($"data.{field}", await saved.ChangeAsync<Parcel>(one => one.Name = "Ann"));
+            }
+        }
         var tagged = Prepare(test)[0];
         await tagged.AddAsync(new Tagged().Tag("a"));
         Expect("data.tags", await tagged.ChangeAsync<Tagged>(one => one.Name = "Ann"));
@@ -69,8 +83,8 @@ internal static class UnreadableFieldTests
                 Expect("20", await saved.ReadAsync("balance"));
             }
         });
-        Expect(true, warnings is [var first, var second] && first.Contains("Receipt would change the value of data.balance")
-            && second.Contains("LogLine would fail"));
+        Expect(true, warnings is [var first, var second] && first.Contains("Receipt changes the value of data.balance")
+            && second.Contains("LogLine fails"));
     }
 
     public static async Task WhatDependsOnTheClockPasses(CosmosTests test)
@@ -177,6 +191,34 @@ internal static class UnreadableFieldTests
         public void Close() => Status = "closed";
     }
 
+    private sealed class Parcel : RaisesEvents
+    {
+        private readonly List<int> _packed = [];
+        private int _grams;
+
+        public string? Name { get; set; }
+
+        public string Status { get; private set; } = "new";
+
+        [JsonIgnore(Condition = JsonIgnoreCondition.WhenWritingNull)]
+        public string? Note { get; private set; }
+
+        public IReadOnlyCollection<int> Lines => _packed.AsReadOnly();
+
+        [JsonPropertyName("g"), Newtonsoft.Json.JsonProperty("g")]
+        public int Grams => _grams;
+
+        public Dictionary<string, Closed> Fees { get; set; } = [];
+
+        public void Send() => Status = "sent";
+
+        public void Write() => Note = "fragile";
+
+        public void Pack() => _packed.Add(1);
+
+        public void Weigh() => _grams = 500;
+    }
+
     private sealed class Tagged : RaisesEvents
     {
         private readonly List<string> _tags = [];
@@ -243,7 +285,9 @@ internal static class UnreadableFieldTests
 
         public string Nickname { get; set; } = "Ann";
 
-        public string Level { get; set; } = "None";
+        public string Level { get; set; } = "none";
+
+        public string Secret { get; set; } = "old";
 
         public string OpenedAt { get; set; } = "2027-01-01T09:00:00.000Z";
 
@@ -254,7 +298,13 @@ internal static class UnreadableFieldTests
     {
         public int Version { get; } = 2;
 
-        public string? Nickname { get; set; }
+        [JsonInclude, Newtonsoft.Json.JsonProperty]
+        public string? Nickname { get; private set; }
+
+        [JsonIgnore, Newtonsoft.Json.JsonIgnore]
+        public string? Secret { get; private set; }
+
+        public bool HasSecret => Secret is not null;
 
         public string? Name { get; set; }
 
@@ -271,7 +321,7 @@ internal static class UnreadableFieldTests
 
         public Dictionary<string, object> Extras { get; set; } = [];
 
-        public void Pay() => (Balance, Extras["fee"], Extras["at"]) = (Balance + 10, 1.50m, OpenedAt.ToOffset(TimeSpan.FromHours(2)));
+        public void Pay() => (Balance, Secret, Extras["fee"], Extras["at"]) = (Balance + 10, "new", 1.50m, OpenedAt.ToOffset(TimeSpan.FromHours(2)));
 
         void IJsonOnDeserialized.OnDeserialized() => (Name, Nickname) = (Name ?? Nickname, null);
     }
