@@ -3,7 +3,7 @@
 //! Invariant: a request that the emulator would answer with too little gets an error instead.
 
 use azure_core::http::{Method, Request};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::request::{Operation, content, header, segments};
 use crate::service::{Outcome, Service, error};
@@ -34,6 +34,9 @@ pub(crate) async fn answer(service: &Service, request: &Request, operation: Oper
         }
         (Operation::QueryPlan, _) => query::plan(service, request).await,
         (_, Some(Operation::Query)) => query::run(service, request).await,
+        (Operation::Container | Operation::Other, _) => {
+            Ok(service.forward_request(&respell_indexing_mode(request)).await)
+        }
         _ => Ok(service.forward_request(request).await),
     };
     outcome.unwrap_or_else(|why| Outcome::Answer(error(400, None, &why)))
@@ -57,6 +60,19 @@ async fn read_account(service: &Service, request: &Request) -> Outcome {
         Ok(account.to_string().into())
     });
     outcome.await
+}
+
+/// The .NET client writes `Consistent`. The service stores that in lower case, which is the only
+/// spelling that the relay's SDK reads.
+fn respell_indexing_mode(request: &Request) -> Request {
+    let mut request = request.clone();
+    if let Ok(mut body) = serde_json::from_slice::<Value>(content(&request))
+        && let Some(Value::String(mode)) = body.pointer_mut("/indexingPolicy/indexingMode")
+    {
+        mode.make_ascii_lowercase();
+        request.set_body(body.to_string());
+    }
+    request
 }
 
 async fn run_rows(service: &Service, request: &Request) -> Result<Outcome, String> {

@@ -26,6 +26,11 @@ impl Token {
         matches!(self, Self::Code(own) if own.eq_ignore_ascii_case(word))
     }
 
+    /// Whether an expression begins after this token. After an operator, a path would bind to that.
+    fn opens_expression(&self) -> bool {
+        ["(", "[", ",", ":", "?"].iter().chain(&BEFORE_VALUE).any(|one| self.is(one))
+    }
+
     /// The token's path, if it is one and not a keyword or a number.
     fn path(&self) -> Option<&str> {
         let Self::Code(word) = self else { return None };
@@ -48,6 +53,7 @@ pub(crate) fn translate(query: &str, parameters: &Value) -> Result<Vec<Token>, S
     let tokens = compare_with_null(join_paths(split(query)?), |token| {
         value_of(token).is_some_and(|value| value.is_null())
     })?;
+    let tokens = let_null_differ(tokens, |token| value_of(token).is_some());
     for (at, token) in tokens.iter().enumerate() {
         let rest = &tokens[at + 1..];
         let has_class = |pattern: Value| pattern.as_str().is_some_and(|text| text.contains('['));
@@ -181,10 +187,10 @@ fn compare_with_null(
         if !(is_unequal || operator.is("=")) || !(is_null(left) || is_null(right)) {
             continue;
         }
-        // An operator before the path would bind to it first.
-        let is_whole =
-            ["(", "[", ",", ":", "?"].iter().chain(&BEFORE_VALUE).any(|one| before.is(one));
-        if let Some(path) = left.path().filter(|_| is_whole && is_null(right)) {
+        if before.opens_expression()
+            && is_null(right)
+            && let Some(path) = left.path()
+        {
             let not = if is_unequal { "NOT " } else { "" };
             let test = format!("(IS_DEFINED({path}) ? {not}IS_NULL({path}) : undefined)");
             done.splice(done.len() - 3.., [Token::Code(test)]);
@@ -195,4 +201,28 @@ fn compare_with_null(
         }
     }
     Ok(done)
+}
+
+/// Makes `path != constant` true where the path's value is `null`, as it is in the service.
+fn let_null_differ(mut tokens: Vec<Token>, has_value: impl Fn(&Token) -> bool) -> Vec<Token> {
+    let is_constant = |token: &Token| {
+        let is_number = matches!(token, Token::Code(word) if word.parse::<f64>().is_ok());
+        has_value(token) || is_number || token.is("true") || token.is("false")
+    };
+    let is_end =
+        |token: &Token| [")", ",", "AND", "OR", "ORDER", "OFFSET"].iter().any(|one| token.is(one));
+    for at in (0..tokens.len()).rev() {
+        if let [before, left, operator, right, rest @ ..] = &tokens[at..]
+            && before.opens_expression()
+            && (operator.is("!=") || operator.is("<>"))
+            && is_constant(right)
+            && rest.first().is_none_or(is_end)
+            && let Some(path) = left.path()
+        {
+            let opening = Token::Code(format!("(IS_NULL({path}) OR"));
+            tokens.insert(at + 4, Token::Code(")".into()));
+            tokens.insert(at + 1, opening);
+        }
+    }
+    tokens
 }

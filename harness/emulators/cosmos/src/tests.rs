@@ -165,6 +165,21 @@ async fn the_account_has_query_settings_and_ranges_are_listed_by_the_containers_
 }
 
 #[tokio::test]
+async fn an_indexing_mode_is_stored_in_lower_case() {
+    let account = Account::start().await;
+    let new = json!({
+        "id": "new",
+        "partitionKey": {"paths": ["/partitionKey"], "kind": "Hash"},
+        "indexingPolicy": {"indexingMode": "Consistent"},
+    });
+    let answer =
+        account.ask("dbs/shop/colls", "colls\ndbs/shop", &[], new.to_string().into()).await;
+    assert_eq!(answer.status(), 201);
+    let stored = account.get("dbs/shop/colls/new", "colls\ndbs/shop/colls/new").await.unwrap();
+    assert_eq!(stored["indexingPolicy"]["indexingMode"], "consistent");
+}
+
+#[tokio::test]
 async fn a_binary_batch_is_saved_whole_or_not_at_all() {
     let account = Account::start().await;
     assert_eq!(list_results(&account.run_batch(CAPTURED).await), [(201, true)]);
@@ -219,6 +234,9 @@ async fn a_filter_finds_what_it_finds_in_the_service() {
         (r#"(NOT (root["name"] = null))"#, "125"),
         ("root.name <> @none AND root.n>=2e+0", "25"),
         (r#"(root["name"] = null)"#, "3"),
+        (r#"(root["name"] != "x")"#, "235"),
+        ("root.n != 2 AND root.name <> @p", "135"),
+        ("root.n != 1 + 1", "1345"),
         (r#"(root["id"] IN ("1", "4"))"#, "14"),
         (r#"(root["partitionKey"] = "4")"#, "4"),
         (r#"ARRAY_CONTAINS(root["tags"], "t") AND ["t"] = root.tags"#, "1"),
