@@ -11,7 +11,7 @@ use postrider_core::{Notice, codes};
 use postrider_host::error::{NotReady, Usage};
 use postrider_kinds::KINDS;
 use postrider_transport::tls::{self, Verify};
-use postrider_transport::{TlsConfig, is_loopback};
+use postrider_transport::{TlsConfig, find_trust_error, is_loopback};
 use serde_json::Value as Json;
 use url::form_urlencoded::byte_serialize;
 
@@ -85,7 +85,10 @@ async fn fetch(args: &RemoteArgs, path: &str, members: usize) -> Result<Json> {
     if let Some(token) = token {
         request = request.bearer_auth(token.trim());
     }
-    let mut answer = request.send().await.with_context(|| NotReady(format!("request {url}")))?;
+    let answer = request.send().await.map_err(|cause| {
+        find_trust_error("connect", "--ca-file", &cause).map_or(cause.into(), anyhow::Error::new)
+    });
+    let mut answer = answer.with_context(|| NotReady(format!("request {url}")))?;
     let max_bytes = MAX_ANSWER_BYTES + members * MAX_MEMBER_BYTES;
     let mut body = Vec::new();
     while let Some(chunk) = answer.chunk().await.context("read the relay's answer")? {

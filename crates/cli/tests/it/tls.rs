@@ -5,11 +5,13 @@
 //! Invariant: every adapter goes through the same cases with the same keys.
 
 use std::io::Read;
+use std::process::Command;
 
 use crate::harness::{Home, RunningProcess, eventually};
 use crate::tls_listener::Handshake::{Anonymous, Refused, WithCertificate};
 use crate::tls_listener::{Listener, Preamble, make_certificates};
 
+const HERE: &str = "127.0.0.1";
 const CA_FILE: &str = "ca_file = 'private-ca.pem'";
 const BOTH: &str = "ca_file = 'private-ca.pem'\nsystem_roots = true";
 const CLIENT: &str = "client_certificate_file = 'private.pem'\nclient_key_file = 'private.key'";
@@ -45,6 +47,12 @@ impl Adapter {
 
     /// Starts a relay. `address` is the adapter's address key, with `HOST` and `PORT` in it.
     fn start(&self, address: &str, host: &str, keys: &str) -> (Listener, RunningProcess) {
+        let listener = self.configure(address, host, keys);
+        (listener, RunningProcess::spawn(self.command("run", host)))
+    }
+
+    /// Writes the configuration, and returns the server that it names.
+    fn configure(&self, address: &str, host: &str, keys: &str) -> Listener {
         let listener = Listener::bind(self.preamble);
         let port = listener.port().to_string();
         // A copy for each relay, so that none waits for the leases of the one before.
@@ -54,10 +62,49 @@ impl Adapter {
         let address = address.replace("HOST", host).replace("PORT", &port);
         let admin = "[admin]\nlisten = '127.0.0.1:0'";
         self.home.write("postrider.toml", format!("{admin}\n{config}\n{address}\n{keys}\n"));
-        let mut command = self.home.command(&["run"]);
+        listener
+    }
+
+    fn command(&self, name: &str, host: &str) -> Command {
+        let mut command = self.home.command(&[name]);
         command.env("SSL_CERT_FILE", self.home.path("system-ca.pem")).env_remove("SSL_CERT_DIR");
         command.env("AZURE_COSMOS_EMULATOR_HOST", host);
-        (listener, RunningProcess::spawn(command))
+        command
+    }
+
+    /// Expects that the relay and the doctor name an untrusted certificate and advise `way`, and
+    /// that this way works. It is a setting for the certificate's file, or a variable.
+    #[cfg(feature = "full")]
+    fn check_advice(&self, address: &str, way: &str) {
+        let has_advice = |line: &str| line.contains("certificate") && line.contains(way);
+        for (server, file) in [("private", "private-ca"), ("own", "own"), ("own-leaf", "own-leaf")]
+        {
+            let listener = self.configure(address, HERE, "");
+            listener.serve(&self.home, server, || {
+                let line = RunningProcess::spawn(self.command("run", HERE)).wait_for_line(way);
+                assert!(has_advice(&line), "{server}: {line}");
+                if server == "own" {
+                    let report = self.command("doctor", HERE).output().expect("started").stdout;
+                    let report = String::from_utf8_lossy(&report);
+                    let is_misled = report.contains("firewall");
+                    assert!(has_advice(&report) && !is_misled, "{}\n{report}", self.config);
+                }
+            });
+            let mut command = self.command("run", HERE);
+            let keys = match way.split_once('=') {
+                Some((variable, value)) => {
+                    command.env(variable, value);
+                    String::new()
+                }
+                None => format!("{way} = '{file}.pem'"),
+            };
+            let listener = self.configure(address, HERE, &keys);
+            let _relay = RunningProcess::spawn(command);
+            // The first request to Cosmos DB is not the SDK's, so it ignores the variable.
+            let attempts = if keys.is_empty() { 2 } else { 1 };
+            let last = (0..attempts).map(|_| listener.run_handshake(&self.home, server));
+            assert_eq!(Vec::from_iter(last).pop(), Some(Anonymous), "{server}: {}", self.config);
+        }
     }
 
     fn check_trust(&self, address: &str) {
@@ -266,4 +313,72 @@ fn running_sinks_send_a_rotated_secret() {
         sink.home.write("secret", "new-secret");
         eventually(kind, || receive("new-secret"));
     }
+}
+
+#[test]
+#[ignore = "needs: tools"]
+fn a_trusted_self_signed_certificate_excuses_no_other_flaw() {
+    let webhook = Adapter::sink("webhook", WEBHOOK, Preamble::None);
+    for (host, file, server, expected) in [
+        (HERE, "own", "own", Anonymous),
+        ("localhost", "own", "own", Refused),
+        (HERE, "own", "own-leaf", Refused),
+        (HERE, "own-leaf", "own", Refused),
+    ] {
+        let keys = format!("ca_file = '{file}.pem'");
+        let (listener, _relay) = webhook.start("url = 'https://HOST:PORT/'", host, &keys);
+        assert_eq!(listener.run_handshake(&webhook.home, server), expected, "{host} {keys}");
+    }
+}
+
+/// Returns each adapter with TLS, its address, and the way to trust that address's certificate.
+#[cfg(feature = "full")]
+fn list_tls_users() -> Vec<(Adapter, &'static str, &'static str)> {
+    const HTTPS: &str = "url = 'https://HOST:PORT/'";
+    const POSTGRES: &str = "url = 'postgres://u@HOST:PORT/d?sslmode=verify-full'";
+    const MYSQL: &str = "url = 'mysql://u@HOST:PORT/d?ssl-mode=VERIFY_IDENTITY'";
+    const SQL_SERVER: &str = "url = 'Server=HOST,PORT;User ID=u;Password=p'";
+    const BUS: &str =
+        "connection_string = 'Endpoint=sb://HOST:PORT;SharedAccessKeyName=a;SharedAccessKey=b'";
+    const STREAM: &str = "servers = ['rabbitmq-stream+tls://HOST:PORT']";
+    const EMULATOR: &str = "AZURE_COSMOS_EMULATOR_SERVER_CERT_VALIDATION_DISABLED=true";
+    let sink = |kind, keys: &str| Adapter::sink(kind, keys, Preamble::None);
+    let postgres = |kind, keys| Adapter::source(kind, keys, Preamble::Postgres);
+    let with_ca_file = [
+        (postgres("postgres-feed", ""), POSTGRES),
+        (postgres("postgres-wal", ""), POSTGRES),
+        (postgres("postgres-changes", "table = [{ name = 'public.t' }]"), POSTGRES),
+        (Adapter::source("mysql", "", Preamble::MySql), MYSQL),
+        (Adapter::source("sqlserver", "", Preamble::SqlServer), SQL_SERVER),
+        (sink("webhook", WEBHOOK), HTTPS),
+        (sink("kafka", "tls = true"), "brokers = 'HOST:PORT'"),
+        (Adapter::sink("nats", "", Preamble::Nats), "servers = ['tls://HOST:PORT']"),
+        (sink("rabbitmq", "exchange = 'e'"), "servers = ['amqps://HOST:PORT']"),
+        (sink("rabbitmq-stream", "stream = 's'\nproducer = 'p'"), STREAM),
+        (sink("redis", ""), "url = 'rediss://HOST:PORT'"),
+        (sink("sqs", postrider_servers::aws::LOGIN), "queue_url = 'https://HOST:PORT/1/q'"),
+        (sink("servicebus", "entity = 'q'"), BUS),
+    ];
+    let cosmos = "key = 'a2V5'\ndatabase = 'd'\ncontainer = 'c'";
+    let login = "url = 'redis://127.0.0.1:1'\nuser = 'u'\nclient_id = 'c'\nclient_secret = 's'";
+    let oauth = format!("{login}\nauth = 'oauth'");
+    let entra = format!("{login}\nauth = 'entra'\ncredential = 'client-secret'\ntenant_id = 't'");
+    let others = [
+        (Adapter::source("cosmos", cosmos, Preamble::None), HTTPS, EMULATOR),
+        (sink("redis", &oauth), "token_url = 'https://HOST:PORT/'", "token_ca_file"),
+        (sink("redis", &entra), "authority = 'https://HOST:PORT/'", "token_ca_file"),
+    ];
+    let with_ca_file = with_ca_file.map(|(adapter, address)| (adapter, address, "ca_file"));
+    with_ca_file.into_iter().chain(others).collect()
+}
+
+#[cfg(feature = "full")]
+#[test]
+#[ignore = "needs: tools"]
+fn every_adapter_names_an_untrusted_certificate_and_a_way_to_trust_it() {
+    std::thread::scope(|scope| {
+        for (adapter, address, way) in list_tls_users() {
+            scope.spawn(move || adapter.check_advice(address, way));
+        }
+    });
 }

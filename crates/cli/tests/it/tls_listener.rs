@@ -4,8 +4,11 @@
 
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::panic::resume_unwind;
 use std::process::Command;
 use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::aws_lc_rs::default_provider;
@@ -19,12 +22,18 @@ use rustls::{
 
 use crate::harness::{DEADLINE, Home, eventually};
 
+/// MySQL's first packet, which offers protocol 4.1, TLS and login plugins.
+const MYSQL_GREETING: &[u8] = b"\x4a\0\0\0\x0a8.0.33\0\x01\0\0\0aaaaaaaa\0\
+    \x0f\xaa\xff\x02\0\x0f\0\x15\0\0\0\0\0\0\0\0\0\0aaaaaaaaaaaa\0mysql_native_password\0";
+
 /// What a protocol exchanges before TLS starts.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Preamble {
     None,
     Nats,
     Postgres,
+    #[cfg_attr(not(feature = "full"), expect(dead_code, reason = "only its test uses it"))]
+    MySql,
     /// Also wraps the handshake in packets.
     #[cfg_attr(not(feature = "sqlserver"), expect(dead_code, reason = "only its test uses it"))]
     SqlServer,
@@ -40,6 +49,7 @@ pub(crate) enum Handshake {
 
 /// Makes the authorities `system-ca` and `private-ca`; the certificates `system` and `private` by
 /// them for 127.0.0.1; `misnamed` by `private-ca` for another host; and `v1`, of X.509 version 1.
+/// The self-signed `own` is marked as a CA's, as by OpenSSL's defaults, and `own-leaf` is not.
 pub(crate) fn make_certificates(home: &Home) {
     home.write("openssl.cnf", "[req]\ndistinguished_name = names\n[names]\n");
     let make = |name: &str, more: &str| {
@@ -60,6 +70,10 @@ pub(crate) fn make_certificates(home: &Home) {
         ("misnamed", "private-ca", "DNS:other.example"),
     ] {
         assert!(make(name, &format!("-CA {by}.pem -CAkey {by}.key -addext subjectAltName={host}")));
+    }
+    for (name, is_ca) in [("own", "TRUE"), ("own-leaf", "FALSE")] {
+        let host = "-addext subjectAltName=IP:127.0.0.1";
+        assert!(make(name, &format!("{host} -addext basicConstraints=CA:{is_ca}")));
     }
     // Before 3.2, OpenSSL lacks the option and makes version 1 when there is no extension.
     assert!(make("v1", "-x509v1") || make("v1", ""));
@@ -88,28 +102,48 @@ impl Listener {
 
     /// Returns the first connection that sends something, and its first byte.
     pub(crate) fn accept(&self) -> (TcpStream, u8) {
-        eventually("the client connects", || {
-            let (mut stream, _) = self.socket.accept().ok()?;
-            stream.set_nonblocking(false).expect("set");
-            stream.set_read_timeout(Some(DEADLINE)).expect("set");
-            if self.preamble == Preamble::Nats {
-                stream.write_all(b"INFO {}\r\n").ok()?;
+        eventually("the client connects", || self.try_accept())
+    }
+
+    fn try_accept(&self) -> Option<(TcpStream, u8)> {
+        let (mut stream, _) = self.socket.accept().ok()?;
+        stream.set_nonblocking(false).expect("set");
+        stream.set_read_timeout(Some(DEADLINE)).expect("set");
+        match self.preamble {
+            Preamble::Nats => stream.write_all(b"INFO {}\r\n").ok()?,
+            Preamble::MySql => stream.write_all(MYSQL_GREETING).ok()?,
+            _ => {}
+        }
+        let mut first = [0];
+        (stream.peek(&mut first).ok()? == 1).then_some((stream, first[0]))
+    }
+
+    /// Offers the certificate `name` to every client while `work` runs.
+    #[cfg_attr(not(feature = "full"), expect(dead_code, reason = "only one test uses it"))]
+    pub(crate) fn serve<T: Send>(
+        &self,
+        home: &Home,
+        name: &str,
+        work: impl FnOnce() -> T + Send,
+    ) -> T {
+        thread::scope(|scope| {
+            let work = scope.spawn(work);
+            while !work.is_finished() {
+                match self.try_accept() {
+                    // The test judges what the client says about the handshake.
+                    Some((mut stream, _)) => {
+                        drop(self.exchange(&mut stream, &mut start_session(home, name)));
+                    }
+                    None => thread::sleep(Duration::from_millis(5)),
+                }
             }
-            let mut first = [0];
-            (stream.peek(&mut first).ok()? == 1).then_some((stream, first[0]))
+            work.join().unwrap_or_else(|panic| resume_unwind(panic))
         })
     }
 
     /// Offers the certificate `name` to the first client.
     pub(crate) fn run_handshake(&self, home: &Home, name: &str) -> Handshake {
-        let chain = CertificateDer::from_pem_file(home.path(&format!("{name}.pem")));
-        let key = PrivateKeyDer::from_pem_file(home.path(&format!("{name}.key")));
-        let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
-            .with_safe_default_protocol_versions()
-            .expect("supported")
-            .with_client_cert_verifier(Arc::new(AnyClient))
-            .with_single_cert(vec![chain.expect("a certificate")], key.expect("a key"));
-        let mut session = ServerConnection::new(Arc::new(config.expect("a pair"))).expect("valid");
+        let mut session = start_session(home, name);
         let (mut stream, _) = self.accept();
         let ended = self.exchange(&mut stream, &mut session);
         assert!(session.negotiated_cipher_suite().is_some(), "no TLS was started: {ended:?}");
@@ -127,6 +161,8 @@ impl Listener {
                 stream.read_exact(&mut [0; 8])?;
                 stream.write_all(b"S")?;
             }
+            // The client asks for TLS with the first part of its login.
+            Preamble::MySql => stream.read_exact(&mut [0; 36])?,
             Preamble::SqlServer => return exchange_in_packets(stream, session),
         }
         while session.is_handshaking() {
@@ -134,6 +170,17 @@ impl Listener {
         }
         Ok(())
     }
+}
+
+fn start_session(home: &Home, name: &str) -> ServerConnection {
+    let chain = CertificateDer::from_pem_file(home.path(&format!("{name}.pem")));
+    let key = PrivateKeyDer::from_pem_file(home.path(&format!("{name}.key")));
+    let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("supported")
+        .with_client_cert_verifier(Arc::new(AnyClient))
+        .with_single_cert(vec![chain.expect("a certificate")], key.expect("a key"));
+    ServerConnection::new(Arc::new(config.expect("a pair"))).expect("valid")
 }
 
 fn exchange_in_packets(stream: &mut TcpStream, session: &mut ServerConnection) -> io::Result<()> {

@@ -86,7 +86,8 @@ crate::codes! {
             => "start the server, or correct its host and port; then check the firewalls in \
                 between";
         Connect Problem TLS_TRUST "tls.trust" "the relay talks only to servers that it can verify"
-            => "set ca_file to the PEM file of the CA that issued the server's certificate";
+            or "set ca_file to the PEM file of the CA that issued the server's certificate, or of \
+                that certificate if it is self-signed; for Cosmos DB, see docs/stores/cosmos.md";
         Connect Problem TLS_NAME "tls.name" "the relay talks only to servers that it can verify"
             => "use a host name that the certificate lists, or issue one for this name";
         Connect Problem TLS_EXPIRED "tls.expired"

@@ -417,9 +417,10 @@ fn classify_tls_error(error: &rustls::Error) -> (ErrorKind, &'static str) {
     use webpki::Error::{CaUsedAsEndEntity, UnsupportedCertVersion};
     let text = match error {
         rustls::Error::InvalidCertificate(cause) => match cause {
-            C::UnknownIssuer => {
+            C::UnknownIssuer | C::BadSignature => {
                 "the server's certificate is not signed by a trusted authority; set ca_file \
-                 (sslrootcert in the url) to the authority's certificate"
+                 (sslrootcert in the url) to the authority's certificate, or to the server's if \
+                 that is self-signed"
             }
             C::Expired | C::ExpiredContext { .. } => {
                 "the server's certificate has expired; renew it on the server, and update ca_file \
@@ -592,7 +593,8 @@ mod tests {
             (C::NotValidYet, "clocks"),
             (C::NotValidForName, "another name"),
             (C::Revoked, "revoked"),
-            (C::BadSignature, "ca_file (sslrootcert)"),
+            (C::BadSignature, "not signed by a trusted authority"),
+            (C::BadEncoding, "ca_file (sslrootcert)"),
         ] {
             let (kind, text) = classify_tls_error(&rustls::Error::InvalidCertificate(cause));
             assert_eq!(kind, ErrorKind::Permanent);

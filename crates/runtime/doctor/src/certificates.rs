@@ -14,7 +14,7 @@ use postrider_core::{Clock, Error, Result, codes};
 use postrider_relay::SystemClock;
 use postrider_settings::{Section, Settings};
 use postrider_transport::tls::{self, ClientConfig, ServerName, Verify};
-use postrider_transport::{TlsConfig, connect_to_any, find_code};
+use postrider_transport::{TlsConfig, connect_to_any, network_error};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -90,9 +90,7 @@ pub(crate) async fn examine_servers(
     let fetch = async |endpoint: &TlsEndpoint| {
         let context = format!("connect to {}:{} with TLS", endpoint.host, endpoint.port);
         let fetched = fetch_dates(endpoint, config.clone()?).await;
-        fetched.map_err(|cause| {
-            Error::transient(context).with_code(find_code(&cause)).with_source(cause)
-        })
+        fetched.map_err(|cause| network_error(&context, cause))
     };
     let results = join_all(endpoints.iter().map(|one| run_bounded(fetch(one)))).await;
     // Record the failures first, so that the check cannot pass if one server was not reached.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use aws_sdk_sqs::error::{ProvideErrorMetadata, SdkError};
 use postrider_core::{Error, ErrorKind, Evidence, Unroutable};
-use postrider_transport::{find_code, list_causes};
+use postrider_transport::{find_code, find_trust_error, list_causes};
 
 use crate::codes;
 use crate::encode::is_name;
@@ -158,6 +158,9 @@ impl Failure {
 impl<E: ProvideErrorMetadata + StdError + 'static> From<SdkError<E>> for Failure {
     fn from(error: SdkError<E>) -> Self {
         let Some(response) = error.raw_response() else {
+            if let Some(untrusted) = find_trust_error("connect", "ca_file", &error) {
+                return Self::Unanswered(untrusted);
+            }
             let mut layers = list_causes(&error).filter_map(|layer| layer.downcast_ref());
             let late = layers.any(reqwest::Error::is_timeout).then_some(codes::NET_CONNECT);
             // Use the innermost cause. The layers above it only say that a request failed.

@@ -24,7 +24,7 @@ use rdkafka::producer::{
 use tokio::sync::oneshot;
 
 use crate::bearer::{Bearer, TokenKeeper};
-use crate::error::create_error;
+use crate::error::{correct_advice, create_error};
 use crate::login::{BatchMode, Credentials, Login};
 use crate::overrides::RETRY_BACKOFF_MS;
 use crate::reports::{DeliveryReport, SendResult, Ticket};
@@ -164,7 +164,7 @@ impl ClientContext for ClientListener {
                 return;
             }
         }
-        health.text = Some(self.hide_token(reason));
+        health.text = Some(correct_advice(self.hide_token(reason)));
     }
 }
 

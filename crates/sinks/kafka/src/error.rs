@@ -20,6 +20,8 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 use crate::codes;
 
 const UNKNOWN: &str = "the event may or may not be stored";
+/// OpenSSL's words for every certificate that it refuses, whatever the reason.
+const UNVERIFIED: &str = "certificate verify failed";
 
 /// Returns the error for an event whose topic does not exist.
 pub(crate) fn unroutable_error(how: Unroutable, topic: &str) -> Error {
@@ -202,10 +204,22 @@ pub(crate) fn start_error(error: &Error) -> Error {
     change_kind(error, ErrorKind::Transient).with_code(is_denied.then_some(codes::SINK_RIGHTS))
 }
 
+/// Returns the text of the client's error. For a refused certificate, librdkafka advises a setting
+/// that the sink does not accept, so that advice is replaced.
+pub(crate) fn correct_advice(text: String) -> String {
+    let Some((start, _)) = text.split_once(UNVERIFIED) else { return text };
+    format!(
+        "{start}{UNVERIFIED}: the broker's certificate is not trusted, has expired, or is for \
+         another host; set ca_file to the PEM file of the CA that issued it, or of the certificate \
+         itself if it is self-signed"
+    )
+}
+
 /// Names the cause of the client's last error, which librdkafka gives only as text.
 fn classify_client_error(text: &str) -> Option<&'static postrider_core::Code> {
     let causes = [
         ("SASL authentication error", codes::NET_LOGIN),
+        (UNVERIFIED, codes::TLS_TRUST),
         ("Failed to resolve", codes::NET_NAME),
         ("Connection refused", codes::NET_CONNECT),
         ("No route to host", codes::NET_CONNECT),

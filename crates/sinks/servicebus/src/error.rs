@@ -41,7 +41,7 @@ use fe2o3_amqp::types::messaging::Outcome;
 use fe2o3_amqp::types::primitives::Symbol;
 use fe2o3_amqp_management::error::{AttachError, Error as ManagementError};
 use postrider_core::{Code, Error, ErrorKind, Evidence};
-use postrider_transport::{describe_network_error, find_code};
+use postrider_transport::{describe_network_error, find_code, find_trust_error};
 
 use crate::codes;
 
@@ -415,7 +415,9 @@ pub(crate) fn from_io_error(cause: &io::Error, what: &str) -> Error {
         io::ErrorKind::InvalidData => "the TLS handshake failed",
         _ => "the host cannot be resolved, or the connection failed",
     });
-    transient(format!("{what}: {meaning} ({cause})")).with_code(find_code(cause))
+    let text = format!("{what}: {meaning}");
+    find_trust_error(&text, "ca_file", cause)
+        .unwrap_or_else(|| transient(format!("{text} ({cause})")).with_code(find_code(cause)))
 }
 
 /// Converts the error of beginning a session.

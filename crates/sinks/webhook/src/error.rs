@@ -11,7 +11,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use http::StatusCode;
 use http::header::{HeaderMap, RETRY_AFTER};
 use postrider_core::{Error, ErrorKind, Timestamp};
-use postrider_transport::{describe_network_error, find_code, list_causes};
+use postrider_transport::{describe_network_error, find_code, find_trust_error, list_causes};
 
 use crate::codes;
 use crate::resolve::ResolveError;
@@ -98,6 +98,9 @@ fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
 
 /// Returns the error for a request that got no answer.
 pub(crate) fn transport_error(error: Failure) -> Error {
+    if let Some(untrusted) = find_trust_error("webhook got no answer", "ca_file", &error) {
+        return untrusted;
+    }
     let is_connect = matches!(error, Failure::Connect(_));
     let is_timeout = matches!(error, Failure::Timeout)
         || list_causes(&error)

@@ -19,6 +19,11 @@ pub(crate) const TOO_LARGE: u16 = 413;
 /// The status of operations that failed only because another one in their batch did.
 const FAILED_DEPENDENCY: u16 = 424;
 
+/// The SDK takes no file of authorities. Its variable applies only to an emulator's host.
+const TRUST_REMEDY: &str = "for an emulator on this host, set the variable \
+    AZURE_COSMOS_EMULATOR_SERVER_CERT_VALIDATION_DISABLED=true, and otherwise add the \
+    certificate's CA to the system's certificate authorities";
+
 /// Returns the error kind and the remedy for a status.
 fn classify(
     status: u16,
@@ -104,10 +109,27 @@ pub fn cosmos_error(action: &str, error: &CosmosError) -> Error {
     if let Some(cause) = list_causes(error).find_map(|layer| layer.downcast_ref::<Error>()) {
         return Error::new(cause.kind(), action.to_owned()).with_source(cause.clone());
     }
+    let code = find_code(error);
+    if let Some(refused) = code.and_then(|code| find_certificate_error(action, code)) {
+        return refused;
+    }
     let (status, sub_status) = read_status(error);
     let wait_ms = error.response().and_then(|response| response.headers().retry_after_ms);
-    convert_status(action, status, sub_status, wait_ms.map(Duration::from_millis))
-        .with_code(find_code(error))
+    convert_status(action, status, sub_status, wait_ms.map(Duration::from_millis)).with_code(code)
+}
+
+/// Returns the error for a code that means a refused certificate. The SDK reports that as an
+/// unreachable account, which is `Transient`.
+fn find_certificate_error(action: &str, code: &'static Code) -> Option<Error> {
+    let (_, flaw, remedy) = [
+        (codes::TLS_TRUST, "is not trusted", TRUST_REMEDY),
+        (codes::TLS_NAME, "is for another host", code.remedy),
+        (codes::TLS_EXPIRED, "has expired or is not yet valid", code.remedy),
+    ]
+    .into_iter()
+    .find(|(one, ..)| *one == code)?;
+    let text = format!("{action}: the server's certificate {flaw}");
+    Some(Error::transient(text).with_remedy(remedy).with_code(code))
 }
 
 /// Returns [`cosmos_error`] as a closure for `map_err`.

@@ -6,6 +6,8 @@ use std::io::{self, ErrorKind};
 use postrider_core::{Code, Error, codes};
 use rustls::CertificateError;
 
+use crate::verifier::is_flaw_of_self_signing;
+
 /// Walks through a driver's error and its causes, and returns the first code that fits.
 pub fn find_code(error: &(dyn StdError + 'static)) -> Option<&'static Code> {
     list_causes(error).find_map(|layer| {
@@ -15,9 +17,30 @@ pub fn find_code(error: &(dyn StdError + 'static)) -> Option<&'static Code> {
     })
 }
 
-/// Returns a `Transient` error with this cause and its [code](find_code).
+/// Returns a `Transient` error with this cause and its [code](find_code). If the cause is an
+/// untrusted certificate, the error says so, and advises the setting `ca_file`.
 pub fn network_error(action: &str, cause: impl StdError + Send + Sync + 'static) -> Error {
-    Error::transient(action.to_owned()).with_code(find_code(&cause)).with_source(cause)
+    find_trust_error(action, "ca_file", &cause).unwrap_or_else(|| {
+        Error::transient(action.to_owned()).with_code(find_code(&cause)).with_source(cause)
+    })
+}
+
+/// If an untrusted certificate caused `error`, returns a `Transient` error that says so. Its remedy
+/// names `ca_key`, the setting whose file [`tls::load`](crate::tls::load) trusts for this server.
+#[doc(hidden)]
+pub fn find_trust_error(
+    action: &str,
+    ca_key: &str,
+    error: &(dyn StdError + 'static),
+) -> Option<Error> {
+    let flaw = list_causes(error).find_map(|layer| layer.downcast_ref::<rustls::Error>())?;
+    let code = classify_tls(flaw).filter(|code| *code == codes::TLS_TRUST)?;
+    let text = format!("{action}: the server's certificate is not trusted");
+    let remedy = format!(
+        "set {ca_key} to the PEM file of the CA that issued it, or of the certificate itself if it \
+         is self-signed"
+    );
+    Some(Error::transient(text).with_remedy(remedy).with_code(code).with_source(flaw.clone()))
 }
 
 /// Iterates over an error and its causes. This includes the error inside an `io::Error`, which
@@ -48,7 +71,10 @@ fn classify_tls(error: &rustls::Error) -> Option<&'static Code> {
     use CertificateError::*;
     let rustls::Error::InvalidCertificate(cause) = error else { return None };
     match cause {
-        UnknownIssuer => Some(codes::TLS_TRUST),
+        // The signature is bad if a trusted authority has the issuer's name but another key, as
+        // after a server has made itself a new certificate.
+        UnknownIssuer | BadSignature => Some(codes::TLS_TRUST),
+        _ if is_flaw_of_self_signing(cause) => Some(codes::TLS_TRUST),
         NotValidForName | NotValidForNameContext { .. } => Some(codes::TLS_NAME),
         Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } => {
             Some(codes::TLS_EXPIRED)
@@ -68,12 +94,15 @@ mod tests {
             (ErrorKind::ConnectionRefused.into(), Some(codes::NET_CONNECT)),
             (io::Error::other("failed to lookup address information"), Some(codes::NET_NAME)),
             (tls(CertificateError::UnknownIssuer), Some(codes::TLS_TRUST)),
+            (tls(CertificateError::BadSignature), Some(codes::TLS_TRUST)),
             (tls(CertificateError::NotValidForName), Some(codes::TLS_NAME)),
             (tls(CertificateError::Expired), Some(codes::TLS_EXPIRED)),
             (io::Error::other("Connection refused"), None),
         ] {
             let error = Error::transient("connect").with_source(io::Error::other(cause));
             assert_eq!(find_code(&error), code, "{error:?}");
+            let advised = network_error("connect", error).remedy().is_some();
+            assert_eq!(advised, code == Some(codes::TLS_TRUST), "{code:?}");
         }
     }
 }

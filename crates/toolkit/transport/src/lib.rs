@@ -35,7 +35,7 @@ pub use config::TlsConfig;
 pub use connection::SharedConnection;
 #[cfg(feature = "entra")]
 pub use entra::build_entra_credential;
-pub use error::{find_code, list_causes, network_error};
+pub use error::{find_code, find_trust_error, list_causes, network_error};
 pub use filter::{Filter, FilterHandle, MAX_LOGIN_BYTES, describe_violation};
 pub use liveness::Liveness;
 pub use plain_text::{check_plain_text, is_loopback, normalize_host};

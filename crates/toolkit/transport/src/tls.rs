@@ -19,7 +19,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use crate::config::TlsConfig;
-use crate::verifier::AnyHostVerifier;
+use crate::verifier::{Roots, Verifier};
 
 /// Bytes in one line of PEM: 64 characters of base64 (RFC 7468).
 const PEM_LINE_BYTES: usize = 48;
@@ -52,14 +52,12 @@ pub fn load(config: &TlsConfig, verify: Verify) -> Result<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
         .expect("the default provider supports the default versions");
-    let builder = if verify == Verify::Full {
-        builder.with_root_certificates(load_root_store(config)?)
-    } else {
-        let roots = (verify == Verify::Authority).then(|| load_root_store(config)).transpose()?;
-        let algorithms = builder.crypto_provider().signature_verification_algorithms;
-        let verifier = Arc::new(AnyHostVerifier { roots, algorithms });
-        builder.dangerous().with_custom_certificate_verifier(verifier)
+    let verifier = Verifier {
+        roots: (verify != Verify::Nothing).then(|| load_roots(config)).transpose()?.map(Roots::new),
+        checks_host: verify == Verify::Full,
+        algorithms: builder.crypto_provider().signature_verification_algorithms,
     };
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
     let Some((chain, key)) = read_identity(config)? else {
         return Ok(builder.with_no_client_auth());
     };
@@ -73,12 +71,6 @@ pub fn load(config: &TlsConfig, verify: Verify) -> Result<ClientConfig> {
 /// `Permanent` if `ca_file` cannot be used, or if no authority is trusted.
 pub fn load_roots_pem(config: &TlsConfig) -> Result<String> {
     Ok(load_roots(config)?.iter().map(|der| encode_pem(der)).collect())
-}
-
-fn load_root_store(config: &TlsConfig) -> Result<RootCertStore> {
-    let mut store = RootCertStore::empty();
-    store.add_parsable_certificates(load_roots(config)?);
-    Ok(store)
 }
 
 type Certificates = Vec<CertificateDer<'static>>;

@@ -1,9 +1,11 @@
-//! The weaker checks of a server's certificate that a database URL can ask for.
+//! Checks a server's certificate: its issuer and its host, or less if a database URL asks for that.
 //!
 //! Invariant: the server always has to prove that it holds the certificate's private key.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::verify_server_cert_signed_by_trust_anchor as verify_chain;
+use rustls::client::{
+    verify_server_cert_signed_by_trust_anchor as verify_chain, verify_server_name,
+};
 use rustls::crypto::{
     WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
     verify_tls13_signature_with_raw_key,
@@ -13,26 +15,73 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use webpki::{EndEntityCert, RawPublicKeyEntity};
 
-/// Accepts a certificate for any host.
+/// The certificates that a client trusts.
 #[derive(Debug)]
-pub(crate) struct AnyHostVerifier {
-    /// The authorities that may have issued the certificate. `None` accepts any issuer.
-    pub(crate) roots: Option<RootCertStore>,
+pub(crate) struct Roots {
+    store: RootCertStore,
+    certificates: Vec<CertificateDer<'static>>,
+}
+
+impl Roots {
+    pub(crate) fn new(certificates: Vec<CertificateDer<'static>>) -> Self {
+        let mut store = RootCertStore::empty();
+        store.add_parsable_certificates(certificates.iter().cloned());
+        Self { store, certificates }
+    }
+
+    /// Explains or excuses a flaw that is usual in a self-signed certificate. If the server's
+    /// certificate is itself trusted, byte for byte, then no issuer needs to vouch for it. webpki
+    /// has checked the dates before it reports such a flaw.
+    fn reconsider(&self, leaf: &CertificateDer<'_>, error: Error) -> Result<(), Error> {
+        if !matches!(&error, Error::InvalidCertificate(flaw) if is_flaw_of_self_signing(flaw)) {
+            return Err(error);
+        }
+        if self.certificates.iter().any(|root| root.as_ref() == leaf.as_ref()) {
+            return Ok(());
+        }
+        let is_self_issued =
+            EndEntityCert::try_from(leaf).is_ok_and(|leaf| leaf.issuer() == leaf.subject());
+        Err(if is_self_issued { CertificateError::UnknownIssuer.into() } else { error })
+    }
+}
+
+/// Returns whether the certificate is marked as a CA's, as `openssl req -x509` does by default, or
+/// has an outdated signature, such as one with SHA-1. webpki refuses both even in a trusted root.
+pub(crate) fn is_flaw_of_self_signing(flaw: &CertificateError) -> bool {
+    match flaw {
+        CertificateError::Other(other) => {
+            other.0.downcast_ref() == Some(&webpki::Error::CaUsedAsEndEntity)
+        }
+        _ => matches!(flaw, CertificateError::UnsupportedSignatureAlgorithmContext { .. }),
+    }
+}
+
+/// Checks as much of a server's certificate as its fields say.
+#[derive(Debug)]
+pub(crate) struct Verifier {
+    /// The authorities that may have issued the certificate. `None` accepts any certificate.
+    pub(crate) roots: Option<Roots>,
+    /// Whether a certificate from one of `roots` must also name the host.
+    pub(crate) checks_host: bool,
     pub(crate) algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for AnyHostVerifier {
+impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        _name: &ServerName<'_>,
+        name: &ServerName<'_>,
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         if let Some(roots) = &self.roots {
-            let leaf = ParsedCertificate::try_from(leaf)?;
-            verify_chain(&leaf, roots, intermediates, now, self.algorithms.all)?;
+            let parsed = ParsedCertificate::try_from(leaf)?;
+            verify_chain(&parsed, &roots.store, intermediates, now, self.algorithms.all)
+                .or_else(|error| roots.reconsider(leaf, error))?;
+            if self.checks_host {
+                verify_server_name(&parsed, name)?;
+            }
         }
         Ok(ServerCertVerified::assertion())
     }

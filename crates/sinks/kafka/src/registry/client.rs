@@ -7,7 +7,8 @@ use std::time::Duration;
 use postrider_core::{Error, ErrorKind, Result, Secret};
 use postrider_transport::tls::{self, Verify};
 use postrider_transport::{
-    Audience, AuthConfig, AuthMethod, Credential, Reload, Reloading, check_plain_text, list_causes,
+    Audience, AuthConfig, AuthMethod, Credential, Reload, Reloading, check_plain_text,
+    find_trust_error, list_causes,
 };
 use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
 use reqwest::{Response, Url};
@@ -94,7 +95,7 @@ impl Client {
         }
         let mut tls = config.tls.clone();
         tls.ca_file.clone_from(&registry.registry_ca_file);
-        let tokens = Credential::new(&login, Audience::Http);
+        let tokens = Credential::new(&login, Audience::SchemaRegistry);
         Ok(Self {
             endpoint: Reloading::new(config.clone().tls(tls.clone()), &tls)?,
             tokens: tokens.map_err(|error| error.with_key("registry_token_url"))?,
@@ -193,6 +194,10 @@ pub(super) fn schema_error(text: String) -> Error {
 }
 
 fn network_error(error: reqwest::Error) -> Error {
+    let action = "connect to the schema registry";
+    if let Some(untrusted) = find_trust_error(action, "registry_ca_file", &error) {
+        return outage_error(untrusted.chain());
+    }
     let cause = list_causes(&error.without_url()).last().map(ToString::to_string);
     outage_error(format!("the schema registry does not answer: {}", cause.unwrap_or_default()))
 }

@@ -117,7 +117,7 @@ fn find_scope(audience: &Audience) -> String {
         Audience::ServiceBus(_) => "servicebus.azure.net",
         Audience::Cosmos => "cosmos.azure.com",
         Audience::SqlServer => "database.windows.net",
-        Audience::AwsApi | Audience::Http => return String::new(),
+        Audience::AwsApi | Audience::Http | Audience::SchemaRegistry => return String::new(),
     };
     format!("https://{resource}/.default")
 }

@@ -17,7 +17,7 @@ use super::audience::Audience;
 use super::config::AuthConfig;
 use super::error::{outage_error, quote_safely, refusal_error};
 use crate::config::TlsConfig;
-use crate::error::{find_code, list_causes};
+use crate::error::{find_trust_error, list_causes};
 use crate::plain_text::is_loopback;
 use crate::tls::{self, Verify};
 
@@ -52,6 +52,7 @@ impl Exchange {
         let (tls, can_use_proxy, ca_key) = match audience {
             Audience::ServiceBus(tls) => (tls.clone(), false, "ca_file"),
             Audience::Cosmos | Audience::SqlServer => (own, true, "SSL_CERT_FILE"),
+            Audience::SchemaRegistry => (own, true, "registry_ca_file"),
             _ => (own, true, "token_ca_file"),
         };
         let secret = config.client_secret.clone();
@@ -110,12 +111,12 @@ impl Exchange {
     }
 
     fn network_error(&self, host: &str, error: &reqwest::Error) -> Error {
-        let cause = list_causes(error).last().map(ToString::to_string).unwrap_or_default();
-        let mut text = format!("the request to {host} failed: {cause}");
-        if find_code(error) == Some(codes::TLS_TRUST) {
-            text += &format!("; set {} to the PEM file of its CA", self.ca_key);
+        let action = format!("the request to {host} failed");
+        if let Some(untrusted) = find_trust_error(&action, self.ca_key, error) {
+            return outage_error(untrusted.chain());
         }
-        outage_error(text)
+        let cause = list_causes(error).last().map(ToString::to_string).unwrap_or_default();
+        outage_error(format!("{action}: {cause}"))
     }
 
     fn status_error(&self, host: &str, response: &Response<Vec<u8>>) -> Error {
