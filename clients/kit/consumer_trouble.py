@@ -26,6 +26,8 @@ EVENTS, KEYS = 100, 5
 FAILS_TWICE, POISON, INTERRUPTED = 7, 22, 52
 # The outage outlasts the inbox's own retries, and the tries that a page allows its handler.
 OUTAGE_SECONDS, OUTAGE_TRIES = 10, 6
+# A feed's reader must go on beyond any small limit. These attempts take six seconds.
+FEED_TRIES = 7
 # Kubernetes kills a pod after this time by default.
 STOP_SECONDS = 30
 
@@ -117,6 +119,20 @@ def _check_set_aside(consumer: Child, sink: Json, folder: Path, id: str) -> None
     expect("the dead letter keeps its id", id in str(by_body[str(POISON)]), True)
 
 
+def _wait_for_tries(consumer: Child, event: str) -> None:
+    consumer.wait_until(f"tries of {event}", lambda: consumer.read_log().count(event) >= FEED_TRIES)
+
+
+def _check_feed_waits(consumer: Child, db: _Database, ids: list[str]) -> None:
+    """The reader meets a missing table, and then the poison event. Each waits for its remedy."""
+    for number, remedy in (
+        (0, "ALTER TABLE not_migrated RENAME TO shipments"),
+        (POISON, "ALTER TABLE shipments DROP CONSTRAINT shipments_details_check"),
+    ):
+        _wait_for_tries(consumer, f"{ids[number]} (key k{number % KEYS}")
+        db.store.query(remedy)
+
+
 def check_trouble(servers: Servers, sink: Json, port: int, describe: Describe) -> None:
     """The sink's destination has the record without headers already. A feed cannot have one."""
     source = servers.create("postgres").init()
@@ -128,7 +144,11 @@ def check_trouble(servers: Servers, sink: Json, port: int, describe: Describe) -
         sink = sink | {f'librdkafka."{name}"': value for name, value in settings.items()}
     with source.start_relay(*filter(None, [sink]), feed_port=port), ExitStack() as stack:
         db = _Database(stack)
+        if not sink:
+            db.store.query("ALTER TABLE shipments RENAME TO not_migrated")
         with start(**describe(db.store)) as consumer:
+            if not sink:
+                _check_feed_waits(consumer, db, ids)
             db.wait_for_rows(consumer, "pg_stat_activity WHERE wait_event = 'PgSleep'", 1)
             before = len(consumer.read_log())
             db.stop()
@@ -139,7 +159,7 @@ def check_trouble(servers: Servers, sink: Json, port: int, describe: Describe) -
                     lambda: consumer.read_log()[before:].count("will retry") >= OUTAGE_TRIES,
                 )
             db.start()
-            db.wait_for_rows(consumer, "shipments", EVENTS - 1)
+            db.wait_for_rows(consumer, "shipments", EVENTS - 1 if sink else EVENTS)
             if sink:
                 _check_set_aside(consumer, sink, source.folder, ids[POISON])
                 # A consumer that stops between two tries must leave its event to the next one.
@@ -149,7 +169,6 @@ def check_trouble(servers: Servers, sink: Json, port: int, describe: Describe) -
                 _stop_cleanly(consumer)
                 db.start()
             else:
-                _wait_for_line(consumer, f"{ids[POISON]}.*k{POISON % KEYS}")
                 consumer.send(signal.SIGKILL)
         if sink:
             with start(**describe(db.store)) as consumer:
@@ -161,7 +180,7 @@ def check_trouble(servers: Servers, sink: Json, port: int, describe: Describe) -
         rows = db.store.query("SELECT details FROM shipments ORDER BY number").split()
     # A standard queue of SQS keeps no order.
     handled = sorted(map(int, rows)) if sink.get("kind") == "sqs" else map(int, rows)
-    wanted = [n for n in range(len(ids)) if n != POISON]
+    wanted = [n for n in range(len(ids)) if n != POISON or not sink]
     by_key = [sorted(one, key=lambda n: n % KEYS) for one in (handled, wanted)]
     expect("events by key", *by_key)
 
