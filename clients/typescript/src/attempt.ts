@@ -55,6 +55,8 @@ export function openRows(tx: Transaction, outbox: Outbox, run: Runner) {
         ...(dialect === "postgres" && isOpen ? {} : { guard: "inbox" }),
         read: ([count]) => count === "1",
       })),
+    /** It is answered after every statement that was sent before it. */
+    ping: () => findDriver(tx).run("SELECT 1", []),
     readCursor: (name: string) =>
       run(tx, () => ({ sql: "readCursor", values: [name], read: (rows) => rows.join() })),
     saveCursor: (...values: [name: string, next: string, previous: string]) =>

@@ -2,6 +2,8 @@
 
 export type Dialect = "postgres" | "mysql" | "sqlserver" | "sqlite";
 export type Parameter = string | Uint8Array;
+// biome-ignore lint/suspicious/noExplicitAny: findDriver has recognised the driver.
+export type Recognised = any;
 
 /** Adapts any other driver. Placeholders are `$1` (PostgreSQL), `@P1` (SQL Server) or `?`. */
 export interface CustomTransaction {

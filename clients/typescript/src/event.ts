@@ -66,7 +66,15 @@ export class EventType<Payload> {
 export type Encoder = (payload: unknown) => string;
 
 export function toStored(event: Omit<StoredEvent, "json">): StoredEvent {
-  return { ...event, json: () => JSON.parse(new TextDecoder().decode(event.payload)) };
+  const json = () => {
+    try {
+      return JSON.parse(new TextDecoder().decode(event.payload));
+    } catch {
+      // The parser's own error quotes the payload.
+      throw new SyntaxError(`the payload of event ${event.id} is not valid JSON`);
+    }
+  };
+  return { ...event, json };
 }
 
 export function refuse(message: string, cause?: unknown): never {

@@ -16,6 +16,7 @@ import { isSynchronous, type Transaction } from "./drivers.js";
 import { PostriderError } from "./error.js";
 import type { StoredEvent } from "./event.js";
 import { type FeedOptions, openFeed, readFilter, warn } from "./feed.js";
+import { Loan } from "./loan.js";
 import { checkConsumer, Outbox } from "./outbox.js";
 import { createRunner, type Runner } from "./run.js";
 import { type Database, type TransactionOf, transact } from "./transact.js";
@@ -40,6 +41,11 @@ export interface InboxOptions {
   keepSeconds?: number | undefined;
   /** It is asked after a handler has failed. Without it, the inbox stops. */
   onFailure?: ((failure: Failure) => Decision | PromiseLike<Decision>) | undefined;
+  /**
+   * The inbox uses all connections of the pool but one. Default: the size that the pool shows; 10
+   * for Kysely and Prisma, which show none; no limit for a `CustomDatabase`.
+   */
+  poolSize?: number | undefined;
 }
 
 /** It must make its changes through `tx`, and let the database's errors escape. */
@@ -59,6 +65,7 @@ export class Inbox<Db extends Database> {
   readonly #outbox: Outbox;
   readonly #run: Runner;
   readonly #onFailure: InboxOptions["onFailure"];
+  readonly #poolSize: number | undefined;
 
   constructor(db: Db, consumer: string, options: InboxOptions = {}) {
     const { schema = "postrider", keepSeconds = 14 * 86_400 } = options;
@@ -69,6 +76,7 @@ export class Inbox<Db extends Database> {
     this.#outbox = new Outbox({ schema });
     this.#run = createRunner(schema, "outbox");
     this.#onFailure = options.onFailure;
+    this.#poolSize = options.poolSize;
   }
 
   /** Runs the handler in a transaction, and commits. False for a repeated or skipped event. */
@@ -123,7 +131,11 @@ export class Inbox<Db extends Database> {
         await this.#explain(attempt, failure);
         const mayAsk = attempt.hasBegun && !reader?.signal?.aborted;
         const decision = mayAsk && (await this.#onFailure?.(failure));
-        if (decision !== "retry" && decision !== "skip") throw error;
+        if (decision !== "retry" && decision !== "skip") {
+          if (typeof decision !== "string" || decision === "stop") throw error;
+          const message = `onFailure returned "${decision}"; return "retry", "skip" or "stop"`;
+          throw new TypeError(message, { cause: error });
+        }
         warn(`${failure} failed; the inbox will ${decision} it: ${error}`);
         if (decision === "skip") break;
       }
@@ -148,17 +160,35 @@ export class Inbox<Db extends Database> {
     if (this.#onFailure && event.type === "postrider.malformed") {
       throw new PostriderError("message.invalid", "the sender cannot read this row of its outbox");
     }
+    const loan = new Loan();
+    try {
+      yield loan.lend(rows.tx, (tx) => this.#start(handler, tx, event));
+      loan.takeUse();
+      yield* attempt.finish(rows, move);
+      // Statements that the handler has not awaited belong to this transaction, as do their errors.
+      // One ping could overtake a statement that is still on its way through the ORM.
+      while (loan.takeUse()) {
+        yield rows.ping();
+        yield rows.ping();
+      }
+      return true;
+    } finally {
+      loan.end();
+    }
+  }
+
+  #start(handler: Handler<Db>, tx: Transaction, event: StoredEvent): unknown {
     const mustFinish = isSynchronous(this.#db as Transaction);
     const result =
       mustFinish && isAsyncFunction(handler)
         ? Promise.resolve()
-        : handler(rows.tx as TransactionOf<Db>, event);
+        : handler(tx as TransactionOf<Db>, event);
     if (mustFinish && isThenable(result)) {
       result.then(undefined, () => {});
       throw new TypeError("with better-sqlite3, a handler must be synchronous");
     }
-    yield result;
-    return yield* attempt.finish(rows, move);
+    // A query builder sends its statement only when it is awaited, and that is the handler's work.
+    return isThenable(result) ? Promise.resolve(result) : result;
   }
 
   /** Node prints an error's properties, and callers may rely on its type and message. */
@@ -174,7 +204,7 @@ export class Inbox<Db extends Database> {
   }
 
   #transact<T>(work: (rows: Rows) => T | Promise<T>): Promise<T> {
-    return transact(this.#db, (tx) => work(openRows(tx, this.#outbox, this.#run)));
+    return transact(this.#db, (tx) => work(openRows(tx, this.#outbox, this.#run)), this.#poolSize);
   }
 
   /** Until a handler has begun, a retry repeats nothing but the inbox's own statements. */
@@ -198,9 +228,9 @@ export class Inbox<Db extends Database> {
 
   async #pruneSometimes(): Promise<void> {
     if (Math.random() >= PRUNE_CHANCE) return;
-    const prune = (tx: Transaction) =>
+    const prune = ({ tx }: Rows) =>
       this.#outbox.pruneInbox(tx, this.#consumer, { olderThanSeconds: this.#keepSeconds });
     // The event is handled, so its call must not fail.
-    await transact(this.#db, prune).catch((error) => warn(`cannot prune the inbox: ${error}`));
+    await this.#transact(prune).catch((error) => warn(`cannot prune the inbox: ${error}`));
   }
 }

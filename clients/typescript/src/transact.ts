@@ -3,9 +3,11 @@
 // Invariant: work that ends without an error has committed. So an open transaction is refused: the
 // work would be only a savepoint in it, and the caller would acknowledge what is not saved.
 
-import { type Driver, findDriver, isSynchronous, type Transaction } from "./drivers.js";
+import type { Driver, Recognised, Transaction } from "./drivers.js";
+import { findDriver, isSynchronous } from "./drivers.js";
 import { PostriderError } from "./error.js";
 import { isMarkKept } from "./run.js";
+import { findPool, takeTurn } from "./turns.js";
 
 /** Adapts any other driver. */
 export interface CustomDatabase<Tx extends Transaction = Transaction> {
@@ -42,8 +44,6 @@ export type TransactionOf<Db> = Db extends { runTransaction: Runner<infer Tx> }
 
 /** With better-sqlite3, it must not return a promise. */
 type Work<T> = (tx: Transaction) => T | Promise<T>;
-// biome-ignore lint/suspicious/noExplicitAny: findDriver has recognised the driver.
-type Recognised = any;
 
 const lastWork = new WeakMap<object, Promise<unknown>>();
 
@@ -86,12 +86,22 @@ async function isInTransaction(connection: Recognised): Promise<boolean> {
   return driver.isUnsure ? isMarkKept(driver) : driver.isOpen;
 }
 
-async function runOnConnection<T>(tx: Recognised, work: Work<T>): Promise<T> {
-  await tx.query("BEGIN");
+/** After a failed statement, PostgreSQL answers COMMIT with ROLLBACK, and without an error. */
+async function commit(tx: Recognised): Promise<void> {
+  if ((await tx.query("COMMIT"))?.command !== "ROLLBACK") return;
+  const message = "the commit rolled back, because a statement had failed; await each statement";
+  throw new PostriderError("inbox.transaction", message);
+}
+
+async function runOnConnection<T>(tx: Recognised, work: Work<T>, discard?: () => void): Promise<T> {
+  const begun = async () => {
+    await tx.query("BEGIN");
+    return work(tx);
+  };
   return finish(
-    () => work(tx),
-    () => tx.query("COMMIT"),
-    () => tx.query("ROLLBACK"),
+    begun,
+    () => commit(tx),
+    () => tx.query("ROLLBACK").catch(discard),
   );
 }
 
@@ -102,9 +112,12 @@ async function runOnPool<T>(pool: Recognised, work: Work<T>): Promise<T> {
   tx.on("error", ignore);
   // The same holds for the idle connections of its pool, which the pool then replaces.
   if (pool.listenerCount?.("error") === 0) pool.on("error", ignore);
-  return runOnConnection(tx, work).finally(() => {
-    tx.removeListener("error", ignore);
-    tx.release();
+  // A rollback that fails, as by pg's query_timeout, may leave the transaction open.
+  let isBroken = false;
+  return runOnConnection(tx, work, () => (isBroken = true)).finally(() => {
+    if (!isBroken) tx.removeListener("error", ignore);
+    if (isBroken && tx.destroy) tx.destroy();
+    else tx.release(isBroken);
   });
 }
 
@@ -148,10 +161,14 @@ async function beginInDriver<T>(db: Recognised, name: Driver["name"], run: Work<
   );
 }
 
-export async function transact<T>(database: Database, work: Work<T>): Promise<T> {
+export async function transact<T>(
+  database: Database,
+  work: Work<T>,
+  poolSize?: number,
+): Promise<T> {
   const db: Recognised = database;
   if (typeof db.runTransaction === "function")
-    return db.runTransaction(async (tx: Transaction) => work(tx));
+    return takeTurn(db, poolSize, () => db.runTransaction(async (tx: Transaction) => work(tx)));
   const { name, isOpen } = findDriver(db);
   if (name === "custom")
     throw new TypeError("a CustomTransaction cannot begin; pass a CustomDatabase");
@@ -162,7 +179,10 @@ export async function transact<T>(database: Database, work: Work<T>): Promise<T>
   }
   checkIdle(isOpen && name !== "connection");
   const connection = findOnlyConnection(db, name);
-  if (!connection) return begin(db, name, work);
+  if (!connection) {
+    const [pool, size] = findPool(db, name);
+    return takeTurn(pool, poolSize ?? size, () => begin(db, name, work));
+  }
   // Concurrent calls on one connection would share a transaction.
   const run = async () => {
     checkIdle(await isInTransaction(connection));

@@ -136,6 +136,58 @@ test("a pooled connection that is lost fails only its handler", async (t) => {
   assert.equal(await inbox.handleOnce(received, () => {}), true);
 });
 
+test("a handler gets its driver's class, and may keep a wrapper of one connection", async (t) => {
+  const client = new pg.Client(url);
+  await client.connect();
+  t.after(() => client.end());
+  const inbox = new Inbox(client, "wrapped");
+  let orm: ReturnType<typeof drizzle<Record<string, never>, pg.Client>> | undefined;
+  for (const _ of [1, 2]) {
+    const handled = inbox.handleOnce(receive(), (tx) => {
+      assert(tx instanceof pg.Client);
+      orm ??= drizzle(tx);
+      return orm.execute("SELECT 1");
+    });
+    assert.equal(await handled, true);
+  }
+});
+
+test("a commit that PostgreSQL answers with ROLLBACK fails the call", async (t) => {
+  const client = new pg.Client(url);
+  await client.connect();
+  t.after(() => client.end());
+  const query = client.query.bind(client);
+  // The statement takes a way that the inbox does not see, and arrives just before the commit.
+  t.mock.method(client, "query", (sql: string, values: []) => {
+    if (sql === "COMMIT") query("SELECT 1 / 0").catch(() => {});
+    return query(sql, values);
+  });
+  const handled = new Inbox(client, "answer").handleOnce(receive(), () => {});
+  await assert.rejects(handled, /the commit rolled back/);
+});
+
+test("inboxes share a pool's turns, and a call within a handler needs none", async (t) => {
+  const pool = new pg.Pool({ connectionString: url, max: 2 });
+  t.after(() => pool.end());
+  const nest = () => new Inbox(pool, "inner").handleOnce(receive(), () => {});
+  const calls = ["a", "b", "c"].map((name) => new Inbox(pool, name).handleOnce(receive(), nest));
+  assert.deepEqual(await Promise.all(calls), [true, true, true]);
+});
+
+test("a misspelt decision is an error", async (t) => {
+  const pool = new pg.Pool({ connectionString: url });
+  t.after(() => pool.end());
+  const inbox = new Inbox(pool, "misspelt", { onFailure: () => "Retry" as never });
+  const handled = inbox.handleOnce(receive(), () => assert.fail());
+  await assert.rejects(handled, /returned "Retry"/);
+});
+
+test("an error does not quote a payload that is no JSON", () => {
+  const fields = { id: randomUUID(), key: "k", topic: "t", type: "T", payload: "secret" };
+  const isSafe = (error: unknown) => error instanceof SyntaxError && !/secret/.test(`${error}`);
+  assert.throws(() => fromRedis(fields).json(), isSafe);
+});
+
 test("a handler on a synchronous connection gives no other code a turn", needsSqlite, async () => {
   const db = openSqlite();
   const inbox = new Inbox(db, "shared");
