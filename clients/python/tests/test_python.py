@@ -1,16 +1,18 @@
 """What is special to Python. The kit tests all that the languages share."""
 
 import asyncio
+import io
 import os
 import pickle
 import sqlite3
 import subprocess
 import tempfile
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from unittest import TestCase, main
 from unittest.mock import Mock, call, patch
@@ -18,11 +20,16 @@ from uuid import UUID
 
 import postrider
 import psycopg
+import psycopg_pool
 import pydantic
 import sqlalchemy.orm
+from alembic import op
+from alembic.migration import MigrationContext
+from alembic.operations import Operations
 from django_app import DjangoOnMariaDb, DjangoOnPostgres  # noqa: F401
 from opentelemetry import context, propagate
-from postrider import Error, Event, EventType, Inbox, Message, Outbox, aio, cosmos
+from postrider import Error, Event, EventType, Inbox, Message, Outbox, aio, cosmos, migrations
+from postrider._transactions import begin
 
 URL = os.environ["DATABASE_URL"]
 ID = UUID(int=0xAB)
@@ -137,6 +144,59 @@ class Package(TestCase):
         inbox = Inbox(self.tx, "nested")
         with self.assertRaisesRegex(Error, "open already"):
             inbox.handle_once(RECEIVED, lambda *_: inbox.handle_once(RECEIVED, print))
+
+    def test_a_handler_gets_its_drivers_class_and_may_keep_a_cursor_of_one_connection(self) -> None:
+        cursors = []
+
+        def handle(tx: psycopg.Connection, _event: Message) -> None:
+            self.assertIsInstance(tx, psycopg.Connection)
+            cursors.append(tx.cursor())
+            with tx.transaction():
+                cursors[0].execute("SELECT 1")
+
+        self.assertTrue(all(Inbox(self.tx, name).handle_once(RECEIVED, handle) for name in "ab"))
+        with self.assertRaisesRegex(Error, "handler has ended"):
+            cursors[0].execute("SELECT 1")
+
+    def test_a_commit_that_postgres_answers_with_rollback_fails(self) -> None:
+        with (
+            self.assertRaisesRegex(Error, "commit rolled back"),
+            begin(self.tx),
+            suppress(psycopg.DataError),
+        ):
+            self.tx.execute("SELECT 1 / 0")
+
+    def test_a_call_within_a_handler_needs_no_turn_of_the_pool(self) -> None:
+        with psycopg_pool.ConnectionPool(URL, min_size=2, open=False) as pool:
+            inner = partial(Inbox(pool, "inner").handle_once, RECEIVED, lambda *_: None)
+            self.assertTrue(Inbox(pool, "outer").handle_once(RECEIVED, lambda *_: inner()))
+            self.assertFalse(inner())
+
+    def test_a_misspelt_decision_is_an_error(self) -> None:
+        inbox = Inbox(self.tx, "misspelt", on_failure=lambda _: "Retry")
+        with self.assertRaisesRegex(ValueError, "returned 'Retry'"):
+            inbox.handle_once(RECEIVED, lambda *_: 1 / 0)
+
+    def test_the_log_does_not_quote_a_payload_that_is_no_text(self) -> None:
+        event = Message(ID, "k", "t", "T", "", {}, b"secret\xff")
+        with self.assertLogs() as logs:
+            inbox = Inbox(self.tx, "quiet", on_failure=lambda _: "skip")
+            inbox.handle_once(event, lambda _, one: one.json())
+        self.assertRegex(logs.output[0], "^(?!.*secret).*UnicodeDecodeError")
+
+    def test_alembics_offline_mode_prints_the_script_unchanged(self) -> None:
+        script = "SELECT '100% :name';\n--> statement-breakpoint\nSELECT\t2;"
+        for database, wanted in (
+            ("postgresql", "SELECT '100% :name';\n\nSELECT\t2;\n"),
+            ("mysql", "DELIMITER $$\nSELECT '100% :name'\n$$\nDELIMITER ;\n"),
+            ("mssql", "SELECT '100% :name';\nGO\n"),
+        ):
+            options = {"as_sql": True, "output_buffer": (printed := io.StringIO())}
+            with Operations.context(
+                MigrationContext.configure(dialect_name=database, opts=options)
+            ):
+                migrations.run_script(op.get_bind(), script)
+            self.assertIn(wanted, printed.getvalue())
 
     def test_even_stop_iteration_reaches_the_caller(self) -> None:
         with self.assertRaises(StopIteration):

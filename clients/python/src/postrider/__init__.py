@@ -23,10 +23,11 @@ from ._decode import (
 from ._drivers import Transaction, run
 from ._errors import Error
 from ._events import Event, EventType, Message
-from ._inbox import Failure, Inbox
+from ._inbox import Decision, Failure, Inbox
 from ._webhook import from_webhook, sign_webhook, verify_webhook
 
 __all__ = [
+    "Decision",
     "Error",
     "Event",
     "EventType",

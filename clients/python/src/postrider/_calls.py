@@ -255,6 +255,17 @@ class RemoveMark(Call[bool]):
         return result == "1"
 
 
+class Ping(Call[None]):
+    """It is answered after every statement that was sent before it."""
+
+    sql = _for_each(
+        **dict.fromkeys(("postgresql", "mssql", "mysql", "sqlite"), "SELECT 1 AS result")
+    )
+
+    def read(self, result: str) -> None:
+        return None
+
+
 class ReadCursor(Call[str]):
     sql = _for_each(
         postgresql='SELECT "{0}".read_inbox_cursor(?) AS result',

@@ -9,19 +9,26 @@ from dataclasses import KW_ONLY, dataclass
 from datetime import timedelta
 from inspect import isawaitable
 from time import monotonic
-from typing import Any, Literal, cast
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar, cast, overload
 
 from ._attempt import Attempt, Move, Run, Unfinished, find_cursor_name
-from ._calls import DEFAULT, Call, Outbox, PruneInbox, ReadCursor, T
-from ._drivers import run, run_async
+from ._calls import DEFAULT, Call, Outbox, Ping, PruneInbox, ReadCursor, T
+from ._drivers import AsyncTransaction, Transaction, run, run_async
 from ._errors import Error
 from ._events import Message
 from ._feed import Feed, Step, log
+from ._loan import lend
 from ._transactions import begin, begin_async
+from ._types import Engine, OpaquePool, Pool, SessionMaker, Tx
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 Handler = Callable[[Any, Message], object]
 AsyncHandler = Callable[[Any, Message], Awaitable[object]]
 Decision = Literal["retry", "skip", "stop"]
+Single = TypeVar("Single", bound=Transaction)
+AsyncSingle = TypeVar("AsyncSingle", bound=AsyncTransaction)
 
 # One call in a hundred prunes. Chance needs no state, so short processes prune too.
 _PRUNE_CHANCE = 0.01
@@ -48,6 +55,12 @@ class Failure:
         return f"event {self.event.id} (key {self.event.key}, {self.place})"
 
 
+class _Options(TypedDict, total=False):
+    keep: timedelta
+    outbox: Outbox
+    on_failure: Callable[[Failure], Decision | Awaitable[Decision]] | None
+
+
 @dataclass(frozen=True)
 class _Settings:
     db: Any
@@ -67,6 +80,8 @@ class _Stopped(BaseException):
 
 class _Receiver:
     """One call of an inbox."""
+
+    is_async = True
 
     def __init__(self, inbox: _Settings, handler: Handler) -> None:
         self.inbox, self._handler = inbox, handler
@@ -116,9 +131,14 @@ class _Receiver:
                 failure = Failure(event, place, error, number)
                 await self._explain(attempt, failure)
                 decision = await self.settle(hook(failure)) if hook and attempt.has_begun else None
+                if isinstance(decision, str) and decision not in ("retry", "skip", "stop"):
+                    problem = f"on_failure returned {decision!r}"
+                    raise ValueError(f'{problem}; return "retry", "skip" or "stop"') from error
                 if decision not in ("retry", "skip"):
                     raise
-                log.warning("%s failed; the inbox will %s it: %r", failure, decision, error)
+                # The repr of a UnicodeDecodeError would show the whole payload.
+                cause = f"{type(error).__name__}: {error}"
+                log.warning("%s failed; the inbox will %s it: %s", failure, decision, cause)
             else:
                 await self._prune_sometimes()
                 return is_new
@@ -151,9 +171,15 @@ class _Receiver:
                 return False
             if self.inbox.on_failure and event.type == "postrider.malformed":
                 raise Error("message.invalid", "the sender cannot read this row of its outbox")
-            await self.handle(tx, event)
-            is_finishing = True
-            return await finish(tx, run)
+            with lend(tx, self.is_async) as (view, loan):
+                await self.handle(view, event)
+                is_finishing = True
+                loan.take_use()
+                await finish(tx, run)
+                # Statements that the handler has not awaited belong to this transaction too.
+                while loan.take_use():
+                    await run(Ping())
+            return True
 
         try:
             return await self._transact(work, attempt)
@@ -213,6 +239,8 @@ class _Receiver:
 class _BlockingReceiver(_Receiver):
     """Its coroutines never pause, so they need no event loop."""
 
+    is_async = False
+
     def __init__(self, inbox: _Settings, handler: Handler, stop: threading.Event | None) -> None:
         super().__init__(inbox, handler)
         self._stop = stop or threading.Event()
@@ -255,7 +283,7 @@ def _complete(work: Coroutine[Any, Any, T]) -> T:
     raise AssertionError("a blocking receiver never pauses")
 
 
-class Inbox(_Settings):
+class Inbox(_Settings, Generic[Tx]):
     """A consumer's inbox. It remembers ids for the time `keep`.
 
     `db` is a pool, SQLAlchemy's engine or session maker, or a connection or session with no open
@@ -263,14 +291,41 @@ class Inbox(_Settings):
     failed, `on_failure` returns "retry", "skip" or "stop". Without it, the inbox stops.
     """
 
-    def handle_once(self, event: Message, handler: Handler) -> bool:
+    if TYPE_CHECKING:
+
+        @overload
+        def __init__(
+            self: "Inbox[Any]", db: OpaquePool, consumer: str, **options: Unpack[_Options]
+        ) -> None: ...
+
+        @overload
+        def __init__(
+            self: "Inbox[T]",
+            db: Pool[T] | SessionMaker[T],
+            consumer: str,
+            **options: Unpack[_Options],
+        ) -> None: ...
+
+        @overload
+        def __init__(
+            self: "Inbox[Single]", db: Single, consumer: str, **options: Unpack[_Options]
+        ) -> None: ...
+
+        @overload
+        def __init__(
+            self: "Inbox[T]", db: Engine[T], consumer: str, **options: Unpack[_Options]
+        ) -> None: ...
+
+        def __init__(self, db: Any, consumer: str, **options: Any) -> None: ...
+
+    def handle_once(self, event: Message, handler: Callable[[Tx, Message], object]) -> bool:
         """Runs the handler in a transaction, and commits. False for a repeated or skipped event."""
         return _complete(_BlockingReceiver(self, handler, None).deliver(event))
 
     def read_feed(
         self,
         url: str,
-        handler: Handler,
+        handler: Callable[[Tx, Message], object],
         *,
         token: str | None = None,
         restart_when_gone: bool = False,
@@ -282,17 +337,49 @@ class Inbox(_Settings):
             _complete(_BlockingReceiver(self, handler, stop).read(feed))
 
 
-class AsyncInbox(_Settings):
+class AsyncInbox(_Settings, Generic[Tx]):
     """`postrider.Inbox` for asyncio."""
 
-    async def handle_once(self, event: Message, handler: AsyncHandler) -> bool:
+    if TYPE_CHECKING:
+
+        @overload
+        def __init__(
+            self: "AsyncInbox[Any]", db: OpaquePool, consumer: str, **options: Unpack[_Options]
+        ) -> None: ...
+
+        @overload
+        def __init__(
+            self: "AsyncInbox[T]",
+            db: Pool[Awaitable[T]] | SessionMaker[T],
+            consumer: str,
+            **options: Unpack[_Options],
+        ) -> None: ...
+
+        @overload
+        def __init__(
+            self: "AsyncInbox[AsyncSingle]",
+            db: AsyncSingle,
+            consumer: str,
+            **options: Unpack[_Options],
+        ) -> None: ...
+
+        @overload
+        def __init__(
+            self: "AsyncInbox[T]", db: Engine[T], consumer: str, **options: Unpack[_Options]
+        ) -> None: ...
+
+        def __init__(self, db: Any, consumer: str, **options: Any) -> None: ...
+
+    async def handle_once(
+        self, event: Message, handler: Callable[[Tx, Message], Awaitable[object]]
+    ) -> bool:
         """Runs the handler in a transaction, and commits. False for a repeated or skipped event."""
         return await _Receiver(self, handler).deliver(event)
 
     async def read_feed(
         self,
         url: str,
-        handler: AsyncHandler,
+        handler: Callable[[Tx, Message], Awaitable[object]],
         *,
         token: str | None = None,
         restart_when_gone: bool = False,

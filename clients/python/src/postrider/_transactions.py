@@ -6,8 +6,7 @@ the block would be only a savepoint in it, and the caller would acknowledge unsa
 
 import asyncio
 import sys
-import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import (
     AsyncExitStack,
     ExitStack,
@@ -16,49 +15,47 @@ from contextlib import (
     contextmanager,
     suppress,
 )
-from contextvars import ContextVar
+from time import monotonic
 from typing import Any
-from weakref import WeakValueDictionary
 
 from ._drivers import PLAIN, recognise
 from ._errors import Error
+from ._pools import borrow, borrow_async, check_idle, try_to
 
 _BEGIN = {"sqlite": "BEGIN IMMEDIATE", "mssql": "BEGIN TRANSACTION"}
-# The lock of each connection that is in use, by the connection's id. All inboxes share them.
-_locks: WeakValueDictionary[int, Any] = WeakValueDictionary()
-_locks_guard = threading.Lock()
-# A handler's tasks inherit this. Each list holds a lock until its transaction ends.
-_held: ContextVar[tuple[list[object], ...]] = ContextVar("postrider_held", default=())
+# How long a cancelled call still waits for the database to answer its BEGIN or ROLLBACK.
+_GRACE_SECONDS = 5
 
 
-def _is_factory(db: Any) -> bool:
-    """Recognises SQLAlchemy's engines and session makers."""
-    return db.__class__.__module__.startswith("sqlalchemy.") and not hasattr(db, "commit")
-
-
-def _check_idle(is_open: object) -> None:
-    if is_open:
-        remedy = "end it first, or call first_time inside it"
-        raise Error("inbox.transaction", f"a transaction is open already; {remedy}")
+def _check_commit(cursor: Any) -> None:
+    """After a failed statement, PostgreSQL answers COMMIT with ROLLBACK, and without an error."""
+    if getattr(cursor, "statusmessage", None) == "ROLLBACK":
+        raise Error("inbox.transaction", "the commit rolled back, because a statement had failed")
 
 
 @contextmanager
-def _begin_plain(db: Any, database: str) -> Iterator[None]:
+def _begin_plain(db: Any, driver: str) -> Iterator[None]:
+    database = PLAIN[driver][0]
     if database == "postgresql":
-        _check_idle(not db.closed and db.info.transaction_status)
+        check_idle(not db.closed and db.info.transaction_status)
         is_implicit = not db.autocommit
     elif database == "mssql":
         is_implicit = not getattr(db, "autocommit_state", db.autocommit)
     else:
         is_implicit = database == "sqlite" and getattr(db, "autocommit", None) is False
         is_open = getattr(db, "in_transaction", False) or (getattr(db, "server_status", 0) or 0) & 1
-        _check_idle(is_open and not is_implicit)
+        check_idle(is_open and not is_implicit)
     with closing(db.cursor()) as cursor:
         if not is_implicit:
             cursor.execute(_BEGIN.get(database, "BEGIN"))
         try:
             yield
-            db.commit() if is_implicit else cursor.execute("COMMIT")
+            # Only a cursor shows the answer. psycopg2 would not notice that its transaction ends.
+            if not is_implicit or driver == "psycopg":
+                cursor.execute("COMMIT")
+                _check_commit(cursor)
+            if is_implicit:
+                db.commit()
         except BaseException:
             with suppress(Exception):  # The server may have ended the transaction.
                 db.rollback() if is_implicit else cursor.execute("ROLLBACK")
@@ -66,114 +63,123 @@ def _begin_plain(db: Any, database: str) -> Iterator[None]:
 
 
 @contextmanager
-def _find_lock(db: Any, create: Callable[[], Any]) -> Iterator[Any]:
-    """Refuses a call from within a handler, which would wait for itself."""
-    with _locks_guard:
-        lock = _locks.setdefault(id(db), create())
-    _check_idle([lock] in _held.get())
-    token = _held.set((*_held.get(), own := [lock]))
-    try:
-        yield lock
-    finally:
-        own.clear()
-        _held.reset(token)
-
-
-def _borrow(db: Any, stack: ExitStack) -> Any:
-    """Returns a connection or session that nothing else uses until the stack closes."""
-    if _is_factory(db):
-        return stack.enter_context(db() if callable(db) else db.connect())
-    if hasattr(db, "getconn"):
-        stack.callback(db.putconn, tx := db.getconn())
-        return tx
-    if hasattr(db, "add_connection"):  # MySQL Connector's pool lends a proxy.
-        proxy = db.get_connection()
-        stack.callback(_try_to, proxy.close)
-        return proxy._cnx
-    driver = recognise(db.__class__, False)
-    if driver != "django":  # Each thread has its own connection there.
-        db = db() if driver == "sqlalchemy" and callable(db) else db
-        stack.enter_context(stack.enter_context(_find_lock(db, threading.Lock)))
-    return db
-
-
-async def _borrow_async(db: Any, stack: AsyncExitStack) -> Any:
-    if _is_factory(db):
-        return await stack.enter_async_context(db() if callable(db) else db.connect())
-    if lend := db.connection if hasattr(db, "getconn") else getattr(db, "acquire", None):
-        return await stack.enter_async_context(lend())
-    db = db() if recognise(db.__class__, True) == "sqlalchemy" and callable(db) else db
-    await stack.enter_async_context(stack.enter_context(_find_lock(db, asyncio.Lock)))
-    return db
-
-
-def _try_to(clean_up: Callable[[], object]) -> None:
-    """The failure of a lost connection must not hide the handler's error."""
-    with suppress(Exception):
-        clean_up()
-
-
-@contextmanager
 def _begin_django(db: Any) -> Iterator[None]:
     # As for durable=True, the blocks of Django's TestCase do not count.
     own = [one for one in db.atomic_blocks if not one._from_testcase]
-    _check_idle(own or not (db.in_atomic_block or db.get_autocommit()))
+    check_idle(own or not (db.in_atomic_block or db.get_autocommit()))
     try:
         with sys.modules["django.db.transaction"].atomic(db.alias):
             yield
     except Exception:
         # Django itself replaces a dead connection only between requests.
         if not db.in_atomic_block and db.connection and not db.is_usable():
-            _try_to(db.close)
+            try_to(db.close)
         raise
 
 
 @contextmanager
 def _begin_sqlalchemy(db: Any) -> Iterator[None]:
     """The block of `with db.begin()` would refuse all work after a handler's commit."""
-    _check_idle(db.in_transaction())
+    check_idle(db.in_transaction())
     db.begin()
     try:
         yield
         db.commit()
     except BaseException:
-        _try_to(db.rollback)
+        try_to(db.rollback)
         raise
 
 
 @contextmanager
 def begin(db: Any) -> Iterator[Any]:
     with ExitStack() as stack:
-        tx = _borrow(db, stack)
+        tx = borrow(db, stack)
         driver = recognise(tx.__class__, False)
         own = {"sqlalchemy": _begin_sqlalchemy, "django": _begin_django}.get(driver)
-        with own(tx) if own else _begin_plain(tx, PLAIN[driver][0]):
+        with own(tx) if own else _begin_plain(tx, driver):
             yield tx
+
+
+async def _outlast_cancellation(step: Awaitable[object]) -> None:
+    """Lets a step end before a cancellation takes effect. anyio repeats that at every await."""
+    task = asyncio.ensure_future(step)
+    try:
+        await asyncio.wait([task])
+    except asyncio.CancelledError:
+        deadline = monotonic() + _GRACE_SECONDS
+        while not task.done() and monotonic() < deadline:
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([task], timeout=deadline - monotonic())
+        if not task.cancel() and not task.cancelled():
+            task.exception()  # Otherwise asyncio logs it as forgotten.
+        raise
+    task.result()
+
+
+async def _roll_back_asyncpg(tx: Any, transaction: Any) -> None:
+    try:
+        try:
+            await transaction.rollback()
+        except Exception:  # asyncpg refuses that after its own BEGIN or COMMIT has failed.
+            await tx.execute("ROLLBACK")
+    except BaseException:
+        try_to(tx.terminate)
+        raise
+
+
+@asynccontextmanager
+async def _begin_asyncpg(tx: Any) -> AsyncIterator[None]:
+    check_idle(tx.is_in_transaction())
+    transaction = tx.transaction()
+    try:
+        # After a cancelled start, asyncpg would take every later transaction for a savepoint.
+        await _outlast_cancellation(transaction.start())
+        yield
+        await transaction.commit()
+    except BaseException:
+        with suppress(Exception):
+            await _outlast_cancellation(_roll_back_asyncpg(tx, transaction))
+        raise
+
+
+async def _roll_back(tx: Any, driver: str) -> None:
+    """Closes a connection that cannot roll back, so that nobody finds its transaction open."""
+    try:
+        await tx.rollback()
+    except BaseException:
+        if driver == "aiomysql":
+            tx.close()
+        else:
+            await (tx.close() if driver == "psycopg" else tx.invalidate())
+        raise
+
+
+@asynccontextmanager
+async def _begin_other(tx: Any, driver: str) -> AsyncIterator[None]:
+    if driver == "psycopg":
+        check_idle(not tx.closed and tx.info.transaction_status)
+    else:
+        check_idle(tx.get_transaction_status() if driver in PLAIN else tx.in_transaction())
+    try:
+        if driver != "psycopg":
+            await tx.begin()
+        elif tx.autocommit:
+            level = tx.isolation_level and f"ISOLATION LEVEL {tx.isolation_level.name}"
+            await tx.execute(f"BEGIN {level or ''}".replace("_", " "))
+        yield
+        if driver == "psycopg":
+            _check_commit(await tx.execute("COMMIT", prepare=False))
+        await tx.commit()
+    except BaseException:
+        with suppress(Exception):
+            await _outlast_cancellation(_roll_back(tx, driver))
+        raise
 
 
 @asynccontextmanager
 async def begin_async(db: Any) -> AsyncIterator[Any]:
     async with AsyncExitStack() as stack:
-        tx = await _borrow_async(db, stack)
+        tx = await borrow_async(db, stack)
         driver = recognise(tx.__class__, True)
-        if driver == "asyncpg":
-            _check_idle(tx.is_in_transaction())
-            async with tx.transaction():
-                yield tx
-            return
-        if driver == "psycopg":
-            _check_idle(not tx.closed and tx.info.transaction_status)
-        else:
-            _check_idle(tx.get_transaction_status() if driver in PLAIN else tx.in_transaction())
-        try:
-            if driver != "psycopg":
-                await tx.begin()
-            elif tx.autocommit:
-                level = tx.isolation_level and f"ISOLATION LEVEL {tx.isolation_level.name}"
-                await tx.execute(f"BEGIN {level or ''}".replace("_", " "))
+        async with _begin_asyncpg(tx) if driver == "asyncpg" else _begin_other(tx, driver):
             yield tx
-            await tx.commit()
-        except BaseException:
-            with suppress(Exception):
-                await tx.rollback()
-            raise

@@ -1,9 +1,19 @@
 """Runs the script of `postrider init --sql` in Alembic or Django, and hides its tables."""
 
 import re
+import sys
 from typing import Any
 
 __all__ = ["include_name", "run_script"]
+
+
+def _print_offline(statement: str, database: str) -> None:
+    """Alembic's own `execute` would take colons for parameters, and double each percent sign."""
+    if database in ("mysql", "mariadb"):
+        statement = f"DELIMITER $$\n{statement.removesuffix(';')}\n$$\nDELIMITER ;"
+    elif database == "mssql":
+        statement += "\nGO"
+    sys.modules["alembic.op"].get_context().impl.static_output(statement)
 
 
 def run_script(connection: Any, script: str) -> None:
@@ -17,6 +27,8 @@ def run_script(connection: Any, script: str) -> None:
             continue
         if hasattr(connection, "exec_driver_sql"):
             connection.exec_driver_sql(statement, execution_options={"no_parameters": True})
+        elif type(connection).__name__ == "MockConnection":  # `alembic upgrade --sql`
+            _print_offline(statement.strip(), connection.dialect.name)
         else:
             with connection.cursor() as cursor:
                 cursor.execute(statement)
