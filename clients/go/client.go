@@ -4,7 +4,9 @@ import (
 	"context"
 	"database/sql"
 	"encoding/json"
-	"sync"
+	"errors"
+	"fmt"
+	"strings"
 )
 
 // A Driver adapts the transactions of a library that this package does not know.
@@ -19,42 +21,35 @@ type Driver[T any] struct {
 type Client[T any] struct {
 	driver  Driver[T]
 	options []Option
-	// connection is nil for a pool.
-	connection any
+	// source is the pool or the connection. It is nil for a Driver of the application.
+	source       any
+	isConnection bool
+	// measure returns the size of the pool, or 0 if it has no limit.
+	measure func() int
 }
 
-// busy has a channel for each connection that an inbox uses. It closes when that use ends.
-var busy sync.Map
-
-type heldKey struct{ connection any }
-
-// transact makes the calls on one connection take turns, or they would share a transaction.
+// transact makes the calls on one connection take turns, or they would share a transaction. Of a
+// pool, it leaves one connection to the application.
 func (c *Client[T]) transact(ctx context.Context, work func(context.Context, T) error) error {
-	if c.connection != nil {
-		own := make(chan struct{})
-		for {
-			other, isBusy := busy.LoadOrStore(c.connection, own)
-			if !isBusy {
-				break
-			} else if ctx.Value(heldKey{c.connection}) == other {
-				return refuse(ErrInboxTransaction, "a transaction is open already; call FirstTime inside it")
-			}
-			select {
-			case <-ctx.Done():
-				return ctx.Err()
-			case <-other.(chan struct{}):
-			}
-		}
-		defer close(own)
-		defer busy.Delete(c.connection)
-		ctx = context.WithValue(ctx, heldKey{c.connection}, own)
+	run := func(ctx context.Context) error {
+		return c.driver.Transact(ctx, func(tx T) error { return work(ctx, tx) })
 	}
-	return c.driver.Transact(ctx, func(tx T) error { return work(ctx, tx) })
+	if c.isConnection {
+		if isHeld(ctx, c.source) {
+			return refuse(ErrInboxTransaction, "a transaction is open already; call FirstTime inside it")
+		}
+		return takeTurn(ctx, c.source, 1, run)
+	}
+	// A call from within a handler would wait for that handler's turn.
+	if size := c.measure(); size > 0 && !isHeld(ctx, c.source) {
+		return takeTurn(ctx, c.source, max(1, size-1), run)
+	}
+	return run(ctx)
 }
 
 // NewClient returns a client for any library.
 func NewClient[T any](driver Driver[T], options ...Option) *Client[T] {
-	return &Client[T]{driver: driver, options: options}
+	return &Client[T]{driver: driver, options: options, measure: func() int { return 0 }}
 }
 
 // NewPgx returns a client for a pool of pgx, or for a connection that only the inbox uses.
@@ -71,15 +66,21 @@ func NewPgx[T interface {
 		if err != nil {
 			return err
 		}
-		defer func() { _ = tx.Rollback(ctx) }()
+		defer func() {
+			// With a context that has ended, pgx would close the connection instead.
+			ctx, release := context.WithTimeout(context.WithoutCancel(ctx), retryTime)
+			defer release()
+			_ = tx.Rollback(ctx)
+		}()
 		if err := work(tx); err != nil {
 			return err
 		}
 		return tx.Commit(ctx)
 	}}, options...)
+	client.source, client.measure = pool, func() int { return measurePgxPool(pool) }
 	switch pool.(type) {
 	case interface{ IsClosed() bool }, interface{ Release() }: // A pool has neither method.
-		client.connection = pool
+		client.isConnection = true
 	}
 	return client
 }
@@ -87,7 +88,7 @@ func NewPgx[T interface {
 // NewSQL returns a client for database/sql. Pass [Postgres], [MySQL], [SQLite] or [SQLServer].
 func NewSQL(db *sql.DB, database func(SQLTx, ...Option) *Tx, options ...Option) *Client[*sql.Tx] {
 	wrap := func(tx *sql.Tx, options ...Option) *Tx { return database(tx, options...) }
-	return NewClient(Driver[*sql.Tx]{wrap, func(ctx context.Context, work func(*sql.Tx) error) error {
+	client := NewClient(Driver[*sql.Tx]{wrap, func(ctx context.Context, work func(*sql.Tx) error) error {
 		tx, err := db.BeginTx(ctx, nil)
 		if err != nil {
 			return err
@@ -98,6 +99,8 @@ func NewSQL(db *sql.DB, database func(SQLTx, ...Option) *Tx, options ...Option) 
 		}
 		return tx.Commit()
 	}}, options...)
+	client.source, client.measure = db, func() int { return db.Stats().MaxOpenConnections }
+	return client
 }
 
 // Tx wraps your transaction with the client's options.
@@ -120,5 +123,21 @@ func (t EventType[P]) Read(m Message) (payload P, err error) {
 		return payload, refuse(ErrMessageInvalid, "the event is no %s; ask Matches first", t.Name)
 	}
 	err = json.Unmarshal(m.Payload, &payload)
+	var syntax *json.SyntaxError
+	var mismatch *json.UnmarshalTypeError
+	if errors.As(err, &mismatch) {
+		mismatch.Value, _, _ = strings.Cut(mismatch.Value, " ") // As in "number 4111".
+	} else if err != nil && !errors.As(err, &syntax) {
+		err = payloadError{err}
+	}
 	return payload, err
 }
+
+// A payloadError hides the text of its cause, since a field's own decoder may quote the value.
+type payloadError struct{ cause error }
+
+func (e payloadError) Error() string {
+	return fmt.Sprintf("postrider: a value of the payload does not fit its field (%T)", e.cause)
+}
+
+func (e payloadError) Unwrap() error { return e.cause }

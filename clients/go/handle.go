@@ -10,6 +10,8 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"runtime"
+	"runtime/debug"
 	"strings"
 	"time"
 )
@@ -42,6 +44,34 @@ func (f Failure) String() string {
 	return fmt.Sprintf("event %s (key %s, %s)", f.Event.ID, f.Event.Key, f.Place)
 }
 
+// A panicError is a handler's panic on its way to the hook.
+type panicError struct {
+	value any
+	stack []byte
+}
+
+// Error shows only the runtime's own texts, because any other value may quote the payload.
+func (e *panicError) Error() string {
+	if cause, isRuntimes := e.value.(runtime.Error); isRuntimes {
+		return "the handler panicked: " + cause.Error()
+	}
+	return fmt.Sprintf("the handler panicked with a %T", e.value)
+}
+
+func (e *panicError) Unwrap() error {
+	cause, _ := e.value.(error)
+	return cause
+}
+
+func (h Handler[T]) callSafely(ctx context.Context, tx T, event Message) (err error) {
+	defer func() {
+		if value := recover(); value != nil {
+			err = &panicError{value, debug.Stack()}
+		}
+	}()
+	return h(ctx, tx, event)
+}
+
 // Each try discards one dead connection, and a usual pool has fewer than maxTries.
 const maxTries, retryTime = 20, 5 * time.Second
 
@@ -62,6 +92,7 @@ func (c *Client[T]) Inbox(consumer string) Inbox[T] { return Inbox[T]{client: c,
 
 // HandleOnce runs the handler in a transaction, and commits. It reports false for a repeated or
 // skipped event. It returns the handler's error unchanged, and names the event in slog's log.
+// A handler's panic is a failure too. Unless the hook retries or skips, the panic then goes on.
 func (in Inbox[T]) HandleOnce(ctx context.Context, event Message, handler Handler[T]) (isNew bool, err error) {
 	return in.deliver(ctx, event, handler, nil)
 }
@@ -113,11 +144,19 @@ func (in Inbox[T]) deliver(ctx context.Context, event Message, handler Handler[T
 			in.pruneSometimes(ctx)
 			return a.hasBegun, nil
 		}
+		var panicked *panicError
+		if errors.As(err, &panicked) {
+			slog.ErrorContext(ctx, "postrider: a handler panicked", "event", event.ID, "stack", string(panicked.stack))
+		}
 		switch in.decide(ctx, &a, Failure{event, place, err, number}) {
 		case Skip:
 			return false, in.pass(ctx, m)
 		case Retry:
 			err = sleep(ctx, 50*time.Millisecond<<min(number, 9))
+		default:
+			if panicked != nil {
+				panic(panicked.value)
+			}
 		}
 		if err != nil {
 			return false, err
@@ -172,7 +211,7 @@ func (in Inbox[T]) try(ctx context.Context, a *attempt, event Message, handler H
 			return m.save(ctx, rows)
 		} else if in.OnFailure != nil && event.Type == "postrider.malformed" {
 			return refuse(ErrMessageInvalid, "the sender cannot read this row of its outbox")
-		} else if err := handler(ctx, tx, event); err != nil {
+		} else if err := handler.callSafely(ctx, tx, event); err != nil {
 			return err
 		}
 		return finish(ctx, tx)

@@ -9,6 +9,7 @@ import (
 	"maps"
 	"strings"
 	"testing"
+	"time"
 )
 
 func failWith(err error) *Tx {
@@ -51,6 +52,30 @@ func TestTheTraceLeavesTheCallersHeadersAlone(t *testing.T) {
 	r, _, _ := encode(Event{Headers: own}, map[string]string{"traceparent": "p", "tracestate": "s"}, nil)
 	if len(own) != 1 || !maps.Equal(r.Headers, map[string]string{"traceparent": "p", "TraceState": "own"}) {
 		t.Error(own, r.Headers)
+	}
+}
+
+func TestAnErrorDoesNotQuoteThePayload(t *testing.T) {
+	var typed EventType[struct {
+		Count int8
+		At    time.Time
+	}]
+	for _, payload := range []string{`{"Count": 4111}`, `{"At": "4111"}`} {
+		if _, err := typed.Read(Message{Payload: []byte(payload)}); err == nil || strings.Contains(err.Error(), "4111") {
+			t.Errorf("%s: %v", payload, err)
+		}
+	}
+}
+
+func TestACallWithinAHandlerNeedsNoTurnOfThePool(t *testing.T) {
+	client := NewClient(Driver[int]{Transact: func(_ context.Context, work func(int) error) error { return work(0) }})
+	client.source, client.measure = client, func() int { return 2 }
+	cause := errors.New("the inner call has run")
+	err := client.transact(context.Background(), func(ctx context.Context, _ int) error {
+		return client.transact(ctx, func(context.Context, int) error { return cause })
+	})
+	if err != cause || len(turnsOf) != 0 {
+		t.Error(err, turnsOf)
 	}
 }
 
