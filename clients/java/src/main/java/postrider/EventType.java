@@ -3,6 +3,7 @@ package postrider;
 import java.lang.reflect.InvocationTargetException;
 import java.util.List;
 import java.util.Map;
+import java.util.regex.Pattern;
 
 /**
  * Ties a topic and a name to the class of a payload.
@@ -10,6 +11,8 @@ import java.util.Map;
  * @param json makes and reads the payload's JSON
  */
 public record EventType<T>(String topic, String name, Class<T> payloadClass, Codec json) {
+  private static final Pattern POSITION = Pattern.compile("line: \\d+, column: \\d+");
+
   /** Converts between objects and JSON, as your application's mapper does. */
   public interface Codec {
     /** Returns the payload's JSON. */
@@ -66,8 +69,18 @@ public record EventType<T>(String topic, String name, Class<T> payloadClass, Cod
     try {
       return json.read(event.text(), payloadClass);
     } catch (Exception error) {
-      throw refuse("message.invalid", "cannot decode a " + name, error);
+      throw refuse("message.invalid", "cannot decode a " + name, hidePayload(error));
     }
+  }
+
+  /** A mapper's message quotes values, so only its class, position and stack trace are kept. */
+  private static Exception hidePayload(Exception error) {
+    Throwable cause = error instanceof InvocationTargetException ? error.getCause() : error;
+    var position = POSITION.matcher(String.valueOf(cause.getMessage()));
+    var hidden = new IllegalArgumentException(
+        cause.getClass().getName() + (position.find() ? " at " + position.group() : ""));
+    hidden.setStackTrace(cause.getStackTrace());
+    return hidden;
   }
 
   private static PostriderException refuse(String code, String what, Exception error) {

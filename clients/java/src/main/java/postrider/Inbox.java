@@ -17,7 +17,10 @@ public record Inbox(Transactions transactions, String consumer, Outbox outbox, D
   /** A retry follows a pause that grows. A skipped event stays unhandled. A stop throws. */
   public enum Decision { RETRY, SKIP, STOP }
 
-  /** What the hook decides about. {@code attempt} starts at 1 in each call. */
+  /**
+   * What the hook decides about. {@code attempt} starts at 1 in each call. A handler's
+   * {@link Error} is the cause of {@code error}.
+   */
   public record Failure(Message event, String place, Exception error, int attempt) {
     @Override
     public String toString() {
@@ -37,6 +40,21 @@ public record Inbox(Transactions transactions, String consumer, Outbox outbox, D
     void handle(Connection tx, Message event) throws SQLException;
   }
 
+  /** A handler that may also throw {@code E}, which then reaches the inbox's caller unchanged. */
+  public interface ThrowingHandler<E extends Exception> extends Handler {
+    /** Handles an event that is new. */
+    void handleOrThrow(Connection tx, Message event) throws SQLException, E;
+
+    @Override
+    default void handle(Connection tx, Message event) throws SQLException {
+      try {
+        handleOrThrow(tx, event);
+      } catch (Exception error) {
+        throw Receiver.<SQLException>rethrow(error);
+      }
+    }
+  }
+
   /** Runs in a transaction. */
   public interface Work<T> {
     /** Returns the transaction's result. */
@@ -52,7 +70,7 @@ public record Inbox(Transactions transactions, String consumer, Outbox outbox, D
   /** A manager that knows whether the calling thread holds a connection already. */
   interface Joinable extends Transactions {
     /** Returns what runs in the caller's transaction, or null if there is none to join. */
-    Transactions findCallers();
+    Transactions findCallers(Message event);
   }
 
   /** Makes an inbox without a hook. */
@@ -65,9 +83,11 @@ public record Inbox(Transactions transactions, String consumer, Outbox outbox, D
     this(new Transactions() {
       @Override
       public <T> T run(Work<T> work) throws SQLException {
-        try (Connection tx = dataSource.getConnection()) {
-          return commit(tx, work);
-        }
+        return Turns.take(dataSource, () -> {
+          try (Connection tx = dataSource.getConnection()) {
+            return commit(tx, work);
+          }
+        });
       }
     }, consumer, new Outbox(), Duration.ofDays(14));
   }
@@ -129,10 +149,16 @@ public record Inbox(Transactions transactions, String consumer, Outbox outbox, D
 
   /** Runs the handler in a transaction, and commits. False for a repeated or skipped event. */
   public boolean handleOnce(Message event, Handler handler) throws SQLException {
-    var joined = transactions instanceof Joinable manager ? manager.findCallers() : null;
+    var joined = transactions instanceof Joinable manager ? manager.findCallers(event) : null;
     boolean isJoined = joined != null;
     return new Receiver(this, isJoined ? joined : transactions, handler, isJoined, false)
         .deliver(event, null);
+  }
+
+  /** The same for a lambda, which may throw any exception. */
+  public <E extends Exception> boolean handleOnce(Message event, ThrowingHandler<E> handler)
+      throws SQLException, E {
+    return handleOnce(event, (Handler) handler);
   }
 
   /** Handles each event of the HTTP feed once, until an interrupt or a failure of the handler. */
@@ -146,6 +172,12 @@ public record Inbox(Transactions transactions, String consumer, Outbox outbox, D
       }
       throw error;
     }
+  }
+
+  /** The same for a lambda, which may throw any exception. */
+  public <E extends Exception> void readFeed(Feed feed, ThrowingHandler<E> handler)
+      throws SQLException, InterruptedException, E {
+    readFeed(feed, (Handler) handler);
   }
 
   private void follow(Feed feed, Receiver receiver) throws SQLException, InterruptedException {

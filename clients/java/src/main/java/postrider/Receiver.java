@@ -2,6 +2,7 @@ package postrider;
 
 import static java.lang.System.Logger.Level.WARNING;
 
+import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.concurrent.ThreadLocalRandom;
 import postrider.Inbox.Decision;
@@ -27,6 +28,21 @@ record Receiver(Inbox inbox, Inbox.Transactions transactions, Inbox.Handler hand
     }
   }
 
+  /** Takes an {@link Error} or a checked exception through any manager of transactions. */
+  private static final class Carrier extends RuntimeException {
+    private static final long serialVersionUID = 1;
+
+    Carrier(Throwable thrown) {
+      super(thrown);
+    }
+  }
+
+  /** Throws what the handler has thrown, which the overloads of {@link Inbox} declare. */
+  @SuppressWarnings("unchecked")
+  static <E extends Throwable> E rethrow(Throwable thrown) throws E {
+    throw (E) thrown;
+  }
+
   boolean deliver(Message event, Move move) throws SQLException {
     for (int number = 1; ; number++) {
       var attempt = new Attempt(inbox.outbox(), inbox.consumer(), event.id());
@@ -35,9 +51,11 @@ record Receiver(Inbox inbox, Inbox.Transactions transactions, Inbox.Handler hand
         boolean isNew = run(attempt, event, move);
         pruneSometimes();
         return isNew;
-      } catch (Exception error) {
+      } catch (Exception caught) {
+        Throwable thrown = caught instanceof Carrier ? caught.getCause() : caught;
+        Exception error = thrown instanceof Exception own ? own : caught;
         String place = "topic " + event.topic() + (move == null ? "" : ", cursor " + move.after);
-        Decision decision = decide(attempt, new Failure(event, place, error, number));
+        Decision decision = decide(attempt, new Failure(event, place, error, number), thrown);
         if (decision == Decision.SKIP) {
           if (move != null) {
             transact(move::pass, null);
@@ -45,13 +63,13 @@ record Receiver(Inbox inbox, Inbox.Transactions transactions, Inbox.Handler hand
           return false;
         }
         if (decision != Decision.RETRY || !pause(50L << Math.min(number, 9))) {
-          throw error;
+          throw Receiver.<SQLException>rethrow(thrown);
         }
       }
     }
   }
 
-  private Decision decide(Attempt attempt, Failure failure) {
+  private Decision decide(Attempt attempt, Failure failure, Throwable thrown) {
     boolean canGoOn = attempt.hasBegun && !isJoined;
     String note = failure + " failed";
     try {
@@ -61,8 +79,10 @@ record Receiver(Inbox inbox, Inbox.Transactions transactions, Inbox.Handler hand
     } catch (SQLException | RuntimeException error) {
       // A mark of a past attempt does no harm.
     }
-    failure.error().addSuppressed(new Note(note));
-    if (!canGoOn || inbox.onFailure() == null || Thread.currentThread().isInterrupted()) {
+    thrown.addSuppressed(new Note(note));
+    boolean isInterrupted =
+        thrown instanceof InterruptedException || Thread.currentThread().isInterrupted();
+    if (!canGoOn || inbox.onFailure() == null || isInterrupted) {
       return Decision.STOP;
     }
     Decision decision = inbox.onFailure().decide(failure);
@@ -86,7 +106,7 @@ record Receiver(Inbox inbox, Inbox.Transactions transactions, Inbox.Handler hand
           throw new PostriderException(
               "message.invalid", "the sender cannot read this row of its outbox");
         }
-        handler.handle(tx, event);
+        handle(tx, event);
         return attempt.finish(tx, move);
       }, attempt);
     } catch (SQLException | RuntimeException error) {
@@ -96,6 +116,16 @@ record Receiver(Inbox inbox, Inbox.Transactions transactions, Inbox.Handler hand
     }
     // The handler has ended its transaction. The marks show whether it committed.
     return transactions.run(tx -> attempt.finish(tx, move));
+  }
+
+  private void handle(Connection tx, Message event) throws SQLException {
+    try {
+      handler.handle(tx, event);
+    } catch (SQLException | RuntimeException error) {
+      throw error;
+    } catch (Throwable other) {
+      throw new Carrier(other);
+    }
   }
 
   /** Until a handler has begun, a retry repeats nothing but the inbox's own statements. */

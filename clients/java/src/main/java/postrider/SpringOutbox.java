@@ -1,6 +1,7 @@
 package postrider;
 
 import java.sql.Connection;
+import java.sql.SQLException;
 import java.time.Duration;
 import java.util.List;
 import java.util.UUID;
@@ -70,26 +71,26 @@ public final class SpringOutbox {
   /**
    * Returns a consumer's inbox. Each handler runs in a new transaction of this manager. But inside
    * {@code @Transactional}, {@code handleOnce} joins that transaction, because a second connection
-   * could exhaust the pool. Then acknowledge the event only after that transaction has committed.
+   * could exhaust the pool. It flushes and checks the constraints before it returns, but the commit
+   * can still fail. So acknowledge the event only after that transaction has committed.
    */
   public Inbox inbox(String consumer, PlatformTransactionManager manager) {
-    var transactions = new Managed(jdbc, manager, TransactionDefinition.PROPAGATION_REQUIRES_NEW);
-    return new Inbox(transactions, consumer, outbox, Duration.ofDays(14));
+    return new Inbox(new Managed(jdbc, manager), consumer, outbox, Duration.ofDays(14));
   }
 
-  private record Managed(JdbcTemplate jdbc, PlatformTransactionManager manager, int propagation)
+  private record Managed(JdbcTemplate jdbc, PlatformTransactionManager manager)
       implements Inbox.Joinable {
     @Override
-    public <T> T run(Inbox.Work<T> work) {
+    public <T> T run(Inbox.Work<T> work) throws SQLException {
       var template = new TransactionTemplate(manager);
-      template.setPropagationBehavior(propagation);
-      return template.execute(status -> SpringGuard.run(jdbc, "inbox.transaction", work));
+      template.setPropagationBehavior(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
+      return Turns.take(jdbc.getDataSource(),
+          () -> template.execute(status -> SpringGuard.run(jdbc, "inbox.transaction", work)));
     }
 
     @Override
-    public Inbox.Transactions findCallers() {
-      return SpringGuard.canJoin(jdbc)
-          ? new Managed(jdbc, manager, TransactionDefinition.PROPAGATION_REQUIRED) : null;
+    public Inbox.Transactions findCallers(Message event) {
+      return SpringGuard.canJoin(jdbc) ? new JoinedTransaction(jdbc, manager, event) : null;
     }
   }
 }

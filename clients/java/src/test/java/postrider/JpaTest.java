@@ -5,8 +5,12 @@ import static org.junit.Assert.assertThrows;
 
 import jakarta.persistence.Entity;
 import jakarta.persistence.Id;
+import java.sql.SQLException;
 import java.util.List;
+import java.util.Map;
+import java.util.UUID;
 import java.util.function.BiConsumer;
+import javax.sql.DataSource;
 import org.junit.Test;
 import org.springframework.dao.DataIntegrityViolationException;
 import org.springframework.jdbc.core.JdbcTemplate;
@@ -24,14 +28,55 @@ public class JpaTest {
     @Id int id;
   }
 
-  @Test
-  public void anEventIsSavedOnlyWithItsEntity() {
-    var source = PackageTest.openWithoutAutoCommit();
+  @Entity(name = "parcel")
+  static class Parcel {
+    @Id int id;
+  }
+
+  private static LocalContainerEntityManagerFactoryBean startHibernate(DataSource source) {
     var factory = new LocalContainerEntityManagerFactoryBean();
     factory.setDataSource(source);
     factory.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
-    factory.setManagedTypes(PersistenceManagedTypes.of(Purchase.class.getName()));
+    factory.setManagedTypes(
+        PersistenceManagedTypes.of(Purchase.class.getName(), Parcel.class.getName()));
     factory.afterPropertiesSet();
+    return factory;
+  }
+
+  @Test
+  public void whatWouldFailTheCallersCommitFailsTheInboxsCall() throws SQLException {
+    var source = PackageTest.openWithoutAutoCommit();
+    var factory = startHibernate(source);
+    var entities = SharedEntityManagerCreator.createSharedEntityManager(factory.getObject());
+    var manager = new JpaTransactionManager(factory.getObject());
+    var transactions = new TransactionTemplate(manager);
+    var sql = new JdbcTemplate(source);
+    transactions.executeWithoutResult(status -> sql.execute(
+        "CREATE TABLE parcel (id int CHECK (id > 0));"
+        + "CREATE TABLE label (id int UNIQUE DEFERRABLE INITIALLY DEFERRED)"));
+    var inbox = new SpringOutbox(source).inbox("listener", manager);
+    var event = new Message(new UUID(3, 4), "k", "t", "T", null, "", Map.of(), new byte[0]);
+    List<Inbox.Handler> handlers = List.of(
+        (tx, one) -> entities.persist(new Parcel()),
+        (tx, one) -> sql.execute("INSERT INTO label VALUES (1), (1)"),
+        (tx, one) -> transactions.executeWithoutResult(status -> status.setRollbackOnly()));
+    for (var handler : handlers) {
+      var caller = manager.getTransaction(null);
+      assertThrows(RuntimeException.class, () -> inbox.handleOnce(event, handler));
+      manager.rollback(caller);
+    }
+    // The caller's own constraints stay deferred.
+    var caller = manager.getTransaction(null);
+    assertEquals(true, inbox.handleOnce(event, (tx, one) -> {}));
+    sql.execute("INSERT INTO label VALUES (1), (1); DELETE FROM label");
+    manager.commit(caller);
+    factory.destroy();
+  }
+
+  @Test
+  public void anEventIsSavedOnlyWithItsEntity() {
+    var source = PackageTest.openWithoutAutoCommit();
+    var factory = startHibernate(source);
     var entities = SharedEntityManagerCreator.createSharedEntityManager(factory.getObject());
     var transactions = new TransactionTemplate(new JpaTransactionManager(factory.getObject()));
     var sql = new JdbcTemplate(source);

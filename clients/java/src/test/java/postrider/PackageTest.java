@@ -5,7 +5,9 @@ import static org.junit.Assert.assertEquals;
 import static org.junit.Assert.assertThrows;
 
 import com.standardwebhooks.Webhook;
+import java.io.IOException;
 import java.net.URI;
+import java.sql.SQLException;
 import java.time.Instant;
 import java.util.ArrayList;
 import java.util.List;
@@ -75,6 +77,39 @@ public class PackageTest {
     assertEquals(true, inbox.handleOnce(event, (tx, one) -> {}));
     manager.commit(caller);
     assertEquals(false, inbox.handleOnce(event, (tx, one) -> {}));
+  }
+
+  @Test
+  public void checkedExceptionsOfHandlersReachTheHookAndTheCallerUnchanged() {
+    var source = openWithoutAutoCommit();
+    var event = new Message(ID, "k", "t", "T", null, "", Map.of(), new byte[0]);
+    var manager = new DataSourceTransactionManager(source);
+    var managed = new SpringOutbox(source).inbox("a", manager);
+    for (var plain : List.of(new Inbox(source, "a"), managed)) {
+      List<Exception> seen = new ArrayList<>();
+      var inbox = plain.withOnFailure(failure -> {
+        seen.add(failure.error());
+        return Inbox.Decision.STOP;
+      });
+      try {
+        inbox.handleOnce(event, (tx, one) -> {
+          throw new IOException();
+        });
+      } catch (IOException | SQLException error) {
+        seen.add(error);
+      }
+      assertEquals(List.of(IOException.class, IOException.class),
+          seen.stream().map(Object::getClass).toList());
+    }
+  }
+
+  @Test
+  public void anErrorDoesNotQuoteThePayload() {
+    byte[] payload = "{\"id\": \"secret\"}".getBytes(UTF_8);
+    var event = new Message(ID, "1", "orders", "Placed", null, "", Map.of(), payload);
+    var placed = new EventType<>("orders", "Placed", Order.class);
+    var error = assertThrows(PostriderException.class, () -> placed.read(event));
+    assertEquals(false, (error + " " + error.getCause()).contains("secret"));
   }
 
   @Test
