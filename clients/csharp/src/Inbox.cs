@@ -21,7 +21,7 @@ public sealed class Inbox
     private readonly IInboxContext? _context;
     private readonly string _consumer;
 
-    /// <summary>Takes a connection from a pool for each transaction.</summary>
+    /// <summary>Takes a connection from a pool for each transaction, and always leaves one there.</summary>
     /// <param name="database">Your data source. A provider without one has <c>Factory.CreateDataSource</c>.</param>
     /// <param name="consumer">Your name for this consumer.</param>
     public Inbox(DbDataSource database, string consumer) => (_database, _consumer) = (database, Outbox.CheckConsumer(consumer));
@@ -185,6 +185,12 @@ public sealed class Inbox
                 "inbox.transaction", "A TransactionScope or transaction is open already. Call FirstTimeAsync inside it.");
         }
         if (_context is not null) return await _context.TransactAsync(tx => work(new(Outbox, tx, token)), token).ConfigureAwait(false);
+        if (_database is null) return await BeginAndCommitAsync(work, token).ConfigureAwait(false);
+        return await PoolTurns.TakeAsync(_database, () => BeginAndCommitAsync(work, token), token).ConfigureAwait(false);
+    }
+
+    private async Task<T> BeginAndCommitAsync<T>(Func<InboxRows, Task<T>> work, CancellationToken token)
+    {
         using var pooled = _database is null ? null : await _database.OpenConnectionAsync(token).ConfigureAwait(false);
         var turn = _connection is null ? null : Locks.GetValue(_connection, _ => new(1));
         if (turn is not null) await turn.WaitAsync(token).ConfigureAwait(false);

@@ -33,6 +33,15 @@ internal static class InboxTests
         Expect(2, context.Saves);
     }
 
+    public static async Task ACallWithinAHandlerNeedsNoTurnOfThePool(DbDataSource database)
+    {
+        using var pool = new BoundedSource(database, 2);
+        var inbox = new Inbox(pool, "nested");
+        var inner = Receive();
+        Expect(true, await inbox.HandleOnceAsync(Receive(), (_, _) => inbox.HandleOnceAsync(inner, (_, _) => Task.CompletedTask)));
+        Expect(false, await inbox.HandleOnceAsync(inner, (_, _) => Task.CompletedTask));
+    }
+
     /// <summary>Stands for EF Core's context.</summary>
     private sealed class Context(DbDataSource database) : IInboxContext
     {

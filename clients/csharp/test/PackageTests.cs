@@ -29,7 +29,8 @@ internal static class PackageTests
             AScopeDecidesTheEventsFate, AScopeThatEndsAtTheLastMomentSavesNothing, WhatJsonWouldLoseIsRefused,
             ADecimalStaysExactOnCosmos, ADocumentHasItsPartitionKey, PayloadTests.NewtonsoftsTokensAreSavedAsTheirJson,
             PayloadTests.NewtonsoftsAttributesGetOneWarning, PayloadTests.AContextThatOnlySerialisesWorks,
-            InboxTests.AHandlersEventsContinueTheReceivedTrace, InboxTests.AContextSavesOnlyForAnEventThatIsHandled);
+            InboxTests.AHandlersEventsContinueTheReceivedTrace, InboxTests.AContextSavesOnlyForAnEventThatIsHandled,
+            InboxTests.ACallWithinAHandlerNeedsNoTurnOfThePool);
     }
 
     private static async Task AScopeDecidesTheEventsFate(DbDataSource database)
