@@ -20,6 +20,12 @@ pub trait Pool {
     /// # Errors
     /// The pool's error, unchanged.
     fn check_out(&self) -> Result<impl DerefMut<Target = Self::Connection>, BoxError>;
+
+    /// Returns the largest number of connections, if the pool shows it.
+    #[doc(hidden)]
+    fn find_pool_size(&self) -> Option<usize> {
+        None
+    }
 }
 
 impl<C> Pool for Mutex<C> {
@@ -36,6 +42,10 @@ impl<P: Pool> Pool for Arc<P> {
 
     fn check_out(&self) -> Result<impl DerefMut<Target = P::Connection>, BoxError> {
         P::check_out(self)
+    }
+
+    fn find_pool_size(&self) -> Option<usize> {
+        P::find_pool_size(self)
     }
 }
 
@@ -65,4 +75,16 @@ pub trait AsyncPool<Driver = ()>: Sync {
 
     /// Returns the transaction for the inbox's own statements, usually as `Box::new(tx)`.
     fn adapt(tx: &mut Self::Transaction) -> Box<dyn AsyncTransaction<Driver> + '_>;
+
+    /// Returns the largest number of connections, if the pool shows it.
+    #[doc(hidden)]
+    fn find_pool_size(&self) -> Option<usize> {
+        None
+    }
+
+    /// Returns an address that all clones of the pool share, if the pool shows one.
+    #[doc(hidden)]
+    fn find_pool_address(&self) -> Option<usize> {
+        None
+    }
 }

@@ -68,9 +68,20 @@ pub trait DomainEvent: ToJson {
         if !Self::matches(event) {
             return Err(refuse("is no").with_remedy("call matches first"));
         }
-        serde_json::from_slice(&event.payload)
-            .map_err(|error| refuse("has a payload that does not fit").with_source(error))
+        serde_json::from_slice(&event.payload).map_err(|error| {
+            refuse("has a payload that does not fit").with_source(hide_values(error))
+        })
     }
+}
+
+/// Keeps only the position of an error whose text may quote a value.
+fn hide_values(error: serde_json::Error) -> serde_json::Error {
+    if !error.is_data() || error.to_string().starts_with("missing field") {
+        return error;
+    }
+    // serde_json reads the position back from this text.
+    let (line, column) = (error.line(), error.column());
+    serde::de::Error::custom(format_args!("unexpected value at line {line} column {column}"))
 }
 
 /// Marks an event that can be raised on the entity `T`. The derive implements it for

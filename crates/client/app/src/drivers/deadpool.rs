@@ -56,4 +56,12 @@ where
     fn adapt(tx: &mut M::Type) -> Box<dyn AsyncTransaction<D> + '_> {
         Box::new(tx)
     }
+
+    fn find_pool_size(&self) -> Option<usize> {
+        Some(self.status().max_size)
+    }
+
+    fn find_pool_address(&self) -> Option<usize> {
+        Some(std::ptr::from_ref(self.manager()).addr())
+    }
 }

@@ -92,4 +92,8 @@ where
     fn adapt(tx: &mut C) -> Box<dyn AsyncTransaction<Diesel> + '_> {
         Box::new(tx)
     }
+
+    fn find_pool_size(&self) -> Option<usize> {
+        self.config().max_size.try_into().ok()
+    }
 }

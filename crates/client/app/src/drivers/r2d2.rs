@@ -10,4 +10,8 @@ impl<M: r2d2::ManageConnection> Pool for r2d2::Pool<M> {
     fn check_out(&self) -> Result<impl DerefMut<Target = M::Connection>, BoxError> {
         Ok(self.get()?)
     }
+
+    fn find_pool_size(&self) -> Option<usize> {
+        self.max_size().try_into().ok()
+    }
 }

@@ -11,6 +11,9 @@ use sea_orm::{
 use crate::transaction::Rows;
 use crate::{AsyncPool, AsyncTransaction, BoxError, Dialect, Value};
 
+/// SeaORM shows its pool only with a database's feature. This is the default of sqlx beneath it.
+const USUAL_POOL_SIZE: usize = 10;
+
 async fn query(tx: &DatabaseTransaction, sql: &str, values: &[Value<'_>]) -> Rows {
     let values = Vec::from_iter(values.iter().map(|value| match *value {
         Value::Text(text) => sea_orm::Value::from(text),
@@ -67,5 +70,9 @@ impl AsyncPool for DatabaseConnection {
 
     fn adapt(tx: &mut DatabaseTransaction) -> Box<dyn AsyncTransaction + '_> {
         Box::new(tx)
+    }
+
+    fn find_pool_size(&self) -> Option<usize> {
+        Some(USUAL_POOL_SIZE)
     }
 }

@@ -2,6 +2,14 @@
 
 use crate::Dialect;
 
+/// How far the inbox's transaction has come.
+#[derive(Clone, Copy)]
+enum Stage {
+    Beginning,
+    Open,
+    Ended,
+}
+
 fn find_dialect(name: &str) -> Option<Dialect> {
     match name {
         "PostgreSQL" => Some(Dialect::Postgres),
@@ -21,11 +29,12 @@ macro_rules! adapt {
         use $sqlx::decode::Decode;
         use $sqlx::encode::Encode;
         use $sqlx::executor::Executor;
-        use $sqlx::pool::Pool;
+        use $sqlx::pool::{Pool, PoolConnection};
         use $sqlx::row::Row;
         use $sqlx::transaction::{Transaction, TransactionManager};
         use $sqlx::types::Type;
 
+        use super::Stage;
         use crate::transaction::Rows;
         use crate::{AsyncPool, AsyncTransaction, BoxError, Dialect, Value};
 
@@ -89,32 +98,79 @@ macro_rules! adapt {
             }
         }
 
+        /// sqlx's own `Transaction` undoes only its innermost level when it is dropped. In 0.8, it
+        /// also leaves the transaction open if it is dropped during `BEGIN`.
+        pub struct Guard<DB: Database> {
+            connection: PoolConnection<DB>,
+            stage: Stage,
+        }
+
+        impl<DB: Database> Guard<DB> {
+            fn count_levels(&self) -> usize {
+                DB::TransactionManager::get_transaction_depth(&self.connection)
+            }
+        }
+
+        impl<DB: Database> Drop for Guard<DB> {
+            fn drop(&mut self) {
+                match self.stage {
+                    // SQLite's driver rolls back itself, and its database may be in memory.
+                    Stage::Beginning if DB::NAME != "SQLite" => self.connection.close_on_drop(),
+                    Stage::Beginning | Stage::Ended => {}
+                    // That driver expects one such call even after a dropped commit.
+                    Stage::Open => {
+                        for _ in 0..self.count_levels().max(1) {
+                            DB::TransactionManager::start_rollback(&mut self.connection);
+                        }
+                    }
+                }
+            }
+        }
+
         #[async_trait]
         impl<DB: Backend> AsyncPool<Sqlx> for Pool<DB> {
-            type Guard = Transaction<'static, DB>;
+            type Guard = Guard<DB>;
             type Transaction = DB::Connection;
 
-            async fn begin_guard(&self) -> Result<Self::Guard, BoxError> {
-                Ok(self.begin().await?)
+            async fn begin_guard(&self) -> Result<Guard<DB>, BoxError> {
+                let connection = self.acquire().await?;
+                let mut guard = Guard { connection, stage: Stage::Beginning };
+                DB::TransactionManager::begin(&mut guard.connection, None).await?;
+                guard.stage = Stage::Open;
+                Ok(guard)
             }
 
-            async fn commit(tx: Self::Guard) -> Result<(), BoxError> {
-                if DB::TransactionManager::get_transaction_depth(&tx) > 1 {
+            async fn commit(mut guard: Guard<DB>) -> Result<(), BoxError> {
+                if guard.count_levels() > 1 {
                     return Err(crate::error::nesting_error().into());
                 }
-                Ok(tx.commit().await?)
+                DB::TransactionManager::commit(&mut guard.connection).await?;
+                guard.stage = Stage::Ended;
+                Ok(())
             }
 
-            async fn roll_back(tx: Self::Guard) -> Result<(), BoxError> {
-                Ok(tx.rollback().await?)
+            async fn roll_back(mut guard: Guard<DB>) -> Result<(), BoxError> {
+                for _ in 0..guard.count_levels() {
+                    DB::TransactionManager::rollback(&mut guard.connection).await?;
+                }
+                guard.stage = Stage::Ended;
+                Ok(())
             }
 
-            fn lend(tx: &mut Self::Guard) -> &mut DB::Connection {
-                tx
+            fn lend(guard: &mut Guard<DB>) -> &mut DB::Connection {
+                &mut guard.connection
             }
 
             fn adapt(tx: &mut DB::Connection) -> Box<dyn AsyncTransaction<Sqlx> + '_> {
                 Box::new(tx)
+            }
+
+            fn find_pool_size(&self) -> Option<usize> {
+                self.options().get_max_connections().try_into().ok()
+            }
+
+            fn find_pool_address(&self) -> Option<usize> {
+                Some(std::ptr::from_ref(self.options()).addr())
             }
         }
     };

@@ -120,4 +120,12 @@ where
         let BlockingWorker { connection, handler, .. } = &mut **self;
         Box::pin(std::future::ready(handler(&mut ***connection.as_mut().expect(HAS_BEGUN), event)))
     }
+
+    fn find_pool_size(&self) -> Option<usize> {
+        self.pool.find_pool_size()
+    }
+
+    fn find_pool_address(&self) -> Option<usize> {
+        None
+    }
 }

@@ -2,6 +2,12 @@
 //!
 //! Invariant: only the hook repeats a handler. Other retries repeat only the inbox's statements.
 
+use std::any::Any;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use futures_timer::Delay;
@@ -11,7 +17,8 @@ use uuid::Uuid;
 
 use super::attempt::{Attempt, Claim};
 use super::cursor::CursorStep;
-use super::worker::Worker;
+use super::turn::{IS_IN_HANDLER, Turn};
+use super::worker::{Outcome, Worker};
 use super::{Decision, Failure, Options};
 use crate::error::{classify, refuse};
 use crate::session::{Session, check_consumer};
@@ -34,6 +41,10 @@ pub(super) struct Tries {
 
 pub(super) struct Delivery<'a> {
     worker: Box<dyn Worker + 'a>,
+    /// It comes after the worker, so that a dropped call gives its connection back first.
+    turn: Option<Turn>,
+    /// What the handler has panicked with, until the hook has decided.
+    panic: Option<Box<dyn Any + Send>>,
     pub(super) options: &'a Options,
     /// Only a reader of a feed has one.
     pub(super) step: Option<CursorStep>,
@@ -43,7 +54,7 @@ pub(super) struct Delivery<'a> {
 impl<'a> Delivery<'a> {
     pub(super) fn new(worker: Box<dyn Worker + 'a>, options: &'a Options) -> Result<Self> {
         check_consumer(&options.consumer)?;
-        Ok(Self { worker, options, step: None, outlasts_outages: false })
+        Ok(Self { worker, turn: None, panic: None, options, step: None, outlasts_outages: false })
     }
 
     /// Returns whether the handler has run, and its work is committed.
@@ -68,7 +79,8 @@ impl<'a> Delivery<'a> {
                 return Ok(true);
             };
             let error = name_event(cause, self.clean_up(&attempt).await);
-            let Some(hook) = &self.options.on_failure else { return Err(error) };
+            let panic = self.panic.take();
+            let Some(hook) = &self.options.on_failure else { return Err(stop(error, panic)) };
             let failure = Failure {
                 event: event.clone(),
                 place: place.clone(),
@@ -76,7 +88,7 @@ impl<'a> Delivery<'a> {
                 attempt: number,
             };
             match hook(failure).await {
-                Decision::Stop => return Err(error),
+                Decision::Stop => return Err(stop(error, panic)),
                 Decision::Retry => Delay::new(Duration::from_millis(50 << number.min(9))).await,
                 Decision::Skip => {
                     warn!(event = "inbox_event_skipped", error = error.chain(), "skipped an event");
@@ -118,7 +130,7 @@ impl<'a> Delivery<'a> {
             let problem = "the sender cannot read this row of its outbox";
             return Err(refuse(MESSAGE_INVALID, problem).into());
         }
-        let outcome = self.worker.handle(event).await;
+        let outcome = self.run_handler(event).await;
         // If the transaction has ended, a driver for SQLite could neither commit nor roll back.
         let reopened = self.session()?.reopen_sqlite().await;
         outcome?;
@@ -135,12 +147,28 @@ impl<'a> Delivery<'a> {
         }
     }
 
+    /// Turns a panic into an error. That has no message of the panic, which may quote the payload.
+    async fn run_handler(&mut self, event: &Received) -> Outcome {
+        let Self { worker, panic, .. } = self;
+        let mut running = pin!(async move { worker.handle(event).await });
+        poll_fn(|context| {
+            let was_in_handler = IS_IN_HANDLER.replace(true);
+            let polled = catch_unwind(AssertUnwindSafe(|| running.as_mut().poll(context)));
+            IS_IN_HANDLER.set(was_in_handler);
+            polled.unwrap_or_else(|payload| {
+                *panic = Some(payload);
+                Poll::Ready(Err("the handler panicked".into()))
+            })
+        })
+        .await
+    }
+
     /// Rolls a failed attempt back, and returns what its error must add.
     async fn clean_up(&mut self, attempt: &Attempt<'_>) -> &'static str {
-        self.worker.roll_back().await;
+        self.roll_back().await;
         // The mark of a past attempt does no harm, so this may fail.
         let has_committed = self.forget(attempt).await.unwrap_or(false);
-        self.worker.roll_back().await;
+        self.roll_back().await;
         if has_committed { "; its handler has committed work, which a retry repeats" } else { "" }
     }
 
@@ -171,7 +199,7 @@ impl<'a> Delivery<'a> {
 
     /// Rolls back, and then either waits for the next try or returns the error.
     pub(super) async fn recover(&mut self, tries: &mut Tries, error: Error) -> Result<()> {
-        self.worker.roll_back().await;
+        self.roll_back().await;
         tries.count = tries.count.saturating_add(1);
         let elapsed = tries.since.get_or_insert_with(Instant::now).elapsed();
         let is_outage = tries.count >= MAX_TRIES || elapsed > RETRY_TIME;
@@ -195,7 +223,7 @@ impl<'a> Delivery<'a> {
         if draw_below(CALLS_PER_PRUNING) == 0
             && let Err(error) = self.prune().await
         {
-            self.worker.roll_back().await;
+            self.roll_back().await;
             warn!(event = "inbox_prune_failed", error = error.chain(), "cannot prune the inbox");
         }
     }
@@ -218,16 +246,37 @@ impl<'a> Delivery<'a> {
     }
 
     pub(super) async fn begin(&mut self) -> Result<()> {
+        if self.turn.is_none()
+            && let Some(size) = self.options.pool_size.or(self.worker.find_pool_size())
+        {
+            let own_address = Arc::as_ptr(&self.options.identity).addr();
+            let pool = self.worker.find_pool_address().unwrap_or(own_address);
+            self.turn = Turn::take(pool, size).await;
+        }
         self.worker.begin().await.map_err(|cause| classify("begin a transaction", cause))
     }
 
     pub(super) async fn commit(&mut self) -> Result<()> {
-        self.worker.commit().await.map_err(|cause| classify("commit", cause))
+        self.worker.commit().await.map_err(|cause| classify("commit", cause))?;
+        self.turn = None;
+        Ok(())
+    }
+
+    async fn roll_back(&mut self) {
+        self.worker.roll_back().await;
+        self.turn = None;
     }
 
     pub(super) fn session(&mut self) -> Result<Session<'_>> {
         self.worker.session(&self.options.names)
     }
+}
+
+/// Returns the error that ends a call, unless the handler has panicked. That panic goes on.
+fn stop(error: Error, panic: Option<Box<dyn Any + Send>>) -> Error {
+    let Some(payload) = panic else { return error };
+    warn!(event = "inbox_handler_panicked", error = error.chain(), "a handler panicked");
+    resume_unwind(payload)
 }
 
 /// Returns a random number. A UUID's first field has 32 random bits, which spares a dependency.

@@ -10,6 +10,7 @@ mod cursor;
 mod delivery;
 #[cfg(feature = "feed")]
 mod reading;
+mod turn;
 mod worker;
 
 use std::fmt;
@@ -55,6 +56,9 @@ struct Options {
     names: Names,
     keep: Duration,
     on_failure: Option<Arc<Hook>>,
+    pool_size: Option<usize>,
+    /// Clones of the inbox share its address, which stands in for that of a pool that shows none.
+    identity: Arc<u8>,
 }
 
 /// What the hook of [`Inbox::on_failure`] decides about. Its text names the event and its place.
@@ -116,6 +120,8 @@ impl<P> Inbox<P> {
             names: Names::default(),
             keep: InboxOptions::default().dedup_window,
             on_failure: None,
+            pool_size: None,
+            identity: Arc::default(),
         };
         Self { pool, options }
     }
@@ -132,7 +138,17 @@ impl<P> Inbox<P> {
         self
     }
 
-    /// Asks `hook` after a handler or its commit has failed. Without a hook, the call stops.
+    /// Tells the inbox how many connections its pool has. It leaves one of them to the application,
+    /// so that a handler can read through the pool.
+    ///
+    /// The inbox asks the pools of sqlx, deadpool, bb8 and r2d2. For SeaORM it assumes 10.
+    pub fn pool_size(mut self, size: usize) -> Self {
+        self.options.pool_size = Some(size);
+        self
+    }
+
+    /// Asks `hook` after a handler has failed or panicked, or its commit has failed. Without a
+    /// hook, the call stops.
     ///
     /// A blocking call runs the hook's future on its own thread, where it may block.
     pub fn on_failure<F>(mut self, hook: impl Fn(Failure) -> F + Send + Sync + 'static) -> Self
@@ -149,6 +165,9 @@ impl<P> Inbox<P> {
     /// # Errors
     /// The error names the event, and its `source()` is the error of the handler or the database.
     /// The next delivery runs the handler again.
+    ///
+    /// # Panics
+    /// A handler's panic goes on after the rollback, unless the hook retries or skips the event.
     ///
     /// # Cancellation
     /// A dropped call rolls back, unless the commit was sent.

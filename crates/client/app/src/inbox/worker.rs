@@ -24,6 +24,8 @@ pub(super) trait Worker: Send {
     async fn roll_back(&mut self);
     fn session<'a>(&'a mut self, names: &'a Names) -> Result<Session<'a>>;
     fn handle<'a>(&'a mut self, event: &'a Received) -> Running<'a>;
+    fn find_pool_size(&self) -> Option<usize>;
+    fn find_pool_address(&self) -> Option<usize>;
 }
 
 pub(super) struct AsyncWorker<'p, P: AsyncPool<D>, D, H, E> {
@@ -66,6 +68,14 @@ where
     fn handle<'a>(&'a mut self, event: &'a Received) -> Running<'a> {
         let tx = P::lend(self.guard.as_mut().expect(HAS_BEGUN));
         erase(self.handler.clone().start(tx, event))
+    }
+
+    fn find_pool_size(&self) -> Option<usize> {
+        self.pool.find_pool_size()
+    }
+
+    fn find_pool_address(&self) -> Option<usize> {
+        self.pool.find_pool_address()
     }
 }
 

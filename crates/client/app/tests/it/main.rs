@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use postrider_app::{BoxError, DomainEvent, EventId, Inbox, Received};
+use postrider_app::{BoxError, Decision, DomainEvent, EventId, Inbox, Received};
 use postrider_store_sqlite::{SqliteConfig, SqliteStore};
 use rusqlite::Connection;
 use tempfile::TempDir;
@@ -45,6 +45,38 @@ async fn a_panic_leaves_the_event_unhandled_and_the_connection_usable() {
 }
 
 #[tokio::test]
+async fn the_hook_gets_a_panic_with_its_event_and_without_its_message() {
+    let (_folder, db) = create_database().await;
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let texts = Arc::clone(&seen);
+    let inbox = Inbox::new(Arc::clone(&db), "c").on_failure(move |failure| {
+        texts.lock().unwrap().push(failure.error.chain());
+        std::future::ready(if failure.attempt == 1 { Decision::Retry } else { Decision::Skip })
+    });
+    let panics =
+        |tx: &mut Connection, _: &Received| tx.execute_batch(EFFECT).map(|()| panic!("secret"));
+    assert!(!inbox.handle_once_blocking(&event(1), panics).unwrap());
+    let text = format!("event {} (key , topic ) failed: the handler panicked", event(1).id);
+    assert_eq!(*seen.lock().unwrap(), [text.clone(), text]);
+    assert_eq!(count(&db, "effects"), 0);
+}
+
+#[tokio::test]
+async fn a_call_from_within_a_handler_needs_no_turn() {
+    let (folder, _db) = create_database().await;
+    let pool = sqlx::SqlitePool::connect(folder.path().join("db").to_str().unwrap()).await.unwrap();
+    let inbox = Inbox::new(pool, "c").pool_size(2);
+    let (first, second) = (event(1), event(2));
+    let outer = inbox.handle_once(&first, async |tx, _| {
+        // SQLite has one writer at a time.
+        sqlx::query("COMMIT").execute(tx).await?;
+        assert!(inbox.handle_once(&second, async |_, _| Ok::<_, BoxError>(())).await?);
+        Ok::<_, BoxError>(())
+    });
+    assert!(outer.await.unwrap());
+}
+
+#[tokio::test]
 async fn a_dropped_call_leaves_the_event_unhandled() {
     let (folder, db) = create_database().await;
     let pool = sqlx::SqlitePool::connect(folder.path().join("db").to_str().unwrap()).await.unwrap();
@@ -73,14 +105,17 @@ async fn a_dropped_call_leaves_the_event_unhandled() {
 }
 
 #[tokio::test]
-async fn a_nested_transaction_that_stays_open_fails_the_call() {
-    let (folder, _db) = create_database().await;
-    let pool = sqlx::SqlitePool::connect(folder.path().join("db").to_str().unwrap()).await.unwrap();
-    let inbox = Inbox::new(pool, "c");
+async fn a_nested_transaction_that_stays_open_fails_the_call_and_is_rolled_back() {
+    let (folder, db) = create_database().await;
+    let options = sqlx::sqlite::SqlitePoolOptions::new().max_connections(1);
+    let pool = options.connect(folder.path().join("db").to_str().unwrap()).await.unwrap();
+    let inbox = Inbox::new(pool.clone(), "c");
     let event = event(1);
     let leaks = inbox
         .handle_once(&event, async |tx, _| sqlx::Connection::begin(tx).await.map(std::mem::forget));
     assert_eq!(leaks.await.unwrap_err().code_id(), Some("inbox.transaction"));
+    sqlx::query(EFFECT).execute(&pool).await.unwrap();
+    assert_eq!(count(&db, "effects"), 1);
 }
 
 #[tokio::test]
@@ -110,11 +145,12 @@ fn a_domain_event_reads_only_its_own_topic_type_and_payload() {
     let mut others = [own.clone(), own.clone(), own];
     others[0].topic.push('2');
     others[1].event_type.push('2');
-    others[2].payload = "{}".into();
+    others[2].payload = r#"{"order":"secret"}"#.into();
     assert_eq!(others.each_ref().map(Placed::matches), [false, false, true]);
     for other in &others {
         let error = Placed::read(other).unwrap_err();
         assert_eq!(error.code_id(), Some("message.invalid"));
         assert!(error.to_string().contains(&other.id.to_string()));
+        assert!(!format!("{error:?}").contains("secret"));
     }
 }
