@@ -3,19 +3,18 @@
 import random
 from collections import Counter
 from collections.abc import Callable
-from typing import Any
 from uuid import UUID
 
-from . import feed_reader
-from .language import Driver, Json, Program
+from . import feed_reader, handler_ends
+from .careless import CAREFUL, count_effects, deliver
+from .language import Driver, Program
 from .report import Report, expect
 from .stores import Store
-from .transactions import FAILURES, Session
+from .transactions import Session
 
-# A handler is a list of words. Event N has the effects 2 N (`first`) and 2 N + 1 (`second`).
-CAREFUL = "first second"
 CARELESS = (
     "first throw",
+    "first panic",
     "first commit throw",
     "first commit second",
     "first commit second throw",
@@ -25,11 +24,6 @@ CARELESS = (
     "first disconnect",
     "first commit disconnect",
 )
-DISCONNECT = {
-    "postgres": "SELECT pg_terminate_backend(pg_backend_pid())",
-    "mysql": "KILL CONNECTION_ID()",
-}
-INSPECT = "DO $$ BEGIN ASSERT current_setting('enable_seqscan') = 'on'; END $$"
 # At each commit, it sees what the inbox's statements have left behind.
 REFUSE_PREDICATE_LOCKS = """
 CREATE FUNCTION inspect() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -43,58 +37,29 @@ CREATE CONSTRAINT TRIGGER inspect AFTER INSERT ON postrider_inbox INITIALLY DEFE
     FOR EACH ROW EXECUTE FUNCTION inspect();
 ANALYZE postrider_inbox
 """
-Plan = list[tuple[int, str]]
-
-
-def _deliver(session: Session, plan: Plan, **options: object) -> list[Any]:
-    """Returns for each delivery what the call returned, or the text of its error."""
-    kind = session.store.db["kind"]
-    failure = FAILURES.get(kind, "ROLLBACK").replace("ORDERS", "orders")
-
-    def build(number: int, handler: str) -> Json:
-        words: dict[str, Json] = {
-            "first": {"text": f"INSERT INTO effects VALUES ({2 * number})"},
-            "second": {"text": f"INSERT INTO effects VALUES ({2 * number + 1})"},
-            "commit": {"text": "COMMIT", "own": True},
-            "rollback": {"text": "ROLLBACK", "own": True},
-            "swallow": {"text": failure, "catch": True},
-            "disconnect": {"text": DISCONNECT.get(kind), "catch": "commit" not in handler},
-            "linger": {"text": "DO $$ BEGIN PERFORM pg_sleep(0.2); END $$"},
-            "inspect": {"text": INSPECT},
-        }
-        steps = [{"do": "sql"} | words[word] for word in handler.split() if word != "throw"]
-        end = "rollback" if "throw" in handler else "commit"
-        return {"id": str(UUID(int=number)), "steps": steps, "end": end}
-
-    once = {"consumer": "careless", "workers": 1, "single": False} | options
-    return session.commit(once=once | {"deliveries": [build(*one) for one in plan]})
-
-
-def _count_effects(session: Session) -> Counter[int]:
-    return Counter(session.store.list_numbers("SELECT n FROM effects"))
 
 
 def _check_endings(session: Session) -> None:
     plan = [(1, "first commit throw"), (2, "first rollback"), (3, "first second commit")]
-    results = _deliver(session, plan + [(number, CAREFUL) for number in (1, 2, 3, 1, 2)])
+    results = deliver(session, plan + [(number, CAREFUL) for number in (1, 2, 3, 1, 2)])
     expect(f"results of {results}", results[2:], [True, True, True, False, False, False])
     for text in ("own ", f"event {UUID(int=1)} (key k, topic t)", "has committed"):
         expect(f"{text!r} is in {results[0]!r}", text in results[0], True)
     expect(f"the event is in {results[1]!r}", str(UUID(int=2)) in results[1], True)
-    effects = _count_effects(session)
+    effects = count_effects(session)
     expect("effects", [effects[at] for at in range(2, 8)], [2, 1, 1, 1, 1, 1])
     marks = "SELECT count(*) FROM postrider_inbox WHERE consumer LIKE 'postrider:%'"
     expect("marks that are left", session.store.list_numbers(marks), [0])
 
 
 def _check_skip(session: Session) -> None:
-    results = _deliver(session, [(4, "first throw"), (4, CAREFUL)], hook=["skip"])
-    expect("results and effects", [*results, _count_effects(session)[8]], [False, True, 1])
+    results = deliver(session, [(4, "first throw"), (4, CAREFUL)], hook=["skip"])
+    expect("results and effects", [*results, count_effects(session)[8]], [False, True, 1])
 
 
 def _check_one_connection(session: Session) -> None:
     plan = [(at, CAREFUL if at % 2 else "first throw") for at in range(10, 26)]
-    results, effects = _deliver(session, plan, workers=4, single=True), _count_effects(session)
+    results, effects = deliver(session, plan, workers=4, single=True), count_effects(session)
     found = [(one is True, effects[2 * at]) for at, one in enumerate(results, 10)]
     expect(f"successes and effects of {results}", found, [(False, 0), (True, 1)] * 8)
 
@@ -102,7 +67,7 @@ def _check_one_connection(session: Session) -> None:
 def _check_conflict(session: Session) -> None:
     alter = f"ALTER DATABASE {session.store.db['name']} SET default_transaction_isolation ="
     session.store.execute(f"{alter} 'repeatable read'")
-    results = _deliver(session, [(5, "first linger")] * 3, workers=3)
+    results = deliver(session, [(5, "first linger")] * 3, workers=3)
     session.store.execute(f"{alter} DEFAULT")
     expect("results", Counter(results), {True: 1, False: 2})
 
@@ -113,24 +78,38 @@ def _check_serializable(session: Session) -> None:
     store.execute(f"{alter} serializable")
     try:
         plan = [(7, "first commit throw"), (8, "first rollback"), (9, "first commit")]
-        results = _deliver(session, plan + [(number, "inspect") for number in (7, 8, 9)])
+        results = deliver(session, plan + [(number, "inspect") for number in (7, 8, 9)])
         expect(f"results of {results}", results[2:], [True, True, True, False])
         store.execute(REFUSE_PREDICATE_LOCKS)
-        results = _deliver(session, [(at, CAREFUL) for at in range(30, 46)] * 2, workers=4)
+        results = deliver(session, [(at, CAREFUL) for at in range(30, 46)] * 2, workers=4)
         expect("results", Counter(results), {True: 16, False: 16})
     finally:
         store.execute(f"{alter} DEFAULT; DROP FUNCTION IF EXISTS inspect CASCADE")
 
 
 def _check_disconnect(session: Session) -> None:
-    results = _deliver(session, [(6, "first disconnect"), (6, CAREFUL)])
-    expect(f"result and effects of {results}", [results[1], _count_effects(session)[12]], [True, 1])
+    results = deliver(session, [(6, "first disconnect"), (6, CAREFUL)])
+    expect(f"result and effects of {results}", [results[1], count_effects(session)[12]], [True, 1])
 
 
-def _check_careless(session: Session, size: int, can_reconnect: bool) -> str:
+def _list_habits(driver: Driver, kind: str, can_reconnect: bool) -> list[str]:
+    habits = [one for one in CARELESS if can_reconnect or "disconnect" not in one]
+    if kind != "postgres":
+        return habits
+    if driver.has("a shared pool", kind):
+        habits.append("first pool second")
+    if driver.has("late statements", kind):
+        habits.append("first throw ; second end")
+    if "unawaited statements" in driver.offers:
+        habits += ["first & read second", "first & read fail", "first throw & read second"]
+    if "cancellation" in driver.offers:
+        habits += [f"{CAREFUL} cancel={count}" for count in (2, 7, 12)]
+    return habits
+
+
+def _check_careless(session: Session, size: int, habits: list[str]) -> str:
     """Like a broker, it repeats some events, and each event until one call has returned."""
     chance = random.Random(size)
-    habits = [one for one in CARELESS if can_reconnect or "disconnect" not in one]
     events = waiting = list(range(100, 100 + size))
     committed: Counter[int] = Counter()
     outcomes: Counter[object] = Counter()
@@ -143,7 +122,7 @@ def _check_careless(session: Session, size: int, can_reconnect: bool) -> str:
         ]
         # One request must be answered within the kit's time limit.
         batches = [plan[at : at + 500] for at in range(0, len(plan), 500)]
-        results = [one for batch in batches for one in _deliver(session, batch, workers=16)]
+        results = [one for batch in batches for one in deliver(session, batch, workers=16)]
         acknowledged = set()
         for (number, handler), result in zip(plan, results, strict=True):
             outcomes[result if isinstance(result, bool) else "failed"] += 1
@@ -155,7 +134,7 @@ def _check_careless(session: Session, size: int, can_reconnect: bool) -> str:
         if not (waiting := [number for number in waiting if number not in acknowledged]):
             break
     expect(f"events that never got through ({results!r:.900})", waiting, [])
-    effects, wanted = _count_effects(session), range(2 * events[0], 2 * events[-1] + 2)
+    effects, wanted = count_effects(session), range(2 * events[0], 2 * events[-1] + 2)
     expect("lost effects", [at for at in wanted if not effects[at]], [])
     expect("repeated effects", [at for at in wanted if effects[at] > 1 + committed[at]], [])
     twice = sum(effects[at] > 1 for at in wanted)
@@ -175,6 +154,7 @@ def check_handlers(
 ) -> None:
     kind = prefix.rpartition("/")[2]
     can_reconnect = kind != "sqlite" and driver.has("reconnection", kind)
+    habits = _list_habits(driver, kind, can_reconnect)
     checks: dict[str, Callable[[Session], str | None]] = {
         "only a handler that returns and keeps its work counts": _check_endings,
         "a skipped event stays unhandled": _check_skip,
@@ -183,8 +163,9 @@ def check_handlers(
         "a reader acknowledges its saved cursor": feed_reader.check_acknowledgements,
         "the hook retries, skips or stops": feed_reader.check_hook,
         "a handler's commit does not move the cursor": feed_reader.check_committed_cursor,
-        f"careless handlers get {size} events": lambda s: _check_careless(s, size, can_reconnect),
+        f"careless handlers get {size} events": lambda s: _check_careless(s, size, habits),
     }
+    checks |= handler_ends.list_checks(driver, kind)
     if can_reconnect:
         checks["a dead connection is replaced"] = _check_disconnect
     if kind == "postgres":

@@ -33,6 +33,8 @@ class Driver:
     quick_on: str = ""
     needs_nuget: bool = False
     lacks: list[str] = field(default_factory=list)
+    # What few drivers can do. `handler_ends.py` has a check for each.
+    offers: list[str] = field(default_factory=list)
 
     def has(self, ability: str, dialect: str) -> bool:
         return not {ability, f"{dialect}: {ability}"} & set(self.lacks)

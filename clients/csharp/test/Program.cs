@@ -99,10 +99,12 @@ static async Task<List<object?>> UseInboxAsync(Outbox outbox, JsonNode request, 
     }
     using var single = (bool?)once["single"] == true ? Connect(request) : null;
     var consumer = (string)once["consumer"]!;
+    var isBounded = (string?)request["driver"] == "odbc" && (string?)request["db"]!["kind"] == "postgres";
+    var pool = isBounded ? new BoundedSource(FindSource(request), 16) : FindSource(request);
     var inbox = single is null
-        ? new Inbox(FindSource(request), consumer) { Outbox = outbox, OnFailure = once["hook"] is null ? null : DecideAsync }
+        ? new Inbox(pool, consumer) { Outbox = outbox, OnFailure = once["hook"] is null ? null : DecideAsync }
         : new Inbox(single, consumer) { Outbox = outbox };
-    if (once["deliveries"] is JsonArray deliveries) return await DeliverAllAsync(inbox, [.. deliveries], (int)once["workers"]!);
+    if (once["deliveries"] is JsonArray deliveries) return await DeliverAllAsync(inbox, pool, once, [.. deliveries]);
     if (once["feed"] is not { } feed)
     {
         var received = new StoredEvent((Guid)once["id"]!, "k", "t", "T", "", new Dictionary<string, string>(), default);
@@ -120,30 +122,62 @@ static async Task<List<object?>> UseInboxAsync(Outbox outbox, JsonNode request, 
     return seen;
 }
 
-static async Task<List<object?>> DeliverAllAsync(Inbox inbox, JsonNode?[] deliveries, int workers)
+static async Task<List<object?>> DeliverAllAsync(Inbox inbox, DbDataSource pool, JsonNode once, JsonNode?[] deliveries)
 {
+    var (workers, audit) = ((int)once["workers"]!, (string?)once["audit"]);
     // ODBC blocks, so each worker needs a thread.
     ThreadPool.SetMinThreads(2 * workers, workers);
     var results = new object?[deliveries.Length];
-    await Parallel.ForAsync(0, results.Length, new ParallelOptions { MaxDegreeOfParallelism = workers }, async (at, token) =>
+    await Parallel.ForAsync(0, results.Length, new ParallelOptions { MaxDegreeOfParallelism = workers }, async (at, _) =>
     {
-        var delivery = deliveries[at]!;
-        async Task HandleAsync(DbTransaction tx, StoredEvent _)
-        {
-            await RunStepsAsync(inbox.Outbox, tx, delivery);
-            if ((string?)delivery["end"] == "rollback") throw new OperationCanceledException();
-        }
-        try
-        {
-            var received = new StoredEvent((Guid)delivery["id"]!, "k", "t", "T", "", new Dictionary<string, string>(), default);
-            results[at] = await inbox.HandleOnceAsync(received, HandleAsync, token);
-        }
-        catch (Exception error)
-        {
-            results[at] = $"{(error is OperationCanceledException ? "own" : error.Message)} {error.Data["postrider"]}";
-        }
+        results[at] = await DeliverAsync(inbox, pool, deliveries[at]!);
+        if (audit is not null && deliveries[at]!["cancel"] is not null) await ExecuteOnAsync(pool, audit);
     });
     return [.. results];
+}
+
+static async Task<object> DeliverAsync(Inbox inbox, DbDataSource pool, JsonNode delivery)
+{
+    DbTransaction? lent = null;
+    async Task HandleAsync(DbTransaction tx, StoredEvent _)
+    {
+        lent = tx;
+        foreach (var step in delivery["steps"]!.AsArray())
+        {
+            if (step!["on"] is not null) await ExecuteOnAsync(pool, (string)step["text"]!);
+            else await RunStepsAsync(inbox.Outbox, tx, new JsonObject { ["steps"] = new JsonArray(step.DeepClone()) });
+        }
+        if ((bool?)delivery["panic"] == true) throw new InsufficientExecutionStackException();
+        if ((string?)delivery["end"] == "rollback") throw new OperationCanceledException();
+    }
+    // ODBC has no awaits to count, so a call is cancelled after so many milliseconds.
+    using var cancellation = new CancellationTokenSource((int?)delivery["cancel"] ?? Timeout.Infinite);
+    try
+    {
+        var received = new StoredEvent((Guid)delivery["id"]!, "k", "t", "T", "", new Dictionary<string, string>(), default);
+        return await inbox.HandleOnceAsync(received, HandleAsync, cancellation.Token);
+    }
+    catch (Exception error)
+    {
+        return $"{(error is OperationCanceledException ? "own" : error.Message)} {error.Data["postrider"]}";
+    }
+    finally
+    {
+        if (lent is not null && delivery["after"] is { } after)
+        {
+            // The kit judges by the effects.
+            Task late = RunStepsAsync(inbox.Outbox, lent, new JsonObject { ["steps"] = after.DeepClone() });
+            await late.ConfigureAwait(ConfigureAwaitOptions.SuppressThrowing);
+        }
+    }
+}
+
+static async Task ExecuteOnAsync(DbDataSource pool, string sql)
+{
+    using var connection = await pool.OpenConnectionAsync();
+    using var command = connection.CreateCommand();
+    command.CommandText = sql;
+    await command.ExecuteNonQueryAsync();
 }
 
 static async Task<StoredEvent> DecodeAsync(JsonNode raw)

@@ -3,46 +3,88 @@ package main
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"os"
 	"regexp"
 	"sync"
+	"time"
 
 	"postrider"
 )
 
+// Go has no awaits to count, so a call is cancelled after a multiple of this time.
+const cancelStep = 100 * time.Microsecond
+
+func deliver[T any](ctx context.Context, delivery step, inbox postrider.Inbox[T], open func(T) session) (result any) {
+	var lent []session
+	defer func() {
+		if value := recover(); value != nil {
+			result = fmt.Sprint(value)
+		}
+		for _, s := range lent {
+			_, _ = s.play(context.WithoutCancel(ctx), delivery.After)
+		}
+	}()
+	if delivery.Cancel != nil {
+		var release func()
+		ctx, release = context.WithTimeout(ctx, time.Duration(*delivery.Cancel)*cancelStep)
+		defer release()
+	}
+	event := postrider.Message{ID: delivery.ID, Key: "k", Topic: "t"}
+	isNew, err := inbox.HandleOnce(ctx, event, func(ctx context.Context, tx T, _ postrider.Message) error {
+		lent = append(lent, open(tx))
+		if _, err := open(tx).play(ctx, delivery.Steps); err != nil || delivery.End != "rollback" {
+			return err
+		} else if delivery.Panic {
+			panic(errStop)
+		}
+		return errStop
+	})
+	if err == errStop {
+		return "own "
+	} else if err != nil {
+		return err.Error()
+	}
+	return isNew
+}
+
+func audit(ctx context.Context, r request) error {
+	conn, err := connectPgx(ctx, r)
+	if err != nil {
+		return err
+	}
+	_, err = conn.Exec(ctx, r.Once.Audit)
+	return errors.Join(err, conn.Close(ctx))
+}
+
 // deliverAll adds the log's lines to each error, because they name its event.
-func deliverAll[T any](ctx context.Context, o *once, inbox postrider.Inbox[T], open func(T) session) []any {
+func deliverAll[T any](ctx context.Context, r request, inbox postrider.Inbox[T], open func(T) session) ([]any, error) {
 	var lines bytes.Buffer
 	log.SetOutput(&lines)
+	defer log.SetOutput(os.Stderr)
+	o := r.Once
 	results, workers := make([]any, len(o.Deliveries)), make(chan bool, o.Workers)
 	var group sync.WaitGroup
 	for at, delivery := range o.Deliveries {
-		handle := func(ctx context.Context, tx T, _ postrider.Message) error {
-			if _, err := open(tx).play(ctx, delivery.Steps); err != nil || delivery.End != "rollback" {
-				return err
-			}
-			return errStop
-		}
 		workers <- true
 		group.Go(func() {
-			var err error
-			event := postrider.Message{ID: delivery.ID, Key: "k", Topic: "t"}
-			if results[at], err = inbox.HandleOnce(ctx, event, handle); err == errStop {
-				results[at] = "own "
-			} else if err != nil {
-				results[at] = err.Error()
-			}
+			results[at] = deliver(ctx, delivery, inbox, open)
 			<-workers
 		})
+		if o.Audit != "" && delivery.Cancel != nil {
+			group.Wait()
+			if err := audit(ctx, r); err != nil {
+				return nil, err
+			}
+		}
 	}
 	group.Wait()
-	log.SetOutput(os.Stderr)
 	for at, result := range results {
 		if text, isError := result.(string); isError {
 			results[at] = fmt.Sprintf("%s %s", text, regexp.MustCompile("event "+o.Deliveries[at].ID+".*").Find(lines.Bytes()))
 		}
 	}
-	return results
+	return results, nil
 }

@@ -27,21 +27,22 @@ type event struct {
 }
 
 type step struct {
-	Do, End, Text, Consumer, ID string
-	Event                       event
-	Events                      []event
-	Steps                       []step
-	Ignore, Catch, Own          bool
-	Seconds                     int
+	Do, End, Text, Consumer, ID, On string
+	Event                           event
+	Events                          []event
+	Steps, After                    []step
+	Ignore, Catch, Own, Panic       bool
+	Cancel                          *int
+	Seconds                         int
 }
 
 type once struct {
-	Consumer, ID string
-	Hook         []string
-	Deliveries   []step
-	Workers      int
-	Single       bool
-	Feed         *struct {
+	Consumer, ID, Audit string
+	Hook                []string
+	Deliveries          []step
+	Workers             int
+	Single              bool
+	Feed                *struct {
 		URL, Token string
 		Restart    bool
 	}
@@ -53,7 +54,6 @@ type request struct {
 
 	DB                                struct{ Kind, URL, Path, DSN string }
 	Copies, Count                     int
-	After                             []step
 	Once                              *once
 	Transport, Key, Type, ContentType string
 	Keys                              []string

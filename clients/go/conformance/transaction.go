@@ -21,6 +21,8 @@ type session struct {
 	wrap func(...postrider.Option) *postrider.Tx
 	exec func(string) error
 	ends map[string]func() error
+	// onPool runs a statement through the inbox's pool.
+	onPool func(string) error
 }
 
 func transact(ctx context.Context, r request) ([]any, error) {
@@ -48,10 +50,12 @@ func transact(ctx context.Context, r request) ([]any, error) {
 			wrap:    func(options ...postrider.Option) *postrider.Tx { return wrap(tx, options...) },
 			exec:    func(sql string) error { _, err := tx.ExecContext(ctx, sql); return err },
 			ends:    map[string]func() error{"COMMIT": tx.Commit, "ROLLBACK": tx.Rollback},
+			onPool:  func(sql string) error { _, err := db.ExecContext(ctx, sql); return err },
 		}
 	}
 	if r.Once != nil {
 		db.SetMaxIdleConns(16)
+		db.SetMaxOpenConns(16)
 		if r.Once.Single {
 			db.SetMaxOpenConns(1)
 		}
@@ -102,7 +106,11 @@ func transactPgx(ctx context.Context, r request) ([]any, error) {
 			return nil, err
 		}
 		defer pool.Close()
-		return useInbox(ctx, r, postrider.NewPgx(pool), open)
+		return useInbox(ctx, r, postrider.NewPgx(pool), func(tx pgx.Tx) session {
+			s := open(tx)
+			s.onPool = func(sql string) error { _, err := pool.Exec(ctx, sql); return err }
+			return s
+		})
 	}
 	if r.Once != nil {
 		return useInbox(ctx, r, postrider.NewPgx(conn), open)
@@ -133,7 +141,7 @@ func useInbox[T any](ctx context.Context, r request, client *postrider.Client[T]
 		}
 	}
 	if r.Once.Deliveries != nil {
-		return deliverAll(ctx, r.Once, inbox, open), nil
+		return deliverAll(ctx, r, inbox, open)
 	}
 	if feed == nil {
 		isNew, err := inbox.HandleOnce(ctx, postrider.Message{ID: r.Once.ID}, handle)
@@ -204,7 +212,9 @@ func (s session) do(ctx context.Context, step step) (any, error) {
 	case "savepoint":
 		return s.nest(ctx, step)
 	}
-	if step.Own {
+	if step.On != "" {
+		return nil, s.onPool(step.Text)
+	} else if step.Own {
 		return nil, s.ends[step.Text]()
 	}
 	return nil, s.exec(step.Text)

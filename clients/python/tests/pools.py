@@ -1,14 +1,17 @@
 """Each driver's usual pool, and how a handler uses the connection that it gets."""
 
+import threading
 from contextlib import AsyncExitStack, closing
 from typing import Any
 
 from drivers import Json, describe_engine, describe_login
 
+_READING = threading.Lock()
+
 
 async def open_pool(request: Json, stack: AsyncExitStack) -> Any:
     """Returns None for a driver without a pool."""
-    db, size = request["db"], request["once"]["workers"]
+    db, size = request["db"], min(16, request["once"]["workers"])
     match request["driver"]:
         case "psycopg":
             from psycopg_pool import ConnectionPool
@@ -45,7 +48,7 @@ async def open_pool(request: Json, stack: AsyncExitStack) -> Any:
             url = describe_engine(db, False, "psycopg", "pymysql")["url"]
             # PyMySQL would load the system's certificates for each connection.
             plain = {"ssl_disabled": True} if db["kind"] == "mysql" else {}
-            engine = create_engine(url, pool_size=size, connect_args=plain)
+            engine = create_engine(url, pool_size=size, max_overflow=0, connect_args=plain)
             stack.callback(engine.dispose)
             return orm.sessionmaker(engine)
         case "sqlalchemy-async":
@@ -55,6 +58,25 @@ async def open_pool(request: Json, stack: AsyncExitStack) -> Any:
             stack.push_async_callback(engine.dispose)
             return engine
     return None
+
+
+async def read_through(driver: str, pool: Any, step: Json) -> None:
+    """Runs a step on another connection of the inbox's pool."""
+    match driver:
+        case "asyncpg":
+            await pool.execute(step["text"])
+        case "psycopg-async" | "sqlalchemy-async":
+            async with pool.connection() if driver == "psycopg-async" else pool.connect() as tx:
+                await execute(driver, tx, step)
+        case "sqlalchemy":
+            with pool() as tx:
+                execute(driver, tx, step)
+        case _:
+            # psycopg2's pool does not wait for a free connection.
+            with _READING:
+                execute(driver, tx := pool.getconn(), step)
+                tx.rollback()
+                pool.putconn(tx)
 
 
 def execute(driver: str, tx: Any, step: Json) -> Any:

@@ -2,10 +2,12 @@
 
 import asyncio
 import inspect
+import itertools
 import json
 import os
 import sys
 import traceback
+import types
 from base64 import b64decode, b64encode
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, nullcontext, suppress
@@ -19,7 +21,7 @@ import postrider
 import psycopg
 from drivers import OPENERS, Json, Open
 from opentelemetry import context, propagate
-from pools import execute, open_pool
+from pools import execute, open_pool, read_through
 from postrider import Event, Message, Outbox, _calls, aio, cosmos
 
 # Each transaction has a thread and a loop of its own, so a blocking driver blocks nobody.
@@ -126,30 +128,79 @@ def open_inbox(request: Json, db: Any, seen: list[Any]) -> Any:
     return choose_api(request).Inbox(db, once["consumer"], outbox=outbox, **options)
 
 
+@types.coroutine
+def cancel_at(call: Any, count: int) -> Any:
+    """Cancels the task at an await. With an odd count it repeats that at each, as anyio does."""
+    resume, value = call.send, None
+    for at in itertools.count():
+        try:
+            awaited = resume(value)
+        except StopIteration as end:
+            return end.value
+        if at == count // 2 or (at > count // 2 and count % 2):
+            asyncio.get_running_loop().call_soon(asyncio.current_task().cancel)
+        try:
+            resume, value = call.send, (yield awaited)
+        except BaseException as error:
+            resume, value = call.throw, error
+
+
+async def deliver(request: Json, inbox: Any, delivery: Json) -> Any:
+    driver, lent, tasks = request["driver"], [], []
+
+    async def play_steps(tx: Any, steps: list[Json]) -> None:
+        for step in steps:
+            with suppress(Exception if step.get("catch") else ()):
+                if step.get("on"):
+                    await read_through(driver, inbox.db, step)
+                else:
+                    await settle(execute(driver, tx, step))
+
+    async def handle_async(tx: Any, _event: Message) -> None:
+        lent.append(tx)
+        if "unawaited" in delivery:
+            tasks.append(asyncio.create_task(play_steps(tx, delivery["unawaited"])))
+        await play_steps(tx, delivery["steps"])
+        if delivery["end"] == "rollback":
+            raise RecursionError if delivery.get("panic") else Rollback
+
+    def handle(tx: Any, event: Message) -> None:
+        with suppress(StopIteration):
+            handle_async(tx, event).send(None)
+
+    async def call_inbox() -> Any:
+        handler = handle_async if choose_api(request) is aio else handle
+        result = inbox.handle_once(make_message(delivery["id"]), handler)
+        return await (
+            cancel_at(result, delivery["cancel"]) if "cancel" in delivery else settle(result)
+        )
+
+    try:
+        return (
+            await asyncio.create_task(call_inbox()) if "cancel" in delivery else await call_inbox()
+        )
+    except (Exception, asyncio.CancelledError) as error:
+        return "own " * isinstance(error, Rollback) + "".join(
+            traceback.format_exception_only(error)
+        )
+    finally:
+        await asyncio.gather(*tasks, return_exceptions=True)
+        for tx in lent:
+            with suppress(Exception):
+                await play_steps(tx, delivery.get("after", []))
+
+
 async def deliver_all(request: Json, db: Any) -> list[Any]:
     once, is_async = request["once"], choose_api(request) is aio
     inbox, queue = open_inbox(request, db, []), enumerate(once["deliveries"])
     results: list[Any] = [None] * len(once["deliveries"])
 
-    async def handle(tx: Any, delivery: Json) -> None:
-        for step in delivery["steps"]:
-            with suppress(Exception if step.get("catch") else ()):
-                await settle(execute(request["driver"], tx, step))
-        if delivery["end"] == "rollback":
-            raise Rollback
-
     async def work() -> None:
         for at, delivery in queue:
-
-            def handler(tx: Any, _event: Message, delivery: Json = delivery) -> Any:
-                with suppress(StopIteration):
-                    return handle(tx, delivery) if is_async else handle(tx, delivery).send(None)
-
-            try:
-                results[at] = await settle(inbox.handle_once(make_message(delivery["id"]), handler))
-            except Exception as error:
-                own = "own " * isinstance(error, Rollback)
-                results[at] = own + "".join(traceback.format_exception_only(error))
+            results[at] = await deliver(request, inbox, delivery)
+            if "audit" in once and "cancel" in delivery:
+                async with await psycopg.AsyncConnection.connect(request["db"]["url"]) as own:
+                    await own.execute(once["audit"])
 
     async def work_alone() -> None:
         async with AsyncExitStack() as stack:

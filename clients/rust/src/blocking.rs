@@ -1,6 +1,7 @@
 //! The requests for Diesel and rusqlite.
 
-use std::sync::Mutex;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use diesel::connection::{Connection, SimpleConnection, TransactionManager};
@@ -9,7 +10,7 @@ use futures_util::FutureExt;
 use postrider_app::{Outbox, Pool, Transaction, async_trait};
 use serde_json::{Value, json};
 
-use crate::inbox::{Run, make_event, report_delivery};
+use crate::inbox::{Run, SharedPool, make_event, report_delivery};
 use crate::protocol::{Request, Result, Step, show};
 use crate::steps::{Call, Session, play};
 
@@ -123,10 +124,20 @@ where
     wait(play(&mut connection, request, &request.after)).and(Ok(results))
 }
 
-fn use_inbox<P: Pool<Connection: Session> + Sync, D>(run: &Run<'_>, pool: P) -> Result<Vec<Value>>
+#[async_trait]
+impl<P: Pool<Connection: Session> + Send + Sync> SharedPool for Arc<P> {
+    async fn run_sql(&self, sql: &str) -> Result<()> {
+        wait(P::check_out(self)?.run_sql(sql))
+    }
+}
+
+fn use_inbox<P, D>(run: &Run<'_>, pool: P) -> Result<Vec<Value>>
 where
+    P: Pool<Connection: Session> + Send + Sync + 'static,
     for<'c> &'c mut P::Connection: Transaction<D>,
 {
+    let pool = Arc::new(pool);
+    run.pool.get_or_init(|| Box::new(Arc::clone(&pool)));
     let inbox = run.open(pool);
     if let Some(feed) = run.find_feed() {
         let Err(end) =
@@ -143,7 +154,8 @@ where
     let queue = Mutex::new(deliveries.iter().zip(&mut results));
     let work = || {
         for (one, result) in std::iter::from_fn(|| queue.lock().unwrap().next()) {
-            *result = report_delivery(deliver(&one.id, Some(one)));
+            *result =
+                report_delivery(catch_unwind(AssertUnwindSafe(|| deliver(&one.id, Some(one)))));
         }
     };
     std::thread::scope(|scope| (0..run.once.workers).for_each(|_| drop(scope.spawn(work))));

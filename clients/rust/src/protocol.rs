@@ -59,6 +59,9 @@ pub struct Step {
     pub ignore: bool,
     pub catch: bool,
     pub seconds: i64,
+    pub on: String,
+    pub panic: bool,
+    pub cancel: Option<usize>,
 }
 
 #[derive(Default, Deserialize)]
@@ -70,6 +73,7 @@ pub struct Once {
     pub deliveries: Option<Vec<Step>>,
     pub workers: usize,
     pub single: bool,
+    pub audit: Option<String>,
     pub feed: Option<Feed>,
 }
 

@@ -28,6 +28,8 @@ type Work = (scope: Scope, event: StoredEvent) => Promise<void>;
 export interface Opened extends Scope {
   /** The pool that the connection `tx` came from, if `tx` is not the pool itself. */
   pool?: Transaction;
+  /** Runs a statement through the inbox's pool, if `sql` does not. */
+  sqlOnPool?(text: string): unknown;
   inbox(consumer: string, options: InboxOptions): ReturnType<ReturnType<typeof openInbox>>;
   close(): unknown;
 }
@@ -87,10 +89,11 @@ export const drivers: Record<string, Open> = {
     const pool = new (await import("pg")).Pool({ connectionString: url });
     const client = await pool.connect();
     const scope = nestBySql(client, (text) => client.query(text), BEGIN);
-    const inbox = single
-      ? openInbox(client, () => scope)
-      : openInbox(pool, (tx) => nestBySql(tx, (text) => tx.query(text)));
-    return { ...scope, pool, inbox, close: () => [client.release(), pool.end()][1] };
+    const shared = new (await import("pg")).Pool({ connectionString: url });
+    const wrap = (tx: Pick<typeof pool, "query">) => nestBySql(tx, (text) => tx.query(text));
+    const inbox = single ? openInbox(client, wrap) : openInbox(shared, wrap);
+    const close = () => Promise.all([client.release(), pool.end(), shared.end()]);
+    return { ...scope, pool, inbox, sqlOnPool: (text) => shared.query(text), close };
   },
 
   async "pg-8.16"({ url }) {
@@ -98,7 +101,8 @@ export const drivers: Record<string, Open> = {
     const client = new old.Client(url);
     await client.connect();
     const scope = nestBySql(client, (text) => client.query(text), BEGIN);
-    return { ...scope, inbox: openInbox(client, () => scope), close: () => client.end() };
+    const inbox = openInbox(client, (tx) => nestBySql(tx, (text) => tx.query(text)));
+    return { ...scope, inbox, close: () => client.end() };
   },
 
   async kysely({ kind, url, path }) {
@@ -167,7 +171,9 @@ export const drivers: Record<string, Open> = {
     const sql = (text: string) => tx.promise().query(text);
     await sql("SET sql_mode = 'ANSI,NO_BACKSLASH_ESCAPES'");
     const scope = nestBySql(tx, sql, BEGIN);
-    return { ...scope, inbox: openInbox(tx, () => scope), close: () => tx.end() };
+    // A handler gets the connection's form with promises, although its type says otherwise.
+    const inbox = openInbox(tx, (lent) => nestBySql(lent, (text) => lent.query(text)));
+    return { ...scope, inbox, close: () => tx.end() };
   },
 
   async drizzle({ kind, url }) {

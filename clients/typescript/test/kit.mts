@@ -27,6 +27,7 @@ type Step = { on?: "pool" | "second"; catch?: boolean } & (
   | { do: "pruneInbox"; consumer: string; seconds: number }
   | { do: "appended" | "reset" }
 );
+type Delivery = Block & { id: string; panic?: boolean; unawaited?: Step[]; after?: Step[] };
 interface Work extends Block {
   op: "transaction";
   driver: string;
@@ -40,7 +41,7 @@ interface Work extends Block {
     consumer: string;
     id: string;
     hook?: api.Decision[];
-    deliveries?: (Block & { id: string })[];
+    deliveries?: Delivery[];
     workers: number;
     single: boolean;
     feed?: { url: string; token: string; restart: boolean };
@@ -58,7 +59,12 @@ interface Raw {
   contentType: string;
 }
 /** The outbox, and what a step may pass in place of its transaction. */
-type Context = { outbox: Outbox; pool: api.Transaction; second?: api.Transaction };
+interface Context {
+  outbox: Outbox;
+  pool: api.Transaction;
+  second?: api.Transaction | undefined;
+  sqlOnPool: Scope["sql"];
+}
 type Request =
   | Work
   | Raw
@@ -127,7 +133,7 @@ async function runStep(all: Context, own: Scope, step: Step): Promise<unknown> {
       // Only Knex gives a handler methods that end its transaction.
       if (step.own && Object(scope.tx).isCompleted)
         await Object(scope.tx)[step.text.toLowerCase()]();
-      else await scope.sql(step.text);
+      else await (step.on ? all.sqlOnPool : scope.sql)(step.text);
       return null;
     case "firstTime":
       return outbox.firstTime(scope.tx, step.consumer, step.id);
@@ -170,6 +176,23 @@ async function runBlock(
   return results;
 }
 
+async function deliverOne(all: Context, inbox: ReturnType<Opened["inbox"]>, delivery: Delivery) {
+  const { id, steps, end, panic, unawaited = [], after = [] } = delivery;
+  const own = panic ? "not even an Error" : new Error("the handler fails");
+  let left = async () => {};
+  const play = async (scope: Scope) => {
+    const running = runSteps(all, scope, unawaited).catch(() => {});
+    left = () => running.then(() => runSteps(all, scope, after)).then(() => {});
+    await runSteps(all, scope, steps);
+    if (end === "rollback") throw own;
+  };
+  const result = await inbox
+    .handleOnce({ id, key: "k", topic: "t" } as StoredEvent, play)
+    .catch((error) => `${error === own ? "own" : error} ${error.postrider}`);
+  await left().catch(() => {});
+  return result;
+}
+
 async function useInbox(all: Context, opened: Opened, work: Work, once: NonNullable<Work["once"]>) {
   const seen: string[] = [];
   const handle = async (scope: Scope, event: StoredEvent) => {
@@ -189,16 +212,7 @@ async function useInbox(all: Context, opened: Opened, work: Work, once: NonNulla
     const results: unknown[] = [];
     const queue = once.deliveries.entries();
     const deliver = async () => {
-      for (const [at, { id, steps, end }] of queue) {
-        const own = new Error("the handler fails");
-        const play = async (scope: Scope) => {
-          await runSteps(all, scope, steps);
-          if (end === "rollback") throw own;
-        };
-        results[at] = await inbox
-          .handleOnce({ id, key: "k", topic: "t" } as StoredEvent, play)
-          .catch((error) => `${error === own ? "own" : error} ${error.postrider}`);
-      }
+      for (const [at, one] of queue) results[at] = await deliverOne(all, inbox, one);
     };
     await Promise.all(Array.from({ length: once.workers }, deliver));
     return results;
@@ -221,7 +235,8 @@ async function runWork(work: Work) {
   const outbox = new Outbox({ schema: work.schema, name: work.outbox });
   const needsSecond = work.steps.some((step) => step.on === "second");
   const second = needsSecond ? await drivers[work.driver]?.(work.db) : undefined;
-  const all = { outbox, pool: scope.pool ?? scope.tx, second: second?.tx };
+  const sqlOnPool = scope.sqlOnPool ?? scope.sql;
+  const all = { outbox, pool: scope.pool ?? scope.tx, second: second?.tx, sqlOnPool };
   const run = () =>
     work.once ? useInbox(all, scope, work, work.once) : runBlock(all, scope, work);
   return context.with(span, run).finally(() => Promise.all([scope.close(), second?.close()]));

@@ -51,12 +51,29 @@ record Steps(DataSource source, Outbox outbox) {
   List<Object> run(Request request) throws SQLException, InterruptedException {
     boolean isSpring = request.driver().equals("spring");
     if (request.once() != null) {
-      return useInbox(request, isSpring);
+      return request.once().deliveries() != null && request.db().kind().equals("postgres")
+          ? useInboxOnPool(request, isSpring) : useInbox(request, isSpring);
     }
     return isSpring
         ? new Steps(request.after() == null ? source : new ManualSource(source), outbox)
             .runWithSpring(request.steps(), request.end(), request.after())
         : runWithJdbc(request.steps(), request.end());
+  }
+
+  @SuppressWarnings("deprecation") // The driver's own pool saves a dependency.
+  private List<Object> useInboxOnPool(Request request, boolean isSpring)
+      throws SQLException, InterruptedException {
+    var pool = new org.postgresql.ds.PGPoolingDataSource();
+    pool.setDataSourceName(UUID.randomUUID().toString());
+    pool.setUrl(((DriverManagerDataSource) source).getUrl());
+    pool.setUser(request.db().user());
+    pool.setMaxConnections(10);
+    pool.initialize();
+    try {
+      return new Steps(pool, outbox).useInbox(request, isSpring);
+    } finally {
+      pool.close();
+    }
   }
 
   private List<Object> useInbox(Request request, boolean isSpring)
@@ -100,7 +117,7 @@ record Steps(DataSource source, Outbox outbox) {
   }
 
   private void handle(Connection tx, List<Step> steps, boolean isSpring) throws SQLException {
-    runEach(steps, (step, one) -> isSpring && !step.own()
+    runEach(steps, (step, one) -> isSpring && !step.own() && step.on() == null
         ? runSpringStep(step, one) : runJdbcStep(tx, step, one));
   }
 
@@ -111,25 +128,38 @@ record Steps(DataSource source, Outbox outbox) {
     for (int next = 0; next < results.length; next++) {
       int at = next;
       Step delivery = once.deliveries().get(at);
-      var id = UUID.fromString(delivery.id());
-      var event = new Message(id, "k", "t", "T", null, "", Map.of(), new byte[0]);
-      workers.execute(() -> {
-        try {
-          results[at] = inbox.handleOnce(event, (tx, one) -> {
-            handle(tx, delivery.steps(), isSpring);
-            if (delivery.end().equals("rollback")) {
-              throw new Stop();
-            }
-          });
-        } catch (SQLException | RuntimeException error) {
-          String notes = Arrays.toString(error.getSuppressed());
-          results[at] = (error instanceof Stop ? "own" : error) + " " + notes;
-        }
-      });
+      workers.execute(() -> results[at] = deliver(inbox, delivery, isSpring));
     }
     workers.shutdown();
     workers.awaitTermination(1, TimeUnit.HOURS);
     return List.of(results);
+  }
+
+  private Object deliver(Inbox inbox, Step delivery, boolean isSpring) {
+    var id = UUID.fromString(delivery.id());
+    var event = new Message(id, "k", "t", "T", null, "", Map.of(), new byte[0]);
+    List<Connection> lent = new ArrayList<>();
+    try {
+      return inbox.handleOnce(event, (tx, one) -> {
+        lent.add(tx);
+        handle(tx, delivery.steps(), isSpring);
+        if (delivery.panic()) {
+          throw new StackOverflowError();
+        } else if (delivery.end().equals("rollback")) {
+          throw new Stop();
+        }
+      });
+    } catch (SQLException | RuntimeException | StackOverflowError error) {
+      return (error instanceof Stop ? "own" : error) + " " + Arrays.toString(error.getSuppressed());
+    } finally {
+      try {
+        if (delivery.after() != null && !lent.isEmpty()) {
+          handle(lent.get(0), delivery.after(), false);
+        }
+      } catch (SQLException refused) {
+        // The kit judges by the effects.
+      }
+    }
   }
 
   private List<Object> runWithJdbc(List<Step> steps, String end) throws SQLException {
