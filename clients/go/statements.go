@@ -100,6 +100,13 @@ var (
 		mysql:     `CALL postrider_appended()`,
 		sqlite:    `SELECT result FROM postrider_appended`,
 	}
+	committed = statement{
+		postgres: `SELECT CAST(coalesce(json_agg(e), '[]') AS text) FROM (
+			SELECT id, key, topic, type, content_type, headers, encode(CASE right(pg_typeof(payload)::text, 4)
+			WHEN 'json' THEN convert_to(payload::text, 'UTF8') ELSE payload::text::bytea END, 'hex') AS hex
+			FROM "%[1]s"."%[2]s" ORDER BY seq) AS e`,
+		sqlite: appended[sqlite],
+	}
 	reset = statement{
 		postgres:  `SELECT CAST("%[1]s".reset_for_tests() AS text)`,
 		sqlServer: `exec [%[1]s].[reset_for_tests]`,

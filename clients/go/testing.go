@@ -4,12 +4,23 @@ import (
 	"context"
 	"encoding/hex"
 	"encoding/json"
+	"errors"
 	"time"
 )
 
 // Appended lists this transaction's events, for tests. On SQLite it lists the whole outbox.
-func (tx *Tx) Appended(ctx context.Context) ([]Message, error) {
-	result, err := tx.run(ctx, appended)
+func (tx *Tx) Appended(ctx context.Context) ([]Message, error) { return tx.list(ctx, appended) }
+
+// Committed lists the whole outbox, whoever has committed it, for tests on PostgreSQL and SQLite.
+func (tx *Tx) Committed(ctx context.Context) ([]Message, error) {
+	if committed[tx.database] == "" {
+		return nil, errors.New("postrider: Committed needs PostgreSQL or SQLite; call Appended before the commit")
+	}
+	return tx.list(ctx, committed)
+}
+
+func (tx *Tx) list(ctx context.Context, s statement) ([]Message, error) {
+	result, err := tx.run(ctx, s)
 	if err != nil {
 		return nil, err
 	}

@@ -80,8 +80,22 @@ public sealed record Outbox : IOutbox
         DbTransaction transaction, CancellationToken cancellationToken = default)
     {
         var session = new Session(this, transaction, "append.transaction");
-        var json = await session.RunAsync(session.Sql.Appended, [], cancellationToken).ConfigureAwait(false);
-        using var rows = JsonDocument.Parse(json);
+        return await ListAsync(session, session.Sql.Appended, cancellationToken).ConfigureAwait(false);
+    }
+
+    /// <summary>For tests: lists the whole outbox, whoever has committed it. PostgreSQL and SQLite only.</summary>
+    public async Task<IReadOnlyList<StoredEvent>> CommittedAsync(
+        DbTransaction transaction, CancellationToken cancellationToken = default)
+    {
+        var session = new Session(this, transaction, "append.transaction");
+        var sql = session.IsSqlite ? session.Sql.Appended : session.Sql.Committed;
+        if (sql.Length == 0) throw new NotSupportedException("CommittedAsync needs PostgreSQL or SQLite. Call AppendedAsync before the commit.");
+        return await ListAsync(session, sql, cancellationToken).ConfigureAwait(false);
+    }
+
+    private static async Task<IReadOnlyList<StoredEvent>> ListAsync(Session session, string sql, CancellationToken token)
+    {
+        using var rows = JsonDocument.Parse(await session.RunAsync(sql, [], token).ConfigureAwait(false));
         return [.. rows.RootElement.EnumerateArray().Select(Decode)];
     }
 

@@ -16,7 +16,8 @@ public enum SqlDialect
 /// <summary>On MySQL and SQL Server, the inbox's rights allow no other way to remove a mark than to prune.</summary>
 internal sealed record Statements(
     string Append, string Cancel, string FirstTime, string Prune, string ReadCursor, string SaveCursor,
-    string Appended, string Reset, string RemoveMark, string AddMark = "", string DisableSeqScan = "", string RemoveMarkAt = "")
+    string Appended, string Reset, string RemoveMark, string AddMark = "", string DisableSeqScan = "", string RemoveMarkAt = "",
+    string Committed = "")
 {
     private const string NowMs = "(julianday('now') - 2440587.5) * 86400000";
 
@@ -51,7 +52,10 @@ internal sealed record Statements(
                 $"WITH gone AS (DELETE FROM {home}.inbox"
                     + $" WHERE ctid = CAST(CAST({a} AS text) AS tid) AND consumer || '' = {b} RETURNING 1)"
                     + " SELECT (SELECT CAST(count(*) AS text) FROM gone)"
-                    + $" FROM set_config('enable_seqscan', {c}, true)"),
+                    + $" FROM set_config('enable_seqscan', {c}, true)",
+                "SELECT coalesce(json_agg(e), '[]')::text FROM (SELECT id, key, topic, type, content_type, headers, "
+                    + "encode(CASE right(pg_typeof(payload)::text, 4) WHEN 'json' THEN convert_to(payload::text, 'UTF8') "
+                    + $"ELSE payload::text::bytea END, 'hex') AS hex FROM {home}.{Quote(outbox)} ORDER BY seq) AS e"),
             SqlDialect.SqlServer => new(
                 $"{exec}.[append_many] {a}, {b}",
                 $"{exec}.[cancel] {a}",

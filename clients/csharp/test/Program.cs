@@ -278,6 +278,8 @@ static async Task<object?> RunStepAsync(Outbox outbox, DbTransaction tx, JsonNod
             return await outbox.PruneInboxAsync(tx, consumer, TimeSpan.FromSeconds((double)step["seconds"]!));
         case "appended":
             return (await outbox.AppendedAsync(tx)).Select(ToSeen);
+        case "committed":
+            return (await outbox.CommittedAsync(tx)).Select(ToSeen);
         case "reset":
             await outbox.ResetAsync(tx);
             return null;

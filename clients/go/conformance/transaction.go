@@ -207,6 +207,9 @@ func (s session) do(ctx context.Context, step step) (any, error) {
 	case "appended":
 		messages, err := tx.Appended(ctx)
 		return show(messages...), err
+	case "committed":
+		messages, err := tx.Committed(ctx)
+		return show(messages...), err
 	case "reset":
 		return nil, tx.Reset(ctx)
 	case "savepoint":

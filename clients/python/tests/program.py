@@ -90,6 +90,8 @@ def call(request: Json, db: Open, step: Json) -> Any:
             return api.prune_inbox(db.tx, step["consumer"], age, outbox=outbox)
         case "appended":
             return api.appended(db.tx, outbox=outbox)
+        case "committed":
+            return api.committed(db.tx, outbox=outbox)
         case "reset":
             return api.reset(db.tx, outbox=outbox)
         case "savepoint":

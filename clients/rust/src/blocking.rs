@@ -29,6 +29,7 @@ macro_rules! session {
                     Call::FirstTime(name, id) => outbox.first_time_blocking(self, name, id)?.into(),
                     Call::Prune(name, age) => outbox.prune_inbox_blocking(self, name, age)?.into(),
                     Call::Appended => outbox.appended_blocking(self)?.iter().map(show).collect(),
+                    Call::Committed => outbox.committed_blocking(self)?.iter().map(show).collect(),
                     Call::Reset => outbox.reset_blocking(self)?.into(),
                 })
             }

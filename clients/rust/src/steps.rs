@@ -13,6 +13,7 @@ pub enum Call<'a> {
     FirstTime(&'a str, EventId),
     Prune(&'a str, Duration),
     Appended,
+    Committed,
     Reset,
 }
 
@@ -39,6 +40,7 @@ macro_rules! session {
                     Call::FirstTime(name, id) => outbox.first_time(self, name, id).await?.into(),
                     Call::Prune(name, age) => outbox.prune_inbox(self, name, age).await?.into(),
                     Call::Appended => outbox.appended(self).await?.iter().map(show).collect(),
+                    Call::Committed => outbox.committed(self).await?.iter().map(show).collect(),
                     Call::Reset => outbox.reset(self).await?.into(),
                 })
             }
@@ -78,6 +80,7 @@ async fn play_step(tx: &mut dyn Session, request: &Request, step: &Step) -> Resu
             Call::Prune(&step.consumer, Duration::from_secs(seconds))
         }
         "appended" => Call::Appended,
+        "committed" => Call::Committed,
         "reset" => Call::Reset,
         "savepoint" => {
             tx.run_sql("SAVEPOINT s").await?;

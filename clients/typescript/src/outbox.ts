@@ -80,16 +80,16 @@ export class Outbox {
 
   /** For tests: lists what `tx` has appended. On SQLite, it lists the whole outbox. */
   appended<Tx extends Transaction>(tx: Tx) {
-    const decode = ({ content_type: contentType, headers, hex, not_before, ...names }: Listed) =>
-      toStored({
-        ...names,
-        contentType,
-        headers: headers ?? {},
-        payload: toBytes(hex),
-        ...(not_before ? { notBefore: new Date(not_before) } : {}),
-      });
-    const read = (results: string[]): StoredEvent[] => JSON.parse(results.join()).map(decode);
-    return this.#run(tx, () => ({ sql: "appended", read }));
+    return this.#run(tx, () => ({ sql: "appended", read: readListing }));
+  }
+
+  /** For tests: lists the whole outbox, whoever has committed it. PostgreSQL and SQLite only. */
+  committed<Tx extends Transaction>(tx: Tx) {
+    return this.#run(tx, ({ dialect }) => {
+      if (dialect === "postgres" || dialect === "sqlite")
+        return { sql: "committed", read: readListing };
+      throw new TypeError("committed needs PostgreSQL or SQLite; call appended before the commit");
+    });
   }
 
   /** For tests: empties outbox and inbox. The database's name must have the word `test`. */
@@ -100,6 +100,18 @@ export class Outbox {
 
 /** The outbox with the default names. */
 export const outbox = new Outbox();
+
+function readListing(results: string[]): StoredEvent[] {
+  const decode = ({ content_type: contentType, headers, hex, not_before, ...names }: Listed) =>
+    toStored({
+      ...names,
+      contentType,
+      headers: headers ?? {},
+      payload: toBytes(hex),
+      ...(not_before ? { notBefore: new Date(not_before) } : {}),
+    });
+  return JSON.parse(results.join()).map(decode);
+}
 
 function planAppend(
   driver: Driver,

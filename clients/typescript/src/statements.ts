@@ -12,7 +12,7 @@ export type Statements = Record<
   | "reset",
   string
 > &
-  Partial<Record<"addMark" | "disableSeqScan" | "removeMarkAt", string>>;
+  Partial<Record<"committed" | "addMark" | "disableSeqScan" | "removeMarkAt", string>>;
 
 /** A mark is a row of the inbox with a name of its own, and this id. */
 export const MARK_ID = "00000000-0000-0000-0000-000000000000";
@@ -30,6 +30,7 @@ const SQLITE: Statements = {
   saveCursor: `INSERT INTO postrider_inbox_cursor VALUES (?, ?) ON CONFLICT DO UPDATE
     SET feed_cursor = excluded.feed_cursor WHERE feed_cursor = ? RETURNING 'true' AS result`,
   appended: "SELECT result FROM postrider_appended",
+  committed: "SELECT result FROM postrider_appended",
   reset: `INSERT INTO postrider_reset_for_tests (file)
     SELECT file FROM pragma_database_list WHERE name = 'main'`,
 };
@@ -96,6 +97,10 @@ export function writeStatements(driver: Driver, schema: string, outbox: string):
     saveCursor: `SELECT ${home}.save_inbox_cursor(${a}, ${b}, ${c})::text AS result`,
     appended: `SELECT coalesce(json_agg(e), '[]')::text AS result FROM (SELECT id, key, topic, type,
       not_before, content_type, headers, encode(payload, 'hex') AS hex FROM ${own("appended")}()) AS e`,
+    committed: `SELECT coalesce(json_agg(e), '[]')::text AS result FROM (SELECT id, key, topic, type,
+      content_type, headers, encode(CASE right(pg_typeof(payload)::text, 4)
+      WHEN 'json' THEN convert_to(payload::text, 'UTF8') ELSE payload::text::bytea END, 'hex') AS hex
+      FROM ${home}."${outbox.replaceAll('"', '""')}" ORDER BY seq) AS e`,
     reset: `SELECT ${home}.reset_for_tests()::text AS result`,
   };
 }

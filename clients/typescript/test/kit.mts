@@ -25,7 +25,7 @@ type Step = { on?: "pool" | "second"; catch?: boolean } & (
   | { do: "sql"; text: string; own?: boolean }
   | { do: "firstTime" | "handleOnce"; consumer: string; id: string }
   | { do: "pruneInbox"; consumer: string; seconds: number }
-  | { do: "appended" | "reset" }
+  | { do: "appended" | "committed" | "reset" }
 );
 type Delivery = Block & { id: string; panic?: boolean; unawaited?: Step[]; after?: Step[] };
 interface Work extends Block {
@@ -140,7 +140,8 @@ async function runStep(all: Context, own: Scope, step: Step): Promise<unknown> {
     case "pruneInbox":
       return outbox.pruneInbox(scope.tx, step.consumer, { olderThanSeconds: step.seconds });
     case "appended":
-      return (await outbox.appended(scope.tx)).map(toSeen);
+    case "committed":
+      return (await outbox[step.do](scope.tx)).map(toSeen);
     case "reset":
       return outbox.reset(scope.tx);
   }

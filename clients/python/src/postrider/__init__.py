@@ -40,6 +40,7 @@ __all__ = [
     "append_all",
     "appended",
     "cancel",
+    "committed",
     "first_time",
     "from_feed",
     "from_kafka",
@@ -95,6 +96,11 @@ def prune_inbox(
 def appended(tx: Transaction, *, outbox: Outbox = DEFAULT) -> list[Message]:
     """For tests: lists this transaction's events. On SQLite it lists the whole outbox."""
     return run(tx, outbox, _calls.Appended())
+
+
+def committed(tx: Transaction, *, outbox: Outbox = DEFAULT) -> list[Message]:
+    """For tests: lists the whole outbox, whoever has committed it. PostgreSQL and SQLite only."""
+    return run(tx, outbox, _calls.Committed())
 
 
 def reset(tx: Transaction, *, outbox: Outbox = DEFAULT) -> None:

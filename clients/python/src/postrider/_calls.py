@@ -329,6 +329,23 @@ class Appended(Call[list[Message]]):
         return messages
 
 
+class Committed(Appended):
+    sql = _for_each(
+        postgresql="SELECT CAST(coalesce(json_agg(e), '[]') AS text) AS result FROM (SELECT id,"
+        " key, topic, type, content_type, headers, encode(CASE right(pg_typeof(payload)::text, 4)"
+        " WHEN 'json' THEN convert_to(payload::text, 'UTF8') ELSE payload::text::bytea END, 'hex')"
+        ' AS hex FROM "{0}"."{1}" ORDER BY seq) AS e',
+        mssql="",
+        mysql="",
+        sqlite=Appended.sql["sqlite"],
+    )
+
+    def bind(self, database: str) -> tuple[str | bytes, ...]:
+        if not self.sql[database]:
+            raise TypeError("committed needs PostgreSQL or SQLite; call appended before the commit")
+        return ()
+
+
 class Reset(Call[None]):
     sql = _for_each(
         postgresql='SELECT "{0}".reset_for_tests() AS result',

@@ -57,6 +57,11 @@ async def appended(tx: AsyncTransaction, *, outbox: Outbox = DEFAULT) -> list[Me
     return await run_async(tx, outbox, _calls.Appended())
 
 
+async def committed(tx: AsyncTransaction, *, outbox: Outbox = DEFAULT) -> list[Message]:
+    """For tests: lists the whole outbox, whoever has committed it. PostgreSQL and SQLite only."""
+    return await run_async(tx, outbox, _calls.Committed())
+
+
 async def reset(tx: AsyncTransaction, *, outbox: Outbox = DEFAULT) -> None:
     """For tests: deletes all events and the inbox. The database needs `test` in its name."""
     await run_async(tx, outbox, _calls.Reset())

@@ -102,6 +102,11 @@ impl Outbox {
         block_on(self.appended::<D>(Blocking::new(tx)))
     }
 
+    /// See [`committed`](Self::committed).
+    pub fn committed_blocking<D>(&self, tx: impl Transaction<D>) -> Result<Vec<Received>> {
+        block_on(self.committed::<D>(Blocking::new(tx)))
+    }
+
     /// See [`reset`](Self::reset).
     pub fn reset_blocking<D>(&self, tx: impl Transaction<D>) -> Result<()> {
         block_on(self.reset::<D>(Blocking::new(tx)))

@@ -11,7 +11,7 @@ use postrider_core::store::check_append_count;
 
 use crate::batch::{Batch, parse_listing};
 use crate::session::{Session, check_consumer};
-use crate::statements::{APPEND, APPENDED, CANCEL, FIRST_TIME, Names, RESET};
+use crate::statements::{APPEND, APPENDED, CANCEL, COMMITTED, FIRST_TIME, Names, RESET};
 use crate::{
     AsyncTransaction, Dialect, Error, EventId, NewEvent, OnDuplicate, Received, Result,
     TraceContext, Value,
@@ -148,6 +148,23 @@ impl Outbox {
         async move {
             let json = session?.run(&APPENDED, &[]).await?;
             parse_listing(&json).ok_or_else(|| Error::corrupt("cannot read an appended event"))
+        }
+    }
+
+    /// Lists the whole outbox, whoever has committed it, for a test on PostgreSQL or SQLite.
+    pub fn committed<'a, D: 'a>(
+        &'a self,
+        tx: impl AsyncTransaction<D> + 'a,
+    ) -> impl Future<Output = Result<Vec<Received>>> + Send {
+        let session = Session::new(Box::new(tx), &self.names);
+        async move {
+            let mut session = session?;
+            if session.dialect == Dialect::MySql {
+                let error = Error::unsupported("cannot list the committed events on MySQL");
+                return Err(error.with_remedy("call appended before the commit"));
+            }
+            let json = session.run(&COMMITTED, &[]).await?;
+            parse_listing(&json).ok_or_else(|| Error::corrupt("cannot read a committed event"))
         }
     }
 

@@ -145,6 +145,18 @@ pub(crate) const APPENDED: Statement = Statement {
     sqlite: "SELECT result FROM postrider_appended",
 };
 
+/// MySQL has no such statement.
+pub(crate) const COMMITTED: Statement = Statement {
+    action: "list the committed events",
+    postgres: r#"SELECT coalesce(json_agg(e), '[]')::text AS result FROM (
+        SELECT id, key, topic, type, content_type, headers,
+            encode(CASE right(pg_typeof(payload)::text, 4) WHEN 'json'
+                THEN convert_to(payload::text, 'UTF8') ELSE payload::text::bytea END, 'hex') AS hex
+        FROM "{schema}"."{outbox}" ORDER BY seq) AS e"#,
+    mysql: "",
+    sqlite: APPENDED.sqlite,
+};
+
 pub(crate) const RESET: Statement = Statement {
     action: "reset the outbox",
     postgres: r#"SELECT "{schema}".reset_for_tests()::text AS result"#,

@@ -101,6 +101,17 @@ public final class Outbox {
     return EventJson.decode(run(tx, findStatements(tx).appended()));
   }
 
+  /** For tests: lists the whole outbox, whoever has committed it. PostgreSQL and SQLite only. */
+  public List<Event> committed(Connection tx) throws SQLException {
+    Statements sql = findStatements(tx);
+    String query = sql == Statements.SQLITE ? sql.appended() : sql.committed();
+    if (query == null) {
+      throw new SQLFeatureNotSupportedException(
+          "committed needs PostgreSQL or SQLite; call appended before the commit");
+    }
+    return EventJson.decode(run(tx, query));
+  }
+
   /** For tests: empties outbox and inbox. The database's name must have the word "test". */
   public void reset(Connection tx) throws SQLException {
     run(tx, findStatements(tx).reset());

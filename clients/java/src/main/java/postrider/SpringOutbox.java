@@ -60,6 +60,11 @@ public final class SpringOutbox {
     return jdbc.execute(outbox::appended);
   }
 
+  /** See {@link Outbox#committed}. */
+  public List<Event> committed() {
+    return jdbc.execute(outbox::committed);
+  }
+
   /** See {@link Outbox#reset}. */
   public void reset() {
     jdbc.execute((Connection tx) -> {

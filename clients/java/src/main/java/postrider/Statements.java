@@ -2,11 +2,11 @@ package postrider;
 
 /**
  * The SQL for one database. On MySQL and SQL Server, an inbox may delete only by pruning.
- * Only PostgreSQL has the last three statements.
+ * Only PostgreSQL has the last four statements.
  */
 record Statements(String append, String cancel, String firstTime, String prune, String readCursor,
     String saveCursor, String appended, String reset, String removeMark,
-    String addMark, String disableSeqScan, String removeMarkAt) {
+    String addMark, String disableSeqScan, String removeMarkAt, String committed) {
   private static final String NOW_MS = "(julianday('now') - 2440587.5) * 86400000";
 
   static final Statements SQLITE = new Statements(
@@ -23,14 +23,14 @@ record Statements(String append, String cancel, String firstTime, String prune, 
       "SELECT result FROM postrider_appended",
       "INSERT INTO postrider_reset_for_tests (file)"
           + " SELECT file FROM pragma_database_list WHERE name = 'main'",
-      "DELETE FROM postrider_inbox WHERE consumer = ?", null, null, null);
+      "DELETE FROM postrider_inbox WHERE consumer = ?", null, null, null, null);
 
   static final Statements MYSQL = new Statements(
       "CALL postrider_append_many(?, ?)", "CALL postrider_cancel(?)",
       "CALL postrider_first_time(?, ?)", "CALL postrider_prune_inbox(?, ?, ?)",
       "CALL postrider_read_inbox_cursor(?)", "CALL postrider_save_inbox_cursor(?, ?, ?)",
       "CALL postrider_appended()", "CALL postrider_reset_for_tests()",
-      "CALL postrider_prune_inbox(?, 0, 1)", null, null, null);
+      "CALL postrider_prune_inbox(?, 0, 1)", null, null, null, null);
 
   static Statements postgres(String schema, String outbox) {
     String home = quote(schema) + ".";
@@ -59,7 +59,11 @@ record Statements(String append, String cancel, String firstTime, String prune, 
         "WITH gone AS (DELETE FROM " + home + "inbox"
             + " WHERE ctid = CAST(CAST(? AS text) AS tid) AND consumer || '' = ? RETURNING 1)"
             + " SELECT (SELECT CAST(count(*) AS text) FROM gone)"
-            + " FROM set_config('enable_seqscan', ?, true)");
+            + " FROM set_config('enable_seqscan', ?, true)",
+        "SELECT coalesce(json_agg(e), '[]') FROM (SELECT id, key, topic, type, content_type,"
+            + " headers, encode(CASE right(pg_typeof(payload)::text, 4) WHEN 'json'"
+            + " THEN convert_to(payload::text, 'UTF8') ELSE payload::text::bytea END, 'hex') AS hex"
+            + " FROM " + home + quote(outbox) + " ORDER BY seq) AS e");
   }
 
   static Statements sqlServer(String schema) {
@@ -68,7 +72,7 @@ record Statements(String append, String cancel, String firstTime, String prune, 
         exec + "[append_many] ?, ?", exec + "[cancel] ?", exec + "[first_time] ?, ?",
         exec + "[prune_inbox] ?, ?, ?", exec + "[read_inbox_cursor] ?",
         exec + "[save_inbox_cursor] ?, ?, ?", exec + "[appended]", exec + "[reset_for_tests]",
-        exec + "[prune_inbox] ?, 0, 1", null, null, null);
+        exec + "[prune_inbox] ?, 0, 1", null, null, null, null);
   }
 
   private static String quote(String name) {

@@ -250,6 +250,8 @@ record Steps(DataSource source, Outbox outbox) {
         return chosen.pruneInbox(tx, step.consumer(), Duration.ofSeconds(step.seconds()));
       case "appended":
         return chosen.appended(tx);
+      case "committed":
+        return chosen.committed(tx);
       case "reset":
         chosen.reset(tx);
         return null;
@@ -293,6 +295,8 @@ record Steps(DataSource source, Outbox outbox) {
         return chosen.pruneInbox(step.consumer(), Duration.ofSeconds(step.seconds()));
       case "appended":
         return chosen.appended();
+      case "committed":
+        return chosen.committed();
       case "reset":
         chosen.reset();
         return null;
