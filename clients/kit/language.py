@@ -8,6 +8,7 @@ import select
 import shutil
 import signal
 import tempfile
+import threading
 import tomllib
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -22,6 +23,7 @@ from .processes import CACHE, ROOT, WAIT_SECONDS, Child, Failure, run, start
 Json = dict[str, Any]
 # If this variable is set, C# restores the real libraries from NuGet, and tests with them.
 NUGET = "POSTRIDER_TEST_NUGET"
+_packing = threading.Lock()
 
 
 @dataclass
@@ -78,6 +80,8 @@ class Language:
     cosmos: bool = False
     full_only: bool = False
     handled: str = ""
+    # A framework has only a page, which installs the package of this language.
+    package_of: str = ""
     consumers: list[str] = field(default_factory=list)
 
     @staticmethod
@@ -138,7 +142,12 @@ class Language:
                 (self.cache / "installed.txt").write_text(pins)
 
     def pack(self, out: Path) -> Path:
-        with tempfile.TemporaryDirectory() as folder:
+        if self.package_of:
+            owner = Language.read(self.package_of)
+            owner.run_if_declared("prepare")
+            return owner.pack(out)
+        # A language and its frameworks would build in the same folder at once.
+        with _packing, tempfile.TemporaryDirectory() as folder:
             run(**self.describe("pack", OUT=folder))
             files = list(Path(folder).iterdir())
             if len(files) != 1:

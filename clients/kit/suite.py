@@ -40,6 +40,9 @@ class Suite:
                 self._run_own_tests(name, language)
         for driver in language.never_run:
             report.skip(f"{language.name}/{driver}", "it cannot be installed")
+        if language.package_of and report.wants(name := f"{language.name}/page"):
+            with report.case(name):
+                check_page(report, language, self.servers)
         if not language.drivers:
             return
         with language.start_program() as program:
