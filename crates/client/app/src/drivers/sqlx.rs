@@ -98,8 +98,8 @@ macro_rules! adapt {
             }
         }
 
-        /// sqlx's own `Transaction` undoes only its innermost level when it is dropped. In 0.8, it
-        /// also leaves the transaction open if it is dropped during `BEGIN`.
+        /// sqlx's own `Transaction` undoes only its innermost level when it is dropped. Before
+        /// 0.9.1, it also leaves the transaction open if it is dropped during `BEGIN`.
         pub struct Guard<DB: Database> {
             connection: PoolConnection<DB>,
             stage: Stage,
