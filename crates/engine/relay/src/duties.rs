@@ -103,8 +103,7 @@ pub(crate) struct Agenda {
 }
 
 impl Agenda {
-    /// Takes retention over from the relay, whose long pauses between batches would make single
-    /// runs fall behind the writers.
+    /// Takes retention over from the relay, which would stop pruning when the run ends.
     pub(crate) fn take_from(relay: &mut Relay) -> Self {
         Self {
             source: Arc::clone(&relay.source),

@@ -37,6 +37,9 @@ const PRUNE: &str = "outbox_prune";
 /// ACCESS EXCLUSIVE lock on that segment.
 const EMPTY: &str = "outbox_empty";
 
+/// The most rows that one call of [`EMPTY`] deletes from an adopted table.
+const ADOPTED_BATCH_ROWS: u64 = 10_000;
+
 /// The function that counts what could be pruned. It takes no lock.
 const PRUNABLE: &str = "outbox_prunable";
 
@@ -152,7 +155,8 @@ impl Retention for PostgresStore {
                 Some(0) => {}
                 Some(events) => {
                     pruned.events = events;
-                    pruned.more |= number < segments.len();
+                    pruned.more |= number < segments.len()
+                        || self.inner.is_adopted && events >= ADOPTED_BATCH_ROWS;
                     break;
                 }
             }

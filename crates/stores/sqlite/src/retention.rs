@@ -102,10 +102,12 @@ impl Retention for SqliteStore {
             if let Some(lease) = &lease {
                 fence(tx, lease)?;
             }
+            let mut pruned = prune(tx, &policy, now_ms)?;
             if !policy.dry_run {
-                documents::remove_expired(tx, policy.batch, now_ms)?;
+                let batch = policy.batch.max(1);
+                pruned.more |= documents::remove_expired(tx, batch, now_ms)? >= batch as usize;
             }
-            prune(tx, &policy, now_ms)
+            Ok(pruned)
         })
         .await
     }

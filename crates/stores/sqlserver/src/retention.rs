@@ -16,9 +16,11 @@ use crate::sql;
 impl Retention for SqlServerStore {
     async fn prune(&self, lease: Option<&HeldLease>, policy: &RetentionPolicy) -> Result<Pruned> {
         let batch = i32::try_from(policy.batch.max(1)).unwrap_or(i32::MAX);
+        let mut documents = 0;
         if !policy.dry_run {
-            self.run("remove expired documents", sql::DOCUMENT_EXPIRE, &[&i64::from(batch)])
-                .await?;
+            let action = "remove expired documents";
+            let rows = self.select(action, sql::DOCUMENT_EXPIRE, &[&i64::from(batch)]).await?;
+            documents = rows.first().map_or(Ok(0), |row| get_number(row, 0, "removed"))?;
         }
         let fence = lease.map(LeaseKey::from_lease);
         // Empty strings stand for "no lease". The driver sends a null string without a type, which
@@ -36,7 +38,7 @@ impl Retention for SqlServerStore {
         Ok(Pruned {
             events: get_number(&row, 0, "events")?.unsigned_abs(),
             horizon,
-            more: get_number(&row, 1, "more")? != 0,
+            more: get_number(&row, 1, "more")? != 0 || documents >= i64::from(batch),
         })
     }
 }

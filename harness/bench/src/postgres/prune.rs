@@ -23,8 +23,8 @@ const POLICY: RetentionPolicy =
     RetentionPolicy { keep: Duration::ZERO, batch: 10_000, dry_run: false };
 /// As many segments as are in use where events are kept for a time.
 const SEGMENTS: u64 = 8;
-/// Between two calls, for each second that the last one took and at most: as a relay does.
-const PAUSE_FOR_EACH: u32 = 149;
+/// Between two calls, a relay pauses as long as the last one took, within these limits.
+const MIN_PAUSE: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// To see that everything runs takes no such pauses.
 const SMOKE_PAUSE: Duration = Duration::from_millis(50);
@@ -227,7 +227,7 @@ impl Bench<'_> {
             pause = AGAIN;
             if pruned.events > 0 {
                 turns.work += took;
-                pause = self.longest.min(took * PAUSE_FOR_EACH);
+                pause = self.longest.min(took.max(MIN_PAUSE));
             }
             tokio::time::sleep(pause).await;
             turns.pruning.push(Period::from_start(began));

@@ -17,11 +17,11 @@ use crate::status::STALL_AFTER;
 
 /// The name of the lease that the pruning relay holds. It is listed among the partitions' leases.
 pub const RETENTION_LEASE: &str = "retention";
-/// The pause after pruning a batch is this many times the batch's duration. Fewer than one append
-/// in a hundred then overlaps with a batch, so the writers' 99th percentile does not change.
-const PAUSE_FOR_EACH: u32 = 149;
-/// The longest pause after pruning a batch. A batch of 0.2 s reaches this limit; a batch that takes
-/// longer was waiting for something, not working.
+/// The shortest pause after pruning a batch. A writer that waits for SQLite's lock tries again at
+/// least this often, so each gets a turn between two batches.
+const MIN_PAUSE: Duration = Duration::from_millis(100);
+/// The longest pause after pruning a batch. A batch that takes longer was waiting for something,
+/// not working.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// Prunes at the configured interval while this relay holds the retention lease, until `stop` is
@@ -136,9 +136,11 @@ pub(crate) fn log_failure(error: &Error) {
     );
 }
 
-/// Returns the pause after a batch, which leaves nearly all of the time to writers.
+/// Returns the pause after a batch, which leaves at least half of the time to writers. A longer
+/// pause would spare them no work, because each event must be deleted once. It would only limit
+/// the rate at which they can write without the outbox growing for ever.
 fn pause_after(took: Duration) -> Duration {
-    took.saturating_mul(PAUSE_FOR_EACH).min(MAX_PAUSE)
+    took.clamp(MIN_PAUSE, MAX_PAUSE)
 }
 
 #[cfg(test)]
@@ -146,10 +148,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pruning_takes_less_than_a_hundredth_of_the_time_and_never_pauses_for_long() {
+    fn pruning_takes_at_most_half_of_the_time_and_never_pauses_for_long() {
         let ms = Duration::from_millis;
-        assert_eq!(pause_after(ms(0)), ms(0));
-        assert_eq!(pause_after(ms(10)), ms(1_490));
+        assert_eq!(pause_after(ms(10)), ms(100));
+        assert_eq!(pause_after(ms(200)), ms(200));
         assert_eq!(pause_after(ms(60_000)), ms(30_000));
     }
 }

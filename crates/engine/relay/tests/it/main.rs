@@ -22,6 +22,7 @@ mod readiness;
 mod redelivery;
 mod replaying;
 mod restores;
+mod retention;
 mod routes;
 mod rules;
 mod stalls;

@@ -707,6 +707,29 @@ async fn a_mapping_can_be_changed_and_what_breaks_the_feed_is_named() {
     assert!(refused.chain().contains("CACHE 1 INCREMENT 1"), "{}", refused.chain());
 }
 
+#[tokio::test]
+async fn pruning_asks_for_more_until_all_passed_rows_are_deleted() {
+    let database = create_database(Version::V15);
+    let session = open_session(&database.url()).await;
+    let fill = format!(
+        "{TABLE}; SELECT postrider.adopt_table('app.outboxevent', '{{\"delete\": true}}', true);
+        INSERT INTO app.outboxevent (aggregatetype, aggregateid, type, payload)
+            SELECT 'order', n, 'OrderPlaced', '1' FROM generate_series(1, 10001) AS n"
+    );
+    session.batch_execute(&fill).await.expect("fill");
+    let store = store(&database).await;
+    session.batch_execute("SELECT postrider.outboxevent_tick(0)").await.expect("a tick");
+    let pass = "INSERT INTO postrider.checkpoint (outbox, consumer, partition, position)
+        SELECT 'outboxevent', 'c', i || '/8', int8send(stamp) || int8send(seq_hi)
+        FROM generate_series(0, 7) AS i, postrider.outboxevent_tick WHERE seq_hi = 10001";
+    assert_eq!(session.execute(pass, &[]).await.expect("checkpoints"), 8);
+    let policy = RetentionPolicy { keep: Duration::ZERO, batch: 1_000, dry_run: false };
+    for expected in [(10_000, true), (1, false)] {
+        let pruned = store.prune(None, &policy).await.expect("pruned");
+        assert_eq!((pruned.events, pruned.more), expected);
+    }
+}
+
 /// Retention deletes what every consumer has passed and is old enough, and only where it may.
 #[tokio::test]
 async fn retention_deletes_passed_rows_only_where_the_mapping_says_so() {

@@ -84,6 +84,18 @@ async fn a_document_past_its_time_is_gone_for_readers_at_once() {
     assert_eq!(left, 0);
 }
 
+#[tokio::test]
+async fn pruning_asks_for_more_while_expired_documents_are_left() {
+    let fixture = Fixture::new(1).await;
+    let create = |id| DocumentOperation::Create(Document { ttl_seconds: 1, ..document(id, "{}") });
+    fixture.store.commit(batch(["1", "2", "3"].map(create).into(), vec![])).await.expect("create");
+    fixture.clock.advance(Duration::from_secs(2));
+    let policy = RetentionPolicy { keep: Duration::ZERO, batch: 2, dry_run: false };
+    for is_left in [true, false] {
+        assert_eq!(fixture.store.prune(None, &policy).await.expect("prune").more, is_left);
+    }
+}
+
 /// A dropped call that has begun is committed or rolled back, and the store works on.
 #[tokio::test]
 async fn a_cancelled_write_leaves_no_transaction_open() {

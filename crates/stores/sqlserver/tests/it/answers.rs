@@ -860,7 +860,10 @@ async fn retention_tells_what_went_and_the_horizon() {
     };
     let pruned = set().row([int(7), int(1), bytes(&ulid(5, 6).to_bytes())]);
     let counted = set().row([int(3), int(0), Value::Null]);
-    let answers = vec![Answer::nothing(), Answer::set(pruned), Answer::set(counted)];
+    let removed = |count| Answer::set(ResultSet::new(&[("", Type::BigInt)]).row([int(count)]));
+    let no_event = || Answer::set(set().row([int(0), int(0), Value::Null]));
+    let mut answers = vec![removed(0), Answer::set(pruned), Answer::set(counted)];
+    answers.extend([removed(500), no_event(), removed(499), no_event()]);
     let (mock, store) = start_scripted(answers).await;
     let keep = Duration::from_secs(60);
     let policy = RetentionPolicy { keep, batch: 500, dry_run: false };
@@ -877,6 +880,10 @@ async fn retention_tells_what_went_and_the_horizon() {
     let values = expect_last_request(&mock, "retention_prune").values().to_vec();
     assert_eq!(values[..4], [text(""), text(""), text(""), Value::Null]);
     assert_eq!(values[4..], [int(50 * 366 * 86_400_000), int(500), int(1)]);
+    let policy = RetentionPolicy { dry_run: false, ..policy };
+    for has_documents in [true, false] {
+        assert_eq!(store.prune(None, &policy).await.expect("pruned").more, has_documents);
+    }
 }
 
 #[tokio::test]
