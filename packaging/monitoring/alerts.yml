@@ -90,6 +90,13 @@ groups:
         annotations:
           summary: An event of {{ $labels.job }} was due over five minutes ago, and still waits.
           runbook: docs/runbook.md#postridereventsoverdue
+      - alert: PostriderRetentionBehind
+        expr: max by (job, route) (postrider_retention_behind) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The relays of {{ $labels.job }} delete old events over an hour late.
+          runbook: docs/runbook.md#postriderretentionbehind
       - alert: PostriderDeadLetters
         expr: max by (job, route, sink, partition) (postrider_dead_letters) > 0
         for: 5m

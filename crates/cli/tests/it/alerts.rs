@@ -7,9 +7,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use postrider_servers::postgres::{Options, Server, Shutdown, Version};
+use postrider_store_sqlite::rusqlite::Connection;
 
 use crate::harness::{
-    Home, NO_CLOUD_METADATA, RunningProcess, eventually, parse_address, send_http,
+    DEADLINE, Home, NO_CLOUD_METADATA, RunningProcess, eventually, parse_address, send_http,
 };
 use crate::names::check_metrics;
 use crate::prometheus::{Monitor, RULES, SQLITE_TO_FILE, build_options};
@@ -87,6 +88,30 @@ fn a_due_event_that_cannot_move_raises_an_alert_and_a_rate_limit_none() {
         "postrider_lag_seconds > 3 \
          unless on () ALERTS{alertname!~'Postrider(EventsOverdue|NeedsAttention)'}",
     );
+}
+
+#[test]
+#[ignore = "slow, needs: prometheus"]
+fn retention_that_is_far_behind_raises_an_alert_and_fails_the_status() {
+    let home = Home::with_outbox();
+    let relay = "from = 'oldest'\n[relay]\nprune_every = '1s'\nprune_batch = 1\n";
+    home.write("postrider.toml", format!("{SQLITE_TO_FILE}{relay}"));
+    let (_relay, _, monitor) = start_watched(&home);
+    let database = Connection::open(home.path("app.db")).expect("opened");
+    database.busy_timeout(DEADLINE).expect("set");
+    // Ten batches a second need half an hour for these events of the year 2001.
+    let fill =
+        "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION SELECT n + 1 FROM numbers LIMIT 18000)
+        INSERT INTO postrider_outbox (partition, at_ms, id, key, topic, type, content_type, payload)
+        SELECT 0, 1000000000000 + n, randomblob(16), 'k', 't', 'T', 'text/plain', x'' FROM numbers";
+    database.execute(fill, []).expect("filled");
+    monitor.wait_for_alert("PostriderRetentionBehind");
+    eventually("the status names the problem", || {
+        let status = home.postrider(&["status", "--check"]);
+        (status.code == Some(1) && status.out.contains("raise prune_batch")).then_some(())
+    });
+    home.postrider(&["prune"]).expect(0);
+    monitor.wait_for("postrider_retention_behind == 0");
 }
 
 #[test]

@@ -15,7 +15,7 @@ const DASHBOARD: &str = include_str!("../../../../packaging/monitoring/dashboard
 const RUNBOOK: &str = include_str!("../../../../docs/runbook.md");
 
 /// An alert, a series, its value in health, and a value that raises the alert. `_` is no value.
-const CASES: [(&str, &str, &str, &str); 27] = [
+const CASES: [(&str, &str, &str, &str); 28] = [
     ("RelayDown", "up{job='postrider', instance='b'}", "1", "0"),
     ("NobodyDelivers", "up{job='other-postrider'}", "1", "_"),
     ("NotReady", "postrider_ready", "1", "0"),
@@ -27,6 +27,7 @@ const CASES: [(&str, &str, &str, &str); 27] = [
     ("RowsUnaccounted", "postrider_rows_unaccounted", "0", "1"),
     ("LagHigh", "postrider_lag_seconds", "300", "301"),
     ("EventsOverdue", "postrider_later_overdue_seconds", "300", "301"),
+    ("RetentionBehind", "postrider_retention_behind", "0", "1"),
     ("DeadLetters", "postrider_dead_letters", "0", "1"),
     ("ManyParked", "postrider_parked_alarm", "0", "1"),
     ("SlotUnusable", "postrider_wal_slot_state", "0", "1"),

@@ -144,6 +144,9 @@ pub async fn a_dry_run_deletes_nothing<H: StoreHarness>() {
         fixture.advance_consumer("sink", 10).await;
         assert_eq!(fixture.prune(policy).await.events, 10);
     }
+    for (keep, is_found) in [(Duration::ZERO, true), (Duration::from_secs(3_600), false)] {
+        assert_eq!(fixture.store.has_prunable(keep).await.expect("asked"), is_found);
+    }
     assert_eq!(fixture.read_remaining().await.len(), 10);
     let page = fixture.store.read(&partition(0, 1), &fixture.records[0].position, WHOLE).await;
     assert_eq!(page.expect("nothing lies below a horizon").entries.len(), 9);

@@ -132,6 +132,9 @@ crate::codes! {
         Optional Problem RETENTION_STALLED "retention.stalled"
             "the outbox grows while old events are not pruned"
             or "let the relay's role delete from the outbox, and end transactions that lock it";
+        Optional Problem RETENTION_BEHIND "retention.behind"
+            "the outbox grows if events expire faster than the relay deletes them"
+            or "if the outbox does not shrink, raise prune_batch, or run postrider prune";
         Optional Problem LATER_OVERDUE "later.overdue"
             "events whose time has come are not published"
             or "run a relay of this version, check its log, and end long transactions";

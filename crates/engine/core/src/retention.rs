@@ -52,6 +52,13 @@ pub trait Retention: Send + Sync {
     /// `Fenced` if another relay has taken over the lease.
     async fn prune(&self, lease: Option<&HeldLease>, policy: &RetentionPolicy) -> Result<Pruned>;
 
+    /// Returns whether `prune` could delete an event that is older than `keep`. Not public API.
+    #[doc(hidden)]
+    async fn has_prunable(&self, keep: Duration) -> Result<bool> {
+        let policy = RetentionPolicy { keep, batch: 1, dry_run: true };
+        Ok(self.prune(None, &policy).await?.events > 0)
+    }
+
     /// Says why the last call of `prune` has kept events that it could have deleted, if it did. Not
     /// public API.
     #[doc(hidden)]

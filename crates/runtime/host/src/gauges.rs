@@ -15,6 +15,7 @@
 //! - `postrider_confirmed_events{sink, partition}`: events confirmed since the consumer began
 //! - `postrider_later_events`: events that wait for their time; above 10,000 it may be an estimate
 //! - `postrider_later_overdue_seconds`: how long ago the earliest of them was due; 0 if none is
+//! - `postrider_retention_behind`: 1 while this relay prunes, and is over an hour behind
 //! - `postrider_table_entries_differ`: `postgres-changes` only: 1 if the relay's `[[source.table]]`
 //!   entries are not those of the last `init` or `reload`
 //! - `postrider_wal_slot_state`: 0 active, 1 idle, 2 missing, 3 forming, 4 lost, 5 foreign
@@ -153,6 +154,8 @@ async fn record_progress(relay: &RunningRelay, had_answer: bool, shown: &mut Gau
     };
     gauges.insert(("postrider_later_events", Vec::new()), waiting);
     gauges.insert(("postrider_later_overdue_seconds", Vec::new()), overdue);
+    let is_behind = relay.status.is_pruning_behind();
+    gauges.insert(("postrider_retention_behind", Vec::new()), f64::from(is_behind));
     replace_gauges(relay, shown, gauges);
     if let Some(tables) = &relay.opened.tables
         && let Ok(is_stored) = tables.has_stored_entries().await

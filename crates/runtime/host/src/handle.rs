@@ -47,16 +47,27 @@ impl From<Notice> for Reason {
 impl Reason {
     /// Returns whether the fault has lasted too long to be a hiccup.
     pub(crate) fn is_lasting(&self) -> bool {
-        self.is_unready || self.effect == codes::RETENTION_STALLED
+        self.is_unready || self.is_of_retention()
+    }
+
+    fn is_of_retention(&self) -> bool {
+        [codes::RETENTION_STALLED, codes::RETENTION_BEHIND].contains(&self.effect)
+    }
+
+    /// Returns whether `code` explains the fault, and has its remedy. Not public API.
+    #[doc(hidden)]
+    pub fn is_explained(&self) -> bool {
+        self.code != self.effect || self.is_of_retention()
     }
 
     /// Returns what to do about the fault. Not public API.
     #[doc(hidden)]
     pub fn describe_remedy(&self) -> String {
-        let is_named = self.code != self.effect || self.code == codes::RETENTION_STALLED;
-        let cure = if is_named { self.code.remedy } else { "correct the cause" };
+        let cure = if self.is_explained() { self.code.remedy } else { "correct the cause" };
         if self.effect == codes::RELAY_HALTED {
             format!("{cure}; then pause and resume the sink to restart it")
+        } else if self.effect == codes::RETENTION_BEHIND {
+            cure.to_owned()
         } else {
             format!("{cure}; the relay retries by itself")
         }

@@ -5,6 +5,7 @@
 //! every partition.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use postrider_core::store::{count_fitting, to_i64};
@@ -99,6 +100,16 @@ impl Retention for MySqlStore {
         }
         idle_keys::delete(self, &keys).await?;
         Ok(Pruned { events, horizon: (state.horizon != START).then(|| state.horizon.into()), more })
+    }
+
+    /// Reads one event, where a dry run would read all that have expired.
+    async fn has_prunable(&self, keep: Duration) -> Result<bool> {
+        let mut session = self.begin("look for old events").await?;
+        let state = State::read(&mut session).await?;
+        let policy = RetentionPolicy { keep, batch: 1, dry_run: true };
+        let expired = list_expired(&mut session, &state, &policy, 1).await?;
+        session.commit().await?;
+        Ok(!expired.is_empty())
     }
 }
 

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use postrider_core::{
     ActiveControl, Clock, ConsumerName, ConsumerProgress, Control, EventId, Notice, PartitionId,
-    lock,
+    codes, lock,
 };
 use tokio::sync::watch;
 
@@ -57,6 +57,8 @@ struct Inner {
     sink_problems: Mutex<BTreeMap<ConsumerName, (Duration, Notice)>>,
     /// Since when a batch is being pruned without success, and the last error.
     pruning: Mutex<Option<(Duration, Option<Notice>)>>,
+    /// Since when pruning is known to be far behind.
+    pruning_behind: Mutex<Option<Duration>>,
     deliveries: Mutex<DeliveryLog>,
     is_aside: watch::Sender<bool>,
     started: AtomicBool,
@@ -182,14 +184,36 @@ impl RelayStatus {
         *lock(&self.inner.pruning) = None;
     }
 
-    /// Returns a fault if pruning keeps failing or hangs. Events flow all the same.
+    pub(crate) fn record_pruning_behind(&self) {
+        lock(&self.inner.pruning_behind).get_or_insert(self.clock.elapsed());
+    }
+
+    pub(crate) fn clear_pruning_behind(&self) {
+        *lock(&self.inner.pruning_behind) = None;
+    }
+
+    /// Returns whether this relay prunes, and is far behind.
+    #[doc(hidden)]
+    pub fn is_pruning_behind(&self) -> bool {
+        lock(&self.inner.pruning_behind).is_some()
+    }
+
+    /// Returns a fault if pruning keeps failing, hangs or is far behind. Events flow all the same.
     #[doc(hidden)]
     pub fn find_pruning_fault(&self) -> Option<Fault> {
+        self.find_pruning_stall().or_else(|| {
+            let lasted = self.clock.elapsed().saturating_sub((*lock(&self.inner.pruning_behind))?);
+            let fault = Fault::new(lasted, "pruning is over an hour behind".to_owned().into());
+            Some(Fault { code: codes::RETENTION_BEHIND, is_unready: false, ..fault })
+        })
+    }
+
+    fn find_pruning_stall(&self) -> Option<Fault> {
         let (since, error) = lock(&self.inner.pruning).clone()?;
         let why = error.unwrap_or_else(|| "the database does not answer".to_owned().into());
         let lasted = self.clock.elapsed().saturating_sub(since);
         let fault = Fault::new(lasted, why.prefixed("old events are not being pruned: "));
-        let code = postrider_core::codes::RETENTION_STALLED;
+        let code = codes::RETENTION_STALLED;
         (lasted >= STALL_AFTER).then_some(Fault { code, is_unready: false, ..fault })
     }
 

@@ -23,6 +23,16 @@ const MIN_PAUSE: Duration = Duration::from_millis(100);
 /// The longest pause after pruning a batch. A batch that takes longer was waiting for something,
 /// not working.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
+/// Pruning is behind if it has not caught up for this long, or if an event has outlived its turn by
+/// this long. That leaves room for a nightly job that writes faster than retention deletes.
+const TOLERATED_DELAY: Duration = Duration::from_secs(3_600);
+
+/// Rows that are due, but did not fit into the batches so far. A failed round leaves it in place.
+struct Backlog {
+    since: Duration,
+    /// Whether the store was asked for the age of these rows.
+    is_examined: bool,
+}
 
 /// Prunes at the configured interval while this relay holds the retention lease, until `stop` is
 /// cancelled.
@@ -34,9 +44,10 @@ pub(crate) async fn run(
 ) {
     let leader = PartitionId::new(RETENTION_LEASE).expect("a short name");
     let mut held: Option<ActiveLease> = None;
+    let mut backlog = None;
     while !stop.is_cancelled() {
         let pruned = match work.has_begun().await {
-            Ok(true) => run_round(&context, &retain, &leader, &mut held, &stop).await,
+            Ok(true) => run_round(&context, &retain, &leader, &mut held, &mut backlog, &stop).await,
             other => other.map(drop),
         };
         let wait = match pruned.inspect_err(log_failure) {
@@ -46,13 +57,16 @@ pub(crate) async fn run(
                 retain.every.max(context.options.lease_ttl).min(STALL_AFTER / 2)
             }
             _ => {
+                backlog = None;
                 context.status.clear_pruning();
+                context.status.clear_pruning_behind();
                 retain.every
             }
         };
         stop.run_until_cancelled(context.clock.sleep(wait)).await;
     }
     context.status.clear_pruning();
+    context.status.clear_pruning_behind();
     if let Some(held) = held {
         context.lease_set.remove(&leader);
         if let Err(error) = context.store.release(&held.lease).await {
@@ -70,6 +84,7 @@ async fn run_round(
     retain: &Retain,
     leader: &PartitionId,
     held: &mut Option<ActiveLease>,
+    backlog: &mut Option<Backlog>,
     stop: &CancellationToken,
 ) -> Result<()> {
     let now = context.clock.elapsed();
@@ -88,7 +103,7 @@ async fn run_round(
         *held = Some(fresh);
     }
     let lease = Arc::clone(&held.as_ref().expect("acquired above").lease);
-    let result = prune(context, retain, &lease, stop).await;
+    let result = prune(context, retain, &lease, backlog, stop).await;
     if result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Fenced) {
         context.lease_set.remove(leader);
         *held = None;
@@ -101,6 +116,7 @@ async fn prune(
     context: &RenewalContext,
     retain: &Retain,
     lease: &HeldLease,
+    backlog: &mut Option<Backlog>,
     stop: &CancellationToken,
 ) -> Result<()> {
     let mut events = 0;
@@ -113,12 +129,29 @@ async fn prune(
         let took = context.clock.elapsed().saturating_sub(began);
         events += pruned.events;
         if pruned.more {
+            let backlog = backlog.get_or_insert(Backlog { since: began, is_examined: false });
+            stop.run_until_cancelled(judge_backlog(context, retain, backlog)).await;
             stop.run_until_cancelled(context.clock.sleep(pause_after(took))).await;
         }
         if !pruned.more || stop.is_cancelled() {
             log_pruned(events, context.clock.elapsed().saturating_sub(started));
             return Ok(());
         }
+    }
+}
+
+/// Records if pruning is behind, which then holds until the backlog is gone. The age of the events
+/// counts too, so that restarts of the relay cannot hide a backlog.
+async fn judge_backlog(context: &RenewalContext, retain: &Retain, backlog: &mut Backlog) {
+    let lasted = context.clock.elapsed().saturating_sub(backlog.since);
+    let mut is_behind = lasted >= TOLERATED_DELAY;
+    if lasted >= STALL_AFTER && !std::mem::replace(&mut backlog.is_examined, true) {
+        let age = retain.policy.keep.saturating_add(retain.every).saturating_add(TOLERATED_DELAY);
+        // An error must not end the pruning. The backlog's duration then decides alone.
+        is_behind |= context.store.retention.has_prunable(age).await.unwrap_or(false);
+    }
+    if is_behind {
+        context.status.record_pruning_behind();
     }
 }
 

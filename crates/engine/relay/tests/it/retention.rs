@@ -1,9 +1,9 @@
-//! Whether retention keeps up with the writers.
+//! Whether retention keeps up with the writers, and says so if it does not.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use postrider_core::{HeldLease, Pruned, RelayStore, Result, Retention, RetentionPolicy};
+use postrider_core::{HeldLease, Pruned, RelayStore, Result, Retention, RetentionPolicy, codes};
 use postrider_relay::Retain;
 use postrider_store_memory::MemoryStore;
 use tokio::time::sleep;
@@ -53,5 +53,33 @@ async fn a_backlog_is_deleted_in_twice_the_time_of_its_batches() {
     assert!(count_expired(&fixture).await > 0, "the writers get half of the time");
     sleep(Duration::from_secs(7)).await;
     assert_eq!(count_expired(&fixture).await, 0);
+    relay.stop().await;
+}
+
+fn is_behind(relay: &RunningRelay) -> bool {
+    relay.status.find_pruning_fault().is_some_and(|fault| fault.code == codes::RETENTION_BEHIND)
+}
+
+#[tokio::test(start_paused = true)]
+async fn events_far_past_their_retention_are_a_problem_until_they_are_deleted() {
+    for (overdue, is_problem) in [(30 * MINUTE, false), (90 * MINUTE, true)] {
+        let (fixture, relay) = start_pruning(overdue, 1, Duration::ZERO).await;
+        sleep(MINUTE).await;
+        assert!(count_expired(&fixture).await > 0);
+        assert_eq!(is_behind(&relay), is_problem);
+        assert!(relay.status.snapshot().ready);
+        sleep(MINUTE).await;
+        assert!(!is_behind(&relay));
+        relay.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn pruning_that_has_not_caught_up_for_an_hour_is_a_problem() {
+    let (_fixture, relay) = start_pruning(MINUTE, 1, Duration::from_secs(5)).await;
+    sleep(59 * MINUTE).await;
+    assert!(!is_behind(&relay));
+    sleep(2 * MINUTE).await;
+    assert!(is_behind(&relay));
     relay.stop().await;
 }

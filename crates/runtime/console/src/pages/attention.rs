@@ -125,7 +125,7 @@ pub(super) fn list_findings(
 
 fn describe_reason(reason: &Reason, relay: &str) -> Finding {
     let Reason { effect, code, sink, text, .. } = reason;
-    let is_named = code != effect || *code == codes::RETENTION_STALLED;
+    let is_named = reason.is_explained();
     Finding {
         id: code.id,
         level: effect.level.name(),
