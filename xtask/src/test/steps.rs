@@ -167,6 +167,8 @@ pub(super) const STEPS: &[Step] = &[
     })
     .of("faults", &[Compilers])
     .with_servers(),
+    Step::new(Full, "aged", "PostgreSQL's tests of loss, on aged clusters", run_aged_tests)
+        .of("postgres", &[Nextest, Compilers, Tools, Postgres]),
     Step::new(Full, "contacts", "the sample from Cosmos DB to Service Bus", |at, _| {
         contacts::run(at)
     })
@@ -346,6 +348,17 @@ fn run_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
         tally.skipped = plan.skips.borrow().count() - skipped_before;
     }
     Ok(outcome)
+}
+
+/// Runs the tests of loss of the three PostgreSQL sources again. Each starts a server of its own,
+/// whose transaction ids wrap around during the test.
+fn run_aged_tests(workspace: &Workspace, plan: &Plan) -> Result<Outcome> {
+    // The tests in `aged` modules age their servers themselves.
+    const TESTS: &str = "default() & package(/^postrider-(store|source)-postgres/) & kind(test) \
+        - test(/(^|::)aged(::|_)/)";
+    let mut command = nextest(workspace, plan);
+    command.args(["-E", TESTS]).env("POSTRIDER_TEST_AGED", "1");
+    junit::run(workspace, plan, &mut command)
 }
 
 /// Runs the tests that need a release's real binary, once for each of the last releases.

@@ -18,6 +18,7 @@
 //! # }
 //! ```
 
+mod ageing;
 mod database;
 mod options;
 mod server;
@@ -25,6 +26,7 @@ mod shared;
 mod template;
 mod version;
 
+pub use ageing::WRAPAROUND;
 pub use database::Database;
 pub use options::Options;
 pub use server::{Server, Shutdown};

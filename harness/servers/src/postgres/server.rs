@@ -10,6 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use super::ageing::WRAPAROUND;
 use super::database::Database;
 use super::options::Options;
 use super::template;
@@ -29,6 +30,8 @@ const POLL: Duration = Duration::from_millis(5);
 const PORT_TRIES: usize = 20;
 /// The last lines of the log that a failure shows.
 const LOG_LINES: usize = 20;
+/// So few that most tests on an aged server cross the wraparound.
+const XIDS_BEFORE_WRAPAROUND: u64 = 20;
 const SUPERUSER: &str = "postgres";
 const INITDB_ARGUMENTS: [&str; 6] = ["-U", SUPERUSER, "-E", "UTF8", "--no-locale", "--no-sync"];
 
@@ -74,7 +77,11 @@ impl Server {
             .during(|| "open postgresql.conf".to_owned())?;
         let configuration = server.options.format_config();
         file.write_all(configuration.as_bytes()).during(|| "write postgresql.conf".to_owned())?;
-        server.start_on_free_port()
+        let server = server.start_on_free_port()?;
+        if std::env::var_os("POSTRIDER_TEST_AGED").is_some() {
+            server.age_to(WRAPAROUND - XIDS_BEFORE_WRAPAROUND)?;
+        }
+        Ok(server)
     }
 
     fn without_data(options: Options) -> Result<Self> {
@@ -394,7 +401,7 @@ impl Server {
         lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
     }
 
-    fn program_as_owner(&self, name: &str) -> Result<Command> {
+    pub(super) fn program_as_owner(&self, name: &str) -> Result<Command> {
         let mut command = programs::as_owner(&self.version().find_program(name)?);
         // The current folder may be one that the servers' user can't enter.
         command.current_dir(self.folder.path());
@@ -402,7 +409,7 @@ impl Server {
     }
 
     /// Runs a program that fills the folder; the keeper ends it if this process dies.
-    fn run_in_folder(&self, what: &str, command: &mut Command) -> Result<()> {
+    pub(super) fn run_in_folder(&self, what: &str, command: &mut Command) -> Result<()> {
         let path = self.folder.path().join(format!("{what}.log"));
         let log = File::create(&path).during(|| format!("open the log of {what}"))?;
         let errors = log.try_clone().during(|| format!("open the log of {what}"))?;
