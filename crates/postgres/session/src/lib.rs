@@ -32,6 +32,7 @@ mod quote;
 mod row;
 mod server;
 mod statement;
+mod xid;
 
 pub use connections::{Connections, Frequency};
 pub use copies::{CopyNumber, DatabaseCopies, is_unknown_position};

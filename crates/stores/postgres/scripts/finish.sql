@@ -8,7 +8,7 @@ BEGIN
     -- Fail if CREATE OR REPLACE has overwritten a function that was not Postrider's. The function
     -- keeps its owner, who could later change the code that Postrider's roles run.
     SELECT p.oid INTO replaced FROM pg_proc AS p
-        WHERE p.oid = ANY (existing_oids) AND age(p.xmin) <= 0
+        WHERE p.oid = ANY (existing_oids) AND {schema}.is_own_version(p.xmin)
             AND p.ctid <> ALL (current_setting('postrider.rows_before')::tid[])
             AND p.oid NOT IN (SELECT o.oid FROM {schema}.own_routines() AS o);
     IF FOUND THEN

@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use postrider_core::{Level, Notice, Result};
-use postrider_postgres_session::{Param, ReadCell, only_row, quote_identifier, quote_literal};
+use postrider_postgres_session::{
+    Param, ReadCell, only_row, quote_identifier, quote_literal, widen_xid,
+};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -20,7 +22,8 @@ const MAX_TRANSACTION_AGE: Duration = Duration::from_secs(300);
 ///
 /// The server hides when another role's transaction began. Such a transaction counts as old if its
 /// id is lower than the id of a tick that is at least `$1` milliseconds old.
-const OLD_TRANSACTIONS: &str = "WITH since AS (
+const OLD_TRANSACTIONS: &str = concat!(
+    "WITH since AS (
         SELECT t.own, t.stamp FROM {schema}.{outbox_tick} AS t
         WHERE t.stamp <= (floor(extract(epoch FROM clock_timestamp()) * 1000)::bigint - $1) << 16
             AND t.xmin = t.own::xid
@@ -46,9 +49,10 @@ const OLD_TRANSACTIONS: &str = "WITH since AS (
     LEFT JOIN pg_prepared_xacts AS p ON h.pid IS NULL AND p.transaction = x.transactionid
     WHERE clock_timestamp() - coalesce(p.prepared, a.xact_start) > $1 * interval '1 millisecond'
         OR coalesce(p.prepared, a.xact_start) IS NULL
-            AND age(x.transactionid) > age((SELECT s.own::xid FROM since AS s))
-    ORDER BY 6 DESC NULLS LAST, 1, 4
-    LIMIT 20";
+            AND (SELECT s.own::text::bigint FROM since AS s) > ",
+    widen_xid!("x.transactionid"),
+    " ORDER BY 6 DESC NULLS LAST, 1, 4 LIMIT 20"
+);
 
 /// Lists the missing timeouts that would let a dead client keep its key locks. It checks each role
 /// that may append and is not a superuser, or the outbox's owner if there is no such role. Settings

@@ -28,6 +28,7 @@ pub(crate) const SHARED: Layer = Layer {
     routines: files![
         "outbox/shared/hooks",
         "outbox/shared/server",
+        "outbox/shared/transaction_ids",
         "outbox/shared/locks",
         "outbox/shared/key_locks",
         "outbox/shared/roles",

@@ -61,7 +61,7 @@ const FUNCTIONS: &str = "\
     format_feed_hook has_all_features hook_before_renumber hook_describe_setup hook_find_due_ms \
     hook_find_numbering hook_is_allowed hook_list_hidden_topics hook_list_log_bases \
     hook_list_tables hook_refill_setup hook_repair_ids hook_repair_numbers hook_reset_for_tests \
-    hook_restart_feed list_own_tables \
+    hook_restart_feed list_own_tables is_own_version \
     wake_relays";
 
 /// Lists the objects in the schema `$1` whose names end in `$pr`, without that suffix. A fleet's

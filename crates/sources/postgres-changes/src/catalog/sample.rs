@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use postrider_core::{Error, Result};
-use postrider_postgres_session::{Connections, Param, ReadCell, query_rows};
+use postrider_postgres_session::{Connections, Param, ReadCell, query_rows, widen_xid};
 use tokio_postgres::types::Type;
 
 use crate::catalog::metadata::Content;
@@ -33,9 +33,10 @@ pub(crate) async fn sample_files(
     let sql = format!(
         "SELECT f.oid, coalesce(pg_relation_size(f.oid) = 0, false), f.oid IN (
             SELECT DISTINCT t.tableoid FROM {only}{} AS t WHERE t.tableoid = ANY ($1)
-                AND t.ctid < '({SAMPLED_PAGES},0)' AND age(t.xmin) > age($2::text::xid8::xid))
+                AND t.ctid < '({SAMPLED_PAGES},0)' AND {} < $2::text::bigint)
         FROM unnest($1) AS f (oid)",
-        info.quote_name()
+        info.quote_name(),
+        widen_xid!("t.xmin")
     );
     let horizon = horizon.map(|horizon| horizon.to_string());
     let params: [Param<'_>; 2] = [(&files, Type::OID_ARRAY), (&horizon, Type::TEXT)];

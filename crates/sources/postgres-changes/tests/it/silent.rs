@@ -158,6 +158,22 @@ async fn check_harmless_changes(version: Version) {
 }
 
 #[tokio::test]
+async fn aged_rows_show_that_a_rewritten_partition_was_not_truncated() {
+    let tables = [MARK, &create_parted("parted")].concat();
+    let mut fixture = Fixture::with(Options::new(Version::V15), &tables).await;
+    fixture.server.age_to(2_200_000_000).expect("aged");
+    fixture.sql = connect(&fixture.database.url()).await;
+    let mut consumer = fixture.start(configure_all().snapshot_on_schema_change(true)).await;
+    consumer.finish_snapshots().await;
+    consumer.entries.clear();
+    run_while_stopped(&fixture, &mut consumer, "VACUUM FULL parted_1").await;
+    for _ in 0..2 {
+        assert_eq!(settle(&mut consumer).await, [""; 0]);
+    }
+    assert_eq!(list_stale(&consumer).await, [""; 0]);
+}
+
+#[tokio::test]
 async fn a_renamed_label_in_the_key_brings_the_new_key_and_deletes_the_old_one() {
     let table = "CREATE TYPE stage AS ENUM ('open'); CREATE TABLE task (id stage PRIMARY KEY);
         INSERT INTO task VALUES ('open')";

@@ -13,7 +13,7 @@ use futures_util::future::maybe_done;
 use postrider_core::{Error, Result};
 use postrider_postgres_connect::error::failed;
 use postrider_postgres_session::log::describe_oldest_writer;
-use postrider_postgres_session::{Param, query_rows};
+use postrider_postgres_session::{Param, query_rows, widen_xid};
 use tokio::time::timeout;
 use tokio_postgres::types::Type;
 
@@ -27,11 +27,14 @@ pub(crate) const EARLY_PASS_EVERY: Duration = Duration::from_millis(500);
 /// Returns a row if slot `$1` waits for a transaction that is still open. Waiting for the
 /// transaction's lock does not prove that, because the lock is released only after the commit is
 /// visible. The query takes no lock that blocks a writer.
-const SLOT_WAITS: &str = "SELECT FROM pg_replication_slots AS s
+const SLOT_WAITS: &str = concat!(
+    "SELECT FROM pg_replication_slots AS s
     JOIN pg_locks AS l ON l.pid = s.active_pid AND l.locktype = 'transactionid' AND NOT l.granted
-    CROSS JOIN pg_snapshot_xmax(pg_current_snapshot()) AS x
     WHERE s.slot_name = $1 AND s.confirmed_flush_lsn IS NULL AND 'in progress' =
-        pg_xact_status((x::text::bigint + age(x::xid) - age(l.transactionid))::text::xid8)";
+        pg_xact_status(",
+    widen_xid!("l.transactionid"),
+    "::text::xid8)"
+);
 
 impl CatchUpTask<'_> {
     /// Waits for `creation`, which creates `slot`. Meanwhile it reads the table's new rows again

@@ -6,7 +6,7 @@
 
 use postrider_core::Result;
 use postrider_postgres_replication::Lsn;
-use postrider_postgres_session::{Param, ReadCell, query_rows};
+use postrider_postgres_session::{Param, ReadCell, query_rows, widen_xid};
 use tokio_postgres::types::Type;
 
 use super::CatchUpTask;
@@ -15,14 +15,17 @@ use crate::delivery::{Baseline, MAX_PARTIAL_CATCH_UPS, PartialCatchUp};
 
 /// Returns the `xmin` of the catalog rows for publication `$1`, for the table's membership in it,
 /// and for the table's mapping, as 64-bit ids. The query takes no lock that blocks a writer.
-const LAST_CHANGES: &str = "SELECT greatest(x::text::bigint + age(x::xid) - age(c.id), 0)
+const LAST_CHANGES: &str = concat!(
+    "SELECT greatest(",
+    widen_xid!("c.id"),
+    ", 0)
     FROM pg_publication AS p
     JOIN {schema}.adopted AS a ON a.outbox = {outbox_text}
     LEFT JOIN pg_publication_rel AS r
         ON r.prpubid = p.oid AND r.prrelid = {schema}.log_table({outbox_text})
     CROSS JOIN LATERAL (VALUES (p.xmin), (r.xmin), (a.xmin)) AS c (id)
-    CROSS JOIN pg_snapshot_xmax(pg_current_snapshot()) AS x
-    WHERE p.pubname = $1";
+    WHERE p.pubname = $1"
+);
 
 impl CatchUpTask<'_> {
     /// Begins a transaction for the rest of the interrupted catch-up, if that can be resumed.

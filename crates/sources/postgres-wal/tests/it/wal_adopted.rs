@@ -27,6 +27,7 @@ on_both_versions! {
     a_first_checkpoint_waits_for_the_slot_if_rows_may_go
     a_crash_after_the_first_checkpoint_skips_no_deleted_row
     an_interrupted_catch_up_skips_nothing_that_the_slot_has
+    aged_catalog_rows_let_an_interrupted_catch_up_resume
     an_interrupted_catch_up_reads_what_a_changed_publication_left_out
     a_renamed_column_is_named_and_nothing_is_lost
     a_changed_mapping_counts_for_what_comes_next
@@ -443,6 +444,18 @@ async fn an_interrupted_catch_up_skips_nothing_that_the_slot_has(version: Versio
         run(&session, &insert("5")).await;
         assert_eq!(sink.take(1).await, ["5"]);
     }
+}
+
+async fn aged_catalog_rows_let_an_interrupted_catch_up_resume(version: Version) {
+    let (cluster, _) = adopt_table(version, COLUMNS).await;
+    cluster.server.age_to(2_200_000_000).expect("aged");
+    let session = cluster.connect().await;
+    interrupt_catch_up(&cluster, &session).await;
+    for sql in [&insert("3"), "DELETE FROM app.outboxevent WHERE payload = '3'", &insert("4")] {
+        run(&session, sql).await;
+    }
+    let mut sink = start_consumer(&cluster).await;
+    assert_eq!(sink.take(3).await, ["2", "3", "4"]);
 }
 
 async fn an_interrupted_catch_up_reads_what_a_changed_publication_left_out(version: Version) {

@@ -26,8 +26,9 @@ BEGIN
     IF FOUND THEN
         -- If two rows have the same number, take the newer row, which reveals the reuse.
         EXECUTE format('SELECT o.%1$s, md5(concat(%2$s))::uuid FROM %3$s AS o'
-            ' WHERE o.%1$s BETWEEN $1 AND $2 ORDER BY 1 DESC, age(o.xmin) LIMIT 1', names.number,
-            coalesce(names.id, 'NULL'), adopted) INTO seq, id USING least_seq, most;
+            ' WHERE o.%1$s = (SELECT max(m.%1$s) FROM %3$s AS m WHERE m.%1$s BETWEEN $1 AND $2)'
+            ' ORDER BY %4$I.widen_xid(o.xmin) DESC LIMIT 1', names.number,
+            coalesce(names.id, 'NULL'), adopted, {schema_text}) INTO seq, id USING least_seq, most;
         seq := coalesce(seq, least_seq);
     END IF;
 END

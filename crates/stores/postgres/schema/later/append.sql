@@ -213,7 +213,7 @@ BEGIN
     RETURN QUERY SELECT l.id, l.key::text, l.topic::text, l.type::text,
         l.content_type::text, l.headers::json, {payload_out}::bytea, l.not_before
     FROM {schema}.{outbox_later} AS l
-    WHERE l.xid = pg_current_xact_id_if_assigned() AND age(l.xmin) <= 0
+    WHERE l.xid = pg_current_xact_id_if_assigned() AND {schema}.is_own_version(l.xmin)
         AND l.topic <> ALL (hidden_topics)
     ORDER BY l.number;
 END

@@ -32,7 +32,7 @@ BEGIN
                 FROM {schema}.{outbox} AS l
                 -- A restored row may have this transaction's id by chance. Its older xmin excludes
                 -- it.
-                WHERE l.xid = pg_current_xact_id_if_assigned() AND age(l.xmin) <= 0
+                WHERE l.xid = pg_current_xact_id_if_assigned() AND {schema}.is_own_version(l.xmin)
                     AND l.topic <> ALL (hidden_topics)
                 ORDER BY l.seq;
                 IF {schema}.has_all_features() THEN

@@ -8,6 +8,7 @@
 mod adopted;
 mod adopted_migrations;
 mod advice;
+mod aged;
 mod any_table;
 mod append;
 mod applications;

@@ -44,6 +44,14 @@ fn no_comment_has_a_name_filled_in_or_a_dollar_quote() {
     }
 }
 
+#[test]
+fn only_one_file_asks_for_the_age_of_a_transaction_id() {
+    let mut files = read_files(Path::new(SCHEMA), "sql");
+    files.push(include_str!("../../scripts/finish.sql").to_owned());
+    files.retain(|text| text.contains(" age(") || text.contains("(age("));
+    assert_eq!(files, [include_str!("../../schema/outbox/shared/transaction_ids.sql")]);
+}
+
 #[tokio::test]
 async fn plpgsql_check_finds_only_a_planted_mistake() {
     let fixture = Fixture::new(Version::V15, 1).await;

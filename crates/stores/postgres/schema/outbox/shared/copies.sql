@@ -8,14 +8,6 @@
 -- A copy or TRUNCATE can also reset sequences. Invariant: appends still work, but a reused sequence
 -- value stops delivery with error PR006, so that no event is skipped.
 
--- Converts the 32-bit id of a recent transaction to the nearest matching 64-bit id.
-CREATE OR REPLACE FUNCTION {schema}.widen_xid(recent xid) RETURNS xid8
-LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
-    SELECT greatest(0, n + ((recent::text::bigint - n + 2147483648) & 4294967295) - 2147483648)
-        ::text::xid8
-    FROM CAST(pg_snapshot_xmax(pg_current_snapshot())::text AS bigint) AS n
-$body$;
-
 -- Lists up to `most` rows that the application appended after the restoring transaction `since`,
 -- with their tableoid (`leaf`) and ctid (`place`). A restored row may store a recent transaction id
 -- by chance. It is left out if an adjacent row has the same xmin but another stored id.
@@ -27,11 +19,11 @@ DECLARE
 BEGIN
     RETURN QUERY EXECUTE format('SELECT o.tableoid, o.ctid, o.%3$s FROM %1$s AS o'
         ' WHERE o.%2$s > $1 AND o.%2$s < pg_snapshot_xmax(pg_current_snapshot())'
-        ' AND age(o.xmin) <= age(o.%2$s::xid) AND NOT EXISTS (SELECT FROM %1$s AS b'
+        ' AND %4$I.widen_xid(o.xmin) >= o.%2$s AND NOT EXISTS (SELECT FROM %1$s AS b'
         ' WHERE b.%3$s = o.%3$s - 1 AND b.xmin = o.xmin AND b.%2$s <> o.%2$s UNION ALL'
         ' SELECT FROM %1$s AS b WHERE b.%3$s = o.%3$s + 1 AND b.xmin = o.xmin'
         ' AND b.%2$s <> o.%2$s) ORDER BY o.%2$s, o.%3$s LIMIT $2',
-        numbering.source, numbering.xid, numbering.seq)
+        numbering.source, numbering.xid, numbering.seq, {schema_text})
         USING {schema}.widen_xid(since), most;
 END
 $body$;
@@ -51,8 +43,8 @@ BEGIN
     EXECUTE format('SELECT (SELECT max(o.%3$s) FROM %1$s AS o WHERE o.%3$s < 1::bigint << 62),'
         ' EXISTS (SELECT FROM (SELECT o.xmin AS version, o.%2$s AS xid FROM %1$s AS o'
         ' WHERE o.%3$s >= $1 ORDER BY o.%3$s LIMIT 10000) AS o'
-        ' WHERE o.xid <= $2 OR age(o.version) > age(o.xid::xid))',
-        numbering.source, numbering.xid, numbering.seq)
+        ' WHERE o.xid <= $2 OR %4$I.widen_xid(o.version) < o.xid)',
+        numbering.source, numbering.xid, numbering.seq, {schema_text})
         INTO max_seq, has_overlap USING first_new_seq, {schema}.widen_xid(since);
     RETURN greatest(max_seq, head) > coalesce(pg_sequence_last_value(numbering.sequence), 0)
         OR has_overlap OR coalesce(first_new_seq <= head, false);

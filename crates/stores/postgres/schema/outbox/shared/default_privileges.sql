@@ -11,7 +11,9 @@ RETURNS TABLE (name text, acl aclitem[], owner oid, is_new boolean)
 LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $body$
     -- An object's age is taken from its pg_depend row, because GRANT rewrites its pg_class row.
     -- CREATE OR REPLACE FUNCTION rewrites even the pg_depend row, so routines_before is needed too.
-    SELECT o.name, o.acl, o.owner, age(d.xmin) <= 0 AND o.oid <> ALL (routines_before) FROM (
+    SELECT o.name, o.acl, o.owner,
+        o.oid <> ALL (routines_before) AND {schema}.is_own_version(d.xmin)
+    FROM (
         SELECT 'FUNCTION ' || p.oid::regprocedure, p.proacl, p.proowner, p.tableoid, p.oid
         FROM {schema}.own_routines() AS r JOIN pg_proc AS p ON p.oid = r.oid
         UNION ALL

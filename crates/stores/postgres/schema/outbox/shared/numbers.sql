@@ -17,11 +17,6 @@ BEGIN
 END
 $body$;
 
--- Returns whether a row with the xmin `version` was inserted or updated by a transaction whose id
--- is newer than `own`.
-CREATE OR REPLACE FUNCTION {schema}.is_newer_version(version xid, own xid8) RETURNS boolean
-LANGUAGE sql STABLE RETURN age(version) >= 0 AND age(version) < age(own::xid);
-
 -- Returns the table that holds an outbox's rows, the quoted names of its columns for the
 -- transaction id and the sequence value, and its sequence. `xid` is NULL if the table has no such
 -- column.

@@ -53,7 +53,8 @@ DECLARE
         EXCEPT SELECT b.outbox FROM {schema}.list_built_outboxes() AS b WHERE b.payload <> '');
 BEGIN
     INSERT INTO {schema}.routine SELECT p.oid::regprocedure::text FROM pg_proc AS p
-        WHERE p.pronamespace = to_regnamespace({schema_ident_text}) AND (age(p.xmin) <= 0
+        WHERE p.pronamespace = to_regnamespace({schema_ident_text})
+            AND ({schema}.is_own_version(p.xmin)
                     AND p.ctid <> ALL (current_setting('postrider.rows_before')::tid[])
                 -- An adopted table's function NAME_row is Postrider's too, but is not rewritten by
                 -- an upgrade, so it must be found by name.

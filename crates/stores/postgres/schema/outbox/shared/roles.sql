@@ -42,12 +42,7 @@ BEGIN
     PERFORM {schema}.forget_routines();
     INSERT INTO {schema}.routine SELECT p.oid::regprocedure::text FROM pg_proc AS p
         WHERE p.pronamespace = to_regnamespace({schema_ident_text}) AND p.oid <> ALL (before)
-            AND (pg_get_userbyid(p.proowner) = current_user
-                -- A function created inside a savepoint has a subtransaction's id as xmin. If a
-                -- visible row's xmin is still in progress, it must belong to this transaction.
-                OR CASE WHEN p.oid <> ALL (before) AND age(p.xmin) <= 0 THEN pg_xact_status(
-                    (pg_current_xact_id()::text::bigint + age(pg_current_xact_id()::xid)
-                        - age(p.xmin))::text::xid8) = 'in progress' END)
+            AND (pg_get_userbyid(p.proowner) = current_user OR {schema}.is_own_version(p.xmin))
         ON CONFLICT DO NOTHING;
     PERFORM {schema}.revoke_defaults(before);
 END
@@ -206,7 +201,8 @@ LANGUAGE sql VOLATILE SET search_path = pg_catalog, pg_temp SET jit = off AS $bo
                 UNION ALL
                 SELECT c.relacl || ARRAY(SELECT unnest(a.attacl) FROM pg_attribute AS a
                     WHERE a.attrelid = c.oid AND n.part = 'inserter')
-                FROM pg_class AS c WHERE (c.relacl IS NOT NULL OR age(c.xmin) > 0)
+                FROM pg_class AS c
+                WHERE (c.relacl IS NOT NULL OR NOT {schema}.is_own_version(c.xmin))
                     AND c.oid = CASE WHEN m[2] <> 'FUNCTION' THEN to_regclass(m[3]) END
             ) AS o (acls)
     ), held AS (
