@@ -183,3 +183,39 @@ jobs:
         with:
           key: ${{ matrix.part }}
       - run: cargo xtask test ${{ matrix.part }}
+
+  soak:
+    name: soak (${{ matrix.source }})
+    if: ${{ github.event_name == 'schedule' }}
+    strategy:
+      fail-fast: false
+      matrix:
+        source: [postgres-feed, mysql, sqlite]
+    runs-on: ubuntu-latest
+    timeout-minutes: 150
+    container:
+      image: buildpack-deps:bookworm
+      options: --init
+    env:
+      CARGO_INCREMENTAL: "0"
+      GIT_CONFIG_COUNT: "1"
+      GIT_CONFIG_KEY_0: safe.directory
+      GIT_CONFIG_VALUE_0: "*"
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: dtolnay/rust-toolchain@master
+        with:
+          toolchain: 1.95.0
+      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20.20.2
+      - run: cargo xtask test faults --only setup
+      - run: cargo xtask faults soak --source ${{ matrix.source }}
+      - uses: actions/upload-artifact@v4
+        if: ${{ !cancelled() }}
+        with:
+          name: soak-${{ matrix.source }}
+          path: target/soak.svg

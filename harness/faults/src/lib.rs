@@ -39,6 +39,7 @@ pub mod run_plan;
 pub mod runner;
 pub mod schedule;
 pub mod sinks;
+pub mod soak;
 pub mod sources;
 pub mod takeover;
 pub mod verdict;

@@ -15,7 +15,7 @@ use postrider_faults::schedule::create_rng;
 use postrider_faults::sinks::{self, SinkKind, feed, jsonl, kafka, webhook};
 use postrider_faults::sources::{self, MYSQL, POSTGRES_FEED, POSTGRES_WAL, SQLITE, SourceKind};
 use postrider_faults::writer::sqlite::WriterTask;
-use postrider_faults::{field, namespace, ordinary, outage, rolling, writer};
+use postrider_faults::{field, namespace, ordinary, outage, rolling, soak, writer};
 
 /// Schedules of brokers in the smoke test: one in which each is killed, one in which it refuses
 /// events, one of a relay that dies.
@@ -56,6 +56,7 @@ const EXAMPLES: &str = "Examples:
   cargo xtask faults field --source postgres-changes --copies --schedules 40 dumps, clones, moves
   cargo xtask faults --source fleet --schedules 60 --jobs 3                  40 members, 3 relays
   cargo xtask faults ordinary --schedules 100                                no faults, no halts
+  cargo xtask faults soak --source mysql --minutes 30                        nothing may grow
   cargo xtask faults takeover
   cargo xtask faults takeover --source cosmos
   cargo xtask faults outage --sink nats --seconds 60 --events 100000";
@@ -136,6 +137,9 @@ enum Command {
     /// Runs ordinary work without faults, in many configurations. Any halt, warning or changed
     /// event id is a failure. Ends with one line of JSON
     Ordinary(ordinary::Plan),
+    /// Runs steady writers and two relays for a long time. Fails if an event is lost, or if memory,
+    /// descriptors, a table or the latency keep rising
+    Soak(soak::Plan),
     /// Measures how fast another relay takes over all partitions, after kill -9 and after SIGTERM
     Takeover {
         /// The source: sqlite, or cosmos with twelve ranges (kill -9 only)
@@ -274,6 +278,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
         Some(Command::Ordinary(plan)) => {
             ordinary::run(&plan, &find_binary(plan.postrider.clone())?)
         }
+        Some(Command::Soak(plan)) => soak::run(&plan, &find_binary(plan.postrider.clone())?),
         Some(Command::Writer { database, busy_keys, length_ms, largest, name, seed, index }) => {
             let length = Duration::from_millis(length_ms);
             let task = WriterTask { database: &database, name: &name, length, largest, busy_keys };

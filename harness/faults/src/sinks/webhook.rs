@@ -33,7 +33,7 @@ pub const KIND: SinkKind = SinkKind {
 /// Begins the finding for an event whose key does not begin with the path of its request.
 pub(crate) const MISDIRECTED: &str = "misdirected";
 /// Signs and verifies in every schedule: 32 bytes of no secrecy at all.
-const SIGNING_KEY: &str = "whsec_ZmF1bHRzZmF1bHRzZmF1bHRzZmF1bHRzZmF1bHRzISE=";
+pub(crate) const SIGNING_KEY: &str = "whsec_ZmF1bHRzZmF1bHRzZmF1bHRzZmF1bHRzZmF1bHRzISE=";
 /// A moved clock signs with its own time.
 const MOVED_TOLERANCE: Duration = Duration::from_secs(60 * 86_400);
 /// How long a connection may stay silent: longer than any relay waits for an answer.

@@ -25,6 +25,7 @@ fn a_relay_that_is_not_there_is_named() {
 fn impossible_flags_are_refused() {
     assert_refused(&["--jobs", "0"], "--jobs");
     assert_refused(&["takeover", "--rounds", "0"], "--rounds");
+    assert_refused(&["soak", "--minutes", "0"], "--minutes");
     assert_refused(&["--only", "3", "--from", "2"], "cannot be used with");
     assert_refused(&["--source", "oracle"], "sqlite, postgres-feed, postgres-wal");
     assert_refused(&["--events", "100"], "--source postgres-wal");
