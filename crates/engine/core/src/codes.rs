@@ -138,6 +138,9 @@ crate::codes! {
         Optional Problem LATER_OVERDUE "later.overdue"
             "events whose time has come are not published"
             or "run a relay of this version, check its log, and end long transactions";
+        Optional Warning LETTERS_SKIPPED "letters.skipped"
+            "dead letters never expire, so they use space, and relays keep counting them"
+            or "delete those that nobody needs with postrider dead-letters drop --state skipped";
         Optional Problem FILE_FOLDER "file.folder" "the relay does not create folders"
             or "create the folder";
         Optional Problem FILE_RIGHTS "file.rights"

@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use postrider_adapter::{Checklist, Examination, OpenSource, run_bounded};
-use postrider_core::{Error, Result, SchemaOnOpen, Step, codes};
+use postrider_core::{
+    DeadLetterFilter, DeadLetterState, Error, Notice, Result, SchemaOnOpen, Step, codes,
+};
 use postrider_host::config::Config;
 use postrider_host::error::find_code;
 use postrider_host::owner;
@@ -16,6 +18,9 @@ use postrider_transport::tls::Verify;
 use crate::certificates::{examine_certificate_files, examine_servers};
 use crate::refusals::{Refusal, read_dead_letters};
 use crate::relays::examine_relays;
+
+/// From this many skipped dead letters on, nobody is likely to read them one by one.
+const MANY_SKIPPED: u64 = 10_000;
 
 /// Examines the source, and adds to `refusals` the failures that relays have encountered at the
 /// sinks.
@@ -81,10 +86,29 @@ async fn examine_progress(
     checklist.record_notices(codes::SOURCE_HEALTH, &progress.list_warnings(config, &[]));
     let idle_filters = describe_idle_filters(&progress.consumers, &progress.filtered);
     checklist.record_notices(codes::SOURCE_ADVICE, &idle_filters);
+    let skipped = describe_skipped(opened, config, &progress).await?;
+    checklist.record_notices(codes::SOURCE_ADVICE, skipped.as_slice());
     if progress.consumers.is_empty() {
         let remedy = "start postrider run; no relay has run here yet";
         checklist.downgrade_to_note(codes::RELAYS_RUNNING, remedy);
     }
     config.source.adapter.examine_group(opened, &config.group, checklist).await?;
     Ok(progress)
+}
+
+/// Returns advice if skipped dead letters have piled up.
+async fn describe_skipped(
+    opened: &OpenSource,
+    config: &Config,
+    progress: &Progress,
+) -> Result<Option<Notice>> {
+    if progress.consumers.iter().map(|row| row.parked).sum::<u64>() < MANY_SKIPPED {
+        return Ok(None);
+    }
+    let state = Some(DeadLetterState::Skipped);
+    let filter = DeadLetterFilter { state, ..DeadLetterFilter::default() };
+    let count = opened.store.dead_letters.count(&filter).await?;
+    let (code, selection) = (codes::LETTERS_SKIPPED, config.format_selection());
+    let text = format!("{count} skipped dead letters are kept; {}{selection}", code.remedy);
+    Ok((count >= MANY_SKIPPED).then(|| code.notice(text)))
 }

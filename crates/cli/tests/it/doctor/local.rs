@@ -243,3 +243,26 @@ fn one_sink_can_be_checked_alone() {
     installation.expect_healthy();
     installation.home.postrider(&["doctor", "--sink", "third"]).expect(2).expect_stderr(&["other"]);
 }
+
+#[test]
+fn skipped_dead_letters_get_advice_once_they_pile_up() {
+    let installation = start();
+    installation.home.postrider(&["run", "--once"]).expect(0);
+    let add = |count| {
+        let sql = format!(
+            "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION SELECT n + 1 FROM numbers LIMIT {count})
+            INSERT INTO postrider_dead_letter (consumer, partition, position, state, reason,
+                attempts, parked_ms, updated_ms, at_ms, malformed, payload)
+            SELECT consumer, partition, randomblob(16), 'skipped', 'refused', 1, 1, 1, 1, 'no', x''
+            FROM numbers, (SELECT * FROM postrider_checkpoint LIMIT 1)"
+        );
+        run_sql(&installation, &sql);
+    };
+    add(9_999);
+    installation.expect_clean();
+    add(1);
+    installation.expect_saying("letters.skipped", "dead-letters drop --state skipped");
+    let drop = ["dead-letters", "drop", "--state", "skipped", "--yes"];
+    installation.home.postrider(&drop).expect(0);
+    installation.expect_clean();
+}
