@@ -417,7 +417,9 @@ fn classify_tls_error(error: &rustls::Error) -> (ErrorKind, &'static str) {
     use webpki::Error::{CaUsedAsEndEntity, UnsupportedCertVersion};
     let text = match error {
         rustls::Error::InvalidCertificate(cause) => match cause {
-            C::UnknownIssuer | C::BadSignature => {
+            C::UnknownIssuer
+            | C::BadSignature
+            | C::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
                 "the server's certificate is not signed by a trusted authority; set ca_file \
                  (sslrootcert in the url) to the authority's certificate, or to the server's if \
                  that is self-signed"

@@ -22,7 +22,7 @@ const FAILED_DEPENDENCY: u16 = 424;
 /// The SDK takes no file of authorities. Its variable applies only to an emulator's host.
 const TRUST_REMEDY: &str = "for an emulator on this host, set the variable \
     AZURE_COSMOS_EMULATOR_SERVER_CERT_VALIDATION_DISABLED=true, and otherwise add the \
-    certificate's CA to the system's certificate authorities";
+    certificate's CA to the system's certificate authorities; a self-signed one needs CA:FALSE";
 
 /// Returns the error kind and the remedy for a status.
 fn classify(

@@ -38,7 +38,8 @@ pub fn find_trust_error(
     let text = format!("{action}: the server's certificate is not trusted");
     let remedy = format!(
         "set {ca_key} to the PEM file of the CA that issued it, or of the certificate itself if it \
-         is self-signed"
+         is self-signed; if you have, check that the server sends its whole chain, and that a \
+         certificate from a CA has CA:FALSE"
     );
     Some(Error::transient(text).with_remedy(remedy).with_code(code).with_source(flaw.clone()))
 }
@@ -73,7 +74,9 @@ fn classify_tls(error: &rustls::Error) -> Option<&'static Code> {
     match cause {
         // The signature is bad if a trusted authority has the issuer's name but another key, as
         // after a server has made itself a new certificate.
-        UnknownIssuer | BadSignature => Some(codes::TLS_TRUST),
+        UnknownIssuer | BadSignature | UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+            Some(codes::TLS_TRUST)
+        }
         _ if is_flaw_of_self_signing(cause) => Some(codes::TLS_TRUST),
         NotValidForName | NotValidForNameContext { .. } => Some(codes::TLS_NAME),
         Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } => {
@@ -89,12 +92,17 @@ mod tests {
 
     #[test]
     fn a_cause_is_found_by_its_type_below_other_layers() {
+        let other_key = CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext {
+            signature_algorithm_id: Vec::new(),
+            public_key_algorithm_id: Vec::new(),
+        };
         let tls = |flaw| io::Error::other(rustls::Error::InvalidCertificate(flaw));
         for (cause, code) in [
             (ErrorKind::ConnectionRefused.into(), Some(codes::NET_CONNECT)),
             (io::Error::other("failed to lookup address information"), Some(codes::NET_NAME)),
             (tls(CertificateError::UnknownIssuer), Some(codes::TLS_TRUST)),
             (tls(CertificateError::BadSignature), Some(codes::TLS_TRUST)),
+            (tls(other_key), Some(codes::TLS_TRUST)),
             (tls(CertificateError::NotValidForName), Some(codes::TLS_NAME)),
             (tls(CertificateError::Expired), Some(codes::TLS_EXPIRED)),
             (io::Error::other("Connection refused"), None),

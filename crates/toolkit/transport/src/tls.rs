@@ -52,8 +52,9 @@ pub fn load(config: &TlsConfig, verify: Verify) -> Result<ClientConfig> {
     let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
         .expect("the default provider supports the default versions");
+    let roots = (verify != Verify::Nothing).then(|| load_roots(config)).transpose()?;
     let verifier = Verifier {
-        roots: (verify != Verify::Nothing).then(|| load_roots(config)).transpose()?.map(Roots::new),
+        roots: roots.map(|roots| Roots::new(roots, config)),
         checks_host: verify == Verify::Full,
         algorithms: builder.crypto_provider().signature_verification_algorithms,
     };

@@ -15,18 +15,23 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use webpki::{EndEntityCert, RawPublicKeyEntity};
 
+use crate::config::TlsConfig;
+
 /// The certificates that a client trusts.
 #[derive(Debug)]
 pub(crate) struct Roots {
     store: RootCertStore,
-    certificates: Vec<CertificateDer<'static>>,
+    /// Those that a server may also present as its own.
+    pinned: Vec<CertificateDer<'static>>,
 }
 
 impl Roots {
-    pub(crate) fn new(certificates: Vec<CertificateDer<'static>>) -> Self {
+    /// Without `ca_file` nothing is pinned, because some adapters then use the system's own check,
+    /// and the doctor must come to the same result.
+    pub(crate) fn new(certificates: Vec<CertificateDer<'static>>, config: &TlsConfig) -> Self {
         let mut store = RootCertStore::empty();
         store.add_parsable_certificates(certificates.iter().cloned());
-        Self { store, certificates }
+        Self { store, pinned: if config.ca_file.is_some() { certificates } else { Vec::new() } }
     }
 
     /// Explains or excuses a flaw that is usual in a self-signed certificate. If the server's
@@ -36,7 +41,7 @@ impl Roots {
         if !matches!(&error, Error::InvalidCertificate(flaw) if is_flaw_of_self_signing(flaw)) {
             return Err(error);
         }
-        if self.certificates.iter().any(|root| root.as_ref() == leaf.as_ref()) {
+        if self.pinned.iter().any(|root| root.as_ref() == leaf.as_ref()) {
             return Ok(());
         }
         let is_self_issued =
