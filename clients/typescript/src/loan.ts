@@ -12,7 +12,6 @@ import { warn } from "./feed.js";
 const SENDS = /^(query|execute|batch|unsafe|file|savepoint|beginTransaction|commit|rollback)$/;
 
 const running = new AsyncLocalStorage<Loan>();
-const guardedRunners = new WeakSet<object>();
 
 function copyWith(object: object, changes: object): object {
   return Object.assign(Object.create(Object.getPrototypeOf(object)), object, changes);
@@ -85,9 +84,8 @@ export class Loan {
       const session = copyWith(tx.session, { client: this.#guardClient(tx.session.client) });
       return copyWith(tx, { session }) as Transaction;
     }
-    const runner = (tx.manager ?? tx).queryRunner;
-    if (runner) this.#guardTypeOrm(runner);
-    else tx.on?.("query", () => (this.#isUsed ||= running.getStore() === this));
+    if ((tx.manager ?? tx).queryRunner) return this.#guardTypeOrm(tx);
+    tx.on?.("query", () => (this.#isUsed ||= running.getStore() === this));
     return tx;
   }
 
@@ -102,9 +100,16 @@ export class Loan {
         typeof work === "function" ? (inner: unknown) => work(this.#guardClient(inner)) : work;
       return Reflect.apply(method, client, name === "savepoint" ? values.map(guardInner) : values);
     };
+    // On the client itself, a handler's wrapper would lead the inbox's statements into this guard.
+    const replaced = Object.create(null);
     return new Proxy(client, {
       apply: (method, _, values) => send(method, values),
+      defineProperty: (_, name, property) =>
+        SENDS.test(String(name))
+          ? Reflect.defineProperty(replaced, name, { ...property, configurable: true })
+          : Reflect.defineProperty(client, name, property),
       get: (_, name) => {
+        if (name in replaced) return replaced[name];
         const member = client[name];
         if (typeof member !== "function" || name === "constructor") return member;
         const sends = typeof name === "string" && SENDS.test(name);
@@ -127,17 +132,19 @@ export class Loan {
     });
   }
 
-  /** Repositories and TypeORM's own COMMIT share the runner, so the caller's context decides. */
-  #guardTypeOrm(runner: Recognised): void {
+  /** On SQLite, the whole application shares the runner, so the runner itself stays unguarded. */
+  #guardTypeOrm(tx: Recognised): Recognised {
+    const runner = (tx.manager ?? tx).queryRunner;
     this.#connection = runner;
-    // On SQLite, all transactions have the same runner.
-    if (guardedRunners.has(runner)) return;
-    guardedRunners.add(runner);
-    const query = runner.query.bind(runner);
-    runner.query = (...values: unknown[]) => {
-      const loan = running.getStore();
-      const error = loan && loan.#connection === runner ? loan.#admit() : undefined;
-      return error ? reject(error) : query(...values);
+    const query = (...values: unknown[]) => {
+      const error = this.#admit();
+      return error ? reject(error) : runner.query(...values);
     };
+    const queryRunner: object = new Proxy(runner, {
+      get: (_, name) => (name === "query" ? query : name === "manager" ? manager : runner[name]),
+    });
+    const manager = copyWith(tx.manager ?? tx, { queryRunner });
+    if (tx === runner) return queryRunner;
+    return tx.manager ? copyWith(tx, { manager }) : manager;
   }
 }

@@ -27,9 +27,12 @@ const url = process.env.DATABASE_URL ?? assert.fail("set DATABASE_URL");
 const event = { key: 1, topic: "orders", type: "OrderPlaced", payload: { total: 1 } };
 const needsSqlite = { skip: !process.env.FULL && "only --full compiles SQLite" };
 
+function readSqliteScript() {
+  return execFileSync("postrider", ["init", "--sql", "--database", "sqlite"]).toString();
+}
+
 function openSqlite() {
-  const script = execFileSync("postrider", ["init", "--sql", "--database", "sqlite"]);
-  return new Sqlite(":memory:").exec(script.toString());
+  return new Sqlite(":memory:").exec(readSqliteScript());
 }
 
 test("a refusal rolls back a synchronous transaction", needsSqlite, () => {
@@ -150,6 +153,43 @@ test("a handler gets its driver's class, and may keep a wrapper of one connectio
     });
     assert.equal(await handled, true);
   }
+});
+
+test("a handler may wrap a method of its transaction", async (t) => {
+  const client = new pg.Client(url);
+  await client.connect();
+  t.after(() => client.end());
+  const seen: string[] = [];
+  const handled = new Inbox(client, "logged").handleOnce(receive(), (tx) => {
+    const query = tx.query.bind(tx);
+    const log = (sql: string) => {
+      assert.equal(seen.push(sql), 1);
+      return query(sql);
+    };
+    return Object.assign(tx, { query: log }).query("SELECT 2");
+  });
+  assert.equal(await handled, true);
+  assert.deepEqual(seen, ["SELECT 2"]);
+});
+
+test("work that a handler has started may use TypeORM's only runner", needsSqlite, async (t) => {
+  const { DataSource } = await import("typeorm");
+  const db = await new DataSource({
+    type: "better-sqlite3",
+    database: ":memory:",
+    prepareDatabase: (connection) => connection.exec(readSqliteScript()),
+  }).initialize();
+  t.after(() => db.destroy());
+  const inbox = new Inbox(db, "later");
+  let later: Promise<boolean> | undefined;
+  const handled: Promise<boolean> = inbox.handleOnce(receive(), (tx) => {
+    later = handled.then(async () => {
+      await assert.rejects(tx.query("SELECT 1"), { code: "inbox.transaction" });
+      await db.query("SELECT 1");
+      return inbox.handleOnce(receive(), () => {});
+    });
+  });
+  assert.deepEqual([await handled, await later], [true, true]);
 });
 
 test("a commit that PostgreSQL answers with ROLLBACK fails the call", async (t) => {
