@@ -64,10 +64,3 @@ pub enum Handled<T> {
     /// The message was handled before, so the handler did not run.
     Before,
 }
-
-/// Returns the error for a handler that has returned although its work is gone. Not public API.
-pub fn handler_rolled_back_error() -> Error {
-    Error::transient("the handler's transaction was rolled back")
-        .with_remedy("leave the transaction open, and return the database's errors")
-        .with_code(crate::application_codes::INBOX_TRANSACTION)
-}

@@ -17,7 +17,7 @@ mod sealed {
 
     #[async_trait::async_trait]
     pub trait Call: Send {
-        /// Returns whether the statement's result is the text `true`.
+        /// Returns whether the statement's result is `true`, or the count 1.
         async fn call(
             &mut self,
             action: &'static str,
@@ -68,7 +68,7 @@ fn to_values(arguments: Vec<Argument>) -> Vec<mysql_async::Value> {
 }
 
 fn is_true(row: Option<Row>) -> Result<bool> {
-    row.map_or(Ok(false), |row| Ok(row.read_text(0)? == "true"))
+    row.map_or(Ok(false), |row| Ok(matches!(row.read_text(0)?, "true" | "1")))
 }
 
 async fn call_session(

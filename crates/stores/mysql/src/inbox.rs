@@ -4,14 +4,17 @@
 
 use futures_util::future::BoxFuture;
 use mysql_async::Conn;
-use postrider_core::store::{handler_rolled_back_error, to_i64};
+use postrider_core::store::marks::{
+    Attempt, Claim, InboxRows, Interruption, Mark, RowChange, repeat_while_unfinished,
+};
+use postrider_core::store::to_i64;
 use postrider_core::{ConsumerName, Error, EventId, Handled, InboxOptions, Result, Timestamp};
 
-use crate::append::Outbox;
-use crate::connections::{fetch, is_in_transaction};
-use crate::error::mysql_error;
+use crate::driver::{Argument, Call};
 use crate::row::{NOW, values};
 use crate::store::MySqlStore;
+
+const ACTION: &str = "mark the event as handled";
 
 /// An inbox in the same database as the handler's own tables.
 #[derive(Debug, Clone)]
@@ -40,18 +43,24 @@ impl MySqlInbox {
         id: EventId,
         handler: impl for<'c> FnOnce(&'c mut Conn) -> BoxFuture<'c, Result<T, E>> + Send + 'static,
     ) -> Result<Handled<T>, E> {
-        let consumer = consumer.clone();
-        let handled = self.store.transaction(move |tx| {
-            Box::pin(async move {
-                if !Outbox.first_time(tx, &consumer, id).await? {
-                    return Ok(Handled::Before);
-                }
-                let value = handler(tx).await?;
-                check_kept(tx, &consumer, id).await?;
-                Ok(Handled::Now(value))
+        let attempt = Attempt::new(consumer.as_str(), id);
+        repeat_while_unfinished(attempt, handler, tokio::time::sleep, |mut attempt, handler| {
+            self.store.transaction(move |tx| {
+                Box::pin(async move {
+                    match attempt.claim(&mut Rows(tx)).await? {
+                        Claim::Won => {}
+                        Claim::Repeated => return Ok(Handled::Before),
+                        Claim::Unfinished => {
+                            return Err(Interruption::Unfinished(attempt, handler));
+                        }
+                    }
+                    let value = handler(tx).await.map_err(Interruption::Failed)?;
+                    attempt.finish(&mut Rows(tx)).await?;
+                    Ok(Handled::Now(value))
+                })
             })
-        });
-        handled.await
+        })
+        .await
     }
 
     /// Deletes up to `batch` ids that are older than `dedup_window`, and returns how many.
@@ -78,14 +87,18 @@ impl MySqlInbox {
     }
 }
 
-/// Fails if the handler's transaction was rolled back, which has made the id new again.
-async fn check_kept(tx: &mut Conn, consumer: &ConsumerName, id: EventId) -> Result<()> {
-    if !is_in_transaction(tx).await? {
-        let begun = fetch(tx, "START TRANSACTION", Vec::new()).await;
-        begun.map_err(|error| mysql_error("check the transaction", error))?;
+/// The inbox's table in a handler's transaction.
+struct Rows<'a>(&'a mut Conn);
+
+impl InboxRows for Rows<'_> {
+    fn add_id<'a>(&'a mut self, consumer: &'a str, id: EventId) -> RowChange<'a> {
+        let arguments = vec![Argument::from_text(consumer), Argument::from_text(id)];
+        self.0.call(ACTION, "CALL postrider_first_time(?, ?)", arguments)
     }
-    if Outbox.first_time(tx, consumer, id).await? {
-        return Err(handler_rolled_back_error());
+
+    /// The inbox's rights allow no other way to delete than to prune.
+    fn remove_mark<'a>(&'a mut self, mark: &'a Mark) -> RowChange<'a> {
+        let arguments = vec![Argument::from_text(&mark.name)];
+        self.0.call(ACTION, "CALL postrider_prune_inbox(?, 0, 1)", arguments)
     }
-    Ok(())
 }

@@ -3,11 +3,14 @@
 //! Invariant: an id is forgotten only when the broker can no longer deliver it again.
 
 use futures_util::future::BoxFuture;
-use postrider_core::store::{handler_rolled_back_error, to_i64};
+use postrider_core::store::marks::{
+    Attempt, Claim, InboxRows, Interruption, MARK_ID, Mark, RowChange, repeat_while_unfinished,
+};
+use postrider_core::store::to_i64;
 use postrider_core::{ConsumerName, Error, EventId, Handled, InboxOptions, Result, Timestamp};
 use postrider_postgres_session::{Param, ReadCell, only_row, query_rows};
-use tokio_postgres::Transaction;
 use tokio_postgres::types::Type;
+use tokio_postgres::{Row, Transaction};
 
 use crate::PostgresStore;
 use crate::driver::{Driver, OutboxTransaction};
@@ -30,6 +33,14 @@ const PRUNE: &str = "WITH old AS (
             ORDER BY seen_at LIMIT $4)
         RETURNING 1)
     SELECT count(*) FROM old";
+
+/// Locks the mark that it deletes, which only attempts at the same event use.
+const REMOVE_MARK: &str = "DELETE FROM {schema}.inbox WHERE consumer = $1 AND id = $2 RETURNING 1";
+
+/// Returns the current role and then the session's first one, to which the transaction changes.
+const RESET_ROLE: &str =
+    "SELECT pg_catalog.current_setting('role'), pg_catalog.set_config('role', NULL, true)";
+const SET_ROLE: &str = "SELECT pg_catalog.set_config('role', $1, true)";
 
 const ACTION: &str = "record the event in the inbox";
 
@@ -66,18 +77,48 @@ async fn record_event(tx: Driver<'_>, sql: String, consumer: &str, id: EventId) 
     }
 }
 
-async fn read_xid(tx: &Transaction<'_>) -> Result<i64> {
-    let rows = query_rows(tx.client(), "SELECT pg_catalog.txid_current()", &[]).await;
-    only_row(&rows.map_err(failed(ACTION))?)?.cell(0)
+/// The inbox's table in a handler's transaction.
+struct Rows<'a> {
+    tx: &'a Transaction<'a>,
+    outbox: Outbox,
 }
 
-/// Fails if the handler has rolled back. It reads no table, so the handler may change its role.
-async fn check_kept(tx: &Transaction<'_>, xid: i64) -> Result<()> {
-    let params: [Param<'_>; 1] = [(&xid, Type::INT8)];
-    let rows = query_rows(tx.client(), "SELECT pg_catalog.txid_status($1)", &params).await;
-    match only_row(&rows.map_err(failed(ACTION))?)?.cell::<&str>(0)? {
-        "aborted" => Err(handler_rolled_back_error()),
-        _ => Ok(()),
+impl Rows<'_> {
+    async fn query(&self, sql: &str, params: &[Param<'_>]) -> Result<Vec<Row>> {
+        let sql = self.outbox.names.fill(sql);
+        query_rows(self.tx.client(), &sql, params).await.map_err(failed(ACTION))
+    }
+
+    /// A handler may change to a role that has no right to the inbox. Its deferred triggers must
+    /// run in that role again.
+    async fn finish(&mut self, attempt: &Attempt) -> Result<()> {
+        let roles = self.query(RESET_ROLE, &[]).await?;
+        let roles = only_row(&roles)?;
+        let (of_handler, of_session): (&str, &str) = (roles.cell(0)?, roles.cell(1)?);
+        attempt.finish(self).await?;
+        if of_handler != of_session {
+            self.query(SET_ROLE, &[(&of_handler, Type::TEXT)]).await?;
+        }
+        Ok(())
+    }
+}
+
+impl InboxRows for Rows<'_> {
+    fn add_id<'a>(&'a mut self, consumer: &'a str, id: EventId) -> RowChange<'a> {
+        Box::pin(record_event(
+            self.tx.into_driver(),
+            self.outbox.names.fill(FIRST_TIME),
+            consumer,
+            id,
+        ))
+    }
+
+    fn remove_mark<'a>(&'a mut self, mark: &'a Mark) -> RowChange<'a> {
+        Box::pin(async move {
+            let params: [Param<'_>; 2] =
+                [(&mark.name, Type::TEXT), (MARK_ID.as_uuid(), Type::UUID)];
+            Ok(!self.query(REMOVE_MARK, &params).await?.is_empty())
+        })
     }
 }
 
@@ -121,22 +162,26 @@ impl PostgresInbox {
         T: Send,
         E: From<Error> + Send + 'static,
     {
-        let outbox = self.store.outbox();
-        let consumer = consumer.clone();
-        self.store
-            .transaction(move |tx| {
+        let attempt = Attempt::new(consumer.as_str(), id);
+        repeat_while_unfinished(attempt, handler, tokio::time::sleep, |mut attempt, handler| {
+            let outbox = self.store.outbox();
+            self.store.transaction(move |tx| {
                 Box::pin(async move {
-                    if outbox.first_time(tx, &consumer, id).await? {
-                        let xid = read_xid(tx).await?;
-                        let value = handler(tx).await?;
-                        check_kept(tx, xid).await?;
-                        Ok(Handled::Now(value))
-                    } else {
-                        Ok(Handled::Before)
+                    let mut rows = Rows { tx, outbox };
+                    match attempt.claim(&mut rows).await? {
+                        Claim::Won => {}
+                        Claim::Repeated => return Ok(Handled::Before),
+                        Claim::Unfinished => {
+                            return Err(Interruption::Unfinished(attempt, handler));
+                        }
                     }
+                    let value = handler(tx).await.map_err(Interruption::Failed)?;
+                    rows.finish(&attempt).await?;
+                    Ok(Handled::Now(value))
                 })
             })
-            .await
+        })
+        .await
     }
 
     /// Deletes up to `batch` ids that are older than `dedup_window`, and returns how many. If you

@@ -2,6 +2,13 @@
 //!
 //! Invariant: an id is forgotten only when the broker can no longer deliver it again.
 
+use std::future::ready;
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+
+use postrider_core::store::marks::{
+    Attempt, Claim, InboxRows, Interruption, Mark, RowChange, repeat_while_unfinished,
+};
 use postrider_core::{ConsumerName, Error, EventId, Handled, InboxOptions, Result, Timestamp};
 use rusqlite::Transaction;
 
@@ -18,12 +25,12 @@ const FIRST_TIME: &str =
 
 pub(crate) fn insert_id(
     tx: &Transaction<'_>,
-    consumer: &ConsumerName,
+    consumer: &str,
     id: EventId,
     now_ms: i64,
 ) -> Result<bool> {
     prepare(tx, "mark the event as handled", FIRST_TIME)?
-        .execute((consumer.as_str(), id.as_uuid().as_bytes().as_slice(), now_ms))
+        .execute((consumer, id.as_uuid().as_bytes().as_slice(), now_ms))
         .map(|added| added == 1)
 }
 
@@ -42,6 +49,33 @@ pub(crate) async fn insert_id_sqlx(
         .await
         .map(|done| done.rows_affected() == 1)
         .map_err(|error| crate::error::convert_sqlx_error("mark the event as handled", error))
+}
+
+/// The inbox's table in a handler's transaction. Each statement has run when its call returns.
+struct Rows<'a> {
+    tx: &'a Transaction<'a>,
+    now_ms: i64,
+}
+
+impl InboxRows for Rows<'_> {
+    fn add_id<'a>(&'a mut self, consumer: &'a str, id: EventId) -> RowChange<'a> {
+        Box::pin(ready(insert_id(self.tx, consumer, id, self.now_ms)))
+    }
+
+    fn remove_mark<'a>(&'a mut self, mark: &'a Mark) -> RowChange<'a> {
+        let sql = "DELETE FROM main.postrider_inbox WHERE consumer = ?1";
+        let deleted = prepare(self.tx, "mark the event as handled", sql)
+            .and_then(|mut statement| statement.execute([&mark.name]));
+        Box::pin(ready(deleted.map(|count| count == 1)))
+    }
+}
+
+/// Runs a future that awaits only [`Rows`].
+fn run_now<T>(future: impl Future<Output = T>) -> T {
+    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(value) => value,
+        Poll::Pending => unreachable!("a statement of SQLite has run when its call returns"),
+    }
 }
 
 /// An inbox in the same database as the handler's own tables.
@@ -67,6 +101,7 @@ impl SqliteInbox {
     ///
     /// # Errors
     /// Those of `handler`, after which the event counts as not seen, and the store's own.
+    #[expect(clippy::result_large_err, reason = "it is moved once for each transaction")]
     pub async fn handle<T, E>(
         &self,
         consumer: &ConsumerName,
@@ -77,17 +112,22 @@ impl SqliteInbox {
         T: Send + 'static,
         E: From<Error> + Send + 'static,
     {
-        let consumer = consumer.clone();
-        let now_ms = self.store.inner.clock.wall_ms();
-        self.store
-            .transaction(move |tx| {
-                if insert_id(tx, &consumer, id, now_ms)? {
-                    handler(tx).map(Handled::Now)
-                } else {
-                    Ok(Handled::Before)
+        let attempt = Attempt::new(consumer.as_str(), id);
+        repeat_while_unfinished(attempt, handler, tokio::time::sleep, |mut attempt, handler| {
+            let now_ms = self.store.inner.clock.wall_ms();
+            self.store.transaction(move |tx| {
+                let mut rows = Rows { tx, now_ms };
+                match run_now(attempt.claim(&mut rows))? {
+                    Claim::Won => {}
+                    Claim::Repeated => return Ok(Handled::Before),
+                    Claim::Unfinished => return Err(Interruption::Unfinished(attempt, handler)),
                 }
+                let value = handler(tx).map_err(Interruption::Failed)?;
+                run_now(attempt.finish(&mut rows))?;
+                Ok(Handled::Now(value))
             })
-            .await
+        })
+        .await
     }
 
     /// Deletes up to `batch` ids that are older than `dedup_window`, and returns how many.

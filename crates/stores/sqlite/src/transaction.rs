@@ -58,7 +58,7 @@ impl<'a> OutboxTransaction<'a> for &rusqlite::Transaction<'_> {
         id: EventId,
         now: OutboxTime,
     ) -> Result<bool> {
-        insert_id(self, consumer, id, now.0)
+        insert_id(self, consumer.as_str(), id, now.0)
     }
 
     fn cancel(self, id: EventId) -> Result<bool> {

@@ -4,6 +4,9 @@
 
 use futures_util::future::BoxFuture;
 use futures_util::io::{AsyncRead, AsyncWrite};
+use postrider_core::store::marks::{
+    Attempt, Claim, InboxRows, Interruption, Mark, RowChange, repeat_while_unfinished,
+};
 use postrider_core::store::to_i64;
 use postrider_core::{ConsumerName, Error, EventId, Handled, InboxOptions, Result, Timestamp};
 use sha2::{Digest, Sha256};
@@ -20,10 +23,13 @@ const ACTION: &str = "mark the event as handled";
 /// How long a delivery waits for a concurrent delivery of the same event, in milliseconds.
 const LOCK_TIMEOUT_MS: i32 = 30_000;
 
+/// As the least age of a row to prune, it covers a new row even if the clock has been set back.
+const ANY_AGE_MS: i64 = i64::MIN / 2;
+
 /// Returns the name of the application lock that serialises two deliveries of one event.
-fn lock_name(consumer: &ConsumerName, id: EventId) -> String {
+fn lock_name(consumer: &str, id: EventId) -> String {
     let hash = Sha256::new()
-        .chain_update(consumer.as_str())
+        .chain_update(consumer)
         .chain_update([0])
         .chain_update(id.as_uuid().as_bytes())
         .finalize();
@@ -46,9 +52,16 @@ impl Outbox {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send,
     {
-        check_no_trailing_space("consumer", consumer.as_str())?;
+        self.add_id(client, consumer.as_str(), id).await
+    }
+
+    async fn add_id<S>(&self, client: &mut Client<S>, consumer: &str, id: EventId) -> Result<bool>
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send,
+    {
+        check_no_trailing_space("consumer", consumer)?;
         let lock = lock_name(consumer, id);
-        let params: [Param<'_>; 4] = [&consumer.as_str(), id.as_uuid(), &lock, &LOCK_TIMEOUT_MS];
+        let params: [Param<'_>; 4] = [&consumer, id.as_uuid(), &lock, &LOCK_TIMEOUT_MS];
         let sets =
             self.send(client, sql::INBOX_FIRST_TIME, &params).await.map_err(map_error(ACTION))?;
         let row =
@@ -60,6 +73,28 @@ impl Outbox {
             ))),
             first => Ok(first == 1),
         }
+    }
+}
+
+/// The inbox's table in a handler's transaction.
+struct Rows<'a>(&'a Outbox, &'a mut SqlServerClient);
+
+impl InboxRows for Rows<'_> {
+    fn add_id<'a>(&'a mut self, consumer: &'a str, id: EventId) -> RowChange<'a> {
+        Box::pin(self.0.add_id(self.1, consumer, id))
+    }
+
+    fn remove_mark<'a>(&'a mut self, mark: &'a Mark) -> RowChange<'a> {
+        Box::pin(async move {
+            let params: [Param<'_>; 4] = [&mark.name, &ANY_AGE_MS, &None::<i64>, &1_i64];
+            let sets = self.0.send(self.1, sql::INBOX_PRUNE, &params).await;
+            let sets = sets.map_err(map_error(ACTION))?;
+            let row = sets
+                .last()
+                .and_then(|set| set.first())
+                .ok_or_else(|| short_answer_error(ACTION))?;
+            Ok(get_number(row, 0, "forgotten")? == 1)
+        })
     }
 }
 
@@ -101,19 +136,25 @@ impl SqlServerInbox {
         T: Send,
         E: From<Error> + Send,
     {
-        let outbox = self.store.outbox();
-        let consumer = consumer.clone();
-        self.store
-            .transaction(move |session| {
+        let attempt = Attempt::new(consumer.as_str(), id);
+        repeat_while_unfinished(attempt, handler, tokio::time::sleep, |mut attempt, handler| {
+            let outbox = self.store.outbox();
+            self.store.transaction(move |tx| {
                 Box::pin(async move {
-                    if outbox.first_time(session, &consumer, id).await? {
-                        handler(session).await.map(Handled::Now)
-                    } else {
-                        Ok(Handled::Before)
+                    match attempt.claim(&mut Rows(&outbox, tx)).await? {
+                        Claim::Won => {}
+                        Claim::Repeated => return Ok(Handled::Before),
+                        Claim::Unfinished => {
+                            return Err(Interruption::Unfinished(attempt, handler));
+                        }
                     }
+                    let value = handler(tx).await.map_err(Interruption::Failed)?;
+                    attempt.finish(&mut Rows(&outbox, tx)).await?;
+                    Ok(Handled::Now(value))
                 })
             })
-            .await
+        })
+        .await
     }
 
     /// Deletes up to `batch` ids that are older than `dedup_window`, and returns how many.

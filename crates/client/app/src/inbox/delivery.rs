@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use futures_timer::Delay;
 use postrider_core::application_codes::{INBOX_LOCKED, INBOX_TRANSACTION, MESSAGE_INVALID};
+use postrider_core::store::marks::{Attempt, Claim, UNFINISHED_PAUSE, unfinished_error};
 use tracing::warn;
 use uuid::Uuid;
 
-use super::attempt::{Attempt, Claim};
 use super::cursor::CursorStep;
 use super::turn::{IS_IN_HANDLER, Turn};
 use super::worker::{Outcome, Worker};
@@ -27,8 +27,8 @@ use crate::{BoxError, Error, ErrorKind, Received, Result};
 /// Each try discards one dead connection, and a usual pool has fewer than this.
 const MAX_TRIES: u32 = 20;
 const RETRY_TIME: Duration = Duration::from_secs(5);
-/// The wait for another attempt's handler, and for a database that is down.
-const LONG_PAUSE: Duration = Duration::from_secs(1);
+/// The wait for a database that is down.
+const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 /// One call in so many prunes. Chance needs no state, so short processes prune too.
 const CALLS_PER_PRUNING: u32 = 100;
 
@@ -99,7 +99,7 @@ impl<'a> Delivery<'a> {
     }
 
     /// Returns true with an open transaction if the handler must run.
-    async fn claim(&mut self, attempt: &mut Attempt<'_>) -> Result<bool> {
+    async fn claim(&mut self, attempt: &mut Attempt) -> Result<bool> {
         let mut tries = Tries::default();
         loop {
             match self.try_claim(attempt).await {
@@ -109,23 +109,20 @@ impl<'a> Delivery<'a> {
         }
     }
 
-    async fn try_claim(&mut self, attempt: &mut Attempt<'_>) -> Result<bool> {
+    async fn try_claim(&mut self, attempt: &mut Attempt) -> Result<bool> {
         self.begin().await?;
         if self.lock_cursor().await? {
             let claim = attempt.claim(&mut self.session()?).await?;
             match claim {
                 Claim::Won => return Ok(true),
                 Claim::Repeated => self.save_cursor().await?,
-                Claim::Unfinished => {
-                    let problem = "another handler has this event; try again";
-                    return Err(Error::transient(problem).with_code(INBOX_LOCKED));
-                }
+                Claim::Unfinished => return Err(unfinished_error()),
             }
         }
         self.commit().await.map(|()| false)
     }
 
-    async fn handle(&mut self, attempt: &Attempt<'_>, event: &Received) -> Result<(), BoxError> {
+    async fn handle(&mut self, attempt: &Attempt, event: &Received) -> Result<(), BoxError> {
         if self.options.on_failure.is_some() && event.event_type == "postrider.malformed" {
             let problem = "the sender cannot read this row of its outbox";
             return Err(refuse(MESSAGE_INVALID, problem).into());
@@ -164,7 +161,7 @@ impl<'a> Delivery<'a> {
     }
 
     /// Rolls a failed attempt back, and returns what its error must add.
-    async fn clean_up(&mut self, attempt: &Attempt<'_>) -> &'static str {
+    async fn clean_up(&mut self, attempt: &Attempt) -> &'static str {
         self.roll_back().await;
         // The mark of a past attempt does no harm, so this may fail.
         let has_committed = self.forget(attempt).await.unwrap_or(false);
@@ -172,7 +169,7 @@ impl<'a> Delivery<'a> {
         if has_committed { "; its handler has committed work, which a retry repeats" } else { "" }
     }
 
-    async fn forget(&mut self, attempt: &Attempt<'_>) -> Result<bool> {
+    async fn forget(&mut self, attempt: &Attempt) -> Result<bool> {
         self.begin().await?;
         let has_committed = attempt.forget(&mut self.session()?).await?;
         self.commit().await.map(|()| has_committed)
@@ -209,8 +206,10 @@ impl<'a> Delivery<'a> {
         if is_outage {
             warn!(event = "inbox_unavailable", error = error.chain(), "cannot use the inbox");
         }
-        let pause = if is_outage || error.code() == Some(INBOX_LOCKED) {
-            LONG_PAUSE
+        let pause = if error.code() == Some(INBOX_LOCKED) {
+            UNFINISHED_PAUSE
+        } else if is_outage {
+            OUTAGE_PAUSE
         } else {
             Duration::from_millis(draw_below(10 * tries.count).into())
         };

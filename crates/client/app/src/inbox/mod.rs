@@ -3,13 +3,13 @@
 //! Invariant: an event counts as handled only if its handler has returned, and its work is
 //! committed.
 
-mod attempt;
 #[cfg(feature = "blocking")]
 mod blocking;
 mod cursor;
 mod delivery;
 #[cfg(feature = "feed")]
 mod reading;
+mod rows;
 mod turn;
 mod worker;
 

@@ -2,7 +2,8 @@
 
 use std::convert::Infallible;
 
-use super::attempt::name_row;
+use postrider_core::store::marks::name_row;
+
 use super::cursor::CursorStep;
 use super::delivery::{Delivery, Tries};
 use super::worker::AsyncWorker;

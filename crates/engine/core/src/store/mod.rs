@@ -6,6 +6,8 @@
 mod advice;
 mod documents;
 mod headers;
+#[doc(hidden)]
+pub mod marks;
 mod numbers;
 mod probes;
 mod row;
@@ -14,8 +16,6 @@ mod sizes;
 mod versions;
 
 pub use crate::document::{check_commit_bytes, check_commit_operations};
-#[doc(hidden)]
-pub use crate::inbox::handler_rolled_back_error;
 pub use advice::Advice;
 pub use documents::{Pager, check_version, format_etag};
 pub use headers::{HeaderValues, encode_headers};

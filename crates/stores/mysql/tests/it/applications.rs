@@ -161,12 +161,22 @@ async fn the_inbox_handles_an_event_once(version: Version) {
     assert_eq!(handle("c", Err(Error::permanent("the handler fails"))).await, None);
     assert_eq!(handle("c", Ok(())).await, Some(Handled::Now(())));
     assert_eq!(handle("c", Ok(())).await, Some(Handled::Before));
-    for (sql, is_ok) in [("ROLLBACK", false), ("ROLLBACK AND CHAIN", false), ("COMMIT", true)] {
+    // This one fails after it has committed, so its event must stay unhandled.
+    let commits_and_fails = "COMMIT; SELECT missing";
+    for (sql, is_ok) in [
+        ("ROLLBACK", false),
+        ("ROLLBACK AND CHAIN", false),
+        (commits_and_fails, false),
+        ("ROLLBACK", false),
+        ("COMMIT", true),
+    ] {
         let name = consumer("ends");
         let handled = inbox.handle(&name, id, move |tx| {
-            Box::pin(async move { Ok::<_, Error>(tx.query_drop(sql).await.is_ok()) })
+            Box::pin(async move {
+                tx.query_drop(sql).await.map_err(|error| Error::permanent(error.to_string()))
+            })
         });
-        assert_eq!(handled.await.ok(), is_ok.then_some(Handled::Now(true)), "{sql}");
+        assert_eq!(handled.await.ok(), is_ok.then_some(Handled::Now(())), "{sql}");
     }
     assert_eq!(handle("C", Ok(())).await, Some(Handled::Now(())));
     assert_eq!(inbox.prune(&consumer("c"), Some(Timestamp::from_millis(1)), 9).await.unwrap(), 0);

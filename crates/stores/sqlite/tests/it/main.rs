@@ -11,6 +11,7 @@ mod errors;
 mod feed;
 #[cfg(feature = "kind")]
 mod fleet;
+mod inbox;
 mod later;
 mod load;
 mod plain_sql;

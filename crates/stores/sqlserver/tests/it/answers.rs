@@ -889,11 +889,18 @@ async fn retention_tells_what_went_and_the_horizon() {
 #[tokio::test]
 async fn the_inbox_runs_a_handler_once_and_forgets_what_is_old() {
     let first = |number| Answer::set(ResultSet::numbers(&[number]));
-    let count = Answer::set(ResultSet::new(&[("", Type::BigInt)]).row([int(4)]));
+    let count = |rows| Answer::set(ResultSet::new(&[("", Type::BigInt)]).row([int(rows)]));
     let done = Answer::nothing;
-    let answers =
-        vec![done(), first(1), done(), done(), first(0), done(), done(), first(-1), done(), count];
-    let (mock, store) = start_scripted(answers).await;
+    let answers = [
+        // The id and both marks are new, and the marks are still there after the handler.
+        vec![done(), first(1), first(1), first(1), count(1), count(1), done()],
+        vec![done(), first(0), first(1), count(1), done()],
+        // The mark of an unfinished attempt is there, and is taken over after a pause.
+        vec![done(), first(0), first(0), done()],
+        vec![done(), first(0), first(0), count(1), first(1), first(1), count(1), count(1), done()],
+        vec![done(), first(-1), done(), count(4)],
+    ];
+    let (mock, store) = start_scripted(answers.into_iter().flatten().collect()).await;
     let inbox = SqlServerInbox::new(store.clone(), InboxOptions::default()).expect("sound");
     let sink = consumer("sink");
     let id = EventId::from_uuid(EVENT_ID);
@@ -902,6 +909,7 @@ async fn the_inbox_runs_a_handler_once_and_forgets_what_is_old() {
     let request = &mock.requests()[3];
     assert_eq!(request.values()[..2], [text("sink"), Value::Uuid(EVENT_ID)]);
     assert_eq!(handle().await.expect("again"), Handled::Before);
+    assert_eq!(handle().await.expect("taken over"), Handled::Now("ran"));
     let late = handle().await.expect_err("no lock");
     assert_eq!(late.kind(), ErrorKind::Transient);
     assert_eq!(inbox.prune(&sink, None, 50).await.expect("pruned"), 4);
