@@ -40,13 +40,16 @@ impl Change {
         Ok(self.select(&workspace.list_packages()?, &workspace.read_current_files()?))
     }
 
+    /// Returns nextest's filter for the tests of the changed crates themselves.
+    pub(super) fn select_own(&self, packages: &BTreeMap<String, String>) -> String {
+        let names = BTreeSet::from_iter(self.0.iter().filter_map(|at| find_owner(packages, at)));
+        names.iter().fold("none()".to_owned(), |terms, name| format!("{terms} | package(={name})"))
+    }
+
     fn select(&self, packages: &BTreeMap<String, String>, files: &[TextFile]) -> Option<String> {
-        let find_owner = |path: &str| {
-            packages.iter().find(|(folder, _)| is_below(path, &[folder])).map(|(_, name)| name)
-        };
         let mut terms = BTreeSet::from([ALWAYS.to_owned()]);
         for path in &self.0 {
-            terms.extend(match find_owner(path) {
+            terms.extend(match find_owner(packages, path) {
                 _ if is_runner(path) => return None,
                 Some(name) if Files::RustTests.contain(path) => Some(format!("package(={name})")),
                 Some(name) => Some(format!("rdeps(={name})")),
@@ -58,7 +61,7 @@ impl Change {
             let end_of_path = format!("{}\"", path.rsplit('/').next()?);
             let readers =
                 files.iter().filter(|file| file.is_rust() && file.text.contains(&end_of_path));
-            let readers = readers.filter_map(|file| find_owner(&file.path));
+            let readers = readers.filter_map(|file| find_owner(packages, &file.path));
             terms.extend(readers.map(|name| format!("package(={name})")));
         }
         Some(Vec::from_iter(terms).join(" | "))
@@ -89,6 +92,10 @@ impl Files {
             }
         }
     }
+}
+
+fn find_owner<'a>(packages: &'a BTreeMap<String, String>, path: &str) -> Option<&'a String> {
+    packages.iter().find(|(folder, _)| is_below(path, &[folder])).map(|(_, name)| name)
 }
 
 /// xtask pins the servers and tools, and says what each step does.
@@ -128,6 +135,13 @@ mod tests {
         ] {
             assert_eq!(select(path).as_deref(), Some(expected), "{path}");
         }
+    }
+
+    #[test]
+    fn only_a_file_in_a_crate_makes_that_crates_tests_come_first() {
+        let packages = [("crates/a".to_owned(), "a".to_owned())].into();
+        assert_eq!(change("crates/a/src/lib.rs").select_own(&packages), "none() | package(=a)");
+        assert_eq!(change("docs/a.md").select_own(&packages), "none()");
     }
 
     #[test]

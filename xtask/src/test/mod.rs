@@ -96,7 +96,7 @@ pub(crate) struct Args {
     #[arg(long, group = "scope")]
     full: bool,
     /// Check the change at hand: format, lints, house rules, all unit tests, and the integration
-    /// tests of every crate that depends on the change.
+    /// tests of every crate that depends on the change. The tests stop at their first failure.
     #[arg(long, group = "scope", conflicts_with = "only")]
     quick: bool,
     /// Run only the tests of loss and order.
@@ -253,6 +253,7 @@ fn run_steps(
     let passes = matches!(scope, Scope::Changed).then(|| Passes::open(&workspace, &unmet));
     let passes = passes.transpose()?;
     plan.filter = scope.to_filter(&workspace, passes.as_ref())?;
+    plan.nextest_flags = scope.choose_flags(&workspace)?;
     // Started for the first step that needs them; they end before the summary.
     let mut servers = None;
     for step in steps {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: whatever is left out is named in the output.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
 use super::change::Change;
 use super::outcome::Outcome;
@@ -51,6 +51,18 @@ impl Scope {
             }
             (Self::All | Self::Changed, _) => Ok(None),
         }
+    }
+
+    /// Returns nextest's flags for when to stop. `--quick` stops at the first failure, which it
+    /// looks for in the changed crates' own tests first.
+    pub(super) fn choose_flags(&self, workspace: &Workspace) -> Result<Vec<String>> {
+        let Self::Quick(change) = self else { return Ok(vec!["--no-fail-fast".to_owned()]) };
+        let filter = change.select_own(&workspace.list_packages()?);
+        let settings =
+            format!("[[profile.default.overrides]]\nfilter = '{filter}'\npriority = 100\n");
+        let file = workspace.find_target()?.join("nextest-quick.toml");
+        std::fs::write(&file, settings).context("write the order of the tests")?;
+        Ok(vec!["--fail-fast".to_owned(), format!("--tool-config-file=xtask:{}", file.display())])
     }
 }
 

@@ -36,6 +36,8 @@ pub(super) struct Plan {
     pub is_full: bool,
     /// A filterset of nextest that narrows the tests further.
     pub filter: Option<String>,
+    /// The flags that tell nextest which tests come first, and whether a failure stops it.
+    pub nextest_flags: Vec<String>,
     /// How often the steps that repeat are run.
     pub times: u32,
     /// The chosen parts that can run on this machine.
@@ -410,7 +412,7 @@ const FULL_COUNTS: [(&str, &str); 2] =
 
 fn nextest(workspace: &Workspace, plan: &Plan) -> Command {
     let mut command = workspace.cargo();
-    command.args(["nextest", "run", "--no-fail-fast"]).args(&plan.packages);
+    command.args(["nextest", "run"]).args(&plan.nextest_flags).args(&plan.packages);
     if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
         // Many tests wait for a server, so four more than there are cores keep the cores busy.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
