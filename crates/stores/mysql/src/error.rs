@@ -14,6 +14,7 @@ pub(crate) const NO_COLUMN: u16 = 1054;
 pub(crate) const DUPLICATE_KEY: u16 = 1062;
 pub(crate) const NO_TABLE: u16 = 1146;
 pub(crate) const LOCK_TIMEOUT: u16 = 1205;
+pub(crate) const DEADLOCK: u16 = 1213;
 pub(crate) const OUT_OF_RANGE: u16 = 1690;
 
 fn classify(number: u16) -> (ErrorKind, Option<&'static Code>) {

@@ -11,6 +11,7 @@ use postrider_core::store::to_i64;
 use postrider_core::{ConsumerName, Error, EventId, Handled, InboxOptions, Result, Timestamp};
 
 use crate::driver::{Argument, Call};
+use crate::error::{DEADLOCK, has_number};
 use crate::row::{NOW, values};
 use crate::store::MySqlStore;
 
@@ -47,7 +48,12 @@ impl MySqlInbox {
         repeat_while_unfinished(attempt, handler, tokio::time::sleep, |mut attempt, handler| {
             self.store.transaction(move |tx| {
                 Box::pin(async move {
-                    match attempt.claim(&mut Rows(tx)).await? {
+                    let claim = match attempt.claim(&mut Rows(tx)).await {
+                        // Duplicates that insert the same deleted mark can deadlock.
+                        Err(error) if has_number(&error, DEADLOCK) => Claim::Unfinished,
+                        result => result?,
+                    };
+                    match claim {
                         Claim::Won => {}
                         Claim::Repeated => return Ok(Handled::Before),
                         Claim::Unfinished => {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use mysql_async::TxOpts;
 use mysql_async::prelude::Queryable;
 use postrider_conformance::samples::{consumer, event, event_with_id, fresh_id, sized_event};
@@ -18,6 +19,7 @@ on_all_servers! {
     text_that_the_server_would_change_is_refused_without_strict_mode
     a_writer_appends_whole_calls_and_reads_nothing
     the_inbox_handles_an_event_once
+    duplicates_that_wait_for_a_handler_do_not_fail
     a_transaction_that_ignores_its_deadlock_fails
     a_transaction_commits_after_a_lock_timeout_and_ddl
 }
@@ -181,6 +183,26 @@ async fn the_inbox_handles_an_event_once(version: Version) {
     assert_eq!(handle("C", Ok(())).await, Some(Handled::Now(())));
     assert_eq!(inbox.prune(&consumer("c"), Some(Timestamp::from_millis(1)), 9).await.unwrap(), 0);
     assert_eq!(inbox.prune(&consumer("c"), None, 9).await.unwrap(), 1);
+}
+
+async fn duplicates_that_wait_for_a_handler_do_not_fail(version: Version) {
+    let fixture = Fixture::quick(version, 1).await;
+    let inbox = MySqlInbox::new(fixture.store.clone(), InboxOptions::default()).unwrap();
+    let name = consumer("c");
+    for _ in 0..3 {
+        let id = fresh_id();
+        let deliver = |_| {
+            inbox.handle(&name, id, |_| {
+                Box::pin(async {
+                    // The duplicates queue up meanwhile, and all go on at the commit.
+                    tokio::time::sleep(Duration::from_millis(300)).await;
+                    Ok::<_, Error>(())
+                })
+            })
+        };
+        let answers = try_join_all((0..6).map(deliver)).await.unwrap();
+        assert_eq!(answers.iter().filter(|answer| **answer == Handled::Now(())).count(), 1);
+    }
 }
 
 async fn a_transaction_that_ignores_its_deadlock_fails(version: Version) {
