@@ -6,6 +6,7 @@ from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
 
+from .failing_commits import fail_commits
 from .language import Language
 from .processes import ROOT, WAIT_SECONDS, Failure, find_free_port, is_listening, run, start
 from .report import Report, expect
@@ -45,8 +46,8 @@ def check_readme_sql(servers: Servers) -> None:
     expect("payloads", [line["data"] for line in store.deliver(id)], [{"order": 42}])
 
 
-def _write_blocks(report: Report, language: Language, project: Path) -> None:
-    for tag, mark, code in BLOCK.findall(_read_page(language)):
+def _write_blocks(report: Report, language: Language, project: Path, page: str) -> None:
+    for tag, mark, code in BLOCK.findall(page):
         if mark == "norun":
             report.skip(f"{language.name}/page/{code.splitlines()[0]}", "it cannot be installed")
             continue
@@ -66,12 +67,16 @@ def _post(port: int, request: Request) -> int:
 
 
 def check_page(
-    report: Report, language: Language, servers: Servers, package: Path | None = None
+    report: Report,
+    language: Language,
+    servers: Servers,
+    package: Path | None = None,
+    page: str = "",
 ) -> None:
     project = servers.make_folder()
     store = servers.create("postgres")
     del store.source["partitions"]
-    _write_blocks(report, language, project)
+    _write_blocks(report, language, project, page or _read_page(language))
     port = find_free_port()
     variables = {
         "PACKAGE": str(shutil.copy(package, project) if package else language.pack(project)),
@@ -88,6 +93,11 @@ def check_page(
         requests = catch_requests(store, count).values()
         if not any(one.headers["postrider-type"] == "OrderPlaced" for one in requests):
             raise Failure("the page delivered no OrderPlaced")
+        table = language.handled.partition(" FROM ")[2].split()[0]
+        with fail_commits(store, table) as count_commits:
+            statuses = [_post(port, one) // 100 for one in requests]
+            expect("classes of the statuses while commits fail", statuses, [5] * count)
+            expect("failed commits", count_commits(), count)
         for request in requests:
             changed = Request(request.headers, request.body + b" ")
             statuses = [_post(port, one) // 100 for one in (changed, request, request)]

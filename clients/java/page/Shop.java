@@ -44,9 +44,13 @@ final class Shop {
     server.createContext("/events", exchange -> {
       try (exchange) {
         byte[] body = exchange.getRequestBody().readAllBytes();
-        exchange.sendResponseHeaders(shop.receive(exchange.getRequestHeaders(), body), -1);
-      } catch (SQLException error) {
-        throw new IllegalStateException(error);
+        int status = 500;
+        try {
+          status = shop.receive(exchange.getRequestHeaders(), body);
+        } catch (SQLException | RuntimeException error) {
+          error.printStackTrace();
+        }
+        exchange.sendResponseHeaders(status, -1);
       }
     });
     server.start();
