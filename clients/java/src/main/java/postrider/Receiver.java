@@ -119,8 +119,8 @@ record Receiver(Inbox inbox, Inbox.Transactions transactions, Inbox.Handler hand
   }
 
   private void handle(Connection tx, Message event) throws SQLException {
-    try {
-      handler.handle(tx, event);
+    try (var loan = new Loan()) {
+      handler.handle(loan.lend(tx), event);
     } catch (SQLException | RuntimeException error) {
       throw error;
     } catch (Throwable other) {

@@ -65,6 +65,23 @@ public class PackageTest {
   }
 
   @Test
+  public void handlersKeepTheirCastsAndCallbacks() throws SQLException {
+    var source = openWithoutAutoCommit();
+    var event = new Message(ID, "k", "t", "T", null, "", Map.of(), new byte[0]);
+    assertEquals(true, new Inbox(source, "casts").handleOnce(event,
+        (tx, one) -> ((org.postgresql.jdbc.PgConnection) tx).getBackendPID()));
+    var inbox = new SpringOutbox(source).inbox("calls", new DataSourceTransactionManager(source));
+    assertEquals(true, inbox.handleOnce(event, (tx, one) ->
+        TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
+          @Override
+          public void beforeCommit(boolean isReadOnly) {
+            var target = ((org.springframework.jdbc.datasource.ConnectionProxy) tx);
+            assertEquals(true, target.getTargetConnection() instanceof org.postgresql.PGConnection);
+          }
+        })));
+  }
+
+  @Test
   public void springsInboxCommitsAndRollsBackWithItsCaller() throws Exception {
     var source = openWithoutAutoCommit();
     var manager = new DataSourceTransactionManager(source);
