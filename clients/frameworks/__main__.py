@@ -10,7 +10,7 @@ from typing import Any
 
 from ..kit.processes import interrupt
 from ..kit.report import Report
-from . import changes, headers, registry
+from . import changes, headers, listeners, registry
 
 report = Report(os.getenv("FRAMEWORKS_MATCH", ""))
 
@@ -25,6 +25,8 @@ def check(test: Callable[..., None], *arguments: Any) -> None:
 def check_all() -> None:
     check(headers.init_creates_a_missing_topic_and_alters_no_other)
     check(headers.spring_and_the_cloudevents_sdk_read_an_event)
+    for application in listeners.APPLICATIONS:
+        check(listeners.a_listener_acknowledges_only_what_is_committed, application)
     for framework in headers.DOTNET:
         check(headers.the_page_gives_the_message_that_dotnet_handled, framework)
     with registry.start_apicurio() as apicurio:
