@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::figure::{Figure, Options, Size};
 
-const BENCHMARKS: [&str; 11] = [
+const BENCHMARKS: [&str; 12] = [
     "end-to-end",
     "sinks",
     "servicebus",
@@ -22,6 +22,7 @@ const BENCHMARKS: [&str; 11] = [
     "mysql",
     "routing",
     "latency",
+    "retention",
     "cosmos",
     "fleet",
 ];
@@ -139,7 +140,7 @@ fn measure(name: &str, options: &Options, args: &Args, mut take: impl FnMut(Figu
     command.args(options.smoke.then_some("--smoke")).args(options.quick.then_some("--quick"));
     command.args(options.figure.iter().map(|part| format!("--figure={part}")));
     if let Some(binary) = &args.binary
-        && ["end-to-end", "postgres-changes", "latency"].contains(&name)
+        && ["end-to-end", "postgres-changes", "latency", "retention"].contains(&name)
     {
         command.arg("--binary").arg(binary);
     }

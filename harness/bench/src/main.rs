@@ -73,6 +73,9 @@ enum Bench {
     /// Latency at 2 and 1,000 events a second, and an idle relay's cost, against a loop that polls
     /// every 20 ms; on PostgreSQL, MySQL and SQLite.
     Latency(latency::Args),
+    /// Deleting 200,000 expired events with the default settings, and the p99 of appends meanwhile,
+    /// against a relay that has nothing to delete; on PostgreSQL, MySQL and SQLite.
+    Retention(latency::retention::Args),
     /// Azure Cosmos DB as a source, against Microsoft's emulator: draining against the SDK's change
     /// feed by itself, and the request charges of draining, idling and saving an event.
     Cosmos,
@@ -125,6 +128,9 @@ fn main() -> Result<ExitCode> {
         Bench::Mysql(args) => measure("mysql", &|report| mysql::run(report, &args, runs)),
         Bench::Routing => measure("routing", &|report| routing::run(report, runs)),
         Bench::Latency(args) => measure("latency", &|report| latency::run(report, &args, runs)),
+        Bench::Retention(args) => {
+            measure("retention", &|report| latency::retention::run(report, &args, runs))
+        }
         Bench::Cosmos => measure("cosmos", &|report| cosmos::run(report, runs, smoke)),
         Bench::Servicebus => measure("servicebus", &|report| servicebus::run(report, runs, smoke)),
         Bench::Sinks => measure("sinks", &|report| sinks::run(report, runs, smoke)),

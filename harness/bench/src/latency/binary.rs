@@ -31,15 +31,16 @@ pub(super) struct BinaryRelay {
 }
 
 impl BinaryRelay {
-    /// Runs `binary` with these keys of `[source]`.
-    pub(super) fn start(binary: &Path, source: &str) -> Result<Self> {
+    /// Runs `binary` with these keys of `[source]`, and with further lines in its file.
+    pub(super) fn start(binary: &Path, source: &str, lines: &str) -> Result<Self> {
         let folder = tempfile::tempdir()?;
         let file = folder.path().join("postrider.toml");
         let config = format!(
             "source = {{ {source} }}
-            sink = [{{ kind = 'jsonl', path = '-' }}]
+            sink = [{{ kind = 'jsonl', path = '-', from = 'oldest' }}]
             admin.listen = '127.0.0.1:0'
-            log.level = 'error'"
+            log.level = 'error'
+            {lines}"
         );
         std::fs::write(&file, config)?;
         let mut command = create_child_command(binary);

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use postrider_core::EventId;
+use postrider_core::{EventId, NewEvent};
 use postrider_servers::{mysql, postgres};
 use postrider_store_mysql::mysql_async::prelude::Queryable;
 use postrider_store_mysql::mysql_async::{Conn, TxOpts};
@@ -51,8 +51,12 @@ pub(super) enum Database {
 
 impl Database {
     /// Creates the outbox and the poller's table.
-    pub(super) async fn install(&self) -> Result<()> {
-        self.start_relay().await?.end().await?;
+    pub(super) async fn create_tables(&self) -> Result<()> {
+        match self {
+            Self::Postgres(database, _) => drop(crate::postgres::server::store(database).await?),
+            Self::MySql(database) => drop(MySqlStore::open(MySqlConfig::new(database.url())).await?),
+            Self::Sqlite(path) => drop(SqliteStore::open(SqliteConfig::new(path)).await?),
+        }
         let (number, bytes) = match self {
             Self::Postgres(..) => ("bigserial", "bytea"),
             Self::MySql(_) => ("BIGINT AUTO_INCREMENT", "BLOB"),
@@ -156,31 +160,61 @@ pub(super) enum Connection {
 impl Connection {
     /// Commits one event to Postrider's outbox.
     pub(super) async fn append(&mut self, factory: &EventFactory, key: &str) -> Result<EventId> {
-        let event = factory.event(key)?;
-        let ids = match self {
+        if let Self::Postgres(own) = self {
+            let payload = vec![b'x'; PAYLOAD_BYTES];
+            let row = own.session.query_one(&own.append, &[&key, &payload]).await?;
+            return Ok(EventId::from_uuid(row.get(0)));
+        }
+        let ids = self.append_all(vec![factory.event(key)?]).await?;
+        ids.first().copied().context("the append returned no id")
+    }
+
+    /// Commits these events to Postrider's outbox, in one transaction.
+    pub(super) async fn append_all(&mut self, events: Vec<NewEvent>) -> Result<Vec<EventId>> {
+        match self {
             Self::Postgres(own) => {
-                let payload = vec![b'x'; PAYLOAD_BYTES];
-                let row = own.session.query_one(&own.append, &[&key, &payload]).await?;
-                vec![EventId::from_uuid(row.get(0))]
+                let sql = "SELECT postrider.append(key, 'orders', 'OrderPlaced', $2::bytea)
+                    FROM unnest($1::text[]) AS key";
+                let keys = Vec::from_iter(events.iter().map(|event| event.key().as_str()));
+                let rows = own.session.query(sql, &[&keys, &vec![b'x'; PAYLOAD_BYTES]]).await?;
+                Ok(rows.iter().map(|row| EventId::from_uuid(row.get(0))).collect())
             }
             Self::MySql(session) => {
                 let mut tx = session.start_transaction(TxOpts::default()).await?;
-                let ids =
-                    postrider_store_mysql::Outbox::default().append(&mut tx, &[event]).await?;
+                let ids = postrider_store_mysql::Outbox::default().append(&mut tx, &events).await?;
                 tx.commit().await?;
-                ids
+                Ok(ids)
             }
             Self::Sqlite(session) => {
                 run_blocking(session, move |session| {
                     let tx = session.transaction_with_behavior(Immediate)?;
-                    let ids = postrider_store_sqlite::Outbox::default().append(&tx, &[event])?;
+                    let ids = postrider_store_sqlite::Outbox::default().append(&tx, &events)?;
                     tx.commit()?;
                     Ok(ids)
                 })
-                .await?
+                .await
             }
-        };
-        ids.first().copied().context("the append returned no id")
+        }
+    }
+
+    /// Returns the key of the oldest event that is still stored, or an empty text.
+    pub(super) async fn read_oldest_key(&mut self) -> Result<String> {
+        match self {
+            Self::Postgres(own) => {
+                let sql = "SELECT key FROM postrider.outbox ORDER BY seq LIMIT 1";
+                Ok(own.session.query_opt(sql, &[]).await?.map(|row| row.get(0)).unwrap_or_default())
+            }
+            Self::MySql(session) => {
+                let sql = "SELECT `key` FROM postrider_feed ORDER BY position LIMIT 1";
+                Ok(session.query_first(sql).await?.unwrap_or_default())
+            }
+            Self::Sqlite(session) => {
+                // Retention never deletes the newest event.
+                let sql = "SELECT key FROM postrider_outbox ORDER BY seq LIMIT 1";
+                run_blocking(session, |session| Ok(session.query_row(sql, [], |row| row.get(0))?))
+                    .await
+            }
+        }
     }
 
     /// Commits one event to the poller's table.

@@ -5,6 +5,7 @@
 
 mod binary;
 mod databases;
+pub(crate) mod retention;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -74,7 +75,7 @@ pub(crate) fn run(report: &mut Report, args: &Args, runs: usize) -> Result<()> {
 
 fn compare(report: &mut Report, name: &str, bench: &Bench, runs: usize) -> Result<()> {
     let pairs = build_runtime()?.block_on(async {
-        bench.database.install().await?;
+        bench.database.create_tables().await?;
         let mut pairs = Vec::new();
         for run in 0..runs {
             sleep(bench.unit).await;
@@ -154,7 +155,7 @@ struct Bench {
 impl Bench {
     async fn measure_relay(&self) -> Result<[f64; 6]> {
         if let Some(binary) = &self.binary {
-            let relay = BinaryRelay::start(binary, &self.database.format_source())?;
+            let relay = BinaryRelay::start(binary, &self.database.format_source(), "")?;
             let figures = self.measure(Side::Binary(&relay)).await?;
             relay.stop()?;
             return Ok(figures);
