@@ -3,13 +3,17 @@ import com.azure.messaging.servicebus.ServiceBusClientBuilder;
 import com.azure.messaging.servicebus.ServiceBusReceiverClient;
 import com.azure.messaging.servicebus.models.DeadLetterOptions;
 import java.lang.System.Logger.Level;
+import java.sql.SQLException;
 import java.time.Duration;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.Executors;
+import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Supplier;
 import org.apache.kafka.clients.consumer.CommitFailedException;
+import org.apache.kafka.clients.consumer.ConsumerRecord;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.clients.consumer.OffsetAndMetadata;
 import org.apache.kafka.clients.producer.KafkaProducer;
@@ -19,6 +23,14 @@ import org.apache.kafka.common.errors.RebalanceInProgressException;
 import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 import org.postgresql.ds.PGPoolingDataSource;
+import org.springframework.context.annotation.AnnotationConfigApplicationContext;
+import org.springframework.context.annotation.Bean;
+import org.springframework.kafka.annotation.EnableKafka;
+import org.springframework.kafka.annotation.KafkaListener;
+import org.springframework.kafka.config.ConcurrentKafkaListenerContainerFactory;
+import org.springframework.kafka.core.DefaultKafkaConsumerFactory;
+import org.springframework.kafka.listener.DefaultErrorHandler;
+import org.springframework.util.backoff.FixedBackOff;
 import postrider.Feed;
 import postrider.Inbox;
 import postrider.Message;
@@ -55,8 +67,29 @@ final class Consumer {
       // block: feed
     } else if (transport.equals("kafka")) {
       // block: kafka
+    } else if (transport.equals("spring")) {
+      var context = new AnnotationConfigApplicationContext();
+      context.registerBean(Listener.class, () -> new Listener());
+      context.refresh();
     } else {
       // block: servicebus
+    }
+  }
+
+  @EnableKafka
+  class Listener {
+    // block: spring
+
+    /** Like Spring Boot, it gives the listener the application's error handler. */
+    @Bean
+    ConcurrentKafkaListenerContainerFactory<byte[], byte[]> kafkaListenerContainerFactory(
+        DefaultErrorHandler handler) {
+      var factory = new ConcurrentKafkaListenerContainerFactory<byte[], byte[]>();
+      factory.setConsumerFactory(new DefaultKafkaConsumerFactory<>(
+          Map.of("bootstrap.servers", System.getenv("BROKERS"), "auto.offset.reset", "earliest"),
+          new ByteArrayDeserializer(), new ByteArrayDeserializer()));
+      factory.setCommonErrorHandler(handler);
+      return factory;
     }
   }
 }

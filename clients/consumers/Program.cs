@@ -13,6 +13,7 @@ static async Task ShipAsync(DbTransaction tx, StoredEvent received)
 {
     await using var command = tx.Connection!.CreateCommand();
     command.Transaction = tx;
+    command.CommandTimeout = 0; // The slow handler outlasts the default.
     command.CommandText = $"INSERT INTO shipments (details) VALUES ({received.ReadJson<int>()})";
     await command.ExecuteNonQueryAsync();
 }

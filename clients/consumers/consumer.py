@@ -2,13 +2,13 @@
 
 # ruff: noqa: F401
 import asyncio
+import concurrent.futures
 import logging
 import os
 import signal
 import site
 import sys
 import threading
-import time
 from contextlib import closing
 
 import postrider

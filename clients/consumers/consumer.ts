@@ -3,6 +3,7 @@
 // biome-ignore-all lint/correctness/noUnusedVariables: the blocks use them.
 
 import { once } from "node:events";
+import { setTimeout } from "node:timers/promises";
 import { isServiceBusError, ServiceBusClient, type ServiceBusSessionReceiver } from "@azure/service-bus";
 import { Kafka } from "kafkajs";
 import pg from "pg";

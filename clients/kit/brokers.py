@@ -96,5 +96,8 @@ def start_broker(
     names = [f"{broker}-{secrets.token_hex(4)}" for _ in range(count)]
     with _start_server(broker, names, folder) as address:
         sinks = [_describe_sink(broker, address, name) for name in names]
+        if broker == "sqs" and action == "prepare":
+            # The tests of a consumer check the order, which only a FIFO queue keeps.
+            sinks = [sink | {"queue_url": f"{sink['queue_url']}.fifo"} for sink in sinks]
         call_client(action, sinks, folder)
         yield sinks

@@ -4,12 +4,13 @@ import os
 import re
 import signal
 from base64 import b64encode
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
 from . import brokers
-from .consumer_trouble import Describe, check_trouble, check_unreadable_compression
+from .consumer_trouble import Describe, check_trouble, check_unreadable_compression, run_aside
 from .language import Json, Language
 from .pages import BLOCK
 from .processes import ROOT, find_free_port, run, start
@@ -44,7 +45,10 @@ SETTINGS = {
     "AWS_ACCESS_KEY_ID": "access_key_id",
     "AWS_SECRET_ACCESS_KEY": "secret_access_key",
 }
+BROKERS = {"spring": "kafka"}
 EVENTS, KEYS, KILLS = 2000, 5, 20
+
+Check = Callable[[Servers, Json, int, Describe], None]
 
 # Past the gate, a handler slows down until it is killed. So no kill comes after the last event.
 TABLES = """
@@ -59,6 +63,10 @@ INSERT INTO postrider.inbox VALUES ('shipping', gen_random_uuid(), now() - inter
 
 
 def _read_block(transport: str, tag: str) -> str:
+    if transport == "spring":
+        section = (ROOT / "docs/receive.md").read_text().partition("\n### Spring\n")[2]
+        # An annotation takes only constants, in which Spring fills in variables.
+        return re.sub('"(orders|shipping)"', '"${DESTINATION}"', BLOCK.findall(section)[0][2])
     blocks = BLOCK.findall((ROOT / "docs" / PAGES[transport]).read_text())
     [code] = [code for one, mark, code in blocks if (one, mark) == (tag, "consumer")]
     return str(code)
@@ -91,7 +99,10 @@ def _describe_consumer(language: Language, folder: Path, sink: Json, port: int, 
     env.update(AWS_CONFIG_FILE=os.devnull, AWS_SHARED_CREDENTIALS_FILE=os.devnull)
     env["DESTINATION"] = "shipping"
     env |= {variable: sink[key] for variable, key in SETTINGS.items() if key in sink}
-    env["NATS_URL"] = env["RABBITMQ_URL"] = sink.get("servers", [""])[0]
+    env["NATS_URL"] = sink.get("servers", [""])[0]
+    # With the default of a minute, RabbitMQ would miss the heartbeats only after two or three.
+    env["RABBITMQ_URL"] = f"{env['NATS_URL']}?heartbeat=15"
+    env["DEAD_QUEUE_URL"] = sink.get("queue_url", "").replace(".fifo", "-dead.fifo")
     env["DEAD_LETTERS"] = f"{sink.get('name')}-dead"
     return language.describe("consumer", folder, **env)
 
@@ -145,24 +156,42 @@ def _check_kills(servers: Servers, sink: Json, port: int, describe: Describe) ->
 def check_consumers(report: Report, language: Language, servers: Servers) -> None:
     prefix, folder = f"{language.name}/consumers", servers.make_folder()
     shown = re.findall(r" block: (?!handle)(\w+)", _read_program(language))
-    tests = [(one, "survives trouble", check_trouble) for one in shown]
+    # Spring's listener sets nothing aside, so a record without headers would stop it for good.
+    checks: dict[str, Check] = {"spring": partial(check_trouble, holds_back=True)}
+    tests = [(one, "survives trouble", checks.get(one, check_trouble)) for one in shown]
     tests += [(one, "survives kills", _check_kills) for one in language.consumers]
     if language.name == "typescript":
         tests.append(("kafka", "fails at zstd", check_unreadable_compression))
     tests = [test for test in tests if report.wants(f"{prefix}/{test[0]} {test[1]}")]
+
+    def run_test(transport: str, check: Check) -> None:
+        with ExitStack() as stack:
+            sink: Json = {}
+            if transport != "feed":
+                action = "prepare" if check is check_trouble else "create"
+                broker = BROKERS.get(transport, transport)
+                [sink] = stack.enter_context(
+                    brokers.start_broker(broker, 1, servers.make_folder(), action)
+                )
+            port = find_free_port()
+
+            def describe(own: Store) -> Json:
+                command = _describe_consumer(language, folder, sink, port, own)
+                command["env"]["TRANSPORT"] = transport
+                return command
+
+            check(servers, sink, port, describe)
+
     with report.guard(prefix):
         if tests:
             _build_program(language, folder)
         for transport, title, check in tests:
             name = f"{prefix}/{transport} {title}"
-            if transport != "feed" and (reason := brokers.explain_absence(transport)):
+            broker = BROKERS.get(transport, transport)
+            if broker != "feed" and (reason := brokers.explain_absence(broker)):
                 report.skip(name, reason)
-                continue
-            with report.case(name), ExitStack() as stack:
-                sink: Json = {}
-                if transport != "feed":
-                    action = "prepare" if check is check_trouble else "create"
-                    [sink] = stack.enter_context(brokers.start_broker(transport, 1, folder, action))
-                port = find_free_port()
-                describe = partial(_describe_consumer, language, folder, sink, port)
-                check(servers, sink, port, describe)
+            elif title == "survives trouble":
+                run_aside(report, servers, name, partial(run_test, transport, check))
+            else:
+                with report.case(name):
+                    run_test(transport, check)

@@ -1,16 +1,19 @@
 """Follows a language's page in an empty project, with the package from its built file."""
 
+import os
 import re
 import shutil
 from contextlib import closing
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 
+from .consumer_trouble import Table, check_trouble, run_aside
 from .failing_commits import fail_commits
-from .language import Language
+from .language import Json, Language
 from .processes import ROOT, WAIT_SECONDS, Failure, find_free_port, is_listening, run, start
 from .report import Report, expect
-from .stores import Servers
+from .stores import FEED_TOKEN, Servers, Store
 from .webhooks import KEY, Request, catch_requests
 
 BLOCK = re.compile(r"^```(\w*) ?([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -66,6 +69,38 @@ def _post(port: int, request: Request) -> int:
         return connection.getresponse().status
 
 
+def _describe_database(store: Store) -> dict[str, str]:
+    parts = {f"PG{part.upper()}": store.db[part] for part in ("host", "port", "user", "password")}
+    parts.update(DATABASE_URL=store.db["url"], PGDATABASE=store.db["name"])
+    return {name: str(value) for name, value in parts.items()}
+
+
+def _start_trouble(
+    report: Report, language: Language, servers: Servers, store: Store, project: Path, env: Json
+) -> None:
+    """Tests the page's receiver and its reader, with a copy of the table that they write."""
+    [name] = re.findall(r"FROM (\w+)", language.handled)
+    script = run(["pg_dump", "--schema-only", "--table", name, store.db["url"]])
+    # Each page's handler reads one of these fields.
+    table = Table(store.db["name"], name, script, '{{"order":{0},"id":{0}}}')
+
+    def describe(command: str, port: int, own: Store) -> Json:
+        changes = _describe_database(own) | {"PORT": str(port), "FEED_TOKEN": FEED_TOKEN}
+        changes["FEED_URL"] = f"http://127.0.0.1:{port}/feed"
+        return language.describe(command, project, **env | changes)
+
+    for command in ("receiver", "reader"):
+        title = f"{language.name}/page/{command} survives trouble"
+        if command in language.commands and report.wants(title):
+            port = find_free_port()
+            url = f"http://127.0.0.1:{port}/events"
+            sink = {"kind": "webhook", "url": url, "allow_private": True, "signing_keys": [KEY]}
+            test = partial(check_trouble, servers, sink if command == "receiver" else {}, port)
+            run_aside(
+                report, servers, title, partial(test, partial(describe, command, port), table)
+            )
+
+
 def check_page(
     report: Report,
     language: Language,
@@ -80,11 +115,9 @@ def check_page(
     port = find_free_port()
     variables = {
         "PACKAGE": str(shutil.copy(package, project) if package else language.pack(project)),
-        "DATABASE_URL": store.db["url"],
-        "PGDATABASE": store.db["name"],
         "WEBHOOK_KEY": KEY,
         "PORT": str(port),
-    } | {f"PG{part.upper()}": str(store.db[part]) for part in ("host", "port", "user", "password")}
+    } | _describe_database(store)
     run(**language.describe("page", project, **variables))
 
     count = int(store.query("SELECT count(*) FROM postrider.outbox"))
@@ -103,3 +136,5 @@ def check_page(
             statuses = [_post(port, one) // 100 for one in (changed, request, request)]
             expect(f"{receiver.read_log()[-3000:]}\nclasses of the statuses", statuses, [4, 2, 2])
     expect("handled events", int(store.query(language.handled)), count)
+    if os.getenv("FULL") and not page:
+        _start_trouble(report, language, servers, store, project, variables)

@@ -26,8 +26,20 @@ mkdir -p tests sqlx diesel/2027-01-01-000000_postrider
 cp postrider.sql sqlx/1_postrider.sql
 cp postrider.sql diesel/2027-01-01-000000_postrider/up.sql
 cp "$SOURCE/page_test.rs" tests/page.rs
+# The page's reader has no main function, so this program calls it in place of the receiver's.
+sed -e 's/^async fn main/pub async fn serve/' -e 's|"https://orders.example/feed"|\&std::env::var("FEED_URL").unwrap()|' \
+  src/bin/shipping.rs > src/bin/reader.rs
+cat >> src/bin/reader.rs <<'END'
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    let db = Database::connect(std::env::var("DATABASE_URL")?).await?;
+    Err(follow(db, &std::env::var("FEED_TOKEN")?).await.into())
+}
+END
 cargo test --offline --test page
 cargo test --offline --lib
+# A release's page builds in the same folder, while these two may still be under test.
+cp "$CARGO_TARGET_DIR"/debug/{shipping,reader} .
 
 "$CARGO_TARGET_DIR/debug/orders" &
 trap 'kill $!; wait $! || true' EXIT
