@@ -11,10 +11,10 @@ import (
 // Appended lists this transaction's events, for tests. On SQLite it lists the whole outbox.
 func (tx *Tx) Appended(ctx context.Context) ([]Message, error) { return tx.list(ctx, appended) }
 
-// Committed lists the whole outbox, whoever has committed it, for tests on PostgreSQL and SQLite.
+// Committed lists the whole outbox, whoever has committed it, for tests. Not on SQL Server.
 func (tx *Tx) Committed(ctx context.Context) ([]Message, error) {
 	if committed[tx.database] == "" {
-		return nil, errors.New("postrider: Committed needs PostgreSQL or SQLite; call Appended before the commit")
+		return nil, errors.New("postrider: Committed does not work on SQL Server; call Appended before the commit")
 	}
 	return tx.list(ctx, committed)
 }

@@ -14,12 +14,24 @@ DISCONNECT = {
     "mysql": "KILL CONNECTION_ID()",
 }
 INSPECT = "DO $$ BEGIN ASSERT current_setting('enable_seqscan') = 'on'; END $$"
+# A pool may roll back after the call has ended. Only a transaction that stays open takes a minute.
+AUDIT = """DO $$ BEGIN
+    FOR tries IN 1..3000 LOOP
+        PERFORM pg_stat_clear_snapshot();
+        PERFORM FROM pg_stat_activity WHERE datname = current_database() AND xact_start IS NOT NULL
+            AND backend_type = 'client backend' AND pid <> pg_backend_pid();
+        IF NOT FOUND THEN RETURN; END IF;
+        PERFORM pg_sleep(0.02);
+    END LOOP;
+    RAISE 'a transaction stays open';
+END $$"""
 Plan = list[tuple[int, str]]
 
 
 def _build_delivery(kind: str, number: int, handler: str) -> Json:
     """The handler does not await the words after `&`. Those after `;` come when its call has ended.
 
+    The words after `|` run in parallel with those before, and the handler awaits both sides.
     `throw` and `panic` end the handler. `cancel=N` cancels the call at about its Nth await.
     """
     failure = FAILURES.get(kind, "ROLLBACK").replace("ORDERS", "orders")
@@ -34,14 +46,16 @@ def _build_delivery(kind: str, number: int, handler: str) -> Json:
         "disconnect": {"text": DISCONNECT.get(kind), "catch": "commit" not in handler},
         "linger": {"text": "DO $$ BEGIN PERFORM pg_sleep(0.2); END $$"},
         "inspect": {"text": INSPECT},
+        "audit": {"text": AUDIT},
         "read": {"text": "SELECT 1"},
         "pool": {"text": "SELECT 1", "on": "pool"},
     }
     delivery: Json = {"id": str(UUID(int=number)), "steps": [], "end": "commit"}
     steps = delivery["steps"]
     for word in handler.split():
-        if word in ("&", ";"):
-            steps = delivery["unawaited" if word == "&" else "after"] = []
+        if word in ("&", "|", ";"):
+            steps = delivery["after" if word == ";" else "unawaited"] = []
+            delivery["joins"] = "|" in handler
         elif word in ("throw", "panic"):
             delivery.update(end="rollback", panic=word == "panic")
         elif word.startswith("cancel="):

@@ -6,32 +6,32 @@ The events here have numbers from 10,000, which the other checks of the same dat
 from collections.abc import Callable
 from functools import partial
 
-from .careless import CAREFUL, count_effects, deliver
+from .careless import AUDIT, CAREFUL, count_effects, deliver
 from .language import Driver
+from .processes import Failure
 from .report import expect
 from .transactions import Session
 
 # More than any test program's pool has connections.
 WORKERS = 32
-# More than a call has awaits, even if a program cancels twice at each.
+# With most drivers, more than a call has awaits, even if a program cancels twice at each.
 CANCELLATIONS = 48
-# A pool may roll back after the call has ended. Only a transaction that stays open takes a minute.
-AUDIT = """DO $$ BEGIN
-    FOR tries IN 1..3000 LOOP
-        PERFORM pg_stat_clear_snapshot();
-        PERFORM FROM pg_stat_activity WHERE datname = current_database() AND xact_start IS NOT NULL
-            AND backend_type = 'client backend' AND pid <> pg_backend_pid();
-        IF NOT FOUND THEN RETURN; END IF;
-        PERFORM pg_sleep(0.02);
-    END LOOP;
-    RAISE 'a transaction stays open';
-END $$"""
+# With up to so many reads before it, a statement meets each of the inbox's own.
+READS = 8
+# An event that one of these handlers gets acknowledged must have both effects.
+PARALLEL = (
+    "first | {reads} second",
+    "first | {reads} fail",
+    "first second & {reads} fail",
+    "first throw & {reads} second",
+)
 
 
 def _expect_effects(session: Session, numbers: range, wanted: tuple[int, int]) -> None:
     effects = count_effects(session)
     found = {number: (effects[2 * number], effects[2 * number + 1]) for number in numbers}
-    expect("effects", found, dict.fromkeys(numbers, wanted))
+    others = {number: one for number, one in found.items() if one != wanted}
+    expect(f"effects other than {wanted}", others, {})
 
 
 def _check_panic(session: Session) -> None:
@@ -79,14 +79,32 @@ def _check_unawaited(session: Session, start: int, single: bool) -> None:
         expect(f"successes of {handler}", results, [wanted == (1, 1)] * 6)
 
 
-def _check_cancellation(session: Session, start: int, single: bool) -> None:
-    numbers = range(start, start + CANCELLATIONS)
-    plan = [(at, f"{CAREFUL} cancel={count}") for count, at in enumerate(numbers)]
-    results = deliver(session, plan + [(at, CAREFUL) for at in numbers], single=single, audit=AUDIT)
-    cancelled, again = results[:CANCELLATIONS], results[CANCELLATIONS:]
-    expect("some call was cancelled", any(isinstance(one, str) for one in cancelled), True)
-    expect("later calls that failed", [one for one in again if isinstance(one, str)], [])
-    _expect_effects(session, numbers, (1, 1))
+def _check_parallel(session: Session) -> None:
+    """Only the failed calls are repeated, because a driver may refuse parallel statements."""
+    handlers = [one.format(reads="read " * reads) for one in PARALLEL for reads in range(READS)] * 4
+    plan = list(enumerate(handlers, 10_800))
+    results = deliver(session, plan)
+    again = [(at, CAREFUL) for (at, _), one in zip(plan, results, strict=True) if one is not True]
+    expect("results of the repeats", deliver(session, again), [True] * len(again))
+    _expect_effects(session, range(10_800, 10_800 + len(plan)), (1, 1))
+
+
+def _check_cancellation(session: Session, start: int, single: bool) -> str:
+    """Cancels each call one await later than the last, until the calls end first."""
+    cancelled = 0
+    for first in range(start, start + 1000 - CANCELLATIONS, CANCELLATIONS):
+        numbers = range(first, first + CANCELLATIONS)
+        plan = [(at, f"{CAREFUL} cancel={at - start}") for at in numbers]
+        plan += [(at, CAREFUL) for at in numbers]
+        results = deliver(session, plan, single=single, audit=AUDIT)
+        failed = [isinstance(one, str) for one in results]
+        expect(f"a later call failed in {results}", any(failed[CANCELLATIONS:]), False)
+        _expect_effects(session, numbers, (1, 1))
+        cancelled += sum(failed)
+        if not any(failed[CANCELLATIONS - 2 :]):
+            expect("some call was cancelled", cancelled > 0, True)
+            return f", {cancelled} calls cancelled"
+    raise Failure("every call was cancelled, so the last awaits are untested")
 
 
 def list_checks(driver: Driver, kind: str) -> dict[str, Callable[[Session], str | None]]:
@@ -101,12 +119,13 @@ def list_checks(driver: Driver, kind: str) -> dict[str, Callable[[Session], str 
         return checks
     if driver.has("a shared pool", kind):
         checks["handlers can read through their own pool"] = _check_pool
-    optional = {
+    optional: dict[str, Callable[[Session], str | None]] = {
+        "parallel statements": _check_parallel,
         "unawaited statements": partial(_check_unawaited, start=10_400, single=False),
         "unawaited statements on one connection": partial(
             _check_unawaited, start=10_500, single=True
         ),
-        "cancellation": partial(_check_cancellation, start=10_600, single=False),
-        "cancellation on one connection": partial(_check_cancellation, start=10_700, single=True),
+        "cancellation": partial(_check_cancellation, start=11_000, single=False),
+        "cancellation on one connection": partial(_check_cancellation, start=12_000, single=True),
     }
     return checks | {f"all or nothing under {name}": optional[name] for name in driver.offers}

@@ -3,10 +3,11 @@
 import random
 from collections import Counter
 from collections.abc import Callable
-from uuid import UUID
+from typing import Any
+from uuid import UUID, uuid4
 
 from . import feed_reader, handler_ends
-from .careless import CAREFUL, count_effects, deliver
+from .careless import CAREFUL, Plan, count_effects, deliver
 from .language import Driver, Program
 from .report import Report, expect
 from .stores import Store
@@ -103,8 +104,27 @@ def _list_habits(driver: Driver, kind: str, can_reconnect: bool) -> list[str]:
     if "unawaited statements" in driver.offers:
         habits += ["first & read second", "first & read fail", "first throw & read second"]
     if "cancellation" in driver.offers:
-        habits += [f"{CAREFUL} cancel={count}" for count in (2, 7, 12)]
+        habits += [CAREFUL + " cancel={awaits}"] * 3
+    if "parallel statements" in driver.offers:
+        habits += handler_ends.PARALLEL
     return habits
+
+
+def _choose_handler(chance: random.Random, habits: list[str], share: float) -> str:
+    if chance.random() >= share:
+        return CAREFUL
+    reads = "read " * chance.randrange(handler_ends.READS)
+    awaits = chance.randrange(handler_ends.CANCELLATIONS)
+    return chance.choice(habits).format(reads=reads, awaits=awaits)
+
+
+def _deliver_and_audit(session: Session, plan: Plan) -> list[Any]:
+    """The pool ends with its request, so a last handler looks for transactions that stay open."""
+    if session.store.db["kind"] != "postgres":
+        return deliver(session, plan, workers=16)
+    *results, audit = deliver(session, [*plan, (uuid4().int, "audit")], workers=16)
+    expect("result of the search for open transactions", audit, True)
+    return results
 
 
 def _check_careless(session: Session, size: int, habits: list[str]) -> str:
@@ -116,13 +136,13 @@ def _check_careless(session: Session, size: int, habits: list[str]) -> str:
     # The last rounds are careful, so that every event must get through.
     for share in (0.3, 0.3, 0, 0):
         plan = [
-            (number, chance.choice(habits) if chance.random() < share else CAREFUL)
+            (number, _choose_handler(chance, habits, share))
             for number in waiting
             for _ in range(chance.choice((1, 1, 1, 2)))
         ]
         # One request must be answered within the kit's time limit.
         batches = [plan[at : at + 500] for at in range(0, len(plan), 500)]
-        results = [one for batch in batches for one in deliver(session, batch, workers=16)]
+        results = [one for batch in batches for one in _deliver_and_audit(session, batch)]
         acknowledged = set()
         for (number, handler), result in zip(plan, results, strict=True):
             outcomes[result if isinstance(result, bool) else "failed"] += 1

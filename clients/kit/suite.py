@@ -15,9 +15,16 @@ from .language import NUGET, Driver, Language, Program
 from .microsoft import check_cosmos, check_tsql
 from .pages import check_page, check_readme
 from .processes import run
+from .released_pages import check_released_pages
 from .report import Report, expect
 from .stores import VARIABLES, Servers
-from .transactions import Session, check_cases, check_older_schema, check_round_trips
+from .transactions import (
+    Session,
+    check_cases,
+    check_committed_on_mysql,
+    check_older_schema,
+    check_round_trips,
+)
 from .webhooks import check_webhooks
 
 ONLY_IN_FULL = "it runs with --full"
@@ -55,6 +62,10 @@ class Suite:
         elif report.wants(name := f"{language.name}/page"):
             with report.case(name):
                 check_page(report, language, self.servers)
+        if self.is_full:
+            check_released_pages(report, language, self.servers)
+        else:
+            report.skip(f"{language.name}/releases", ONLY_IN_FULL)
         if not language.consumers:
             return
         if self.is_full:
@@ -73,8 +84,10 @@ class Suite:
         for driver in language.drivers:
             for kind in driver.databases + ["mariadb"] * ("mysql" in driver.databases):
                 # The long run of careless handlers takes a language's first driver for a database.
-                size = 2000 if self.is_full and kind not in covered else 16
-                covered.add(kind)
+                # On PostgreSQL, it also takes the first driver that offers each further habit.
+                traits = {kind, *driver.offers} if kind == "postgres" else {kind}
+                size = 2000 if self.is_full and traits - covered else 16
+                covered |= traits
                 with report.guard(name := f"{language.name}/{driver.name}/{kind}"):
                     self._run_driver(name, program, driver, kind, size)
         if report.wants(name := f"{language.name}/webhook"):
@@ -146,6 +159,10 @@ class Suite:
         if kind == "sqlite" and report.wants(name := f"{prefix}/an older schema refuses a time"):
             with report.case(name):
                 check_older_schema(Session(program, driver.name, self.servers.create(kind)))
+        if dialect == "mysql" and report.wants(name := f"{prefix}/committed lists moved events"):
+            with report.case(name):
+                store = self.servers.create(kind).init()
+                check_committed_on_mysql(Session(program, driver.name, store))
         if kind != "sqlserver" and report.wants(
             name := f"{prefix}/reads a feed with only an inbox"
         ):

@@ -129,6 +129,22 @@ def check_older_schema(session: Session) -> None:
     expect(f"error in {answer!r:.500}", answer.get("error"), "other")
 
 
+def check_committed_on_mysql(session: Session) -> None:
+    """One payload is longer than either server lets GROUP_CONCAT be by default."""
+    events = [complete({"bytes": "a" * size}, "listed") for size in (1, 600_000, 2, 3, 4)]
+    [moved] = session.commit({"do": "appendAll", "events": events[:2]})
+    session.store.deliver(*moved)
+    [waiting] = session.commit({"do": "appendAll", "events": events[2:]})
+    # An append that was killed leaves such a draft.
+    claim = f"postrider_ids WHERE id = x'{waiting.pop().replace('-', '')}'"
+    session.store.execute(f"DELETE FROM {claim}")
+    # A driver may keep the statement prepared, and its hints must apply again.
+    [_, listed] = session.commit({"do": "committed"}, {"do": "committed"})
+    expect("ids", [one["id"] for one in listed], moved + waiting)
+    for seen, event, id in zip(listed, events, moved + waiting, strict=False):
+        compare(seen, event | {"id": id})
+
+
 def check_round_trips(session: Session, wanted: int) -> None:
     """Counts between two marked appends. An earlier one lets the driver prepare its statement."""
     sizes = {"prepare": 2, "mark-before": 2, "thousand": 1000, "mark-after": 2}

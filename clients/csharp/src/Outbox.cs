@@ -83,13 +83,13 @@ public sealed record Outbox : IOutbox
         return await ListAsync(session, session.Sql.Appended, cancellationToken).ConfigureAwait(false);
     }
 
-    /// <summary>For tests: lists the whole outbox, whoever has committed it. PostgreSQL and SQLite only.</summary>
+    /// <summary>For tests: lists the whole outbox, whoever has committed it. Not on SQL Server.</summary>
     public async Task<IReadOnlyList<StoredEvent>> CommittedAsync(
         DbTransaction transaction, CancellationToken cancellationToken = default)
     {
         var session = new Session(this, transaction, "append.transaction");
         var sql = session.IsSqlite ? session.Sql.Appended : session.Sql.Committed;
-        if (sql.Length == 0) throw new NotSupportedException("CommittedAsync needs PostgreSQL or SQLite. Call AppendedAsync before the commit.");
+        if (sql.Length == 0) throw new NotSupportedException("CommittedAsync does not work on SQL Server. Call AppendedAsync before the commit.");
         return await ListAsync(session, sql, cancellationToken).ConfigureAwait(false);
     }
 

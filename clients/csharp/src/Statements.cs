@@ -21,6 +21,25 @@ internal sealed record Statements(
 {
     private const string NowMs = "(julianday('now') - 2440587.5) * 86400000";
 
+    // On MySQL, a relay moves events from the outbox to the feed, and an unclaimed row is a draft. The two SQL comments
+    // lift the limit on the result's length, for MariaDB and for MySQL.
+    private const string MySqlCommitted = """
+        /*M! SET STATEMENT group_concat_max_len = 1073741824 FOR */
+        SELECT /*+ SET_VAR(group_concat_max_len = 1073741824) */
+        CONCAT('[', IFNULL(GROUP_CONCAT(JSON_OBJECT(
+        'id', INSERT(INSERT(INSERT(INSERT(LOWER(HEX(id)),
+        21, 0, '-'), 17, 0, '-'), 13, 0, '-'), 9, 0, '-'),
+        'key', CONVERT(e.key USING utf8mb4), 'topic', CONVERT(topic USING utf8mb4),
+        'type', CONVERT(type USING utf8mb4), 'content_type', CONVERT(content_type USING utf8mb4),
+        'headers', JSON_EXTRACT(CONVERT(headers USING utf8mb4), '$'), 'hex', HEX(payload))
+        ORDER BY number, position), ''), ']') AS result FROM (
+        SELECT 0 AS number, position, id, f.key, topic, type, content_type, headers, payload
+        FROM postrider_feed f UNION ALL
+        SELECT number, NULL, id, o.key, topic, type, content_type, headers, payload
+        FROM postrider_outbox o LEFT JOIN postrider_ids USING (id)
+        WHERE IFNULL(connection_id, 0) >> 32 = 0 OR writer = connection_id) e
+        """;
+
     public static Statements Write(SqlDialect dialect, bool isOdbc, string schema, string outbox)
     {
         var (a, b, c) = isOdbc ? ("?", "?", "?") : ("@p0", "@p1", "@p2");
@@ -90,7 +109,8 @@ internal sealed record Statements(
                 $"CALL postrider_save_inbox_cursor({a}, {b}, {c})",
                 "CALL postrider_appended()",
                 "CALL postrider_reset_for_tests()",
-                $"CALL postrider_prune_inbox({a}, 0, 1)"),
+                $"CALL postrider_prune_inbox({a}, 0, 1)",
+                Committed: MySqlCommitted),
             _ => throw new ArgumentOutOfRangeException(nameof(dialect)),
         };
     }

@@ -9,33 +9,58 @@ import (
 	"os"
 	"regexp"
 	"sync"
-	"time"
+	"sync/atomic"
 
 	"postrider"
 )
 
-// Go has no awaits to count, so a call is cancelled after a multiple of this time.
-const cancelStep = 100 * time.Microsecond
+// Go has no awaits to count. A driver calls Done several times for each statement, before it sends
+// and while it waits, so this context ends at one of those calls.
+type countdown struct {
+	context.Context
+	cancel func()
+	left   atomic.Int64
+}
+
+func (c *countdown) Done() <-chan struct{} {
+	if c.left.Add(-1) < 0 {
+		c.cancel()
+	}
+	return c.Context.Done()
+}
 
 func deliver[T any](ctx context.Context, delivery step, inbox postrider.Inbox[T], open func(T) session) (result any) {
 	var lent []session
+	var parallel sync.WaitGroup
 	defer func() {
 		if value := recover(); value != nil {
 			result = fmt.Sprint(value)
 		}
+		parallel.Wait()
 		for _, s := range lent {
 			_, _ = s.play(context.WithoutCancel(ctx), delivery.After)
 		}
 	}()
 	if delivery.Cancel != nil {
-		var release func()
-		ctx, release = context.WithTimeout(ctx, time.Duration(*delivery.Cancel)*cancelStep)
-		defer release()
+		inner, cancel := context.WithCancel(ctx)
+		defer cancel()
+		counted := &countdown{Context: inner, cancel: cancel}
+		counted.left.Store(int64(*delivery.Cancel))
+		ctx = counted
 	}
 	event := postrider.Message{ID: delivery.ID, Key: "k", Topic: "t"}
 	isNew, err := inbox.HandleOnce(ctx, event, func(ctx context.Context, tx T, _ postrider.Message) error {
 		lent = append(lent, open(tx))
-		if _, err := open(tx).play(ctx, delivery.Steps); err != nil || delivery.End != "rollback" {
+		other := make(chan error, 1)
+		parallel.Go(func() {
+			_, err := open(tx).play(ctx, delivery.Unawaited)
+			other <- err
+		})
+		_, err := open(tx).play(ctx, delivery.Steps)
+		if err == nil && delivery.Joins {
+			err = <-other
+		}
+		if err != nil || delivery.End != "rollback" {
 			return err
 		} else if delivery.Panic {
 			panic(errStop)

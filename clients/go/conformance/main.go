@@ -30,8 +30,9 @@ type step struct {
 	Do, End, Text, Consumer, ID, On string
 	Event                           event
 	Events                          []event
-	Steps, After                    []step
+	Steps, Unawaited, After         []step
 	Ignore, Catch, Own, Panic       bool
+	Joins                           bool
 	Cancel                          *int
 	Seconds                         int
 }

@@ -162,7 +162,12 @@ async def deliver(request: Json, inbox: Any, delivery: Json) -> Any:
         lent.append(tx)
         if "unawaited" in delivery:
             tasks.append(asyncio.create_task(play_steps(tx, delivery["unawaited"])))
-        await play_steps(tx, delivery["steps"])
+        own = play_steps(tx, delivery["steps"])
+        if delivery.get("joins"):
+            tasks.append(asyncio.create_task(own))
+            await asyncio.gather(*tasks[-2:])
+        else:
+            await own
         if delivery["end"] == "rollback":
             raise RecursionError if delivery.get("panic") else Rollback
 

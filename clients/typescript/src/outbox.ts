@@ -83,12 +83,11 @@ export class Outbox {
     return this.#run(tx, () => ({ sql: "appended", read: readListing }));
   }
 
-  /** For tests: lists the whole outbox, whoever has committed it. PostgreSQL and SQLite only. */
+  /** For tests: lists the whole outbox, whoever has committed it. Not on SQL Server. */
   committed<Tx extends Transaction>(tx: Tx) {
     return this.#run(tx, ({ dialect }) => {
-      if (dialect === "postgres" || dialect === "sqlite")
-        return { sql: "committed", read: readListing };
-      throw new TypeError("committed needs PostgreSQL or SQLite; call appended before the commit");
+      if (dialect !== "sqlserver") return { sql: "committed", read: readListing };
+      throw new TypeError("committed does not work on SQL Server; call appended before the commit");
     });
   }
 

@@ -44,6 +44,22 @@ const MYSQL: Statements = {
   readCursor: "CALL postrider_read_inbox_cursor(?)",
   saveCursor: "CALL postrider_save_inbox_cursor(?, ?, ?)",
   appended: "CALL postrider_appended()",
+  // On MySQL, a relay moves events from the outbox to the feed, and an unclaimed row is a draft.
+  // The two SQL comments lift the limit on the result's length, for MariaDB and for MySQL.
+  committed: `/*M! SET STATEMENT group_concat_max_len = 1073741824 FOR */
+    SELECT /*+ SET_VAR(group_concat_max_len = 1073741824) */
+    CONCAT('[', IFNULL(GROUP_CONCAT(JSON_OBJECT(
+    'id', INSERT(INSERT(INSERT(INSERT(LOWER(HEX(id)),
+    21, 0, '-'), 17, 0, '-'), 13, 0, '-'), 9, 0, '-'),
+    'key', CONVERT(e.key USING utf8mb4), 'topic', CONVERT(topic USING utf8mb4),
+    'type', CONVERT(type USING utf8mb4), 'content_type', CONVERT(content_type USING utf8mb4),
+    'headers', JSON_EXTRACT(CONVERT(headers USING utf8mb4), '$'), 'hex', HEX(payload))
+    ORDER BY number, position), ''), ']') AS result FROM (
+    SELECT 0 AS number, position, id, f.key, topic, type, content_type, headers, payload
+    FROM postrider_feed f UNION ALL
+    SELECT number, NULL, id, o.key, topic, type, content_type, headers, payload
+    FROM postrider_outbox o LEFT JOIN postrider_ids USING (id)
+    WHERE IFNULL(connection_id, 0) >> 32 = 0 OR writer = connection_id) e`,
   reset: "CALL postrider_reset_for_tests()",
 };
 // Alone, SQL Server's cancel would commit at once. Bit 2 is IMPLICIT_TRANSACTIONS.

@@ -27,7 +27,13 @@ type Step = { on?: "pool" | "second"; catch?: boolean } & (
   | { do: "pruneInbox"; consumer: string; seconds: number }
   | { do: "appended" | "committed" | "reset" }
 );
-type Delivery = Block & { id: string; panic?: boolean; unawaited?: Step[]; after?: Step[] };
+interface Delivery extends Block {
+  id: string;
+  panic?: boolean;
+  unawaited?: Step[];
+  joins?: boolean;
+  after?: Step[];
+}
 interface Work extends Block {
   op: "transaction";
   driver: string;
@@ -178,13 +184,14 @@ async function runBlock(
 }
 
 async function deliverOne(all: Context, inbox: ReturnType<Opened["inbox"]>, delivery: Delivery) {
-  const { id, steps, end, panic, unawaited = [], after = [] } = delivery;
+  const { id, steps, end, panic, unawaited = [], joins, after = [] } = delivery;
   const own = panic ? "not even an Error" : new Error("the handler fails");
   let left = async () => {};
   const play = async (scope: Scope) => {
-    const running = runSteps(all, scope, unawaited).catch(() => {});
+    const parallel = runSteps(all, scope, unawaited);
+    const running = parallel.catch(() => {});
     left = () => running.then(() => runSteps(all, scope, after)).then(() => {});
-    await runSteps(all, scope, steps);
+    await Promise.all([runSteps(all, scope, steps), joins && parallel]);
     if (end === "rollback") throw own;
   };
   const result = await inbox

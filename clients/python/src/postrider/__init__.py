@@ -99,7 +99,7 @@ def appended(tx: Transaction, *, outbox: Outbox = DEFAULT) -> list[Message]:
 
 
 def committed(tx: Transaction, *, outbox: Outbox = DEFAULT) -> list[Message]:
-    """For tests: lists the whole outbox, whoever has committed it. PostgreSQL and SQLite only."""
+    """For tests: lists the whole outbox, whoever has committed it. Not on SQL Server."""
     return run(tx, outbox, _calls.Committed())
 
 

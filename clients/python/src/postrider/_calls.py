@@ -330,19 +330,34 @@ class Appended(Call[list[Message]]):
 
 
 class Committed(Appended):
+    # On MySQL, a relay moves events from the outbox to the feed, and an unclaimed row is a draft.
+    # The two SQL comments lift the limit on the result's length, for MariaDB and for MySQL.
     sql = _for_each(
         postgresql="SELECT CAST(coalesce(json_agg(e), '[]') AS text) AS result FROM (SELECT id,"
         " key, topic, type, content_type, headers, encode(CASE right(pg_typeof(payload)::text, 4)"
         " WHEN 'json' THEN convert_to(payload::text, 'UTF8') ELSE payload::text::bytea END, 'hex')"
         ' AS hex FROM "{0}"."{1}" ORDER BY seq) AS e',
         mssql="",
-        mysql="",
+        mysql="""/*M! SET STATEMENT group_concat_max_len = 1073741824 FOR */
+        SELECT /*+ SET_VAR(group_concat_max_len = 1073741824) */
+        CONCAT('[', IFNULL(GROUP_CONCAT(JSON_OBJECT(
+        'id', INSERT(INSERT(INSERT(INSERT(LOWER(HEX(id)),
+        21, 0, '-'), 17, 0, '-'), 13, 0, '-'), 9, 0, '-'),
+        'key', CONVERT(e.key USING utf8mb4), 'topic', CONVERT(topic USING utf8mb4),
+        'type', CONVERT(type USING utf8mb4), 'content_type', CONVERT(content_type USING utf8mb4),
+        'headers', JSON_EXTRACT(CONVERT(headers USING utf8mb4), '$'), 'hex', HEX(payload))
+        ORDER BY number, position), ''), ']') AS result FROM (
+        SELECT 0 AS number, position, id, f.key, topic, type, content_type, headers, payload
+        FROM postrider_feed f UNION ALL
+        SELECT number, NULL, id, o.key, topic, type, content_type, headers, payload
+        FROM postrider_outbox o LEFT JOIN postrider_ids USING (id)
+        WHERE IFNULL(connection_id, 0) >> 32 = 0 OR writer = connection_id) e""",
         sqlite=Appended.sql["sqlite"],
     )
 
     def bind(self, database: str) -> tuple[str | bytes, ...]:
         if not self.sql[database]:
-            raise TypeError("committed needs PostgreSQL or SQLite; call appended before the commit")
+            raise TypeError("committed does not work on SQL Server; use appended before the commit")
         return ()
 
 

@@ -58,7 +58,7 @@ async def appended(tx: AsyncTransaction, *, outbox: Outbox = DEFAULT) -> list[Me
 
 
 async def committed(tx: AsyncTransaction, *, outbox: Outbox = DEFAULT) -> list[Message]:
-    """For tests: lists the whole outbox, whoever has committed it. PostgreSQL and SQLite only."""
+    """For tests: lists the whole outbox, whoever has committed it. Not on SQL Server."""
     return await run_async(tx, outbox, _calls.Committed())
 
 

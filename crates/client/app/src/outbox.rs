@@ -151,19 +151,14 @@ impl Outbox {
         }
     }
 
-    /// Lists the whole outbox, whoever has committed it, for a test on PostgreSQL or SQLite.
+    /// Lists the whole outbox, whoever has committed it, for a test.
     pub fn committed<'a, D: 'a>(
         &'a self,
         tx: impl AsyncTransaction<D> + 'a,
     ) -> impl Future<Output = Result<Vec<Received>>> + Send {
         let session = Session::new(Box::new(tx), &self.names);
         async move {
-            let mut session = session?;
-            if session.dialect == Dialect::MySql {
-                let error = Error::unsupported("cannot list the committed events on MySQL");
-                return Err(error.with_remedy("call appended before the commit"));
-            }
-            let json = session.run(&COMMITTED, &[]).await?;
+            let json = session?.run(&COMMITTED, &[]).await?;
             parse_listing(&json).ok_or_else(|| Error::corrupt("cannot read a committed event"))
         }
     }

@@ -145,7 +145,9 @@ pub(crate) const APPENDED: Statement = Statement {
     sqlite: "SELECT result FROM postrider_appended",
 };
 
-/// MySQL has no such statement.
+/// On MySQL, a relay moves events from the outbox to the feed, and an unclaimed row is a draft. The
+/// two SQL comments lift the limit on the result's length, for MariaDB and for MySQL.
+/// `CHAR(36)` is a dollar sign, which the adapter for Diesel would take for a placeholder.
 pub(crate) const COMMITTED: Statement = Statement {
     action: "list the committed events",
     postgres: r#"SELECT coalesce(json_agg(e), '[]')::text AS result FROM (
@@ -153,7 +155,21 @@ pub(crate) const COMMITTED: Statement = Statement {
             encode(CASE right(pg_typeof(payload)::text, 4) WHEN 'json'
                 THEN convert_to(payload::text, 'UTF8') ELSE payload::text::bytea END, 'hex') AS hex
         FROM "{schema}"."{outbox}" ORDER BY seq) AS e"#,
-    mysql: "",
+    mysql: "/*M! SET STATEMENT group_concat_max_len = 1073741824 FOR */
+        SELECT /*+ SET_VAR(group_concat_max_len = 1073741824) */
+        CONCAT('[', IFNULL(GROUP_CONCAT(JSON_OBJECT(
+        'id', INSERT(INSERT(INSERT(INSERT(LOWER(HEX(id)),
+        21, 0, '-'), 17, 0, '-'), 13, 0, '-'), 9, 0, '-'),
+        'key', CONVERT(e.key USING utf8mb4), 'topic', CONVERT(topic USING utf8mb4),
+        'type', CONVERT(type USING utf8mb4), 'content_type', CONVERT(content_type USING utf8mb4),
+        'headers', JSON_EXTRACT(CONVERT(headers USING utf8mb4), CHAR(36 USING utf8mb4)),
+        'hex', HEX(payload))
+        ORDER BY number, position), ''), ']') AS result FROM (
+        SELECT 0 AS number, position, id, f.key, topic, type, content_type, headers, payload
+        FROM postrider_feed f UNION ALL
+        SELECT number, NULL, id, o.key, topic, type, content_type, headers, payload
+        FROM postrider_outbox o LEFT JOIN postrider_ids USING (id)
+        WHERE IFNULL(connection_id, 0) >> 32 = 0 OR writer = connection_id) e",
     sqlite: APPENDED.sqlite,
 };
 

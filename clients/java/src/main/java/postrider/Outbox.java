@@ -101,13 +101,13 @@ public final class Outbox {
     return EventJson.decode(run(tx, findStatements(tx).appended()));
   }
 
-  /** For tests: lists the whole outbox, whoever has committed it. PostgreSQL and SQLite only. */
+  /** For tests: lists the whole outbox, whoever has committed it. Not on SQL Server. */
   public List<Event> committed(Connection tx) throws SQLException {
     Statements sql = findStatements(tx);
     String query = sql == Statements.SQLITE ? sql.appended() : sql.committed();
     if (query == null) {
       throw new SQLFeatureNotSupportedException(
-          "committed needs PostgreSQL or SQLite; call appended before the commit");
+          "committed does not work on SQL Server; call appended before the commit");
     }
     return EventJson.decode(run(tx, query));
   }

@@ -2,12 +2,29 @@ package postrider;
 
 /**
  * The SQL for one database. On MySQL and SQL Server, an inbox may delete only by pruning.
- * Only PostgreSQL has the last four statements.
+ * Only PostgreSQL has the three statements before the last.
  */
 record Statements(String append, String cancel, String firstTime, String prune, String readCursor,
     String saveCursor, String appended, String reset, String removeMark,
     String addMark, String disableSeqScan, String removeMarkAt, String committed) {
   private static final String NOW_MS = "(julianday('now') - 2440587.5) * 86400000";
+  // On MySQL, a relay moves events from the outbox to the feed, and an unclaimed row is a draft.
+  // The two SQL comments lift the limit on the result's length, for MariaDB and for MySQL.
+  private static final String MYSQL_COMMITTED = """
+      /*M! SET STATEMENT group_concat_max_len = 1073741824 FOR */
+      SELECT /*+ SET_VAR(group_concat_max_len = 1073741824) */
+      CONCAT('[', IFNULL(GROUP_CONCAT(JSON_OBJECT(
+      'id', INSERT(INSERT(INSERT(INSERT(LOWER(HEX(id)),
+      21, 0, '-'), 17, 0, '-'), 13, 0, '-'), 9, 0, '-'),
+      'key', CONVERT(e.key USING utf8mb4), 'topic', CONVERT(topic USING utf8mb4),
+      'type', CONVERT(type USING utf8mb4), 'content_type', CONVERT(content_type USING utf8mb4),
+      'headers', JSON_EXTRACT(CONVERT(headers USING utf8mb4), '$'), 'hex', HEX(payload))
+      ORDER BY number, position), ''), ']') AS result FROM (
+      SELECT 0 AS number, position, id, f.key, topic, type, content_type, headers, payload
+      FROM postrider_feed f UNION ALL
+      SELECT number, NULL, id, o.key, topic, type, content_type, headers, payload
+      FROM postrider_outbox o LEFT JOIN postrider_ids USING (id)
+      WHERE IFNULL(connection_id, 0) >> 32 = 0 OR writer = connection_id) e""";
 
   static final Statements SQLITE = new Statements(
       "INSERT INTO postrider_append_many (events, bytes, on_duplicate) VALUES (?, ?, ?)",
@@ -30,7 +47,7 @@ record Statements(String append, String cancel, String firstTime, String prune, 
       "CALL postrider_first_time(?, ?)", "CALL postrider_prune_inbox(?, ?, ?)",
       "CALL postrider_read_inbox_cursor(?)", "CALL postrider_save_inbox_cursor(?, ?, ?)",
       "CALL postrider_appended()", "CALL postrider_reset_for_tests()",
-      "CALL postrider_prune_inbox(?, 0, 1)", null, null, null, null);
+      "CALL postrider_prune_inbox(?, 0, 1)", null, null, null, MYSQL_COMMITTED);
 
   static Statements postgres(String schema, String outbox) {
     String home = quote(schema) + ".";

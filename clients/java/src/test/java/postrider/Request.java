@@ -25,7 +25,7 @@ record Request(String op, String driver, Database db, String end, List<Step> ste
   record Step(@SerializedName("do") String action, Given event, List<Given> events, boolean ignore,
       @SerializedName("catch") boolean isCaught, List<Step> steps, String end, String text,
       String consumer, String id, long seconds, String on, boolean own, boolean panic,
-      List<Step> after) {}
+      List<Step> unawaited, boolean joins, List<Step> after) {}
 
   record Database(String kind, String server,
       String host, int port, String user, String password, String name, String path) {

@@ -11,6 +11,7 @@ import java.util.Locale;
 import java.util.Map;
 import java.util.UUID;
 import java.util.concurrent.Executors;
+import java.util.concurrent.FutureTask;
 import java.util.concurrent.TimeUnit;
 import javax.sql.DataSource;
 import org.springframework.jdbc.core.JdbcTemplate;
@@ -139,24 +140,36 @@ record Steps(DataSource source, Outbox outbox) {
     var id = UUID.fromString(delivery.id());
     var event = new Message(id, "k", "t", "T", null, "", Map.of(), new byte[0]);
     List<Connection> lent = new ArrayList<>();
+    var parallel = new FutureTask<Object>(() -> {
+      handle(lent.get(0), delivery.unawaited(), false);
+      return null;
+    });
+    var thread = new Thread(parallel);
     try {
       return inbox.handleOnce(event, (tx, one) -> {
         lent.add(tx);
+        if (delivery.unawaited() != null) {
+          thread.start();
+        }
         handle(tx, delivery.steps(), isSpring);
+        if (delivery.joins()) {
+          parallel.get();
+        }
         if (delivery.panic()) {
           throw new StackOverflowError();
         } else if (delivery.end().equals("rollback")) {
           throw new Stop();
         }
       });
-    } catch (SQLException | RuntimeException | StackOverflowError error) {
+    } catch (Exception | StackOverflowError error) {
       return (error instanceof Stop ? "own" : error) + " " + Arrays.toString(error.getSuppressed());
     } finally {
       try {
+        thread.join();
         if (delivery.after() != null && !lent.isEmpty()) {
           handle(lent.get(0), delivery.after(), false);
         }
-      } catch (SQLException refused) {
+      } catch (SQLException | InterruptedException refused) {
         // The kit judges by the effects.
       }
     }
