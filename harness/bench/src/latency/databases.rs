@@ -54,7 +54,9 @@ impl Database {
     pub(super) async fn create_tables(&self) -> Result<()> {
         match self {
             Self::Postgres(database, _) => drop(crate::postgres::server::store(database).await?),
-            Self::MySql(database) => drop(MySqlStore::open(MySqlConfig::new(database.url())).await?),
+            Self::MySql(database) => {
+                drop(MySqlStore::open(MySqlConfig::new(database.url())).await?)
+            }
             Self::Sqlite(path) => drop(SqliteStore::open(SqliteConfig::new(path)).await?),
         }
         let (number, bytes) = match self {
@@ -175,7 +177,10 @@ impl Connection {
             Self::Postgres(own) => {
                 let sql = "SELECT postrider.append(key, 'orders', 'OrderPlaced', $2::bytea)
                     FROM unnest($1::text[]) AS key";
-                let keys = Vec::from_iter(events.iter().map(|event| event.key().as_str()));
+                // Only an event with an id shows its key.
+                let no_id = EventId::from_uuid(uuid::Uuid::nil());
+                let events = events.into_iter().map(|event| event.identified(|| no_id));
+                let keys = Vec::from_iter(events.map(|event| event.key().to_string()));
                 let rows = own.session.query(sql, &[&keys, &vec![b'x'; PAYLOAD_BYTES]]).await?;
                 Ok(rows.iter().map(|row| EventId::from_uuid(row.get(0))).collect())
             }

@@ -36,7 +36,8 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(report: &mut Report, args: &Args, runs: usize) -> Result<()> {
-    let binary = args.binary.clone().unwrap_or(std::env::current_exe()?.with_file_name("postrider"));
+    let binary =
+        args.binary.clone().unwrap_or(std::env::current_exe()?.with_file_name("postrider"));
     if report.begin_if_selected("postgres") {
         let server = BenchServer::launch(postgres::Version::V15, WalLevel::Replica)?;
         let create = || Ok(Database::Postgres(Box::new(server.create_database()?), None));
