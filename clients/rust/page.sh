@@ -19,7 +19,7 @@ for file in *.crate; do
 done
 cp "$SOURCE/Cargo.lock" .
 . ./migrate.sh
-psql -c 'CREATE TABLE orders (id bigint); CREATE TABLE shipments (order_id bigint NOT NULL)'
+psql -c 'CREATE TABLE orders (id bigint); CREATE TABLE shipments (order_id bigint NOT NULL, carrier text)'
 psql -c "CREATE DATABASE ${PGDATABASE}_sqlx" -c "CREATE DATABASE ${PGDATABASE}_sea"
 
 mkdir -p tests sqlx diesel/2027-01-01-000000_postrider

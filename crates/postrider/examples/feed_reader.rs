@@ -8,8 +8,8 @@ use postrider::feed_client::{
     CancellationToken, CursorStore, FeedClient, FeedConfig, Page, async_trait,
 };
 use postrider::sqlite::rusqlite::{self, Transaction};
-use postrider::sqlite::{Outbox, SqliteConfig, SqliteStore, sqlite_error};
-use postrider::{ConsumerName, Error, Result};
+use postrider::sqlite::{SqliteConfig, SqliteStore, sqlite_error};
+use postrider_app::{Error, Outbox, Result};
 
 const TABLES: &str = "
     CREATE TABLE IF NOT EXISTS booking (key TEXT, data BLOB);
@@ -26,10 +26,9 @@ fn save_cursor(tx: &Transaction<'_>, partition: u16, cursor: &str) -> Result<()>
 }
 
 fn handle_page(tx: &Transaction<'_>, page: &Page) -> Result<()> {
-    let consumer = ConsumerName::new("billing")?;
     for event in page.decode()? {
         // The cursor prevents repeats after a crash, and the inbox those after status 410.
-        if Outbox::default().first_time(tx, &consumer, event.id.parse()?)? {
+        if Outbox::new().first_time_blocking(tx, "billing", event.id.parse()?)? {
             let row = (&event.subject, &event.data[..]);
             tx.execute("INSERT INTO booking VALUES (?1, ?2)", row).map_err(describe)?;
         }

@@ -2,41 +2,37 @@
 //!
 //! Invariant: the handler's row, its own event and the note "seen" share one transaction.
 
-use postrider::sqlite::rusqlite;
-use postrider::sqlite::{Outbox, SqliteConfig, SqliteInbox, SqliteStore};
-use postrider::{ConsumerName, DomainEvent, Error, EventId, Handled, InboxOptions};
+use std::sync::Mutex;
 
-type AnyError = Box<dyn std::error::Error + Send + Sync>;
+use postrider::sqlite::rusqlite::Connection;
+use postrider::sqlite::{SqliteConfig, SqliteStore};
+use postrider_app::{BoxError, DomainEvent, EventId, Inbox, Outbox, Received};
 
 #[derive(serde::Serialize, DomainEvent)]
 #[event(topic = "stock", name = "StockReserved", version = 1)]
 struct StockReserved {
     #[event(key)]
-    order: u64,
+    order: i64,
 }
 
-fn reserve(tx: &rusqlite::Transaction<'_>, order: u64) -> Result<(), Error> {
-    let failed = |error: rusqlite::Error| postrider::sqlite::sqlite_error("reserve stock", error);
-    tx.execute("INSERT INTO reserved VALUES (?1)", [order.cast_signed()]).map_err(failed)?;
-    Outbox::default().append(tx, &[StockReserved { order }.to_event()?])?;
+fn reserve(tx: &mut Connection, order: i64) -> Result<(), BoxError> {
+    tx.execute("INSERT INTO reserved VALUES (?1)", [order])?;
+    Outbox::new().append_blocking(tx, &[StockReserved { order }.to_event()?])?;
     Ok(())
 }
 
 #[tokio::main]
-async fn main() -> Result<(), AnyError> {
-    let store = SqliteStore::open(SqliteConfig::new("stock.db")).await?;
-    let stock = rusqlite::Connection::open("stock.db")?;
+async fn main() -> Result<(), BoxError> {
+    // This creates the tables, as a migration would.
+    SqliteStore::open(SqliteConfig::new("stock.db")).await?;
+    let stock = Connection::open("stock.db")?;
     stock.execute_batch("CREATE TABLE reserved (\"order\" INTEGER)")?;
 
-    let inbox = SqliteInbox::new(store, InboxOptions::default())?;
-    let consumer = ConsumerName::new("stock")?;
-    let message_id = EventId::from_uuid(uuid::Uuid::now_v7());
+    let inbox = Inbox::new(Mutex::new(Connection::open("stock.db")?), "stock");
+    let event = Received::new(EventId::from_uuid(uuid::Uuid::now_v7()));
     for delivery in 1..=2 {
-        let handled = inbox.handle(&consumer, message_id, |tx| reserve(tx, 42)).await?;
-        match handled {
-            Handled::Now(()) => println!("delivery {delivery}: reserved"),
-            Handled::Before => println!("delivery {delivery}: seen before"),
-        }
+        let is_new = inbox.handle_once_blocking(&event, |tx, _| reserve(tx, 42))?;
+        println!("delivery {delivery}: {}", if is_new { "reserved" } else { "seen before" });
     }
     let count = |sql: &str| stock.query_row(sql, [], |row| row.get::<_, i64>(0));
     println!("reservations: {}", count("SELECT count(*) FROM reserved")?);

@@ -5,10 +5,10 @@
 
 use std::io::stdout;
 
-use postrider::DomainEvent;
 use postrider::postgres::{PostgresConfig, PostgresStore, postgres_error};
 use postrider::relay::embedded;
 use postrider::sinks::jsonl::JsonLines;
+use postrider_app::{DomainEvent, Outbox};
 use tokio::signal::ctrl_c;
 
 #[derive(serde::Serialize, DomainEvent)]
@@ -23,8 +23,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let url = std::env::var("DATABASE_URL")?;
     let store = PostgresStore::open(PostgresConfig::new(url)).await?;
 
-    let outbox = store.outbox();
-    let place = store.transaction(move |tx| {
+    let place = store.transaction(|tx| {
         Box::pin(async move {
             tx.batch_execute(
                 "CREATE TABLE shop_order (id bigint, total bigint);
@@ -32,7 +31,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             )
             .await
             .map_err(|error| postgres_error("place the order", error))?;
-            outbox.append(tx, &[OrderPlaced { order: 42 }.to_event()?]).await
+            Outbox::new().append(tx, &[OrderPlaced { order: 42 }.to_event()?]).await
         })
     });
     place.await?; // The order and its event are saved together, or neither is.

@@ -10,7 +10,8 @@ use postrider::relay::{
 };
 use postrider::sinks::jsonl::{JsonLines, JsonlConfig};
 use postrider::sqlite::{SqliteConfig, SqliteStore};
-use postrider::{ConsumerName, DomainEvent, GroupName, NewEvent};
+use postrider::{ConsumerName, GroupName};
+use postrider_app::{DomainEvent, NewEvent, Outbox};
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -33,8 +34,7 @@ async fn main() -> Result<(), AnyError> {
         .map(|moved| moved.to_event())
         .collect();
     let events = events?;
-    let outbox = store.outbox();
-    store.transaction(move |tx| outbox.append(tx, &events)).await?;
+    store.transaction(move |tx| Outbox::new().append_blocking(tx, &events)).await?;
 
     let options = RelayOptions::new(GroupName::new("orders")?, this_process());
     let clock = Arc::new(SystemClock);

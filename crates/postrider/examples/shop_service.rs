@@ -8,10 +8,10 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::post;
 use axum::{Json, Router};
-use postrider::DomainEvent;
 use postrider::relay::{SystemClock, embedded};
 use postrider::sinks::jsonl::{JsonLines, JsonlConfig};
 use postrider::sqlite::{SqliteConfig, SqliteStore};
+use postrider_app::{DomainEvent, Outbox};
 use tokio::net::TcpListener;
 use tokio::signal::ctrl_c;
 
@@ -31,10 +31,9 @@ async fn place_order(
     State(store): State<SqliteStore>,
     Json(placed): Json<OrderPlaced>,
 ) -> (StatusCode, String) {
-    let outbox = store.outbox();
     // The event and the order are saved together, or neither is.
     let saved = store.transaction(move |tx| -> Result<(), AnyError> {
-        outbox.append(tx, &[placed.to_event()?])?;
+        Outbox::new().append_blocking(tx, &[placed.to_event()?])?;
         tx.execute("INSERT INTO orders VALUES (?1, ?2)", [placed.order, placed.total])?;
         Ok(())
     });

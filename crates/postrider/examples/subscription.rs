@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use postrider::relay::{CancellationToken, SubscriptionOptions, feed_of, this_process};
 use postrider::sqlite::{SqliteConfig, SqliteStore};
-use postrider::{ConsumerName, DomainEvent, Subscription};
+use postrider::{ConsumerName, Subscription};
+use postrider_app::{DomainEvent, Outbox};
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -25,8 +26,7 @@ async fn main() -> Result<(), AnyError> {
     for celsius in 19..=21 {
         events.push(SensorRead { room: "kitchen", celsius }.to_event()?);
     }
-    let outbox = store.outbox();
-    store.transaction(move |tx| outbox.append(tx, &events)).await?;
+    store.transaction(move |tx| Outbox::new().append_blocking(tx, &events)).await?;
 
     let options = SubscriptionOptions::new(ConsumerName::new("display")?, this_process());
     let subscription = Subscription::new(feed_of(store.clone()), Arc::new(store), options);

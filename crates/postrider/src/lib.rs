@@ -2,8 +2,10 @@
 //!
 //! Your application saves its data and an event in *one* transaction. A relay then delivers every
 //! committed event to a broker, at least once and in order for each key. This is the transactional
-//! outbox pattern. You need only this crate, with the [features](#features) of your database and
-//! your sink.
+//! outbox pattern.
+//!
+//! **An application uses the crate [`postrider-app`](app).** It adds this crate only to embed the
+//! relay, or for SQL Server and Cosmos DB. Choose your database and sink by [features](#features).
 //!
 //! This program saves an order with its event, and delivers the event as a line of JSON:
 //!
@@ -16,19 +18,13 @@
 //!
 //! # 1. Define an event
 //!
-//! A [`DomainEvent`] is a struct with a topic, a name and a version. One field is its key. Events
+//! A [`DomainEvent`] is a type with a topic, a name and a version. One field is its key. Events
 //! with the same key keep their order.
 //!
 //! # 2. Append it in your transaction
 //!
-//! On every store, call `store.outbox().append(&mut tx, &events)` with your own transaction. The
-//! events exist only if that transaction commits. Each store has its own outbox type:
-//! [`sqlite::Outbox`], [`postgres::Outbox`], [`mysql::Outbox`], [`sqlserver::Outbox`] and
-//! [`cosmos::Outbox`]. If `tx` is already a `&mut` reference, pass `&mut *tx`.
-//!
-//! For Diesel, SeaORM, sqlx 0.8 or a driver of your own, use [`app::Outbox`], and add the crate
-//! `postrider-app` with your driver's feature. If the relay runs as a program of its own, that
-//! light crate is all you need.
+//! Pass your own transaction to [`app::Outbox`]. The events exist only if that transaction commits.
+//! For SQL Server and Cosmos DB, use [`sqlserver::Outbox`] and [`cosmos::Outbox`] instead.
 //!
 //! If you store entities as documents, a [`UnitOfWork`] saves them and their events in one commit.
 //!
@@ -61,17 +57,20 @@
 //! Do so, too, if you use another version of `libsqlite3-sys`: Cargo allows only one in a program.
 //! TLS always needs a C compiler, for `aws-lc`.
 //!
+//! The [features of `postrider-app`](app#features), such as `sea-orm`, work on this crate too. Here
+//! `sqlx` also turns on `sqlite`, so name `postgres-sqlx` or `mysql-sqlx` for those databases.
+//!
 //! | feature | default | gives |
 //! |---|---|---|
-//! | `sqlite` | yes | [`sqlite`]: outbox, feed, documents and inbox in SQLite, by `rusqlite` |
-//! | `sqlite-sqlx` | no | append and inbox inside transactions of `sqlx` |
+//! | `sqlite` | yes | [`sqlite`]: the relay's store and documents in SQLite, by `rusqlite` |
+//! | `sqlite-sqlx` | no | the same, and `sqlx` for [`app`] |
 //! | `postgres` | no | [`postgres`]: the same in PostgreSQL, by `tokio-postgres` and `deadpool` |
-//! | `postgres-sqlx` | no | append and inbox inside transactions of `sqlx` |
+//! | `postgres-sqlx` | no | the same, and `sqlx` for [`app`] |
 //! | `postgres-changes` | no | [`postgres_changes`]: reads every change of tables from the log |
 //! | `postgres-wal` | no | [`postgres_wal`]: reads that outbox from the write-ahead log |
 //! | `mysql` | no | [`mysql`]: the same in MySQL and MariaDB, by `mysql_async` |
-//! | `mysql-sqlx` | no | the same inside a transaction of `sqlx` |
-//! | `sqlserver` | no | [`sqlserver`]: the same in SQL Server and Azure SQL, by `tiberius` |
+//! | `mysql-sqlx` | no | the same, and `sqlx` for [`app`] |
+//! | `sqlserver` | no | [`sqlserver`]: store, outbox and inbox in SQL Server and Azure SQL |
 //! | `sqlserver-entra` | no | the same with tokens of Microsoft Entra ID |
 //! | `cosmos` | no | [`cosmos`]: documents, feed and inbox in Azure Cosmos DB, by Microsoft's SDK |
 //! | `cosmos-entra` | no | the same with tokens of Microsoft Entra ID |
@@ -177,20 +176,12 @@ pub use relay::{Relay, Subscription, SystemClock};
 mod unit_of_work_guide {}
 
 #[cfg(all(doctest, feature = "sqlite"))]
-#[doc = include_str!("../../../docs/stores/sqlite.md")]
-mod sqlite_guide {}
-
-#[cfg(all(doctest, feature = "sqlite"))]
 #[doc = include_str!("../../../docs/later.md")]
 mod later_guide {}
 
 #[cfg(all(doctest, feature = "feed-client"))]
 #[doc = include_str!("../../../docs/rust/feed-client.md")]
 mod feed_client_guide {}
-
-#[cfg(all(doctest, feature = "mysql"))]
-#[doc = include_str!("../../../docs/stores/mysql.md")]
-mod mysql_guide {}
 
 #[cfg(all(doctest, feature = "sqlserver"))]
 #[doc = include_str!("../../../docs/stores/sqlserver.md")]

@@ -1,4 +1,7 @@
-//! Outbox, feed, documents and inbox in PostgreSQL.
+//! The relay's store, and documents, in PostgreSQL.
+//!
+//! Append with [`app::Outbox`](crate::app::Outbox), and receive with an
+//! [`app::Inbox`](crate::app::Inbox).
 
 // Earlier releases had the source of the write-ahead log here.
 #[doc(hidden)]

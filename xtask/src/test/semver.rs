@@ -40,7 +40,7 @@ pub(super) fn check(workspace: &Workspace) -> Result<Outcome> {
         command.arg("--baseline-rustdoc").arg(baseline.join(&file));
         let checked =
             process::run(&name, command.arg("--current-rustdoc").arg(current.join(file)))?;
-        if checked.status.success() {
+        if checked.status.success() || has_only_hidden_items(&checked.output) {
             tally.passed += 1;
         } else {
             tally.failed += 1;
@@ -48,4 +48,26 @@ pub(super) fn check(workspace: &Workspace) -> Result<Outcome> {
         }
     }
     Ok(if tally.failed == 0 { Outcome::Passed(tally) } else { Outcome::Failed(tally, output) })
+}
+
+/// Returns whether all failures are about items that rustdoc no longer shows. The tool takes that
+/// for a removal, but our promise covers hidden items, and the step `api` checks that they stay.
+fn has_only_hidden_items(output: &str) -> bool {
+    let lints = output.lines().filter_map(|line| line.strip_prefix("--- failure "));
+    let mut lints = lints.filter_map(|rest| rest.split(':').next()).peekable();
+    lints.peek().is_some() && lints.all(|lint| lint.ends_with("_now_doc_hidden"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_hiding_of_items_is_excused() {
+        let hidden = "--- failure struct_now_doc_hidden: pub struct is now #[doc(hidden)] ---\n";
+        let missing = "--- failure struct_missing: pub struct removed or renamed ---\n";
+        assert!(has_only_hidden_items(hidden));
+        assert!(!has_only_hidden_items(&format!("{hidden}{missing}")));
+        assert!(!has_only_hidden_items("error: cannot read the baseline"));
+    }
 }

@@ -12,6 +12,13 @@ const NOT_INSTALLED: [&str; 5] =
     ["does not exist", "no such table", "no column named", "permission denied", "command denied"];
 /// What a single connection can lack, so that another may work.
 const SESSION_STATE: [&str; 3] = ["prepared statement", "savepoint", "SAVEPOINT"];
+/// How they say that a transaction is read-only, or has failed before.
+pub(crate) const TAKES_NO_WRITE: [&str; 4] = [
+    "read-only transaction",
+    "READ ONLY transaction",
+    "readonly database",
+    "current transaction is aborted",
+];
 
 pub(crate) fn refuse(code: &'static Code, problem: impl Into<String>) -> Error {
     Error::permanent(problem.into()).with_code(code)
@@ -25,15 +32,29 @@ pub(crate) fn nesting_error() -> Error {
         .with_code(postrider_core::application_codes::INBOX_TRANSACTION)
 }
 
+/// Returns an error and all its causes.
+fn list_layers(error: &BoxError) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
+    std::iter::successors(Some(&**error as &dyn std::error::Error), |at| (*at).source())
+}
+
 /// Returns the texts of an error and of all its causes.
 pub(crate) fn describe(error: &BoxError) -> String {
-    let layers =
-        std::iter::successors(Some(&**error as &dyn std::error::Error), |at| (*at).source());
-    Vec::from_iter(layers.map(ToString::to_string)).join(": ")
+    Vec::from_iter(list_layers(error).map(ToString::to_string)).join(": ")
+}
+
+/// Returns the kind of our own error among the causes. A handler's other errors may pass.
+pub(crate) fn find_kind(error: &BoxError) -> ErrorKind {
+    let own = list_layers(error).find_map(|layer| layer.downcast_ref());
+    own.map_or(ErrorKind::Transient, Error::kind)
 }
 
 /// Keeps the driver's error as the source, so that a caller's retry loop can inspect it.
 pub(crate) fn classify(action: &str, cause: BoxError) -> Error {
+    classify_with(action, cause, &[])
+}
+
+/// Like [`classify`], but an error with one of these phrases is the fault of the transaction.
+pub(crate) fn classify_with(action: &str, cause: BoxError, faults: &[&str]) -> Error {
     let cause = match cause.downcast::<Error>() {
         Ok(own) => return *own,
         Err(cause) => cause,
@@ -52,6 +73,8 @@ pub(crate) fn classify(action: &str, cause: BoxError) -> Error {
             Error::permanent(format!("cannot {action}"))
                 .with_remedy("apply Postrider's migration, and check the account's rights")
         }
+        None if has_any(faults) => Error::permanent(format!("cannot {action}"))
+            .with_remedy("use a transaction that may write, and in which no statement has failed"),
         None => Error::transient(format!("cannot {action}")),
     };
     error.with_source(cause)

@@ -1,35 +1,111 @@
 //! Appends events in your own transaction, and handles each received event once.
 //!
-//! This crate is all that an application needs if the program `postrider` runs beside it and
-//! delivers the events. It brings no relay, driver, runtime or TLS. To run the relay inside your
-//! program, use the crate `postrider`, which has this one as `postrider::app`.
+//! This is the crate for applications. It brings no relay, driver, runtime or TLS. Add the crate
+//! `postrider` only to embed the relay, or for SQL Server and Cosmos DB.
 //!
-//! ```
+//! # Send
+//!
+//! First create the tables: `postrider init --sql --database postgres` prints a script for your
+//! migration tool. The program `postrider` then runs beside your application, and delivers each
+//! committed event. These examples need the feature `sqlx`.
+//!
+//! ```no_run
 //! use postrider_app::{BoxError, DomainEvent, Outbox};
 //!
 //! #[derive(serde::Serialize, DomainEvent)]
+//! #[event(topic = "orders", name = "OrderPlaced", version = 1)]
+//! struct OrderPlaced {
+//!     #[event(key)] // Events with the same key keep their order.
+//!     order: i64,
+//! }
+//!
+//! # #[cfg(feature = "sqlx")]
+//! #[tokio::main]
+//! async fn main() -> Result<(), BoxError> {
+//!     let pool = sqlx::PgPool::connect(&std::env::var("DATABASE_URL")?).await?;
+//!     let mut tx = pool.begin().await?;
+//!     sqlx::query("INSERT INTO orders VALUES (42)").execute(&mut *tx).await?;
+//!     Outbox::new().append(&mut tx, &[OrderPlaced { order: 42 }.to_event()?]).await?;
+//!     Ok(tx.commit().await?) // The order and its event are saved together, or neither is.
+//! }
+//! # #[cfg(not(feature = "sqlx"))] fn main() {}
+//! ```
+//!
+//! On SQLite, begin with `pool.begin_with("BEGIN IMMEDIATE")`, or Diesel's `immediate_transaction`.
+//! Otherwise a transaction that reads first fails if the relay writes meanwhile.
+//!
+//! # Receive
+//!
+//! An event can arrive twice. An [`Inbox`] records its id in your handler's transaction, so that it
+//! takes effect once. This service gets events from the relay's webhook sink, and needs the feature
+//! `webhook` too. For a broker's message, get the event from [`decode`] instead.
+//!
+//! ```no_run
+//! # #[cfg(all(feature = "sqlx", feature = "webhook"))] mod service {
+//! use std::sync::Arc;
+//!
+//! use axum::http::{HeaderMap, StatusCode};
+//! use axum::{Router, body::Bytes, extract::State, routing::post};
+//! use postrider_app::{BoxError, DomainEvent, Inbox, Received, webhook::Verifier};
+//! use sqlx::{PgConnection, PgPool};
+//!
+//! #[derive(serde::Serialize, serde::Deserialize, DomainEvent)]
 //! #[event(topic = "orders", name = "OrderPlaced", version = 1)]
 //! struct OrderPlaced {
 //!     #[event(key)]
 //!     order: i64,
 //! }
 //!
-//! # #[cfg(feature = "sqlx")]
-//! async fn place_order(pool: &sqlx::PgPool, order: i64) -> Result<(), BoxError> {
-//!     let mut tx = pool.begin().await?;
-//!     sqlx::query("INSERT INTO orders VALUES ($1)").bind(order).execute(&mut *tx).await?;
-//!     Outbox::new().append(&mut tx, &[OrderPlaced { order }.to_event()?]).await?;
-//!     Ok(tx.commit().await?)
+//! struct App {
+//!     verifier: Verifier,
+//!     inbox: Inbox<PgPool>,
+//!     carrier: String,
 //! }
-//! ```
 //!
-//! A receiver [decodes](decode) its broker's message, and gives the event to an [`Inbox`].
+//! async fn ship(tx: &mut PgConnection, event: &Received, app: &App) -> Result<(), BoxError> {
+//!     if OrderPlaced::matches(event) {
+//!         let insert = sqlx::query("INSERT INTO shipments VALUES ($1, $2)");
+//!         insert.bind(OrderPlaced::read(event)?.order).bind(&app.carrier).execute(tx).await?;
+//!     }
+//!     Ok(())
+//! }
+//!
+//! async fn receive(State(app): State<Arc<App>>, headers: HeaderMap, body: Bytes) -> StatusCode {
+//!     // In its own task, a slow handler finishes even if the relay has stopped waiting for it.
+//!     let task = tokio::spawn(async move {
+//!         let event = app.verifier.verify(&headers, &body)?;
+//!         app.inbox.handle_once(&event, async |tx, event| ship(tx, event, &app).await).await
+//!     });
+//!     let error = match task.await {
+//!         Ok(Ok(_)) => return StatusCode::NO_CONTENT,
+//!         Ok(Err(error)) => error,
+//!         Err(_panic) => return StatusCode::INTERNAL_SERVER_ERROR,
+//!     };
+//!     eprintln!("{error:?}");
+//!     match error.code_id() {
+//!         Some("webhook.signature") => StatusCode::UNAUTHORIZED,
+//!         Some("message.invalid") => StatusCode::UNPROCESSABLE_ENTITY, // The relay parks it.
+//!         _ => StatusCode::INTERNAL_SERVER_ERROR,                      // The relay retries it.
+//!     }
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), BoxError> {
+//!     let pool = PgPool::connect(&std::env::var("DATABASE_URL")?).await?;
+//!     let verifier = Verifier::new([std::env::var("WEBHOOK_KEY")?])?;
+//!     let app = App { verifier, inbox: Inbox::new(pool, "shipping"), carrier: "post".into() };
+//!     let routes = Router::new().route("/events", post(receive)).with_state(Arc::new(app));
+//!     let routes = routes.layer(axum::extract::DefaultBodyLimit::max(16 << 20));
+//!     Ok(axum::serve(tokio::net::TcpListener::bind("127.0.0.1:3000").await?, routes).await?)
+//! }
+//! # }
+//! # fn main() {}
+//! ```
 //!
 //! # Features
 //!
 //! Turn on the feature of your driver. Its own features choose the database, runtime and TLS. For
-//! any other driver, implement [`AsyncTransaction`] or, with the feature `blocking`,
-//! [`Transaction`].
+//! any other driver, write an [`adapter`].
 //!
 //! | feature | transactions | pools for the inbox |
 //! |---|---|---|
@@ -44,9 +120,11 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+pub mod adapter;
 mod batch;
 #[cfg(feature = "blocking")]
 mod blocking;
+mod compat;
 pub mod decode;
 #[doc(hidden)]
 pub mod drivers;
@@ -59,23 +137,19 @@ mod pool;
 mod session;
 mod statements;
 mod transaction;
+pub mod types;
 #[cfg(feature = "webhook")]
 pub mod webhook;
 
-#[doc(no_inline)]
-pub use async_trait::async_trait;
+#[doc(hidden)]
+pub use compat::*;
 #[cfg(feature = "feed")]
 pub use feed::Feed;
-pub use inbox::{Decision, Failure, Handler, Inbox};
+pub use inbox::{Decision, Failure, Inbox, Outcome};
 pub use outbox::Outbox;
-pub use pool::{AsyncPool, Pool};
 #[doc(inline)]
-pub use postrider_core::{
-    ContentType, Error, ErrorKind, EventId, EventType, Headers, Key, NewEvent, NewEventBuilder,
-    OnDuplicate, Received, Result, Timestamp, Topic, TraceContext,
-};
+pub use postrider_core::{Error, EventId, NewEvent, Received, Result};
 #[doc(inline)]
 pub use postrider_macros::DomainEvent;
 #[doc(inline)]
 pub use postrider_unit_of_work::{BoxError, DomainEvent};
-pub use transaction::{AsyncTransaction, Control, Dialect, Transaction, Value};

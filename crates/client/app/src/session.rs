@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use postrider_core::application_codes::INBOX_INVALID;
 use postrider_core::{Code, ConsumerName};
 
-use crate::error::{classify, describe, refuse};
+use crate::error::{TAKES_NO_WRITE, classify, classify_with, describe, refuse};
 use crate::statements::{IF_PROBE_IS_SET, Names, PRUNE_INBOX, SET_PROBE, Statement};
 use crate::transaction::Rows;
 use crate::{AsyncTransaction, Dialect, Error, EventId, Result, Value};
@@ -34,6 +34,9 @@ pub(crate) struct Session<'a> {
     names: &'a Names,
     pub(crate) dialect: Dialect,
     is_known_open: bool,
+    /// Phrases of errors that never pass. The inbox has none, because its next try may get another
+    /// connection.
+    faults: &'static [&'static str],
 }
 
 impl<'a> Session<'a> {
@@ -45,11 +48,17 @@ impl<'a> Session<'a> {
             Error::unsupported("the driver does not name PostgreSQL, MySQL or SQLite")
                 .with_remedy("use a connection that is made for one of these")
         })?;
-        Ok(Self { is_known_open: tx.is_known_open(), tx: Box::new(tx), names, dialect })
+        Ok(Self {
+            is_known_open: tx.is_known_open(),
+            tx: Box::new(tx),
+            names,
+            dialect,
+            faults: &[],
+        })
     }
 
     async fn send(&mut self, action: &str, sql: &str, values: &[Value<'_>]) -> Result<Vec<String>> {
-        self.tx.query(sql, values).await.map_err(|cause| classify(action, cause))
+        self.tx.query(sql, values).await.map_err(|cause| classify_with(action, cause, self.faults))
     }
 
     /// Returns the statement's result, or an empty text if it has none.
@@ -79,6 +88,7 @@ impl<'a> Session<'a> {
         values: &[Value<'_>],
     ) -> Result<String> {
         let action = statement.action;
+        self.faults = &TAKES_NO_WRITE;
         let result = if self.dialect == Dialect::Postgres && !self.is_known_open {
             self.send(action, SET_PROBE, &[]).await?;
             let sql = statement.render(self.dialect, self.names) + IF_PROBE_IS_SET;

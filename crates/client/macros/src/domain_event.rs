@@ -6,11 +6,10 @@
 use proc_macro2::TokenStream;
 use quote::{quote, quote_spanned};
 use syn::spanned::Spanned;
-use syn::{DeriveInput, Error, LitInt, LitStr, Result, Type};
+use syn::{Attribute, Data, DeriveInput, Error, Fields, Ident, LitInt, LitStr, Result, Type};
 
-use crate::input::{
-    check_name, find_crate_path, find_field_with_option, get_named_fields, set_once,
-};
+use crate::input::{check_name, find_field_with_option, set_once};
+use crate::traits_crate;
 
 #[derive(Default)]
 struct Attributes {
@@ -20,36 +19,38 @@ struct Attributes {
     entity: Option<Type>,
 }
 
+/// A struct, or one variant of an enum.
+struct Shape<'a> {
+    ident: &'a Ident,
+    path: TokenStream,
+    fields: &'a Fields,
+    name: Option<LitStr>,
+}
+
 pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
-    let fields = get_named_fields(input, "DomainEvent")?;
-    let attributes = parse_attributes(input)?;
-    let example = || {
-        format!("for example `#[event(topic = \"…\", name = \"{}\", version = 1)]`", input.ident)
+    let attributes = parse_attributes(&input.attrs)?;
+    let shapes = list_shapes(input, attributes.name.as_ref())?;
+    let missing = |ident: &Ident, what: &str| {
+        let example = format!("`#[event(topic = \"…\", name = \"{ident}\", version = 1)]`");
+        Error::new_spanned(ident, format!("event without a {what}; add it, for example {example}"))
     };
-    let missing = |what: &str| {
-        Error::new_spanned(&input.ident, format!("event without a {what}; add it, {}", example()))
-    };
-    let topic = attributes.topic.ok_or_else(|| missing("topic"))?;
-    let name = attributes.name.ok_or_else(|| missing("name"))?;
-    let version = attributes.version.ok_or_else(|| missing("version"))?;
+    let ident = &input.ident;
+    let topic = attributes.topic.ok_or_else(|| missing(ident, "topic"))?;
+    let names =
+        shapes.iter().map(|shape| shape.name.as_ref().ok_or_else(|| missing(ident, "name")));
+    let names = names.collect::<Result<Vec<_>>>()?;
+    let version = attributes.version.ok_or_else(|| missing(ident, "version"))?;
     check_name("topic", &topic)?;
-    check_name("name", &name)?;
+    names.iter().try_for_each(|name| check_name("name", name))?;
     if version.base10_parse::<u32>()? == 0 {
         return Err(Error::new_spanned(version, "versions begin at 1"));
     }
-    let key = find_field_with_option(fields, "event", "key", &["key"])?.ok_or_else(|| {
-        Error::new_spanned(
-            &input.ident,
-            "event has no key; put `#[event(key)]` on the key field (events with the same key \
-             keep their order)",
-        )
-    })?;
-    let root = find_crate_path()?;
-    let ident = &input.ident;
-    let key_ident = &key.ident;
+    let keys = shapes.iter().map(expand_key).collect::<Result<Vec<_>>>()?;
+    let paths = shapes.iter().map(|shape| &shape.path);
+    // If each variant has a name, no message gets this one.
+    let name = attributes.name.map_or_else(|| ident.to_string(), |name| name.value());
+    let root = traits_crate::find_path();
     let (generics, type_generics, conditions) = input.generics.split_for_impl();
-    let key_text =
-        quote_spanned!(key.ty.span()=> ::std::string::ToString::to_string(&self.#key_ident));
     let of_entity = attributes.entity.map(|entity| {
         quote!(impl #generics #root::EventOf<#entity> for #ident #type_generics #conditions {})
     });
@@ -58,18 +59,65 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
             const TYPE: &'static str = #name;
             const VERSION: u32 = #version;
             const TOPIC: &'static str = #topic;
+            const SENT_TYPES: &'static [&'static str] = &[#(#names),*];
 
             fn key(&self) -> ::std::string::String {
-                #key_text
+                match self { #(#keys)* }
+            }
+
+            fn sent_type(&self) -> &'static str {
+                match self { #(#paths { .. } => #names,)* }
             }
         }
         #of_entity
     })
 }
 
-fn parse_attributes(input: &DeriveInput) -> Result<Attributes> {
+/// A variant without a name of its own gets the enum's.
+fn list_shapes<'a>(input: &'a DeriveInput, name: Option<&LitStr>) -> Result<Vec<Shape<'a>>> {
+    let name = name.cloned();
+    match &input.data {
+        Data::Struct(data) => {
+            Ok(vec![Shape { ident: &input.ident, path: quote!(Self), fields: &data.fields, name }])
+        }
+        Data::Enum(data) if !data.variants.is_empty() => {
+            let to_shape = |variant: &'a syn::Variant| {
+                let ident = &variant.ident;
+                let Attributes { topic: None, name: own, version: None, entity: None } =
+                    parse_attributes(&variant.attrs)?
+                else {
+                    let text = "a variant can have only a `name`; put the rest on the enum";
+                    return Err(Error::new_spanned(ident, text));
+                };
+                let name = own.or_else(|| name.clone());
+                Ok(Shape { ident, path: quote!(Self::#ident), fields: &variant.fields, name })
+            };
+            data.variants.iter().map(to_shape).collect()
+        }
+        _ => {
+            Err(Error::new_spanned(&input.ident, "an event is a struct, or an enum with variants"))
+        }
+    }
+}
+
+/// Returns the arm of a `match` that gives the key's text.
+fn expand_key(Shape { ident, path, fields, .. }: &Shape<'_>) -> Result<TokenStream> {
+    let key = find_field_with_option(*fields, "event", "key", &["key"])?;
+    let mut members = fields.iter().zip(fields.members());
+    let Some((key, member)) = key.and_then(|key| members.find(|(at, _)| std::ptr::eq(*at, key)))
+    else {
+        let text = "event has no key; put `#[event(key)]` on the key field (events with the same \
+                    key keep their order)";
+        return Err(Error::new_spanned(ident, text));
+    };
+    Ok(quote_spanned! {key.ty.span()=>
+        #path { #member: event_key, .. } => ::std::string::ToString::to_string(event_key),
+    })
+}
+
+fn parse_attributes(attributes: &[Attribute]) -> Result<Attributes> {
     let mut found = Attributes::default();
-    for attr in input.attrs.iter().filter(|attr| attr.path().is_ident("event")) {
+    for attr in attributes.iter().filter(|attr| attr.path().is_ident("event")) {
         attr.parse_nested_meta(|meta| {
             if meta.path.is_ident("topic") {
                 set_once(&mut found.topic, meta.value()?.parse()?, &meta)

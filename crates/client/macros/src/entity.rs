@@ -7,9 +7,8 @@ use quote::{quote, quote_spanned};
 use syn::spanned::Spanned;
 use syn::{DeriveInput, Error, LitStr, Result};
 
-use crate::input::{
-    check_name, find_crate_path, find_field_with_option, get_named_fields, set_once,
-};
+use crate::input::{check_name, find_field_with_option, get_named_fields, set_once};
+use crate::traits_crate;
 
 const FIELD_OPTIONS: [&str; 3] = ["id", "partition_key", "pending"];
 
@@ -39,7 +38,7 @@ pub(crate) fn expand(input: &DeriveInput) -> Result<TokenStream> {
         })?;
     let partition_key = find_field_with_option(fields, "entity", "partition_key", &FIELD_OPTIONS)?;
 
-    let root = find_crate_path()?;
+    let root = traits_crate::find_path();
     let ident = &input.ident;
     let (generics, type_generics, conditions) = input.generics.split_for_impl();
     let text = |field: &syn::Field| {

@@ -2,38 +2,11 @@
 //!
 //! Invariant: every error points at the code and says what to write there.
 
-use proc_macro2::TokenStream;
-use quote::quote;
 use syn::punctuated::Punctuated;
 use syn::{Data, DeriveInput, Error, Field, Fields, LitStr, Result, Token};
 
 /// The longest name or topic, in bytes. The same limit applies at run time.
 const MAX_NAME_BYTES: usize = 255;
-
-/// Returns the path by which the user's crate reaches the traits. Only `postrider-app` turns the
-/// feature off, which spares its users a parser of TOML.
-#[cfg(not(feature = "read-manifest"))]
-pub(crate) fn find_crate_path() -> Result<TokenStream> {
-    Ok(quote!(::postrider_app))
-}
-
-/// Returns the path by which the user's crate reaches the traits.
-#[cfg(feature = "read-manifest")]
-pub(crate) fn find_crate_path() -> Result<TokenStream> {
-    use proc_macro_crate::{FoundCrate, crate_name};
-    use proc_macro2::{Ident, Span};
-
-    for name in ["postrider", "postrider-unit-of-work", "postrider-app"] {
-        let found = match crate_name(name) {
-            Ok(FoundCrate::Itself) => name.replace('-', "_"),
-            Ok(FoundCrate::Name(renamed)) => renamed,
-            Err(_) => continue,
-        };
-        let found = Ident::new(&found, Span::call_site());
-        return Ok(quote!(::#found));
-    }
-    Err(Error::new(Span::call_site(), "add `postrider` to the dependencies in Cargo.toml"))
-}
 
 /// Returns the fields of a struct with named fields, and refuses any other input.
 pub(crate) fn get_named_fields<'a>(
@@ -52,7 +25,7 @@ pub(crate) fn get_named_fields<'a>(
 /// Returns the field that has `#[attribute(option)]`, if any. Refuses a second such field, and
 /// options that are not in `options`.
 pub(crate) fn find_field_with_option<'a>(
-    fields: &'a Punctuated<Field, Token![,]>,
+    fields: impl IntoIterator<Item = &'a Field>,
     attribute: &str,
     option: &str,
     options: &[&str],

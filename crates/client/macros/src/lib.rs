@@ -6,15 +6,20 @@
 mod domain_event;
 mod entity;
 mod input;
+mod traits_crate;
 
 use proc_macro::TokenStream;
 use syn::{DeriveInput, parse_macro_input};
 
-/// Makes a struct a domain event.
+/// Makes a struct or an enum a domain event. It must be `serde::Serialize` too.
 ///
-/// On the struct: `#[event(topic = "orders", name = "OrderPlaced", version = 1)]`, and
+/// On the type: `#[event(topic = "orders", name = "OrderPlaced", version = 1)]`, and
 /// `entity = Order` if it is raised on an entity. On exactly one field: `#[event(key)]`; the key is
-/// the field's text. The struct must be `serde::Serialize` too.
+/// the field's text.
+///
+/// In an enum, each variant marks its own key. A variant with `#[event(name = "…")]` is sent under
+/// that name instead of the enum's. The payload is the enum's JSON, so serde's attributes, such as
+/// `#[serde(tag = "type")]`, choose its form.
 #[proc_macro_derive(DomainEvent, attributes(event))]
 pub fn derive_domain_event(input: TokenStream) -> TokenStream {
     let input = parse_macro_input!(input as DeriveInput);

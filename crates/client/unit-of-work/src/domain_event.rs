@@ -33,11 +33,21 @@ pub trait DomainEvent: ToJson {
     const VERSION: u32;
     /// The topic that the event is sent to.
     const TOPIC: &'static str;
+    /// The types under which events are sent. Only an enum has several.
+    #[doc(hidden)]
+    const SENT_TYPES: &'static [&'static str] = &[Self::TYPE];
 
     /// Returns the key, such as the order's id. Events with the same key keep their order.
     fn key(&self) -> String;
 
+    /// Returns the type under which this event is sent.
+    #[doc(hidden)]
+    fn sent_type(&self) -> &'static str {
+        Self::TYPE
+    }
+
     /// Converts the domain event into an event for `append`, with its fields as the JSON payload.
+    /// Add more with [`with_id`](NewEvent::with_id) and [`with_header`](NewEvent::with_header).
     ///
     /// # Errors
     /// [`ErrorKind::Permanent`](postrider_core::ErrorKind::Permanent) if it cannot be serialised,
@@ -51,7 +61,7 @@ pub trait DomainEvent: ToJson {
 
     /// Returns whether a received event has this type's topic and name, in any version.
     fn matches(event: &Received) -> bool {
-        event.topic == Self::TOPIC && event.event_type == Self::TYPE
+        event.topic == Self::TOPIC && Self::SENT_TYPES.contains(&event.event_type.as_str())
     }
 
     /// Reads the JSON payload of an event that [matches](Self::matches).
@@ -68,9 +78,15 @@ pub trait DomainEvent: ToJson {
         if !Self::matches(event) {
             return Err(refuse("is no").with_remedy("call matches first"));
         }
-        serde_json::from_slice(&event.payload).map_err(|error| {
+        let read: Self = serde_json::from_slice(&event.payload).map_err(|error| {
             refuse("has a payload that does not fit").with_source(hide_values(error))
-        })
+        })?;
+        // Without a tag in the payload, serde takes the first variant that fits.
+        if read.sent_type() != event.event_type {
+            let remedy = "tag the variants, as with #[serde(tag = \"type\")]";
+            return Err(refuse("has the payload of another variant of").with_remedy(remedy));
+        }
+        Ok(read)
     }
 }
 
@@ -103,7 +119,7 @@ pub(crate) trait AnyEvent: Any + Send + Sync {
 
 impl<E: DomainEvent + Send + Sync + 'static> AnyEvent for E {
     fn event_type(&self) -> &'static str {
-        E::TYPE
+        self.sent_type()
     }
 
     fn key(&self) -> String {
@@ -130,7 +146,7 @@ fn to_builder<E: DomainEvent>(event: &E, payload: Vec<u8>) -> Result<NewEventBui
     let mut headers = Headers::new();
     headers.insert(EVENT_VERSION, &E::VERSION.to_string())?;
     let key = Key::new(DomainEvent::key(event))?;
-    Ok(NewEvent::builder(key, Topic::new(E::TOPIC)?, EventType::new(E::TYPE)?)
+    Ok(NewEvent::builder(key, Topic::new(E::TOPIC)?, EventType::new(event.sent_type())?)
         .headers(headers)
         .payload(ContentType::new("application/json")?, payload))
 }

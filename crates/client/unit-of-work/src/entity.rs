@@ -112,7 +112,7 @@ impl<T> PendingEvents<T> {
     /// Removes the pending events of type `E`.
     pub fn remove<E: EventOf<T>>(&mut self) {
         self.created.take_if(|created| created.event_type == E::TYPE);
-        self.raised.retain(|raised| raised.event.event_type() != E::TYPE);
+        self.raised.retain(|raised| !E::SENT_TYPES.contains(&raised.event.event_type()));
     }
 
     /// Removes all pending events, including the creation event of a new entity.
@@ -167,7 +167,8 @@ impl<T: Entity> PendingEvents<T> {
             return;
         }
         let raised = RaisedEvent::new(event);
-        let same = self.raised.iter_mut().find(|have| have.event.event_type() == E::TYPE);
+        let event_type = raised.event.event_type();
+        let same = self.raised.iter_mut().find(|have| have.event.event_type() == event_type);
         match same {
             Some(slot) if T::COALESCE => *slot = raised,
             Some(_) | None => self.raised.push(raised),

@@ -172,6 +172,20 @@ impl NewEvent {
         self.not_before
     }
 
+    /// Sets the id, so that an append of the same event is noticed as a duplicate.
+    #[must_use]
+    pub fn with_id(self, id: EventId) -> Self {
+        Self { id: Some(id), ..self }
+    }
+
+    /// Sets a header, and keeps the others.
+    ///
+    /// # Errors
+    /// Fails like [`Headers::insert`].
+    pub fn with_header(mut self, name: &str, value: &str) -> Result<Self> {
+        self.headers.insert(name, value).map(|()| self)
+    }
+
     /// Delays the event until `time`, as [`NewEventBuilder::not_before`] does.
     ///
     /// # Errors

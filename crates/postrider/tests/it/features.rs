@@ -14,3 +14,15 @@ fn the_table_of_features_is_complete() {
         assert!(include_str!("../../src/lib.rs").contains(&row), "missing: {row}");
     }
 }
+
+#[test]
+fn each_feature_of_the_applications_crate_is_forwarded() {
+    let (_, manifest) =
+        include_str!("../../../client/app/Cargo.toml").split_once("[features]\n").unwrap();
+    for (name, _) in
+        manifest.split("\n\n").next().unwrap().lines().flat_map(|at| at.split_once(" = "))
+    {
+        let forward = format!("\"postrider-app/{name}\"");
+        assert!(include_str!("../../Cargo.toml").contains(&forward), "missing: {forward}");
+    }
+}

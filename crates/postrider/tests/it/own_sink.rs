@@ -8,7 +8,8 @@ use async_trait::async_trait;
 use postrider::adapter::{Capabilities, Chain, Outcome, Publish, Sink};
 use postrider::relay::embedded;
 use postrider::sqlite::{SqliteConfig, SqliteStore};
-use postrider::{DomainEvent, Error, Event, Result};
+use postrider::{Error, Event, Result};
+use postrider_app::{DomainEvent, Outbox};
 
 #[derive(Debug, Default)]
 struct ListSink {
@@ -80,8 +81,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let folder = tempfile::tempdir()?;
     let store = SqliteStore::open(SqliteConfig::new(folder.path().join("shop.db"))).await?;
     let events = vec![OrderPlaced { order: 42 }.to_event()?];
-    let outbox = store.outbox();
-    store.transaction(move |tx| outbox.append(tx, &events)).await?;
+    store.transaction(move |tx| Outbox::new().append_blocking(tx, &events)).await?;
 
     let sink = ListSink::default();
     let broker = Arc::clone(&sink.broker);

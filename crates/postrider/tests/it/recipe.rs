@@ -33,7 +33,7 @@ fn the_pages_manifest_has_the_examples_versions_and_features() {
             let (_, features) = value.trim_end_matches(" }").split_once("features = ").unwrap();
             let example = format!("name = \"shop_service\"\nrequired-features = {features}\n");
             assert!(manifest.contains(&example), "{line}");
-        } else {
+        } else if name != "postrider-app" {
             let version = value.split('"').nth(1).unwrap();
             assert!(
                 workspace.contains(&format!("\n{name} = {{ version = \"{version}\"")),
@@ -41,7 +41,7 @@ fn the_pages_manifest_has_the_examples_versions_and_features() {
             );
         }
     }
-    assert_eq!(names, ["axum", "postrider", "serde", "tokio"]);
+    assert_eq!(names, ["axum", "postrider", "postrider-app", "serde", "tokio"]);
 }
 
 #[test]

@@ -1,5 +1,8 @@
 //! Outbox, feed and everything a relay keeps, in MySQL and MariaDB. It never reads the binlog.
 //!
+//! An application appends and receives with the `Outbox` and the `Inbox` of `postrider-app`. This
+//! crate is for embedding the relay.
+//!
 //! Invariant: an event gets its position after its commit, when a reader moves it from the outbox
 //! to the feed. Only one such move runs at a time (`mover.rs`).
 

@@ -1,5 +1,8 @@
 //! Outbox, feed and everything a relay keeps, in PostgreSQL 14 and newer.
 //!
+//! An application appends and receives with the `Outbox` and the `Inbox` of `postrider-app`. This
+//! crate is for embedding the relay.
+//!
 //! Invariant: the feed skips nothing that was committed, whatever order transactions commit in and
 //! however long they stay open. See docs/design/postgres-feed.md.
 

@@ -30,6 +30,9 @@ use crate::names::Names;
 /// tx.commit().await?;
 /// # Ok(()) }
 /// ```
+///
+/// New code uses `postrider_app::Outbox` instead.
+#[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct Outbox {
     pub(crate) names: Names,
@@ -146,6 +149,7 @@ impl<'a> Driver<'a> {
 
 impl PostgresStore {
     /// Returns a handle to this store's outbox, for appending on other connections.
+    #[doc(hidden)]
     pub fn outbox(&self) -> Outbox {
         Outbox { names: self.inner.names.clone(), keeps_prepared: false }
     }

@@ -1,6 +1,9 @@
 //! Outbox, feed and everything a relay keeps, in a SQLite file that any number of threads and
 //! processes of one machine may share.
 //!
+//! An application appends and receives with the `Outbox` and the `Inbox` of `postrider-app`. This
+//! crate is for embedding the relay.
+//!
 //! Invariant: SQLite has one writer at a time, so the order of writing under its lock is the order
 //! of the feed; nothing is ordered by a clock.
 

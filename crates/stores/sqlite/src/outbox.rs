@@ -12,6 +12,9 @@ use crate::transaction::{OutboxTime, OutboxTransaction};
 /// default where the application opens no store.
 ///
 /// Calls return their result directly with `rusqlite`. With `sqlx`, await them.
+///
+/// New code uses `postrider_app::Outbox` instead.
+#[doc(hidden)]
 #[derive(Debug, Clone, Default)]
 pub struct Outbox {
     clock: Option<StoreClock>,
@@ -19,6 +22,7 @@ pub struct Outbox {
 
 impl SqliteStore {
     /// Returns this store's outbox. Its events get their times from the store's clock.
+    #[doc(hidden)]
     pub fn outbox(&self) -> Outbox {
         Outbox { clock: Some(self.inner.clock.clone()) }
     }

@@ -13,6 +13,7 @@ use crate::inbox::insert_id;
     message = "`{Self}` is not a reference to an open SQLite transaction",
     note = "begin a transaction and pass `&mut tx`; `sqlx` needs the feature `sqlite-sqlx`"
 )]
+#[doc(hidden)]
 pub trait OutboxTransaction<'a> {
     /// What a call returns: `Result<T>` with `rusqlite`, a future of it with `sqlx`.
     type Output<T: 'a>;

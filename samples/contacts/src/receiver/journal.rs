@@ -2,8 +2,10 @@
 //!
 //! Invariant: numbers only grow, and an event that was delivered twice has one number.
 
+use std::time::Duration;
+
 use async_trait::async_trait;
-use postrider::{EventId, Result};
+use postrider_app::{EventId, Result};
 use serde::Serialize;
 use serde_json::value::RawValue;
 use utoipa::ToSchema;
@@ -11,6 +13,9 @@ use uuid::Uuid;
 
 /// How many of the last events are kept for pages that are opened later.
 pub(crate) const KEPT_EVENTS: i64 = 200;
+/// The name under which this receiver's inbox remembers events, and for how long it does.
+pub(super) const CONSUMER: &str = "contacts-page";
+pub(super) const KEEP_IDS: Duration = Duration::from_secs(14 * 24 * 3_600);
 
 /// An event as it was delivered, its signature verified.
 #[derive(Debug)]

@@ -6,12 +6,12 @@
 use async_trait::async_trait;
 use postrider::postgres::tokio_postgres::types::FromSql;
 use postrider::postgres::tokio_postgres::{self, Row, Transaction};
-use postrider::postgres::{PostgresInbox, PostgresStore, postgres_error};
-use postrider::{ConsumerName, Error, Handled, InboxOptions, Result};
+use postrider::postgres::{PostgresStore, postgres_error};
+use postrider_app::{Error, Outbox, Result};
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
-use super::journal::{Arrival, Journal, KEPT_EVENTS, Receipt, ReceivedEvent};
+use super::journal::{Arrival, CONSUMER, Journal, KEEP_IDS, KEPT_EVENTS, Receipt, ReceivedEvent};
 
 /// Of several processes that open one database at the same time, one makes the tables, and the
 /// first one's name stays.
@@ -45,16 +45,9 @@ const ADD: &str = "WITH next AS (
 const AFTER: &str = "SELECT number, id, type, key, payload FROM contacts_journal
     WHERE number > $1 ORDER BY number LIMIT $2";
 
-/// The name under which this receiver's inbox remembers events.
-const CONSUMER: &str = "contacts-page";
-/// Remembered events that are forgotten at a time once they are old enough.
-const PRUNE_BATCH: u32 = 1_000;
-
 /// The journal and its inbox.
 pub(crate) struct PostgresJournal {
     store: PostgresStore,
-    inbox: PostgresInbox,
-    consumer: ConsumerName,
     identity: Uuid,
     opened_at: u64,
 }
@@ -63,10 +56,7 @@ impl PostgresJournal {
     /// Opens the journal in the store's own database.
     pub(crate) async fn open(store: PostgresStore) -> Result<Self> {
         let (identity, opened_at) = store.transaction(|tx| Box::pin(prepare(tx))).await?;
-        let inbox = PostgresInbox::new(store.clone(), InboxOptions::default())?;
-        let consumer = ConsumerName::new(CONSUMER)?;
-        inbox.prune(&consumer, None, PRUNE_BATCH).await?;
-        Ok(Self { store, inbox, consumer, identity, opened_at })
+        Ok(Self { store, identity, opened_at })
     }
 }
 
@@ -81,18 +71,7 @@ impl Journal for PostgresJournal {
     }
 
     async fn receive(&self, arrival: Arrival) -> Result<Receipt> {
-        let id = arrival.id;
-        let add = self.inbox.handle(&self.consumer, id, |tx| Box::pin(add(tx, arrival)));
-        match add.await? {
-            Handled::Now(number) => {
-                // Once in a thousand events, so that the inbox is bounded by its window.
-                if number % i64::from(PRUNE_BATCH) == 0 {
-                    self.inbox.prune(&self.consumer, None, 2 * PRUNE_BATCH).await?;
-                }
-                Ok(Receipt::First)
-            }
-            Handled::Before => Ok(Receipt::Repeated),
-        }
+        self.store.transaction(|tx| Box::pin(add(tx, arrival))).await
     }
 
     async fn list_after(&self, number: u64, limit: u32) -> Result<Vec<ReceivedEvent>> {
@@ -111,13 +90,16 @@ async fn prepare(tx: &Transaction<'_>) -> Result<(Uuid, u64)> {
     Ok((read_cell(&row, 0)?, u64::try_from(read_cell::<i64>(&row, 1)?).unwrap_or_default()))
 }
 
-async fn add(tx: &Transaction<'_>, arrival: Arrival) -> Result<i64> {
+async fn add(tx: &Transaction<'_>, arrival: Arrival) -> Result<Receipt> {
     let Arrival { id, event_type, key, payload } = arrival;
-    let row = tx
-        .query_one(ADD, &[id.as_uuid(), &event_type, &key, &payload.get(), &KEPT_EVENTS])
+    if !Outbox::new().first_time(tx, CONSUMER, id).await? {
+        return Ok(Receipt::Repeated);
+    }
+    tx.execute(ADD, &[id.as_uuid(), &event_type, &key, &payload.get(), &KEPT_EVENTS])
         .await
         .map_err(map_error("add to the journal"))?;
-    read_cell(&row, 0)
+    Outbox::new().prune_inbox(tx, CONSUMER, KEEP_IDS).await?;
+    Ok(Receipt::First)
 }
 
 async fn read(tx: &Transaction<'_>, number: i64, limit: i64) -> Result<Vec<ReceivedEvent>> {

@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use async_trait::async_trait;
 use postrider::sqlite::rusqlite::{Connection, OpenFlags, Row, Transaction, params};
-use postrider::sqlite::{SqliteInbox, SqliteStore, sqlite_error};
-use postrider::{ConsumerName, Error, Handled, InboxOptions, Result};
+use postrider::sqlite::{SqliteStore, sqlite_error};
+use postrider_app::{Error, Outbox, Result};
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
-use super::journal::{Arrival, Journal, KEPT_EVENTS, Receipt, ReceivedEvent};
+use super::journal::{Arrival, CONSUMER, Journal, KEEP_IDS, KEPT_EVENTS, Receipt, ReceivedEvent};
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS contacts_journal (
@@ -38,15 +38,9 @@ const REMOVE_OLD: &str = "DELETE FROM contacts_journal
 const AFTER: &str = "SELECT number, id, type, key, payload FROM contacts_journal
     WHERE number > ?1 ORDER BY number LIMIT ?2";
 
-/// The name under which this receiver's inbox remembers events.
-const CONSUMER: &str = "contacts-page";
-/// Remembered events that are forgotten at a time once they are old enough.
-const PRUNE_BATCH: u32 = 1_000;
-
 /// The journal, its inbox, and a connection that reads.
 pub(crate) struct SqliteJournal {
-    inbox: SqliteInbox,
-    consumer: ConsumerName,
+    store: SqliteStore,
     reader: Arc<Mutex<Connection>>,
     identity: Uuid,
     opened_at: u64,
@@ -61,10 +55,7 @@ impl SqliteJournal {
             Connection::open_with_flags(path, flags).map_err(map_error("open the journal"))
         });
         let reader = opened.await.map_err(shutdown_error)??;
-        let inbox = SqliteInbox::new(store, InboxOptions::default())?;
-        let consumer = ConsumerName::new(CONSUMER)?;
-        inbox.prune(&consumer, None, PRUNE_BATCH).await?;
-        Ok(Self { inbox, consumer, reader: Arc::new(Mutex::new(reader)), identity, opened_at })
+        Ok(Self { store, reader: Arc::new(Mutex::new(reader)), identity, opened_at })
     }
 }
 
@@ -79,18 +70,7 @@ impl Journal for SqliteJournal {
     }
 
     async fn receive(&self, arrival: Arrival) -> Result<Receipt> {
-        let id = arrival.id;
-        let handled = self.inbox.handle(&self.consumer, id, move |tx| add(tx, &arrival)).await?;
-        match handled {
-            Handled::Now(number) => {
-                // Once in a thousand events, so that the inbox is bounded by its window.
-                if number % i64::from(PRUNE_BATCH) == 0 {
-                    self.inbox.prune(&self.consumer, None, 2 * PRUNE_BATCH).await?;
-                }
-                Ok(Receipt::First)
-            }
-            Handled::Before => Ok(Receipt::Repeated),
-        }
+        self.store.transaction(move |tx| add(tx, &arrival)).await
     }
 
     async fn list_after(&self, number: u64, limit: u32) -> Result<Vec<ReceivedEvent>> {
@@ -119,13 +99,16 @@ fn prepare(tx: &Transaction<'_>) -> Result<(Uuid, u64)> {
     Ok((identity, u64::try_from(last).unwrap_or_default()))
 }
 
-fn add(tx: &Transaction<'_>, arrival: &Arrival) -> Result<i64> {
+fn add(tx: &Transaction<'_>, arrival: &Arrival) -> Result<Receipt> {
     let Arrival { id, event_type, key, payload } = arrival;
+    if !Outbox::new().first_time_blocking(tx, CONSUMER, *id)? {
+        return Ok(Receipt::Repeated);
+    }
     tx.execute(ADD, params![id.to_string(), event_type, key, payload.get()])
         .map_err(map_error("add to the journal"))?;
-    let number = tx.last_insert_rowid();
     tx.execute(REMOVE_OLD, [KEPT_EVENTS]).map_err(map_error("remove old events"))?;
-    Ok(number)
+    Outbox::new().prune_inbox_blocking(tx, CONSUMER, KEEP_IDS)?;
+    Ok(Receipt::First)
 }
 
 fn read(reader: &Connection, number: u64, limit: u32) -> Result<Vec<ReceivedEvent>> {

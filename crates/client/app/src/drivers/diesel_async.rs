@@ -36,9 +36,14 @@ where
 
     async fn control(&mut self, control: Control) -> Result<(), BoxError> {
         let levels = count_levels(C::TransactionManager::transaction_manager_status_mut(self))?;
+        // Diesel calls each open transaction broken, except one for a test, which is never
+        // committed. Inside that, the inbox's transaction is a savepoint.
+        let is_test = levels > 0 && !C::TransactionManager::is_broken_transaction_manager(self);
+        let levels = levels - u32::from(is_test);
         match (control, levels) {
             (Control::Begin, 0) => C::TransactionManager::begin_transaction(self).await?,
             (Control::Commit, 1) => C::TransactionManager::commit_transaction(self).await?,
+            (_, 0) if is_test => {}
             // The handler has ended Diesel's transaction, and the inbox may have begun another.
             (_, 0) => C::batch_execute(self, control.as_sql()).await?,
             (Control::Begin | Control::Commit, _) => return Err(nesting_error().into()),

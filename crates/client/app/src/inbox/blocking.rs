@@ -6,12 +6,11 @@ use std::ops::DerefMut;
 use async_trait::async_trait;
 use send_wrapper::SendWrapper;
 
-use super::delivery::Delivery;
-use super::worker::{HAS_BEGUN, Outcome, Running, Worker};
+use super::worker::{Done, HAS_BEGUN, Running, Worker};
 use crate::blocking::{Blocking, block_on};
 use crate::session::Session;
 use crate::statements::Names;
-use crate::{BoxError, Control, Inbox, Pool, Received, Result, Transaction};
+use crate::{BoxError, Control, Inbox, Outcome, Pool, Received, Result, Transaction};
 
 impl<P> Inbox<P> {
     /// The same as [`handle_once`](Self::handle_once), for a blocking driver.
@@ -25,8 +24,21 @@ impl<P> Inbox<P> {
         for<'c> &'c mut P::Connection: Transaction<D>,
         E: Into<BoxError>,
     {
-        let worker = BlockingWorker::start(&self.pool, handler);
-        block_on(Delivery::new(worker, &self.options)?.deliver(event))
+        Ok(self.handle_with_outcome_blocking::<D, E>(event, handler)? == Outcome::Handled)
+    }
+
+    /// The same as [`handle_with_outcome`](Self::handle_with_outcome), for a blocking driver.
+    pub fn handle_with_outcome_blocking<D, E>(
+        &self,
+        event: &Received,
+        handler: impl FnMut(&mut P::Connection, &Received) -> Result<(), E>,
+    ) -> Result<Outcome>
+    where
+        P: Pool,
+        for<'c> &'c mut P::Connection: Transaction<D>,
+        E: Into<BoxError>,
+    {
+        block_on(self.options.deliver(BlockingWorker::start(&self.pool, handler), event))
     }
 
     /// The same as [`read_feed`](Self::read_feed), for a blocking driver. It runs until an error.
@@ -42,18 +54,19 @@ impl<P> Inbox<P> {
         E: Into<BoxError>,
     {
         let worker = BlockingWorker::start(&self.pool, handler);
-        block_on(Delivery::new(worker, &self.options)?.read(crate::feed::Reader::new(feed)?))
+        let mut delivery = super::Delivery::new(worker, &self.options)?;
+        block_on(delivery.read(crate::feed::Reader::new(feed)?))
     }
 }
 
 type Connection<'p, C> = Box<dyn DerefMut<Target = C> + 'p>;
-type BlockingHandler<'p, C> = Box<dyn FnMut(&mut C, &Received) -> Outcome + 'p>;
+type BlockingHandler<'p, C> = Box<dyn FnMut(&mut C, &Received) -> Done + 'p>;
 
 struct BlockingWorker<'p, P: Pool, D> {
     pool: &'p P,
     connection: Option<Connection<'p, P::Connection>>,
     handler: BlockingHandler<'p, P::Connection>,
-    control: fn(&mut P::Connection, Control) -> Outcome,
+    control: fn(&mut P::Connection, Control) -> Done,
     driver: PhantomData<D>,
 }
 
@@ -93,14 +106,14 @@ impl<'p, P: Pool, D: 'p> Worker for SendWrapper<BlockingWorker<'p, P, D>>
 where
     for<'c> &'c mut P::Connection: Transaction<D>,
 {
-    async fn begin(&mut self) -> Outcome {
+    async fn begin(&mut self) -> Done {
         let mut connection = self.pool.check_out()?;
         (self.control)(&mut *connection, Control::Begin)?;
         self.connection = Some(Box::new(connection));
         Ok(())
     }
 
-    async fn commit(&mut self) -> Outcome {
+    async fn commit(&mut self) -> Done {
         // After a failed commit, SQLite's transaction is still open, and must be rolled back.
         (self.control)(&mut ***self.connection.as_mut().expect(HAS_BEGUN), Control::Commit)?;
         self.connection = None;

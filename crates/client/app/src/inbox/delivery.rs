@@ -18,11 +18,11 @@ use uuid::Uuid;
 
 use super::cursor::CursorStep;
 use super::turn::{IS_IN_HANDLER, Turn};
-use super::worker::{Outcome, Worker};
-use super::{Decision, Failure, Options};
-use crate::error::{classify, refuse};
+use super::worker::{Done, Worker};
+use super::{Decision, Failure, Options, Outcome};
+use crate::error::{classify, find_kind, refuse};
 use crate::session::{Session, check_consumer};
-use crate::{BoxError, Error, ErrorKind, Received, Result};
+use crate::{BoxError, Error, Received, Result};
 
 /// Each try discards one dead connection, and a usual pool has fewer than this.
 const MAX_TRIES: u32 = 20;
@@ -57,12 +57,11 @@ impl<'a> Delivery<'a> {
         Ok(Self { worker, turn: None, panic: None, options, step: None, outlasts_outages: false })
     }
 
-    /// Returns whether the handler has run, and its work is committed.
-    pub(super) async fn deliver(&mut self, event: &Received) -> Result<bool> {
+    pub(super) async fn deliver(&mut self, event: &Received) -> Result<Outcome> {
         let cursor = self.step.as_ref().map(|step| format!(", cursor {}", step.after));
         let place = format!("topic {}{}", event.topic, cursor.unwrap_or_default());
         let name_event = |cause: BoxError, note: &str| {
-            let kind = cause.downcast_ref().map_or(ErrorKind::Transient, Error::kind);
+            let kind = find_kind(&cause);
             let Received { id, key, .. } = event;
             Error::new(kind, format!("event {id} (key {key}, {place}) failed{note}"))
                 .with_source(cause)
@@ -72,11 +71,11 @@ impl<'a> Delivery<'a> {
             number = number.saturating_add(1);
             let mut attempt = Attempt::new(&self.options.consumer, event.id);
             if !self.claim(&mut attempt).await.map_err(|cause| name_event(cause.into(), ""))? {
-                return Ok(false);
+                return Ok(Outcome::Repeated);
             }
             let Err(cause) = self.handle(&attempt, event).await else {
                 self.prune_sometimes().await;
-                return Ok(true);
+                return Ok(Outcome::Handled);
             };
             let error = name_event(cause, self.clean_up(&attempt).await);
             let panic = self.panic.take();
@@ -92,7 +91,7 @@ impl<'a> Delivery<'a> {
                 Decision::Retry => Delay::new(Duration::from_millis(50 << number.min(9))).await,
                 Decision::Skip => {
                     warn!(event = "inbox_event_skipped", error = error.chain(), "skipped an event");
-                    return self.pass().await.map(|()| false);
+                    return self.pass().await.map(|()| Outcome::Skipped);
                 }
             }
         }
@@ -145,7 +144,7 @@ impl<'a> Delivery<'a> {
     }
 
     /// Turns a panic into an error. That has no message of the panic, which may quote the payload.
-    async fn run_handler(&mut self, event: &Received) -> Outcome {
+    async fn run_handler(&mut self, event: &Received) -> Done {
         let Self { worker, panic, .. } = self;
         let mut running = pin!(async move { worker.handle(event).await });
         poll_fn(|context| {

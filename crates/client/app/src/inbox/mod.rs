@@ -21,7 +21,7 @@ use std::time::Duration;
 use postrider_core::InboxOptions;
 
 use self::delivery::Delivery;
-use self::worker::AsyncWorker;
+use self::worker::{AsyncWorker, Worker};
 use crate::statements::Names;
 use crate::{AsyncPool, BoxError, Error, Received, Result};
 
@@ -30,15 +30,16 @@ use crate::{AsyncPool, BoxError, Error, Received, Result};
 /// ```
 /// use postrider_app::{Inbox, Received};
 ///
-/// async fn ship(tx: &mut sqlx::PgConnection, event: &Received) -> sqlx::Result<()> {
-///     let insert = sqlx::query("INSERT INTO shipments VALUES ($1)").bind(&event.key);
-///     insert.execute(tx).await.map(drop)
+/// async fn ship(tx: &mut sqlx::PgConnection, event: &Received, by: &str) -> sqlx::Result<()> {
+///     let insert = sqlx::query("INSERT INTO shipments VALUES ($1, $2)");
+///     insert.bind(&event.key).bind(by).execute(tx).await.map(drop)
 /// }
 ///
 /// # #[cfg(feature = "sqlx")]
 /// # fn receive(pool: sqlx::PgPool, event: Received) -> impl Future + Send { async move {
 /// let inbox = Inbox::new(pool, "shipping");
-/// inbox.handle_once(&event, ship).await
+/// let carrier = String::from("post");
+/// inbox.handle_once(&event, async |tx, event| ship(tx, event, &carrier).await).await
 /// # }}
 /// ```
 #[derive(Clone)]
@@ -91,6 +92,18 @@ pub enum Decision {
     Retry,
     /// Goes on, and leaves the event unhandled.
     Skip,
+}
+
+/// What a call has done with an event. In each case, acknowledge the broker's message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Outcome {
+    /// The handler has run, and its work is committed.
+    Handled,
+    /// The event was handled before.
+    Repeated,
+    /// The handler has failed, and the hook chose [`Decision::Skip`]. The event is unhandled.
+    Skipped,
 }
 
 /// An async function or closure whose future is `Send`. Each attempt calls a clone of it.
@@ -162,9 +175,16 @@ impl<P> Inbox<P> {
     /// Runs `handler` in a new transaction, and commits. Returns false for a repeated or skipped
     /// event. Acknowledge the broker's message only after this call has returned `Ok`.
     ///
+    /// The handler is an `async fn`, or an **async closure**, which can use your state:
+    /// `async |tx, event| ship(tx, event, &state).await`. If the compiler says that
+    /// "implementation of `AsyncFnOnce` is not general enough", put `async` before the first `|`.
+    /// Each attempt calls a clone of the closure, so it cannot capture a `&mut` reference.
+    ///
     /// # Errors
     /// The error names the event, and its `source()` is the error of the handler or the database.
-    /// The next delivery runs the handler again.
+    /// The next delivery runs the handler again. An error of this crate that the handler passes on,
+    /// such as `message.invalid`, keeps its code and kind. Any other error of the handler counts as
+    /// retryable, because only you can know whether it will pass.
     ///
     /// # Panics
     /// A handler's panic goes on after the rollback, unless the hook retries or skips the event.
@@ -178,13 +198,35 @@ impl<P> Inbox<P> {
     ) -> impl Future<Output = Result<bool>> + Send
     where
         P: AsyncPool<D>,
-        H: AsyncFnOnce(&mut P::Transaction, &Received) -> Result<(), E> + 'a,
-        H: for<'t, 'e> Handler<&'t mut P::Transaction, &'e Received, Result<(), E>>,
+        H: AsyncFnOnce(&mut P::Transaction, &Received) -> Result<(), E>, // Write `async |tx, e|`.
+        H: for<'t, 'e> Handler<&'t mut P::Transaction, &'e Received, Result<(), E>> + 'a,
         E: Into<BoxError> + 'a,
     {
-        let worker = AsyncWorker::new(&self.pool, handler);
-        let delivery = Delivery::new(Box::new(worker), &self.options);
-        async move { delivery?.deliver(event).await }
+        let delivering =
+            self.options.deliver(Box::new(AsyncWorker::new(&self.pool, handler)), event);
+        async move { Ok(delivering.await? == Outcome::Handled) }
+    }
+
+    /// The same as [`handle_once`](Self::handle_once), but it tells a repeated event from a skipped
+    /// one.
+    pub fn handle_with_outcome<'a, D: 'a, H, E>(
+        &'a self,
+        event: &'a Received,
+        handler: H,
+    ) -> impl Future<Output = Result<Outcome>> + Send
+    where
+        P: AsyncPool<D>,
+        H: AsyncFnOnce(&mut P::Transaction, &Received) -> Result<(), E>, // Write `async |tx, e|`.
+        H: for<'t, 'e> Handler<&'t mut P::Transaction, &'e Received, Result<(), E>> + 'a,
+        E: Into<BoxError> + 'a,
+    {
+        self.options.deliver(Box::new(AsyncWorker::new(&self.pool, handler)), event)
+    }
+}
+
+impl Options {
+    async fn deliver(&self, worker: Box<dyn Worker + '_>, event: &Received) -> Result<Outcome> {
+        Delivery::new(worker, self)?.deliver(event).await
     }
 }
 

@@ -28,8 +28,8 @@ impl<P> Inbox<P> {
     ) -> impl Future<Output = Result<Infallible>> + Send
     where
         P: AsyncPool<D>,
-        H: AsyncFnOnce(&mut P::Transaction, &Received) -> Result<(), E> + 'a,
-        H: for<'t, 'e> Handler<&'t mut P::Transaction, &'e Received, Result<(), E>>,
+        H: AsyncFnOnce(&mut P::Transaction, &Received) -> Result<(), E>, // Write `async |tx, e|`.
+        H: for<'t, 'e> Handler<&'t mut P::Transaction, &'e Received, Result<(), E>> + 'a,
         E: Into<BoxError> + 'a,
     {
         let worker = AsyncWorker::new(&self.pool, handler);

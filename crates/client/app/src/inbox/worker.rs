@@ -13,13 +13,13 @@ use crate::{AsyncPool, BoxError, Handler, Received, Result};
 
 pub(super) const HAS_BEGUN: &str = "the inbox begins a transaction before it uses one";
 
-pub(super) type Outcome = Result<(), BoxError>;
-pub(super) type Running<'a> = Pin<Box<dyn Future<Output = Outcome> + Send + 'a>>;
+pub(super) type Done = Result<(), BoxError>;
+pub(super) type Running<'a> = Pin<Box<dyn Future<Output = Done> + Send + 'a>>;
 
 #[async_trait]
 pub(super) trait Worker: Send {
-    async fn begin(&mut self) -> Outcome;
-    async fn commit(&mut self) -> Outcome;
+    async fn begin(&mut self) -> Done;
+    async fn commit(&mut self) -> Done;
     /// Does nothing without a transaction. It ignores errors, since a dead connection rolls back.
     async fn roll_back(&mut self);
     fn session<'a>(&'a mut self, names: &'a Names) -> Result<Session<'a>>;
@@ -46,12 +46,12 @@ impl<P: AsyncPool<D>, D, H, E: Into<BoxError>> Worker for AsyncWorker<'_, P, D, 
 where
     H: for<'t, 'e> Handler<&'t mut P::Transaction, &'e Received, Result<(), E>>,
 {
-    async fn begin(&mut self) -> Outcome {
+    async fn begin(&mut self) -> Done {
         self.guard = Some(self.pool.begin_guard().await?);
         Ok(())
     }
 
-    async fn commit(&mut self) -> Outcome {
+    async fn commit(&mut self) -> Done {
         P::commit(self.guard.take().expect(HAS_BEGUN)).await
     }
 

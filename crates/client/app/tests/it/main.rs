@@ -1,6 +1,10 @@
 //! What only Rust's inbox meets, such as a panic or a dropped future. `clients/kit` has the rest.
 #![cfg(test)]
 
+mod events;
+mod manifests;
+mod results;
+
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
