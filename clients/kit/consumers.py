@@ -25,6 +25,7 @@ PROGRAMS = {
     "go": ("go", "main.go", 'os.Getenv("{}")'),
     "java": ("java", "Consumer.java", 'System.getenv("{}")'),
     "python": ("python", "consumer.py", 'os.environ["{}"]'),
+    "rust": ("rs", "consumer.rs", 'read_variable("{}")'),
     "typescript": ("ts", "consumer.ts", "process.env.{}!"),
 }
 # These strings of the pages become variables, so that one build serves every test.

@@ -1,0 +1,23 @@
+# Builds consumer.rs, into which the kit has put the pages' blocks.
+cat > Cargo.toml <<END
+[package]
+name = "consumer"
+edition = "2024"
+[[bin]]
+name = "consumer"
+path = "consumer.rs"
+[dependencies]
+postrider-app = { path = "$SOURCE/../../crates/client/app", features = ["sqlx"] }
+async-nats = { version = "0.51", default-features = false, features = ["jetstream", "server_2_10"] }
+futures-util = "0.3"
+rdkafka = { version = "0.39", features = ["zstd"] }
+sqlx = { version = "0.9", default-features = false, features = ["postgres", "runtime-tokio"] }
+tokio = { version = "1", features = ["macros", "rt-multi-thread", "signal"] }
+[lints.rust]
+warnings = "deny"
+[profile.dev]
+debug = false
+END
+cp "$SOURCE/Cargo.lock" .
+cargo build --offline
+cp "$CARGO_TARGET_DIR/debug/consumer" .
