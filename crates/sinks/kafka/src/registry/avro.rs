@@ -2,7 +2,7 @@
 //! its conversion drops unknown fields, and takes decimals through floats.
 //!
 //! Invariant: nothing of a payload is dropped. Only a float, or a time that is finer than its
-//! field, is rounded.
+//! field, is rounded. An event never becomes a record only because its fields fit that record.
 
 use std::error::Error as StdError;
 
@@ -12,8 +12,8 @@ use serde_json::value::RawValue;
 
 use super::connect::to_avro_name;
 use super::values::{
-    parse_bytes, parse_float, parse_integer, parse_members, parse_text, write_bytes, write_count,
-    write_decimal, write_long,
+    is_exact_double, parse_bytes, parse_float, parse_integer, parse_members, parse_text,
+    write_bytes, write_count, write_decimal, write_long,
 };
 
 /// How deeply schemas may nest within a payload. It keeps a recursive schema within the stack.
@@ -84,6 +84,8 @@ fn collect_names(schema: &Schema, names: &mut Names) {
 struct Place<'a> {
     /// The name of the event's record, which chooses among the records of a union.
     record: &'a str,
+    /// Whether the value is a part of that record. A union then holds data, and not the event.
+    is_in_record: bool,
     depth: u32,
     /// Whether the value is a field's default, in which each character stands for one byte.
     is_default: bool,
@@ -108,6 +110,23 @@ impl Avro {
         Ok(Self { root, names, is_connect: false })
     }
 
+    fn is_record(&self, schema: &Schema) -> bool {
+        let defined = schema.name().and_then(|name| self.names.get(name));
+        matches!(defined, Some(Schema::Record(_)))
+    }
+
+    pub(super) fn has_record(&self, wanted: &str) -> bool {
+        self.names.values().any(|schema| has_name(schema, wanted) && self.is_record(schema))
+    }
+
+    /// Returns the names of all records, sorted.
+    pub(super) fn list_records(&self) -> Vec<String> {
+        let records = self.names.iter().filter(|(_, schema)| self.is_record(schema));
+        let mut names = Vec::from_iter(records.map(|(name, _)| name.name().to_owned()));
+        names.sort();
+        names
+    }
+
     /// Appends a JSON payload as Avro. If the schema is a union of records, `record` chooses one.
     pub(super) fn write_payload(
         &self,
@@ -122,7 +141,7 @@ impl Avro {
             && union.variants().iter().filter_map(Schema::name).count() > 1
         {
             let index = union.variants().iter().position(|branch| has_name(branch, record));
-            let index = index.ok_or(format!("it has no record {record}; set registry_record"))?;
+            let index = index.ok_or("the event's type names no record of the union")?;
             write_count(out, index);
             schema = &union.variants()[index];
         }
@@ -151,7 +170,10 @@ impl Avro {
             Schema::Ref { name } => {
                 self.write(self.names.get(name).ok_or("has an unknown type")?, json, place, out)?;
             }
-            Schema::Record(record) => self.write_record(record, json, place, out)?,
+            Schema::Record(record) => {
+                place.is_in_record |= has_name(schema, place.record);
+                self.write_record(record, json, place, out)?;
+            }
             Schema::Union(union) => self.write_union(union.variants(), json, place, out)?,
             Schema::Array(array) => {
                 let items: Vec<&RawValue> =
@@ -201,8 +223,11 @@ impl Avro {
             Schema::Double => out.extend(parse_float::<f64>(json)?.to_le_bytes()),
             Schema::String => write_bytes(out, parse_text(json)?.as_bytes()),
             Schema::Uuid(form) => {
-                let id: apache_avro::Uuid = parse_text(json)?.parse().or(Err("must be a UUID"))?;
+                let text = parse_text(json)?;
+                let id: apache_avro::Uuid = text.parse().or(Err("must be a UUID"))?;
                 match form {
+                    // Not every reader knows the other forms, such as the one without hyphens.
+                    UuidSchema::String if text.len() == 36 => write_bytes(out, text.as_bytes()),
                     UuidSchema::String => write_bytes(out, id.to_string().as_bytes()),
                     UuidSchema::Bytes => write_bytes(out, id.as_bytes()),
                     UuidSchema::Fixed(_) => out.extend(id.as_bytes()),
@@ -268,6 +293,16 @@ impl Avro {
         self.write(&branches[index], json, place, out)
     }
 
+    /// Returns whether only the event's type may choose among these branches. If the type names
+    /// no record at all, any union of records could be the one that holds the event.
+    fn is_chosen_by_type(&self, branches: &[Schema], json: &str, place: Place<'_>) -> bool {
+        let records = || branches.iter().filter(|branch| self.is_record(branch));
+        !place.is_in_record
+            && json.starts_with('{')
+            && records().count() > 1
+            && (records().any(|it| has_name(it, place.record)) || !self.has_record(place.record))
+    }
+
     /// Returns the index of the branch that a value means, and the value without its wrapper. If
     /// several branches fit, only the event's own record or JSON's own type is certain.
     fn choose_branch<'a>(
@@ -277,8 +312,13 @@ impl Avro {
         place: Place<'_>,
     ) -> Result<(usize, &'a str), Mismatch> {
         let mut fitting = Vec::new();
-        let mut furthest = Mismatch::from("fits no branch of the union");
-        for (index, branch) in branches.iter().enumerate() {
+        let is_by_type = self.is_chosen_by_type(branches, json, place);
+        let mut furthest = Mismatch::from(match is_by_type {
+            true => "is not the record that the event's type names",
+            false => "fits no branch of the union",
+        });
+        let is_open = |(_, branch): &(_, &Schema)| !is_by_type || has_name(branch, place.record);
+        for (index, branch) in branches.iter().enumerate().filter(is_open) {
             match self.write(branch, json, place, &mut Vec::new()) {
                 Ok(()) => fitting.push((index, branch)),
                 Err(mismatch) if mismatch.path.len() > furthest.path.len() => furthest = mismatch,
@@ -294,7 +334,8 @@ impl Avro {
         let rank = |branch: &Schema| match branch {
             Schema::String | Schema::Int => Some(0),
             Schema::Long => Some(1),
-            Schema::Double => Some(2),
+            Schema::Double => Some(if is_exact_double(json) { 2 } else { 4 }),
+            Schema::Decimal(_) if !json.starts_with('"') => Some(3),
             _ => (fitting.len() == 1 || has_name(branch, place.record)).then_some(0),
         };
         let best = fitting.iter().filter_map(|(index, it)| Some((rank(it)?, *index))).min();
@@ -312,9 +353,13 @@ impl Avro {
         let mut values = vec![None; fields.len()];
         let mut next = 0;
         for (name, value) in parse_members(json)? {
-            // Members usually come in the order of the fields.
-            let index = (fields.get(next).filter(|field| field.name == name).map(|_| next))
-                .or_else(|| record.lookup.get(&*name).copied())
+            // Members usually come in the order of the fields. In `lookup`, an alias can hide a
+            // field of the same name.
+            let listed = || record.lookup.get(&*name).copied();
+            let is_named = |index: &usize| fields.get(*index).is_some_and(|it| it.name == name);
+            let index = (Some(next).filter(is_named).or_else(|| listed().filter(is_named)))
+                .or_else(|| (0..fields.len()).find(is_named))
+                .or_else(listed)
                 .or_else(|| {
                     record.lookup.get(&to_avro_name(&name)).copied().filter(|_| self.is_connect)
                 })
@@ -367,6 +412,7 @@ mod tests {
         let decimal =
             |number: i128| Value::Decimal(apache_avro::Decimal::new(number.to_be_bytes()).unwrap());
         let time = r#"{"type":"long","logicalType":"timestamp-millis"}"#;
+        let exact = &*format!(r#"[{MONEY},"double"]"#);
         for (kind, json, expected) in [
             (r#""long""#, "-9223372036854775808", Value::Long(i64::MIN)),
             (r#""int""#, "3.0e2", Value::Int(300)),
@@ -377,6 +423,12 @@ mod tests {
             (MONEY, r#""-1.29""#, decimal(-129)),
             (MONEY, "1.28", decimal(128)),
             (r#"["double","long"]"#, "3", Value::Union(1, Value::Long(3).into())),
+            (exact, "1.50", Value::Union(1, Value::Double(1.5).into())),
+            (
+                exact,
+                "1234567890123456.78",
+                Value::Union(0, decimal(123_456_789_012_345_678).into()),
+            ),
             (r#"["bytes","string"]"#, r#""test""#, Value::Union(1, Value::from("test").into())),
             (TWINS, r#"{"B":{}}"#, Value::Union(1, Value::Record(Vec::new()).into())),
             (r#""string","default":null"#, r#""a""#, Value::from("a")),
@@ -402,6 +454,49 @@ mod tests {
         assert_eq!(convert(r#""bytes","default":"ÿ""#, "{}"), Ok(Value::Bytes(vec![255])));
     }
 
+    fn write(schema: &str, record: &str, payload: &str) -> Result<Vec<u8>, String> {
+        let mut out = Vec::new();
+        Avro::parse(schema, &[]).unwrap().write_payload(payload.as_bytes(), record, &mut out)?;
+        Ok(out)
+    }
+
+    fn format_record(name: &str, fields: &[(&str, &str)]) -> String {
+        let fields =
+            fields.iter().map(|(name, kind)| format!(r#"{{"name":"{name}","type":{kind}}}"#));
+        let fields = Vec::from_iter(fields).join(",");
+        format!(r#"{{"type":"record","name":"{name}","fields":[{fields}]}}"#)
+    }
+
+    #[test]
+    fn the_type_chooses_the_events_record_and_the_fields_choose_among_its_data() {
+        let union = |first: &str, second: &str| {
+            let second = format_record(second, &[("b", r#""int""#)]);
+            format!("[{},{second}]", format_record(first, &[]))
+        };
+        let fields = [("event", &*union("Paid", "Cancelled")), ("by", &*union("Cash", "Card"))];
+        let schema = format_record("Envelope", &fields);
+        let payload = r#"{"event":{},"by":{"b":1}}"#;
+        for name in ["Paid", "Envelope"] {
+            assert_eq!(write(&schema, name, payload), Ok(vec![0, 2, 2]), "{name}");
+        }
+        assert_eq!(write(&schema, "Cancelled", payload).unwrap_err(), "field event.b is missing");
+        assert!(write(&schema, "Refunded", payload).unwrap_err().starts_with("field event is not"));
+        let wrapped = r#"{"event":{"Paid":{}},"by":{"Cash":{}}}"#;
+        assert_eq!(write(&schema, "Refunded", wrapped), Ok(vec![0, 0]));
+    }
+
+    #[test]
+    fn a_name_wins_over_an_alias_and_a_uuid_keeps_its_case() {
+        let fields = [("new", r#""int","default":0,"aliases":["old","older"]"#)];
+        let schema =
+            format_record("R", &[("id", r#""int""#), ("old", r#""int","default":0"#), fields[0]]);
+        assert_eq!(write(&schema, "", r#"{"old":3,"id":1}"#), Ok(vec![2, 6, 0]));
+        assert_eq!(write(&schema, "", r#"{"older":3,"id":1}"#), Ok(vec![2, 0, 6]));
+        let id = "0192F0C1-7D1E-7B8A-9C55-0D6F3E2A9B41";
+        let written = write(r#"{"type":"string","logicalType":"uuid"}"#, "", &format!("{id:?}"));
+        assert_eq!(&written.unwrap()[1..], id.as_bytes());
+    }
+
     #[test]
     fn what_would_be_lost_is_refused_with_its_field() {
         let deep = r#"{"a":"#.repeat(5_000) + "null" + &"}".repeat(5_000);
@@ -410,7 +505,7 @@ mod tests {
             (r#""int""#, r#"{"a":1.5}"#, "field a must be a whole"),
             (r#""float""#, r#"{"a":1e99}"#, "field a must be a number"),
             (MONEY, r#"{"a":1.001}"#, "field a must be a number within"),
-            (TWINS, r#"{"a":{}}"#, "field a fits several"),
+            (TWINS, r#"{"a":{}}"#, "field a is not the record that the event's type names"),
             (r#""int""#, "{}", "field a is missing"),
             (r#""int""#, r#"{"a":1} {}"#, "the payload must be"),
             (r#"["null","R"]"#, r#"{"a":{"b":1}}"#, "field a.b is not in the schema"),

@@ -10,8 +10,11 @@ use serde_json::Value;
 
 use super::avro::Avro;
 use super::client::schema_error;
-use super::values::write_long;
+use super::values::write_count;
 use crate::codes;
+
+/// The most names of records that an error lists.
+const MAX_NAMES: usize = 20;
 
 pub(super) struct Codec {
     subject: String,
@@ -22,8 +25,41 @@ pub(super) struct Codec {
 enum Format {
     Avro(Box<Avro>),
     Json(Box<jsonschema::Validator>),
-    /// The names of the file's outermost messages.
-    Protobuf(Vec<String>),
+    Protobuf(Messages),
+}
+
+/// The names of the messages in a `.proto` file.
+#[derive(Default)]
+struct Messages {
+    /// In the file's order, because a frame has the message's index.
+    outermost: Vec<String>,
+    nested: Vec<String>,
+}
+
+impl Messages {
+    fn find(&self, record: &str) -> Option<usize> {
+        self.outermost.iter().position(|name| name == strip_package(record))
+    }
+}
+
+fn strip_package(record: &str) -> &str {
+    record.rsplit('.').next().unwrap_or_default()
+}
+
+/// Refuses a version whose rules encrypt fields. Confluent's serialisers run such rules, so the
+/// subject's owner expects that those fields never reach the broker in clear.
+pub(super) fn refuse_encryption(subject: &str, version: &Value) -> Result<()> {
+    let lists = ["domainRules", "encodingRules"].map(|list| version["ruleSet"][list].as_array());
+    let is_encrypting = |rule: &Value| {
+        rule["type"].as_str().is_some_and(|it| it.starts_with("ENCRYPT"))
+            && rule["disabled"] != true
+    };
+    if lists.into_iter().flatten().flatten().any(is_encrypting) {
+        let problem =
+            format!("the schema of {subject} has a rule that encrypts, and Postrider cannot");
+        return Err(schema_error(problem).with_remedy("use a subject without such a rule"));
+    }
+    Ok(())
 }
 
 impl Codec {
@@ -33,6 +69,7 @@ impl Codec {
         answer: &Value,
         references: &[(String, String)],
     ) -> Result<Self> {
+        refuse_encryption(subject, answer)?;
         let refuse = |why| schema_error(format!("the schema of {subject} cannot be used: {why}"));
         let id = answer["id"].as_u64().and_then(|id| id.try_into().ok());
         let id = id.ok_or_else(|| refuse("the registry gave no id".into()))?;
@@ -46,6 +83,29 @@ impl Codec {
             avro.is_connect = true;
         }
         self
+    }
+
+    /// Returns whether the schema has a record or message of this name, or needs none.
+    pub(super) fn has_record(&self, record: &str) -> bool {
+        match &self.format {
+            Format::Avro(avro) => avro.has_record(record),
+            Format::Json(_) => true,
+            Format::Protobuf(messages) => messages.find(record).is_some(),
+        }
+    }
+
+    /// Says which names exist, if `record` is none of them.
+    fn suggest_records(&self, record: &str) -> Option<String> {
+        let names = match &self.format {
+            _ if record.is_empty() || self.has_record(record) => return None,
+            Format::Avro(avro) => avro.list_records(),
+            Format::Json(_) => return None,
+            Format::Protobuf(messages) => messages.outermost.clone(),
+        };
+        let shown = names.get(..MAX_NAMES).map_or(names.join(", "), |it| it.join(", ") + ", …");
+        Some(format!(
+            "; the schema has no {record}, only {shown}; register it, or set registry_record"
+        ))
     }
 
     /// Frames a payload. If the schema has several records or messages, `record` names one.
@@ -63,8 +123,9 @@ impl Codec {
         };
         written.map(|()| out.into()).map_err(|why| {
             let Self { subject, id, .. } = self;
-            Error::permanent(format!("the event does not fit schema {id} of {subject}: {why}"))
-                .with_code(codes::REGISTRY_MISMATCH)
+            let names = self.suggest_records(record).unwrap_or_default();
+            let text = format!("the event does not fit schema {id} of {subject}: {why}{names}");
+            Error::permanent(text).with_code(codes::REGISTRY_MISMATCH)
         })
     }
 }
@@ -118,7 +179,7 @@ fn validate(validator: &jsonschema::Validator, payload: &[u8]) -> Result<(), Str
 
 /// Writes the index of the message within its file, and then the payload.
 fn write_protobuf(
-    messages: &[String],
+    messages: &Messages,
     record: &str,
     payload: &[u8],
     out: &mut Vec<u8>,
@@ -127,19 +188,20 @@ fn write_protobuf(
     if matches!(payload.first(), Some(0 | b'{' | b'[')) {
         return Err("the payload is JSON or is framed already; append Protobuf's bytes".into());
     }
-    let name = record.rsplit('.').next().unwrap_or_default();
-    match (0..).zip(messages).find(|(_, known)| messages.len() == 1 || *known == name) {
-        Some((0, _)) => out.push(0),
-        Some((index, _)) => [1, index].into_iter().for_each(|number| write_long(out, number)),
-        None => return Err(format!("it has no message {name}; set registry_record")),
+    // The only message takes events of any type, unless the payload could be a nested message.
+    let is_nested = messages.nested.iter().any(|name| name == strip_package(record));
+    let only = (messages.outermost.len() == 1 && !is_nested).then_some(0);
+    match messages.find(record).or(only) {
+        Some(0) => out.push(0),
+        Some(index) => [1, index].into_iter().for_each(|number| write_count(out, number)),
+        None => return Err("the event's type names no outermost message".into()),
     }
     out.extend(payload);
     Ok(())
 }
 
-/// Lists the outermost messages of a `.proto` file, in order.
-fn list_messages(mut text: &str) -> Vec<String> {
-    let mut names = Vec::new();
+fn list_messages(mut text: &str) -> Messages {
+    let mut names = Messages::default();
     let mut depth = 0;
     let mut last_words = ["", ""];
     while let Some(first) = text.chars().next() {
@@ -163,8 +225,9 @@ fn list_messages(mut text: &str) -> Vec<String> {
                 &text[word.len()..]
             }
             _ => {
-                if let ('{', 0, ["message", name]) = (first, depth, last_words) {
-                    names.push(name.to_owned());
+                if let ('{', ["message", name]) = (first, last_words) {
+                    let list = if depth == 0 { &mut names.outermost } else { &mut names.nested };
+                    list.push(name.to_owned());
                 }
                 depth += i32::from(first == '{') - i32::from(first == '}');
                 rest
@@ -192,8 +255,28 @@ mod tests {
         let codec = parse("PROTOBUF", file, &[]);
         assert_eq!(*codec.frame(&[8, 1], "shop.A").unwrap(), [0, 0, 0, 0, 7, 0, 8, 1]);
         assert_eq!(*codec.frame(&[8, 1], "B").unwrap(), [0, 0, 0, 0, 7, 2, 2, 8, 1]);
-        assert!(codec.frame(&[8, 1], "Inner").is_err());
+        let error = codec.frame(&[8, 1], "Inner").unwrap_err().chain();
+        assert!(error.contains("the schema has no Inner, only A, B;"), "{error}");
         assert!(codec.frame(b"{}", "A").is_err());
+    }
+
+    #[test]
+    fn the_only_message_takes_any_type_but_that_of_a_nested_message() {
+        let codec = parse("PROTOBUF", "message A { message Inner {} }", &[]);
+        assert_eq!(*codec.frame(&[8, 1], "Other").unwrap(), [0, 0, 0, 0, 7, 0, 8, 1]);
+        assert!(codec.frame(&[8, 1], "Inner").is_err());
+    }
+
+    #[test]
+    fn only_an_active_rule_that_encrypts_refuses_a_schema() {
+        let is_refused = |list: &str, rule: Value| {
+            let answer = json!({"id": 7, "schema": "\"string\"", "ruleSet": {list: [rule]}});
+            Codec::new("s", &answer, &[]).is_err()
+        };
+        assert!(is_refused("domainRules", json!({"type": "ENCRYPT"})));
+        assert!(is_refused("encodingRules", json!({"type": "ENCRYPT_PAYLOAD"})));
+        assert!(!is_refused("domainRules", json!({"type": "ENCRYPT", "disabled": true})));
+        assert!(!is_refused("domainRules", json!({"type": "CEL"})));
     }
 
     #[test]

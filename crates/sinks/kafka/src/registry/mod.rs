@@ -4,7 +4,8 @@
 //! Kafka Connect schema, which is registered as Avro; its key is converted too.
 //!
 //! Invariant: an outbox's event fails permanently only against a schema that was fetched after the
-//! event was read. So an application may use a new field as soon as it has registered it.
+//! event was read. So an application may use a new field as soon as it has registered it. The same
+//! holds for a new record: the first event of a type that names none fetches the schema again.
 
 mod avro;
 mod client;
@@ -13,11 +14,11 @@ mod connect;
 mod schemas;
 mod values;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use postrider_core::{Error, Event, Result};
+use postrider_core::{Error, Event, Result, lock};
 use postrider_encoding::{Escape, Template, is_json};
 use tokio::time::Instant;
 
@@ -32,6 +33,8 @@ use crate::registry_config::Subjects;
 /// How many converted schemas a topic keeps: those of its key and its value, before and after some
 /// changes of its table.
 const HEADS_PER_TOPIC: usize = 64;
+/// Above this many types without a record, all are forgotten, and each costs another request.
+const MAX_UNNAMED: usize = 4_096;
 
 /// The JSON before a change's key or payload, and the schema that it stands for.
 type Head = (Box<[u8]>, Wanted);
@@ -43,6 +46,8 @@ pub(crate) struct Registry {
     subjects: Subjects,
     record: Template,
     heads: Mutex<HashMap<Arc<str>, Vec<Arc<Head>>>>,
+    /// Each subject and type for which a fresh schema had no record, but took the event.
+    unnamed: Mutex<HashSet<(String, String)>>,
 }
 
 /// Frames the events of one `publish` call. It asks for each schema at most twice.
@@ -69,6 +74,7 @@ impl Registry {
             subjects: own.registry_subjects,
             record: record.map_err(|error| error.with_key("registry_record"))?,
             heads: Mutex::default(),
+            unnamed: Mutex::default(),
         })))
     }
 
@@ -80,6 +86,14 @@ impl Registry {
     pub(crate) fn begin(&self, until: Instant) -> Framer<'_> {
         let (tables, latest) = Default::default();
         Framer { registry: self, started_at: Instant::now(), until, tables, latest }
+    }
+
+    fn remember_unnamed(&self, subject_and_type: (String, String)) {
+        let mut all = lock(&self.unnamed);
+        if all.len() >= MAX_UNNAMED {
+            all.clear();
+        }
+        all.insert(subject_and_type);
     }
 
     fn name_subject(&self, topic: &str, side: &str, record: &str) -> String {
@@ -174,10 +188,16 @@ impl Framer<'_> {
                 self.latest.insert(entry.clone(), codec);
             }
             let codec = self.latest[&entry].as_ref().map_err(Error::clone)?;
-            let (_, is_fresh) = &mut entry;
-            match codec.frame(payload, &record) {
-                Err(_) if !*is_fresh => *is_fresh = true,
-                framed => return framed,
+            let (Wanted { subject, .. }, is_fresh) = &mut entry;
+            let unnamed = (!codec.has_record(&record)).then(|| (subject.clone(), record.clone()));
+            let unnamed = unnamed.filter(|it| !lock(&self.registry.unnamed).contains(it));
+            match (codec.frame(payload, &record), unnamed) {
+                (Err(_), _) | (_, Some(_)) if !*is_fresh => *is_fresh = true,
+                (Ok(framed), Some(unnamed)) => {
+                    self.registry.remember_unnamed(unnamed);
+                    return Ok(framed);
+                }
+                (framed, _) => return framed,
             }
         }
     }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
 use super::client::{Client, outage_error, schema_error};
-use super::codec::Codec;
+use super::codec::{Codec, refuse_encryption};
 use crate::codes;
 
 /// After this time, the registry is asked about a known schema again.
@@ -118,6 +118,9 @@ impl Schemas {
         let mut schema = json!({ "schema": avro });
         let mut found = self.client.call(&[subject], Some(&schema)).await?;
         if found.is_none() && self.may_register {
+            // A new version inherits the rules of the latest one.
+            let latest = self.client.call(&[subject, "versions", "latest"], None).await?;
+            refuse_encryption(subject, &latest.unwrap_or_default())?;
             found = self.client.call(&[subject, "versions"], Some(&schema)).await?;
         }
         let found = found.ok_or_else(|| {
@@ -125,6 +128,7 @@ impl Schemas {
                 format!("set registry_register = true, or register this schema: {avro}"),
             )
         })?;
+        refuse_encryption(subject, &found)?;
         schema["id"] = found["id"].clone();
         Codec::new(subject, &schema, &[]).map(Codec::for_connect)
     }
@@ -132,7 +136,7 @@ impl Schemas {
     async fn fetch_version(&self, subject: &str, version: &str) -> Result<Value> {
         self.client.call(&[subject, "versions", version], None).await?.ok_or_else(|| {
             schema_error(format!("the schema registry has no subject {subject}")).with_remedy(
-                "register its schema; for table changes, set envelope = \"debezium_schemas\"",
+                "register its schema; with Apicurio, registry_url must end in /apis/ccompat/v6 or v7",
             )
         })
     }

@@ -116,6 +116,15 @@ pub(super) fn parse_float<F: std::str::FromStr + Into<f64> + Copy>(
     number.filter(|it| is_word || (*it).into().is_finite()).ok_or("must be a number in range")
 }
 
+/// Returns whether a reader prints this number with the same digits after it was a `double`.
+pub(super) fn is_exact_double(json: &str) -> bool {
+    let list_digits = |text: &str| {
+        let digits = text.split(['e', 'E']).next().unwrap_or_default().replace(['-', '.'], "");
+        digits.trim_matches('0').to_owned()
+    };
+    json.parse::<f64>().is_ok_and(|it| list_digits(&format!("{it:e}")) == list_digits(json))
+}
+
 /// Writes a number in Avro's zigzag encoding, seven bits to a byte.
 pub(super) fn write_long(out: &mut Vec<u8>, number: i64) {
     let mut rest = ((number << 1) ^ (number >> 63)).cast_unsigned();

@@ -15,6 +15,8 @@ mod partitions;
 mod proxy;
 #[cfg(feature = "schema-registry")]
 mod registry;
+#[cfg(feature = "schema-registry")]
+mod registry_changes;
 mod restarts;
 mod suite;
 mod transactions;

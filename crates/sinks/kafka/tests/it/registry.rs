@@ -24,11 +24,11 @@ const JSON: &str = r#"{"type":"object","properties":{"total":{"type":"integer"}}
 const FITS: &str = r#"{"total":5}"#;
 const MISFIT: &str = r#"{"total":"five"}"#;
 
-async fn start() -> (Tenant, SchemaRegistry) {
+pub(crate) async fn start() -> (Tenant, SchemaRegistry) {
     (broker().await, SchemaRegistry::start().expect("a port"))
 }
 
-fn open(broker: &Tenant, registry: &SchemaRegistry, more: &str) -> Arc<Kafka> {
+pub(crate) fn open(broker: &Tenant, registry: &SchemaRegistry, more: &str) -> Arc<Kafka> {
     let mut config = config(broker);
     let settings = format!("registry_url = '{}'\n{more}", registry.url());
     config.registry = from_toml(&settings).expect("well-formed");
@@ -36,7 +36,7 @@ fn open(broker: &Tenant, registry: &SchemaRegistry, more: &str) -> Arc<Kafka> {
 }
 
 /// An empty payload makes a tombstone.
-fn build(name: &str, event_type: &str, payload: &str) -> Record {
+pub(crate) fn build(name: &str, event_type: &str, payload: &str) -> Record {
     let media = if payload.is_empty() { "application/x-tombstone" } else { "application/json" };
     let event = || {
         NewEvent::builder(key(name), Topic::new(TOPIC)?, EventType::new(event_type)?)
@@ -116,6 +116,17 @@ async fn a_version_that_was_just_registered_is_used_instead_of_parking() {
     confirm(&sink, &build("a", "Placed", MISFIT)).await;
     let payloads = Vec::from_iter(read_stored(&broker).await.into_iter().map(|it| it.payload));
     assert_eq!(payloads, [frame(old, &[10]), frame(new, b"\x08five")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_record_takes_every_type_and_each_type_fetches_the_schema_once() {
+    let (broker, registry) = start().await;
+    registry.register("*", "AVRO", AVRO);
+    let sink = open(&broker, &registry, "");
+    for event_type in ["Paid", "Paid", "Placed", "Shipped", "Shipped", "Paid"] {
+        confirm(&sink, &build("a", event_type, FITS)).await;
+    }
+    assert_eq!(registry.list_requests().len(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]

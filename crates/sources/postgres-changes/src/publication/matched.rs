@@ -6,7 +6,7 @@ use postrider_core::Notice;
 
 use crate::catalog::TableInfo;
 use crate::codes;
-use crate::config::{ApplyOn, PartitionName, TableConfig};
+use crate::config::{ApplyOn, Envelope, PartitionName, TableConfig};
 use crate::publication::comparison::Selection;
 use crate::publication::key_advice::{KeyAdvice, Partitions};
 use crate::publication::member::{self, WantedMember, can_publish};
@@ -95,6 +95,9 @@ impl RuleContext<'_> {
             return Err(problem);
         }
         let mut notes = [keys.list_notes(), list_notes(&info, rule, version)].concat();
+        if self.config.envelope == Envelope::DebeziumSchemas {
+            notes.extend(describe_null_in_deletes(&info, rule, &keys.key));
+        }
         notes.extend(withheld_note.map(|text| codes::TABLES_SKIPPED.notice(text)));
         if is_on_server {
             notes.extend(wanted.describe_widened(present).map(Notice::from));
@@ -193,6 +196,23 @@ fn find_problem(
         format!("a partition has another replica identity; {}", keys.format_partition_remedy())
     } else {
         return keys.find_problem();
+    })
+}
+
+/// Debezium declares a `NOT NULL` column as required, and invents a value for it in a delete.
+fn describe_null_in_deletes(
+    info: &TableInfo,
+    rule: &TableConfig,
+    key: &[String],
+) -> Option<Notice> {
+    let column = info.columns.iter().find(|one| one.is_not_null && !key.contains(&one.name))?;
+    (rule.has_operation("delete") && info.has_identity && !info.is_full).then(|| {
+        codes::TABLES_IDENTITY.notice(format!(
+            "a delete has null in the column {:?}, so a consumer that reads with Debezium's Avro \
+             schema fails; {}",
+            column.name,
+            advise_full_identity(info)
+        ))
     })
 }
 
