@@ -76,6 +76,18 @@ fn every_block_of_the_guide_parses() {
     assert_all_parse("docs/stores/sqlserver.md", texts);
 }
 
+/// SQL Server numbers the rows of one insert in any order, unless the statement states one.
+#[test]
+fn the_guides_inserts_of_several_rows_state_their_order() {
+    let texts = Vec::from_iter(find_sql_blocks(GUIDE).into_iter().map(|(_, text)| text));
+    let inserts =
+        texts.iter().flat_map(|text| text.split("insert into changefeed.[outbox").skip(1));
+    let inserts = inserts.filter_map(|rest| rest.split(';').next());
+    let selecting = Vec::from_iter(inserts.filter(|insert| insert.contains("select")));
+    assert!(!selecting.is_empty());
+    assert!(selecting.iter().all(|insert| insert.contains("order by")), "{selecting:?}");
+}
+
 fn sample() -> Feed {
     feed("myservice", "MyEvent", &[("AggregateID", "bigint"), ("Version", "int")])
 }

@@ -29,6 +29,13 @@ fn every_block_of_the_guide_runs_in_its_order() {
                 "lock_feed moved one old row: {feed}"
             );
         }
+        let several = "insert into myservice.MyEvent (AggregateID, Version, ChosenShoeSize) \
+            values (2000, 1, 38), (2000, 3, 38), (2000, 2, 38)";
+        session.run(several).await;
+        let in_place = "select count(*) from (select Version, row_number() over (order by \
+            order_sequence) as place from changefeed.[outbox:myservice.MyEvent] \
+            where AggregateID = 2000) as o where Version = place";
+        assert_eq!(session.query_number(in_place).await, 3, "the trigger keeps the order");
         let outbox = "select count(*) from changefeed.[outbox] ";
         let feed = "select count(*) from changefeed.[feed:outbox]";
         assert_eq!(session.query_number(outbox).await + session.query_number(feed).await, 1);
