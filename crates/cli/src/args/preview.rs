@@ -9,8 +9,8 @@ use postrider_core::{ContentType, EventType, Key, Topic};
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Nothing is sent, and the database is not opened. Only a schema registry is asked for its schema.
-Filters are not applied. A webhook's URL, literal headers and signature are not shown, but the
-values of templates are, even those from env: or file:.
+Filters are not applied. A webhook's URL, literal headers and signature are not shown, and
+neither is any value from env:, file: or ${NAME}.
 
 Examples:
   postrider preview --topic orders --type OrderPlaced --payload '{\"total\": 5}'

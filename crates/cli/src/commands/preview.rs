@@ -2,6 +2,7 @@
 //!
 //! Invariant: the message comes from the code that encodes real events, and is not sent.
 
+use std::cmp::Reverse;
 use std::io::Read;
 
 use anyhow::{Context, Result, bail};
@@ -10,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use postrider_adapter::Preview;
 use postrider_adapter::text::escape;
 use postrider_core::limits::MAX_PAYLOAD_BYTES;
-use postrider_core::{Clock, EventId, Headers, NewEvent, Position, Record};
+use postrider_core::{Clock, EventId, Headers, NewEvent, Position, Record, Secret};
 use postrider_host::error::Usage;
 use postrider_relay::SystemClock;
 use serde_json::{Value, json};
@@ -19,6 +20,10 @@ use super::prepare::{block_on, load_full_config};
 use crate::args::GlobalArgs;
 use crate::args::preview::PreviewArgs;
 use crate::output::{Output, TextStyle};
+
+/// A shorter value is no secret, and occurs in any text.
+const MIN_SECRET_BYTES: usize = 4;
+const REDACTED: &str = "[redacted]";
 
 /// Prints the messages. A sink's filter is not applied.
 ///
@@ -36,11 +41,28 @@ pub(super) fn run(global: &GlobalArgs, args: &PreviewArgs, output: Output) -> Re
         for (sink, name) in config.sinks.iter().zip(names) {
             if args.sink.as_deref().is_none_or(|wanted| wanted == name) {
                 let preview = sink.chosen.adapter.preview(&sink.chosen.section, &record).await;
-                print(name, preview.with_context(|| format!("sink {name}"))?, output)?;
+                let mut preview = preview.with_context(|| format!("sink {name}"))?;
+                redact(&mut preview, sink.chosen.section.list_looked_up());
+                print(name, preview, output)?;
             }
         }
         Ok(())
     })
+}
+
+/// Hides each secret wherever it stands in the message.
+fn redact(preview: &mut Preview, mut secrets: Vec<Secret>) {
+    // One secret may contain another.
+    secrets.sort_by_key(|secret| Reverse(secret.expose().len()));
+    for secret in secrets.iter().map(Secret::expose).filter(|it| it.len() >= MIN_SECRET_BYTES) {
+        let properties = preview.properties.iter_mut().map(|(_, value)| value);
+        for text in properties.chain(preview.headers.iter_mut().map(|(_, value)| value)) {
+            *text = text.replace(secret, REDACTED);
+        }
+        if let Some(Ok(body)) = preview.body.as_deref().map(std::str::from_utf8) {
+            preview.body = Some(body.replace(secret, REDACTED).into());
+        }
+    }
 }
 
 fn build_record(args: &PreviewArgs) -> Result<Record> {

@@ -27,7 +27,7 @@ fn a_webhook_gets_a_new_token_after_a_401() {
     let config = format!(
         "source = {{ kind = 'sqlite', url = 'app.db' }}\nadmin.listen = 'off'\n[[sink]]\n\
          kind = 'webhook'\nurl = 'http://{}/'\nunsigned = true\nallow_private = true\n\
-         from = 'oldest'\n{}",
+         from = 'oldest'\ntoken_parameters = {{ audience = 'https://api' }}\n{}",
         receiver.address(),
         tokens.oauth_settings()
     );
@@ -36,5 +36,6 @@ fn a_webhook_gets_a_new_token_after_a_401() {
     let relay = home.start(&["run"]);
     let login = accepted.recv_timeout(DEADLINE).unwrap_or_else(|_| panic!("{}", relay.output()));
     assert_eq!(login, format!("Bearer {}", tokens.issued().pop().unwrap()));
+    assert!(tokens.last_request().contains("audience=https%3A%2F%2Fapi"));
     assert!(!tokens.is_valid(&relay.output()), "the log shows a token");
 }

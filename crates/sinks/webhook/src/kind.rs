@@ -32,6 +32,7 @@ impl SinkAdapter for WebhookKind {
     fn build(&self, section: &Section, context: SinkContext) -> Result<Arc<dyn Sink>> {
         let config = WebhookConfig::read(section);
         let mut sink = Webhook::new(&config, context.clock)?;
+        sink.looked_up = section.list_looked_up();
         // Each member of a fleet gets its own limit on concurrent requests. If all shared the limit
         // for the host, one member whose requests hang would take all permits.
         if section.member().is_some() {

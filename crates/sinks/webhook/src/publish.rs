@@ -50,6 +50,8 @@ pub struct Webhook {
     tokens: Option<Credential>,
     io_thread: Arc<IoThread>,
     pub(crate) permits: Arc<Semaphore>,
+    /// The secrets in templates, which a response may repeat.
+    pub(crate) looked_up: Vec<Secret>,
     clock: Arc<dyn Clock>,
     closed: AtomicBool,
 }
@@ -110,6 +112,7 @@ impl Webhook {
             tokens: Credential::new(&config.login, Audience::Http)?,
             io_thread: IoThread::acquire()?,
             permits: permits_for_host(&host_and_port, config.concurrency),
+            looked_up: Vec::new(),
             endpoint,
             clock,
             closed: AtomicBool::new(false),
@@ -162,6 +165,7 @@ impl Webhook {
             // signed request again.
             let mut credentials = endpoint.credentials.clone();
             credentials.add_header(&signatures);
+            self.looked_up.iter().for_each(|secret| credentials.add_header(secret.expose()));
             if let Some((tokens, token)) = self.tokens.as_ref().zip(token) {
                 credentials.add_header(token.secret().expose());
                 if status == StatusCode::UNAUTHORIZED {

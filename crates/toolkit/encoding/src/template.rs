@@ -244,7 +244,9 @@ fn parse_placeholder(name: &str, offset: usize, scope: Scope) -> Result<Part> {
     }
     let distance = |candidate: &&str| strsim::damerau_levenshtein(candidate, name);
     let nearest = names.iter().copied().min_by_key(distance).filter(|near| distance(near) <= 2);
-    let shown: String = name.chars().take(40).collect();
+    // Any other text between braces may be a part of a secret.
+    let is_shown = nearest.is_some() || name.is_empty();
+    let shown = if is_shown { name } else { "…" };
     let remedy = match nearest {
         Some(near) => format!("did you mean {{{near}}}?"),
         None => format!("use {{{}}} or {{header.NAME}}", names.join("}, {")),

@@ -10,7 +10,7 @@ use postrider_core::{Code, Secret, codes};
 use toml::Spanned;
 use toml::de::{DeInteger, DeTable, DeValue};
 
-use crate::references::{Lookup, has_reference, resolve};
+use crate::references::{Lookup, has_reference, list_looked_up, resolve};
 use crate::setting::split_at_commas;
 use crate::value_file::is_url;
 use crate::{Key, Place, Problem, Problems, Section, Settings, Shape, TableKeys, Value, nearest};
@@ -116,6 +116,16 @@ impl<'a> Reader<'a> {
         }
     }
 
+    fn list_looked_up(&self, value: &Spanned<DeValue<'_>>, folder: &Path) -> Vec<Secret> {
+        let list = |item| self.list_looked_up(item, folder);
+        match value.get_ref() {
+            DeValue::String(text) if self.lookup == Lookup::Resolve => list_looked_up(text, folder),
+            DeValue::Array(items) => items.iter().flat_map(list).collect(),
+            DeValue::Table(table) => table.values().flat_map(list).collect(),
+            _ => Vec::new(),
+        }
+    }
+
     /// Reads the TOML table `name`, which starts at `place`. An invalid value is reported as a
     /// problem, and its setting then reads as its default.
     pub fn read_section(
@@ -149,6 +159,9 @@ impl<'a> Reader<'a> {
                 }
                 let text = describe_renaming(key, value.get_ref());
                 self.former_keys.insert(place, format!("{full_name}: {text}"));
+            }
+            if matches!(key.shape, Shape::Text | Shape::TextOrEmpty | Shape::SecretTable) {
+                section.looked_up.extend(self.list_looked_up(value, &section.folder));
             }
             let place = self.place_of(value);
             let read = match key.shape {

@@ -2,6 +2,7 @@
 //!
 //! Invariant: an error never contains a value that was looked up.
 
+use std::cell::RefCell;
 use std::path::Path;
 
 use postrider_core::Secret;
@@ -56,6 +57,18 @@ pub fn resolve(
         }
         _ => Ok(Some(Secret::new(fill_in(key, text, &read_variable)?).with_verbatim(text))),
     }
+}
+
+/// Returns the values that a text takes from variables and files.
+pub(crate) fn list_looked_up(text: &str, folder: &Path) -> Vec<Secret> {
+    if text.starts_with("env:") || text.starts_with("file:") {
+        return Vec::from_iter(resolve("", text, folder, Lookup::Resolve).ok().flatten());
+    }
+    let found = RefCell::new(Vec::new());
+    let read = |name: &str| read_variable(name).inspect(|it| found.borrow_mut().push(it.into()));
+    // The setting's own lookup reports the error.
+    let _ = fill_in("", text, &read);
+    found.into_inner()
 }
 
 /// Returns whether `env:` or `file:` stands in place of a password or token inside a longer text,

@@ -24,6 +24,7 @@ pub struct Section {
     pub(crate) route: Option<String>,
     pub(crate) is_member: bool,
     pub(crate) selection: String,
+    pub(crate) looked_up: Vec<Secret>,
     pub(crate) keys: Vec<&'static Key>,
     pub(crate) values: Vec<(&'static str, Value, Place)>,
 }
@@ -43,6 +44,15 @@ impl Section {
     /// If the setting's declared default does not fit its own type or range.
     pub fn get<T: Setting>(&self, key: &Key) -> T {
         T::from_value(self.get_value(key))
+    }
+
+    /// Returns the values that the section's texts, such as templates, take from variables and
+    /// files. They can become part of a message, and are secrets there too. Not public API.
+    #[doc(hidden)]
+    pub fn list_looked_up(&self) -> Vec<Secret> {
+        // A template sends a doubled brace as a single one.
+        let render = |it: &Secret| it.expose().replace("{{", "{").replace("}}", "}").into();
+        self.looked_up.iter().map(render).collect()
     }
 
     fn get_value(&self, key: &Key) -> Value {

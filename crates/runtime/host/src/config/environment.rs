@@ -21,7 +21,8 @@ const SECTIONS: [&str; 9] =
 /// `POSTRIDER_SINK__URL` means `POSTRIDER_SINK__0__URL`.
 const LISTS: [&[&str]; 4] = [&["route"], &["sink"], &["source", "table"], &["serve", "reader"]];
 /// The settings whose value is a table of headers or properties.
-const TABLES: [&str; 4] = ["headers", "header_templates", "properties", "registry_headers"];
+const TABLES: [&str; 5] =
+    ["headers", "header_templates", "properties", "registry_headers", "token_parameters"];
 
 /// Returns the variables that count as settings when there is no file.
 pub(super) fn list_variables() -> BTreeMap<String, OsString> {

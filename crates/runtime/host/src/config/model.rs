@@ -350,6 +350,16 @@ impl Config {
             if let Err(text) = self.source.adapter.check_start(from) {
                 problems.push(section.refuse("from", text));
             }
+            if section.place_of("registry_url").is_some()
+                && let Some(envelope) = self.source.section.find::<String>("envelope")
+                && ["debezium", "flat"].contains(&envelope.as_str())
+            {
+                let text = format!(
+                    "with envelope = {envelope:?}, keys would stay JSON, which the registry's \
+                     clients cannot read; set envelope = \"{envelope}_schemas\" in [source]"
+                );
+                problems.push(section.refuse("registry_url", &text));
+            }
             let beside = self.sinks[..index]
                 .iter()
                 .filter(|other| other.chosen.kind == *kind)
@@ -470,7 +480,11 @@ fn refuse_pair(reader: &mut Reader<'_>, section: &Section, [key, other]: [&str; 
 fn set_relay_defaults(parts: &mut ParsedSections) {
     let Some(source) = &parts.source else { return };
     let [relay, ..] = &mut parts.fixed;
-    for key in RelayConfig::keys() {
+    // A rarer checkpoint would not fit into a very short lease, and the file would be refused.
+    let is_short = RelayConfig::read(relay).lease_ttl < Duration::from_secs(2);
+    for key in
+        RelayConfig::keys().into_iter().filter(|it| !is_short || it.name != "checkpoint_every")
+    {
         let mut defaults = source.adapter.list_relay_defaults().iter();
         if let Some((_, text)) = defaults.find(|(name, _)| *name == key.name)
             && let Some(place) = source.section.place

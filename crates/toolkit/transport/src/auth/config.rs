@@ -2,6 +2,7 @@
 //!
 //! Invariant: a setting that would have no effect with the chosen `auth` is refused.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use postrider_core::{EntraCredential, Error, Result, Secret, codes};
@@ -85,6 +86,8 @@ pub struct AuthConfig {
     pub token_url: Option<String>,
     /// With `entra` or `oauth`: the token's scope. With `aws-iam` on Redis: the cache's name.
     pub scope: Option<String>,
+    /// With `oauth`: further fields of the token request, such as `{ audience = "https://api" }`.
+    pub token_parameters: BTreeMap<String, Secret>,
     /// With `aws-iam`: the region; by default from the host's name, or from AWS's own settings.
     pub region: Option<String>,
     /// PEM file with the CA certificates of the token service; by default the system's.
@@ -111,7 +114,7 @@ impl AuthConfig {
 
         // Each row has a setting's name, whether it is set, the methods that use it, and the method
         // that requires it.
-        let keys: [(_, _, &[AuthMethod], _); 11] = [
+        let keys: [(_, _, &[AuthMethod], _); 12] = [
             ("credential", self.credential.is_some(), &[Entra], None),
             ("tenant_id", self.tenant_id.is_some(), &[Entra], None),
             ("token_url", self.token_url.is_some(), &[OAuth], Some(OAuth)),
@@ -119,6 +122,7 @@ impl AuthConfig {
             ("client_secret", self.client_secret.is_some(), &[Entra, OAuth], Some(OAuth)),
             ("authority", self.authority.is_some(), &[Entra], None),
             ("scope", self.scope.is_some(), &[Entra, OAuth, AwsIam], None),
+            ("token_parameters", !self.token_parameters.is_empty(), &[OAuth], None),
             ("region", self.region.is_some(), &[AwsIam], None),
             ("token_ca_file", self.token_ca_file.is_some(), &[Entra, OAuth, AwsIam], None),
             ("token_file", self.token_file.is_some(), &[TokenFile], Some(TokenFile)),

@@ -1,5 +1,7 @@
 //! Tokens for OAuth 2.0 client credentials (RFC 6749, section 4.4).
 
+use std::collections::BTreeMap;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use postrider_core::{Result, Secret};
@@ -57,8 +59,10 @@ fn build_request(
         .header("content-type", "application/x-www-form-urlencoded")
         .header("accept", "application/json");
     let mut form = Serializer::new(String::new());
-    form.append_pair("grant_type", "client_credentials");
-    form.extend_pairs(config.scope.iter().map(|scope| ("scope", scope)));
+    let mut fields = BTreeMap::from([("grant_type", "client_credentials")]);
+    fields.extend(config.scope.as_deref().map(|scope| ("scope", scope)));
+    fields.extend(config.token_parameters.iter().map(|(name, it)| (&**name, it.expose())));
+    form.extend_pairs(fields);
     match placement {
         Placement::Header => {
             let pair = [id, secret].map(|part| String::from_iter(byte_serialize(part.as_bytes())));
