@@ -1,10 +1,10 @@
 //! The custom handler, under the requests that Microsoft documents for the Azure Functions host.
-//!
-//! A script takes the relay's place, so that the test can choose the exit code.
 
-use std::os::unix::fs::symlink;
 use std::process::Stdio;
 
+use axum::http::StatusCode;
+use postrider::sqlite::{SqliteConfig, SqliteStore};
+use postrider_app::{NewEvent, Outbox};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -46,15 +46,40 @@ async fn an_invocation_succeeds_only_if_the_relay_leaves_nothing() {
     let mut lines = BufReader::new(handler.stdout.take().expect("piped")).lines();
     let first = lines.next_line().await.expect("readable").expect("a line");
     let address = first.rsplit(' ').next().expect("an address");
-    assert!(invoke(address).await.starts_with("HTTP/1.1 500"), "the relay is missing");
+    assert!(invoke(address).await.starts_with("HTTP/1.1 500"), "the configuration is missing");
 
-    // The shell takes the first argument, `run`, as its script.
-    symlink("/bin/sh", app.path().join("postrider")).expect("linked");
-    for (code, status) in [(0, 200), (5, 500), (6, 500), (0, 200)] {
-        std::fs::write(app.path().join("run"), format!("echo $1 >&2; exit {code}")).expect("saved");
-        let answer = invoke(address).await;
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{answer}");
-        assert_eq!(answer.contains(r#""Outputs":{}"#), code == 0, "{answer}");
-        assert_eq!(lines.next_line().await.expect("readable").as_deref(), Some("--once"));
+    let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
+    let receive = async move |body: String| {
+        sender.send(body.clone()).expect("the test waits");
+        if body == "bad" { StatusCode::BAD_REQUEST } else { StatusCode::NO_CONTENT }
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let config = format!(
+        "[source]\nkind = 'sqlite'\nurl = 'app.db'\n[[sink]]\nkind = 'webhook'\n\
+         url = 'http://{}/'\nunsigned = true\nallow_private = true",
+        listener.local_addr().expect("bound")
+    );
+    std::fs::write(app.path().join("postrider.toml"), config).expect("saved");
+    let store =
+        SqliteStore::open(SqliteConfig::new(app.path().join("app.db"))).await.expect("open");
+    let invocations = async {
+        for (payload, status) in [("good", 200), ("bad", 500)] {
+            let event = build_event(payload).expect("within the limits");
+            let append = store.transaction(move |tx| Outbox::new().append_blocking(tx, &[event]));
+            append.await.expect("appended");
+            let answer = invoke(address).await;
+            assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{answer}");
+            assert_eq!(answer.contains(r#""Outputs":{}"#), status == 200, "{answer}");
+            assert_eq!(received.try_recv().as_deref(), Ok(payload));
+        }
+    };
+    tokio::select! {
+        () = invocations => {}
+        ended = axum::serve(listener, axum::Router::new().fallback(receive)) => panic!("{ended:?}"),
     }
+}
+
+fn build_event(payload: &'static str) -> postrider::Result<NewEvent> {
+    let event = NewEvent::builder("k".parse()?, "contacts".parse()?, "Changed".parse()?);
+    event.payload("text/plain".parse()?, payload).build()
 }

@@ -2,6 +2,7 @@
 //! on a real PostgreSQL server and on Microsoft's emulator of Azure Cosmos DB.
 #![allow(clippy::duplicate_mod, reason = "the same tests run on each store")]
 
+#[cfg(feature = "azure-function")]
 mod azure_function;
 mod browser;
 mod concurrency;
