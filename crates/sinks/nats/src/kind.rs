@@ -91,7 +91,10 @@ impl SinkAdapter for NatsKind {
                 *subject = subject.replacen(&format!(".{member}."), ".*.", 1);
             }
         }
-        let request = json!({ "name": name, "subjects": subjects }).to_string();
+        // The server's default of two minutes is shorter than the relay's retries.
+        let window_ns = 10 * 60 * 1_000_000_000_u64;
+        let request = json!({ "name": name, "subjects": subjects, "duplicate_window": window_ns });
+        let request = request.to_string();
         let operation = format!("STREAM.CREATE.{name}");
         connection.call_api::<IgnoredAny>(&operation, request.into()).await.map_err(failed)?;
         let subjects = subjects.join(", ");
