@@ -524,6 +524,15 @@ pub(crate) enum ConsumersCommand {
     List(SelectionArgs),
     /// Remove a consumer, with its checkpoints and dead letters
     Remove(RemoveConsumerArgs),
+    /// Stop reporting that a consumer's events may have expired on Cosmos DB
+    ClearLoss(ClearLossArgs),
+}
+
+/// The flags of `consumers clear-loss`.
+#[derive(Debug, Args)]
+pub(crate) struct ClearLossArgs {
+    /// The consumer's name
+    pub(crate) name: ConsumerName,
 }
 
 /// The flags of `consumers remove`.

@@ -1,4 +1,4 @@
-//! `consumers list` and `consumers remove`.
+//! `consumers list`, `consumers remove` and `consumers clear-loss`.
 //!
 //! Invariant: `remove` asks for confirmation, and warns that the removal is permanent.
 
@@ -17,7 +17,7 @@ use serde_json::json;
 use super::dead_letters::confirm;
 use super::fleet::action::{Action, Effect, Mode};
 use super::fleet::outcome::Outcome;
-use super::prepare::{block_on, load_members};
+use super::prepare::{block_on, load_members, load_selected, require_single};
 use super::status::progress_to_json;
 use crate::args::{ConsumersCommand, GlobalArgs, RemoveConsumerArgs, SelectionArgs};
 use crate::output::{Cell, Output};
@@ -36,7 +36,23 @@ pub(super) fn run(
     match command {
         ConsumersCommand::List(selection) => run_list(global, &selection, output),
         ConsumersCommand::Remove(args) => run_remove(global, &args, output),
+        ConsumersCommand::ClearLoss(args) => {
+            let config = require_single(load_selected(global, Requirement::Source)?)?;
+            block_on(clear_loss(&config, &args.name))?.print(output)
+        }
     }
+}
+
+async fn clear_loss(config: &Config, name: &ConsumerName) -> Result<Outcome> {
+    let opened = open(config).await?;
+    if !opened.store.checkpoints.clear_losses(name).await.source_context("clear the loss")? {
+        bail!("no checkpoint of consumer {name} has passed a possible loss; see postrider status");
+    }
+    let operator = Operator::from_local_user(&opened, config, None);
+    operator.record_done("clear-loss", format!("consumer {name}")).await;
+    let summary = format!("cleared the possible loss of consumer {name}");
+    let document = json!({ "cleared": name.as_str() });
+    Ok(Outcome { count: 1, summary, document, ..Outcome::default() })
 }
 
 fn run_list(global: &GlobalArgs, selection: &SelectionArgs, output: Output) -> Result<ExitCode> {

@@ -15,7 +15,7 @@ use postrider_adapter::{Advice, LogMirror, LogStatus, OpenSource};
 use postrider_core::{ConsumerProgress, GroupName, PartitionId};
 use postrider_host::config::{Config, Deployment, Requirement};
 use postrider_host::error::{SourceContext, Usage};
-use postrider_host::health::read_warnings;
+use postrider_host::health::{describe_discards, read_warnings};
 use postrider_host::open;
 use postrider_host::partitions::list_open;
 use postrider_host::progress::{Progress, describe_idle_filters};
@@ -80,6 +80,7 @@ async fn read_status(
     advice.weaker.extend(config.list_weak_settings());
     let Progress { consumers, filtered, .. } = &snapshot.progress;
     advice.weaker.extend(describe_idle_filters(consumers, filtered));
+    advice.weaker.extend(describe_discards(&opened, &snapshot.progress.group).await);
     advice.attention = [warnings, advice.attention].concat();
     Ok((opened, snapshot, advice))
 }

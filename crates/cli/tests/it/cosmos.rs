@@ -277,6 +277,8 @@ fn waiting_and_deleted_events_raise_alerts() {
     let admin = parse_address(&relay.wait_for_line("metrics and health at"));
     let monitor = crate::prometheus::Monitor::start(admin);
     relay.wait_for_line("events may have expired");
+    let clear = || fixture.home.postrider(&["consumers", "clear-loss", "webhook"]).code;
+    eventually("a recorded loss", || (clear() == Some(0)).then_some(()));
     monitor.wait_for_quiet();
     // The emulator lets nothing expire. Leaving out a round makes the same gap.
     fixture.write(0, 3);
@@ -431,4 +433,51 @@ fn two_idle_relays_send_the_lease_container_at_most_a_request_a_second() {
         count(&counts["total"]) - count(&counts["byOperation"]["changeFeed"]) <= 72,
         "{counts}"
     );
+}
+
+#[test]
+#[ignore = "needs: cosmos"]
+fn a_possible_loss_fails_each_run_and_check_until_it_is_cleared() {
+    let fixture = Fixture::new(1);
+    fixture.configure("");
+    let run = |args: &[&str], code| fixture.home.postrider(args).expect(code);
+    fixture.write_with_ttl(0, 0, 2);
+    fixture.home.postrider(&["run", "--once"]);
+    std::thread::sleep(Duration::from_secs(3));
+    fixture.write(0, 1);
+    for _ in 0..2 {
+        run(&["run", "--once"], 7).expect_stderr(&["may have expired", "consumers clear-loss"]);
+    }
+    assert_eq!(fixture.count_ids(), 2 * EACH);
+    assert!(run(&["status", "--check"], 1).out.contains("clear-loss"));
+    run(&["consumers", "clear-loss", "servicebus"], 0);
+    run(&["run", "--once"], 0);
+    run(&["status", "--check"], 0);
+
+    // A login that may only read gets the same answer.
+    let refusal = r#"{"operation": "batch", "count": 100, "answer": {"status": 403}}"#;
+    fixture.account.add_fault(refusal).expect("a fault");
+    run(&["status", "--check"], 0);
+}
+
+#[test]
+#[ignore = "needs: cosmos"]
+fn a_busy_relay_saves_at_most_one_checkpoint_a_second() {
+    let fixture = Fixture::new(1);
+    fixture.configure_with_default_lease();
+    let _relay = fixture.home.start(&["run"]);
+    fixture.write(0, 0);
+    eventually("the first events", || (fixture.count_ids() == EACH).then_some(()));
+    fixture.account.send_command("DELETE", "requests", "").expect("reset");
+    let (began, rounds) = (std::time::Instant::now(), 24);
+    for round in 1..=rounds {
+        fixture.write(0, round);
+        std::thread::sleep(Duration::from_millis(250));
+    }
+    let counts = fixture.account.fetch_request_counts().expect("counters");
+    let counts: Value = serde_json::from_str(&counts).expect("JSON");
+    let batches = counts["byOperation"]["batch"].as_u64().expect("a count") - rounds as u64;
+    // Every twenty seconds, the relay also renews its lease and its place in the group.
+    let seconds = began.elapsed().as_secs() + 1;
+    assert!(batches <= seconds + 2 * seconds.div_ceil(20), "{batches} in {seconds} s");
 }

@@ -29,7 +29,7 @@ fn settings_are_reported_at_the_key_that_they_name() {
 
 #[test]
 #[ignore = "needs: rabbitmq"]
-fn each_dropped_event_is_counted_once() {
+fn each_dropped_event_is_counted_once_and_the_first_is_logged() {
     let home = Home::with_outbox();
     let url = postrider_servers::rabbitmq::shared().expect("a server");
     let config = format!(
@@ -43,4 +43,25 @@ fn each_dropped_event_is_counted_once() {
     let admin = parse_address(&relay.wait_for_line("metrics and health at"));
     let line = "postrider_rabbitmq_unroutable_dropped_total 3\n";
     eventually(line, || send_http(admin, "GET /metrics", "").1.contains(line).then_some(()));
+    let said = "has discarded 3 events";
+    eventually(said, || home.postrider(&["status"]).out.contains(said).then_some(()));
+    assert!(relay.wait_for_line("its events are dropped").contains("no-such-queue"));
+    assert_eq!(relay.output().matches("its events are dropped").count(), 1);
+}
+
+/// These are the manual's lines for MassTransit and NServiceBus.
+#[test]
+#[ignore = "needs: rabbitmq"]
+fn a_type_without_an_exchange_blocks_nothing_and_a_single_run_counts_it() {
+    let home = Home::with_outbox();
+    let url = postrider_servers::rabbitmq::shared().expect("a server");
+    let config = format!(
+        "source = {{ kind = 'sqlite', url = 'app.db' }}\n[[sink]]\nkind = 'rabbitmq'\n\
+         servers = ['{url}']\nexchange = '{}:{{type}}'\nunroutable = 'drop'\n\
+         declare = true\nexchange_type = 'fanout'",
+        uuid::Uuid::now_v7()
+    );
+    home.write("postrider.toml", config);
+    home.append(&[("a", "Viewed"), ("a", "Audited"), ("b", "Viewed")]);
+    home.postrider(&["run", "--once"]).expect(0).expect_stderr(&["discarded=3"]);
 }

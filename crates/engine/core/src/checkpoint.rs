@@ -101,6 +101,19 @@ pub trait Checkpoints: Send + Sync {
         Ok(BTreeMap::new())
     }
 
+    /// Describes each possible loss of events that a checkpoint has passed, and that no operator
+    /// has cleared. Only a store that deletes events by their age alone has any. Not public API.
+    #[doc(hidden)]
+    async fn list_losses(&self) -> Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
+    /// Forgets the consumer's possible losses, and returns whether it had any. Not public API.
+    #[doc(hidden)]
+    async fn clear_losses(&self, _: &ConsumerName) -> Result<bool> {
+        Ok(false)
+    }
+
     /// Ends the consumer's work on the lease's partition: marks it finished and creates the
     /// successors' checkpoints, in one fenced write. Idempotent.
     ///

@@ -7,6 +7,7 @@ use std::any::Any;
 use std::collections::HashMap;
 use std::panic::RefUnwindSafe;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -75,12 +76,13 @@ pub struct Publish<'a> {
     records: &'a [Record],
     sending_time: Duration,
     state: Option<&'a CallState>,
+    discarded: Option<&'a AtomicU64>,
 }
 
 impl<'a> Publish<'a> {
     /// Creates a call for `records` of `partition`.
     pub fn new(partition: &'a PartitionId, records: &'a [Record]) -> Self {
-        Self { partition, records, sending_time: SENDING_TIME, state: None }
+        Self { partition, records, sending_time: SENDING_TIME, state: None, discarded: None }
     }
 
     /// Attaches the state that the sink keeps between its calls for this partition.
@@ -96,6 +98,22 @@ impl<'a> Publish<'a> {
     #[doc(hidden)]
     pub fn state<T: Any + Default + Send + Sync>(&self) -> Option<&'a T> {
         self.state?.0.get_or_init(|| Box::<T>::default()).downcast_ref()
+    }
+
+    /// Attaches the counter of [`count_discarded`](Self::count_discarded).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_discarded(self, counter: &'a AtomicU64) -> Self {
+        Self { discarded: Some(counter), ..self }
+    }
+
+    /// Counts an event that the sink confirms although the broker has not kept it, because the
+    /// settings ask for that.
+    #[doc(hidden)]
+    pub fn count_discarded(&self) {
+        if let Some(counter) = self.discarded {
+            counter.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// Sets the [`sending_time`](Self::sending_time).

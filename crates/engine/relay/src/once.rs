@@ -50,10 +50,13 @@ pub struct OnceReport {
     pub remaining: Remaining,
     /// The events that this run has published, summed over its sinks.
     pub published: u64,
+    /// How many of those events a sink has discarded, as its settings allow.
+    pub discarded: u64,
     /// The reasons why events are still pending, one sentence for each reason.
     pub reasons: Vec<String>,
     /// The duties besides delivery that the run has left undone, such as retention, one sentence
-    /// for each. The run was complete only if this list is empty too.
+    /// for each, and the possible losses that no operator has cleared. The run was complete only
+    /// if this list is empty too.
     pub undone: Vec<String>,
 }
 
@@ -109,15 +112,18 @@ impl Relay {
         if !watcher.agenda.is_done(Duty::MoveDueEvents) {
             remaining = Remaining::Events;
         }
-        let undone = watcher.agenda.list_undone();
+        let mut undone = watcher.agenda.list_undone();
+        undone.extend(watcher.list_losses().await);
         let mut reasons = Vec::new();
         if remaining == Remaining::Events {
             reasons.extend(faults.into_iter().map(|fault| fault.text));
             reasons.extend(watcher.list_reasons());
             reasons.extend(undone.clone());
         }
-        let published = status.snapshot().sinks.iter().map(|sink| sink.published).sum();
-        Ok(OnceReport { remaining, published, reasons, undone })
+        let sinks = status.snapshot().sinks;
+        let published = sinks.iter().map(|sink| sink.published).sum();
+        let discarded = sinks.iter().map(|sink| sink.discarded).sum();
+        Ok(OnceReport { remaining, published, discarded, reasons, undone })
     }
 }
 
@@ -334,6 +340,15 @@ impl Watcher {
             Some(format!("sink {:?} {state}", sink.as_str()))
         });
         self.error.iter().map(Error::chain).chain(behind).collect()
+    }
+
+    async fn list_losses(&self) -> Vec<String> {
+        let listed = tokio::select! {
+            biased;
+            listed = self.store.checkpoints.list_losses() => listed,
+            () = self.clock.sleep(STALL_AFTER) => Err(Error::transient("the time ran out")),
+        };
+        listed.unwrap_or_else(|error| vec![format!("could not look for losses: {}", error.chain())])
     }
 
     /// Does the duties that follow the delivery, until shortly after `stop` is cancelled.

@@ -23,7 +23,7 @@ use crate::error::{NotReady, Usage, find_code, to_notice};
 use crate::gauges::watch_progress;
 use crate::handle::RouteHandle;
 use crate::health::reach::SinkProbes;
-use crate::health::{self, reports};
+use crate::health::{self, discards, reports};
 use crate::local_metrics::capture;
 use crate::reload::{Reloader, find_request, watch_file};
 use crate::running::{RunningRelay, StartResult};
@@ -221,9 +221,10 @@ impl Route {
             check_sinks(&sinks, &mut tasks);
         } else {
             let probes = SinkProbes::start(relay.status(), relay.sinks());
-            let config = Arc::clone(&config);
+            let (group, config) = (config.group.clone(), Arc::clone(&config));
             let share = reports::share(running.clone(), probes, config, idle_poll, stop.clone());
             sharing.spawn(share.in_current_span());
+            tasks.spawn(discards::share(running.clone(), group));
             tasks.spawn(health::watch_source(running.clone(), idle_poll));
             tasks.spawn(capture(metrics.clone(), health::export(route, running.clone()).boxed()));
         }
@@ -288,7 +289,10 @@ fn log_failure(result: &Result<()>) {
 }
 
 fn log_report(report: &OnceReport) {
-    let published = report.published;
+    let OnceReport { published, discarded, .. } = *report;
+    if discarded > 0 {
+        tracing::warn!(event = "run_discarded", discarded, "no queue was bound for these events");
+    }
     if report.remaining != Remaining::Events {
         for reason in &report.undone {
             tracing::warn!(event = "run_duty_undone", published, reason, "a duty is left undone");

@@ -107,6 +107,7 @@ pub struct RabbitMqConfig {
     /// A queue whose existence the sink checks. With `declare`, the sink creates and binds it.
     pub queue: Option<String>,
     /// Creates the exchange, the queue and its binding if they are missing. They are durable.
+    /// An exchange with placeholders is created for its first event.
     pub declare: bool,
     /// The type of the exchange that `declare` creates.
     pub exchange_type: ExchangeType,

@@ -96,6 +96,12 @@ pub(crate) fn channel_limit_error(reason: &str) -> Error {
         .with_source(reason.to_owned())
 }
 
+/// Returns whether the broker has closed a channel because an exchange does not exist.
+pub(crate) fn is_missing(failure: &lapin::Error) -> bool {
+    matches!(failure.kind(), Failure::ProtocolError(reply)
+        if matches!(reply.kind(), AMQPErrorKind::Soft(AMQPSoftError::NOTFOUND)))
+}
+
 /// Returns the error for an event whose channel failed while the connection stayed up. The broker's
 /// text becomes the cause: it holds names and limits, and nothing of the event.
 pub(crate) fn publish_error(failure: &lapin::Error, exchange: &str, how: Unroutable) -> Error {

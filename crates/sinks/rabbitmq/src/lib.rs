@@ -10,6 +10,7 @@ pub mod codes;
 mod compat;
 mod config;
 mod connect;
+mod discards;
 mod encode;
 mod error;
 mod frames;

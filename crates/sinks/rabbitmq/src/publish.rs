@@ -3,11 +3,6 @@
 //! Invariant: a key has at most one event in flight, so no event is queued before an earlier one
 //! that failed. An event fails as refused or returned only when it was alone on its channel. In a
 //! batch, every event whose outcome is unclear is sent again alone.
-//!
-//! # Metrics
-//!
-//! - `postrider_rabbitmq_unroutable_dropped_total`: events that no queue was bound for, and that
-//!   `unroutable = "drop"` counted as delivered
 
 use std::fmt;
 use std::pin::pin;
@@ -35,10 +30,11 @@ use crate::batching::Batching;
 use crate::channel_limit::ChannelLimit;
 use crate::config::{RabbitMqConfig, Unbound};
 use crate::connect::Connection;
+use crate::discards::Discards;
 use crate::encode::{build_composer, build_properties, choose_attribute_prefix, to_short_string};
 use crate::error::{
-    batch_refused_error, blocked_error, connection_lost_error, nack_error, no_channel_error,
-    no_permit_error, publish_error, returned_error,
+    batch_refused_error, blocked_error, connection_lost_error, is_missing, nack_error,
+    no_channel_error, no_permit_error, publish_error, returned_error,
 };
 use crate::in_flight::{BatchConfirmations, OutgoingMessage, SendPermit};
 use crate::login::Login;
@@ -83,13 +79,14 @@ pub struct RabbitMq {
     next_server: AtomicUsize,
     batching: Mutex<Batching>,
     channel_limit: Mutex<ChannelLimit>,
+    discards: Discards,
 }
 
 /// What the events of one `publish` call share.
 #[derive(Clone, Copy)]
 struct Call<'a> {
     connection: &'a Connection,
-    records: &'a [Record],
+    batch: Publish<'a>,
     /// The end of the call's sending time. No event is sent after it.
     until: Instant,
 }
@@ -121,6 +118,7 @@ impl RabbitMq {
             next_server: AtomicUsize::new(0),
             batching: Mutex::default(),
             channel_limit: Mutex::default(),
+            discards: Discards::default(),
         })
     }
 
@@ -165,7 +163,7 @@ impl RabbitMq {
     ) -> Vec<Settled> {
         let mut largest = None;
         if first && indexes.len() >= PROBE_FROM && lock(&self.batching).is_new() {
-            indexes.sort_by_key(|index| call.records[*index].event.payload().len());
+            indexes.sort_by_key(|index| call.batch.records()[*index].event.payload().len());
             largest = indexes.pop();
         }
         let probe = largest.as_ref().map(|index| self.send_alone(call, index, first));
@@ -180,7 +178,8 @@ impl RabbitMq {
 
     /// Sends events of different keys, on a shared channel where possible.
     async fn send_batch(&self, call: Call<'_>, indexes: &[usize], first: bool) -> Vec<Settled> {
-        let Call { connection, records, until } = call;
+        let Call { connection, batch, until } = call;
+        let records = batch.records();
         let fail_all = |error: Error| {
             let error = connection.explain(error);
             indexes.iter().map(|index| (*index, Outcome::Failed(error.clone()))).collect()
@@ -246,10 +245,22 @@ impl RabbitMq {
 
     /// Sends one message on a channel of its own.
     async fn send_on_own_channel(&self, call: Call<'_>, message: OutgoingMessage) -> Result<()> {
-        let exchange = message.exchange.clone();
+        let Call { connection, .. } = call;
+        let (exchange, routing_key) = (message.exchange.clone(), message.routing_key.clone());
         let bytes = message.body.len();
-        let answer = self.send(call, vec![message]).await?.each.pop().flatten();
-        self.interpret_confirmation(call.connection, answer, exchange.as_str())?;
+        match self.send(call, vec![message]).await?.each.pop().flatten() {
+            Some(Ok(Confirmation::Ack(Some(_)))) if self.config.unbound == Unbound::Drop => {
+                call.batch.count_discarded();
+                self.discards.record(exchange.as_str(), routing_key.as_str());
+            }
+            Some(Err(failure)) if self.topology.declares_on_demand && is_missing(&failure) => {
+                connection.in_flight.record_answer();
+                let creating = self.topology.create_exchange(connection, &exchange);
+                self.finish_in_time(connection, creating).await?;
+                return Err(Error::transient(format!("the exchange {exchange} had to be created")));
+            }
+            answer => self.interpret_confirmation(connection, answer, exchange.as_str())?,
+        }
         lock(&self.batching).record_confirmation(exchange.as_str(), bytes, Instant::now());
         Ok(())
     }
@@ -358,10 +369,6 @@ impl RabbitMq {
     ) -> Result<()> {
         match answer.ok_or_else(|| self.timeout_error(connection))? {
             Ok(Confirmation::Ack(None)) => Ok(()),
-            Ok(Confirmation::Ack(Some(_))) if self.config.unbound == Unbound::Drop => {
-                metrics::counter!("postrider_rabbitmq_unroutable_dropped_total").increment(1);
-                Ok(())
-            }
             Ok(Confirmation::Ack(Some(message)) | Confirmation::Nack(Some(message))) => {
                 Err(returned_error(&message, self.config.unroutable))
             }
@@ -449,7 +456,7 @@ impl Sink for RabbitMq {
             Err(error) => return fail_call(records, &error),
         };
         let until = Instant::now() + batch.sending_time();
-        let call = Call { connection: &connection, records, until };
+        let call = Call { connection: &connection, batch, until };
         let mut outcomes: Vec<_> = records.iter().map(|_| Outcome::HeldBack).collect();
         let mut chains = by_key(records);
         for turn in 0.. {
@@ -512,6 +519,8 @@ mod tests {
         assert!(refused(&config).starts_with("exchange: "));
         config.exchange = "e-{topic}".into();
         config.declare = true;
+        RabbitMq::new(&config).expect("an exchange is created when an event needs it");
+        config.queue = Some("q".into());
         assert!(refused(&config).starts_with("declare: "));
         config.declare = false;
         config.routing_key = String::new();

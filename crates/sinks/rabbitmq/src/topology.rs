@@ -23,6 +23,8 @@ pub(crate) struct Topology {
     queue_type: QueueType,
     binding_key: ShortString,
     pub(crate) declare: bool,
+    /// Whether `declare` is set for a name with placeholders, which only an event can fill in.
+    pub(crate) declares_on_demand: bool,
 }
 
 /// The exchange or the queue, by its name.
@@ -53,12 +55,13 @@ impl Topology {
     /// Reads the topology from the settings. `exchange` is `None` for the default exchange.
     ///
     /// # Errors
-    /// `Permanent` if `declare` is set and the exchange's name has placeholders.
+    /// `Permanent` if `declare` would have to bind a queue to an exchange with placeholders.
     pub(crate) fn new(config: &RabbitMqConfig, exchange: Option<&Template>) -> Result<Self> {
         let constant = exchange.and_then(Template::constant);
-        if config.declare && exchange.is_some() && constant.is_none() {
-            let text = "declare: cannot create an exchange whose name has placeholders";
-            let error = Error::permanent(text).with_remedy("create the exchanges yourself");
+        let declares_on_demand = config.declare && exchange.is_some() && constant.is_none();
+        if declares_on_demand && config.queue.is_some() {
+            let text = "declare: cannot bind a queue to an exchange whose name has placeholders";
+            let error = Error::permanent(text).with_remedy("remove `queue`, and bind it yourself");
             return Err(error.with_key("declare"));
         }
         let exchange = constant.map(|name| to_short_string("exchange", name)).transpose();
@@ -75,6 +78,7 @@ impl Topology {
             queue_type: config.queue_type,
             binding_key: to_short_string("binding key", &config.binding_key)?,
             declare: config.declare,
+            declares_on_demand,
         })
     }
 
@@ -110,6 +114,17 @@ impl Topology {
             bound.map_err(|failure| topology_error(&failure, what))?;
         }
         Ok(notices)
+    }
+
+    /// Creates an exchange that an event has found missing.
+    pub(crate) async fn create_exchange(
+        &self,
+        connection: &Connection,
+        name: &ShortString,
+    ) -> Result<()> {
+        let part = Part::Exchange(name);
+        let created = self.declare_part(connection, part, Mode::Active).await;
+        created.map_err(|failure| topology_error(&failure, &part.describe()))
     }
 
     /// Reports an exchange or queue that is not durable, or not of the type in the settings. The

@@ -5,7 +5,7 @@
 //! (`FeedPosition::ordinal`).
 
 pub(crate) mod document;
-mod progress;
+pub(crate) mod progress;
 
 use std::collections::BTreeMap;
 
@@ -20,9 +20,10 @@ use crate::CosmosStore;
 use crate::checkpoints::document::{
     CheckpointDocument, CheckpointUpdate, StoredSuccessor, decode, encode, list_checkpoints,
 };
-use crate::control::{MAX_BATCH_OPERATIONS, Write, WriteOutcome};
+use crate::control::{MAX_BATCH_OPERATIONS, Versioned, Write, WriteOutcome};
+use crate::feed::expiry::POSSIBLE_LOSS;
 use crate::feed::position::FeedPosition;
-use crate::leases::TRIES;
+use crate::leases::{TRIES, contention_error};
 
 impl CosmosStore {
     /// Stores and returns the successors of a consumer's partition, before any dead letter moves to
@@ -105,6 +106,16 @@ impl Checkpoints for CosmosStore {
             };
             let checkpoint = &mut change.checkpoint;
             let previous = checkpoint.decode_position()?;
+            let mut is_loss = false;
+            match &previous {
+                Some(at) => {
+                    is_loss =
+                        self.passes_loss(checkpoint, &FeedPosition::read(at)?, &target).await?
+                }
+                None => checkpoint.began = self.estimate_now_cheaply().await?.as_millis() / 1_000,
+            }
+            let is_new_loss = is_loss && !checkpoint.has_loss;
+            checkpoint.has_loss |= is_loss;
             match &previous {
                 // This call repeats a write whose response was lost, so don't add to `published`
                 // and `filtered` again.
@@ -127,13 +138,41 @@ impl Checkpoints for CosmosStore {
             let written = writer.write_returning_etags(vec![change.write(control)?]).await?;
             if let Some(etag) = written.and_then(|etags| etags.into_iter().next()) {
                 self.inner.checkpoints.store(id, next, etag);
-                if let Some(previous) = previous.filter(|previous| previous != to) {
-                    let previous = FeedPosition::read(&previous)?;
-                    self.report_possible_losses(lease.partition(), &previous, &target).await;
+                if is_new_loss {
+                    // Released logs have the field `keys`, and 0 says that their number is unknown.
+                    let (partition, keys) = (lease.partition(), 0);
+                    tracing::warn!(
+                        event = "cosmos_events_possibly_expired", %partition, keys, "{POSSIBLE_LOSS}"
+                    );
                 }
                 return Ok(());
             }
         }
+    }
+
+    async fn list_losses(&self) -> Result<Vec<String>> {
+        self.describe_losses().await
+    }
+
+    async fn clear_losses(&self, consumer: &ConsumerName) -> Result<bool> {
+        let control = &self.inner.control;
+        let mut is_cleared = false;
+        for _ in 0..TRIES {
+            let mut left = list_checkpoints(control, Some(consumer)).await?;
+            left.retain(|found| found.body.has_loss);
+            if left.is_empty() {
+                return Ok(is_cleared);
+            }
+            for Versioned { body, etag, .. } in left {
+                // The write needs no lease, because it replaces only the version that was read.
+                let checkpoint = CheckpointDocument { has_loss: false, ..body };
+                control
+                    .write(&[CheckpointUpdate { checkpoint, etag: Some(etag) }.write(control)?])
+                    .await?;
+            }
+            is_cleared = true;
+        }
+        Err(contention_error("clear a loss"))
     }
 
     async fn count_filtered(&self) -> Result<BTreeMap<ConsumerName, u64>> {
@@ -164,17 +203,18 @@ impl Checkpoints for CosmosStore {
         let mut writer = self.begin_fenced_write(lease);
         loop {
             let mut writes = Vec::new();
+            let mut own = CheckpointUpdate::read(control, consumer.as_str(), partition).await?;
             for successor in successors {
                 let next = successor.partition.as_str();
                 let mut change = CheckpointUpdate::read(control, consumer.as_str(), next).await?;
                 if change.checkpoint.position.is_none() {
                     change.checkpoint.position = Some(encode(&successor.from));
+                    change.checkpoint.began = own.checkpoint.began;
                     writes.push(change.write(control)?);
                 }
             }
-            let mut change = CheckpointUpdate::read(control, consumer.as_str(), partition).await?;
-            change.checkpoint.ended = true;
-            writes.push(change.write(control)?);
+            own.checkpoint.ended = true;
+            writes.push(own.write(control)?);
             if writer.write(writes).await? {
                 return Ok(());
             }

@@ -55,6 +55,9 @@ fn classify(
         (409, _) => (Permanent, "a document with this id already exists"),
         (412, _) => (Permanent, "another writer changed the document; read it again"),
         (413, _) => (Permanent, "the document or batch is too large; make it smaller"),
+        (400, 1024) => {
+            (Permanent, "the container was deleted and recreated; postrider status says what to do")
+        }
         (400, _) => (Permanent, "Azure Cosmos DB rejected the request as malformed"),
         // The SDK itself sets this sub-status when it can't parse a page. A retry fails again.
         (500, 20020) => (
@@ -162,6 +165,7 @@ mod tests {
             (410, Some(1000), ErrorKind::Transient),
             (401, None, ErrorKind::Permanent),
             (401, Some(20402), ErrorKind::Transient),
+            (400, Some(1024), ErrorKind::Permanent),
             (403, Some(3), ErrorKind::Transient),
             (403, Some(1008), ErrorKind::Transient),
             (403, Some(5300), ErrorKind::Permanent),

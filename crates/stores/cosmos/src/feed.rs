@@ -173,7 +173,8 @@ impl CosmosStore {
             .with_remedy("try again"));
         }
         let is_full = documents.len() >= max_items.get() as usize;
-        Ok(Some(Page { changes: documents, before, after, is_full }))
+        let read_at = self.estimate_now_cheaply().await?;
+        Ok(Some(Page { changes: documents, before, after, is_full, read_at }))
     }
 
     fn decode_change(&self, item: &ChangeFeedItem<Value>) -> Option<Change> {
@@ -242,10 +243,11 @@ impl CosmosStore {
         limit: BatchLimit,
     ) -> Result<(FeedPage, bool)> {
         let from = self.parse_position(after)?;
-        let ended = match self.load_batches(partition, &from, after).await? {
+        let began_at = self.estimate_now_cheaply().await?;
+        let (position, ended) = match self.load_batches(partition, &from, after).await? {
             Following::Documents(batches) => {
                 let rest = batches.list_rest();
-                let unread = self.take_unread(&batches.page, &rest, &from, limit).await?;
+                let unread = self.take_unread(&batches.page, &rest, &from, limit)?;
                 let position = unread.next.write()?;
                 if unread.next.token == batches.page.after {
                     self.report_gaps(partition, &batches.page);
@@ -253,10 +255,13 @@ impl CosmosStore {
                 let page = FeedPage { entries: unread.entries, position, ended: None };
                 return Ok((page, batches.page.changes.is_empty()));
             }
-            Following::Head => None,
-            Following::Successors(successors) => Some(successors),
+            Following::Head => match self.renew_idle_position(&from, began_at) {
+                Some(renewed) => (renewed.write()?, None),
+                None => (after.clone(), None),
+            },
+            Following::Successors(successors) => (after.clone(), Some(successors)),
         };
-        Ok((FeedPage { entries: Vec::new(), position: after.clone(), ended }, true))
+        Ok((FeedPage { entries: Vec::new(), position, ended }, true))
     }
 
     /// Reads pages until one has events, the head is reached, or `MAX_EMPTY_PAGES` or

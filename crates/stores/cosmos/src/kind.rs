@@ -59,9 +59,9 @@ impl SourceAdapter for CosmosKind {
     }
 
     /// Each request is charged, so leases last as long as those of Microsoft's change feed
-    /// processor. There is nothing to prune.
+    /// processor, and checkpoints are rare. There is nothing to prune.
     fn list_relay_defaults(&self) -> &'static [(&'static str, &'static str)] {
-        &[("lease_ttl", "60s"), ("prune_every", "1d")]
+        &[("lease_ttl", "60s"), ("checkpoint_every", "1s"), ("prune_every", "1d")]
     }
 
     fn format_schema_sql(&self, _section: &Section) -> Result<String> {

@@ -245,14 +245,10 @@ impl Leases for CosmosStore {
                 next.epoch = found.body.epoch + 1;
                 next.beat = found.body.beat.wrapping_add(1);
             }
-            let (etag, written_at) = found.map(|found| (found.etag, found.written_at)).unzip();
-            if self.put_lease(&lease_id, &next, etag).await? {
+            if self.put_lease(&lease_id, &next, found.map(|found| found.etag)).await? {
                 // The previous holder may have moved dead letters to the partition's successors. A
                 // page from before that split would let later events overtake them.
                 self.inner.pages.forget(partition);
-                if let Some(written_at) = written_at {
-                    self.record_takeover(partition, written_at);
-                }
                 let group = group.clone();
                 let partition = partition.clone();
                 let epoch = Epoch::new(next.epoch);

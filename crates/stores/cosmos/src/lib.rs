@@ -116,6 +116,7 @@ struct Inner {
     /// The ranges that consumers start with.
     initial_ranges: OnceLock<Vec<PartitionId>>,
     expiry: Mutex<ExpiryState>,
+    counts: Mutex<checkpoints::progress::Counts>,
     /// The labels that all metrics of the store have.
     labels: Vec<metrics::Label>,
 }
@@ -159,6 +160,7 @@ impl CosmosStore {
                 pages: PageCache::default(),
                 initial_ranges: OnceLock::new(),
                 expiry: Mutex::default(),
+                counts: Mutex::default(),
                 labels: config.list_labels(),
             };
             Ok(Self { inner: Arc::new(inner), reads: Replica::Nearest })

@@ -64,8 +64,10 @@ impl Publisher {
         let clock = Arc::clone(&context.writer.clock);
         let histograms = self.histograms.clone();
         let state = Arc::clone(&self.sink_state);
+        let status = Arc::clone(&context.status);
         let call = async move {
             let publish = Publish::new(&partition, &records).with_state(&state);
+            let publish = publish.with_discarded(&status.discarded);
             let began = clock.elapsed();
             fail_point!("relay::before_publish");
             let outcomes = publish_within(&*sink, publish, timeout, &*clock).await;

@@ -74,6 +74,7 @@ pub enum SinkState {
 pub(crate) struct PipelineStatus {
     pub(crate) published: AtomicU64,
     pub(crate) duplicates: AtomicU64,
+    pub(crate) discarded: AtomicU64,
     pub(crate) parked: AtomicU64,
     pub(crate) filtered: AtomicU64,
     pub(crate) failures: AtomicU64,

@@ -87,6 +87,8 @@ pub struct SinkSnapshot {
     pub published: u64,
     /// The number of confirmed events that the broker already had.
     pub duplicates: u64,
+    /// The number of confirmed events that the sink has discarded, as its settings allow.
+    pub discarded: u64,
     /// The number of events that became dead letters.
     pub parked: u64,
     /// The number of events that the sink's filter left out.
@@ -372,6 +374,7 @@ fn sum(
         name: name.clone(),
         published: total(|status| &status.published),
         duplicates: total(|status| &status.duplicates),
+        discarded: total(|status| &status.discarded),
         parked: total(|status| &status.parked),
         filtered: total(|status| &status.filtered),
         is_rate_limited: own.iter().any(|status| status.is_rate_limited(now)),

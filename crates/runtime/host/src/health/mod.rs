@@ -9,6 +9,7 @@
 //! - `postrider_problems`: problems that the relay knows of, also those that leave it ready; pauses
 //!   do not count, and a fleet has `postrider_fleet_problems` instead
 
+pub(crate) mod discards;
 pub(crate) mod reach;
 pub(crate) mod reports;
 mod sink;
@@ -26,6 +27,7 @@ use crate::handle::{Reason, RouteHandle};
 use crate::progress::{Progress, is_any_parked};
 use crate::running::RunningRelay;
 
+pub use discards::describe_discards;
 pub use reports::{list_running, read_reasons};
 pub use sink::{RecentAttempts, SinkCondition};
 pub use stored::read_warnings;

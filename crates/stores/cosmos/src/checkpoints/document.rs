@@ -28,6 +28,13 @@ pub(crate) struct CheckpointDocument {
     pub(crate) filtered: u64,
     pub(crate) dropped: u64,
     pub(crate) ended: bool,
+    /// When the consumer began, in seconds since 1970. An older release drops this field, and the
+    /// consumer then counts as old.
+    #[serde(default)]
+    pub(crate) began: u64,
+    /// Whether the checkpoint has passed a possible loss that no operator has cleared.
+    #[serde(default)]
+    pub(crate) has_loss: bool,
     /// The group whose lease last moved the checkpoint.
     pub(crate) group: Option<String>,
     /// The partitions that continue this one. They are stored before `ended` is set, because dead

@@ -3,14 +3,15 @@
 //! Invariant: a consumer at the head has no pending events. A count reads only a few pages of the
 //! change feed. The rest is an estimate: a query counts the events that were written since those.
 
-use std::time::Duration;
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
 use azure_data_cosmos::Query;
 use azure_data_cosmos::feed::FeedScope;
 use futures_util::TryStreamExt;
 use postrider_core::{
     BatchLimit, Checkpoint, ConsumerName, ConsumerProgress, PartitionId, Position, Result,
-    Successor,
+    Successor, lock,
 };
 use serde_json::json;
 
@@ -24,6 +25,7 @@ use crate::documents::event::{EVENT_TYPE, read_written_seconds};
 use crate::error::{cosmos_error, map_error};
 use crate::feed::change::read_ttl;
 use crate::feed::expiry::Expiry;
+use crate::feed::position::FeedPosition;
 use crate::feed::{Following, ranges};
 use crate::leases::document::Lease;
 
@@ -33,19 +35,26 @@ const MAX_DOCUMENTS: usize = 250;
 const MAX_FULL_PAGES: usize = 5;
 /// The query for a consumer's pending events stops counting at this number, because each counted
 /// event costs request units.
-const MAX_COUNTED: usize = 10_000;
+const MAX_COUNTED: usize = 1_000;
+/// A query that has found this many events is repeated only after `RECOUNT_AFTER`.
+const MANY_COUNTED: usize = 100;
+const RECOUNT_AFTER: Duration = Duration::from_secs(60);
 /// The longest wait to see whether a lease is renewed. A lease with more time left counts as alive.
 const MAX_LEASE_WAIT: Duration = Duration::from_secs(45);
 /// How long `is_lease_alive` waits beyond a lease's expiry, so that a renewal in flight can arrive.
 const RENEWAL_MARGIN: Duration = Duration::from_millis(100);
 
+/// When an event was written, in seconds since 1970, and its time to live.
+type Lifetime = (u64, Option<Duration>);
+/// The recent large counts, by their partition and first second.
+pub(crate) type Counts = HashMap<(PartitionId, u64), (Instant, Vec<Lifetime>)>;
+
 /// The events after a checkpoint.
 #[derive(Default)]
 struct Backlog {
-    /// When each event was written, in seconds since 1970, and its time to live.
-    events: Vec<(u64, Option<Duration>)>,
-    /// The entities whose events may have expired.
-    overdue: u64,
+    events: Vec<Lifetime>,
+    /// The position with the highest mark of a possible loss.
+    marked: Option<FeedPosition>,
 }
 
 impl CosmosStore {
@@ -64,7 +73,10 @@ impl CosmosStore {
                 unread.extend(self.read_backlog(&partition, from, &mut backlog).await?);
             }
             let mut expiry = Expiry::default();
-            expiry.overdue = backlog.overdue;
+            if let Some(marked) = &backlog.marked {
+                let from = FeedPosition::read(&position)?;
+                expiry.has_loss_ahead = self.passes_loss(&body, &from, marked).await?;
+            }
             for &(seconds, ttl) in &backlog.events {
                 expiry.add_event(self.estimate_now().await?.since(to_timestamp(seconds)), ttl);
             }
@@ -104,12 +116,14 @@ impl CosmosStore {
                 Following::Successors(successors) => break successors,
             };
             let page = &batches.page;
-            let unread = self.take_unread(page, &batches.list_rest(), &from, WHOLE_PAGE).await?;
+            let unread = self.take_unread(page, &batches.list_rest(), &from, WHOLE_PAGE)?;
             for change in unread.changes {
                 events.push((change.seconds, change.event.as_ref().and_then(|event| event.ttl)));
             }
-            backlog.overdue += unread.next.overdue - from.overdue();
             after = unread.next.write()?;
+            if unread.next.overdue > from.overdue() {
+                backlog.marked = Some(FeedPosition::At(unread.next));
+            }
             newest = newest.max(page.changes.last().map(|last| last.seconds));
             // Events that were read earlier are left out, so that a consumer near the end of a
             // large page gets an exact count.
@@ -134,7 +148,12 @@ impl CosmosStore {
         &self,
         partition: &PartitionId,
         seconds: u64,
-    ) -> Result<Vec<(u64, Option<Duration>)>> {
+    ) -> Result<Vec<Lifetime>> {
+        let key = (partition.clone(), seconds);
+        lock(&self.inner.counts).retain(|_, (at, _)| at.elapsed() < RECOUNT_AFTER);
+        if let Some((_, events)) = lock(&self.inner.counts).get(&key) {
+            return Ok(events.clone());
+        }
         let action = "count the pending events";
         // The SDK cannot run `COUNT` or `MIN` over a feed range, so each event gives a row.
         let text = "SELECT c._ts, c.ttl FROM c WHERE c.type = @type AND c._ts >= @seconds";
@@ -150,6 +169,9 @@ impl CosmosStore {
             && let Some(row) = found.try_next().await.map_err(map_error(action))?
         {
             events.push((read_written_seconds(&row), read_ttl(&row, self.inner.default_ttl)));
+        }
+        if events.len() >= MANY_COUNTED {
+            lock(&self.inner.counts).insert(key, (Instant::now(), events.clone()));
         }
         Ok(events)
     }

@@ -1,8 +1,9 @@
 //! Warns about events that expire soon, and reports those that have expired unread.
 //!
-//! A deleted document leaves no trace in the change feed, but its entity does. An entity is overdue
-//! if it stayed unread for longer than events live, and its latest event is not beside it. That is
-//! only a possible loss, because the entity may have been saved without an event.
+//! A deleted document leaves no trace in the change feed. So there is one rule for a possible loss:
+//! a reader whose position was older than events live has found new documents. Its next position
+//! gets a mark, and the checkpoint that passes the mark records the loss for an operator. A reader
+//! that finds nothing renews its position now and then, so that an idle container causes no report.
 //!
 //! Invariant: ages are measured in the database's time. The metric counts only proven losses.
 //!
@@ -13,24 +14,25 @@
 //! - `postrider_cosmos_events_expired_total`: events that Cosmos DB deleted before they were read;
 //!   absent until the first
 
-use std::collections::HashMap;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use postrider_core::{ConsumerProgress, PartitionId, Result, Timestamp, pluralise};
+use postrider_core::{Checkpoints, ConsumerProgress, PartitionId, Result, Timestamp, pluralise};
 
 use crate::CosmosStore;
-use crate::clock::to_timestamp;
-use crate::feed::change::Change;
+use crate::checkpoints::document::{CheckpointDocument, list_checkpoints};
+use crate::clock::{CLOCK_STEP, to_timestamp};
 use crate::feed::gaps::Gaps;
 use crate::feed::page_cache::Page;
 use crate::feed::position::{FeedPosition, TokenPosition};
 
 /// An unsent event gets a warning once its age reaches its time to live divided by this number.
 const TTL_TO_AGE: u32 = 4;
+/// An idle position is renewed once its age reaches the time to live divided by this number.
+const TTL_TO_RENEWAL: u32 = 10;
 /// The shortest time between two log lines about events that expire soon.
 const LOG_EVERY: Duration = Duration::from_secs(60);
-const POSSIBLE_LOSS: &str =
+pub(crate) const POSSIBLE_LOSS: &str =
     "events may have expired, because the container was unread for longer than their time to live";
 const LOSS_REMEDY: &str = "to find the gaps, compare each document's lastSeq property with the seq \
     of the events you received; give new events a ttl that is longer than the longest outage";
@@ -42,9 +44,6 @@ pub(crate) struct ExpiryState {
     /// The events in all gaps so far.
     expired: u64,
     logged_at: Option<Instant>,
-    /// For each partition whose lease it has acquired: when the previous holder last wrote the
-    /// lease, and when this process acquired it.
-    takeovers: HashMap<PartitionId, (Timestamp, Instant)>,
 }
 
 /// How close a consumer's pending events are to their expiry.
@@ -54,8 +53,8 @@ pub(crate) struct Expiry {
     left: Option<Duration>,
     /// The same, among the events that are old enough for a warning.
     urgent: Option<Duration>,
-    /// The overdue entities that the consumer's checkpoint has yet to pass.
-    pub(crate) overdue: u64,
+    /// Whether the consumer's checkpoint has yet to pass a possible loss.
+    pub(crate) has_loss_ahead: bool,
 }
 
 impl Expiry {
@@ -93,24 +92,65 @@ impl CosmosStore {
         Duration::from_secs(known.unwrap_or(self.inner.event_ttl_seconds.unsigned_abs()))
     }
 
-    /// Returns whether an entity was written after everything that a reader has read, and is
-    /// older than events live. A reader that has read no event yet may be new, and so has no claim
-    /// to the events of old entities.
-    pub(crate) async fn has_outlived_events(
+    /// Returns whether an event from this second may have expired before `now`, which can be one
+    /// step behind the database's time.
+    fn has_outlived_events(
         &self,
-        entity: &Change,
-        at: &TokenPosition,
-    ) -> Result<bool> {
-        if at.seconds == 0 || entity.seconds <= at.seconds.max(at.scanned) {
-            return Ok(false);
-        }
-        let age = self.estimate_now().await?.since(to_timestamp(entity.seconds));
-        Ok(age >= self.estimate_ttl(Some(at)))
+        seconds: u64,
+        now: Timestamp,
+        at: Option<&TokenPosition>,
+    ) -> bool {
+        now.plus(CLOCK_STEP).since(to_timestamp(seconds)) >= self.estimate_ttl(at)
     }
 
-    /// Remembers when the previous holder last wrote a lease that this process has just acquired.
-    pub(crate) fn record_takeover(&self, partition: &PartitionId, written_at: Timestamp) {
-        self.lock_expiry().takeovers.insert(partition.clone(), (written_at, Instant::now()));
+    /// Returns whether events between a position and its page may have expired.
+    pub(crate) fn may_follow_a_loss(&self, page: &Page, at: &TokenPosition) -> bool {
+        !page.changes.is_empty()
+            && self.has_outlived_events(at.find_unread_since(), page.read_at, Some(at))
+    }
+
+    /// Returns a position which says that nothing followed at `now`, unless `from` is recent.
+    pub(crate) fn renew_idle_position(
+        &self,
+        from: &FeedPosition,
+        now: Timestamp,
+    ) -> Option<TokenPosition> {
+        let (at, scanned) = (from.as_token()?, now.as_millis() / 1_000);
+        let age = Duration::from_secs(scanned.saturating_sub(at.find_unread_since()));
+        (age > self.estimate_ttl(Some(at)) / TTL_TO_RENEWAL).then(|| {
+            let mut renewed = at.clone();
+            renewed.scanned = scanned;
+            renewed
+        })
+    }
+
+    /// Returns whether a checkpoint passes a possible loss on its way from `from` to `to`. A new
+    /// consumer meets old documents too, but has no claim to the events that expired before it.
+    pub(crate) async fn passes_loss(
+        &self,
+        checkpoint: &CheckpointDocument,
+        from: &FeedPosition,
+        to: &FeedPosition,
+    ) -> Result<bool> {
+        if to.overdue() <= from.overdue() {
+            return Ok(false);
+        }
+        let now = self.estimate_now_cheaply().await?;
+        Ok(self.has_outlived_events(checkpoint.began, now, from.as_token()))
+    }
+
+    /// Describes each consumer whose checkpoint has passed a possible loss.
+    pub(crate) async fn describe_losses(&self) -> Result<Vec<String>> {
+        let mut all = list_checkpoints(&self.inner.control, None).await?;
+        all.retain(|found| found.body.has_loss);
+        all.dedup_by(|one, other| one.body.consumer == other.body.consumer);
+        let describe = |name: &str| {
+            format!(
+                "consumer {name}: {POSSIBLE_LOSS}; {LOSS_REMEDY}; then run postrider consumers \
+                 clear-loss {name:?}"
+            )
+        };
+        Ok(all.iter().map(|found| describe(&found.body.consumer)).collect())
     }
 
     /// Reports the losses that a page proves, once a reader has finished it.
@@ -125,29 +165,6 @@ impl CosmosStore {
             tracing::warn!(
                 event = "cosmos_events_expired", %partition, keys = gaps.len(), events,
                 "events were deleted before they were read, most likely by their time to live"
-            );
-        }
-    }
-
-    /// Warns if a checkpoint has passed overdue entities, or has moved after a time without a relay
-    /// that was longer than events live.
-    pub(crate) async fn report_possible_losses(
-        &self,
-        partition: &PartitionId,
-        from: &FeedPosition,
-        to: &FeedPosition,
-    ) {
-        let keys = to.overdue().saturating_sub(from.overdue());
-        let takeover = self.lock_expiry().takeovers.remove(partition);
-        let mut outage = Duration::ZERO;
-        if let Some((written_at, acquired_at)) = takeover
-            && let Ok(now) = self.estimate_now().await
-        {
-            outage = now.since(written_at.plus(acquired_at.elapsed()));
-        }
-        if keys > 0 || outage > self.estimate_ttl(from.as_token()) {
-            tracing::warn!(
-                event = "cosmos_events_possibly_expired", %partition, keys, "{POSSIBLE_LOSS}"
             );
         }
     }
@@ -175,9 +192,11 @@ impl CosmosStore {
     pub async fn advice(&self) -> Result<Vec<String>> {
         let all = self.list_progress().await?;
         let mut warnings: Vec<String> = all.iter().filter_map(describe_urgency).collect();
-        if all.iter().any(|(_, expiry)| expiry.overdue > 0) {
+        let losses = self.list_losses().await?;
+        if losses.is_empty() && all.iter().any(|(_, expiry)| expiry.has_loss_ahead) {
             warnings.push(format!("{POSSIBLE_LOSS}; {LOSS_REMEDY}"));
         }
+        warnings.extend(losses);
         let expired = self.lock_expiry().expired;
         if expired > 0 {
             let events = pluralise(expired, "event");

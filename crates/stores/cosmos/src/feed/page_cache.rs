@@ -9,7 +9,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-use postrider_core::PartitionId;
+use postrider_core::{PartitionId, Timestamp};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::feed::change::Change;
@@ -37,6 +37,8 @@ pub(crate) struct Page {
     pub(crate) after: String,
     /// Whether the page has at least `max_items` documents, so that more may follow.
     pub(crate) is_full: bool,
+    /// When the page arrived, in the database's time.
+    pub(crate) read_at: Timestamp,
 }
 
 struct CachedPage {

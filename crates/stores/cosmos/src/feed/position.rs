@@ -49,10 +49,11 @@ pub(crate) struct TokenPosition {
     /// The time to live of the last event that was read, in seconds; 0 if it is unknown.
     #[serde(rename = "l", default, skip_serializing_if = "is_zero")]
     pub(crate) ttl: u64,
-    /// When the newest document of the pages before this position was written, in seconds.
+    /// When the newest document of the pages before this position was written, in seconds, or a
+    /// later time at which nothing followed.
     #[serde(rename = "d", default, skip_serializing_if = "is_zero")]
     pub(crate) scanned: u64,
-    /// The number of entities before this position whose events may have expired unread. An older
+    /// A number that grows with each page before which events may have expired unread. An older
     /// release drops this field, `scanned` and `ttl`, so no event's delivery may depend on them.
     #[serde(rename = "x", default, skip_serializing_if = "is_zero")]
     pub(crate) overdue: u64,
@@ -163,6 +164,11 @@ impl TokenPosition {
             Error::permanent("could not serialize a position").with_source(error)
         })?;
         Position::from_bytes(&bytes)
+    }
+
+    /// Returns the second from which on the unread documents were written.
+    pub(crate) fn find_unread_since(&self) -> u64 {
+        self.scanned.max(self.seconds).max(self.since)
     }
 
     /// Returns how many events after the token were read.

@@ -2,8 +2,6 @@
 //!
 //! Invariant: reading on from any of these positions skips no later event.
 
-use std::collections::HashSet;
-
 use postrider_core::{BatchLimit, Entry, Result};
 
 use crate::CosmosStore;
@@ -24,7 +22,7 @@ pub(crate) struct Unread<'a> {
 impl CosmosStore {
     /// Collects the unread events of `page` and of `rest`, which continues the page's last
     /// transactional batch, up to the limit.
-    pub(crate) async fn take_unread<'a>(
+    pub(crate) fn take_unread<'a>(
         &self,
         page: &'a Page,
         rest: &[&'a Change],
@@ -39,29 +37,17 @@ impl CosmosStore {
         };
         let fingerprints = list_fingerprints(&whole);
         let read = from.find_read(&fingerprints);
-        let events = whole.iter().filter(|change| change.event.is_some());
-        let numbers: HashSet<_> = events.map(|change| (&change.key, change.seq)).collect();
         let mut next = from.move_to_token(&self.inner.container_rid, page.before.clone());
         next.enter_page(&fingerprints, &read);
+        if self.may_follow_a_loss(page, &next) {
+            // The mark is the same for each part of the page, and higher for each later page.
+            next.overdue = next.overdue.max(next.scanned.saturating_add(1));
+        }
         let mut entries = Vec::new();
         let mut changes = Vec::new();
         let mut bytes = 0;
-        let mut overdue = next.overdue;
-        for (index, &change) in whole.iter().enumerate() {
-            if change.seconds < from.since() {
-                continue;
-            }
-            let Some(event) = &change.event else {
-                // An entity in `rest` is judged with its own page.
-                let last_seq = change.entity.as_ref().map(|(_, last_seq)| *last_seq);
-                let lacks_event = index < page.changes.len()
-                    && last_seq > Some(0)
-                    && !numbers.contains(&(&change.key, last_seq));
-                if lacks_event && self.has_outlived_events(change, &next).await? {
-                    overdue = overdue.saturating_add(1);
-                }
-                continue;
-            };
+        for change in whole.into_iter().filter(|change| change.seconds >= from.since()) {
+            let Some(event) = &change.event else { continue };
             if read.has(event.fingerprint) {
                 next.pass(event.fingerprint);
                 continue;
@@ -73,12 +59,10 @@ impl CosmosStore {
             next.ordinal += 1;
             next.seconds = next.seconds.max(change.seconds);
             next.ttl = event.ttl.map_or(u32::MAX.into(), |ttl| ttl.as_secs());
-            next.overdue = overdue;
             next.pass(event.fingerprint);
             entries.push(event.to_entry(next.write()?));
             changes.push(change);
         }
-        next.overdue = overdue;
         next.scanned =
             page.changes.iter().map(|change| change.seconds).fold(next.scanned, u64::max);
         next.leave_page(page.after.clone(), &fingerprints, &list_fingerprints(rest));

@@ -35,7 +35,8 @@ async fn start_consumer(max_items: u32) -> Fixture {
 async fn a_count_and_two_readers_fetch_each_large_page_once() {
     let fixture = start_consumer(1_000).await;
     fixture.append(&Vec::from_iter((0..1_200).map(|n| event(&format!("k{}", n / 60), n)))).await;
-    assert_eq!(fixture.store.progress().await.expect("read")[0].pending, 1_200);
+    let counted = fixture.store.progress().await.expect("read")[0].pending;
+    assert_eq!(counted, 1_000, "a count stops there");
     for records in [130, 400] {
         let limit = BatchLimit { records, ..WHOLE };
         let (all, ..) = read_from(&fixture.store, &whole_range(), &Position::START, limit).await;

@@ -74,7 +74,7 @@ async fn the_warning_follows_the_ttl_of_any_pending_event() {
         let others = (0..6).map(|n| json!({ "id": n.to_string(), "partitionKey": "other" }));
         fixture.write("other", &others.collect::<Vec<_>>()).await;
         pass_a_second().await;
-        assert_eq!(read_advice(&fixture.store).await, "");
+        assert!(!read_advice(&fixture.store).await.contains("has undelivered events"));
         save(&fixture, "a", 4, Some(3)).await;
         pass_a_second().await;
         let advice = read_advice(&fixture.store).await;
@@ -114,6 +114,11 @@ async fn an_event_that_expires_between_two_relays_is_a_possible_loss() {
     let advice = read_advice(&next).await;
     assert!(advice.starts_with("events may have expired"), "{advice}");
     assert_eq!(deliver(&next, &lease).await, 2);
+    let advice = read_advice(&fixture.open_another_store().await).await;
+    assert!(advice.contains("clear-loss \"sink\""), "{advice}");
+    assert!(fixture.store.clear_losses(&consumer("sink")).await.expect("cleared"));
+    save(&fixture, "b", 4, Some(864_000)).await;
+    assert_eq!(deliver(&next, &lease).await, 1);
     assert_eq!(read_advice(&next).await, "");
 }
 
@@ -151,11 +156,11 @@ async fn batches_that_small_pages_cut_have_no_gap() {
 #[tokio::test]
 async fn late_events_of_two_entities_with_one_key_are_no_loss() {
     let fixture = Fixture::new(1).await;
-    save(&fixture, "a", 5, Some(1)).await;
+    save(&fixture, "a", 5, None).await;
     let lease = start_consumer(&fixture).await;
     pass_a_second().await;
-    save(&fixture, "b", 1, Some(1)).await;
-    save(&fixture, "a", 6, Some(1)).await;
+    save(&fixture, "b", 1, None).await;
+    save(&fixture, "a", 6, None).await;
     pass_a_second().await;
     assert!(!read_advice(&fixture.store).await.contains("may have"));
     assert_eq!(deliver(&fixture.store, &lease).await, 2);
@@ -164,7 +169,8 @@ async fn late_events_of_two_entities_with_one_key_are_no_loss() {
 
 #[tokio::test]
 async fn old_entities_of_a_new_consumer_and_a_change_without_an_event_are_no_loss() {
-    let fixture = Fixture::with(1, |config| config.event_ttl = Duration::from_secs(1)).await;
+    // A consumer at the start has no position in time, so its first page is always marked.
+    let fixture = Fixture::new(1).await;
     let lease = acquire_lease(&fixture.store, &whole_range(), "one").await;
     expire(&fixture, &save(&fixture, "old", 9, Some(1)).await).await;
     pass_a_second().await;

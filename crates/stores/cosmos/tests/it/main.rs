@@ -5,6 +5,7 @@ mod control;
 mod costs;
 mod documents;
 mod expiry;
+mod expiry_schedules;
 mod feed;
 mod hierarchical;
 mod hostile;
