@@ -127,6 +127,8 @@ def check_page(
         if not any(one.headers["postrider-type"] == "OrderPlaced" for one in requests):
             raise Failure("the page delivered no OrderPlaced")
         table = language.handled.partition(" FROM ")[2].split()[0]
+        # Python's page has handled its event already, and a repeat would write nothing.
+        store.query(f"DELETE FROM {table}; DELETE FROM postrider.inbox")
         with fail_commits(store, table) as count_commits:
             statuses = [_post(port, one) // 100 for one in requests]
             expect("classes of the statuses while commits fail", statuses, [5] * count)
