@@ -147,6 +147,9 @@ def describe_engine(db: Json, autocommit: bool, postgres: str, mysql: str) -> Js
     scheme = f"postgresql+{postgres}" if db["kind"] == "postgres" else "mssql+pymssql"
     if db["kind"] == "mysql":
         scheme = f"{db['server']}+{mysql}"
+        if mysql != "aiomysql":
+            # Each of the inbox's tries connects anew, and would load the system's certificates.
+            options["connect_args"] = {"ssl_disabled": True}
     parts = (db[part] for part in ("user", "password", "host", "port", "name"))
     return options | {"url": URL.create(scheme, *parts)}
 
