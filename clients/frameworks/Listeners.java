@@ -159,7 +159,8 @@ public class Listeners {
     @org.springframework.transaction.annotation.Transactional
     @KafkaListener(topics = "orders", groupId = "shipping", ackMode = "MANUAL_IMMEDIATE")
     void receive(ConsumerRecord<byte[], byte[]> record, Acknowledgment offset) throws SQLException {
-      new SpringOutbox(SOURCE).inbox("shipping", manager).handleOnce(decode(record), (tx, event) -> {
+      Inbox inbox = new SpringOutbox(SOURCE).inbox("shipping", manager);
+      inbox.handleOnce(decode(record), (tx, event) -> {
         var shipment = new Shipment();
         shipment.id = UUID.randomUUID();
         shipment.details = event.text();
