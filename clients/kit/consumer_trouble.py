@@ -40,7 +40,7 @@ SLOW_SECONDS = 70
 SLOW_WEBHOOK_SECONDS = 25
 # The outage outlasts the inbox's own retries, and the tries that a page allows its handler.
 OUTAGE_SECONDS, OUTAGE_TRIES = 10, 11
-# A consumer that holds the poison event back must name it so often, before anybody fixes it.
+# A consumer must name the poison event so often, before it gives up or anybody fixes the cause.
 NAMED_TRIES = 7
 # Kubernetes kills a pod after this time by default.
 STOP_SECONDS = 30
@@ -222,6 +222,9 @@ class _Trial:
     def resend_in_broker(self) -> None:
         """The broker has had the record without headers from the start."""
         place, id = PLACES[self.sink["kind"]], self.ids[POISON]
+        # Ten tries take three minutes. In one wait, that would leave a busy machine little time.
+        retry, read_log = f"will retry event {id}", self.consumer.read_log
+        _wait(self.consumer, retry, lambda: read_log().count(retry) >= NAMED_TRIES)
         _wait_for_line(
             self.consumer, f"gave up on event {id} of key k{POISON % KEYS} at {place}: .*poison"
         )
