@@ -1,5 +1,6 @@
 """Runs the programs of the last releases' manuals against today's package."""
 
+import re
 import time
 from contextlib import ExitStack
 from pathlib import Path
@@ -9,7 +10,7 @@ from .consumers import PAGES, PROGRAMS, VARIABLES, _describe_consumer
 from .failing_commits import fail_commits
 from .language import Language
 from .pages import BLOCK, check_page
-from .processes import ROOT, WAIT_SECONDS, Failure, find_free_port, run, start
+from .processes import ROOT, WAIT_SECONDS, Child, Failure, find_free_port, run, start
 from .report import Report, expect
 from .stores import Servers
 
@@ -37,10 +38,10 @@ def _update_installation(page: str, today: str) -> str:
     return BLOCK.sub(lambda one: blocks.get(one[2], one[0]), page)
 
 
-def _build_consumers(commit: str, language: Language, folder: Path) -> None:
+def _build_consumers(commit: str, language: Language, program: str, folder: Path) -> None:
     tag, name, read_variable = PROGRAMS[language.name]
     lines = []
-    for line in _read_file(commit, f"clients/consumers/{name}").splitlines():
+    for line in program.splitlines():
         lines.append(line)
         if transport := line.partition(" block: ")[2]:
             blocks = BLOCK.findall(_read_file(commit, f"docs/{PAGES[transport]}"))
@@ -50,6 +51,12 @@ def _build_consumers(commit: str, language: Language, folder: Path) -> None:
             lines += [line[: -len(line.lstrip())] + one for one in code.splitlines()]
     (folder / name).write_text("\n".join(lines))
     run(**language.describe("consumers", folder))
+
+
+def _has_ended(consumer: Child) -> bool:
+    """Java's consumer of 0.1.1 leaves its client of Service Bus open, which keeps the JVM alive."""
+    has_exited = consumer.process.poll() is not None
+    return has_exited or 'Exception in thread "main"' in consumer.read_log()
 
 
 def _check_consumer(language: Language, servers: Servers, folder: Path, transport: str) -> None:
@@ -66,7 +73,10 @@ def _check_consumer(language: Language, servers: Servers, folder: Path, transpor
     with ExitStack() as stack:
         sinks = []
         if transport != "feed":
-            sinks = stack.enter_context(brokers.start_broker(transport, 1, folder))
+            # Only `prepare` creates the group that the consumer for Redis needs.
+            action = "prepare" if transport == "redis" else "create"
+            broker = brokers.start_broker(transport, 1, servers.make_folder(), action)
+            sinks = stack.enter_context(broker)
         count_commits = stack.enter_context(fail_commits(store, "shipments", FAILURES))
         stack.enter_context(store.start_relay(*sinks, feed_port=port))
         command = _describe_consumer(language, folder, sinks[0] if sinks else {}, port, store)
@@ -74,7 +84,7 @@ def _check_consumer(language: Language, servers: Servers, folder: Path, transpor
         # Like a supervisor, this restarts a consumer that a failure has ended.
         for _ in range(FAILURES + 1):
             with start(**command) as consumer:
-                while 2 not in list_shipments() and consumer.process.poll() is None:
+                while 2 not in list_shipments() and not _has_ended(consumer):
                     if time.monotonic() > deadline:
                         raise Failure(f"the consumer hangs\n{consumer.read_log()[-3000:]}")
                     time.sleep(0.2)
@@ -95,12 +105,15 @@ def check_released_pages(report: Report, language: Language, servers: Servers) -
             with report.case(name):
                 page = _update_installation(page, (ROOT / path).read_text())
                 check_page(report, language, servers, page=page)
-        names = {f"{prefix}/{one} consumer": one for one in language.consumers}
-        wanted = list(filter(report.wants, names))
-        if not wanted or not _read_file(commit, f"clients/consumers/{PROGRAMS[language.name][1]}"):
+        if not language.consumers:
+            continue
+        program = _read_file(commit, f"clients/consumers/{PROGRAMS[language.name][1]}")
+        shown = re.findall(r" block: (?!handle)(\w+)", program)
+        names = {f"{prefix}/{one} consumer": one for one in shown}
+        if not (wanted := list(filter(report.wants, names))):
             continue
         with report.guard(prefix):
-            _build_consumers(commit, language, folder := servers.make_folder())
+            _build_consumers(commit, language, program, folder := servers.make_folder())
             for name in wanted:
                 if names[name] != "feed" and (reason := brokers.explain_absence(names[name])):
                     report.skip(name, reason)
