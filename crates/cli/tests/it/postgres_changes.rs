@@ -501,3 +501,19 @@ fn a_snapshot_finds_the_routes_that_capture_tables_and_asks_first() {
     home.postrider(&["snapshot", "public.orders", "--all-members", "--yes"]).expect(0);
     fixture.wait_for_events("orders.read", 6);
 }
+
+#[test]
+#[ignore = "needs: postgres"]
+fn the_doctor_warns_of_a_delete_that_debeziums_schema_cannot_read() {
+    let fixture = Fixture::create(Version::V18, &format!("envelope = 'debezium_schemas'\n{ITEMS}"));
+    fixture.home.postrider(&["init"]).expect(0);
+    for (change, is_warned) in [
+        ("ADD note text", false),
+        ("ADD name text NOT NULL DEFAULT ''", true),
+        ("REPLICA IDENTITY FULL", false),
+    ] {
+        fixture.run_sql(&format!("ALTER TABLE items {change}"));
+        let report = fixture.home.postrider(&["doctor", "--json"]).out;
+        assert_eq!(report.contains("a delete has null"), is_warned, "{change}: {report}");
+    }
+}

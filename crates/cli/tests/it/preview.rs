@@ -117,8 +117,8 @@ fn a_registry_refuses_table_changes_whose_keys_would_stay_json() {
     for (envelope, code) in [("debezium", 2), ("flat", 2), ("debezium_schemas", 0)] {
         let config = format!(
             "[source]\nkind = 'postgres-changes'\nurl = 'postgres://127.0.0.1/shop'\n\
-             envelope = '{envelope}'\n[[source.table]]\nname = 'public.item'\n[[sink]]\nkind = 'kafka'\n\
-             brokers = '127.0.0.1:1'\nregistry_url = 'http://127.0.0.1:1'"
+             envelope = '{envelope}'\n[[source.table]]\nname = 'public.item'\n\
+             [[sink]]\nkind = 'kafka'\nbrokers = '127.0.0.1:1'\nregistry_url = 'http://127.0.0.1:1'"
         );
         home.write("postrider.toml", config);
         let checked = home.postrider(&["config", "check"]).expect(code);

@@ -59,7 +59,7 @@ mod tests {
             ("--extern=priv:events=a=b/libpostrider_app-1.rlib", Some("events")),
             ("a=libpostrider_app-1.rlib --extern relay=libpostrider-2.rlib", Some("relay")),
             ("--extern postrider=libother-1.rlib --extern c=libpostrider_core-1.rlib", None),
-            ("-L dependency=/home/libpostrider", None),
+            ("-L dependency=deps/libpostrider", None),
         ] {
             let arguments = Vec::from_iter(arguments.split(' ').map(str::to_owned));
             assert_eq!(choose(&arguments).as_deref(), expected, "{arguments:?}");

@@ -142,7 +142,8 @@ impl Checkpoints for CosmosStore {
                     // Released logs have the field `keys`, and 0 says that their number is unknown.
                     let (partition, keys) = (lease.partition(), 0);
                     tracing::warn!(
-                        event = "cosmos_events_possibly_expired", %partition, keys, "{POSSIBLE_LOSS}"
+                        event = "cosmos_events_possibly_expired", %partition, keys,
+                        "{POSSIBLE_LOSS}"
                     );
                 }
                 return Ok(());

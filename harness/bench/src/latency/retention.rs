@@ -1,7 +1,8 @@
 //! `cargo xtask bench retention`: how fast the binary deletes expired events, and how long appends
 //! take meanwhile. The baseline is the same appends beside a relay that has nothing to delete.
 //!
-//! Invariant: only `retention` differs from its default, and the time counts from the relay's start.
+//! Invariant: only `retention` differs from its default, and the time counts from the relay's
+//! start.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};

@@ -8,8 +8,8 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../..");
 const SQLX: &str = "sqlx = { version = '0.9', default-features = false, \
                     features = ['postgres', 'runtime-tokio'] }";
 
-/// Runs cargo on a new library, with the workspace's versions. `APP` and `FACADE` stand for the keys
-/// of our crates.
+/// Runs cargo on a new library, with the workspace's versions. `APP` and `FACADE` stand for the
+/// keys of our crates.
 fn run_cargo(arguments: &str, dependencies: &str, source: &str) -> String {
     let folder = tempfile::tempdir().unwrap();
     let dependencies = dependencies

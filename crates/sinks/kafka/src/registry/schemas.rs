@@ -136,7 +136,7 @@ impl Schemas {
     async fn fetch_version(&self, subject: &str, version: &str) -> Result<Value> {
         self.client.call(&[subject, "versions", version], None).await?.ok_or_else(|| {
             schema_error(format!("the schema registry has no subject {subject}")).with_remedy(
-                "register its schema; with Apicurio, registry_url must end in /apis/ccompat/v6 or v7",
+                "register its schema; with Apicurio, registry_url ends in /apis/ccompat/v6 or v7",
             )
         })
     }

@@ -31,7 +31,8 @@ enum Layout {
 fn format_schema(layout: Layout, version: &Version) -> String {
     let to_field = |name| json!({"name": name, "type": "long", "default": 0});
     let records = version.iter().map(|(name, fields)| {
-        json!({"type": "record", "name": name, "fields": Value::from_iter(fields.iter().map(to_field))})
+        let fields = Value::from_iter(fields.iter().map(to_field));
+        json!({"type": "record", "name": name, "fields": fields})
     });
     let union = Value::from_iter(records);
     match layout {

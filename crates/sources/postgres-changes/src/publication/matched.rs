@@ -94,10 +94,7 @@ impl RuleContext<'_> {
         if let Some(problem) = problem {
             return Err(problem);
         }
-        let mut notes = [keys.list_notes(), list_notes(&info, rule, version)].concat();
-        if self.config.envelope == Envelope::DebeziumSchemas {
-            notes.extend(describe_null_in_deletes(&info, rule, &keys.key));
-        }
+        let mut notes = self.list_all_notes(&info, rule, version, &keys);
         notes.extend(withheld_note.map(|text| codes::TABLES_SKIPPED.notice(text)));
         if is_on_server {
             notes.extend(wanted.describe_widened(present).map(Notice::from));
@@ -108,6 +105,20 @@ impl RuleContext<'_> {
             _ => None,
         };
         Ok(MatchedTable { key: keys.key, info, chosen, wanted, notes, present })
+    }
+
+    fn list_all_notes(
+        &self,
+        info: &TableInfo,
+        rule: &TableConfig,
+        version: i32,
+        keys: &KeyAdvice<'_>,
+    ) -> Vec<Notice> {
+        let mut notes = [keys.list_notes(), list_notes(info, rule, version)].concat();
+        if self.config.envelope == Envelope::DebeziumSchemas {
+            notes.extend(describe_null_in_deletes(info, rule, &keys.key));
+        }
+        notes
     }
 }
 
