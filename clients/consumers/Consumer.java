@@ -86,7 +86,7 @@ final class Consumer {
         DefaultErrorHandler handler) {
       var factory = new ConcurrentKafkaListenerContainerFactory<byte[], byte[]>();
       factory.setConsumerFactory(new DefaultKafkaConsumerFactory<>(
-          Map.of("bootstrap.servers", System.getenv("BROKERS"), "auto.offset.reset", "earliest"),
+          Map.of("bootstrap.servers", System.getenv("BROKERS")),
           new ByteArrayDeserializer(), new ByteArrayDeserializer()));
       factory.setCommonErrorHandler(handler);
       return factory;

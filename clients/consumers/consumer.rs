@@ -25,6 +25,7 @@ async fn ship(tx: &mut PgConnection, event: &Received) -> Result<(), BoxError> {
 
 async fn read_kafka(inbox: &Inbox<PgPool>) -> Result<(), BoxError> {
     use rdkafka::consumer::{CommitMode, Consumer, StreamConsumer};
+    use rdkafka::error::KafkaError;
     use rdkafka::message::{Headers, Message};
     use rdkafka::producer::{FutureProducer, FutureRecord};
     use rdkafka::{ClientConfig, Offset, TopicPartitionList, util::Timeout};

@@ -134,9 +134,8 @@ def use_rabbitmq(sink: Json) -> Iterator[Json]:
     channel = sdk.BlockingConnection(sdk.URLParameters(sink["servers"][0])).channel()
     channel.confirm_delivery()
     if is_preparing:
-        route = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": name_dead(sink)}
         channel.queue_declare(name_dead(sink), durable=True)
-        channel.queue_declare(sink["name"], durable=True, arguments=route)
+        channel.queue_declare(sink["name"], durable=True)
         channel.basic_publish("", sink["name"], FOREIGN)
     elif is_creating:
         channel.queue_declare(sink["name"], durable=True)
