@@ -82,6 +82,7 @@ impl SourceAdapter for CosmosKind {
         let config = read_config(opening.section);
         let poll = config.to_poll_interval();
         let store = CosmosStore::open(config).await?;
+        store.inner.selection.get_or_init(|| opening.section.selection().to_owned());
         let opened = OpenSource::from_feed(store, poll, opening, LAYOUT, |store| async move {
             collect_advice(&store).await
         });

@@ -115,6 +115,8 @@ struct Inner {
     pages: PageCache,
     /// The ranges that consumers start with.
     initial_ranges: OnceLock<Vec<PartitionId>>,
+    /// The flags with which a command chooses this store's route, for remedies.
+    selection: OnceLock<String>,
     expiry: Mutex<ExpiryState>,
     counts: Mutex<checkpoints::progress::Counts>,
     /// The labels that all metrics of the store have.
@@ -159,6 +161,7 @@ impl CosmosStore {
                 clock: Mutex::default(),
                 pages: PageCache::default(),
                 initial_ranges: OnceLock::new(),
+                selection: OnceLock::new(),
                 expiry: Mutex::default(),
                 counts: Mutex::default(),
                 labels: config.list_labels(),

@@ -14,6 +14,7 @@
 //! - `postrider_cosmos_events_expired_total`: events that Cosmos DB deleted before they were read;
 //!   absent until the first
 
+use std::collections::BTreeSet;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -144,10 +145,11 @@ impl CosmosStore {
         let mut all = list_checkpoints(&self.inner.control, None).await?;
         all.retain(|found| found.body.has_loss);
         all.dedup_by(|one, other| one.body.consumer == other.body.consumer);
+        let selection = self.inner.selection.get().map_or("", String::as_str);
         let describe = |name: &str| {
             format!(
                 "consumer {name}: {POSSIBLE_LOSS}; {LOSS_REMEDY}; then run postrider consumers \
-                 clear-loss {name:?}"
+                 clear-loss {name:?}{selection}"
             )
         };
         Ok(all.iter().map(|found| describe(&found.body.consumer)).collect())
@@ -192,11 +194,15 @@ impl CosmosStore {
     pub async fn advice(&self) -> Result<Vec<String>> {
         let all = self.list_progress().await?;
         let mut warnings: Vec<String> = all.iter().filter_map(describe_urgency).collect();
-        let losses = self.list_losses().await?;
-        if losses.is_empty() && all.iter().any(|(_, expiry)| expiry.has_loss_ahead) {
-            warnings.push(format!("{POSSIBLE_LOSS}; {LOSS_REMEDY}"));
-        }
-        warnings.extend(losses);
+        let behind = all.iter().filter(|(_, expiry)| expiry.has_loss_ahead);
+        let behind = BTreeSet::from_iter(behind.map(|(progress, _)| &progress.consumer));
+        warnings.extend(behind.into_iter().map(|name| {
+            format!(
+                "events may have expired, because consumer {name} is behind by more than their \
+                 time to live; let the consumer catch up, or remove it"
+            )
+        }));
+        warnings.extend(self.list_losses().await?);
         let expired = self.lock_expiry().expired;
         if expired > 0 {
             let events = pluralise(expired, "event");

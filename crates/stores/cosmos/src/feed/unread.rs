@@ -40,8 +40,8 @@ impl CosmosStore {
         let mut next = from.move_to_token(&self.inner.container_rid, page.before.clone());
         next.enter_page(&fingerprints, &read);
         if self.may_follow_a_loss(page, &next) {
-            // The mark is the same for each part of the page, and higher for each later page.
-            next.overdue = next.overdue.max(next.scanned.saturating_add(1));
+            // Each later outage begins at a later second, also within this page.
+            next.overdue = next.overdue.max(next.find_unread_since().saturating_add(1));
         }
         let mut entries = Vec::new();
         let mut changes = Vec::new();

@@ -123,6 +123,24 @@ async fn an_event_that_expires_between_two_relays_is_a_possible_loss() {
 }
 
 #[tokio::test]
+async fn a_loss_behind_a_checkpoint_within_the_first_page_is_reported() {
+    let fixture = Fixture::new(1).await;
+    let ids = [save(&fixture, "a", 1, Some(2)).await, save(&fixture, "a", 2, Some(2)).await];
+    let lease = acquire_lease(&fixture.store, &whole_range(), "one").await;
+    let (records, ..) = read_from(&fixture.store, &whole_range(), &Position::START, WHOLE).await;
+    let (sink, first) = (consumer("sink"), &records[0].position);
+    fixture.store.advance(&lease, &sink, first, Tally::default()).await.expect("advanced");
+    pass_a_second().await;
+    for id in ids {
+        expire(&fixture, &id).await;
+    }
+    save(&fixture, "a", 3, Some(864_000)).await;
+    let next = fixture.open_another_store().await;
+    assert_eq!(deliver(&next, &lease).await, 1);
+    assert_eq!(next.list_losses().await.expect("listed").len(), 1);
+}
+
+#[tokio::test]
 async fn a_gap_is_counted_once_and_what_another_relay_has_read_is_none() {
     let fixture = Fixture::new(1).await;
     save(&fixture, "a", 1, None).await;
