@@ -115,14 +115,15 @@ impl Avro {
         matches!(defined, Some(Schema::Record(_)))
     }
 
+    /// Returns whether exactly one record has this name. Two namespaces may share a short name.
     pub(super) fn has_record(&self, wanted: &str) -> bool {
-        self.names.values().any(|schema| has_name(schema, wanted) && self.is_record(schema))
+        self.names.values().filter(|it| has_name(it, wanted) && self.is_record(it)).count() == 1
     }
 
-    /// Returns the names of all records, sorted.
+    /// Returns the full names of all records, sorted.
     pub(super) fn list_records(&self) -> Vec<String> {
         let records = self.names.iter().filter(|(_, schema)| self.is_record(schema));
-        let mut names = Vec::from_iter(records.map(|(name, _)| name.name().to_owned()));
+        let mut names = Vec::from_iter(records.map(|(name, _)| name.fullname(None)));
         names.sort();
         names
     }
@@ -135,6 +136,7 @@ impl Avro {
         out: &mut Vec<u8>,
     ) -> Result<(), String> {
         let json = std::str::from_utf8(payload).map_err(|_| "the payload is not JSON")?.trim();
+        let record = if self.has_record(record) { record } else { "" };
         let mut schema = &self.root;
         // Two events may have the same fields, so the first record that fits could be wrong.
         if let Schema::Union(union) = schema
@@ -483,6 +485,17 @@ mod tests {
         assert!(write(&schema, "Refunded", payload).unwrap_err().starts_with("field event is not"));
         let wrapped = r#"{"event":{"Paid":{}},"by":{"Cash":{}}}"#;
         assert_eq!(write(&schema, "Refunded", wrapped), Ok(vec![0, 0]));
+    }
+
+    #[test]
+    fn a_short_name_that_two_namespaces_share_chooses_nothing() {
+        let union = format!("[{},{}]", format_record("a.Made", &[]), format_record("b.Made", &[]));
+        for (schema, payload) in
+            [(format_record("R", &[("e", &union)]), r#"{"e":{}}"#), (union, "{}")]
+        {
+            assert!(write(&schema, "Made", payload).is_err(), "{schema}");
+            assert_eq!(write(&schema, "b.Made", payload), Ok(vec![2]));
+        }
     }
 
     #[test]
