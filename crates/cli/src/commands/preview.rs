@@ -4,6 +4,7 @@
 
 use std::cmp::Reverse;
 use std::io::Read;
+use std::str::Utf8Chunk;
 
 use anyhow::{Context, Result, bail};
 use base64::Engine;
@@ -11,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use postrider_adapter::Preview;
 use postrider_adapter::text::escape;
 use postrider_core::limits::MAX_PAYLOAD_BYTES;
-use postrider_core::{Clock, EventId, Headers, NewEvent, Position, Record, Secret};
+use postrider_core::{Clock, Event, EventId, Headers, NewEvent, Position, Record, Secret};
 use postrider_host::error::Usage;
 use postrider_relay::SystemClock;
 use serde_json::{Value, json};
@@ -42,7 +43,7 @@ pub(super) fn run(global: &GlobalArgs, args: &PreviewArgs, output: Output) -> Re
             if args.sink.as_deref().is_none_or(|wanted| wanted == name) {
                 let preview = sink.chosen.adapter.preview(&sink.chosen.section, &record).await;
                 let mut preview = preview.with_context(|| format!("sink {name}"))?;
-                redact(&mut preview, sink.chosen.section.list_looked_up());
+                redact(&mut preview, &sink.chosen.section.list_looked_up(), &record.event);
                 print(name, preview, output)?;
             }
         }
@@ -50,19 +51,43 @@ pub(super) fn run(global: &GlobalArgs, args: &PreviewArgs, output: Output) -> Re
     })
 }
 
-/// Hides each secret wherever it stands in the message.
-fn redact(preview: &mut Preview, mut secrets: Vec<Secret>) {
+/// Hides each secret wherever it stands in the message, unless the user has typed it as a part of
+/// the event.
+fn redact(preview: &mut Preview, secrets: &[Secret], event: &Event) {
+    let payload = String::from_utf8_lossy(event.payload());
+    let typed =
+        [event.key().as_str(), event.topic().as_str(), event.event_type().as_str(), &payload];
+    let mut parts = Vec::from_iter(secrets.iter().flat_map(|it| list_literals(it.expose())));
+    parts.retain(|it| it.len() >= MIN_SECRET_BYTES && !typed.iter().any(|text| text.contains(it)));
     // One secret may contain another.
-    secrets.sort_by_key(|secret| Reverse(secret.expose().len()));
-    for secret in secrets.iter().map(Secret::expose).filter(|it| it.len() >= MIN_SECRET_BYTES) {
+    parts.sort_by_key(|part| Reverse(part.len()));
+    for part in parts {
         let properties = preview.properties.iter_mut().map(|(_, value)| value);
         for text in properties.chain(preview.headers.iter_mut().map(|(_, value)| value)) {
-            *text = text.replace(secret, REDACTED);
+            *text = text.replace(part, REDACTED);
         }
-        if let Some(Ok(body)) = preview.body.as_deref().map(std::str::from_utf8) {
-            preview.body = Some(body.replace(secret, REDACTED).into());
+        if let Some(body) = &mut preview.body {
+            let chunks = body.utf8_chunks();
+            let hide = |it: Utf8Chunk<'_>| {
+                [it.valid().replace(part, REDACTED).as_bytes(), it.invalid()].concat()
+            };
+            *body = chunks.flat_map(hide).collect();
         }
     }
+}
+
+/// Returns a value, and its parts between the placeholders that it may have as a template.
+fn list_literals(value: &str) -> Vec<&str> {
+    let is_name = |name: &str| name.chars().all(|c| c.is_alphanumeric() || "._-".contains(c));
+    let (mut parts, mut from) = (vec![value.trim()], 0);
+    for (at, _) in value.match_indices('{') {
+        if let Some((name, _)) = value[at + 1..].split_once('}').filter(|(name, _)| is_name(name)) {
+            parts.push(value[from..at].trim());
+            from = at + name.len() + 2;
+        }
+    }
+    parts.push(value[from..].trim());
+    parts
 }
 
 fn build_record(args: &PreviewArgs) -> Result<Record> {

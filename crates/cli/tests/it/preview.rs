@@ -81,6 +81,12 @@ fn a_value_from_a_file_is_shown_neither_in_a_message_nor_in_an_error() {
         let sink = format!("kind = '{kind}'\n{settings}\n{headers} = {{ own = 'file:token' }}");
         assert_eq!(preview(&home, &sink)["headers"]["own"], "[redacted]", "{kind}");
     }
+    home.write("token", "hunter2:{topic}");
+    home.write("typed", "orders");
+    let sink = "kind = 'webhook'\nurl = 'https://a.example'\nunsigned = true\n\
+                header_templates = { own = 'file:token', typed = 'file:typed' }";
+    let headers = &preview(&home, sink)["headers"];
+    assert_eq!([&headers["own"], &headers["typed"]], ["[redacted]orders", "orders"]);
     home.write("token", "a{hunter2}b");
     let refused = home.postrider(&["config", "check"]).expect(2).expect_stderr(&["placeholder"]);
     assert!(!refused.err.contains("hunter2"), "{}", refused.err);

@@ -43,6 +43,8 @@ pub(super) struct Exchange {
     /// The client secret. It is removed from error messages, because a token service may repeat it
     /// in a refusal.
     secret: Option<Secret>,
+    /// The values of further form fields, which are removed too.
+    parameters: Vec<Secret>,
     failure: Arc<Mutex<Option<Error>>>,
 }
 
@@ -57,7 +59,8 @@ impl Exchange {
         };
         let secret = config.client_secret.clone();
         let failure = Arc::default();
-        Self { timeout: REQUEST_TIMEOUT, tls, can_use_proxy, ca_key, secret, failure }
+        let parameters = config.token_parameters.values().cloned().collect();
+        Self { timeout: REQUEST_TIMEOUT, tls, can_use_proxy, ca_key, secret, parameters, failure }
     }
 
     /// Returns why the last request failed, if it did.
@@ -125,7 +128,9 @@ impl Exchange {
         let secret = self.secret.as_ref().map_or("", Secret::expose);
         let mut text = format!("{host} answered {status}");
         for reason in &reasons {
-            text += &format!(": {}", quote_safely(reason, secret));
+            let values = self.parameters.iter().map(Secret::expose).filter(|it| !it.is_empty());
+            let reason = values.fold(reason.clone(), |text, it| text.replace(it, "[redacted]"));
+            text += &format!(": {}", quote_safely(&reason, secret));
         }
         match status {
             429 | 503 => Error::new(ErrorKind::Throttled { retry_after: Some(BUSY_WAIT) }, text)
@@ -152,6 +157,16 @@ fn list_reasons(body: &[u8]) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_refusal_does_not_repeat_a_further_field() {
+        let mut config = AuthConfig::new();
+        config.token_parameters.insert("assertion".into(), "hunter2".into());
+        let body = r#"{"error_description":"got assertion=hunter2"}"#;
+        let response = Response::builder().status(400).body(body.into()).expect("valid");
+        let error = Exchange::new(&config, &Audience::Http).status_error("h", &response).chain();
+        assert!(error.contains("got assertion=[redacted]"), "{error}");
+    }
 
     #[test]
     fn an_outage_is_known_by_its_status_or_its_name() {
