@@ -7,7 +7,8 @@
 //!
 //! First create the tables: `postrider init --sql --database postgres` prints a script for your
 //! migration tool. The program `postrider` then runs beside your application, and delivers each
-//! committed event. These examples need the feature `sqlx`.
+//! committed event: call `postrider config new env:DATABASE_URL https://…/events` once, and then
+//! `postrider run`. These examples need the feature `sqlx`.
 //!
 //! ```no_run
 //! use postrider_app::{BoxError, DomainEvent, Outbox};
@@ -39,6 +40,9 @@
 //! An event can arrive twice. An [`Inbox`] records its id in your handler's transaction, so that it
 //! takes effect once. This service gets events from the relay's webhook sink, and needs the feature
 //! `webhook` too. For a broker's message, get the event from [`decode`] instead.
+//!
+//! In the receiver's database, apply `postrider init --sql --inbox --database postgres`. Give the
+//! relay and the service the same `WEBHOOK_KEY="whsec_$(openssl rand -base64 32)"`.
 //!
 //! ```no_run
 //! # #[cfg(all(feature = "sqlx", feature = "webhook"))] mod service {

@@ -176,9 +176,13 @@ impl<P> Inbox<P> {
     /// event. Acknowledge the broker's message only after this call has returned `Ok`.
     ///
     /// The handler is an `async fn`, or an **async closure**, which can use your state:
-    /// `async |tx, event| ship(tx, event, &state).await`. If the compiler says that
-    /// "implementation of `AsyncFnOnce` is not general enough", put `async` before the first `|`.
-    /// Each attempt calls a clone of the closure, so it cannot capture a `&mut` reference.
+    /// `async |tx, event| ship(tx, event, &state).await`. It returns no value. With sqlx, `tx` is a
+    /// connection, such as `&mut PgConnection`. Each attempt calls a clone of the closure, so it
+    /// cannot capture a `&mut` reference.
+    ///
+    /// If the compiler says "type annotations needed" or "implementation of `AsyncFnOnce` is not
+    /// general enough", put `async` before the first `|`, and not after the second. If the closure
+    /// ends in `Ok(())`, write `Ok::<_, BoxError>(())`.
     ///
     /// # Errors
     /// The error names the event, and its `source()` is the error of the handler or the database.
@@ -190,7 +194,8 @@ impl<P> Inbox<P> {
     /// A handler's panic goes on after the rollback, unless the hook retries or skips the event.
     ///
     /// # Cancellation
-    /// A dropped call rolls back, unless the commit was sent.
+    /// A dropped call rolls back, unless the commit was sent. A web server drops a request whose
+    /// caller has hung up, so spawn a task for the call, or a slow handler never finishes.
     pub fn handle_once<'a, D: 'a, H, E>(
         &'a self,
         event: &'a Received,
