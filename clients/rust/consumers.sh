@@ -1,4 +1,5 @@
 # Builds consumer.rs, into which the kit has put the pages' blocks.
+# shellcheck shell=bash
 cat > Cargo.toml <<END
 [package]
 name = "consumer"
