@@ -29,9 +29,11 @@ pub(super) fn prepare(workspace: &Workspace) -> Result<()> {
     let range = own.split_once("rusqlite = { version = \">=").unwrap_or_default().1;
     let (oldest, _) = range.split_once(',').context("find the oldest version of rusqlite")?;
     let library = workspace.root.join("crates/postrider");
+    let app = workspace.root.join("crates/client/app");
     let manifest = format!(
         "[package]\nname = 'shop'\nedition = '2024'\n[workspace]\n[profile.dev]\ndebug = false\n\
          [[bin]]\nname = 'shop'\npath = {:?}\n[dependencies]\npostrider.path = {library:?}\n\
+         postrider-app = {{ path = {app:?}, features = ['rusqlite'] }}\n\
          rusqlite = '{oldest}'\nserde = {{ version = '1', features = ['derive'] }}\n\
          tokio = {{ version = '1', features = ['macros', 'rt-multi-thread', 'signal'] }}\n",
         library.join("examples/hello_outbox.rs")
