@@ -33,6 +33,11 @@ impl Declare for MySqlKind {
 
 #[async_trait]
 impl SourceAdapter for MySqlKind {
+    /// Writers' commits wait while a batch's deleted rows are written to the binlog.
+    fn list_relay_defaults(&self) -> &'static [(&'static str, &'static str)] {
+        &[("prune_batch", "250")]
+    }
+
     fn describe(&self, section: &Section) -> String {
         let address = MySqlConfig::read(section).parse_address();
         format!("mysql {}", escape(&address.map(|address| address.database).unwrap_or_default()))

@@ -72,6 +72,11 @@ impl Declare for SqliteKind {
 
 #[async_trait]
 impl SourceAdapter for SqliteKind {
+    /// Every writer waits for a batch's transaction, which should take as long as an append.
+    fn list_relay_defaults(&self) -> &'static [(&'static str, &'static str)] {
+        &[("prune_batch", "50")]
+    }
+
     fn describe(&self, section: &Section) -> String {
         let path = read_config(section).map(|config| config.path).unwrap_or_default();
         let path = path.to_string_lossy();

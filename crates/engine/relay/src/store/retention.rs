@@ -17,9 +17,9 @@ use crate::status::STALL_AFTER;
 
 /// The name of the lease that the pruning relay holds. It is listed among the partitions' leases.
 pub const RETENTION_LEASE: &str = "retention";
-/// The shortest pause after pruning a batch. A writer that waits for SQLite's lock tries again at
-/// least this often, so each gets a turn between two batches.
-const MIN_PAUSE: Duration = Duration::from_millis(100);
+/// The shortest pause after pruning a batch. A writer that waits for SQLite's lock sleeps for at
+/// most 2 ms longer than it has waited so far, so each gets a turn between two batches.
+const MIN_PAUSE: Duration = Duration::from_millis(10);
 /// The longest pause after pruning a batch. A batch that takes longer was waiting for something,
 /// not working.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
@@ -183,7 +183,7 @@ mod tests {
     #[test]
     fn pruning_takes_at_most_half_of_the_time_and_never_pauses_for_long() {
         let ms = Duration::from_millis;
-        assert_eq!(pause_after(ms(10)), ms(100));
+        assert_eq!(pause_after(ms(1)), ms(10));
         assert_eq!(pause_after(ms(200)), ms(200));
         assert_eq!(pause_after(ms(60_000)), ms(30_000));
     }

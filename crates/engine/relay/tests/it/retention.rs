@@ -63,7 +63,7 @@ fn is_behind(relay: &RunningRelay) -> bool {
 #[tokio::test(start_paused = true)]
 async fn events_far_past_their_retention_are_a_problem_until_they_are_deleted() {
     for (overdue, is_problem) in [(30 * MINUTE, false), (90 * MINUTE, true)] {
-        let (fixture, relay) = start_pruning(overdue, 1, Duration::ZERO).await;
+        let (fixture, relay) = start_pruning(overdue, 1, Duration::from_millis(50)).await;
         sleep(MINUTE).await;
         assert!(count_expired(&fixture).await > 0);
         assert_eq!(is_behind(&relay), is_problem);

@@ -98,7 +98,7 @@ pub struct RelayConfig {
     #[setting(default = "1m", range = 10 * MS..=DAY)]
     pub(crate) prune_every: Duration,
     /// The maximum number of events that one transaction deletes. A small number keeps writers from
-    /// waiting long.
+    /// waiting long. The default is 250 on MySQL, and 50 on SQLite.
     #[setting(default = "1000", range = 1..=1_000_000)]
     pub prune_batch: u32,
     /// For a route that a Rust program loads under a name: adds that name to the ids by which
