@@ -107,6 +107,10 @@ impl<S: Checkpoints + ?Sized> Checkpoints for Faulty<S> {
         self.call_with_faults("removing a consumer", self.inner.remove_consumer(consumer)).await
     }
 
+    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
+        self.call_with_faults("renaming a consumer", self.inner.rename_consumer(old, new)).await
+    }
+
     async fn advance_filtered(
         &self,
         lease: &HeldLease,

@@ -176,3 +176,35 @@ pub async fn filtered_events_are_counted_once_and_apart<H: StoreHarness>() {
     assert_eq!(kept.published, 3);
     assert_eq!(Vec::from_iter(filtered), [(sink, 4)]);
 }
+
+/// The new name continues where the old one was, and its parked key stays blocked. A store may
+/// refuse a rename as `Unsupported`, unless it must have every optional capability.
+pub async fn a_renamed_consumer_keeps_its_checkpoint_and_its_dead_letters<H: StoreHarness>() {
+    let harness = H::fresh(1).await;
+    append(&harness, &[event("a", 1), event("b", 2)]).await;
+    let store = harness.store();
+    let only = partition(0, 1);
+    let [old, new, other] = ["old", "new", "other"].map(consumer);
+    let records = read_all(&*store, &only).await;
+    let letters = [dead_letter(&records[0], DeadLetterState::Parked)];
+    let held = acquire_lease(&harness, &only, "one", TTL).await;
+    for consumer in [&old, &other] {
+        store.park(&held, consumer, &letters).await.expect("parked");
+        advance(&harness, &held, consumer, &records[1].position, 1).await;
+    }
+    match store.rename_consumer(&old, &new).await {
+        Err(error) if error.kind() == ErrorKind::Unsupported && !H::REQUIRES_OPTIONAL => return,
+        result => result.expect("renamed"),
+    }
+    store.rename_consumer(&old, &new).await.expect("repeated");
+    assert_eq!(store.checkpoint(&old, &only).await.expect("readable"), None);
+    let kept = store.checkpoint(&new, &only).await.expect("readable").expect("kept");
+    assert_eq!((&kept.position, kept.published), (&records[1].position, 1));
+    let all = store.list(&DeadLetterFilter::default(), None, 10).await.expect("listed");
+    assert_eq!(Vec::from_iter(all.iter().map(|letter| &letter.consumer)), [&new, &other]);
+    assert_eq!(all[0].entry, all[1].entry);
+    let keys = [key("a"), key("b")];
+    assert_eq!(store.blocked_keys(&new, &only, &keys).await.expect("readable"), [key("a")]);
+    assert_eq!(store.park(&held, &new, &letters).await.expect("parked"), 0, "it is there already");
+    assert_eq!(store.park(&held, &old, &letters).await.expect("parked"), 1, "the name is free");
+}

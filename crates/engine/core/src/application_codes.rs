@@ -26,8 +26,9 @@ crate::codes! {
             => "ask the inbox inside the handler's transaction; a call that handles an event once \
                 begins its own, and the handler must not end it";
         Optional Problem MESSAGE_INVALID "message.invalid"
-            "a message lacks the fields that the relay sends, or they are damaged"
-            => "use the decoder of the broker that it came from, and pass all of its headers";
+            "a message lacks the fields that the relay sends, or its payload does not fit its type"
+            => "use the decoder of the broker that it came from, and pass all of its headers; for \
+                a payload, make the receiver's type match what the producer appends";
         Optional Problem READER_REFUSED "reader.refused"
             "the HTTP feed refused a reader's request, and a retry would not help"
             => "correct the URL or the token; a consumer's saved cursor fits only one feed";

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use async_trait::async_trait;
 
-use crate::{ConsumerName, HeldLease, PartitionId, Position, Result, Successor, Timestamp};
+use crate::{ConsumerName, Error, HeldLease, PartitionId, Position, Result, Successor, Timestamp};
 
 /// What happened to the records between two checkpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -140,4 +140,11 @@ pub trait Checkpoints: Send + Sync {
     /// `Transient` while a relay holds a lease under which it recently moved the consumer's
     /// checkpoint.
     async fn remove_consumer(&self, consumer: &ConsumerName) -> Result<bool>;
+
+    /// Gives the checkpoints and dead letters of `old` to `new`, which must have none. No relay may
+    /// deliver for either. A call that has failed can be repeated. Not public API.
+    #[doc(hidden)]
+    async fn rename_consumer(&self, _old: &ConsumerName, _new: &ConsumerName) -> Result<()> {
+        Err(Error::unsupported("this source cannot rename a consumer").with_remedy("keep its name"))
+    }
 }

@@ -58,7 +58,14 @@ crate::codes! {
             or "start postrider run";
         Progress Problem CONSUMER_STALLED "consumer.stalled"
             "the consumer's events are late, and cannot be pruned"
-            or "make the destination accept the oldest pending event, or skip that event";
+            or "start a relay if none runs; otherwise the console and the log of the relay that \
+                holds the partition have the cause";
+        Optional Problem EVENT_STUCK "event.stuck"
+            "later events with the same key wait, and the sink's checkpoint cannot advance"
+            => "make the destination accept the event, or give it up with postrider skip";
+        Optional Problem SINK_RENAMED "sink.renamed"
+            "checkpoints belong to a sink's name, so under a new name it starts anew"
+            => "run postrider consumers rename before the relays get the new file";
         Progress Problem CONSUMER_STRAY "consumer.stray"
             "the outbox grows, because retention waits for every consumer"
             or "if it is no longer used, run postrider consumers remove";
@@ -172,6 +179,10 @@ crate::codes! {
         Optional Warning RELAYS_CONFIGURATIONS "relays.configurations"
             "a sink gets events only from the relays whose configuration includes it"
             => "give all relays the same file, then run postrider reload";
+        Optional Problem RELAYS_DISAGREE "relays.disagree"
+            "each event goes only to the destinations of the relay that holds its partition"
+            => "give all relays one file; a second service needs a group of its own in [relay], \
+                and sink names of its own";
         Optional Note RELAYS_RELOAD "relays.reload"
             "the running relays use a different configuration than the file that was checked"
             => "run postrider reload, and restart the relays if the command asks for it";

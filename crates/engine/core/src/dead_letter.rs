@@ -18,7 +18,7 @@ use async_trait::async_trait;
 use crate::codes::LETTERS_OVERSIZE;
 use crate::{
     AttemptLog, BatchLimit, ConsumerName, Entry, Error, Event, EventId, EventType, HeldLease, Key,
-    Malformed, Notice, PartitionId, Position, Result, Timestamp,
+    Malformed, Notice, PartitionId, Position, RelayId, Result, Timestamp,
 };
 
 /// The number of a dead letter within its store. Later dead letters have higher numbers.
@@ -132,9 +132,15 @@ impl DeadLetter {
         split_reason(&self.reason).map(|(id, _)| id).filter(|id| !id.is_empty())
     }
 
-    /// Returns the reason without its code, for an operator.
+    /// Returns the reason without its code and its relay, for an operator.
     pub fn reason_text(&self) -> &str {
-        split_reason(&self.reason).map_or(&self.reason, |(_, text)| text)
+        find_reason_text(&self.reason)
+    }
+
+    /// Returns the relay at which the event last failed, if the reason names one. Dead letters that
+    /// older releases wrote name none.
+    pub fn relay(&self) -> Option<&str> {
+        split_relay(&self.reason).map(|(_, relay)| relay)
     }
 }
 
@@ -172,7 +178,7 @@ impl DeadLetterHead {
 
     /// See [`DeadLetter::reason_text`].
     pub fn reason_text(&self) -> &str {
-        split_reason(&self.reason).map_or(&self.reason, |(_, text)| text)
+        find_reason_text(&self.reason)
     }
 }
 
@@ -204,6 +210,12 @@ impl Notice {
             None => self.text.clone(),
         }
     }
+
+    /// Formats the notice as the reason of a dead letter that failed at `relay`. Not public API.
+    #[doc(hidden)]
+    pub fn to_reason_at(&self, relay: &RelayId) -> String {
+        format!("{}{RELAY_MARK}{relay})", self.to_reason())
+    }
 }
 
 impl Malformed {
@@ -214,6 +226,18 @@ impl Malformed {
             _ => self.reason.clone().into(),
         }
     }
+}
+
+/// Comes before the relay's id at the end of a reason. It is a stored format.
+const RELAY_MARK: &str = " (parked by relay ";
+
+fn split_relay(reason: &str) -> Option<(&str, &str)> {
+    reason.strip_suffix(')')?.rsplit_once(RELAY_MARK)
+}
+
+fn find_reason_text(reason: &str) -> &str {
+    let reason = split_relay(reason).map_or(reason, |(rest, _)| rest);
+    split_reason(reason).map_or(reason, |(_, text)| text)
 }
 
 /// Splits a dead letter's reason of the form `[the.code] text` or `[] text` into its code's id and

@@ -70,6 +70,7 @@ pub struct Error {
     source: Option<Arc<dyn StdError + Send + Sync>>,
     evidence: Option<Arc<Evidence>>,
     is_over_quota: bool,
+    may_blame_event: bool,
 }
 
 impl Error {
@@ -84,6 +85,7 @@ impl Error {
             source: None,
             evidence: None,
             is_over_quota: false,
+            may_blame_event: false,
         }
     }
 
@@ -179,6 +181,21 @@ impl Error {
     #[doc(hidden)]
     pub fn is_over_quota(&self) -> bool {
         self.is_over_quota
+    }
+
+    /// Sets whether receivers commonly give this retryable error for one bad event, as a web
+    /// application does with status 500.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn blaming_event(self, may_blame_event: bool) -> Self {
+        Self { may_blame_event, ..self }
+    }
+
+    /// Returns whether the event is a likely cause, even if no other event shows that its sink
+    /// works.
+    #[doc(hidden)]
+    pub fn may_blame_event(&self) -> bool {
+        self.may_blame_event || !self.is_retryable()
     }
 
     /// Describes an attempt that failed with this error at the time `at`: the error's code and the

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
+use serde_json::Value as Json;
 
 use crate::limits::{MAX_HISTORY_ENTRY_BYTES, MAX_HISTORY_TEXT_BYTES};
 use crate::{ActiveControl, Control, Error, Result, Timestamp, codes};
@@ -35,12 +36,12 @@ impl HistoryRow {
     #[doc(hidden)]
     pub fn parse(self) -> Result<HistoryEntry> {
         let Self { number, at, text } = self;
-        let EntryBody { action, controls } = serde_json::from_str(&text).map_err(|_| {
+        let EntryBody { action, controls, facts } = serde_json::from_str(&text).map_err(|_| {
             Error::corrupt(format!("entry {number} of the history can't be read"))
                 .with_remedy("use the Postrider version that wrote it, or delete the entry")
                 .with_code(codes::CONTROLS_READ)
         })?;
-        Ok(HistoryEntry { number, at, action, controls })
+        Ok(HistoryEntry { number, at, action, controls, facts })
     }
 }
 
@@ -97,6 +98,9 @@ pub struct HistoryEntry {
     pub action: Action,
     /// The controls in force after this entry, oldest first.
     pub controls: Vec<ActiveControl>,
+    /// What the writer has recorded for programs, or null. Not public API.
+    #[doc(hidden)]
+    pub facts: Json,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -104,6 +108,9 @@ struct EntryBody {
     #[serde(flatten)]
     action: Action,
     controls: Vec<ActiveControl>,
+    /// Releases up to 0.1.2 ignore this field.
+    #[serde(default, skip_serializing_if = "Json::is_null")]
+    facts: Json,
 }
 
 impl dyn History {
@@ -137,7 +144,19 @@ impl dyn History {
     /// The entry may or may not be written. Repeating the call gives the same controls.
     pub async fn record(
         &self,
+        action: Action,
+        remove: &(dyn Fn(&Control) -> bool + Sync),
+        add: &[Control],
+    ) -> Result<u64> {
+        self.record_with_facts(action, Json::Null, remove, add).await
+    }
+
+    /// Works like `record`, and stores [`HistoryEntry::facts`]. Not public API.
+    #[doc(hidden)]
+    pub async fn record_with_facts(
+        &self,
         mut action: Action,
+        facts: Json,
         remove: &(dyn Fn(&Control) -> bool + Sync),
         add: &[Control],
     ) -> Result<u64> {
@@ -163,7 +182,8 @@ impl dyn History {
                     });
                 }
             }
-            let text = format_body(action.clone(), controls, !add.is_empty())?;
+            let body = EntryBody { action: action.clone(), controls, facts: facts.clone() };
+            let text = format_body(&body, !add.is_empty())?;
             if self.insert_row(number, &text).await? {
                 return Ok(number);
             }
@@ -174,9 +194,9 @@ impl dyn History {
 
 /// Formats a history entry as JSON. An entry that adds controls may take only half of the size
 /// limit, so that a later action, such as a resume, always has room.
-fn format_body(action: Action, controls: Vec<ActiveControl>, is_growing: bool) -> Result<String> {
-    let count = controls.len();
-    let text = serde_json::to_string(&EntryBody { action, controls }).expect("texts serialise");
+fn format_body(body: &EntryBody, is_growing: bool) -> Result<String> {
+    let count = body.controls.len();
+    let text = serde_json::to_string(body).expect("texts serialise");
     if text.len() > MAX_HISTORY_ENTRY_BYTES / if is_growing { 2 } else { 1 } {
         return Err(Error::permanent(format!(
             "cannot store the controls: there are too many pauses and other controls ({count}); \

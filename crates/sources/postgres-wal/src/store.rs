@@ -129,6 +129,12 @@ impl Checkpoints for PostgresWal {
         let known = self.store().remove_consumer(consumer).await?;
         Ok(self.mirrors.forget(&self.wal, consumer).await? || known)
     }
+
+    /// The mirrors get the new name with its next checkpoint.
+    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
+        self.mirrors.forget(&self.wal, old).await?;
+        self.store().rename_consumer(old, new).await
+    }
 }
 
 #[async_trait]

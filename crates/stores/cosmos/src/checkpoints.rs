@@ -260,4 +260,22 @@ impl Checkpoints for CosmosStore {
             "another process updated consumer {consumer} during its removal; stop its relays first"
         )))
     }
+
+    /// The checkpoints move last, so that an interrupted call still finds the consumer.
+    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
+        let control = &self.inner.control;
+        self.rename_dead_letters(old, new).await?;
+        for chunk in list_checkpoints(control, Some(old)).await?.chunks(MAX_BATCH_OPERATIONS / 2) {
+            let mut writes = Vec::new();
+            for Versioned { body, etag, .. } in chunk {
+                let checkpoint = CheckpointDocument { consumer: new.to_string(), ..body.clone() };
+                writes.push(CheckpointUpdate { checkpoint, etag: None }.write(control)?);
+                writes.push(Write::Delete(body.id(), etag.clone()));
+            }
+            if let WriteOutcome::Stale = control.write(&writes).await? {
+                return Err(contention_error(&format!("rename consumer {old}")));
+            }
+        }
+        Ok(())
+    }
 }

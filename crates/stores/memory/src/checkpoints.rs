@@ -141,6 +141,16 @@ impl Checkpoints for MemoryStore {
         let known = tables.consumers.remove(consumer).is_some();
         Ok(tables.letters.remove(consumer) || known)
     }
+
+    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
+        let mut tables = self.inner.tables();
+        tables.rates.remove(old);
+        if let Some(rows) = tables.consumers.remove(old) {
+            tables.consumers.insert(new.clone(), rows);
+        }
+        tables.letters.rename(old, new);
+        Ok(())
+    }
 }
 
 impl ConsumerRow {

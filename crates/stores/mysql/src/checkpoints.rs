@@ -167,4 +167,15 @@ impl Checkpoints for MySqlStore {
         session.commit().await?;
         Ok(is_known)
     }
+
+    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
+        let (old, new) = (old.as_str(), new.as_str());
+        let mut session = self.begin("rename the consumer").await?;
+        for table in ["checkpoints", "dead_letters"] {
+            let sql = format!("UPDATE postrider_{table} SET consumer = ? WHERE consumer = ?");
+            session.execute(&sql, values![new, old]).await?;
+        }
+        session.execute("DELETE FROM postrider_rates WHERE consumer = ?", values![old]).await?;
+        session.commit().await
+    }
 }

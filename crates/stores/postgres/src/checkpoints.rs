@@ -224,6 +224,17 @@ const REMOVE: &str = "WITH advanced AS MATERIALIZED (
         (SELECT count(*) FROM forgotten) + (SELECT count(*) FROM dropped)
     FROM at_work";
 
+/// The tables in which the reader of the log keeps more of a consumer's checkpoint.
+const LOG_TABLES: [&str; 4] = ["wal_base", "wal_after", "wal_recovery", "wal_seal"];
+
+/// Renames consumer `$1` to `$2`, and locks only that consumer's rows. A request for a rewind would
+/// stay with the old name, and a relay's role may not change it. So nothing is renamed beside one.
+const RENAME: &str = "WITH state AS MATERIALIZED (SELECT EXISTS (
+        SELECT FROM {schema}.rewind WHERE outbox = {outbox_text} AND consumer = $1) AS is_rewound),
+    rate AS (
+        DELETE FROM {schema}.sink_rate WHERE outbox = {outbox_text} AND consumer = $1){updates}
+    SELECT is_rewound FROM state";
+
 /// Reads the columns of `progress_columns!`, starting at column `first`. The caller must count the
 /// pending events.
 pub fn parse_progress(row: &Row, first: usize) -> Result<ConsumerProgress> {
@@ -404,7 +415,7 @@ impl Checkpoints for PostgresStore {
         let params: [Param<'_>; 1] = [(&consumer.as_str(), Type::TEXT)];
         let mut tables = vec!["sink_rate"];
         if self.has_all_features().await? {
-            tables.extend(["wal_base", "wal_after", "wal_recovery", "wal_seal"]);
+            tables.extend(LOG_TABLES);
         }
         let condition =
             "t.outbox = {outbox_text} AND t.consumer = $1 AND at_work.partition IS NULL";
@@ -420,5 +431,26 @@ impl Checkpoints for PostgresStore {
             return Err(still_active_error(consumer.as_str(), partition));
         }
         Ok(only_row(&rows)?.cell::<i64>(1)? > 0)
+    }
+
+    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
+        let params: [Param<'_>; 2] = [(&old.as_str(), Type::TEXT), (&new.as_str(), Type::TEXT)];
+        let mut tables = vec!["checkpoint", "dead_letter"];
+        if self.has_all_features().await? {
+            tables.extend(LOG_TABLES);
+        }
+        let updates = tables.iter().map(|table| {
+            format!(
+                ", in_{table} AS (UPDATE {{schema}}.{table} AS t SET consumer = $2 FROM state
+                WHERE t.outbox = {{outbox_text}} AND t.consumer = $1 AND NOT state.is_rewound)"
+            )
+        });
+        let sql = RENAME.replace("{updates}", &String::from_iter(updates));
+        let rows = self.query("rename the consumer", &sql, &params).await?;
+        if only_row(&rows)?.cell::<bool>(0)? {
+            let text = format!("consumer {old} is about to be rewound for a changed key");
+            return Err(Error::transient(text).with_remedy("try again while a relay runs"));
+        }
+        Ok(())
     }
 }

@@ -240,6 +240,21 @@ impl Checkpoints for SqliteStore {
         let clock = self.inner.clock.clone();
         self.write_tx(move |tx| remove(tx, consumer.as_str(), &clock.lease_time())).await
     }
+
+    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
+        let names = [old.to_string(), new.to_string()];
+        self.write_tx(move |tx| rename(tx, &names)).await
+    }
+}
+
+fn rename(tx: &Transaction<'_>, [old, new]: &[String; 2]) -> Result<()> {
+    let action = "rename the consumer";
+    for table in ["checkpoint", "dead_letter"] {
+        let sql = format!("UPDATE main.postrider_{table} SET consumer = ?2 WHERE consumer = ?1");
+        tx.execute(&sql, [old, new]).map_err(map_error(action))?;
+    }
+    let sql = "DELETE FROM main.postrider_rate WHERE consumer = ?1";
+    tx.execute(sql, [old]).map(drop).map_err(map_error(action))
 }
 
 fn remove(tx: &Transaction<'_>, consumer: &str, time: &crate::clock::LeaseTime) -> Result<bool> {

@@ -158,4 +158,9 @@ impl Checkpoints for SqlServerStore {
         }
         Ok(get_number(&row, 1, "gone")? > 0)
     }
+
+    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
+        let params: [Param<'_>; 2] = [&old.as_str(), &new.as_str()];
+        self.read_row("rename the consumer", sql::CHECKPOINT_RENAME, &params).await.map(drop)
+    }
 }

@@ -28,6 +28,7 @@ texts! {
     CHECKPOINT_PROGRESS = "checkpoint_progress";
     CHECKPOINT_READ = "checkpoint_read";
     CHECKPOINT_REMOVE = "checkpoint_remove";
+    CHECKPOINT_RENAME = "checkpoint_rename";
     COMMIT = "commit";
     DEAD_LETTER_AT = "dead_letter_at";
     DEAD_LETTER_ATTEMPTS = "dead_letter_attempts";

@@ -220,6 +220,10 @@ impl Checkpoints for NumberedStore {
         self.0.remove_consumer(consumer).await
     }
 
+    async fn rename_consumer(&self, old: &ConsumerName, new: &ConsumerName) -> Result<()> {
+        self.0.rename_consumer(old, new).await
+    }
+
     async fn advance_filtered(
         &self,
         lease: &HeldLease,
