@@ -10,7 +10,7 @@ use std::io;
 use postrider_core::{Code, Error, ErrorKind, Level};
 use postrider_transport::{find_code, list_causes};
 use rustls::CertificateError;
-use tokio_postgres::error::SqlState;
+use tokio_postgres::error::{DbError, Severity, SqlState};
 
 use crate::codes;
 
@@ -263,7 +263,20 @@ pub fn own_error(action: &str, error: tokio_postgres::Error) -> Error {
         .with_source(error);
     }
     let code = error.as_db_error().and_then(|it| find_state_code(it.code().code(), it.message()));
+    if error.as_db_error().is_some_and(is_creation_refused) {
+        return Error::permanent(format!("{action}: the role may not create in this database"))
+            .with_remedy("run `GRANT CREATE ON DATABASE <database> TO <role>` as its owner")
+            .with_code(code)
+            .with_source(error);
+    }
     driver_error_as(classify, action, error).with_code(code)
+}
+
+/// A refused login has the same message, but is fatal. A server that answers in another language
+/// gets the general remedy for a missing privilege.
+fn is_creation_refused(error: &DbError) -> bool {
+    error.parsed_severity() == Some(Severity::Error)
+        && error.message().starts_with("permission denied for database")
 }
 
 /// Converts the driver's error, with `classify` giving the kind and the message for a SQLSTATE.

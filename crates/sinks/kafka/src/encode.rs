@@ -107,8 +107,11 @@ pub(crate) fn render_topics(
             return Ok(Arc::clone(last));
         }
         match find_topic_problem(topic, notes) {
+            // The name is not shown, because a part of it may come from a variable or a file.
             Some(why) => Err(Error::permanent(format!(
-                "the event's topic {topic:?} {why}; change the sink's `topic` setting"
+                "the Kafka topic for the event's topic {:?} {why}; change the sink's `topic` \
+                 setting",
+                record.event.topic().as_str()
             ))),
             None => Ok(Arc::clone(last.insert(topic.into()))),
         }

@@ -17,14 +17,17 @@ postrider_core::codes! {
                 there";
         Delivery Problem WEBHOOK_REFUSED "webhook.refused"
             "events that the receiver refuses wait or are parked"
-            => "read the receiver's answer on the sink's page in the console (a parked event \
-                keeps it in its dead letter), and make the receiver accept these events";
+            => "read the receiver's answer in the dead letter, or in the console of the relay that \
+                got it; then correct the receiver, or the sink's key or encoding";
+        Delivery Problem WEBHOOK_TIMEOUT "webhook.timeout"
+            "the relay sends an event again if the receiver does not answer in time"
+            => "make the receiver answer sooner, or raise the sink's `timeout`";
         Delivery Problem WEBHOOK_SIZE "webhook.size" "the receiver refuses events of this size"
             => "raise the receiver's limit for the body, the headers or the URL, and that of any \
                 proxy before it";
         Delivery Problem WEBHOOK_SERVER "webhook.server"
             "events wait or are parked while the receiver fails"
-            => "read the receiver's answer on the sink's page in the console, and correct the \
-                error at the receiver";
+            => "read the receiver's answer in the console of the relay that got it, and correct \
+                the error at the receiver";
     }
 }

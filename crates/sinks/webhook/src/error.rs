@@ -82,7 +82,9 @@ pub(crate) fn status_error(
         400..=499 => Some(codes::WEBHOOK_REFUSED),
         _ => Some(codes::WEBHOOK_SERVER),
     };
-    Error::new(kind, format!("webhook answered {}: {meaning}", status.as_u16())).with_code(code)
+    Error::new(kind, format!("webhook answered {}: {meaning}", status.as_u16()))
+        .with_code(code)
+        .blaming_event(matches!(status.as_u16(), 409 | 500))
 }
 
 /// Parses `Retry-After`, which holds seconds or a date (RFC 9110, 10.2.3).
@@ -126,6 +128,7 @@ pub(crate) fn transport_error(error: Failure) -> Error {
     };
     let code = match find(&error) {
         Some(ResolveError::Lookup(_) | ResolveError::Empty) => Some(codes::NET_NAME),
+        _ if is_timeout && !is_connect => Some(codes::WEBHOOK_TIMEOUT),
         _ => find_code(&error).or(is_timeout.then_some(codes::NET_CONNECT)),
     };
     // The outcome is unknown, so the event is not confirmed and will be sent again.
